@@ -1,9 +1,14 @@
-//! Parses durations: the format of Mesos (`1.5secs`, `10mins`), and short units (`500ms`, `2h`).
+//! Parses and formats durations: the format of Mesos (`1.5secs`, `10mins`), and short units (`500ms`, `2h`).
 
 use std::time::Duration;
 
 /// Longest duration, in nanoseconds: 100 years. The API of Mesos holds nanoseconds in an `i64`.
 const NANOSECONDS_MAX: f64 = 100.0 * 365.0 * 86_400e9;
+
+const SECOND_MS: u64 = 1000;
+const MINUTE_MS: u64 = 60 * SECOND_MS;
+const HOUR_MS: u64 = 60 * MINUTE_MS;
+const DAY_MS: u64 = 24 * HOUR_MS;
 
 /// Reason why a text is no duration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -34,15 +39,49 @@ pub fn parse_ms(text: &str) -> Result<u64, InvalidDuration> {
     parse(text).map(|duration| duration.as_millis() as u64)
 }
 
-/// Formats milliseconds in the largest unit of Mesos, up to hours, that gives a whole number.
-pub fn format_ms(ms: u64) -> String {
-    match ms {
-        0 => "0secs".to_owned(),
-        ms if ms.is_multiple_of(3_600_000) => format!("{}hrs", ms / 3_600_000),
-        ms if ms.is_multiple_of(60_000) => format!("{}mins", ms / 60_000),
-        ms if ms.is_multiple_of(1_000) => format!("{}secs", ms / 1_000),
-        ms => format!("{ms}ms"),
+/// The spelling of units. [`parse`] accepts all of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UnitStyle {
+    /// `5mins`: the only spelling that Mesos' libraries parse.
+    Mesos,
+    /// `5m`: for the command line, where a cell of a table is one word.
+    Short,
+    /// `5 min`: for sentences and web pages.
+    Spaced,
+}
+
+impl UnitStyle {
+    /// Returns the suffixes for seconds, minutes, hours and days.
+    fn suffixes(self) -> [&'static str; 4] {
+        match self {
+            Self::Mesos => ["secs", "mins", "hrs", "days"],
+            Self::Short => ["s", "m", "h", "d"],
+            Self::Spaced => [" s", " min", " h", " d"],
+        }
     }
+}
+
+/// Formats milliseconds in the largest unit, up to hours, that gives a whole number. [`parse_ms`] returns the same value.
+pub fn format_exact(ms: u64, style: UnitStyle) -> String {
+    let [seconds, minutes, hours, _] = style.suffixes();
+    match ms {
+        0 => format!("0{seconds}"),
+        _ if ms.is_multiple_of(HOUR_MS) => format!("{}{hours}", ms / HOUR_MS),
+        _ if ms.is_multiple_of(MINUTE_MS) => format!("{}{minutes}", ms / MINUTE_MS),
+        _ if ms.is_multiple_of(SECOND_MS) => format!("{}{seconds}", ms / SECOND_MS),
+        _ if style == UnitStyle::Spaced => format!("{ms} ms"),
+        _ => format!("{ms}ms"),
+    }
+}
+
+/// Formats milliseconds for people: rounded down, in the largest unit from seconds to days that gives at least 2.
+///
+/// `span` in the web UI's `app.js` uses the same limits.
+pub fn format_rounded(ms: u64, style: UnitStyle) -> String {
+    let [seconds, minutes, hours, days] = style.suffixes();
+    let units = [(DAY_MS, days), (HOUR_MS, hours), (MINUTE_MS, minutes)];
+    let (size, suffix) = units.into_iter().find(|(size, _)| ms / size >= 2).unwrap_or((SECOND_MS, seconds));
+    format!("{}{suffix}", ms / size)
 }
 
 fn nanoseconds_of(unit: &str) -> Option<f64> {
@@ -62,6 +101,32 @@ fn nanoseconds_of(unit: &str) -> Option<f64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn exact_durations_have_no_fraction_and_parse_again() {
+        let table =
+            [(0, "0secs"), (1_500, "1500ms"), (90_000, "90secs"), (900_000, "15mins"), (DAY_MS, "24hrs")];
+        for (ms, text) in table {
+            assert_eq!(format_exact(ms, UnitStyle::Mesos), text);
+            for style in [UnitStyle::Mesos, UnitStyle::Short, UnitStyle::Spaced] {
+                assert_eq!(parse_ms(&format_exact(ms, style)), Ok(ms));
+            }
+        }
+    }
+
+    #[test]
+    fn rounded_durations_change_their_unit_at_two() {
+        let table = [
+            (999, "0 s"),
+            (119_999, "119 s"),
+            (120_000, "2 min"),
+            (2 * DAY_MS - 1, "47 h"),
+            (2 * DAY_MS, "2 d"),
+        ];
+        for (ms, text) in table {
+            assert_eq!(format_rounded(ms, UnitStyle::Spaced), text);
+        }
+    }
 
     #[test]
     fn durations_are_a_number_and_a_unit() {

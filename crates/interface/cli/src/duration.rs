@@ -5,7 +5,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use mesarch_types::duration::{self, InvalidDuration};
+use mesarch_types::duration::{self, InvalidDuration, UnitStyle};
 
 /// Duration of a flag, in whole milliseconds and at most 100 years.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,11 +32,7 @@ impl FromStr for Span {
 
 impl fmt::Display for Span {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ms = self.as_ms();
-        let units = [("h", 3_600_000), ("m", 60_000), ("s", 1_000)];
-        let (unit, size) =
-            units.into_iter().find(|(_, size)| ms > 0 && ms.is_multiple_of(*size)).unwrap_or(("ms", 1));
-        write!(f, "{}{unit}", ms / size)
+        f.write_str(&duration::format_exact(self.as_ms(), UnitStyle::Short))
     }
 }
 

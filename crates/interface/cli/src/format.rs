@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use chrono::{DateTime, SecondsFormat, Utc};
+use mesarch_types::duration::{UnitStyle, format_rounded};
 
 /// The current time in seconds since 1970, as Mesos represents times.
 pub(super) fn now() -> f64 {
@@ -23,12 +24,7 @@ pub(super) fn utc_seconds(seconds: f64) -> String {
 
 /// Formats a duration in one unit, such as `90s`, `5m` or `3d`. A negative duration is `0s`, because clocks differ.
 pub(super) fn duration(seconds: f64) -> String {
-    match seconds as u64 {
-        seconds @ ..120 => format!("{seconds}s"),
-        seconds @ ..7_200 => format!("{}m", seconds / 60),
-        seconds @ ..172_800 => format!("{}h", seconds / 3_600),
-        seconds => format!("{}d", seconds / 86_400),
-    }
+    format_rounded((seconds * 1000.0) as u64, UnitStyle::Short)
 }
 
 /// Formats the time from `then` to `now`, or a dash.

@@ -1,7 +1,10 @@
 //! Numbers, durations and times as text.
 
 use chrono::DateTime;
-use mesarch_types::WallMillis;
+use mesarch_types::{
+    WallMillis,
+    duration::{UnitStyle, format_rounded},
+};
 
 /// One minute in milliseconds.
 pub const MINUTE_MS: u64 = 60_000;
@@ -67,14 +70,9 @@ pub fn file_size(bytes: u64) -> String {
     }
 }
 
-/// Formats a duration with one unit. `span` in `app.js` uses the same limits.
+/// Formats a duration with one unit, such as `5 min`.
 pub fn duration(ms: u64) -> String {
-    match ms / 1000 {
-        seconds @ ..120 => format!("{seconds} s"),
-        seconds @ 120..7200 => format!("{} min", seconds / 60),
-        seconds @ 7200..172_800 => format!("{} h", seconds / 3600),
-        seconds => format!("{} d", count(seconds / 86_400)),
-    }
+    format_rounded(ms, UnitStyle::Spaced)
 }
 
 /// Formats a duration that can be shorter than a second.

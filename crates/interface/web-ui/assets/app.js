@@ -35,7 +35,7 @@ const setText = (node, text) => { if (node.textContent !== text) node.textConten
 /* Times: relative, local or UTC, with one choice for all pages */
 const TIME_STYLES = ["relative", "local", "utc"];
 const span = s => s < 120 ? `${Math.floor(s)} s` : s < 7200 ? `${Math.floor(s / 60)} min`
-  : s < 172800 ? `${Math.floor(s / 3600)} h` : `${Math.floor(s / 86400).toLocaleString("en")} d`;
+  : s < 172800 ? `${Math.floor(s / 3600)} h` : `${Math.floor(s / 86400)} d`;
 let clockSkewMs = 0; // The master's clock counts, not the browser's.
 function updateTimes() {
   const now = Date.now() + clockSkewMs, style = localStorage.times ?? "relative";

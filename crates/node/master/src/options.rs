@@ -19,7 +19,7 @@ use mesarch_security::{JoinToken, MachineRole, SecurityMode};
 use mesarch_state::{FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, FEATURE_LEVELS, POLICY_DEFAULT};
 use mesarch_types::{
     FaultDomain, Millis, Quantities, ResourceTextError,
-    duration::{format_ms, parse_ms},
+    duration::{UnitStyle, format_exact, parse_ms},
 };
 
 /// Valid range of [`Options::snapshot_entries`]. With fewer entries, the master would write snapshots all the time.
@@ -102,30 +102,30 @@ pub struct Options {
     #[arg(long)]
     pub no_crash_detector: bool,
     /// Interval between the heartbeats of a master
-    #[arg(long = "heartbeat", default_value = format_ms(Timing::default().heartbeat.as_millis() as u64), value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
+    #[arg(long = "heartbeat", default_value = format_exact(Timing::default().heartbeat.as_millis() as u64, UnitStyle::Mesos), value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
     pub heartbeat_ms: u64,
     /// Minimum delay between the end of the leader's lease and an election. Slow networks and disks extend all timeouts
     /// of elections by themselves
-    #[arg(long = "election-min", default_value = format_ms(Timing::default().election_min.as_millis() as u64), value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
+    #[arg(long = "election-min", default_value = format_exact(Timing::default().election_min.as_millis() as u64, UnitStyle::Mesos), value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
     pub election_min_ms: u64,
     /// Maximum delay between the end of the leader's lease and an election; also the time after the leader's heartbeat for
     /// which this master refuses all candidates
-    #[arg(long = "election-max", default_value = format_ms(Timing::default().election_max.as_millis() as u64), value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
+    #[arg(long = "election-max", default_value = format_exact(Timing::default().election_max.as_millis() as u64, UnitStyle::Mesos), value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
     pub election_max_ms: u64,
     /// Minimum time for frameworks to subscribe again after a change of leader, before any of them expires
-    #[arg(long = "framework-reregister-timeout", default_value = format_ms(Config::default().framework_reregister_timeout.0), value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
+    #[arg(long = "framework-reregister-timeout", default_value = format_exact(Config::default().framework_reregister_timeout.0, UnitStyle::Mesos), value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
     pub framework_reregister_timeout_ms: u64,
     /// Time for a disconnected agent to return before it is marked unreachable; continues when the leader changes
-    #[arg(long = "agent-reregister-timeout", default_value = format_ms(Config::default().agent_reregister_timeout.0), value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
+    #[arg(long = "agent-reregister-timeout", default_value = format_exact(Config::default().agent_reregister_timeout.0, UnitStyle::Mesos), value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
     pub agent_reregister_timeout_ms: u64,
     /// Time for an agent to answer a ping
-    #[arg(long = "agent-ping-timeout", default_value = format_ms(Config::default().ping_timeout.0), value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
+    #[arg(long = "agent-ping-timeout", default_value = format_exact(Config::default().ping_timeout.0, UnitStyle::Mesos), value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
     pub agent_ping_timeout_ms: u64,
     /// Number of consecutive ping timeouts after which an agent is marked unreachable
     #[arg(long, default_value_t = Config::default().max_ping_timeouts, value_name = "N", help_heading = TIMES)]
     pub max_agent_ping_timeouts: u32,
     /// Time before declined resources are offered again
-    #[arg(long = "allocation-interval", default_value = format_ms(Config::default().allocation_interval.0), value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
+    #[arg(long = "allocation-interval", default_value = format_exact(Config::default().allocation_interval.0, UnitStyle::Mesos), value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
     pub allocation_interval_ms: u64,
     /// Time after which an unanswered offer is rescinded if another framework could get its resources; 0s for never
     #[arg(long = "offer-timeout", default_value = "10secs", value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
@@ -151,7 +151,7 @@ pub struct Options {
     #[arg(long, default_value_t = Compaction::default().snapshot_entries, value_name = "N", help_heading = "Advanced")]
     pub snapshot_entries: u64,
     /// Interval at which masters compare their states, 100ms to 1days; must be the same on all masters
-    #[arg(long = "state-digest-interval", default_value = format_ms(STATE_DIGEST_INTERVAL_MS_DEFAULT), value_name = "TIME", value_parser = parse_ms, help_heading = "Advanced")]
+    #[arg(long = "state-digest-interval", default_value = format_exact(STATE_DIGEST_INTERVAL_MS_DEFAULT, UnitStyle::Mesos), value_name = "TIME", value_parser = parse_ms, help_heading = "Advanced")]
     pub state_digest_interval_ms: u64,
     /// Highest feature level that the cluster may reach; a lower level keeps a downgrade to an older version possible
     #[arg(long, default_value_t = FEATURE_LEVEL_MAX, value_name = "N", help_heading = "Advanced")]
@@ -362,10 +362,7 @@ impl Options {
 
     /// Returns the settings that correspond to a flag of Mesos, for the master with this identity.
     pub(crate) fn mesos_flags(&self, identity: &MasterIdentity) -> BTreeMap<&'static str, String> {
-        let duration = |ms: u64| match ms % 1000 {
-            0 => format!("{}secs", ms / 1000),
-            _ => format!("{ms}ms"),
-        };
+        let duration = |ms: u64| format_exact(ms, UnitStyle::Mesos);
         let authenticates = (self.security == SecurityMode::Required).to_string();
         let mut flags = BTreeMap::from([
             ("agent_ping_timeout", duration(self.agent_ping_timeout_ms)),

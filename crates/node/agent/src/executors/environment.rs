@@ -10,7 +10,10 @@ use mesarch_agent_core::StartExecutor;
 use mesarch_containers::environment::{EXECUTOR_TOKEN, PATH, Variables};
 use mesarch_executor::ExecutorKind;
 use mesarch_proto::mesos::v1::{ExecutorInfo, Resource};
-use mesarch_types::{AgentId, Millis};
+use mesarch_types::{
+    AgentId, Millis,
+    duration::{UnitStyle, format_exact},
+};
 
 use crate::executors::executor_tokens::ExecutorTokens;
 
@@ -58,12 +61,15 @@ pub(crate) fn variables(
     set("MESOS_CONTAINER_IP", common.address.ip().to_string());
     set("MESOS_AGENT_ENDPOINT", common.address.to_string());
     set("MESOS_HTTP_COMMAND_EXECUTOR", if start.executor.command { "1" } else { "0" }.to_owned());
-    set("MESOS_EXECUTOR_SHUTDOWN_GRACE_PERIOD", duration(start.executor.shutdown_grace));
+    set(
+        "MESOS_EXECUTOR_SHUTDOWN_GRACE_PERIOD",
+        format_exact(start.executor.shutdown_grace.0, UnitStyle::Mesos),
+    );
     // Set only for checkpointing frameworks, because a widely used client treats every value as true, even "0".
     if start.checkpoint {
         set("MESOS_CHECKPOINT", "1".to_owned());
-        set("MESOS_RECOVERY_TIMEOUT", duration(common.recovery_timeout));
-        set("MESOS_SUBSCRIPTION_BACKOFF_MAX", duration(common.backoff_max));
+        set("MESOS_RECOVERY_TIMEOUT", format_exact(common.recovery_timeout.0, UnitStyle::Mesos));
+        set("MESOS_SUBSCRIPTION_BACKOFF_MAX", format_exact(common.backoff_max.0, UnitStyle::Mesos));
     }
     if let Some(role) = allocation_role(&info.resources) {
         set("MESOS_ALLOCATION_ROLE", role);
@@ -75,16 +81,6 @@ pub(crate) fn variables(
 
 fn allocation_role(resources: &[Resource]) -> Option<String> {
     resources.iter().find_map(|resource| resource.allocation_info.as_ref()?.role.clone())
-}
-
-/// Formats a duration like Mesos, in the largest unit that needs no fraction.
-fn duration(duration: Millis) -> String {
-    let ms = duration.0;
-    match ms {
-        ms if ms > 0 && ms.is_multiple_of(60_000) => format!("{}mins", ms / 60_000),
-        ms if ms.is_multiple_of(1_000) => format!("{}secs", ms / 1_000),
-        ms => format!("{ms}ms"),
-    }
 }
 
 #[cfg(test)]
@@ -150,20 +146,5 @@ mod tests {
     fn variables_of_the_command_take_precedence() {
         let all = variables_of(false, &[("PATH", "/opt"), ("X", "y")]);
         assert_eq!((&all["PATH"], &all["X"]), (&OsString::from("/opt"), &OsString::from("y")));
-    }
-
-    #[test]
-    fn durations_need_no_fraction() {
-        for (ms, text) in [
-            (0, "0secs"),
-            (1, "1ms"),
-            (1_500, "1500ms"),
-            (2_000, "2secs"),
-            (60_000, "1mins"),
-            (900_000, "15mins"),
-            (3_600_000, "60mins"),
-        ] {
-            assert_eq!(duration(Millis(ms)), text);
-        }
     }
 }
