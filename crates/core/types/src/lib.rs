@@ -31,6 +31,7 @@ pub mod role;
 pub mod size;
 pub mod task;
 pub mod team;
+pub mod text;
 pub mod time;
 pub mod token_bucket;
 pub mod view;

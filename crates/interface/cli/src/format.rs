@@ -70,17 +70,6 @@ pub(super) fn or_dash(text: String) -> String {
     if text.is_empty() { "-".to_owned() } else { text }
 }
 
-/// Joins the first few items, and says how many more there are.
-pub(super) fn first_few(items: impl IntoIterator<Item = impl ToString>) -> String {
-    const ITEMS_MAX: usize = 5;
-    let mut items = items.into_iter();
-    let first: Vec<String> = items.by_ref().take(ITEMS_MAX).map(|item| item.to_string()).collect();
-    match items.count() {
-        0 => first.join(", "),
-        more => format!("{} and {more} more", first.join(", ")),
-    }
-}
-
 /// Replaces control characters. Names and messages are untrusted, and must not control the terminal.
 pub(super) fn printable(text: &str) -> String {
     text.trim_end_matches('\n').replace(['\n', '\t'], " ").replace(controls_terminal, "?")
@@ -119,8 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn long_lists_and_control_characters_are_replaced() {
-        assert_eq!(first_few(1..=7), "1, 2, 3, 4, 5 and 2 more");
+    fn control_characters_are_replaced() {
         assert_eq!(printable("a\x1b[2J\nb\n"), "a?[2J b");
     }
 

@@ -87,17 +87,6 @@ pub fn utc(at: WallMillis) -> String {
     at.unwrap_or_default().format("%Y-%m-%dT%H:%M:%S").to_string()
 }
 
-/// Joins the first few items, and says how many more there are.
-pub fn first_few(items: impl IntoIterator<Item = impl ToString>) -> String {
-    const ITEMS_MAX: usize = 5;
-    let mut items = items.into_iter();
-    let first: Vec<String> = items.by_ref().take(ITEMS_MAX).map(|item| item.to_string()).collect();
-    match items.count() {
-        0 => first.join(", "),
-        more => format!("{} and {more} more", first.join(", ")),
-    }
-}
-
 /// Cuts a text that a framework or an agent has chosen.
 pub fn shortened(text: &str) -> String {
     match text.char_indices().nth(SHORT_TEXT_CHARS_MAX) {

@@ -5,9 +5,9 @@ use std::{
     net::IpAddr,
 };
 
-use mesarch_types::host_name;
+use mesarch_types::{host_name, text::first_few};
 
-use crate::{QueryError, format::first_few};
+use crate::QueryError;
 
 /// The shortest unambiguous names of hosts.
 #[derive(Debug)]

@@ -6,15 +6,11 @@ use std::collections::{BTreeSet, HashSet};
 
 use foldhash::fast::FixedState;
 use mesarch_proto::cluster::{Kind, NameRequest, Names, Objects};
-use mesarch_types::host_name;
+use mesarch_types::{host_name, text::first_few};
 
 use crate::{
     AgentRow, AgentState, FrameworkRow, FrameworkState, Health, TaskRow, View, command_line,
-    format::{first_few, shortened},
-    hosts::ShortHosts,
-    list::PAGE_MAX,
-    messages::task_state,
-    suggestion::closest,
+    format::shortened, hosts::ShortHosts, list::PAGE_MAX, messages::task_state, suggestion::closest,
     view::prefix_hash,
 };
 

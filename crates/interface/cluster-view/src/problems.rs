@@ -7,13 +7,11 @@ use std::{
 
 use mesarch_proto::cluster::{Kind, Problem, master, problem::Code};
 use mesarch_state::model::stack::Fingerprint;
-use mesarch_types::{Millis, Reason, Source, TaskState, WallMillis};
+use mesarch_types::{Millis, Reason, Source, TaskState, WallMillis, text::first_few};
 
 use crate::{
     AgentRow, AgentState, FrameworkRow, FrameworkState, Health, Member, TaskRow, View,
-    format::{
-        MINUTE_MS, agreeing, count, counted, duration, first_few, percent, precise_duration, share, shortened,
-    },
+    format::{MINUTE_MS, agreeing, count, counted, duration, percent, precise_duration, share, shortened},
     messages::seconds,
     reports,
     view::has_stack_principal,

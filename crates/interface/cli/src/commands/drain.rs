@@ -11,6 +11,7 @@ use mesarch_proto::cluster::{
     Agent, DrainAgentRequest, ErrorCode, Kind, ListRequest, NameRequest, Objects, agent::State,
 };
 use mesarch_proto::security::ListAuditRequest;
+use mesarch_types::text::first_few;
 use tokio::time::sleep;
 
 use crate::admin_request::{Target, ask_security, call_operator, empty_call};
@@ -20,7 +21,7 @@ use crate::commands::status::sentence;
 use crate::confirmation::Confirmation;
 use crate::duration::Span;
 use crate::exit_status::{code, usage};
-use crate::format::{count, first_few, printable};
+use crate::format::{count, printable};
 use crate::messages::eprint;
 use crate::model::{self, agent_label, first, named, newer_than, not_older_than, without_cluster};
 use crate::process::{command_runtime, print};

@@ -9,6 +9,7 @@ use mesarch_client::v1::master::{Call, call, call::Type};
 use mesarch_cluster_view::hosts::ShortHosts;
 use mesarch_proto::admin::EditScheduleRequest;
 use mesarch_proto::cluster::{Agent, Kind, ListRequest};
+use mesarch_types::text::first_few;
 use serde_json::json;
 
 use crate::admin_request::{Output, Target, call_operator, empty_call, listing};
@@ -17,7 +18,7 @@ use crate::commands::stack::lookup::live_stacks;
 use crate::confirmation::Confirmation;
 use crate::duration::{FutureTime, Span};
 use crate::exit_status::usage;
-use crate::format::{count, first_few, utc_seconds};
+use crate::format::{count, utc_seconds};
 use crate::messages::eprint;
 use crate::model::full_hosts;
 use crate::process::{command_runtime, print};

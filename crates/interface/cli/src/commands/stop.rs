@@ -10,6 +10,7 @@ use mesarch_proto::cluster::{
     Framework, KillTasksRequest, Kind, ListRequest, Stack, Task, TaskLaunch, framework,
     stack_service::Rollout, task,
 };
+use mesarch_types::text::first_few;
 use tokio::time::{Instant, sleep};
 
 use crate::admin_request::Target;
@@ -19,7 +20,7 @@ use crate::commands::stack::lookup::{author, live_stacks, service_and_slot, serv
 use crate::confirmation::Confirmation;
 use crate::duration::Span;
 use crate::exit_status::usage;
-use crate::format::{count, first_few, printable};
+use crate::format::{count, printable};
 use crate::messages::eprint;
 use crate::model::{self, framework_label, has_ended, named, newer_than};
 use crate::process::{command_runtime, print, print_line};

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use mesarch_proto::admin::{GetWhitelistRequest, Hosts, SetWhitelistRequest};
+use mesarch_types::text::first_few;
 use serde_json::json;
 
 use crate::admin_request::{Output, Target, ask, change};
@@ -69,10 +70,7 @@ async fn set(target: &Target, hosts: Option<Vec<String>>) -> Result<()> {
         let known: std::collections::BTreeSet<_> = agents.iter().map(|agent| &agent.hostname).collect();
         unknown.retain(|host| !known.contains(host));
         if !unknown.is_empty() {
-            crate::messages::eprint(&format!(
-                "warning: no agent has the host name {}",
-                crate::format::first_few(&unknown)
-            ));
+            crate::messages::eprint(&format!("warning: no agent has the host name {}", first_few(&unknown)));
         }
     }
     print(&text)

@@ -14,13 +14,13 @@ use mesarch_services_core::{next_run, restart_time, template_task};
 use mesarch_state::model::stack::{
     Event, EventKind, Instance, Revision, Run, RunState, Slot, SlotId, Template, WaitReason,
 };
-use mesarch_types::{AgentId, TaskId, TaskState, WallMillis};
+use mesarch_types::{AgentId, TaskId, TaskState, WallMillis, text::first_few};
 
 use super::{ServiceRow, StackRow, instances_by_slot};
 use crate::{
     AgentState, StackState, View,
     amounts::Kind,
-    format::{MINUTE_MS, agreeing, counted, duration, first_few, precise_duration, shortened, utc},
+    format::{MINUTE_MS, agreeing, counted, duration, precise_duration, shortened, utc},
     messages::seconds,
 };
 

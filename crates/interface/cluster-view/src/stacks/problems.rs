@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 
 use mesarch_proto::cluster::{Kind, Problem, problem::Code};
 use mesarch_state::model::stack::{Pause, Phase};
+use mesarch_types::text::first_few;
 
 use super::{ServiceRow, StackRow};
 use crate::{
     AgentState, ForwarderFault, View,
-    format::{count, counted, first_few},
+    format::{count, counted},
     problems::{SAME_CODE_MAX, about, problem},
 };
 

@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 use mesarch_state::model::{MachineId, MachineMode};
-use mesarch_types::{Quantities, Role, WallMillis};
+use mesarch_types::{Quantities, Role, WallMillis, text::first_few};
 
 use super::{
     Action, ActionKind,
@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     PageContext, Parameters, Problem, ProblemKind, Section,
-    format::{HOUR_MS, counted, first_few, shortened, utc},
+    format::{HOUR_MS, counted, shortened, utc},
     layout::Document,
     names::TaskLabel,
     pages::releasable,

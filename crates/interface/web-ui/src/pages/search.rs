@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use maud::{Markup, html};
+use mesarch_types::text::first_few;
 
 use super::{
     stacks::{stack_link, stack_matches, stack_status},
@@ -11,7 +12,7 @@ use super::{
 use crate::{
     PageContext, Section,
     components::{empty, headings, page_head, role_link, table, task_status},
-    format::{counted, first_few},
+    format::counted,
     list::{Search, first_by_key},
 };
 

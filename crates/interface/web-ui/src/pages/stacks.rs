@@ -8,12 +8,12 @@ use mesarch_proto::cluster::{
     Stack, StackSlot, stack_event, stack_run::State as RunState, stack_slot::State as SlotState,
 };
 use mesarch_state::model::stack::Pause;
-use mesarch_types::WallMillis;
+use mesarch_types::{WallMillis, text::first_few};
 
 use crate::{
     PageContext, Problem, Section,
     components::{Tone, command, fact, headings, object_head, page_head, role_link, section, status, table},
-    format::{count, first_few, shortened, words},
+    format::{count, shortened, words},
     layout::Document,
     list::{List, PAGE_ROWS, Search, first_by_key},
 };

@@ -10,10 +10,11 @@ use std::{
 };
 
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use mesarch_cluster_view::{AgentHealth, AllocationHealth, format::first_few};
+use mesarch_cluster_view::{AgentHealth, AllocationHealth};
 use mesarch_consensus::ProposalError;
 use mesarch_leader_core::{Input, Leader, Output, PlanInFlight, ProposalFailure, ProposalId};
 use mesarch_state::{Change, Command, State, model::Attachment};
+use mesarch_types::text::first_few;
 use tokio::{
     sync::mpsc,
     task::{JoinError, JoinHandle},

@@ -10,13 +10,14 @@ use futures::StreamExt;
 use mesarch_client::MachineRole;
 use mesarch_proto::cluster::{Kind, ListRequest, Problem, SummaryRequest, agent, problem::Code};
 use mesarch_proto::security::Empty;
+use mesarch_types::text::first_few;
 use serde::Serialize;
 
 use crate::admin_request::{Output, Target, ask_security};
 use crate::commands::get::masters;
 use crate::commands::stack::lookup::{author, live_stacks};
 use crate::commands::status::sentence;
-use crate::format::{count, first_few, printable};
+use crate::format::{count, printable};
 use crate::messages::eprint;
 use crate::model::{agent_label, limits_warning, not_older_than, staleness};
 use crate::process::{command_runtime, print};

@@ -11,6 +11,7 @@ use mesarch_client::scheduler::{Event, Options, Scheduler};
 use mesarch_client::v1::{AgentId, Offer, TaskId, TaskInfo, TaskState, TaskStatus, task_status::Reason};
 use mesarch_client::{AgentChannel, CallError, Ended};
 use mesarch_mesos_api::url::authority;
+use mesarch_types::text::first_few;
 use rustix::process::Signal;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
@@ -344,7 +345,7 @@ impl<'a> Run<'a> {
             let ranges = offer.resources.iter().filter(|it| it.name == "ports").flat_map(|it| &it.ranges);
             let ranges =
                 ranges.flat_map(|it| &it.range).map(|range| format!("{}-{}", range.begin, range.end));
-            let free = crate::format::first_few(ranges);
+            let free = first_few(ranges);
             self.arguments
                 .report(&format!("still waiting for the ports; {} has these free: [{free}]", offer.hostname));
         }

@@ -7,6 +7,7 @@ use mesarch_client::{OperatorError, operator::Operator};
 use mesarch_compose::{ComposeFile, Diagnostic};
 use mesarch_proto::cluster::{ErrorCode, StackPlan, SummaryRequest, problem::Code, service_plan};
 use mesarch_proto::stack::change_request::Change;
+use mesarch_types::text::first_few;
 
 use super::follower::{Follower, Goal, Wait};
 use super::pages;
@@ -14,7 +15,7 @@ use crate::admin_request::Target;
 use crate::commands::status::sentence;
 use crate::confirmation::Confirmation;
 use crate::exit_status::usage;
-use crate::format::{count, first_few};
+use crate::format::count;
 use crate::messages::eprint;
 use crate::process::print;
 

@@ -9,13 +9,13 @@ use mesarch_proto::cluster::{
     stack_slot,
 };
 use mesarch_proto::stack::ChangeReply;
+use mesarch_types::text::first_few;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::lookup::{label, lacks_agents, revision, service_of};
 use super::progress::Progress;
 use crate::commands::status::sentence;
 use crate::duration::Span;
-use crate::format::first_few;
 use crate::messages::eprint;
 use crate::model::{first, named, newer_than};
 use crate::process::print_line;

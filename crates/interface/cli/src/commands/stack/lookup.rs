@@ -4,10 +4,10 @@ use anyhow::{Context, Result, bail};
 use mesarch_client::operator::Operator;
 use mesarch_cluster_view::closest;
 use mesarch_proto::cluster::{Kind, ListRequest, Stack, StackService, Task};
+use mesarch_types::text::first_few;
 
 use crate::admin_request::Target;
 use crate::exit_status::usage;
-use crate::format::first_few;
 use crate::model;
 
 /// The number of the newest revision.

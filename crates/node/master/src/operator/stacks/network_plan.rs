@@ -1,9 +1,9 @@
 //! Adds to a plan what the forwarders of some agents cannot do.
 
-use mesarch_cluster_view::format::first_few;
 use mesarch_proto::cluster::StackPlan;
 use mesarch_services_core::host_names;
 use mesarch_state::{State, model::stack::Stack};
+use mesarch_types::text::first_few;
 
 use crate::leader::router::Router;
 

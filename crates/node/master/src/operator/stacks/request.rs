@@ -21,7 +21,8 @@ use mesarch_state::{
     outcome::StackError,
 };
 use mesarch_types::{
-    FrameworkId, Millis, Resource, Role, WallMillis, acl::Permissions, resource::Value, valid_text_id,
+    FrameworkId, Millis, Resource, Role, WallMillis, acl::Permissions, resource::Value, text::first_few,
+    valid_text_id,
 };
 
 use crate::{
@@ -319,8 +320,7 @@ impl Translator {
         let names = services.keys().chain(old.into_iter().flat_map(BTreeMap::keys));
         let changed: BTreeSet<_> =
             names.filter(|name| services.get(*name) != old.and_then(|old| old.get(*name))).collect();
-        let description =
-            format!("{cause}: {}", mesarch_cluster_view::format::first_few(changed.into_iter()));
+        let description = format!("{cause}: {}", first_few(changed.into_iter()));
         Revision {
             services,
             author: self.author.clone(),
