@@ -19,6 +19,8 @@ use crate::cbor;
 
 /// Maximum length of a text id in bytes. Ids become file names, which are limited to 255 bytes.
 pub const TEXT_ID_BYTES_MAX: usize = 255;
+/// Length up to which the id of a task is not shortened, in bytes.
+pub const TASK_ID_BYTES: usize = 24;
 
 /// Returns true if `id` is valid for a task, executor or framework. As in Mesos, ids become directory names. A valid id
 /// is not empty, has at most [`TEXT_ID_BYTES_MAX`] bytes, contains no control character, `/` or `\`, and is neither `.`

@@ -29,6 +29,7 @@ pub mod quota;
 pub mod resource;
 pub mod role;
 pub mod size;
+pub mod suggestion;
 pub mod task;
 pub mod team;
 pub mod text;

@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, anyhow};
 use mesarch_client::operator::Operator;
-use mesarch_cluster_view::hosts::full_host;
 use mesarch_proto::cluster::{
     Agent, Framework, Freshness, Kind, NameRequest, Objects, Source, Stack, Summary, Task, task::State,
 };
-use mesarch_types::TaskState;
+use mesarch_types::{TaskState, host_name::full_host};
 
 use crate::exit_status::usage;
 use crate::format::{count, duration};

@@ -8,7 +8,7 @@ use std::collections::HashSet;
 use std::io::IsTerminal;
 use std::os::fd::AsFd;
 
-use mesarch_cluster_view::hosts::ShortHosts;
+use mesarch_types::host_name::ShortHosts;
 use unicode_width::UnicodeWidthStr;
 
 use crate::format::printable;

@@ -14,29 +14,24 @@
 //! - No answer takes more than a few passes over the rows, and every answer has a size limit.
 
 pub mod amounts;
-mod command_line;
 mod events;
 pub mod explanation;
 pub mod format;
 mod health;
-pub mod hosts;
 mod list;
 mod lookup;
 mod messages;
 mod problems;
 pub mod reports;
 mod stacks;
-mod suggestion;
 mod summary;
 mod view;
 
-pub use command_line::{COMMAND_LABEL, WAITING_SCRIPT, command_line, task_command_line};
 pub use health::{AgentHealth, AllocationHealth, ForwarderFault, Health, Member, MemberVitals};
-pub use lookup::{QueryError, TASK_ID_BYTES};
+pub use lookup::QueryError;
 pub use mesarch_proto::cluster::{
     agent::State as AgentState, framework::State as FrameworkState, stack::State as StackState,
 };
 pub use stacks::{ServiceRow, StackRow};
-pub use suggestion::closest;
 pub use summary::{Failures, Totals};
 pub use view::{AgentRow, FrameworkRow, TaskRow, View, framework_in_path};

@@ -5,17 +5,20 @@
 use std::collections::{BTreeSet, HashSet};
 
 use foldhash::fast::FixedState;
+use mesarch_mesos_api::command_line::encoded_task_command_line;
 use mesarch_proto::cluster::{Kind, NameRequest, Names, Objects};
-use mesarch_types::{host_name, text::first_few};
-
-use crate::{
-    AgentRow, AgentState, FrameworkRow, FrameworkState, Health, TaskRow, View, command_line,
-    format::shortened, hosts::ShortHosts, list::PAGE_MAX, messages::task_state, suggestion::closest,
-    view::prefix_hash,
+use mesarch_types::{
+    TASK_ID_BYTES,
+    host_name::{self, ShortHosts},
+    suggestion::closest,
+    text::first_few,
 };
 
-/// Length up to which the id of a task is not shortened, in bytes.
-pub const TASK_ID_BYTES: usize = 24;
+use crate::{
+    AgentRow, AgentState, FrameworkRow, FrameworkState, Health, TaskRow, View, format::shortened,
+    list::PAGE_MAX, messages::task_state, view::prefix_hash,
+};
+
 /// Maximum number of completions.
 const NAMES_MAX: usize = 1000;
 
@@ -265,7 +268,7 @@ impl View {
             Kind::Task => {
                 let row = self.find_task(request)?;
                 objects.tasks = self.task_messages(&[row]);
-                objects.tasks[0].command = command_line::of_task(&row.task.spec.info);
+                objects.tasks[0].command = encoded_task_command_line(&row.task.spec.info);
             }
             Kind::Stack => {
                 let row = self.find_stack(name)?;

@@ -20,15 +20,14 @@ use mesarch_state::{
     },
 };
 use mesarch_types::{
-    AgentCapability, AgentId, FrameworkId, LaunchId, Millis, Quantities, Role, TaskState, WallMillis,
-    acl::Permissions,
+    AgentCapability, AgentId, FrameworkId, LaunchId, Millis, Quantities, Role, TASK_ID_BYTES, TaskState,
+    WallMillis, acl::Permissions,
 };
 
 use crate::{
     AgentHealth, AgentState, FrameworkState, StackRow, Totals,
     amounts::{Amounts, Kind, Usage},
     format::{HOUR_MS, shortened},
-    lookup::TASK_ID_BYTES,
     reports,
 };
 

@@ -1,7 +1,7 @@
 //! Short forms of host names and task ids, for lists. The page of an object has the full form.
 
-use mesarch_cluster_view::hosts::ShortHosts;
 use mesarch_state::model::Task;
+use mesarch_types::host_name::ShortHosts;
 
 use crate::{format::shortened, reports};
 

@@ -5,10 +5,9 @@ use std::{
     sync::{Arc, OnceLock, Weak},
 };
 
-use mesarch_cluster_view::hosts::ShortHosts;
 pub(crate) use mesarch_cluster_view::{AgentRow, AgentState, FrameworkRow, TaskRow};
 use mesarch_state::model::Task;
-use mesarch_types::{AgentId, FrameworkId, TaskState};
+use mesarch_types::{AgentId, FrameworkId, TaskState, host_name::ShortHosts};
 
 use crate::{components::Tone, format::words, pages::OverviewData, route::Section};
 

@@ -22,6 +22,7 @@ pub mod acl;
 pub mod agent;
 pub mod codec;
 pub mod command_exit;
+pub mod command_line;
 pub mod content_type;
 pub mod convert;
 pub mod essentials;

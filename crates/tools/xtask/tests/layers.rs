@@ -27,7 +27,7 @@ const TABLE: &[(&str, &[&str])] = &[
     ("services-core", &["types", "proto", "routes", "state", "mesos-api"]),
     ("render", &["types", "proto", "state", "mesos-api"]),
     ("cluster-view", &["types", "proto", "allocator", "state", "mesos-api", "services-core"]),
-    ("web-ui", &["types", "proto", "allocator", "state", "cluster-view"]),
+    ("web-ui", &["types", "proto", "allocator", "state", "mesos-api", "cluster-view"]),
     ("storage", &["fault-injection", "types", "telemetry"]),
     (
         "consensus",
@@ -37,7 +37,7 @@ const TABLE: &[(&str, &[&str])] = &[
     ("containers", &["types", "proto", "mesos-api", "forwarder"]),
     ("client", &["types", "proto", "security", "mesos-api"]),
     ("compose", &["types", "proto"]),
-    ("cli", &["types", "proto", "security", "mesos-api", "client", "compose", "cluster-view"]),
+    ("cli", &["types", "proto", "security", "mesos-api", "client", "compose"]),
     ("executor", &["types", "proto", "mesos-api", "telemetry", "forwarder", "containers", "client"]),
     (
         "master",

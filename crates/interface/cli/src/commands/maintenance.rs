@@ -6,10 +6,9 @@ use anyhow::{Result, bail};
 use mesarch_client::v1::MachineId;
 use mesarch_client::v1::maintenance::Schedule;
 use mesarch_client::v1::master::{Call, call, call::Type};
-use mesarch_cluster_view::hosts::ShortHosts;
 use mesarch_proto::admin::EditScheduleRequest;
 use mesarch_proto::cluster::{Agent, Kind, ListRequest};
-use mesarch_types::text::first_few;
+use mesarch_types::{host_name::ShortHosts, text::first_few};
 use serde_json::json;
 
 use crate::admin_request::{Output, Target, call_operator, empty_call, listing};

@@ -6,7 +6,6 @@ use std::{
 };
 
 use chrono::DateTime;
-use mesarch_cluster_view::hosts::full_host;
 use mesarch_proto::cluster::{KillTasksRequest, TaskLaunch};
 use mesarch_state::{
     command::{DrainAgent, Window},
@@ -14,7 +13,7 @@ use mesarch_state::{
 };
 use mesarch_types::{
     AgentId, FrameworkId, NodeId, Quantities, Quota, ReservationKind, Resource, Resources, Role,
-    Unavailability, Weight, parse_resources, valid_host_name,
+    Unavailability, Weight, host_name::full_host, parse_resources, valid_host_name,
 };
 
 use super::{Action, ActionKind};

@@ -1,7 +1,7 @@
 //! The page of one task, and the page of a file in its sandbox.
 
 use maud::{Markup, html};
-use mesarch_cluster_view::{command_line, task_command_line};
+use mesarch_mesos_api::command_line::{command_line, task_command_line};
 use mesarch_proto::{fields, mesos::v1::TaskInfo};
 use mesarch_state::model::Task;
 use mesarch_types::{Reason, TaskState};

@@ -1,8 +1,8 @@
 //! The columns of each kind of object.
 
 use anyhow::Result;
-use mesarch_cluster_view::TASK_ID_BYTES;
 use mesarch_proto::cluster::{Agent, Framework, Kind, Master, Objects, Offer, Role, Stack};
+use mesarch_types::TASK_ID_BYTES;
 use serde::Serialize;
 
 use super::{Format, usage, usage::MeasuredTask};

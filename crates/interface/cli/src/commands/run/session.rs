@@ -1,7 +1,7 @@
 //! The command of an interactive run.
 //!
 //! Tasks have no input, so the command runs next to its task, as with `mesarch exec`. The task runs
-//! [`WAITING_SCRIPT`](mesarch_cluster_view::WAITING_SCRIPT), and ends with the exit status that this module passes to it.
+//! [`WAITING_SCRIPT`](mesarch_mesos_api::command_line::WAITING_SCRIPT), and ends with the exit status that this module passes to it.
 
 use std::time::Duration;
 

@@ -2,8 +2,8 @@
 
 use anyhow::{Context, Result, bail};
 use mesarch_client::operator::Operator;
-use mesarch_cluster_view::closest;
 use mesarch_proto::cluster::{Kind, ListRequest, Stack, StackService, Task};
+use mesarch_types::suggestion::closest;
 use mesarch_types::text::first_few;
 
 use crate::admin_request::Target;

@@ -15,7 +15,7 @@ pub const WAITING_SCRIPT: &str = r#"trap '' TERM; pipe=$MESOS_SANDBOX/.exit-stat
 pub const COMMAND_LABEL: &str = "mesarch.command";
 
 /// Like [`task_command_line`], for an encoded `TaskInfo`.
-pub(crate) fn of_task(info: &[u8]) -> String {
+pub fn encoded_task_command_line(info: &[u8]) -> String {
     task_command_line(&TaskInfo::decode(info).unwrap_or_default())
 }
 
@@ -93,7 +93,7 @@ mod tests {
                 }),
                 ..TaskInfo::default()
             };
-            assert_eq!(of_task(&info.encode_to_vec()), expected);
+            assert_eq!(encoded_task_command_line(&info.encode_to_vec()), expected);
         }
     }
 }
