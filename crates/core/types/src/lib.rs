@@ -28,6 +28,7 @@ pub mod id;
 pub mod quota;
 pub mod resource;
 pub mod role;
+pub mod shares;
 pub mod size;
 pub mod suggestion;
 pub mod task;
@@ -53,6 +54,7 @@ pub use resource::{
     ValueKind, parse_resources,
 };
 pub use role::InvalidRole;
+pub use shares::Shares;
 pub use task::{OperationState, Reason, Source, TaskState};
 pub use time::{CommandStamp, Millis, ResourceVersion, WallMillis};
 pub use token_bucket::TokenBucket;

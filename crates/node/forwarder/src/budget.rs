@@ -2,6 +2,8 @@
 //!
 //! At a limit, the source with the most connections loses its oldest one. Refusing all new connections would let one stranger
 //! keep everybody out.
+//!
+//! [`Shares`] only counts here: the limit is not a fixed share, because it shrinks with the free connections and evicts.
 
 use std::{
     cmp::Reverse,
@@ -10,6 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use mesarch_types::Shares;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -27,10 +30,9 @@ pub(crate) struct Budget {
 #[derive(Default)]
 struct Counts {
     next: u64,
-    total: usize,
     by_holder: HashMap<String, Share>,
     /// The number of connections of each source at all holders. A client must not get one share for each port.
-    by_source: HashMap<String, usize>,
+    by_source: Shares,
     /// The last holder that has reached its share.
     full: Option<(String, Instant)>,
 }
@@ -64,18 +66,14 @@ impl Counts {
         let share = self.by_holder.get_mut(holder)?;
         let connections = share.by_source.get_mut(source)?;
         connections.remove(&number)?;
-        (share.total, self.total) = (share.total - 1, self.total - 1);
+        share.total -= 1;
         if connections.is_empty() {
             share.by_source.remove(source);
         }
         if share.total == 0 {
             self.by_holder.remove(holder);
         }
-        let of_source = self.by_source.get_mut(source)?;
-        *of_source -= 1;
-        if *of_source == 0 {
-            self.by_source.remove(source);
-        }
+        self.by_source.release(source, 1);
         Some(())
     }
 
@@ -86,7 +84,7 @@ impl Counts {
             share.by_source.iter().map(move |source| (holder, share.total, source))
         });
         let ranked = all.filter_map(|(holder, held, (source, connections))| {
-            let of_source = *self.by_source.get(source)?;
+            let of_source = self.by_source.held_by(source);
             Some((
                 rank(holder, held, of_source)?,
                 of_source,
@@ -129,9 +127,9 @@ impl Budget {
     /// `least` gets the number of the source's connections, and returns how many a source must have to lose one.
     fn insert(&self, holder: &str, source: &str, least: impl Fn(usize) -> usize) -> Option<Permit<'_>> {
         let mut counts = self.counts.lock();
-        let own = counts.by_source.get(source).copied().unwrap_or_default();
+        let own = counts.by_source.held_by(source);
         let held = counts.by_holder.get(holder).map_or(0, |share| share.total);
-        if held >= HELD_PER_FREE * (self.limit - counts.total) {
+        if held >= HELD_PER_FREE * (self.limit - counts.by_source.total()) {
             // A client with many addresses has no busy source. A holder therefore gets half of an equal share in any case.
             let is_starving = 2 * held.max(own) * counts.by_holder.len() < self.limit;
             let loser = counts.evict_from_larger(held, least(own));
@@ -141,10 +139,10 @@ impl Budget {
                 counts.evict(|other, _, of_source| (other == holder && of_source >= least(own)).then_some(0))
             })?;
         }
-        *counts.by_source.entry(source.to_owned()).or_default() += 1;
+        counts.by_source.add(source, 1);
         let number = counts.next;
         let (sender, evicted) = oneshot::channel();
-        (counts.next, counts.total) = (number + 1, counts.total + 1);
+        counts.next += 1;
         let share = counts.by_holder.entry(holder.to_owned()).or_default();
         share.total += 1;
         share.by_source.entry(source.to_owned()).or_default().insert(number, sender);
@@ -152,7 +150,7 @@ impl Budget {
     }
 
     pub(crate) fn is_unused(&self) -> bool {
-        self.counts.lock().total == 0
+        self.counts.lock().by_source.total() == 0
     }
 
     /// The holder that has recently reached its share.
@@ -197,7 +195,7 @@ mod tests {
         assert_eq!(budget.full_holder().as_deref(), Some("c"));
         drop(permits);
         assert!(budget.is_unused() && budget.counts.lock().by_holder.is_empty());
-        assert!(budget.counts.lock().by_source.is_empty());
+        assert_eq!(budget.counts.lock().by_source, Shares::default());
     }
 
     #[test]

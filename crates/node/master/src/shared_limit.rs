@@ -1,32 +1,55 @@
 //! A limit of which one holder cannot take everything.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Weak},
-};
+use std::sync::Arc;
 
+use mesarch_types::Shares;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// A limit of which one agent or user gets at most a quarter.
 #[derive(Debug)]
 pub(crate) struct SharedLimit {
-    all: Arc<Semaphore>,
-    share: usize,
-    by_holder: Mutex<HashMap<String, Weak<Semaphore>>>,
+    permits_max: usize,
+    shares: Arc<Mutex<Shares>>,
+}
+
+/// Counts against a [`SharedLimit`] until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Permit {
+    holder: String,
+    shares: Arc<Mutex<Shares>>,
 }
 
 impl SharedLimit {
-    pub(crate) fn new(permits: usize) -> Self {
-        Self { all: Arc::new(Semaphore::new(permits)), share: permits / 4, by_holder: Mutex::default() }
+    pub(crate) fn new(permits_max: usize) -> Self {
+        Self { permits_max, shares: Arc::default() }
     }
 
-    pub(crate) fn try_acquire(&self, holder: &str) -> Option<[OwnedSemaphorePermit; 2]> {
-        let mut by_holder = self.by_holder.lock();
-        by_holder.retain(|_, share| share.strong_count() > 0);
-        let share = by_holder.get(holder).and_then(Weak::upgrade);
-        let share = share.unwrap_or_else(|| Arc::new(Semaphore::new(self.share)));
-        by_holder.insert(holder.to_owned(), Arc::downgrade(&share));
-        Some([share.try_acquire_owned().ok()?, self.all.clone().try_acquire_owned().ok()?])
+    pub(crate) fn try_acquire(&self, holder: &str) -> Option<Permit> {
+        let mut shares = self.shares.lock();
+        if shares.total() >= self.permits_max || !shares.try_add(holder, 1, self.permits_max / 4) {
+            return None;
+        }
+        Some(Permit { holder: holder.to_owned(), shares: self.shares.clone() })
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        self.shares.lock().release(&self.holder, 1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_holder_gets_a_quarter_of_a_limit() {
+        let limit = SharedLimit::new(4);
+        let held = ["a", "b", "c", "d"].map(|holder| (limit.try_acquire(holder), limit.try_acquire(holder)));
+        assert!(held.iter().all(|(first, second)| first.is_some() && second.is_none()));
+        assert!(limit.try_acquire("e").is_none());
+        drop(held);
+        assert!(limit.try_acquire("a").is_some());
     }
 }

@@ -1,7 +1,9 @@
 //! Limits for unauthenticated connections. A *stranger* is a client that has not proved an identity yet.
+//!
+//! [`Shares`] counts only the connections with an owner: strangers have no name to count by, so they are evicted by age.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::BTreeMap,
     io,
     pin::Pin,
     sync::{
@@ -11,6 +13,7 @@ use std::{
     task::{Context, Poll, ready},
 };
 
+use mesarch_types::Shares;
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
@@ -42,7 +45,7 @@ struct Open {
     bytes: usize,
     next: u64,
     /// Number of connections of each user or executor that cannot be evicted.
-    by_owner: HashMap<Arc<str>, usize>,
+    by_owner: Shares,
 }
 
 #[derive(Debug)]
@@ -123,9 +126,9 @@ impl Stranger {
             return;
         }
         let mut open = self.all.open.lock();
-        let count = open.by_owner.entry(owner.clone()).or_default();
-        if *count < self.all.per_owner_max && self.owner.set(owner.clone()).is_ok() {
-            *count += 1;
+        // Another request on this connection may have set the owner before this one got the lock.
+        if self.owner.get().is_none() && open.by_owner.try_add(owner, 1, self.all.per_owner_max) {
+            self.owner.get_or_init(|| owner.clone());
             drop(open);
             self.leave();
         }
@@ -154,11 +157,8 @@ impl Stranger {
 impl Drop for Stranger {
     fn drop(&mut self) {
         self.leave();
-        let Some(owner) = self.owner.get() else { return };
-        let by_owner = &mut self.all.open.lock().by_owner;
-        match by_owner.get_mut(owner) {
-            Some(count @ 2..) => *count -= 1,
-            _ => drop(by_owner.remove(owner)),
+        if let Some(owner) = self.owner.get() {
+            self.all.open.lock().by_owner.release(owner, 1);
         }
     }
 }
@@ -252,7 +252,7 @@ mod tests {
         let evicted: Vec<_> = connections.iter().map(|it| it.evicted.is_cancelled()).collect();
         assert_eq!(evicted, [&[false, false, true, true][..], &[false; 8]].concat());
         drop(connections);
-        assert!(all.open.lock().by_owner.is_empty());
+        assert_eq!(all.open.lock().by_owner, Shares::default());
     }
 
     #[test]

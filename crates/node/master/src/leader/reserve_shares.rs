@@ -3,20 +3,19 @@
 //! Some calls may use all of the reserved disk space, because they free resources or keep tasks alive. A user who repeats such
 //! calls would fill the disk, and the masters would stop.
 
-use std::{collections::HashMap, sync::Arc};
-
 use mesarch_consensus::{ReserveUse, ResourceExhausted};
 use mesarch_http_server::Caller;
+use mesarch_types::Shares;
 use parking_lot::Mutex;
 
 /// The share of a user is the reserve divided by this number.
 const SHARES: u64 = 32;
 /// Approximate size of a log entry without its command, in bytes.
-const ENTRY_BYTES: u64 = 128;
+const ENTRY_BYTES: usize = 128;
 
 /// The bytes that each user has written into the last quarter of the reserve.
 #[derive(Debug, Default)]
-pub(crate) struct ReserveShares(Mutex<HashMap<Arc<str>, u64>>);
+pub(crate) struct ReserveShares(Mutex<Shares>);
 
 impl ReserveShares {
     /// Counts a call of `bytes`. Fails if its user's share is used up. Administrators have no limit.
@@ -29,21 +28,18 @@ impl ReserveShares {
         let Some(principal) = caller.principal().filter(|_| !caller.is_admin) else { return Ok(()) };
         let mut written = self.0.lock();
         let Some(shortage) = shortage.filter(|shortage| shortage.refuses(ReserveUse::Most)) else {
-            written.clear();
+            *written = Shares::default();
             return Ok(());
         };
-        let written = written.entry(principal.clone()).or_default();
-        let total = *written + ENTRY_BYTES + bytes() as u64;
-        if total > shortage.reserve / SHARES {
-            return Err(shortage);
-        }
-        *written = total;
-        Ok(())
+        let share_max = (shortage.reserve / SHARES) as usize;
+        if written.try_add(principal, ENTRY_BYTES + bytes(), share_max) { Ok(()) } else { Err(shortage) }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use mesarch_consensus::Resource;
     use mesarch_http_server::CallerKind;
 

@@ -26,14 +26,14 @@ use mesarch_web_ui::{
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use prost::Message;
 use rustix::fs::FileType;
-use tokio::{sync::OwnedSemaphorePermit, time::timeout};
+use tokio::time::timeout;
 
 use super::{
     Busy, UiRequest,
     connection::{self, Connection, reason},
     json, with_type,
 };
-use crate::shared_limit::SharedLimit;
+use crate::shared_limit::{Permit, SharedLimit};
 
 /// Maximum time for all requests to an agent that one page needs.
 const AGENT_WAIT: Duration = Duration::from_secs(5);
@@ -83,7 +83,7 @@ struct SandboxReader<'a> {
     sandbox: &'a TaskSandbox,
     connection: Connection,
     headers: HeaderMap,
-    permit: Vec<[OwnedSemaphorePermit; 2]>,
+    permit: Vec<Permit>,
 }
 
 fn silent(error: impl std::fmt::Display) -> Problem {
@@ -303,18 +303,5 @@ impl UiRequest<'_> {
         });
         let content = part.await.and_then(|part| Ok(Content::File(Box::new(sandbox.clone()?), part)));
         self.page(content.unwrap_or_else(Content::Problem)).await
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn one_holder_gets_a_quarter_of_a_limit() {
-        let limit = super::SharedLimit::new(4);
-        let held = ["a", "b", "c", "d"].map(|holder| (limit.try_acquire(holder), limit.try_acquire(holder)));
-        assert!(held.iter().all(|(first, second)| first.is_some() && second.is_none()));
-        assert!(limit.try_acquire("e").is_none());
-        drop(held);
-        assert!(limit.try_acquire("a").is_some());
     }
 }

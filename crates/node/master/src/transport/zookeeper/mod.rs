@@ -119,7 +119,7 @@ impl Service {
                 sleep(FAILURE_PAUSE).await;
                 continue;
             };
-            let Some(permits) = limit.try_acquire(&client.ip().to_string()) else {
+            let Some(permit) = limit.try_acquire(&client.ip().to_string()) else {
                 self.report(client, &Refusal::Limit(connections_max));
                 continue;
             };
@@ -127,7 +127,7 @@ impl Service {
                 if let Err(refusal) = self.serve_client(stream, client).await {
                     self.report(client, &refusal);
                 }
-                drop(permits);
+                drop(permit);
             });
         }
     }
