@@ -53,6 +53,14 @@ pub(crate) struct Permit<'a> {
     evicted: oneshot::Receiver<()>,
 }
 
+/// The refusal of a connection by a [`Budget`].
+#[derive(Debug, thiserror::Error)]
+#[error("{holder} has reached its share of the limit of {limit} connections")]
+pub(crate) struct LimitReached {
+    holder: String,
+    limit: usize,
+}
+
 /// Returns the source for a client's address. One machine can have a whole /64 of IPv6.
 pub(crate) fn source_of(address: IpAddr) -> String {
     match address.to_canonical() {
@@ -113,10 +121,9 @@ impl Budget {
     }
 
     /// Counts an established connection. It displaces only one of a source that then still has as many as its own.
-    pub(crate) fn acquire(&self, holder: &str, source: &str) -> Result<Permit<'_>, String> {
-        self.insert(holder, source, |own| own + 2).ok_or_else(|| {
-            format!("{holder} has reached its share of the limit of {} connections", self.limit)
-        })
+    pub(crate) fn acquire(&self, holder: &str, source: &str) -> Result<Permit<'_>, LimitReached> {
+        self.insert(holder, source, |own| own + 2)
+            .ok_or_else(|| LimitReached { holder: holder.to_owned(), limit: self.limit })
     }
 
     /// Counts a connection whose sender is still unknown. It always gets room, because it may be the only genuine one.

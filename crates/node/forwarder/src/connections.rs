@@ -2,7 +2,9 @@
 
 use std::{
     hash::{BuildHasher, RandomState},
+    io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
+    num::TryFromIntError,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -19,11 +21,11 @@ use tokio::{
 };
 
 use crate::{
-    budget::{Permit, source_of},
+    budget::{LimitReached, Permit, source_of},
     containers::Registration,
     control::{read_frame, write_frame},
     copy::{End, Socket, copy_both},
-    peers::{self, PEER_FRAME_BYTES_MAX},
+    peers::{self, PEER_FRAME_BYTES_MAX, PeerError},
     redirect,
     revocation::revocation,
     shared::{Config, Shared},
@@ -40,19 +42,68 @@ const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_
 /// Maximum time until a local instance accepts a connection. It is shorter than the time for which peers wait.
 const ACCEPT_WITHIN: Duration = Duration::from_secs(2);
 
+/// A failed connection of a client or a container, with its destination. The agent logs it.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ServeError {
+    /// The message already names the port.
+    #[error(transparent)]
+    PortLimit(#[from] LimitReached),
+    #[error("port {port}: {error}")]
+    Client { port: u16, error: ForwardError },
+    #[error("{service} to {host}:{port}: {error}")]
+    Container { service: String, host: String, port: u16, error: ForwardError },
+}
+
+/// Reason why a connection reaches no instance of its service.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ForwardError {
+    #[error("no instance runs")]
+    NoInstance,
+    #[error(transparent)]
+    Limit(#[from] LimitReached),
+    #[error(transparent)]
+    Local(#[from] DialError),
+    #[error(transparent)]
+    Peer(#[from] PeerError),
+}
+
+/// Reason for refusing the request of another forwarder. The reply contains the message.
+#[derive(Debug, thiserror::Error)]
+enum RequestError {
+    #[error("the forwarder of the instance has no such route; its agent may be away")]
+    NoRoute,
+    #[error(transparent)]
+    Limit(#[from] LimitReached),
+    #[error(transparent)]
+    Dial(#[from] DialError),
+}
+
+/// Reason why an instance on this agent cannot be reached.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DialError {
+    #[error("the instance does not run")]
+    NotRunning,
+    #[error("the service has no port {0}")]
+    UnknownPort(u32),
+    #[error(transparent)]
+    PortOutOfRange(TryFromIntError),
+    #[error("the instance at {address} does not accept the connection: {error}")]
+    NotAccepted { address: SocketAddr, error: io::Error },
+}
+
 /// Serves a client of a published port.
 pub(crate) async fn from_client(
     shared: &Shared,
     stream: TcpStream,
     source: IpAddr,
     port: u16,
-) -> Result<(), String> {
+) -> Result<(), ServeError> {
     let Ok(client) = Socket::new(stream) else { return Ok(()) };
     let request =
         ConnectRequest { port: port.into(), client: source_of(source), ..ConnectRequest::default() };
     let permit = shared.published.acquire(&port_holder(request.port), &request.client)?;
     let forwarded = permit.run(forward(shared, client, request, None)).await;
-    forwarded.unwrap_or(Ok(())).map_err(|error| format!("port {port}: {error}"))
+    forwarded.unwrap_or(Ok(())).map_err(|error| ServeError::Client { port, error })
 }
 
 fn port_holder(port: u32) -> String {
@@ -68,7 +119,7 @@ async fn forward(
     client: Socket,
     request: ConnectRequest,
     host: Option<&str>,
-) -> Result<(), String> {
+) -> Result<(), ForwardError> {
     let Opened { server, target, agent } = open(shared, request, host).await?;
     let socket = server.socket.clone();
     tokio::select! {
@@ -94,7 +145,11 @@ async fn identify<T>(
 }
 
 /// Serves a container that has dialed one of its names.
-pub(crate) async fn from_container(shared: &Shared, stream: TcpStream, source: IpAddr) -> Result<(), String> {
+pub(crate) async fn from_container(
+    shared: &Shared,
+    stream: TcpStream,
+    source: IpAddr,
+) -> Result<(), ServeError> {
     let dialed = rustix::net::sockopt::ip_original_dst(&stream).ok();
     let dialed = dialed.and_then(|dialed| Some((redirect::position(*dialed.ip())?, dialed.port())));
     let (Ok(client), Some((position, port))) = (Socket::new(stream), dialed) else { return Ok(()) };
@@ -105,8 +160,14 @@ pub(crate) async fn from_container(shared: &Shared, stream: TcpStream, source: I
     let caller = &container.instance;
     let holder = shared.table().service_of(&container.framework, caller).map(team_holder);
     let Some((holder, host)) = holder.zip(container.names.get(position)) else { return Ok(()) };
-    let failed = |error: String| format!("{} to {host}:{port}: {error}", caller.service);
-    let permit = shared.internal.acquire(&holder, &caller.task).map_err(failed)?;
+    let failed = |error: ForwardError| ServeError::Container {
+        service: caller.service.clone(),
+        host: host.clone(),
+        port,
+        error,
+    };
+    let permit =
+        shared.internal.acquire(&holder, &caller.task).map_err(ForwardError::Limit).map_err(failed)?;
     let request =
         ConnectRequest { caller: Some(caller.clone()), port: port.into(), ..ConnectRequest::default() };
     permit.run(forward(shared, client, request, Some(host))).await.unwrap_or(Ok(())).map_err(failed)
@@ -135,7 +196,7 @@ pub(crate) async fn from_peer(shared: &Shared, stream: TcpStream, source: IpAddr
     let requires_key = config.settings.requires_tls;
     let opened = async {
         let (permit, agent) = admit(shared, &request, key, requires_key)?;
-        Ok::<_, String>((permit, agent, open_local(shared, &request).await?))
+        Ok::<_, RequestError>((permit, agent, open_local(shared, &request).await?))
     };
     let opened = opened.await;
     let has_route = |table: &Table| {
@@ -144,7 +205,8 @@ pub(crate) async fn from_peer(shared: &Shared, stream: TcpStream, source: IpAddr
             None => table.instance(target).is_some(),
         })
     };
-    let reply = ConnectReply { error: opened.as_ref().err().cloned().unwrap_or_default() };
+    let reply =
+        ConnectReply { error: opened.as_ref().err().map(RequestError::to_string).unwrap_or_default() };
     match (write_frame(&mut stream, &reply).await, opened) {
         (Ok(()), Ok((permit, agent, server))) => tokio::select! {
             _ = permit.run(copy_both(End { stream, socket: socket.clone() }, server.clone().into())) => {}
@@ -179,20 +241,19 @@ fn admit<'a>(
     request: &ConnectRequest,
     key: Option<&[u8]>,
     requires_key: bool,
-) -> Result<(Permit<'a>, Option<String>), String> {
+) -> Result<(Permit<'a>, Option<String>), RequestError> {
     let table = shared.table();
-    let refusal = || "the forwarder of the instance has no such route; its agent may be away".to_owned();
-    let target = request.target.as_ref().ok_or_else(refusal)?;
+    let target = request.target.as_ref().ok_or(RequestError::NoRoute)?;
     match &request.caller {
         Some(caller) => {
             let (route, agent) =
-                table.admits(caller, key, &target.service, requires_key).ok_or_else(refusal)?;
+                table.admits(caller, key, &target.service, requires_key).ok_or(RequestError::NoRoute)?;
             Ok((shared.internal.acquire(&team_holder(route), &caller.task)?, Some(agent.to_owned())))
         }
         None if table.instance(target).is_some_and(|(_, it)| it.published.contains_key(&request.port)) => {
             Ok((shared.published.acquire(&port_holder(request.port), &request.client)?, None))
         }
-        None => Err(refusal()),
+        None => Err(RequestError::NoRoute),
     }
 }
 
@@ -204,10 +265,14 @@ struct Opened {
 }
 
 /// Connects to an instance of the service that the caller knows as `host`, or else to one with the published port.
-async fn open(shared: &Shared, mut request: ConnectRequest, host: Option<&str>) -> Result<Opened, String> {
+async fn open(
+    shared: &Shared,
+    mut request: ConnectRequest,
+    host: Option<&str>,
+) -> Result<Opened, ForwardError> {
     let deadline = Instant::now() + INSTANCE_WITHIN;
     let mut pauses = ExponentialDelay::new(PAUSES.0, PAUSES.1);
-    let mut error = "no instance runs".to_owned();
+    let mut error = ForwardError::NoInstance;
     let mut is_retry = false;
     loop {
         let table = shared.table();
@@ -218,9 +283,9 @@ async fn open(shared: &Shared, mut request: ConnectRequest, host: Option<&str>) 
                 continue;
             }
             let opened = if table.is_local(&instance) {
-                open_local(shared, &request).await.map(End::from)
+                open_local(shared, &request).await.map(End::from).map_err(ForwardError::Local)
             } else {
-                Box::pin(peers::connect(shared, &instance, &request)).await
+                Box::pin(peers::connect(shared, &instance, &request)).await.map_err(ForwardError::Peer)
             };
             shared.refusals.record(&request, opened.is_ok(), Instant::now());
             match opened {
@@ -270,27 +335,29 @@ fn candidates(
 }
 
 /// Connects to the target of a request, which must run on this agent.
-async fn open_local(shared: &Shared, request: &ConnectRequest) -> Result<Socket, String> {
+async fn open_local(shared: &Shared, request: &ConnectRequest) -> Result<Socket, DialError> {
     let table = shared.table();
-    let gone = || "the instance does not run".to_owned();
-    let name = request.target.as_ref().ok_or_else(gone)?;
-    let (route, instance) = table.instance(name).filter(|(_, it)| table.is_local(it)).ok_or_else(gone)?;
+    let name = request.target.as_ref().ok_or(DialError::NotRunning)?;
+    let (route, instance) =
+        table.instance(name).filter(|(_, it)| table.is_local(it)).ok_or(DialError::NotRunning)?;
     let target = match request.caller {
         Some(_) => request.port,
-        None => *instance.published.get(&request.port).ok_or_else(gone)?,
+        None => *instance.published.get(&request.port).ok_or(DialError::NotRunning)?,
     };
     let deadline = Instant::now() + ACCEPT_WITHIN;
     if instance.has_own_network {
-        let container =
-            shared.containers.borrow().of_task(&route.service.framework, &name.task).ok_or_else(gone)?;
+        let container = shared
+            .containers
+            .borrow()
+            .of_task(&route.service.framework, &name.task)
+            .ok_or(DialError::NotRunning)?;
         let socket = dial(None, container.ip, target, deadline).await?;
-        return if container.is_running() { Ok(socket) } else { Err(gone()) };
+        return if container.is_running() { Ok(socket) } else { Err(DialError::NotRunning) };
     }
     // Any other port belongs to another program on the agent.
-    let port =
-        *instance.host_ports.get(&target).ok_or_else(|| format!("the service has no port {target}"))?;
+    let port = *instance.host_ports.get(&target).ok_or(DialError::UnknownPort(target))?;
     // Many programs trust connections from the loopback address, so the source is always the machine's own.
-    let own = shared.config().ok_or_else(gone)?.own_ip;
+    let own = shared.config().ok_or(DialError::NotRunning)?.own_ip;
     match dial(Some(own), own, port, deadline).await {
         Err(first) if own.is_ipv4() => {
             dial(Some(own), Ipv4Addr::LOCALHOST.into(), port, deadline).await.or(Err(first))
@@ -299,8 +366,8 @@ async fn open_local(shared: &Shared, request: &ConnectRequest) -> Result<Socket,
     }
 }
 
-async fn dial(source: Option<IpAddr>, ip: IpAddr, port: u32, deadline: Instant) -> Result<Socket, String> {
-    let address = SocketAddr::new(ip, u16::try_from(port).map_err(|error| error.to_string())?);
+async fn dial(source: Option<IpAddr>, ip: IpAddr, port: u32, deadline: Instant) -> Result<Socket, DialError> {
+    let address = SocketAddr::new(ip, u16::try_from(port).map_err(DialError::PortOutOfRange)?);
     let connect = async {
         let socket = if ip.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
         // The kernel chooses this source for its own address, and then also chooses the port faster.
@@ -311,7 +378,5 @@ async fn dial(source: Option<IpAddr>, ip: IpAddr, port: u32, deadline: Instant) 
         }
         Socket::new(timeout_at(deadline, socket.connect(address)).await??)
     };
-    connect
-        .await
-        .map_err(|error| format!("the instance at {address} does not accept the connection: {error}"))
+    connect.await.map_err(|error| DialError::NotAccepted { address, error })
 }

@@ -85,7 +85,7 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener, port: u16, clients: 
                     return Box::pin(connections::from_peer(&shared, stream, source.ip())).await;
                 }
             };
-            served.unwrap_or_else(|failure| shared.record_failure(failure));
+            served.unwrap_or_else(|failure| shared.record_failure(failure.to_string()));
         });
     }
 }
@@ -178,7 +178,7 @@ pub(crate) async fn keep_names(shared: &Arc<Shared>) -> Infallible {
             // A container that starts without names never gets them, so a single failure does not count.
             Err(_) if failures == 0 => failures += 1,
             Err(error) => {
-                report_names_fault(shared, error);
+                report_names_fault(shared, error.to_string());
                 sleep(RULE_INTERVAL).await;
             }
         }

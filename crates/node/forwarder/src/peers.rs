@@ -45,6 +45,16 @@ const REPORT_AFTER: Duration = Duration::from_secs(15);
 /// Maximum number of remembered addresses of calling agents. With more, all are forgotten.
 const CALLERS_MAX: usize = 20_000;
 
+/// Reason why the forwarder of another agent gives no stream.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PeerError {
+    #[error("cannot reach the forwarder at {address}: {error}")]
+    Unreachable { address: String, error: io::Error },
+    /// Contains the message from the peer's reply.
+    #[error("{0}")]
+    Refused(String),
+}
+
 #[derive(Default)]
 pub(crate) struct Peers {
     /// The last result for each agent, by its id.
@@ -111,14 +121,13 @@ pub(crate) async fn connect(
     shared: &Shared,
     instance: &Instance,
     request: &ConnectRequest,
-) -> Result<End, String> {
+) -> Result<End, PeerError> {
     let answer = timeout(ANSWER_WITHIN, exchange(shared, instance, request)).await;
     let answer = answer.unwrap_or_else(|_| Err(io::Error::other("no answer")));
-    let answer =
-        answer.map_err(|error| format!("cannot reach the forwarder at {}: {error}", instance.address));
-    shared.peers.record(&instance.agent, answer.as_ref().err().cloned());
+    let answer = answer.map_err(|error| PeerError::Unreachable { address: instance.address.clone(), error });
+    shared.peers.record(&instance.agent, answer.as_ref().err().map(PeerError::to_string));
     let (stream, reply) = answer?;
-    if reply.error.is_empty() { Ok(stream) } else { Err(reply.error) }
+    if reply.error.is_empty() { Ok(stream) } else { Err(PeerError::Refused(reply.error)) }
 }
 
 async fn exchange(

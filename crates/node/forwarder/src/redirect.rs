@@ -4,6 +4,7 @@
 //! the subnet that running containers have in their `/etc/hosts`.
 
 use std::{
+    io,
     net::Ipv4Addr,
     path::{Path, PathBuf},
     process::Stdio,
@@ -16,6 +17,29 @@ const FOLDERS: [&str; 4] = ["/usr/sbin", "/sbin", "/usr/bin", "/usr/local/sbin"]
 /// Maximum time for a run of `nft`.
 const NFT_WITHIN: Duration = Duration::from_secs(10);
 const TABLE_PREFIX: &str = "mesarch_";
+
+/// Reason why a run of `nft` has failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NftError {
+    #[error("{0}")]
+    Unavailable(&'static str),
+    #[error("nft does not answer")]
+    Timeout,
+    #[error("cannot run nft: {0}")]
+    Spawn(io::Error),
+    /// Contains the first line of the error output, or else the exit status.
+    #[error("nft: {0}")]
+    Failed(String),
+}
+
+/// Reason why the rule cannot be installed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum InstallError {
+    #[error("other agents on this machine use all of 198.18.0.0/16")]
+    NoFreeSubnet,
+    #[error(transparent)]
+    Nft(#[from] NftError),
+}
 
 /// The address of the name at this position in a container's list.
 pub(crate) fn address(subnet: u8, position: usize) -> Option<Ipv4Addr> {
@@ -46,14 +70,14 @@ fn program() -> Result<PathBuf, &'static str> {
 }
 
 /// Runs commands as one transaction, and returns their output.
-async fn nft(commands: &str) -> Result<String, String> {
-    let mut command = Command::new(program()?);
+async fn nft(commands: &str) -> Result<String, NftError> {
+    let mut command = Command::new(program().map_err(NftError::Unavailable)?);
     command.arg(commands).stdin(Stdio::null()).kill_on_drop(true);
-    let output = timeout(NFT_WITHIN, command.output()).await.map_err(|_| "nft does not answer")?;
-    let output = output.map_err(|error| format!("cannot run nft: {error}"))?;
+    let output = timeout(NFT_WITHIN, command.output()).await.map_err(|_| NftError::Timeout)?;
+    let output = output.map_err(NftError::Spawn)?;
     if !output.status.success() {
         let reason = String::from_utf8_lossy(&output.stderr).lines().next().map(str::to_owned);
-        return Err(format!("nft: {}", reason.unwrap_or_else(|| output.status.to_string())));
+        return Err(NftError::Failed(reason.unwrap_or_else(|| output.status.to_string())));
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
@@ -71,7 +95,7 @@ impl Redirect {
     }
 
     /// Returns the subnets of all agents on this machine, and that of this one.
-    async fn subnets(&self) -> Result<(Vec<u8>, Option<u8>), String> {
+    async fn subnets(&self) -> Result<(Vec<u8>, Option<u8>), NftError> {
         let chains = nft("list chains ip").await?;
         let mut all = Vec::new();
         let mut own = None;
@@ -90,11 +114,11 @@ impl Redirect {
     }
 
     /// Adds or replaces the rule, and returns its subnet. Fails if another agent takes the same subnet at the same time.
-    pub(crate) async fn install(&mut self, port: u16) -> Result<u8, String> {
+    pub(crate) async fn install(&mut self, port: u16) -> Result<u8, InstallError> {
         let (taken, own) = self.subnets().await?;
         let free =
             (0..=u8::MAX).map(|offset| self.subnet.wrapping_add(offset)).find(|it| !taken.contains(it));
-        let subnet = own.or(free).ok_or("other agents on this machine use all of 198.18.0.0/16")?;
+        let subnet = own.or(free).ok_or(InstallError::NoFreeSubnet)?;
         let table = format!("ip {TABLE_PREFIX}{subnet}");
         let chain = &self.chain;
         let claim = if own.is_some() { "flush" } else { "create" };
@@ -115,7 +139,7 @@ impl Redirect {
     }
 
     /// Removes the rule, also one that a crashed forwarder has left.
-    pub(crate) async fn remove(&self) -> Result<(), String> {
+    pub(crate) async fn remove(&self) -> Result<(), NftError> {
         let (_, Some(subnet)) = self.subnets().await? else { return Ok(()) };
         nft(&format!("delete table ip {TABLE_PREFIX}{subnet}")).await.map(drop)
     }
