@@ -177,9 +177,9 @@ impl EligibilityContext<'_> {
         if agent.away && !knows(FrameworkCapability::RegionAware) {
             return Err(Refusal::OtherRegion);
         }
-        let too_old = !agent.multi_role && knows(FrameworkCapability::MultiRole)
-            || !agent.hierarchical_role && role.parent().is_some();
-        if too_old {
+        let lacks_multi_role = !agent.multi_role && knows(FrameworkCapability::MultiRole);
+        let lacks_hierarchical_role = !agent.hierarchical_role && role.parent().is_some();
+        if lacks_multi_role || lacks_hierarchical_role {
             return Err(Refusal::AgentTooOld);
         }
         let excludes = |constraints: &Constraints| {

@@ -87,9 +87,11 @@ impl FrameworkView {
 /// resources each require a capability.
 pub fn can_handle(capabilities: FrameworkCapabilities, resource: &Resource) -> bool {
     let has = |one| capabilities.has(one);
-    (!resource.shared || has(FrameworkCapability::SharedResources))
-        && (!resource.revocable || has(FrameworkCapability::RevocableResources))
-        && (resource.reservations.len() < 2 || has(FrameworkCapability::ReservationRefinement))
+    let handles_sharing = !resource.shared || has(FrameworkCapability::SharedResources);
+    let handles_revocation = !resource.revocable || has(FrameworkCapability::RevocableResources);
+    let handles_refinement =
+        resource.reservations.len() < 2 || has(FrameworkCapability::ReservationRefinement);
+    handles_sharing && handles_revocation && handles_refinement
 }
 
 /// Returns true if `offered` is large enough for an offer: it contains at least one of the `alternatives`, or there are

@@ -169,7 +169,8 @@ pub(super) fn render_with_expendable(
         columns = with_fitting_expendable(&columns, screen, expendable);
     }
     let has_titles = heads.iter().any(|(title, _)| !title.is_empty());
-    if !fit(&mut columns, screen, TIGHT) && screen.is_terminal && has_titles && !rows.is_empty() {
+    let can_show_blocks = screen.is_terminal && has_titles && !rows.is_empty();
+    if !fit(&mut columns, screen, TIGHT) && can_show_blocks {
         return rows.iter().map(|row| block(screen, heads, row)).collect::<Vec<_>>().join("\n");
     }
     let titles = has_titles.then(|| format_row(screen, &columns, columns.iter().map(|column| column.title)));

@@ -125,7 +125,8 @@ impl Relays {
         let is_loopback = address.starts_with("localhost:")
             || address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback());
         let reached = self.0.lock();
-        (reached.is_network_remote || reached.is_loopback_remote && is_loopback) && !reached.contains(address)
+        let is_in_remote_network = reached.is_network_remote || reached.is_loopback_remote && is_loopback;
+        is_in_remote_network && !reached.contains(address)
     }
 
     fn reached(&self, master: &str) {

@@ -57,11 +57,10 @@ fn is_kill_of(record: &AuditRecord, row: &TaskRow) -> bool {
         .strip_prefix(row.task.framework.as_str())
         .and_then(|rest| rest.strip_prefix(" (")?.strip_suffix(')'));
     let launched = CommandStamp { index: row.task.launch.index, ..CommandStamp::default() }.epoch();
-    record.action == "kill_task"
-        && (row.state.is_terminal() || row.task.kill.is_some())
-        && record.epoch > launched
-        && row.ended().is_none_or(|end| record.at <= end)
-        && ids.is_some_and(|ids| format!(", {ids}, ").contains(&format!(", {}, ", row.id())))
+    let may_be_killed = row.state.is_terminal() || row.task.kill.is_some();
+    let is_during_launch = || record.epoch > launched && row.ended().is_none_or(|end| record.at <= end);
+    let names_task = || ids.is_some_and(|ids| format!(", {ids}, ").contains(&format!(", {}, ", row.id())));
+    record.action == "kill_task" && may_be_killed && is_during_launch() && names_task()
 }
 
 fn check(request: &EventsRequest) -> Result<(), QueryError> {

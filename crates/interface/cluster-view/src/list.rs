@@ -174,12 +174,17 @@ impl View {
             (None, Some(framework)) => self.tasks_of(framework).iter().collect(),
             (None, None) => self.tasks.iter().collect(),
         };
-        let matching = candidates.into_iter().filter(|row| {
+        let matches_framework = |row: &TaskRow| {
             framework.is_none_or(|wanted| wanted.tasks == self.frameworks[row.framework].tasks)
-                && (states.is_empty() || states.contains(&task_state(row.state)))
-                && (search.is_empty()
-                    || [row.id(), row.name(), self.host_of(row)].iter().any(|text| text.contains(search)))
-        });
+        };
+        let matches_state = |row: &TaskRow| states.is_empty() || states.contains(&task_state(row.state));
+        let matches_search = |row: &TaskRow| {
+            search.is_empty()
+                || [row.id(), row.name(), self.host_of(row)].iter().any(|text| text.contains(search))
+        };
+        let matching = candidates
+            .into_iter()
+            .filter(|row| matches_framework(row) && matches_state(row) && matches_search(row));
         let hides_ended = states.is_empty() && !request.all;
         let (hidden, rows): (Vec<_>, Vec<_>) =
             matching.partition(|row| hides_ended && row.state.is_terminal());

@@ -106,8 +106,9 @@ impl View {
         let has_port = name.contains(':');
         let is_named = |row: &AgentRow| {
             let spec = &row.agent.spec;
-            spec.hostname.eq_ignore_ascii_case(name)
-                || has_port && (row.address() == name || format!("{}:{}", spec.hostname, spec.port) == name)
+            let matches_address =
+                || row.address() == name || format!("{}:{}", spec.hostname, spec.port) == name;
+            spec.hostname.eq_ignore_ascii_case(name) || has_port && matches_address()
         };
         first_matches(
             &self.agents,
@@ -163,9 +164,9 @@ impl View {
             None => &self.tasks[..],
         };
         let hash = prefix_hash(name);
-        let is_named = |row: &TaskRow| {
-            row.id_hash == hash && row.id() == name || row.name_hash == hash && row.name() == name
-        };
+        let matches_id = |row: &TaskRow| row.id_hash == hash && row.id() == name;
+        let matches_name = |row: &TaskRow| row.name_hash == hash && row.name() == name;
+        let is_named = |row: &TaskRow| matches_id(row) || matches_name(row);
         let prefixes = self.id_prefixes(name);
         let has_prefix = |row: &TaskRow| prefixes.iter().any(|prefix| row.id().starts_with(prefix));
         let mut found = first_matches(rows, &[&is_named, &has_prefix]);

@@ -141,7 +141,8 @@ impl Status {
     /// Adopts what Raft does not know: the end of the leader's process, or a later leader while Raft waits for the disk.
     pub(crate) fn follow(&mut self, leadership: &RaftLeadership) {
         let leads = self.role == Role::Leader;
-        if leadership.is_self || leadership.term < self.term || (leads && leadership.term == self.term) {
+        let is_stale = leadership.term < self.term || (leads && leadership.term == self.term);
+        if leadership.is_self || is_stale {
             return;
         }
         (self.term, self.leader) = (leadership.term, leadership.leader.as_ref().map(|(node, _)| *node));

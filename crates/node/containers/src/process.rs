@@ -434,7 +434,8 @@ pub fn adopt_orphans() -> impl Future<Output = ()> {
     let own = own.as_raw_nonzero().get();
     // Processes that were started here lead a process group of this session. Others wait for those.
     let is_adopted = move |pid: i32, stat: &Stat| {
-        stat.parent == own && !stat.is_alive() && !(stat.session == own && stat.group == pid)
+        let was_started_here = stat.session == own && stat.group == pid;
+        stat.parent == own && !stat.is_alive() && !was_started_here
     };
     async move {
         loop {

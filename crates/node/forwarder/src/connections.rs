@@ -320,9 +320,8 @@ fn candidates(
     let all =
         routes.into_iter().flat_map(|(service, route)| route.instances.iter().map(move |it| (service, it)));
     let mut usable = Vec::from_iter(all.filter(|(_, (_, instance))| {
-        instance.state() != State::Caller
-            && !table.gone_agents.contains(&instance.agent)
-            && (named.is_some() || instance.published.contains_key(&request.port))
+        let serves_port = named.is_some() || instance.published.contains_key(&request.port);
+        instance.state() != State::Caller && !table.gone_agents.contains(&instance.agent) && serves_port
     }));
     let random = RandomState::new();
     usable.sort_by_cached_key(|(_, (task, instance))| {

@@ -53,16 +53,17 @@ pub fn is_baseline_docker(container: &ContainerInfo, task: &TaskInfo) -> bool {
     };
     // Docker follows links in the paths of volumes, even inside the sandbox, where another task can replace them.
     // Files come from a directory of the agent, and no other task can change a path in the container.
-    container.volumes.iter().all(crate::secrets::is_file)
-        && task.command.iter().all(|command| command.uris.is_empty())
-        && task
-            .resources
-            .iter()
-            .filter_map(|resource| resource.disk.as_ref())
-            .all(|disk| disk.persistence.is_none() && disk.volume.is_none())
-        && container.rlimit_info.is_none()
-        && docker.volume_driver.is_none()
-        && !docker.privileged()
-        && [Network::Bridge, Network::None].iter().any(|network| docker.network == Some(*network as i32))
-        && docker.parameters.iter().all(|parameter| BASELINE_PARAMETERS.contains(&parameter.key.as_str()))
+    let mounts_only_files = container.volumes.iter().all(crate::secrets::is_file);
+    let fetches_nothing = task.command.iter().all(|command| command.uris.is_empty());
+    let mut disks = task.resources.iter().filter_map(|resource| resource.disk.as_ref());
+    let has_only_plain_disks = disks.all(|disk| disk.persistence.is_none() && disk.volume.is_none());
+    let shares_no_files = mounts_only_files && fetches_nothing && has_only_plain_disks;
+
+    let is_unprivileged =
+        container.rlimit_info.is_none() && docker.volume_driver.is_none() && !docker.privileged();
+    let has_own_network =
+        [Network::Bridge, Network::None].iter().any(|network| docker.network == Some(*network as i32));
+    let has_baseline_parameters =
+        docker.parameters.iter().all(|parameter| BASELINE_PARAMETERS.contains(&parameter.key.as_str()));
+    shares_no_files && is_unprivileged && has_own_network && has_baseline_parameters
 }

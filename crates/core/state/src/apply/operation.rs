@@ -316,7 +316,8 @@ fn check_able(agent: &Agent, feedback: bool, conversion: &Conversion) -> Result<
     let volumes = matches!(conversion, Conversion::Create(_) | Conversion::Destroy(_));
     let resizes = matches!(conversion, Conversion::Grow { .. } | Conversion::Shrink { .. });
     let has = |capability| agent.spec.capabilities.has(capability);
-    if (feedback || volumes || resizes) && !has(AgentCapability::AgentOperationFeedback) {
+    let needs_feedback = feedback || volumes || resizes;
+    if needs_feedback && !has(AgentCapability::AgentOperationFeedback) {
         return Err("the agent does not have AGENT_OPERATION_FEEDBACK".into());
     }
     if resizes && !has(AgentCapability::ResizeVolume) {

@@ -290,12 +290,10 @@ async fn wait_for_ends(operator: &Operator, arguments: &Arguments, mut waiting: 
             operator.list_all(&request).await.context("the kills are stored, but their result is unknown")?;
         let by_launch: BTreeMap<&str, &Task> = found.tasks.iter().map(|task| (&*task.launch, task)).collect();
         // A connected run launches tasks until the first one is killed.
+        let may_launch_more = framework.is_run && !framework.is_stack;
         let is_new = |task: &&Task| {
-            framework.is_run
-                && !framework.is_stack
-                && arguments.tasks.contains(&task.name)
-                && !has_ended(task)
-                && waiting.iter().all(|known| known.launch != task.launch)
+            let must_stop = may_launch_more && arguments.tasks.contains(&task.name) && !has_ended(task);
+            must_stop && waiting.iter().all(|known| known.launch != task.launch)
         };
         let mut live: Vec<Task> = found.tasks.iter().filter(is_new).cloned().collect();
         kill(operator, &live, arguments.grace_period).await?;

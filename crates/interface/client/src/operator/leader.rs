@@ -93,11 +93,10 @@ impl Operator {
             let is_broken = status.source().is_some();
             let error = OperatorError::of_status(&leader, &status);
             let had_no_effect = matches!(error.code(), Some(ErrorCode::NoLeader | ErrorCode::NotLeader));
+            let may_retry = had_no_effect || is_broken && delivery == Delivery::Repeatable;
             match status.metadata().get("mesarch-leader").and_then(|value| value.to_str().ok()) {
                 Some(other) => (leader, redirects) = (other.to_owned(), redirects + 1),
-                None if (had_no_effect || is_broken && delivery == Delivery::Repeatable)
-                    && Instant::now() < deadline =>
-                {
+                None if may_retry && Instant::now() < deadline => {
                     sleep(RECONNECT_PAUSE).await;
                     leader = self.leader().await?;
                 }

@@ -46,12 +46,11 @@ impl Report {
 
     /// Returns true if this report has a later term, adds the leader of the same term, or has a new list of members.
     fn says_more_than(&self, known: &Self) -> bool {
-        let names_it = known.leader.is_empty() && !self.leader.is_empty();
-        let lists_others =
-            self.term == known.term && self.masters != known.masters && !self.masters.is_empty();
-        self.term > known.term
-            || (self.term == known.term && names_it)
-            || (lists_others && self.leader == known.leader)
+        let is_same_term = self.term == known.term;
+        let adds_leader = is_same_term && known.leader.is_empty() && !self.leader.is_empty();
+        let lists_others = self.masters != known.masters && !self.masters.is_empty();
+        let changes_members = is_same_term && lists_others && self.leader == known.leader;
+        self.term > known.term || adds_leader || changes_members
     }
 
     /// Returns the new leader if the session must change to it.

@@ -252,9 +252,8 @@ impl View {
             let first_status = self.state.task(&stack.framework, id).and_then(|task| task.statuses.first());
             let is_old =
                 first_status.is_some_and(|first| self.built.0.saturating_sub(first.at.0) > policy.deadline.0);
-            !instance.is_reachable
-                || instance.is_healthy == Some(false)
-                || is_old && instance.retirement.is_none()
+            let is_overdue = is_old && instance.retirement.is_none();
+            !instance.is_reachable || instance.is_healthy == Some(false) || is_overdue
         };
         let is_paused = (stack.pause.is_some() || self.is_leader_full) && instances.is_empty();
         is_crashing || is_blocked || is_paused || instances.iter().any(is_broken)

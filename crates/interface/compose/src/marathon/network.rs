@@ -140,6 +140,8 @@ impl<'a> App<'a, '_> {
             let Some(value) = labels.take(key).scalar() else { continue };
             let setting = key.strip_prefix("HAPROXY_").and_then(|rest| rest.split_once('_'));
             let setting = setting.and_then(|(index, name)| Some((index.parse::<usize>().ok()?, name)));
+            let is_routing_label =
+                has_routers && (key.starts_with("traefik.http.") || *key == "traefik.enable");
             match setting.filter(|(index, _)| *index < self.ports.len()) {
                 Some((index, "VHOST")) => self.router(index, field, &labels.field.value[format!("HAPROXY_{index}_PATH")]),
                 Some((index, "PATH")) if labels.field.value.get(format!("HAPROXY_{index}_VHOST")).is_some() => {}
@@ -150,7 +152,7 @@ impl<'a> App<'a, '_> {
                 Some((index, "ENABLED")) if value.eq_ignore_ascii_case("false") => disabled.push(index),
                 _ if *key == "HAPROXY_GROUP" => field.dropped("there are no groups of load balancers; restrict internal ports and hosts with a firewall"),
                 _ if key.starts_with("HAPROXY_") => field.dropped("configure this in Traefik"),
-                _ if key.starts_with("traefik.") && !(has_routers && (key.starts_with("traefik.http.") || *key == "traefik.enable")) => {
+                _ if key.starts_with("traefik.") && !is_routing_label => {
                     field.dropped("write `traefik.enable`, a `traefik.http.routers` rule and a `traefik.http.services` port");
                 }
                 _ => self.service["deploy"]["labels"][*key] = value.into(),

@@ -50,11 +50,10 @@ fn quote(text: &str) -> String {
     let is_printable = |letter: char| matches!(letter, ' '..='~') || letter.is_alphanumeric();
     let is_word = |text: &str| text.starts_with(|letter: char| letter.is_ascii_alphabetic() || letter == '/');
     let is_amount = text.strip_suffix(['s', 'M']).is_some_and(|number| number.parse::<u32>().is_ok());
-    let is_plain = (is_word(text) || is_word(text.trim_start_matches('-')) || is_amount)
-        && !KEYWORDS.contains(&text.to_lowercase().as_str())
-        && !text.ends_with([' ', ':'])
-        && !text.contains(": ")
-        && !text.contains(" #");
+    let starts_as_text = is_word(text) || is_word(text.trim_start_matches('-')) || is_amount;
+    let is_keyword = KEYWORDS.contains(&text.to_lowercase().as_str());
+    let has_yaml_syntax = text.ends_with([' ', ':']) || text.contains(": ") || text.contains(" #");
+    let is_plain = starts_as_text && !is_keyword && !has_yaml_syntax;
     if text.chars().all(is_printable) {
         if is_plain {
             return text.to_owned();

@@ -98,9 +98,9 @@ impl PageContext {
         let is_wanted = |record: &&AuditRecord| {
             let AuditRecord { origin, action, object, before, after, .. } = record;
             let texts = [&origin.principal, &origin.address, &origin.request, action, object, before, after];
-            (who.is_empty() || author(record) == who)
-                && (kind.is_empty() || action == kind)
-                && texts.iter().any(|text| search.matches(text))
+            let matches_author = who.is_empty() || author(record) == who;
+            let matches_kind = kind.is_empty() || action == kind;
+            matches_author && matches_kind && texts.iter().any(|text| search.matches(text))
         };
         let page = list.page(self.audit_records().filter(is_wanted).collect());
         let authors: BTreeSet<_> = self.audit_records().map(author).collect();

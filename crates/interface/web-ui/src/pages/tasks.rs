@@ -101,12 +101,17 @@ impl PageContext {
             view.find_agent(agent).ok().map_or(view.full_id(agent), |row| row.agent.id.to_string());
         let is_wanted = |row: &&TaskRow| {
             let task = &row.task;
-            (agent.is_empty() || agent_id == task.agent.as_str())
-                && (role.is_empty()
+            let matches_agent = agent.is_empty() || agent_id == task.agent.as_str();
+            let matches_role = || {
+                role.is_empty()
                     || task.role.as_str() == role
-                    || task.role.ancestors().any(|it| it == role))
-                && (task_matches(row, search)
-                    || row.state.is_terminal() && search.matches(&reports::last_message(task)))
+                    || task.role.ancestors().any(|ancestor| ancestor == role)
+            };
+            let matches_search = || {
+                task_matches(row, search)
+                    || row.state.is_terminal() && search.matches(&reports::last_message(task))
+            };
+            matches_agent && matches_role() && matches_search()
         };
         rows.iter().filter(is_wanted).collect()
     }

@@ -28,9 +28,8 @@ fn known_address(work_dir: &Path, note: &Path) -> Option<SocketAddr> {
 /// Returns true if connections to `known` reach a socket that listens at `listening`.
 fn is_served(known: SocketAddr, listening: SocketAddr) -> bool {
     // Only addresses of this machine can be bound.
-    known.port() == listening.port()
-        && (known.ip() == listening.ip()
-            || listening.ip().is_unspecified() && crate::agent_info::is_local(known.ip()))
+    let is_served_by_wildcard = || listening.ip().is_unspecified() && crate::agent_info::is_local(known.ip());
+    known.port() == listening.port() && (known.ip() == listening.ip() || is_served_by_wildcard())
 }
 
 #[cfg(test)]

@@ -149,8 +149,8 @@ impl LeaderFinder {
             && self.statuses.iter().all(|status| {
                 let status = status.borrow();
                 let was_given = self.given.iter().any(|given| **given == **status.master());
-                (status.answers() || !was_given)
-                    && (status.leads.is_none() || is_foreign(&self.foreign, &status))
+                let is_missing = was_given && !status.answers();
+                !is_missing && (status.leads.is_none() || is_foreign(&self.foreign, &status))
             });
         self.lost_since = self.lost_since.or_else(|| Some(Instant::now())).filter(|_| is_lost);
         self.lost_since.is_some_and(|since| since.elapsed() >= LOST_FOR)

@@ -133,7 +133,8 @@ impl MasterStatus {
     /// Returns true if the address is none of a member, and leads to a follower. Behind a load balancer, only a new connection
     /// reaches the next leader.
     fn may_lead_elsewhere(&self) -> bool {
-        self.answers() && self.leads.is_none() && !self.membership.1.is_empty() && !self.is_member()
+        let is_follower = self.answers() && self.leads.is_none();
+        is_follower && !self.membership.1.is_empty() && !self.is_member()
     }
 
     fn is_member(&self) -> bool {
@@ -218,9 +219,9 @@ fn missed(mut all: Vec<MasterStatus>, term: u64, leader: &Arc<str>) -> Vec<Maste
         |status: &MasterStatus| if leader.is_empty() { status.is_member() } else { status.master == *leader };
     let is_direct = all.iter().any(|status| status.answers() && may_be_leader(status));
     all.retain(|status| {
-        !status.answers()
-            || (status.master == *leader && status.membership.0 < term)
-            || (!is_direct && status.may_lead_elsewhere())
+        let is_delayed_leader = status.master == *leader && status.membership.0 < term;
+        let may_hide_leader = !is_direct && status.may_lead_elsewhere();
+        !status.answers() || is_delayed_leader || may_hide_leader
     });
     all
 }

@@ -53,10 +53,10 @@ impl Rule {
     fn applies(&self) -> bool {
         let has = |capability: &String| CAPABILITIES.contains(&capability.as_str());
         let is_here = |list: &[String]| list.iter().any(|architecture| architecture == ARCHITECTURE);
-        (self.includes.arches.is_empty() || is_here(&self.includes.arches))
-            && !is_here(&self.excludes.arches)
-            && self.includes.caps.iter().all(has)
-            && !self.excludes.caps.iter().any(has)
+        let includes_architecture = self.includes.arches.is_empty() || is_here(&self.includes.arches);
+        let is_included = includes_architecture && self.includes.caps.iter().all(has);
+        let is_excluded = is_here(&self.excludes.arches) || self.excludes.caps.iter().any(has);
+        is_included && !is_excluded
     }
 }
 

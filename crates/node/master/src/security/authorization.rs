@@ -407,11 +407,11 @@ fn is_privileged(container: &ContainerInfo) -> bool {
         use r_limit_info::r_limit::Type::{RlmtMemlock, RlmtNice, RlmtRtprio};
         matches!(limit.r#type(), RlmtMemlock | RlmtNice | RlmtRtprio)
     };
-    container.rlimit_info.iter().flat_map(|info| &info.rlimits).any(raises_limit)
-        || container.r#type == container_info::Type::Docker as i32
-        || container.docker.is_some()
-        || container.volumes.iter().any(has_host_path)
-        // `runc` creates mount points as root, at paths that another task of the user can change meanwhile.
-        // Files alone are mounted before these paths exist.
-        || (images(container).next().is_some() && !container.volumes.iter().all(is_file))
+    let raises_limits = container.rlimit_info.iter().flat_map(|info| &info.rlimits).any(raises_limit);
+    let uses_docker = container.r#type == container_info::Type::Docker as i32 || container.docker.is_some();
+    // `runc` creates mount points as root, at paths that another task of the user can change meanwhile.
+    // Files alone are mounted before these paths exist.
+    let creates_mount_points = images(container).next().is_some() && !container.volumes.iter().all(is_file);
+    let has_unsafe_volume = container.volumes.iter().any(has_host_path) || creates_mount_points;
+    raises_limits || uses_docker || has_unsafe_volume
 }

@@ -87,8 +87,9 @@ fn value_from_v1(resource: &v1::Resource) -> Result<Value, InvalidResource> {
 
 fn scalar_from_v1(resource: &v1::Resource, amount: f64) -> Result<Scalar, InvalidResource> {
     let name = || resource.name.clone();
+    let is_rounded_to_zero = |scalar: Scalar| scalar.is_zero() && amount != 0.0;
     let scalar = Scalar::from_f64(amount)
-        .filter(|scalar| *scalar >= Scalar::ZERO && amount >= 0.0 && (!scalar.is_zero() || amount == 0.0))
+        .filter(|scalar| *scalar >= Scalar::ZERO && amount >= 0.0 && !is_rounded_to_zero(*scalar))
         .ok_or_else(|| InvalidResource::Scalar { name: name() })?;
     if resource.name == "gpus" && scalar.thousandths() % 1000 != 0 {
         return Err(InvalidResource::Fraction { name: name() });

@@ -275,11 +275,10 @@ impl Stack {
         let is_job = instance.slot.run > 0;
         let retirement = instance.retirement.map(|(reason, _)| reason);
         let was_unhealthy = retirement == Some(StopReason::Unhealthy);
+        let has_failed_check = was_unhealthy || retirement == Some(StopReason::StartDeadline);
         // An unreachable instance of a service has usually been replaced long ago.
-        let counts = is_job
-            || was_unhealthy
-            || retirement == Some(StopReason::StartDeadline)
-            || (retirement.is_none() && instance.is_reachable);
+        let is_unplanned_end = retirement.is_none() && instance.is_reachable;
+        let counts = is_job || has_failed_check || is_unplanned_end;
         let Some((slot, spec)) = service.slot_mut(instance.slot).filter(|_| counts).zip(spec) else {
             return Some((EventKind::Ended, "stopped".to_owned()));
         };
@@ -320,7 +319,8 @@ impl Service {
         let slot = self.slot_mut(instance.slot)?;
         // A successor that exits before it is stable must not end a service that works.
         let is_successor = has_predecessor || slot.is_updating;
-        if is_exit && (is_job || (spec.restart.only_on_failure && is_current && !is_successor)) {
+        let may_complete_service = spec.restart.only_on_failure && is_current && !is_successor;
+        if is_exit && (is_job || may_complete_service) {
             slot.is_complete = true;
             return Some((EventKind::Ended, "succeeded".to_owned()));
         }
@@ -333,7 +333,8 @@ impl Service {
         // A lost agent or a kill by a user says nothing about the revision.
         let is_own_fault = instance.retirement.is_some()
             || matches!(state, TaskState::Failed | TaskState::Finished | TaskState::Error);
-        if is_own_fault && is_current && (slot.is_updating || slot.revision.is_none()) {
+        let is_in_rollout = slot.is_updating || slot.revision.is_none();
+        if is_own_fault && is_current && is_in_rollout {
             self.rollout.failures = self.rollout.failures.saturating_add(1);
         }
         Some((EventKind::Failed, format!("failed{times}: {message}")))

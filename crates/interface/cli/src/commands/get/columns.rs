@@ -61,8 +61,8 @@ pub(crate) fn show<T: Row>(rows: &[T], format: Format, screen: Screen, now: f64)
     }
     // A column that is empty in all rows, such as the reasons of running tasks, is left out.
     columns.retain(|column| {
-        (is_wide || !column.is_wide)
-            && (rows.is_empty() || rows.iter().any(|row| !(column.cell)(row, now).is_empty()))
+        let is_requested = is_wide || !column.is_wide;
+        is_requested && (rows.is_empty() || rows.iter().any(|row| !(column.cell)(row, now).is_empty()))
     });
     let cells = |row: &T| columns.iter().map(|column| (column.cell)(row, now)).collect();
     let titles: Vec<_> = columns.iter().map(|column| (column.title, column.style)).collect();

@@ -203,9 +203,10 @@ impl<'a> Run<'a> {
         // The TEARDOWN ends such a task when its agent returns.
         let may_leave = |task: &Task| self.is_ending() && task.state() == Some(TaskState::TaskUnreachable);
         let is_unreachable = |task: &Task| task.is_live() && may_leave(task);
-        let is_copied = self.copiers.is_empty() && self.session.is_empty()
-            || self.interrupted.is_some() && self.tasks.iter().any(is_unreachable);
-        !self.wants_offers() && is_copied && self.tasks.iter().all(|it| !it.is_live() || may_leave(it))
+        let is_copied = self.copiers.is_empty() && self.session.is_empty();
+        let abandons_output = self.interrupted.is_some() && self.tasks.iter().any(is_unreachable);
+        let is_output_done = is_copied || abandons_output;
+        !self.wants_offers() && is_output_done && self.tasks.iter().all(|it| !it.is_live() || may_leave(it))
     }
 
     async fn handle_events(&mut self, mut interrupted: oneshot::Receiver<Signal>) -> Result<()> {
@@ -397,10 +398,11 @@ impl<'a> Run<'a> {
         let task = &mut self.tasks[index];
         let was_uncertain =
             task.launch.as_mut().is_some_and(|launch| std::mem::take(&mut launch.is_uncertain));
-        // The launch never happened, or its offer was rescinded. The task needs another offer.
-        if was_uncertain && is_absent(status)
-            || status.state() == TaskState::TaskDropped && status.reason() == Reason::InvalidOffers
-        {
+        let was_never_launched = was_uncertain && is_absent(status);
+        let was_offer_rescinded =
+            status.state() == TaskState::TaskDropped && status.reason() == Reason::InvalidOffers;
+        if was_never_launched || was_offer_rescinded {
+            // The task needs another offer.
             (task.launch, task.status) = (None, None);
             return self.scheduler.calls().revive(&[]).await;
         }
@@ -419,10 +421,8 @@ impl<'a> Run<'a> {
             self.session_guard = None;
         }
         let is_interactive = self.arguments.task.is_interactive();
-        if is_killed
-            && !self.has_killed_waiting_task
-            && (is_interactive || status.reason() != Reason::AgentDraining)
-        {
+        let kill_stops_run = is_interactive || status.reason() != Reason::AgentDraining;
+        if is_killed && !self.has_killed_waiting_task && kill_stops_run {
             if self.wants_offers() {
                 self.arguments.report("a task was stopped, so the waiting tasks are not launched");
             }

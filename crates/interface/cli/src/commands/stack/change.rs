@@ -74,7 +74,8 @@ impl Request {
         let removed = first_few(with(service_plan::Change::Removed).map(|service| &service.name));
         let added = with(service_plan::Change::Added).count();
         let replaces_all = added >= definition.services.len();
-        if removed.is_empty() || !(replaces_all || self.is_name_implicit && added > 0) {
+        let may_be_other_application = replaces_all || self.is_name_implicit && added > 0;
+        if removed.is_empty() || !may_be_other_application {
             return Ok(());
         }
         let stack = &self.stack;

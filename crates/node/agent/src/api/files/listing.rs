@@ -95,10 +95,11 @@ fn size_from(size: u64, offset: u64) -> u64 {
 /// If the part ends within a UTF-8 character, the character is left to the next part, which starts where this text
 /// ends. Other invalid bytes are replaced.
 pub(crate) fn text(mut data: Vec<u8>, more_follows: bool) -> String {
+    let ends_within_character =
+        |error: std::str::Utf8Error| error.error_len().is_none() && error.valid_up_to() > 0;
     if let Err(error) = std::str::from_utf8(&data)
         && more_follows
-        && error.error_len().is_none()
-        && error.valid_up_to() > 0
+        && ends_within_character(error)
     {
         data.truncate(error.valid_up_to());
     }

@@ -55,7 +55,8 @@ enum Recovery {
 
 /// `is_awaited` is true if the driver's pid is that of a framework without a connection.
 fn recovery(is_awaited: bool, term: Term) -> Recovery {
-    if term.is_ending || is_awaited && term.is_repeated && term.age < DETECTION_TIME {
+    let is_detecting_repeated_term = is_awaited && term.is_repeated && term.age < DETECTION_TIME;
+    if term.is_ending || is_detecting_repeated_term {
         Recovery::Wait
     } else if is_awaited && !term.is_repeated && term.age < REPEAT_TERM_WITHIN {
         Recovery::RepeatTerm

@@ -128,9 +128,8 @@ pub(crate) fn proved_caller(client: &Client, credential: &[u8]) -> Option<Arc<Ca
 /// from the master's address to any machine.
 fn may_connect(target: IpAddr, source: IpAddr, permitted: &[IpNet]) -> bool {
     // A program on this machine connects from 127.0.0.1, whichever loopback address it listens at.
-    target == source
-        || target.is_loopback() && source.is_loopback()
-        || permitted.iter().any(|network| network.contains(&target))
+    let is_same_machine = target == source || target.is_loopback() && source.is_loopback();
+    is_same_machine || permitted.iter().any(|network| network.contains(&target))
 }
 
 /// Returns the pid under which a driver knows this master. The driver ignores all other senders.
