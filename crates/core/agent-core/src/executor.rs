@@ -35,7 +35,7 @@ const NOT_REGISTERED: (Reason, &str) =
     (Reason::ExecutorRegistrationTimeout, "The executor did not subscribe in time");
 const NOT_BACK: (Reason, &str) =
     (Reason::ExecutorReregistrationTimeout, "The executor did not reconnect after the agent's restart");
-const TERMINATED: (Reason, &str) = (Reason::ExecutorTerminated, "Executor terminated");
+const TERMINATED: &str = "Executor terminated";
 
 impl Agent {
     /// Starts an executor run. Its tasks must already be stored.
@@ -335,7 +335,7 @@ impl Agent {
             Some((reason, message)) => self.run_over(out, run, status, (reason, &message)),
             None => {
                 let message = describe(status);
-                self.run_over(out, run, status, (TERMINATED.0, &message));
+                self.run_over(out, run, status, (Reason::ExecutorTerminated, &message));
             }
         }
     }
@@ -451,8 +451,8 @@ pub(crate) fn owned((reason, message): (Reason, &str)) -> (Reason, Arc<str>) {
 fn describe(status: i32) -> String {
     let signal = status & 0x7f;
     match (status, signal) {
-        (..0, _) => TERMINATED.1.to_owned(),
-        (_, 0) => format!("{} (exited with status {})", TERMINATED.1, (status >> 8) & 0xff),
-        _ => format!("{} (ended by signal {signal})", TERMINATED.1),
+        (..0, _) => TERMINATED.to_owned(),
+        (_, 0) => format!("{TERMINATED} (exited with status {})", (status >> 8) & 0xff),
+        _ => format!("{TERMINATED} (ended by signal {signal})"),
     }
 }

@@ -238,9 +238,9 @@ impl Allocator {
     fn dirty_in_order(&self, run: &AllocationCycle) -> Vec<AgentIx> {
         let key = |number: u32| (mix(self.agents.salts[number as usize] ^ self.round), AgentIx(number));
         let mut keyed: Vec<(u64, AgentIx)> = self.agents.dirty.ones().map(key).collect();
-        let compare = |left: &(u64, AgentIx), right: &(u64, AgentIx)| {
-            let by_id = || self.agents.slots[left.1].id.cmp(&self.agents.slots[right.1].id);
-            left.0.cmp(&right.0).then_with(by_id)
+        let compare = |&(left_rank, left): &(u64, AgentIx), &(right_rank, right): &(u64, AgentIx)| {
+            let by_id = || self.agents.slots[left].id.cmp(&self.agents.slots[right].id);
+            left_rank.cmp(&right_rank).then_with(by_id)
         };
         let first = run.offers_max.saturating_mul(LOOKS_PER_OFFER).max(LOOKS_MIN);
         if first < keyed.len() {

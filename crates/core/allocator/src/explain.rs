@@ -266,10 +266,10 @@ impl Allocator {
         for slot in slots {
             let id = self.agents.slots[slot].id.clone();
             for reason in self.explain_agent(view, slot, now) {
-                let group = groups.entry(reason).or_insert_with(|| (0, id.clone()));
-                group.0 += 1;
-                if id < group.1 {
-                    group.1 = id.clone();
+                let (count, lowest_id) = groups.entry(reason).or_insert_with(|| (0, id.clone()));
+                *count += 1;
+                if id < *lowest_id {
+                    *lowest_id = id.clone();
                 }
             }
         }

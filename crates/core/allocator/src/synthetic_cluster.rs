@@ -69,12 +69,14 @@ impl Load {
     /// Records a plan as the state does: the resources are decoded from the log and share no memory with the plan.
     /// Within one log command, equal neighbouring resources share their memory.
     pub fn take(&mut self, plans: Vec<PlannedOffer>) {
-        let mut last = (Resources::default(), Resources::default());
+        let mut last_planned = Resources::default();
+        let mut last_decoded = Resources::default();
         let decoded = plans.into_iter().enumerate().map(|(number, plan)| {
-            if number % PIECE_OFFERS_MAX == 0 || plan.resources != last.0 {
-                last = (plan.resources.clone(), decoded(&plan.resources));
+            if number % PIECE_OFFERS_MAX == 0 || plan.resources != last_planned {
+                last_planned = plan.resources.clone();
+                last_decoded = decoded(&plan.resources);
             }
-            PlannedOffer { resources: last.1.clone(), ..plan }
+            PlannedOffer { resources: last_decoded.clone(), ..plan }
         });
         self.take_as_it_is(decoded.collect());
     }

@@ -54,7 +54,7 @@ impl Components {
                 false => update,
             })
             .map(|update| (known(context.state, &agent, &update), update))
-            .partition(|it| it.0.is_some());
+            .partition(|(effect, _)| effect.is_some());
         for effect in repeated.into_iter().filter_map(|(effect, _)| effect) {
             context.counters.updates_repeated += 1;
             self.effect(context, effect);

@@ -85,8 +85,9 @@ fn with_forgetting(
     listed: &[(FrameworkId, TaskId, LaunchId)],
     mut digest: SetHash,
 ) -> SetHash {
-    for (key, uuid) in agent.forgetting.iter().filter(|(key, _)| !listed.contains(key)) {
-        digest.insert(task_hash(&key.0, &key.1, key.2, Some(*uuid)));
+    for ((framework, task, launch), uuid) in agent.forgetting.iter().filter(|(key, _)| !listed.contains(key))
+    {
+        digest.insert(task_hash(framework, task, *launch, Some(*uuid)));
     }
     digest
 }

@@ -92,7 +92,7 @@ impl Timers {
 
     /// Removes and returns the earliest timer that is due.
     pub(crate) fn pop_due(&mut self, now: Millis) -> Option<Timer> {
-        let (when, _) = *self.queue.first_key_value()?.0;
+        let (&(when, _), _) = self.queue.first_key_value()?;
         if when > now {
             return None;
         }

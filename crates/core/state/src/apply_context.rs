@@ -129,8 +129,9 @@ impl<'a> ApplyContext<'a> {
             return;
         };
         change(known);
+        let (_, role) = holder;
         match known.ledger.hold(side, holder.clone(), resources) {
-            true => self.count_held(&holder.1, resources, Direction::In),
+            true => self.count_held(role, resources, Direction::In),
             false => self.rebuild_ledger(agent),
         }
     }
@@ -172,8 +173,9 @@ impl<'a> ApplyContext<'a> {
             return;
         };
         change(known);
+        let (_, role) = holder;
         match known.ledger.release(side, holder, resources) {
-            true => self.count_held(&holder.1, resources, Direction::Out),
+            true => self.count_held(role, resources, Direction::Out),
             false => self.rebuild_ledger(agent),
         }
     }
@@ -369,9 +371,10 @@ impl State {
 }
 
 fn holding(agent: &AgentId, holder: &Holder, resources: &Resources) -> Holding {
+    let (framework, role) = holder;
     Holding {
-        framework: holder.0.clone(),
-        role: holder.1.clone(),
+        framework: framework.clone(),
+        role: role.clone(),
         agent: agent.clone(),
         resources: resources.clone(),
     }

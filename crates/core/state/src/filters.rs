@@ -65,7 +65,8 @@ impl Filters {
         let key = self.same(&first, &filter.refused).unwrap_or_else(|| {
             let serial = self.next_serial;
             self.next_serial += 1;
-            (first.0, first.1, first.2, serial)
+            let (framework, role, agent, _) = first;
+            (framework, role, agent, serial)
         });
         let until = self.entries.get(&key).map_or(filter.until, |old| old.until.max(filter.until));
         self.remove(&key);
@@ -80,9 +81,12 @@ impl Filters {
     }
 
     fn same(&self, first: &FilterKey, refused: &Resources) -> Option<FilterKey> {
+        let (first_framework, first_role, first_agent, _) = first;
         self.entries
             .range(first.clone()..)
-            .take_while(|(key, _)| (&key.0, &key.1, &key.2) == (&first.0, &first.1, &first.2))
+            .take_while(|((framework, role, agent, _), _)| {
+                (framework, role, agent) == (first_framework, first_role, first_agent)
+            })
             .find(|(_, filter)| filter.refused == *refused)
             .map(|(key, _)| key.clone())
     }
@@ -113,7 +117,9 @@ impl Filters {
             .entries
             .range(first..)
             .map(|(key, _)| key)
-            .take_while(|key| key.0 == *framework && role.is_none_or(|role| key.1 == *role))
+            .take_while(|(owner, filtered_role, ..)| {
+                owner == framework && role.is_none_or(|role| filtered_role == role)
+            })
             .cloned()
             .collect();
         for key in &keys {
@@ -124,12 +130,8 @@ impl Filters {
     /// Filters that have not expired at `now`, ordered by framework, role and agent.
     pub(crate) fn live(&self, now: Millis) -> impl Iterator<Item = ReplicatedFilter> + '_ {
         self.entries.iter().filter(move |(_, filter)| now < filter.until).map(|(key, filter)| {
-            ReplicatedFilter {
-                framework: key.0.clone(),
-                role: key.1.clone(),
-                agent: key.2.clone(),
-                filter: filter.clone(),
-            }
+            let (framework, role, agent, _) = key.clone();
+            ReplicatedFilter { framework, role, agent, filter: filter.clone() }
         })
     }
 }

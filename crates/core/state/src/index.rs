@@ -97,8 +97,9 @@ impl State {
         self.pending_deliveries = PendingDeliveries::default();
         self.task_sizes = Default::default();
         for (key, task) in &self.tasks {
-            if let Some(framework) = self.frameworks.get_mut(&key.0) {
-                Arc::make_mut(framework).tasks.insert(key.1.clone());
+            let (framework_id, task_id) = key;
+            if let Some(framework) = self.frameworks.get_mut(framework_id) {
+                Arc::make_mut(framework).tasks.insert(task_id.clone());
             }
             if let Some(agent) = self.agents.get_mut(&task.agent).map(Arc::make_mut) {
                 agent.tasks.insert(key.clone());
@@ -108,7 +109,7 @@ impl State {
             self.pending_deliveries.added(task);
             self.task_sizes.added(task);
             if let Some(executor) = task.executor_key().and_then(|key| self.executors.get_mut(&key)) {
-                Arc::make_mut(executor).tasks.insert(key.1.clone());
+                Arc::make_mut(executor).tasks.insert(task_id.clone());
             }
         }
     }

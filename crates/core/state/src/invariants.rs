@@ -240,8 +240,11 @@ fn check_stacks(state: &State) -> Result<(), Violation> {
             require(is_kept, "revisions in use are kept", name)?;
             for (id, instance) in &service.instances {
                 let key = (stack.framework.clone(), id.clone());
-                let task =
-                    if instance.is_reachable { state.task(&key.0, id) } else { state.unreachable_task(&key) };
+                let task = if instance.is_reachable {
+                    state.task(&stack.framework, id)
+                } else {
+                    state.unreachable_task(&key)
+                };
                 require(task.is_some_and(|task| task.agent == instance.agent), "an instance has a task", id)?;
             }
         }

@@ -86,14 +86,15 @@ impl State {
         id: &'a FrameworkId,
     ) -> impl Iterator<Item = &'a Task> {
         let due = self.pending_deliveries.frameworks.range((id.clone(), TaskId::from(""))..);
-        due.take_while(move |(framework, _)| framework == id).filter_map(|key| self.task(&key.0, &key.1))
+        due.take_while(move |(framework, _)| framework == id)
+            .filter_map(|(framework, task)| self.task(framework, task))
     }
 
     /// Tasks with a pending launch, kill or acknowledgement for an agent.
     pub(crate) fn tasks_due_to_agent<'a>(&'a self, id: &'a AgentId) -> impl Iterator<Item = &'a Task> {
         let first = (id.clone(), (FrameworkId::from(""), TaskId::from("")));
         let due = self.pending_deliveries.agents.range(first..).take_while(move |(agent, _)| agent == id);
-        due.filter_map(|(_, key)| self.task(&key.0, &key.1))
+        due.filter_map(|(_, (framework, task))| self.task(framework, task))
     }
 }
 

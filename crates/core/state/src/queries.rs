@@ -362,7 +362,8 @@ impl State {
 
     /// The task, if it is on an unreachable agent.
     pub fn unreachable_task(&self, key: &TaskKey) -> Option<&Task> {
-        let agent = self.framework(&key.0)?.unreachable.get(&key.1)?;
+        let (framework, task_id) = key;
+        let agent = self.framework(framework)?.unreachable.get(task_id)?;
         self.unreachable.get(agent)?.tasks.get(key).map(|task| &**task)
     }
 
@@ -395,7 +396,7 @@ impl State {
     /// The operations of a framework, by id.
     pub fn operations_of<'a>(&'a self, framework: &'a FrameworkId) -> impl Iterator<Item = &'a Operation> {
         let own = self.operations.range((framework.clone(), OperationId::from(""))..);
-        own.take_while(move |(key, _)| key.0 == *framework).map(|(_, operation)| &**operation)
+        own.take_while(move |((owner, _), _)| owner == framework).map(|(_, operation)| &**operation)
     }
 
     /// Weight of a role; 1 by default.

@@ -233,7 +233,8 @@ impl<T: Encode<()> + for<'b> Decode<'b, ()>> Foreign for Result<T, Arc<str>> {
 
 impl<K: Encode<()> + for<'b> Decode<'b, ()>, V: Foreign> Foreign for (K, V) {
     fn put<W: Write>(&self, out: &mut Encoder<W>) -> Written<W> {
-        put_pair((&self.0, &self.1), out)
+        let (key, value) = self;
+        put_pair((key, value), out)
     }
 
     fn take(input: &mut Decoder<'_>) -> Read<Self> {

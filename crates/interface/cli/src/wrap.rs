@@ -12,7 +12,8 @@ pub(crate) fn visible_width(text: &str) -> usize {
     // A colour has the form ESC [ … m, and takes no room.
     let mut parts = text.split('\x1b');
     let first = parts.next().unwrap_or_default();
-    first.width() + parts.filter_map(|part| Some(part.split_once('m')?.1.width())).sum::<usize>()
+    let coloured = parts.filter_map(|part| part.split_once('m'));
+    first.width() + coloured.map(|(_, visible)| visible.width()).sum::<usize>()
 }
 
 /// Splits a text into lines of at most `width` columns. A longer word gets a line of its own. A `command` stays on one line if

@@ -23,9 +23,11 @@ use crate::relay::Relays;
 /// Maximum time for which [`resolve_ahead`] waits.
 pub(crate) const RESOLVE_WITHIN: Duration = Duration::from_secs(7);
 
-/// Time without data after which a connection to an agent is probed, and timeout for the answer. A master that relays the
-/// connection may have frozen, and another one can replace it.
-const AGENT_KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(6));
+/// Time without data after which a connection to an agent is probed. A master that relays the connection may have frozen,
+/// and another one can replace it.
+const AGENT_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
+/// Timeout for the answer to such a probe.
+const AGENT_KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Resolves the names in `addresses` (`host:port`), all at once, so that later connections do not wait for DNS. Call this before
 /// a short timeout starts. The connections report errors.
@@ -202,8 +204,8 @@ impl AgentChannel {
                 connector = connector.to_key(key);
             }
             let channel = endpoint
-                .http2_keep_alive_interval(AGENT_KEEP_ALIVE.0)
-                .keep_alive_timeout(AGENT_KEEP_ALIVE.1)
+                .http2_keep_alive_interval(AGENT_KEEP_ALIVE_INTERVAL)
+                .keep_alive_timeout(AGENT_KEEP_ALIVE_TIMEOUT)
                 .connect_with_connector_lazy(self.access.for_tonic(connector, Some(stream)));
             Ok(InterceptedService::new(channel, AddCredential(self.access.authorization(peer.fingerprint()))))
         };

@@ -101,7 +101,8 @@ impl Connection {
         role: MachineRole,
         address: &str,
     ) -> Result<Self, TransportError> {
-        Ok(Self::open_with_key(access, role, address).await?.0)
+        let (connection, _) = Self::open_with_key(access, role, address).await?;
+        Ok(connection)
     }
 
     /// Like [`Connection::open`], but also returns the node's key if the connection uses TLS.

@@ -45,13 +45,15 @@ impl Kind {
 
     /// Formats an amount in the unit that suits `whole`, so that the amounts of a row are comparable.
     pub fn text_like(self, amount: f64, whole: f64) -> String {
-        let unit = if amount > 0.0 { self.unit(whole).1 } else { "" };
+        let (_, unit) = self.unit(whole);
+        let unit = if amount > 0.0 { unit } else { "" };
         self.number_like(amount, whole) + unit
     }
 
     /// Same as [`Self::text_like`], without the name of the unit.
     pub fn number_like(self, amount: f64, whole: f64) -> String {
-        decimal(amount / self.unit(whole).0)
+        let (unit_size, _) = self.unit(whole);
+        decimal(amount / unit_size)
     }
 
     fn unit(self, whole: f64) -> (f64, &'static str) {
@@ -106,7 +108,12 @@ impl Amounts {
     /// Returns the one of `kinds` with the largest share of `total`, and this share.
     pub fn largest_share(self, total: Self, kinds: &[Kind]) -> (Kind, f64) {
         let shares = kinds.iter().map(|kind| (*kind, share(self[*kind], total[*kind])));
-        shares.fold((Kind::Cpus, 0.0), |largest, next| if next.1 > largest.1 { next } else { largest })
+        shares.fold(
+            (Kind::Cpus, 0.0),
+            |(largest_kind, largest), (kind, share)| {
+                if share > largest { (kind, share) } else { (largest_kind, largest) }
+            },
+        )
     }
 }
 

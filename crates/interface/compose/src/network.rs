@@ -80,7 +80,8 @@ pub(crate) fn links(field: &Field) -> BTreeMap<String, String> {
     let link = |text: &str| {
         let (service, alias) =
             text.split_once(':').map_or((text, None), |(service, alias)| (service, Some(alias)));
-        Some((alias.unwrap_or(service.split_once('/')?.1).to_owned(), service.to_owned()))
+        let (_, name) = service.split_once('/')?;
+        Some((alias.unwrap_or(name).to_owned(), service.to_owned()))
     };
     let mut links = BTreeMap::new();
     for item in field.items() {

@@ -161,8 +161,9 @@ pub(crate) fn add_variables(settings: &mut Settings, service: &Command) -> Resul
         for variable in short.into_iter().chain([long]) {
             let Some(text) = std::env::var_os(&variable).filter(|text| !text.is_empty()) else { continue };
             let text = text.into_string().map_err(|_| usage(format!("{variable}: not UTF-8")))?;
-            if let Some((other, _)) =
-                earlier.replace((variable.clone(), text.clone())).filter(|it| it.1 != text)
+            if let Some((other, _)) = earlier
+                .replace((variable.clone(), text.clone()))
+                .filter(|(_, other_text)| *other_text != text)
             {
                 return Err(usage(format!("{variable} and {other} differ; set only one of them")));
             }

@@ -83,11 +83,13 @@ impl Section {
 
     /// The path of the section's page.
     pub fn path(self) -> &'static str {
-        self.path_and_title().0
+        let (path, _) = self.path_and_title();
+        path
     }
 
     pub(crate) fn title(self) -> &'static str {
-        self.path_and_title().1
+        let (_, title) = self.path_and_title();
+        title
     }
 
     fn path_and_title(self) -> (&'static str, &'static str) {

@@ -165,8 +165,9 @@ impl TaskSandbox {
 
 fn find_task<'a>(state: &'a State, framework: &'a Framework, id: &str, launch: &str) -> Option<&'a Task> {
     let key = (framework.id.clone(), id.into());
-    let live = state.task(&key.0, &key.1).or_else(|| state.unreachable_task(&key));
-    let ended = framework.completed.iter().rev().map(|task| &**task).filter(|task| task.spec.id == key.1);
+    let (_, task_id) = &key;
+    let live = state.task(&framework.id, task_id).or_else(|| state.unreachable_task(&key));
+    let ended = framework.completed.iter().rev().map(|task| &**task).filter(|task| task.spec.id == *task_id);
     live.into_iter().chain(ended).find(|task| launch.is_empty() || task.launch.to_string() == launch)
 }
 

@@ -191,11 +191,12 @@ impl HealthTracker {
                 .is_some_and(|silent_ms| silent_ms <= self.silence_max_ms + SILENCE_ROUNDS * round_ms);
             let hangs = *node == status.node && status.log_write_ms > LEADER_WRITE_MS_MAX;
             let healthy = is_responding && !hangs && lag.is_some_and(|lag| lag <= LAG_ENTRIES_MAX);
-            let since = known.since.entry(*node).or_insert((healthy, now));
-            if since.0 != healthy {
-                *since = (healthy, now);
+            let (was_healthy, since) = known.since.entry(*node).or_insert((healthy, now));
+            if *was_healthy != healthy {
+                *was_healthy = healthy;
+                *since = now;
             }
-            let for_ms = now.saturating_duration_since(since.1).as_millis() as u64;
+            let for_ms = now.saturating_duration_since(*since).as_millis() as u64;
             let snapshot = status.replication.get(node).and_then(|it| it.snapshot);
             (*node, Health { healthy, for_ms, silent_ms, lag, snapshot })
         });

@@ -193,7 +193,8 @@ impl Cgroup {
         // Each line is `number:controllers:path`. In version 1, a mount point has the name of its controllers.
         let place = |dir: &PathBuf| {
             groups.lines().find_map(|line| {
-                let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
+                let (_, rest) = line.split_once(':')?;
+                let (controllers, path) = rest.split_once(':')?;
                 let is_here =
                     controllers.is_empty() || dir.file_name().is_some_and(|name| name == controllers);
                 is_here.then(|| dir.join(path.trim_start_matches('/')))
@@ -445,7 +446,8 @@ fn hierarchies(mounts: &str) -> io::Result<Vec<PathBuf>> {
 /// The number after a name in a file with one name per line.
 fn entry(text: &str, name: &str) -> Option<u64> {
     let mut entries = text.lines().filter_map(|line| line.split_once(' '));
-    entries.find(|(found, _)| *found == name)?.1.trim().parse().ok()
+    let (_, value) = entries.find(|(found, _)| *found == name)?;
+    value.trim().parse().ok()
 }
 
 fn write(file: &Path, value: &str) -> io::Result<()> {

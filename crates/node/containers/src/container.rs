@@ -264,7 +264,7 @@ impl Container {
         let located = resources.filter_map(|resource| {
             crate::volume_paths::locate(&self.run.settings.work_dir, resource).transpose()
         });
-        located.map(|volume| fs::canonicalize(volume?.1)).collect()
+        located.map(|volume| volume.and_then(|(_, host_path)| fs::canonicalize(host_path))).collect()
     }
 
     /// The task's container, with a mount over the directory of each read-only persistent volume. The sandbox has only a link to it.

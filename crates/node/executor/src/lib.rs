@@ -119,7 +119,10 @@ impl ExecutorConfig {
     /// Describes the container of a task. `process` is its first process, if it runs.
     fn container(&self, task: &Task, process: Option<ProcessId>) -> Arc<Container> {
         // The agent has failed the launch if a volume has no valid path.
-        let volume = |resource| Some(volume_paths::locate(&self.run.settings.work_dir, resource).ok()??.1);
+        let volume = |resource| {
+            let (_, host_path) = volume_paths::locate(&self.run.settings.work_dir, resource).ok()??;
+            Some(host_path)
+        };
         Arc::new(Container {
             run: self.run.clone(),
             kind: task.container.clone().map_or(ContainerKind::Task, |id| ContainerKind::GroupTask(id.value)),

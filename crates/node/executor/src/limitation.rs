@@ -56,8 +56,9 @@ impl FromStr for Limitation {
 
     fn from_str(text: &str) -> Result<Self, NoLimitation> {
         let number = |before: &str| {
-            let rest = text.split_once(before)?.1;
-            rest.split_once("MB")?.0.parse().ok()
+            let (_, rest) = text.split_once(before)?;
+            let (megabytes, _) = rest.split_once("MB")?;
+            megabytes.parse().ok()
         };
         let memory = || Some(Self::Memory { limit: number("Requested: ")?, used: number("Maximum Used: ")? });
         let disk = || Some(Self::Disk { limit: number("exceeds quota (")?, used: number("Disk usage (")? });

@@ -297,10 +297,10 @@ where
         let name = request.uri().path().rsplit('/').next().unwrap_or_default();
         match S::method(name) {
             Some(Method::Unary(answer)) => {
-                async move { Ok(grpc.unary(Unary(methods, answer), request).await) }.boxed()
+                async move { Ok(grpc.unary(Unary { methods, answer }, request).await) }.boxed()
             }
             Some(Method::Streaming(answer)) => {
-                async move { Ok(grpc.server_streaming(Streaming(methods, answer), request).await) }.boxed()
+                async move { Ok(grpc.server_streaming(Streaming { methods, answer }, request).await) }.boxed()
             }
             Some(Method::Bidirectional(answer)) => {
                 let (mut parts, body) = request.into_parts();
@@ -318,18 +318,24 @@ where
     }
 }
 
-struct Unary<S>(S, fn(S, tonic::Request<Bytes>) -> UnaryFuture);
+struct Unary<S> {
+    methods: S,
+    answer: fn(S, tonic::Request<Bytes>) -> UnaryFuture,
+}
 
 impl<S: BytesService> UnaryService<Bytes> for Unary<S> {
     type Response = Bytes;
     type Future = UnaryFuture;
 
     fn call(&mut self, request: tonic::Request<Bytes>) -> UnaryFuture {
-        (self.1)(self.0.clone(), request)
+        (self.answer)(self.methods.clone(), request)
     }
 }
 
-struct Streaming<S>(S, fn(S, tonic::Request<Bytes>) -> StreamingFuture);
+struct Streaming<S> {
+    methods: S,
+    answer: fn(S, tonic::Request<Bytes>) -> StreamingFuture,
+}
 
 impl<S: BytesService> ServerStreamingService<Bytes> for Streaming<S> {
     type Response = Bytes;
@@ -337,7 +343,7 @@ impl<S: BytesService> ServerStreamingService<Bytes> for Streaming<S> {
     type Future = StreamingFuture;
 
     fn call(&mut self, request: tonic::Request<Bytes>) -> StreamingFuture {
-        (self.1)(self.0.clone(), request)
+        (self.answer)(self.methods.clone(), request)
     }
 }
 

@@ -68,7 +68,7 @@ impl UnreadResponses {
             Some(bytes) => match self.charge(user, bytes) {
                 Ok(charge) => {
                     let hold = move |data| Bytes::from_owner(ChargedData(data, charge.clone()));
-                    response.map(|body| Body::new(SameSize(body, hold)))
+                    response.map(|body| Body::new(SameSize { body, map: hold }))
                 }
                 Err(reason) => refusal(StatusCode::SERVICE_UNAVAILABLE, &reason),
             },
@@ -108,7 +108,10 @@ impl UnreadResponses {
 }
 
 /// A body whose data passes through a function that keeps its size, so that the response keeps its `Content-Length`.
-struct SameSize<F>(Body, F);
+struct SameSize<F> {
+    body: Body,
+    map: F,
+}
 
 impl<F: Fn(Bytes) -> Bytes + Unpin> http_body::Body for SameSize<F> {
     type Data = Bytes;
@@ -118,15 +121,15 @@ impl<F: Fn(Bytes) -> Bytes + Unpin> http_body::Body for SameSize<F> {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        Pin::new(&mut self.0).poll_frame(context).map_ok(|frame| frame.map_data(&self.1))
+        Pin::new(&mut self.body).poll_frame(context).map_ok(|frame| frame.map_data(&self.map))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.0.is_end_stream()
+        self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.0.size_hint()
+        self.body.size_hint()
     }
 }
 

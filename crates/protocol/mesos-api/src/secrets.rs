@@ -65,7 +65,8 @@ pub fn variable_secrets(task: &TaskInfo) -> impl Iterator<Item = &Secret> {
 
 /// Returns the variables that have a secret, in the order of [`secrets`].
 pub fn secret_variables_mut(task: &mut TaskInfo) -> impl Iterator<Item = &mut Variable> {
-    variables_and_container(task).0.filter(|variable| variable.secret.is_some())
+    let (variables, _) = variables_and_container(task);
+    variables.filter(|variable| variable.secret.is_some())
 }
 
 fn variables_and_container(

@@ -14,6 +14,13 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Field(pub &'static str, pub u32);
 
+impl Field {
+    fn number(self) -> u32 {
+        let Self(_, number) = self;
+        number
+    }
+}
+
 /// Writes the fields of a message, in the order of the calls.
 pub struct MessageWriter<'a> {
     content_type: ContentType,
@@ -74,7 +81,7 @@ impl MessageWriter<'_> {
                 self.out.extend_from_slice(name.as_bytes());
                 self.out.push(b'"');
             }
-            ContentType::Protobuf => prost::encoding::int32::encode(field.1, &number, self.out),
+            ContentType::Protobuf => prost::encoding::int32::encode(field.number(), &number, self.out),
         }
     }
 
@@ -86,7 +93,7 @@ impl MessageWriter<'_> {
                 self.name(field);
                 self.out.extend_from_slice(format!("{value:?}").as_bytes());
             }
-            ContentType::Protobuf => prost::encoding::double::encode(field.1, &value, self.out),
+            ContentType::Protobuf => prost::encoding::double::encode(field.number(), &value, self.out),
         }
     }
 
@@ -98,7 +105,7 @@ impl MessageWriter<'_> {
                 braced(ContentType::Json, self.out, self.pass, fields);
             }
             ContentType::Protobuf => {
-                encode_key(field.1, WireType::LengthDelimited, self.out);
+                encode_key(field.number(), WireType::LengthDelimited, self.out);
                 with_length(self.out, |out| braced(ContentType::Protobuf, out, &mut |_| true, fields));
             }
         }
@@ -158,7 +165,7 @@ impl MessageWriter<'_> {
             }
             ContentType::Protobuf => {
                 for item in items {
-                    encode_key(field.1, WireType::LengthDelimited, self.out);
+                    encode_key(field.number(), WireType::LengthDelimited, self.out);
                     with_length(self.out, |out| append(ContentType::Protobuf, item, out));
                 }
             }

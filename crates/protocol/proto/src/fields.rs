@@ -151,7 +151,8 @@ impl<'a> TaskStatus<'a> {
 
     /// `healthy`
     pub fn healthy(self) -> Option<bool> {
-        match Records::of(self.0).find(|(number, _)| *number == 8)?.1 {
+        let (_, value) = Records::of(self.0).find(|(number, _)| *number == 8)?;
+        match value {
             Value::Varint(healthy) => Some(healthy != 0),
             _ => None,
         }

@@ -197,7 +197,8 @@ pub(crate) mod testing {
 
     /// Creates a sink whose reader is gone.
     pub(crate) fn unread() -> ResponseWriter {
-        sink(false, Arc::default()).0
+        let (writer, _) = sink(false, Arc::default());
+        writer
     }
 
     /// Reads all chunks of a complete response.

@@ -200,7 +200,8 @@ impl Connector {
         let handshake = TlsConnector::from(config).connect(server_name(self.role), stream);
         let stream = within(self.handshake_timeout, "TLS handshake", handshake).await;
         let stream = stream.map_err(|error| self.explain(error))?;
-        let peer = Peer::with_chain(stream.get_ref().1.peer_certificates().unwrap_or_default());
+        let (_, connection) = stream.get_ref();
+        let peer = Peer::with_chain(connection.peer_certificates().unwrap_or_default());
         if self.key.is_some_and(|key| peer.fingerprint() != Some(key)) {
             let reason = Untrusted("the server has another key than the one with which it joined".to_owned());
             return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
@@ -266,7 +267,8 @@ impl tower::Service<Uri> for Connector {
         let connector = self.clone();
         Box::pin(async move {
             let address = uri.authority().ok_or(io::ErrorKind::InvalidInput)?;
-            Ok(TokioIo::new(connector.connect(address.as_str()).await?.0))
+            let (stream, _) = connector.connect(address.as_str()).await?;
+            Ok(TokioIo::new(stream))
         })
     }
 }

@@ -52,7 +52,11 @@ pub struct Peer {
     verdicts: Arc<Mutex<[Verdict; 2]>>,
 }
 
-type Verdict = (Weak<Configs>, bool);
+#[derive(Debug, Default)]
+struct Verdict {
+    configs: Weak<Configs>,
+    is_certified: bool,
+}
 
 impl Peer {
     pub(crate) fn with_chain(chain: &[CertificateDer<'static>]) -> Self {
@@ -255,10 +259,11 @@ impl Identity {
             return false;
         };
         let verdict = &mut peer.verdicts.lock()[usize::from(role == MachineRole::Master)];
-        if !std::ptr::eq(verdict.0.as_ptr(), Arc::as_ptr(&configs)) {
-            *verdict = (Arc::downgrade(&configs), trust.verify(leaf, chain, &server_name(role)).is_ok());
+        if !std::ptr::eq(verdict.configs.as_ptr(), Arc::as_ptr(&configs)) {
+            let is_certified = trust.verify(leaf, chain, &server_name(role)).is_ok();
+            *verdict = Verdict { configs: Arc::downgrade(&configs), is_certified };
         }
-        verdict.1
+        verdict.is_certified
     }
 
     /// Waits until [`Identity::has_certified`] is false, for example because the peer's CA was retired.
@@ -314,7 +319,8 @@ impl Identity {
             None => for_name(local.map(ServerName::from)),
         };
         let stream = start.into_stream(config).await?;
-        let peer = Peer::with_chain(stream.get_ref().1.peer_certificates().unwrap_or_default());
+        let (_, connection) = stream.get_ref();
+        let peer = Peer::with_chain(connection.peer_certificates().unwrap_or_default());
         Ok((Box::new(stream), peer))
     }
 }

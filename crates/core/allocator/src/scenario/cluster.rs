@@ -283,7 +283,8 @@ impl Cluster {
         let used = self.used.entry(holding.clone()).or_default();
         let new = resources.saturating_sub(used);
         *used += &new;
-        self.allocator.take(&holding.0, &holding.1, &holding.2, &new);
+        let (framework, role, agent) = &holding;
+        self.allocator.take(framework, role, agent, &new);
     }
 
     fn known_agent(&self, id: &AgentId) -> Result<AgentView, Refused> {

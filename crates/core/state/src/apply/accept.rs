@@ -327,14 +327,14 @@ impl ApplyContext<'_> {
     }
 
     fn start_executor(&mut self, agent: &AgentId, holder: &Holder, spec: ExecutorSpec, launch: LaunchId) {
+        let (framework, role) = holder;
         let key =
-            ExecutorKey { framework: holder.0.clone(), agent: agent.clone(), executor: spec.id.clone() };
+            ExecutorKey { framework: framework.clone(), agent: agent.clone(), executor: spec.id.clone() };
         let resources = spec.resources.without_allocation();
-        let role = holder.1.clone();
         self.add_executor(Executor {
             key,
             spec,
-            role,
+            role: role.clone(),
             launch,
             shutdown_requested: false,
             tasks: BTreeSet::new(),
@@ -343,13 +343,14 @@ impl ApplyContext<'_> {
     }
 
     pub(super) fn start_task(&mut self, agent: &AgentId, holder: &Holder, spec: TaskSpec, launch: LaunchId) {
-        self.end_older_lives(&(holder.0.clone(), spec.id.clone()));
+        let (framework, role) = holder;
+        self.end_older_lives(&(framework.clone(), spec.id.clone()));
         let task = Task {
-            framework: holder.0.clone(),
+            framework: framework.clone(),
             spec,
             launch,
             agent: agent.clone(),
-            role: holder.1.clone(),
+            role: role.clone(),
             state: TaskState::Staging,
             statuses: Vec::new(),
             unacknowledged: false,

@@ -124,7 +124,8 @@ impl ApplyContext<'_> {
         if self.state.tasks.get(&key).is_some_and(|task| is_owed(task)) {
             self.edit_task(&key, |task| task.ack_owed = false);
         }
-        self.forget(agent, (key.0, key.1, launch), Some(uuid));
+        let (framework, task) = key;
+        self.forget(agent, (framework, task, launch), Some(uuid));
     }
 
     fn forgot_framework(&mut self, agent: &AgentId, framework: &FrameworkId) {
@@ -134,7 +135,7 @@ impl ApplyContext<'_> {
         known.pending_shutdowns.remove(framework);
         let first = (framework.clone(), TaskId::from(""), LaunchId::default());
         let entries = known.forgetting.range(first..).map(|(key, _)| key.clone());
-        let entries: Vec<_> = entries.take_while(|key| key.0 == *framework).collect();
+        let entries: Vec<_> = entries.take_while(|(owner, ..)| owner == framework).collect();
         for key in entries {
             self.forget(agent, key, None);
         }
@@ -149,7 +150,8 @@ impl ApplyContext<'_> {
             && let Some(known) = self.agent_mut(agent)
         {
             known.forgetting.remove(&key);
-            known.set_hash.remove(task_hash(&key.0, &key.1, key.2, Some(pending)));
+            let (framework, task, launch) = &key;
+            known.set_hash.remove(task_hash(framework, task, *launch, Some(pending)));
         }
     }
 }

@@ -70,7 +70,8 @@ impl ApplyContext<'_> {
             return Err(OperatorError::NotDeactivated(c.agent.clone()));
         }
         let is_being_killed = |key: &TaskKey| {
-            self.state.stack_of(&key.0).is_none()
+            let (framework, _) = key;
+            self.state.stack_of(framework).is_none()
                 && self.state.tasks.get(key).is_some_and(|task| task.kill.is_some())
         };
         if known.administration.is_draining() && known.tasks.iter().any(is_being_killed) {
@@ -132,7 +133,8 @@ impl ApplyContext<'_> {
         let is_attached = self.is_attached(id);
         for key in self.task_ids_on(id) {
             let runs = |task: &Task| !task.state.is_terminal() && wanted(task.kill.as_ref());
-            let may_move = |task: &Task| task.kill.is_none() && self.state.stack_of(&key.0).is_some();
+            let (framework, _) = &key;
+            let may_move = |task: &Task| task.kill.is_none() && self.state.stack_of(framework).is_some();
             if !self.state.tasks.get(&key).is_some_and(|task| runs(task) && !may_move(task)) {
                 continue;
             }
@@ -210,19 +212,19 @@ impl ApplyContext<'_> {
     fn mark_gone(&mut self, id: &AgentId) {
         let was_present = self.state.agents.contains_key(id);
         // The frameworks of an unreachable agent already know that it was lost. Its tasks are stored in its record.
-        for (key, task) in self.bring_back(id) {
-            let mut task = task;
-            let conclusion = self.gone_by_operator(&key.0);
-            let state = self.in_words_of(&key.0, conclusion.state);
+        for ((framework, task_id), mut task) in self.bring_back(id) {
+            let conclusion = self.gone_by_operator(&framework);
+            let state = self.in_words_of(&framework, conclusion.state);
             let ended = Arc::make_mut(&mut task);
             ended.state = state;
             ended.push_report(report(state, &conclusion, self.at.wall));
-            self.change(Change::TaskUpdated { framework: key.0.clone(), task: key.1.clone(), state });
-            self.send_outcome(&key.0, &key.1, Some(id), conclusion);
+            self.change(Change::TaskUpdated { framework: framework.clone(), task: task_id.clone(), state });
+            self.send_outcome(&framework, &task_id, Some(id), conclusion);
             self.remember(task);
         }
         for key in self.task_ids_on(id) {
-            let conclusion = self.gone_by_operator(&key.0);
+            let (framework, _) = &key;
+            let conclusion = self.gone_by_operator(framework);
             self.end_with_agent(&key, conclusion);
         }
         self.take_out(id);
@@ -265,7 +267,8 @@ impl ApplyContext<'_> {
         }
         let known = GeneratedStatus { state: task.state, ..conclusion };
         if let Some(task) = self.remove_task(key) {
-            self.send_status(&key.0, &key.1, Some(&task.agent), known);
+            let (framework, task_id) = key;
+            self.send_status(framework, task_id, Some(&task.agent), known);
             self.remember(task);
         }
     }

@@ -97,7 +97,8 @@ fn replaced_by(trail: &imbl::Vector<Arc<AuditRecord>>, new: &AuditRecord) -> Opt
 fn oldest_of_busiest(trail: &imbl::Vector<Arc<AuditRecord>>) -> Option<usize> {
     let mut users = BTreeMap::new();
     for (position, record) in trail.iter().enumerate().filter(|(_, record)| record.action == EXEC_ACTION) {
-        users.entry(&record.origin.principal).or_insert((0, position)).0 += 1;
+        let (count, _) = users.entry(&record.origin.principal).or_insert((0_usize, position));
+        *count += 1;
     }
     users
         .into_values()

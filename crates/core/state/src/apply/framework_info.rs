@@ -48,7 +48,8 @@ impl ApplyContext<'_> {
 
     /// Returns true if the framework's tasks survive a failed agent link.
     pub(crate) fn is_checkpointing(&self, key: &TaskKey) -> bool {
-        self.state.frameworks.get(&key.0).is_some_and(|framework| framework.spec.checkpoint)
+        let (framework_id, _) = key;
+        self.state.frameworks.get(framework_id).is_some_and(|framework| framework.spec.checkpoint)
     }
 }
 

@@ -173,7 +173,8 @@ impl ApplyContext<'_> {
             && let Some(oldest) = self.state.removed_by_age.remove_min()
         {
             self.drop_record(&oldest);
-            self.state.removed.remove(&oldest.1);
+            let (_, framework) = &oldest;
+            self.state.removed.remove(framework);
         }
     }
 
@@ -182,13 +183,15 @@ impl ApplyContext<'_> {
         let records = &self.state.removed_records;
         let mut by_principal = BTreeMap::new();
         for entry in records {
-            let spec = &self.state.removed.get(&entry.1)?.record.as_ref()?.spec;
+            let (_, framework) = entry;
+            let spec = &self.state.removed.get(framework)?.record.as_ref()?.spec;
             // Each stack has its own principal, so the stacks of a team count together.
             let is_stack =
                 spec.principal.as_ref().is_some_and(|principal| principal.starts_with(PRINCIPAL_PREFIX));
             let owner =
                 if is_stack { spec.roles.first().map(Role::top_level) } else { spec.principal.as_deref() };
-            by_principal.entry((is_stack, owner)).or_insert((0, Reverse(entry))).0 += 1;
+            let (count, _) = by_principal.entry((is_stack, owner)).or_insert((0_usize, Reverse(entry)));
+            *count += 1;
         }
         let (count, Reverse(oldest)) = by_principal.into_values().max()?;
         (count > REMOVED_RECORDS_PER_PRINCIPAL_MAX || records.len() > REMOVED_RECORDS_MAX)
@@ -196,9 +199,10 @@ impl ApplyContext<'_> {
     }
 
     fn drop_record(&mut self, entry: &(Epoch, FrameworkId)) {
+        let (_, framework) = entry;
         self.state.removed_records.remove(entry);
         if let Some(record) =
-            self.state.removed.get_mut(&entry.1).and_then(|removed| Arc::make_mut(removed).record.take())
+            self.state.removed.get_mut(framework).and_then(|removed| Arc::make_mut(removed).record.take())
         {
             self.state.ended.removed(&record);
         }

@@ -193,8 +193,9 @@ impl ApplyContext<'_> {
         (past, returned): (&LastLaunches, &mut Returned),
     ) {
         let key = key_of(&item);
-        if self.state.removed.contains_key(&key.0) {
-            return self.order_shutdown(agent, &key.0);
+        let (framework, task_id) = &key;
+        if self.state.removed.contains_key(framework) {
+            return self.order_shutdown(agent, framework);
         }
         if self.is_forgetting(agent, &key, item.launch) {
             return;
@@ -205,12 +206,12 @@ impl ApplyContext<'_> {
         let newest = self.newest_life(&key, returned).max(past.get(&key).copied());
         // The leader sends a pending group again, and adds the secrets that its tasks name. No task of such a group may
         // therefore have a description that an agent has written.
-        let is_in_pending_group = self.state.group_of_launch(&key.0, &key.1, item.launch).is_some();
+        let is_in_pending_group = self.state.group_of_launch(framework, task_id, item.launch).is_some();
         if is_in_pending_group || newest.is_some_and(|newest| newest > item.launch) {
             return self.end_old_life(agent, &key, &item);
         }
         self.end_older_lives(&key);
-        self.ensure_framework(&key.0, remembered);
+        self.ensure_framework(framework, remembered);
         let before = match returned.remove(&key) {
             Some(task) if task.launch == item.launch => Some(task),
             older => {
@@ -222,7 +223,8 @@ impl ApplyContext<'_> {
     }
 
     fn is_forgetting(&self, agent: &AgentId, key: &TaskKey, launch: LaunchId) -> bool {
-        let entry = (key.0.clone(), key.1.clone(), launch);
+        let (framework, task) = key;
+        let entry = (framework.clone(), task.clone(), launch);
         self.state.agents.get(agent).is_some_and(|known| known.forgetting.contains_key(&entry))
     }
 
@@ -233,7 +235,7 @@ impl ApplyContext<'_> {
             return past;
         }
         let listed: BTreeSet<TaskKey> = items.iter().map(key_of).collect();
-        let owners: BTreeSet<&FrameworkId> = listed.iter().map(|key| &key.0).collect();
+        let owners: BTreeSet<&FrameworkId> = listed.iter().map(|(framework, _)| framework).collect();
         let owners = owners.into_iter().filter_map(|owner| self.state.frameworks.get(owner));
         for task in owners.flat_map(|owner| owner.completed.iter()) {
             let key = task.key();
@@ -264,10 +266,12 @@ impl ApplyContext<'_> {
     /// Moves older launches of the task to the history, without a status update. An agent can know a later launch than
     /// the masters if these were restored from a backup.
     pub(super) fn end_older_lives(&mut self, key: &TaskKey) {
+        let (framework, task_id) = key;
         if let Some(task) = self.end_task(key, &not_found()) {
             self.remember(task);
         }
-        let Some(agent) = self.state.frameworks.get(&key.0).and_then(|known| known.unreachable.get(&key.1))
+        let Some(agent) =
+            self.state.frameworks.get(framework).and_then(|known| known.unreachable.get(task_id))
         else {
             return;
         };
@@ -323,7 +327,8 @@ impl ApplyContext<'_> {
         self.add_task(task, true);
         self.drop_delivered_data(&key);
         if state != TaskState::Staging {
-            self.send_status(&key.0, &key.1, Some(agent), back);
+            let (framework, task_id) = &key;
+            self.send_status(framework, task_id, Some(agent), back);
         }
     }
 
@@ -352,13 +357,14 @@ impl ApplyContext<'_> {
     }
 
     fn conclude_returned(&mut self, key: &TaskKey, mut task: Arc<Task>) {
+        let (framework, task_id) = key;
         let conclusion = not_found();
-        let state = self.in_words_of(&key.0, conclusion.state);
+        let state = self.in_words_of(framework, conclusion.state);
         let wall = self.at.wall;
         let ended = Arc::make_mut(&mut task);
         ended.state = state;
         ended.push_report(report(state, &conclusion, wall));
-        self.send_outcome(&key.0, &key.1, Some(&task.agent), conclusion);
+        self.send_outcome(framework, task_id, Some(&task.agent), conclusion);
         self.remember(task);
     }
 

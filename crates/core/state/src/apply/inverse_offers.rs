@@ -52,11 +52,11 @@ impl ApplyContext<'_> {
         let at = self.at.wall;
         let until = self.at.now.saturating_add(c.refuse.duration);
         let answered: BTreeSet<&OfferId> = c.offers.iter().collect();
-        for agent in self.state.inverse_offers_of(&c.framework) {
-            if !answered.contains(&agent.1.id) {
+        for (agent, offer) in self.state.inverse_offers_of(&c.framework) {
+            if !answered.contains(&offer.id) {
                 continue;
             }
-            let key = (c.framework.clone(), agent.0);
+            let key = (c.framework.clone(), agent);
             self.state.maintenance.inverse_offers.remove(&key);
             let answer = InverseAnswer { accepted: c.accepted, at };
             self.state.maintenance.answers.insert(key.clone(), answer);

@@ -130,7 +130,8 @@ impl ApplyContext<'_> {
         self.released(agent, &holder, &resources, Released::Refused { until });
         if duration > SHORT_REFUSAL_MAX {
             let filter = RefuseFilter { refused: resources, until };
-            self.state.filters.insert((holder.0, holder.1, agent.clone()), filter, now);
+            let (framework, role) = holder;
+            self.state.filters.insert((framework, role, agent.clone()), filter, now);
         }
     }
 

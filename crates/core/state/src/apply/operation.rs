@@ -255,7 +255,8 @@ impl ApplyContext<'_> {
             agent.operations.remove(key);
         }
         self.emptied.push(agent);
-        if self.is_connected(&key.0) {
+        let (framework, _) = key;
+        if self.is_connected(framework) {
             self.effect(effect);
         }
     }

@@ -130,7 +130,8 @@ impl ApplyContext<'_> {
         if !is_unheard {
             return;
         }
-        let task = state.task(&key.0, &key.1).or_else(|| state.unreachable_task(key));
+        let (framework, task_id) = key;
+        let task = state.task(framework, task_id).or_else(|| state.unreachable_task(key));
         if let Some(launch) = task.map(|task| task.launch) {
             state.answered_from_backup.insert(launch);
         }

@@ -60,7 +60,8 @@ impl ApplyContext<'_> {
         self.state.pending_deliveries.added(&task);
         self.state.task_sizes.added(&task);
         self.state.tasks.insert(key.clone(), Arc::new(task));
-        self.change(Change::TaskAdded(key.0, key.1));
+        let (framework_id, task_id) = key;
+        self.change(Change::TaskAdded(framework_id, task_id));
         match held {
             Some(resources) if announced => self.take(LedgerKind::Used, &agent, &holder, &resources),
             Some(resources) => self.add_holding(LedgerKind::Used, &agent, &holder, &resources),
@@ -69,8 +70,9 @@ impl ApplyContext<'_> {
     }
 
     fn index_task(&mut self, key: &TaskKey, task: &Task) {
-        if let Some(framework) = self.framework_mut(&key.0) {
-            framework.tasks.insert(key.1.clone());
+        let (framework_id, task_id) = key;
+        if let Some(framework) = self.framework_mut(framework_id) {
+            framework.tasks.insert(task_id.clone());
         }
         if let Some(agent) = self.agent_mut(&task.agent) {
             agent.tasks.insert(key.clone());
@@ -78,17 +80,18 @@ impl ApplyContext<'_> {
             task.set_hash().into_iter().for_each(|hash| agent.set_hash.insert(hash));
         }
         if let Some(executor) = task.executor_key().and_then(|executor| self.executor_mut(&executor)) {
-            executor.tasks.insert(key.1.clone());
+            executor.tasks.insert(task_id.clone());
         }
     }
 
     /// Removes a task from the task table and the indexes, and frees its resources.
     pub(crate) fn remove_task(&mut self, key: &TaskKey) -> Option<Arc<Task>> {
+        let (framework_id, task_id) = key;
         let task = self.state.tasks.remove(key)?;
         self.state.pending_deliveries.removed(&task);
         self.state.task_sizes.removed(&task);
-        if let Some(framework) = self.framework_mut(&key.0) {
-            framework.tasks.remove(&key.1);
+        if let Some(framework) = self.framework_mut(framework_id) {
+            framework.tasks.remove(task_id);
         }
         if let Some(agent) = self.agent_mut(&task.agent) {
             agent.tasks.remove(key);
@@ -98,7 +101,7 @@ impl ApplyContext<'_> {
             self.emptied.extend(emptied.then(|| task.agent.clone()));
         }
         if let Some(executor) = task.executor_key().and_then(|executor| self.executor_mut(&executor)) {
-            executor.tasks.remove(&key.1);
+            executor.tasks.remove(task_id);
         }
         if let Some(resources) = held_by(&task) {
             let holder: Holder = (task.framework.clone(), task.role.clone());
@@ -107,7 +110,7 @@ impl ApplyContext<'_> {
         if !task.reported {
             self.leave_group(&task);
         }
-        self.change(Change::TaskRemoved(key.0.clone(), key.1.clone()));
+        self.change(Change::TaskRemoved(framework_id.clone(), task_id.clone()));
         Some(task)
     }
 
@@ -127,7 +130,8 @@ impl ApplyContext<'_> {
             task.state = newest;
             task.kill = task.kill.take().filter(|_| !newest.is_terminal());
         });
-        self.change(Change::TaskUpdated { framework: key.0.clone(), task: key.1.clone(), state: newest });
+        let (framework, task) = key.clone();
+        self.change(Change::TaskUpdated { framework, task, state: newest });
         if let Some(resources) = held.filter(|_| newest.is_terminal()) {
             self.release(LedgerKind::Used, &agent, &holder, &resources, Released::Freed);
         }
@@ -202,11 +206,12 @@ impl ApplyContext<'_> {
 
     /// Removes a task from the task table and adds a final status that the masters generate.
     pub(crate) fn end_task(&mut self, key: &TaskKey, conclusion: &GeneratedStatus) -> Option<Arc<Task>> {
-        let state = self.in_words_of(&key.0, conclusion.state);
+        let (framework, task_id) = key;
+        let state = self.in_words_of(framework, conclusion.state);
         if !self.state.tasks.get(key)?.state.is_terminal() {
-            self.note_outcome(&key.0, conclusion);
+            self.note_outcome(framework, conclusion);
         }
-        self.change(Change::TaskUpdated { framework: key.0.clone(), task: key.1.clone(), state });
+        self.change(Change::TaskUpdated { framework: framework.clone(), task: task_id.clone(), state });
         let mut task = self.remove_task(key)?;
         let at = self.at.wall;
         let ended = Arc::make_mut(&mut task);

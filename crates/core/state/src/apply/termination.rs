@@ -23,7 +23,8 @@ impl ApplyContext<'_> {
         let policy = self.within_drain(&key, c.policy);
         self.edit_task(&key, |task| task.kill = Some(Kill { policy }));
         if self.is_attached(&agent) {
-            self.effect(Effect::KillTask { agent, framework: key.0, task: key.1, launch });
+            let (framework, task) = key;
+            self.effect(Effect::KillTask { agent, framework, task, launch });
         }
         Ok(Outcome::Done)
     }

@@ -75,6 +75,7 @@ impl ApplyContext<'_> {
     /// Removes a task from the task table. If its end is recorded, the framework receives the final state again and the
     /// task moves to the history. Otherwise the task is kept as unreachable in its agent's record.
     fn give_up_task(&mut self, key: &TaskKey) -> Option<Arc<Task>> {
+        let (framework_id, task_id) = key;
         let task = self.state.tasks.get(key)?;
         // A known end is reported even if its update was still waiting for the acknowledgement of an earlier one.
         let known =
@@ -82,23 +83,23 @@ impl ApplyContext<'_> {
         let agent = task.agent.clone();
         if let Some(state) = known.filter(|state| state.is_terminal()) {
             let task = self.remove_task(key)?;
-            self.send_status(&key.0, &key.1, Some(&agent), removed(state));
+            self.send_status(framework_id, task_id, Some(&agent), removed(state));
             self.remember(task);
             return None;
         }
         let conclusion =
             GeneratedStatus { unreachable: Some(self.at.wall), ..removed(TaskState::Unreachable) };
-        let state = self.in_words_of(&key.0, TaskState::Unreachable);
-        self.change(Change::TaskUpdated { framework: key.0.clone(), task: key.1.clone(), state });
+        let state = self.in_words_of(framework_id, TaskState::Unreachable);
+        self.change(Change::TaskUpdated { framework: framework_id.clone(), task: task_id.clone(), state });
         let mut task = self.remove_task(key)?;
         let away = Arc::make_mut(&mut task);
         away.state = TaskState::Unreachable;
         away.unacknowledged = false;
         away.push_report(report(state, &conclusion, self.at.wall));
-        if let Some(framework) = self.framework_mut(&key.0) {
-            framework.unreachable.insert(key.1.clone(), agent.clone());
+        if let Some(framework) = self.framework_mut(framework_id) {
+            framework.unreachable.insert(task_id.clone(), agent.clone());
         }
-        self.send_outcome(&key.0, &key.1, Some(&agent), conclusion);
+        self.send_outcome(framework_id, task_id, Some(&agent), conclusion);
         Some(without_any_data(task))
     }
 
@@ -143,9 +144,9 @@ impl ApplyContext<'_> {
         record.set_hash = forgetting_hash(record);
         self.state.agents.insert(id.clone(), agent);
         self.count_agent(id, Direction::In);
-        for key in away.tasks.keys() {
-            if let Some(framework) = self.framework_mut(&key.0) {
-                framework.unreachable.remove(&key.1);
+        for (framework_id, task_id) in away.tasks.keys() {
+            if let Some(framework) = self.framework_mut(framework_id) {
+                framework.unreachable.remove(task_id);
             }
         }
         away.tasks.clone()
@@ -153,10 +154,11 @@ impl ApplyContext<'_> {
 
     /// Removes one task from an unreachable agent's record.
     pub(crate) fn take_unreachable(&mut self, agent: &AgentId, key: &TaskKey) -> Option<Arc<Task>> {
+        let (framework_id, task_id) = key;
         let away = self.state.unreachable.get_mut(agent).map(Arc::make_mut)?;
         let task = away.tasks.remove(key);
-        if let Some(framework) = self.framework_mut(&key.0) {
-            framework.unreachable.remove(&key.1);
+        if let Some(framework) = self.framework_mut(framework_id) {
+            framework.unreachable.remove(task_id);
         }
         task
     }

@@ -55,7 +55,7 @@ impl ApplyContext<'_> {
     fn record_update(&mut self, agent: &AgentId, update: StatusUpdate) -> Result<(), UpdateRefusal> {
         let update = self.as_drained(agent, update);
         let key = (update.framework.clone(), update.task.clone());
-        if self.state.removed.contains_key(&key.0) {
+        if self.state.removed.contains_key(&update.framework) {
             self.acknowledge_to(agent, &update);
             return Err(UpdateRefusal::FrameworkRemoved);
         }
@@ -81,16 +81,18 @@ impl ApplyContext<'_> {
         if !repeated {
             self.store_update(&key, &update, advanced);
         }
-        if self.is_connected(&key.0) {
-            self.effect(Effect::SendUpdate { framework: key.0, task: key.1, uuid: update.uuid });
+        if self.is_connected(&update.framework) {
+            let (framework, task) = key;
+            self.effect(Effect::SendUpdate { framework, task, uuid: update.uuid });
         }
         if repeated { Err(UpdateRefusal::Pending) } else { Ok(()) }
     }
 
     fn store_update(&mut self, key: &TaskKey, update: &StatusUpdate, announced: bool) {
+        let (framework, task_id) = key;
         let at = self.at.wall;
         if update.state.is_terminal() {
-            let state = self.in_words_of(&key.0, update.state);
+            let state = self.in_words_of(framework, update.state);
             self.change(Change::TaskOutcome { state, source: update.source, reason: update.reason });
         }
         let stored = self.edit_task(key, |task| {
@@ -110,7 +112,7 @@ impl ApplyContext<'_> {
             task.state
         });
         if let Some(state) = stored.filter(|_| !announced) {
-            self.change(Change::TaskUpdated { framework: key.0.clone(), task: key.1.clone(), state });
+            self.change(Change::TaskUpdated { framework: framework.clone(), task: task_id.clone(), state });
         }
     }
 

@@ -166,7 +166,8 @@ impl Resources {
         let mut names: Vec<_> = self.iter().filter_map(name).collect();
         for new in volumes.iter().filter_map(name) {
             if names.contains(&new) {
-                return Err(ConversionError::VolumeExists { id: new.1 });
+                let (_, id) = new;
+                return Err(ConversionError::VolumeExists { id });
             }
             names.push(new);
         }

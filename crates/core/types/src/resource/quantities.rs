@@ -34,13 +34,18 @@ impl Quantities {
 
     /// The amount of `name`; `None` if there is no entry.
     pub fn get_exact(&self, name: &str) -> Option<Scalar> {
-        self.find(name).ok().map(|position| self.0[position].1)
+        let position = self.find(name).ok()?;
+        let (_, amount) = &self.0[position];
+        Some(*amount)
     }
 
     /// Sets the amount of `name`.
     pub fn set(&mut self, name: Arc<str>, amount: Scalar) {
         match self.find(&name) {
-            Ok(position) => self.0[position].1 = amount,
+            Ok(position) => {
+                let (_, stored) = &mut self.0[position];
+                *stored = amount;
+            }
             Err(position) => self.0.insert(position, (name, amount)),
         }
     }
@@ -92,7 +97,8 @@ impl Quantities {
     /// Subtracts `amount` from the entry `name`, down to zero.
     pub(super) fn take_one(&mut self, name: &str, amount: Scalar) {
         if let Ok(position) = self.find(name) {
-            self.0[position].1 = self.0[position].1.saturating_sub(amount);
+            let (_, stored) = &mut self.0[position];
+            *stored = stored.saturating_sub(amount);
         }
     }
 

@@ -168,7 +168,8 @@ async fn confirm(
 }
 
 fn restart_hint(stack: &Stack, task: &Task) -> Option<String> {
-    let service = service_of(stack, service_and_slot(task)?.0)
+    let (name, _) = service_and_slot(task)?;
+    let service = service_of(stack, name)
         .ok()
         .filter(|service| !stack.is_run && service.rollout() != Rollout::Removing)?;
     let name = format!("{}/{}", stack.name, service.name);

@@ -63,8 +63,15 @@ struct Shared {
     access: crate::Access,
     content_type: ContentType,
     call_max: Duration,
-    /// Idle connections to the leader of the subscription with this serial number.
-    idle: Mutex<(u64, Vec<Connection>)>,
+    idle: Mutex<IdleConnections>,
+}
+
+/// Idle connections to the leader of one subscription.
+#[derive(Debug, Default)]
+struct IdleConnections {
+    /// The serial number of the subscription.
+    serial: u64,
+    connections: Vec<Connection>,
 }
 
 enum AttemptResult {
@@ -472,16 +479,16 @@ impl Calls {
 
     fn take_idle(&self, up: &ActiveSubscription) -> Option<Connection> {
         let mut idle = self.shared.idle.lock();
-        if idle.0 != up.serial {
-            *idle = (up.serial, Vec::new());
+        if idle.serial != up.serial {
+            *idle = IdleConnections { serial: up.serial, connections: Vec::new() };
         }
-        std::iter::from_fn(|| idle.1.pop()).find(Connection::is_ready)
+        std::iter::from_fn(|| idle.connections.pop()).find(Connection::is_ready)
     }
 
     fn give_back(&self, up: &ActiveSubscription, connection: Connection) {
         let mut idle = self.shared.idle.lock();
-        if idle.0 == up.serial && idle.1.len() < IDLE_MAX {
-            idle.1.push(connection);
+        if idle.serial == up.serial && idle.connections.len() < IDLE_MAX {
+            idle.connections.push(connection);
         }
     }
 }

@@ -152,10 +152,16 @@ fn parameter(service: &mut Value, key: &str, value: &str) -> Option<()> {
         "add-host" => push(&mut service["extra_hosts"], value),
         "device" => push(&mut service["devices"], value),
         "entrypoint" => service[field] = json!([value]),
-        "env" => service["environment"][pair?.0] = pair?.1.into(),
+        "env" => {
+            let (name, value) = pair?;
+            service["environment"][name] = value.into();
+        }
         "label" => push(&mut service["labels"], value),
         "log-driver" => service["logging"]["driver"] = value.into(),
-        "log-opt" => service["logging"]["options"][pair?.0] = pair?.1.into(),
+        "log-opt" => {
+            let (name, value) = pair?;
+            service["logging"]["options"][name] = value.into();
+        }
         "sysctl" => push(&mut service["sysctls"], value),
         "ulimit" => {
             let (name, limits) = pair?;

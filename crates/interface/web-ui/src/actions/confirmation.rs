@@ -58,11 +58,8 @@ impl PageContext {
         };
         let typed_name = action.typed_name(&self.view);
         // A host name can mean another agent by the time of the answer.
-        let agent = self
-            .view
-            .find_agent(&action.object)
-            .ok()
-            .filter(|_| action.kind.section_and_verb().0 == Section::Agents);
+        let agent =
+            self.view.find_agent(&action.object).ok().filter(|_| action.kind.section() == Section::Agents);
         let path =
             agent.map_or_else(|| action.path(), |row| action.kind.on(self.view.short(&row.agent.id)).path());
         let main = html! {
@@ -90,10 +87,7 @@ impl PageContext {
                 pre.cmd { "mesarch " (question.command) }
             }
         };
-        Ok(Document {
-            is_live: false,
-            ..Document::live(action.kind.section_and_verb().0, question.title, main)
-        })
+        Ok(Document { is_live: false, ..Document::live(action.kind.section(), question.title, main) })
     }
 
     fn question(&self, action: &Action, form: Form<'_>) -> Result<Question, Problem> {
@@ -418,7 +412,8 @@ impl PageContext {
                 Vec::new(),
             ),
         };
-        let command = html! { "maintenance " (action.kind.section_and_verb().1) (machines.arguments()) };
+        let (_, verb) = action.kind.section_and_verb();
+        let command = html! { "maintenance " (verb) (machines.arguments()) };
         let fields = machines.lines("Machines, one per line");
         Ok(Question { title: title.to_owned(), explanation, consequences, fields, button, command })
     }

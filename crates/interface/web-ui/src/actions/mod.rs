@@ -98,6 +98,11 @@ impl ActionKind {
             Self::RemoveMaster => (Section::Masters, "remove"),
         }
     }
+
+    pub(crate) fn section(self) -> Section {
+        let (section, _) = self.section_and_verb();
+        section
+    }
 }
 
 impl Action {
@@ -112,7 +117,7 @@ impl Action {
 
     /// The path of the page that shows the effect.
     pub fn result_path(&self) -> String {
-        match self.kind.section_and_verb().0 {
+        match self.kind.section() {
             section @ (Section::Agents | Section::Frameworks | Section::Tasks) => {
                 section.object_path(&self.object)
             }

@@ -84,7 +84,8 @@ impl PageContext {
         } else {
             format!(", by {}", author(record))
         };
-        format!("{}: {}{by}", words(&record.action), shortened(self.audit_object(record).1))
+        let (_, object) = self.audit_object(record);
+        format!("{}: {}{by}", words(&record.action), shortened(object))
     }
 
     pub(super) fn audit_page(&self) -> Result<Markup, Problem> {

@@ -175,11 +175,12 @@ impl PageContext {
         let rows = html! {
             @for kind in total.kinds() {
                 @let [used, offered] = [row.usage.used[kind], row.usage.offered[kind]];
-                @let parts = [("used", share(used, total[kind])), ("offered", share(offered, total[kind]))];
+                @let used_share = share(used, total[kind]);
+                @let parts = [("used", used_share), ("offered", share(offered, total[kind]))];
                 tr {
                     td { (kind.label()) }
-                    td.n.strong { (percent(parts[0].1)) }
-                    td.wide { (bar("", &format!("{} of the cluster", percent(parts[0].1)), &parts, None)) }
+                    td.n.strong { (percent(used_share)) }
+                    td.wide { (bar("", &format!("{} of the cluster", percent(used_share)), &parts, None)) }
                     td.n { (kind.text(used)) }
                     td.n { (kind.text(offered)) }
                 }

@@ -27,7 +27,7 @@ pub(super) struct RoleRow<'a> {
 /// Writes one line for each resource of a quota.
 fn quota_lines(quota: &Quota, consumed: &Quantities) -> Markup {
     let names: BTreeSet<&str> =
-        quota.limits().iter().chain(quota.guarantees().iter()).map(|it| &**it.0).collect();
+        quota.limits().iter().chain(quota.guarantees().iter()).map(|(name, _)| &**name).collect();
     let line = |name: &str| {
         let text = |amount: Scalar| Kind::named(name).unwrap_or(Kind::Cpus).text(amount.to_f64());
         let used = consumed.get(name);
@@ -35,12 +35,12 @@ fn quota_lines(quota: &Quota, consumed: &Quantities) -> Markup {
         let limit = quota.limits().get_exact(name);
         let end = limit.unwrap_or(guarantee.max(used)).to_f64();
         let is_full = limit.is_some_and(|limit| used >= limit);
-        let segment =
-            (if is_full { "warnf" } else { "used" }, if is_full { 1.0 } else { share(used.to_f64(), end) });
+        let class = if is_full { "warnf" } else { "used" };
+        let used_share = if is_full { 1.0 } else { share(used.to_f64(), end) };
         let tick = (!guarantee.is_zero()).then(|| share(guarantee.to_f64(), end));
         html! {
             span.quota {
-                (bar("", &percent(segment.1), &[segment], tick))
+                (bar("", &percent(used_share), &[(class, used_share)], tick))
                 small {
                     (Kind::named(name).map_or(shortened(name), |kind| kind.label().to_owned())) ": " (text(used))
                     @if let Some(limit) = limit { " of " (text(limit)) }

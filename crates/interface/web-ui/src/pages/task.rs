@@ -267,7 +267,7 @@ impl PageContext {
             section #files {
                 header {
                     h2 { "Sandbox " b { (shortened(current)) } }
-                    @if !current.is_empty() { a href=(url(current.rsplit_once('/').map_or("", |it| it.0))) { "Parent directory" } }
+                    @if !current.is_empty() { a href=(url(current.rsplit_once('/').map_or("", |(parent, _)| parent))) { "Parent directory" } }
                 }
                 @match entries {
                     Ok(entries) => {

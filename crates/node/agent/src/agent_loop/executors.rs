@@ -335,7 +335,10 @@ impl AgentLoop {
         let infos = earlier.filter_map(|(_, task)| TaskInfo::decode(task.info.clone()).ok());
         let resources = infos.flat_map(|task| task.resources);
         resources
-            .filter_map(|resource| Some(volume_paths::locate(&self.facts.work_dir, &resource).ok()??.1))
+            .filter_map(|resource| {
+                let (_, host_path) = volume_paths::locate(&self.facts.work_dir, &resource).ok()??;
+                Some(host_path)
+            })
             .collect()
     }
 

@@ -102,7 +102,8 @@ impl ExecutorTokens {
 
     /// Returns the container that has this [process id](Self::process_id).
     pub(crate) fn verify_process_id(&self, id: &str) -> Option<ContainerId> {
-        let container = id.strip_prefix(PROCESS_ID_PREFIX)?.rsplit_once('.')?.0.into();
+        let (container, _) = id.strip_prefix(PROCESS_ID_PREFIX)?.rsplit_once('.')?;
+        let container = container.into();
         is_equal(id.as_bytes(), self.process_id(&container).as_bytes()).then_some(container)
     }
 

@@ -39,8 +39,10 @@ const FIRST_MESSAGE_TIMEOUT_MAX: Duration = Duration::from_secs(80);
 /// Connects to the current leader, and to each new leader, until it is dropped.
 pub(crate) struct LeaderConnector {
     finder: LeaderFinder,
-    /// Why the last link ended, and the number of short links that have ended for this reason in a row.
-    last_end: (String, u32),
+    /// The reason why the last link ended.
+    last_end: String,
+    /// Number of short links that have ended for this reason in a row.
+    last_end_count: u32,
     requests: mpsc::Sender<Request>,
     rules: Arc<LaunchValidator>,
     progress: LoopProgress,
@@ -71,7 +73,8 @@ impl LeaderConnector {
     ) -> Self {
         Self {
             finder: LeaderFinder::new(masters, enrollment, tasks.clone()),
-            last_end: Default::default(),
+            last_end: String::new(),
+            last_end_count: 0,
             requests,
             rules: Arc::new(rules),
             progress,
@@ -127,7 +130,7 @@ impl LeaderConnector {
             self.first_message_timeout = first_message_timeout(self.first_message_timeout, end.as_ref());
             if began.elapsed() > backoff::LONGEST {
                 backoff.reset();
-                self.last_end.1 = 0;
+                self.last_end_count = 0;
             }
             match end {
                 Some(LinkEnd::OtherCluster) => {
@@ -182,8 +185,7 @@ impl LeaderConnector {
     /// Logs each reason once, and a warning if the next link ends for the same reason: the agent may never be able to attach.
     fn log_end(&mut self, link: u64, term: u64, end: &LinkEnd) {
         let text = end.to_string();
-        let (last, count) = &self.last_end;
-        let count = if text == *last { count + 1 } else { 1 };
+        let count = if text == self.last_end { self.last_end_count + 1 } else { 1 };
         match end {
             LinkEnd::OtherCluster if count == 1 => {
                 tracing::error!(link, term, %end, "the masters rejected this agent")
@@ -197,7 +199,8 @@ impl LeaderConnector {
             }
             _ => tracing::debug!(link, term, %end, "the link to the leader ended again"),
         }
-        self.last_end = (text, count);
+        self.last_end = text;
+        self.last_end_count = count;
     }
 
     async fn submit(&self, request: Request) {

@@ -192,11 +192,10 @@ fn newest_members(all: &[MasterStatus], foreign: &Foreign) -> Option<Arc<[String
     let refused = all.iter().filter(|status| is_foreign(foreign, status));
     let refused: BTreeSet<_> = refused.map(|status| &status.cluster).filter(|it| !it.is_empty()).collect();
     let own = all.iter().filter(|status| !refused.contains(&status.cluster));
-    let named = own.filter(|status| !status.membership.1.is_empty());
+    let named = own.filter(|status| !status.members.is_empty());
     // A follower knows the term before it has the whole log. A new one does not even list itself.
-    let newest =
-        named.max_by_key(|status| (status.membership.0, status.leads.is_some(), status.membership.1.len()));
-    newest.map(|status| status.membership.1.clone())
+    let newest = named.max_by_key(|status| (status.term, status.leads.is_some(), status.members.len()));
+    newest.map(|status| status.members.clone())
 }
 
 #[cfg(test)]
@@ -207,7 +206,9 @@ mod tests {
     fn members_are_not_learned_from_a_cluster_that_refused_the_agent() {
         let master = |name: &str, term, cluster: &str| {
             let mut status = MasterStatus::unknown(name);
-            (status.membership, status.cluster) = ((term, [name.to_owned()].into()), cluster.into());
+            status.term = term;
+            status.members = [name.to_owned()].into();
+            status.cluster = cluster.into();
             status
         };
         let all = [master("a", 5, "ours"), master("x", 90, "theirs"), master("y", 99, "theirs")];

@@ -85,8 +85,10 @@ pub struct MasterStatus {
     pub(crate) channel: Option<Channel>,
     /// The generation of the CA according to this master.
     pub(crate) ca_generation: u64,
-    /// The newest term that this master knows, and the members' addresses in that term.
-    pub membership: (u64, Arc<[String]>),
+    /// The newest term that this master knows.
+    pub term: u64,
+    /// The members' addresses in that term.
+    pub members: Arc<[String]>,
     /// The leader of that term according to this master; empty if unknown.
     pub(crate) names: Arc<str>,
     /// The master's cluster; empty if the master does not report it.
@@ -134,11 +136,11 @@ impl MasterStatus {
     /// reaches the next leader.
     fn may_lead_elsewhere(&self) -> bool {
         let is_follower = self.answers() && self.leads.is_none();
-        is_follower && !self.membership.1.is_empty() && !self.is_member()
+        is_follower && !self.members.is_empty() && !self.is_member()
     }
 
     fn is_member(&self) -> bool {
-        self.membership.1.iter().any(|member| *member == *self.master)
+        self.members.iter().any(|member| *member == *self.master)
     }
 
     /// Creates the status of a master that has not been contacted yet.
@@ -148,7 +150,8 @@ impl MasterStatus {
             leads: None,
             channel: None,
             ca_generation: 0,
-            membership: (0, Arc::default()),
+            term: 0,
+            members: Arc::default(),
             names: Arc::default(),
             cluster: Arc::default(),
             error: Some("not contacted yet".into()),
@@ -202,7 +205,7 @@ pub async fn news(statuses: &mut [watch::Receiver<MasterStatus>]) {
 
 /// The newest term that any master reported, and its leader; empty if the leader is unknown.
 fn newest_report(all: &[MasterStatus]) -> (u64, Arc<str>) {
-    let reports = all.iter().map(|status| (status.membership.0, status.names.clone()));
+    let reports = all.iter().map(|status| (status.term, status.names.clone()));
     reports.max_by_key(|(term, leader)| (*term, !leader.is_empty())).unwrap_or_default()
 }
 
@@ -219,7 +222,7 @@ fn missed(mut all: Vec<MasterStatus>, term: u64, leader: &Arc<str>) -> Vec<Maste
         |status: &MasterStatus| if leader.is_empty() { status.is_member() } else { status.master == *leader };
     let is_direct = all.iter().any(|status| status.answers() && may_be_leader(status));
     all.retain(|status| {
-        let is_delayed_leader = status.master == *leader && status.membership.0 < term;
+        let is_delayed_leader = status.master == *leader && status.term < term;
         let may_hide_leader = !is_direct && status.may_lead_elsewhere();
         !status.answers() || is_delayed_leader || may_hide_leader
     });
@@ -298,7 +301,7 @@ async fn watch_once(
         let LeaderChange { term, leader, here, masters, cluster, ca_generation } = now;
         tracing::debug!(master = %blank.master, term, %leader, here, "received a leader report");
         let leads = here.then(|| (term, channel.clone()));
-        let membership = (term, masters.into());
+        let members = masters.into();
         let names = leader.into();
         blank.handled_term.fetch_max(term, Relaxed);
         let cluster = cluster.into();
@@ -306,7 +309,8 @@ async fn watch_once(
             leads,
             channel: Some(channel.clone()),
             ca_generation,
-            membership,
+            term,
+            members,
             names,
             cluster,
             error: None,
@@ -404,7 +408,8 @@ mod tests {
     #[tokio::test]
     async fn masters_with_missing_reports_are_detected() {
         let spoke = |master: &str, term, names: &str| MasterStatus {
-            membership: (term, Arc::default()),
+            term,
+            members: Arc::default(),
             names: names.into(),
             error: None,
             ..MasterStatus::unknown(master)
@@ -435,7 +440,8 @@ mod tests {
         away.handled_term.store(4, Relaxed);
         let tried = |term| {
             let follows = MasterStatus {
-                membership: (term, Arc::default()),
+                term,
+                members: Arc::default(),
                 names: "b".into(),
                 error: None,
                 ..MasterStatus::unknown("a")
@@ -451,7 +457,8 @@ mod tests {
     #[test]
     fn a_load_balancer_is_dialed_again_only_if_the_leader_is_not_reached_directly() {
         let follower = |master: &str| MasterStatus {
-            membership: (2, ["m1".to_owned(), "m2".to_owned()].into()),
+            term: 2,
+            members: ["m1".to_owned(), "m2".to_owned()].into(),
             error: None,
             ..MasterStatus::unknown(master)
         };

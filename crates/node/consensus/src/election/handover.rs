@@ -67,11 +67,14 @@ pub enum TransferError {
 }
 
 /// Lets the leader of a term continue when a transfer ends or is cancelled.
-struct ResumeOnDrop<'a>(&'a Election, u64);
+struct ResumeOnDrop<'a> {
+    election: &'a Election,
+    term: u64,
+}
 
 impl Drop for ResumeOnDrop<'_> {
     fn drop(&mut self) {
-        self.0.send_modify(|state| state.set_handover(self.1, None));
+        self.election.send_modify(|state| state.set_handover(self.term, None));
     }
 }
 
@@ -95,7 +98,7 @@ impl RaftControl {
     /// Asks a successor to take over. Returns only if none does.
     async fn resign(&self, term: u64, to: Option<NodeId>) -> TransferError {
         let _one_at_a_time = self.transferring.lock().await;
-        let _resume = ResumeOnDrop(&self.election, term);
+        let _resume = ResumeOnDrop { election: &self.election, term };
         let round = self.election.borrow().round(Instant::now()).min(ROUND_MAX);
         let mut election = self.election.subscribe();
         let mut metrics = self.raft.metrics();
@@ -230,7 +233,8 @@ impl Supervisor {
         let mut transfer = None;
         let mut last = HandoverDecision::Lead;
         let mut ticks = interval(MEASURE_EVERY);
-        let mut last_write = (Duration::ZERO, began);
+        let mut last_delay = Duration::ZERO;
+        let mut last_write_at = began;
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -250,11 +254,12 @@ impl Supervisor {
                 is_on_probation: is_misplaced || rule.is_on_probation(now - began),
             };
             self.control.election.send_modify(|state| state.vitals = vitals);
-            if vitals.delay != last_write.0 {
-                last_write = (vitals.delay, now);
+            if vitals.delay != last_delay {
+                last_delay = vitals.delay;
+                last_write_at = now;
             }
             if vitals.delay > DELAY_MAX
-                || vitals.delay > SLOW_WRITE && now > last_write.1 + MEASURE_SLOW_DISK_EVERY
+                || vitals.delay > SLOW_WRITE && now > last_write_at + MEASURE_SLOW_DISK_EVERY
             {
                 // In a quiet cluster, no other write would show that the disk has recovered.
                 self.control.log.sync_if_idle();

@@ -379,7 +379,8 @@ impl ElectionState {
     /// vote, so a node and a copy of its disk would both lead in one term.
     pub(crate) fn admit_process(&mut self, node: u64, term: u64, process: u128) -> bool {
         let first = self.candidates.entry(node).or_insert((term, process));
-        if first.0 < term {
+        let (first_term, _) = *first;
+        if first_term < term {
             *first = (term, process);
         }
         *first == (term, process)

@@ -68,7 +68,8 @@ impl Transport {
             .unwrap_or_default()
             .connect_timeout(CONNECT_DEADLINE)
             .handshake_timeout(HANDSHAKE_DEADLINE);
-        Ok(connector.connect(address).await?.0)
+        let (stream, _) = connector.connect(address).await?;
+        Ok(stream)
     }
 
     /// Authenticates the peer of a new connection.

@@ -353,7 +353,9 @@ fn digest(image: &str, known: &[String]) -> Option<String> {
         prefixes.iter().fold(repository(name), |name, prefix| name.strip_prefix(prefix).unwrap_or(name))
     };
     let names = [image].into_iter().chain(known.iter().map(String::as_str));
-    names.filter(|name| short(name) == short(image)).find_map(|name| Some(name.split_once('@')?.1.to_owned()))
+    let (_, digest) =
+        names.filter(|name| short(name) == short(image)).find_map(|name| name.split_once('@'))?;
+    Some(digest.to_owned())
 }
 
 /// Parses the stop signal of an image: a number or a name, with or without `SIG`. Returns `None` for real-time signals.

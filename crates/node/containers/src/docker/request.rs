@@ -162,7 +162,7 @@ fn ports(task: &TaskInfo, container: &ContainerInfo, network: &str) -> Result<Po
     let offered = task.resources.iter().filter(|resource| resource.name == "ports");
     let offered: Vec<_> =
         offered.filter_map(|resource| resource.ranges.as_ref()).flat_map(|ranges| &ranges.range).collect();
-    let mut ports = Ports::default();
+    let (mut published, mut bindings) = Ports::default();
     for mapping in mappings {
         if ["host", "none"].contains(&network) {
             return Err(format!("container.docker.port_mappings are not possible on the network {network}"));
@@ -179,10 +179,10 @@ fn ports(task: &TaskInfo, container: &ContainerInfo, network: &str) -> Result<Po
             mapping.protocol.as_deref().unwrap_or("tcp").to_lowercase()
         );
         let binding = PortBinding { host_ip: None, host_port: Some(host.to_string()) };
-        ports.1.entry(port.clone()).or_default().get_or_insert_default().push(binding);
-        ports.0.push(port);
+        bindings.entry(port.clone()).or_default().get_or_insert_default().push(binding);
+        published.push(port);
     }
-    Ok(ports)
+    Ok((published, bindings))
 }
 
 /// The source of a volume and its path in the container. If the container has a volume driver, a relative `host_path` is the name

@@ -7,7 +7,8 @@ use tokio::process::Command;
 use super::store::finish;
 
 /// A registry that some Mesos sites name explicitly. Only the short name lets `skopeo` complete the names of official images.
-const DOCKER_HUB: (&str, &str) = ("registry-1.docker.io", "docker.io");
+const DOCKER_HUB_HOST: &str = "registry-1.docker.io";
+const DOCKER_HUB_SHORT_NAME: &str = "docker.io";
 
 /// Address of an image in a registry.
 #[derive(Debug, PartialEq, Eq)]
@@ -31,7 +32,7 @@ impl Address {
         let (host, image) = match place {
             Some(place) => (
                 place.split('/').next(),
-                format!("{}/{image}", place.replacen(DOCKER_HUB.0, DOCKER_HUB.1, 1)),
+                format!("{}/{image}", place.replacen(DOCKER_HUB_HOST, DOCKER_HUB_SHORT_NAME, 1)),
             ),
             None => (registry(&image), image.clone()),
         };

@@ -35,5 +35,6 @@ pub(super) async fn bind(server: &ServerContext, leader: &LeaderHandle) -> Durat
 
 async fn key_at(identity: &Identity, address: &str) -> Option<Fingerprint> {
     let connector = Connector::of_machine(identity, SecurityMode::Required);
-    timeout(HANDSHAKE_WITHIN, connector.connect(address)).await.ok()?.ok()?.1.fingerprint()
+    let (_, peer) = timeout(HANDSHAKE_WITHIN, connector.connect(address)).await.ok()?.ok()?;
+    peer.fingerprint()
 }

@@ -87,10 +87,17 @@ pub(crate) struct Subscribers {
     open: Arc<Mutex<Open>>,
 }
 
+/// The entry of one subscriber in [`Open`].
+#[derive(Debug)]
+struct SubscriberPermit {
+    number: u64,
+    principal: String,
+    close: oneshot::Sender<CloseReason>,
+}
+
 #[derive(Debug, Default)]
 struct Open {
-    /// Number, principal and sender of each subscriber.
-    permits: VecDeque<(u64, String, oneshot::Sender<CloseReason>)>,
+    permits: VecDeque<SubscriberPermit>,
     principals: HashMap<String, std::sync::Weak<str>>,
     next: u64,
 }
@@ -124,17 +131,17 @@ impl Subscribers {
         open.principals.insert(principal.to_owned(), Arc::downgrade(&shared));
         if open.permits.len() >= SUBSCRIBERS_MAX {
             let mut counts = HashMap::<&str, usize>::new();
-            open.permits.iter().for_each(|(_, owner, _)| *counts.entry(owner).or_default() += 1);
+            open.permits.iter().for_each(|permit| *counts.entry(&permit.principal).or_default() += 1);
             let most = counts.values().max();
-            let index = open.permits.iter().position(|(_, owner, _)| counts.get(owner.as_str()) == most);
+            let index = open.permits.iter().position(|permit| counts.get(permit.principal.as_str()) == most);
             let oldest = index.and_then(|index| open.permits.remove(index));
             // The stream may already have ended.
-            let _ = oldest.map(|(.., permit)| permit.send(CloseReason::Replaced));
+            let _ = oldest.map(|permit| permit.close.send(CloseReason::Replaced));
         }
         let number = open.next;
-        let (permit, taken) = oneshot::channel();
+        let (close, taken) = oneshot::channel();
         open.next += 1;
-        open.permits.push_back((number, principal.to_owned(), permit));
+        open.permits.push_back(SubscriberPermit { number, principal: principal.to_owned(), close });
         metrics::subscribers_open(open.permits.len());
         drop(open);
         SubscriberSlot { open: self.open.clone(), number, principal: shared, taken }
@@ -144,17 +151,17 @@ impl Subscribers {
     pub(crate) fn make_room_for_private(&self, principal: &str) {
         let mut open = self.open.lock();
         let own: Vec<_> =
-            (0..open.permits.len()).filter(|index| open.permits[*index].1 == principal).collect();
+            (0..open.permits.len()).filter(|index| open.permits[*index].principal == principal).collect();
         if own.len() >= PRIVATE_STREAMS_MAX {
             // The stream may already have ended.
-            let _ = open.permits.remove(own[0]).map(|(.., permit)| permit.send(CloseReason::Replaced));
+            let _ = open.permits.remove(own[0]).map(|permit| permit.close.send(CloseReason::Replaced));
         }
     }
 
     /// Ends all streams. The clients then connect to another master.
     pub(crate) fn close_all(&self) {
-        for (.., permit) in std::mem::take(&mut self.open.lock().permits) {
-            let _ = permit.send(CloseReason::Stopping);
+        for permit in std::mem::take(&mut self.open.lock().permits) {
+            let _ = permit.close.send(CloseReason::Stopping);
         }
     }
 }
@@ -162,7 +169,7 @@ impl Subscribers {
 impl Drop for SubscriberSlot {
     fn drop(&mut self) {
         let mut open = self.open.lock();
-        open.permits.retain(|(number, ..)| *number != self.number);
+        open.permits.retain(|permit| permit.number != self.number);
         metrics::subscribers_open(open.permits.len());
     }
 }

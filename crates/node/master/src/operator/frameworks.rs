@@ -51,7 +51,7 @@ fn effective_kills(state: &State, framework: &Framework, kill: KillTasks) -> Res
     let mut bytes = 0;
     for (id, launch) in kill.tasks {
         let key = (framework.id.clone(), id.clone());
-        let Some(task) = state.task(&key.0, &id).or_else(|| state.unreachable_task(&key)) else {
+        let Some(task) = state.task(&framework.id, &id).or_else(|| state.unreachable_task(&key)) else {
             if launch.is_none() && !framework.completed.iter().any(|task| task.spec.id == id) {
                 return Err(ApiError::NotFound(format!("id: the framework has no task {id}")));
             }

@@ -72,5 +72,6 @@ async fn connect_to_role(server: &ServerContext, role: MachineRole, address: &st
     if remotes.is_empty() {
         return Err(io::ErrorKind::AddrNotAvailable.into());
     }
-    Ok(select_ok(remotes.into_iter().map(|remote| Box::pin(connect(remote)))).await?.0)
+    let (stream, _) = select_ok(remotes.into_iter().map(|remote| Box::pin(connect(remote)))).await?;
+    Ok(stream)
 }

@@ -41,7 +41,8 @@ impl AgentCheckIns {
         }
         let mut counted = self.0.lock();
         if counted.len() < COUNTED_MAX || counted.contains_key(&agent) {
-            counted.entry(agent).or_insert((now, now)).1 = now;
+            let (_, last) = counted.entry(agent).or_insert((now, now));
+            *last = now;
         }
         CHECK_IN_EVERY
     }

@@ -38,7 +38,8 @@ pub(crate) struct StateEventBroker(broadcast::Sender<StateEvent>);
 
 impl Default for StateEventBroker {
     fn default() -> Self {
-        Self(broadcast::channel(MOMENTS_MAX).0)
+        let (sender, _) = broadcast::channel(MOMENTS_MAX);
+        Self(sender)
     }
 }
 

@@ -344,7 +344,8 @@ fn check_new_principals(caller: &Caller, conversion: &Conversion) -> Result<(), 
             resources.iter().filter_map(|it| of(it.reservations.last()?)).collect()
         }
         Conversion::Rereserve { source, target } => {
-            changed_reservations(source, target).1.iter().filter_map(of).collect()
+            let (_, added) = changed_reservations(source, target);
+            added.iter().filter_map(of).collect()
         }
         Conversion::Create(volumes) => volumes.iter().filter_map(creator).collect(),
         _ => Vec::new(),

@@ -33,8 +33,10 @@ const ZONE: &str = "mesarch";
 const TTL_SECONDS: u32 = 1;
 /// Maximum size of a query, in bytes.
 const QUERY_BYTES_MAX: usize = 1024;
-/// Size of a UDP answer that every client accepts, and the maximum with EDNS, in bytes.
-const UDP_BYTES: (u16, u16) = (512, 8192);
+/// Size of a UDP answer that every client accepts, in bytes.
+const UDP_BYTES_MIN: u16 = 512;
+/// Maximum size of a UDP answer with EDNS, in bytes.
+const UDP_BYTES_MAX: u16 = 8192;
 /// Maximum number of records in an answer.
 const RECORDS_MAX: usize = 500;
 /// Maximum number of TCP connections. A further one closes the oldest.
@@ -135,7 +137,7 @@ fn respond(state: Option<&State>, query: &[u8], is_udp: bool) -> Option<Vec<u8>>
         reply.set_flags(PacketFlag::RECURSION_DESIRED);
     }
     *reply.opt_mut() =
-        query.opt().map(|_| OPT { opt_codes: Vec::new(), udp_packet_size: UDP_BYTES.1, version: 0 });
+        query.opt().map(|_| OPT { opt_codes: Vec::new(), udp_packet_size: UDP_BYTES_MAX, version: 0 });
     let labels =
         Vec::from_iter(question.qname.as_bytes().map(|label| String::from_utf8_lossy(label).to_lowercase()));
     let labels = Vec::from_iter(labels.iter().map(String::as_str));
@@ -146,7 +148,7 @@ fn respond(state: Option<&State>, query: &[u8], is_udp: bool) -> Option<Vec<u8>>
         (Some((&ZONE, inner)), Some(state)) => add_records(&mut reply, lookup(state, inner), question),
         _ => RCODE::Refused,
     };
-    let udp_bytes = query.opt().map_or(0, |opt| opt.udp_packet_size).clamp(UDP_BYTES.0, UDP_BYTES.1);
+    let udp_bytes = query.opt().map_or(0, |opt| opt.udp_packet_size).clamp(UDP_BYTES_MIN, UDP_BYTES_MAX);
     loop {
         let bytes = reply.build_bytes_vec_compressed().ok()?;
         if bytes.len() <= if is_udp { udp_bytes } else { u16::MAX }.into() || reply.answers.is_empty() {

@@ -84,7 +84,9 @@ fn check_value(resource: &v1::Resource) -> Result<(), InvalidResource> {
 fn ranges_are_apart(ranges: &[value::Range]) -> bool {
     let mut sorted: Vec<(u64, u64)> = ranges.iter().map(|range| (range.begin, range.end)).collect();
     sorted.sort_unstable();
-    sorted.iter().all(|(begin, end)| begin <= end) && sorted.windows(2).all(|pair| pair[0].1 < pair[1].0)
+    let mut neighbours = sorted.iter().zip(sorted.iter().skip(1));
+    sorted.iter().all(|(begin, end)| begin <= end)
+        && neighbours.all(|((_, end), (next_begin, _))| end < next_begin)
 }
 
 fn check_disk(resource: &v1::Resource) -> Result<(), InvalidResource> {

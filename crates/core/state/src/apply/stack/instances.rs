@@ -91,9 +91,10 @@ impl ApplyContext<'_> {
     }
 
     fn follow_task(&mut self, key: &TaskKey) {
+        let (framework, task_id) = key;
         let is_reachable = self.state.tasks.contains_key(key);
         let Some(task) =
-            self.state.task(&key.0, &key.1).or_else(|| self.state.unreachable_task(key)).cloned()
+            self.state.task(framework, task_id).or_else(|| self.state.unreachable_task(key)).cloned()
         else {
             return;
         };

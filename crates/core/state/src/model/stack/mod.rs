@@ -273,7 +273,8 @@ impl Stack {
     pub fn parse_task_id<'a>(&self, id: &'a TaskId) -> Option<(&'a str, u32, Fingerprint)> {
         let (service, rest) = id.as_str().strip_prefix(&*self.name)?.strip_prefix('_')?.split_once('.')?;
         let (slot, rest) = rest.split_once('.')?;
-        let fingerprint = u32::from_str_radix(rest.split_once('-')?.1, 16).ok()?;
+        let (_, digits) = rest.split_once('-')?;
+        let fingerprint = u32::from_str_radix(digits, 16).ok()?;
         Some((service, slot.parse().ok()?, Fingerprint(fingerprint)))
     }
 

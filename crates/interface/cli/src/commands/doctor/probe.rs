@@ -55,8 +55,13 @@ fn parse(page: &str, (earliest, latest): (f64, f64)) -> Figures {
         Some(value(&format!("{name}_sum"))? / value(&format!("{name}_count")).filter(|it| *it > 0.0)?)
     };
     let build = page.lines().find(|line| line.starts_with("mesarch_build_info"));
+    let version = build.and_then(|line| {
+        let (_, rest) = line.split_once("version=\"")?;
+        let (version, _) = rest.split_once('"')?;
+        Some(version.to_owned())
+    });
     Figures {
-        version: build.and_then(|line| Some(line.split_once("version=\"")?.1.split_once('"')?.0.to_owned())),
+        version,
         clock_ahead: value("mesarch_process_time_seconds").map(|time| time - time.clamp(earliest, latest)),
         sync_seconds: mean("mesarch_raft_log_sync_seconds")
             .or_else(|| mean("mesarch_agent_checkpoint_seconds")),

@@ -97,7 +97,8 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
             wait.limit(follow_run(&operator, &stack, &job.name, &reply)).await
         }
         Action::History { job, output } => {
-            pages::print_list(&job.find(&target.viewer()?).await?.1.runs, output, pages::runs)
+            let (_, job) = job.find(&target.viewer()?).await?;
+            pages::print_list(&job.runs, output, pages::runs)
         }
         Action::Stop { job, run: number, wait } => {
             let (stack, job) = job.find(&operator).await?;

@@ -113,8 +113,10 @@ pub(crate) fn service_and_slot(task: &Task) -> Option<(&str, u32)> {
 pub(crate) async fn reasons_to_stay(operator: &Operator, tasks: &[Task]) -> Vec<String> {
     /// Maximum number of services that are examined. Each takes a request.
     const SERVICES_MAX: usize = 10;
-    let services: std::collections::BTreeSet<_> =
-        tasks.iter().filter_map(|task| Some((&task.framework_name, service_and_slot(task)?.0))).collect();
+    let services: std::collections::BTreeSet<_> = tasks
+        .iter()
+        .filter_map(|task| service_and_slot(task).map(|(service, _)| (&task.framework_name, service)))
+        .collect();
     let mut reasons = Vec::new();
     for (stack, service) in services.into_iter().take(SERVICES_MAX) {
         let Ok(stack) = model::stack(operator, stack).await else { continue };

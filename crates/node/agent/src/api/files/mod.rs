@@ -95,7 +95,8 @@ impl SandboxFile {
 
     /// Reads a part of a file, at most 64 KiB. Also returns the size of the file. Blocking.
     pub(crate) fn read(&self, offset: u64, length: Option<u64>) -> Result<(u64, Vec<u8>), FileError> {
-        Ok(listing::part(&self.open_file()?.0, offset, length)?)
+        let (file, _) = self.open_file()?;
+        Ok(listing::part(&file, offset, length)?)
     }
 
     /// Opens a regular file, and returns its size too. Blocking.

@@ -163,7 +163,7 @@ impl AgentSnapshot {
             "directory": self.directory(run),
             "resources": amounts(&resources(&all)),
             "tasks": live.into_iter().map(view).collect::<Vec<_>>(),
-            "queued_tasks": queued.into_iter().map(|it| task::queued(it.0, it.1, &self.renderer)).collect::<Vec<_>>(),
+            "queued_tasks": queued.into_iter().map(|(key, entry)| task::queued(key, entry, &self.renderer)).collect::<Vec<_>>(),
             "completed_tasks": past.chain(over).map(view).collect::<Vec<_>>(),
         });
         executor["role"] = json!(role.unwrap_or_else(|| "*".to_owned()));

@@ -178,8 +178,11 @@ impl Inner {
         command.current_dir(&paths.sandbox).stdout(stdout).stderr(stderr);
         let variables = environment::variables(&self.common, agent, start, &info, &paths.sandbox);
         if kind.is_none() {
-            let volume =
-                |resource| Some(mesarch_containers::volume_paths::locate(&self.work_dir, resource).ok()??.1);
+            let volume = |resource| {
+                let (_, host_path) =
+                    mesarch_containers::volume_paths::locate(&self.work_dir, resource).ok()??;
+                Some(host_path)
+            };
             let container = Container {
                 run: self.containers(&start.run.container),
                 kind: ContainerKind::Executor,

@@ -98,7 +98,10 @@ impl Parent {
         });
         let (task, program) = match (&nested, kind) {
             (Some((_, task, program)), _) => (Some(*task), *program),
-            (None, Some(ExecutorKind::Command)) => (Some(tasks.first()?.1), None),
+            (None, Some(ExecutorKind::Command)) => {
+                let (_, task) = tasks.first()?;
+                (Some(*task), None)
+            }
             (None, _) => (None, None),
         };
         let mut task = task.map(|task| snapshot.facts.secrets.reveal(&task.info)).transpose().ok()?;

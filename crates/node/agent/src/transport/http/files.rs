@@ -57,7 +57,10 @@ pub(super) async fn read_part(context: &HandlerContext, query: Query) -> Handled
     let work = move || {
         let length = number(&query, "length")?;
         let part = match number(&query, "offset")? {
-            None => json!({ "offset": file.open_file()?.1, "data": "" }),
+            None => {
+                let (_, size) = file.open_file()?;
+                json!({ "offset": size, "data": "" })
+            }
             Some(offset) => {
                 let (size, data) = file.read(offset, length)?;
                 let more_follows = offset + (data.len() as u64) < size;

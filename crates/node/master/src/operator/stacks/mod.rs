@@ -111,7 +111,9 @@ impl Operator<'_> {
         let published = self.server.newest();
         let members = self.server.consensus.membership();
         let addresses = members.all().flat_map(|(_, member)| [&member.client, &member.raft]);
-        let ports = addresses.filter_map(|address| address.rsplit_once(':')?.1.parse().ok());
+        let ports = addresses
+            .filter_map(|address| address.rsplit_once(':'))
+            .filter_map(|(_, port)| port.parse().ok());
         let listeners = [self.server.options.dns_listen, self.server.options.zookeeper_listen];
         let translator = Translator {
             master_ports: ports.chain(listeners.iter().flatten().map(|address| address.port())).collect(),

@@ -84,7 +84,8 @@ async fn failure(server: &ServerContext, error: &ApiError) -> Status {
 }
 
 fn status(error: &ApiError) -> Status {
-    let mut status = Status::new(codes(error.code()).1, error.to_string());
+    let (_, grpc_code) = codes(error.code());
+    let mut status = Status::new(grpc_code, error.to_string());
     status.metadata_mut().insert(ERROR_CODE, MetadataValue::from_static(error.code().into()));
     if let ApiError::Elsewhere(leader) = error
         && let Ok(leader) = leader.parse()

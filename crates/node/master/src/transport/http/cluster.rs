@@ -39,7 +39,8 @@ pub(super) async fn answer(
         Err(error) => {
             let body = json!({ "error": { "code": error.code().to_string(), "message": error.to_string() } });
             let mut response = node::json(&body, &plain);
-            *response.status_mut() = codes(error.code()).0;
+            let (http_status, _) = codes(error.code());
+            *response.status_mut() = http_status;
             response
         }
     }
@@ -90,8 +91,8 @@ async fn execute(
 ) -> Result<Value, ApiError> {
     let parameters = Parameters(Query::parse(query));
     let mut names = BTreeSet::new();
-    let mut given = query.unwrap_or_default().split('&').filter_map(|pair| Some(pair.split_once('=')?.0));
-    if !given.all(|name| names.insert(name)) {
+    let mut given = query.unwrap_or_default().split('&').filter_map(|pair| pair.split_once('='));
+    if !given.all(|(name, _)| names.insert(name)) {
         return Err(invalid("a parameter is given twice; separate several states by commas").into());
     }
     // A filter with a typing error must not select everything.

@@ -71,7 +71,8 @@ pub(super) fn redirect(location: &str) -> Response<Body> {
 /// Returns the response to a failed request, without a redirect.
 pub(super) fn of(error: &ApiError) -> Response<Body> {
     let kind = error.code();
-    let mut response = refusal(codes(kind).0, &error.to_string());
+    let (http_status, _) = codes(kind);
+    let mut response = refusal(http_status, &error.to_string());
     match error {
         _ if kind == ErrorCode::OutcomeUnknown => drop(response.headers_mut().remove(header::RETRY_AFTER)),
         ApiError::Call(CallError::Full(full)) => add_exhausted_resource(&mut response, full),

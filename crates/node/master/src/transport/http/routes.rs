@@ -296,7 +296,8 @@ fn longest_prefix(path: &str) -> Option<Endpoint> {
         if let Some((_, endpoint, _)) = TABLE.iter().find(|(known, ..)| *known == rest) {
             return Some(*endpoint);
         }
-        rest = rest.rsplit_once('/')?.0;
+        let (parent, _) = rest.rsplit_once('/')?;
+        rest = parent;
     }
 }
 

@@ -226,7 +226,7 @@ async fn answer_read(
         let mut response = empty(StatusCode::OK);
         let media_type = http::HeaderValue::from_static(media_type);
         response.headers_mut().insert(http::header::CONTENT_TYPE, media_type);
-        let version = server.renderer.read().1;
+        let (_, version) = server.renderer.read();
         add_freshness(source, version, response.headers_mut());
         return Ok(response);
     }

@@ -64,10 +64,8 @@ impl From<ApiError> for Failure {
     fn from(error: ApiError) -> Self {
         let is_not_leader = error == ApiError::NoLeader
             || matches!(error.code(), ErrorCode::Elsewhere | ErrorCode::NotLeader);
-        Self {
-            status: if is_not_leader { NOT_AT_LEADER } else { codes(error.code()).0 },
-            text: error.to_string(),
-        }
+        let (http_status, _) = codes(error.code());
+        Self { status: if is_not_leader { NOT_AT_LEADER } else { http_status }, text: error.to_string() }
     }
 }
 
