@@ -1,8 +1,10 @@
 //! Sends gRPC requests to the leader: finds it, follows redirects, and repeats what is safe to repeat.
 
 use std::error::Error;
+use std::pin::pin;
 use std::time::Duration;
 
+use futures::future::{Either, select};
 use mesarch_proto::cluster::ErrorCode;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Response, Status};
@@ -55,6 +57,89 @@ impl OperatorError {
     }
 }
 
+/// The reason why an attempt has brought no reply.
+enum Failure {
+    Status(Status),
+    /// The masters name another leader.
+    Successor(String),
+    /// The request must not be sent again.
+    Final(OperatorError),
+}
+
+/// The attempts of one request.
+struct LeaderRequest<'a> {
+    operator: &'a Operator,
+    delivery: Delivery,
+    /// End of the search for a leader.
+    deadline: Instant,
+    /// Address of the master for the next attempt.
+    leader: String,
+    redirects: usize,
+}
+
+impl LeaderRequest<'_> {
+    /// Waits until the answer to the running attempt is no longer expected.
+    async fn interruption(&self) -> Failure {
+        let leader_change = async {
+            match self.delivery {
+                Delivery::Repeatable => self
+                    .operator
+                    .successor(&self.leader)
+                    .await
+                    .map_or_else(Failure::Final, Failure::Successor),
+                Delivery::AtMostOnce => {
+                    self.operator.replaced(&self.leader).await;
+                    Failure::Final(self.lost("no longer leads and did not answer"))
+                }
+            }
+        };
+        let failure = timeout(ANSWERED_WITHIN, leader_change).await;
+        failure.unwrap_or_else(|_| Failure::Final(self.lost("did not answer in time")))
+    }
+
+    /// Selects the master for the next attempt, or returns the error of the request.
+    async fn prepare_retry(&mut self, failure: Failure) -> Result<(), OperatorError> {
+        let status = match failure {
+            Failure::Status(status) => status,
+            Failure::Successor(next) => return self.redirect(next),
+            Failure::Final(error) => return Err(error),
+        };
+        if let Some(other) = status.metadata().get("mesarch-leader").and_then(|value| value.to_str().ok()) {
+            return self.redirect(other.to_owned());
+        }
+        // Only a status that the client has created for a broken connection has a source.
+        let is_broken = status.source().is_some();
+        let error = OperatorError::of_status(&self.leader, &status);
+        let had_no_effect = matches!(error.code(), Some(ErrorCode::NoLeader | ErrorCode::NotLeader));
+        let may_retry = had_no_effect || is_broken && self.delivery == Delivery::Repeatable;
+        if !may_retry || Instant::now() >= self.deadline {
+            return Err(if is_broken { self.lost("has closed the connection") } else { error });
+        }
+        sleep(RECONNECT_PAUSE).await;
+        self.leader = self.operator.leader().await?;
+        Ok(())
+    }
+
+    fn redirect(&mut self, leader: String) -> Result<(), OperatorError> {
+        self.redirects += 1;
+        if self.redirects >= REDIRECTS_MAX {
+            let what = "is one of several leaders that the masters name";
+            return Err(OperatorError::NoAnswer { address: leader, what });
+        }
+        self.leader = leader;
+        Ok(())
+    }
+
+    /// Returns the error for an attempt that may have reached the leader.
+    fn lost(&self, what: &'static str) -> OperatorError {
+        let address = self.leader.clone();
+        match self.delivery {
+            Delivery::Repeatable => OperatorError::NoAnswer { address, what },
+            Delivery::AtMostOnce => OperatorError::OutcomeUnknown { address, what },
+        }
+    }
+}
+
 impl Operator {
     /// Sends a request to the leader. `call` gets a connection, and may be called several times.
     ///
@@ -65,49 +150,19 @@ impl Operator {
         delivery: Delivery,
         call: impl AsyncFn(GrpcChannel) -> Result<Response<T>, Status>,
     ) -> Result<T, OperatorError> {
+        // This function is compiled for each of its many callers, so the rules are in `LeaderRequest`.
         let deadline = Instant::now() + self.leader_timeout;
-        let mut leader = self.leader().await?;
-        let mut redirects = 0;
-        while redirects < REDIRECTS_MAX {
-            let channel = self.connect_to_leader(&mut leader, deadline).await?;
-            let lost = |leader: String, what| match delivery {
-                Delivery::Repeatable => OperatorError::NoAnswer { address: leader, what },
-                Delivery::AtMostOnce => OperatorError::OutcomeUnknown { address: leader, what },
+        let leader = self.leader().await?;
+        let mut request = LeaderRequest { operator: self, delivery, deadline, leader, redirects: 0 };
+        loop {
+            let channel = self.connect_to_leader(&mut request.leader, deadline).await?;
+            let failure = match select(pin!(call(channel)), pin!(request.interruption())).await {
+                Either::Left((Ok(reply), _)) => return Ok(reply.into_inner()),
+                Either::Left((Err(status), _)) => Failure::Status(status),
+                Either::Right((failure, _)) => failure,
             };
-            let answer = tokio::select! {
-                answer = timeout(ANSWERED_WITHIN, call(channel)) => answer,
-                next = self.successor(&leader), if delivery == Delivery::Repeatable => {
-                    (leader, redirects) = (next?, redirects + 1);
-                    continue;
-                }
-                () = self.replaced(&leader), if delivery == Delivery::AtMostOnce => {
-                    return Err(lost(leader, "no longer leads and did not answer"));
-                }
-            };
-            let status = match answer {
-                Ok(Ok(reply)) => return Ok(reply.into_inner()),
-                Ok(Err(status)) => status,
-                Err(_) => return Err(lost(leader, "did not answer in time")),
-            };
-            // Only a status that the client has created for a broken connection has a source.
-            let is_broken = status.source().is_some();
-            let error = OperatorError::of_status(&leader, &status);
-            let had_no_effect = matches!(error.code(), Some(ErrorCode::NoLeader | ErrorCode::NotLeader));
-            let may_retry = had_no_effect || is_broken && delivery == Delivery::Repeatable;
-            match status.metadata().get("mesarch-leader").and_then(|value| value.to_str().ok()) {
-                Some(other) => (leader, redirects) = (other.to_owned(), redirects + 1),
-                None if may_retry && Instant::now() < deadline => {
-                    sleep(RECONNECT_PAUSE).await;
-                    leader = self.leader().await?;
-                }
-                None if is_broken => return Err(lost(leader, "has closed the connection")),
-                None => return Err(error),
-            }
+            request.prepare_retry(failure).await?;
         }
-        Err(OperatorError::NoAnswer {
-            address: leader,
-            what: "is one of several leaders that the masters name",
-        })
     }
 
     /// Until they have elected another one, the masters name a leader that has just died or hangs.
