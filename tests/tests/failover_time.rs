@@ -14,15 +14,8 @@ const FAILOVER_MAX: Duration = Duration::from_secs(10);
 const SLOW_TIMERS: [&str; 3] = ["--heartbeat=1s", "--election-min=15s", "--election-max=20s"];
 
 async fn kill_the_leader() -> Result<()> {
-    let mut cluster = Cluster::start(3, 0, Settings::default()).await?;
-    // The first election may need the timers. Later the leadership is handed over.
-    for index in 0..3 {
-        cluster.masters[index].terminate().await?;
-        SLOW_TIMERS.iter().for_each(|flag| cluster.masters[index].add_flag(flag));
-        cluster.masters[index].start()?;
-        cluster.wait_until_joined(index).await?;
-    }
-    cluster.wait_until_complete().await?;
+    let settings = Settings { master_flags: SLOW_TIMERS.map(str::to_owned).into(), ..Settings::default() };
+    let mut cluster = Cluster::start(3, 0, settings).await?;
     let killed = cluster.kill_leader().await?;
     let began = Instant::now();
     wait_for("a change that the next leader commits", async || {

@@ -113,6 +113,8 @@ pub(crate) struct ElectionState {
     /// True if this process runs at other addresses than those in the membership, so that agents and clients would not find it.
     /// It still runs for election as the last resort, because only a leader can change the addresses.
     pub(crate) is_misplaced: bool,
+    /// True if this process leads, or has done so.
+    has_led: bool,
     /// True if this node has won its last pre-vote, and no leader has appeared since.
     has_won_pre_vote: bool,
     /// For each node, the last term for which it has asked for a vote, and the process that has asked first.
@@ -158,6 +160,7 @@ impl ElectionState {
             peers: Peers::default(),
             vitals: Vitals::default(),
             is_misplaced: false,
+            has_led: false,
             has_won_pre_vote: false,
             candidates: BTreeMap::new(),
             raft: RaftView::default(),
@@ -194,6 +197,7 @@ impl ElectionState {
         match leader {
             Some(node) if node == self.me => {
                 self.leader = None;
+                self.has_led = true;
                 self.end_election();
             }
             // The first append of a leader can arrive before its first heartbeat.
@@ -394,7 +398,10 @@ impl ElectionState {
             return None;
         }
         let is_alone = is_quorum(&self.raft.voters, |node| node == self.me);
-        let timeout = if is_alone { Duration::ZERO } else { self.election_timeout(now) };
+        // Long timeouts protect a leader and its successor. Before the first leader, they would only delay the start.
+        let is_starting = self.leader.is_none() && !self.has_led;
+        let timing = if is_starting { Timing::default() } else { self.timing };
+        let timeout = if is_alone { Duration::ZERO } else { self.election_timeout(timing, now) };
         let due = match self.leader {
             _ if self.is_outrun => now,
             None => self.changed_at + timeout,
@@ -437,8 +444,8 @@ impl ElectionState {
         self.leader.filter(|leader| self.crashed_at(*leader).is_some()).map(|leader| leader.term)
     }
 
-    fn election_timeout(&self, now: Instant) -> Duration {
-        let Timing { election_min, election_max, .. } = self.timing;
+    fn election_timeout(&self, timing: Timing, now: Instant) -> Duration {
+        let Timing { election_min, election_max, .. } = timing;
         let unfit = if self.is_fit(&self.vitals, now) { Duration::ZERO } else { UNFIT_WAIT };
         election_min + self.jitter(election_max - election_min) + unfit
     }

@@ -63,6 +63,19 @@ impl Node {
 }
 
 #[test]
+fn long_timeouts_do_not_delay_the_first_election() {
+    let timing = Timing { election_min: ms(30_000), election_max: ms(40_000), ..Timing::default() };
+    let began = Instant::now();
+    let mut node = Node { state: ElectionState::new(2, timing, true, None, began), began };
+    node.state.observe(view(0, None), began);
+    assert!(node.campaigns_at(0) <= Timing::default().election_max.as_millis());
+    assert!(Node::new(2, timing).campaigns_at(0) >= 70_000, "a known leader gets all the time");
+    let mut deposed = Node::new(1, timing);
+    deposed.state.observe(view(2, None), deposed.began);
+    assert!(deposed.campaigns_at(0) >= 30_000, "the successor gets the time for its election");
+}
+
+#[test]
 fn a_voter_promises_no_longer_than_it_refuses_candidates() {
     for lease in [250, 500, 4000] {
         let mut node =
