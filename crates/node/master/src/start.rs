@@ -19,6 +19,7 @@ use mesarch_http_server::{Admission, BodyReader};
 use mesarch_leader_core::Config;
 use mesarch_mesos_api::MasterIdentity;
 use mesarch_render::{MasterView, RenderPool};
+use mesarch_security::{Identity, SecurityMode};
 use mesarch_telemetry::Exporter;
 use mesarch_types::{Millis, NodeId};
 use tokio::{
@@ -161,6 +162,8 @@ pub struct Master;
 #[must_use = "call `shutdown` to stop the master"]
 pub struct Running {
     client: SocketAddr,
+    /// The identity, if clients cannot connect before it has a certificate.
+    required_identity: Option<Identity>,
     consensus: mesarch_consensus::RunningNode,
     stop: DropGuard,
     stop_serving: DropGuard,
@@ -314,6 +317,11 @@ impl Master {
         tracing::info!(client = %client_address, raft = %raft_address, "this master serves");
         Ok(Running {
             client: client_address,
+            required_identity: server
+                .keys
+                .identity
+                .clone()
+                .filter(|_| server.keys.mode == SecurityMode::Required),
             consensus,
             leader: tokio::spawn(leader::run(leader, leadership_sender, stop.clone())),
             background: AbortOnDropHandle::new(tokio::spawn(background::run(server.clone()))),
@@ -491,6 +499,17 @@ fn initial_members(
 }
 
 impl Running {
+    /// Returns a future that ends when clients can connect. The first master of a secure cluster gets its certificate only after
+    /// it has created the cluster and the configuration of the administrator.
+    pub fn ready(&self) -> impl Future<Output = ()> + use<> {
+        let identity = self.required_identity.clone();
+        async move {
+            if let Some(identity) = identity {
+                identity.certified().await;
+            }
+        }
+    }
+
     /// Waits until the master fails. This method is cancel-safe.
     pub async fn wait(&mut self) -> Result<(), StopError> {
         tokio::select! {

@@ -186,6 +186,12 @@ impl Identity {
         *self.0.generation.borrow()
     }
 
+    /// Waits until this machine uses a certificate.
+    pub async fn certified(&self) {
+        // Cannot fail, because `self` has the sender.
+        let _ = self.0.generation.subscribe().wait_for(|generation| *generation > 0).await;
+    }
+
     /// Stores new certificates and uses them. Ignores those of an older generation. Blocks until they are on disk.
     ///
     /// # Errors

@@ -2,11 +2,9 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use anyhow::Context;
 use mesarch_master::{Master, Options, Registry};
-use mesarch_security::{Identity, SecurityMode};
 
 use crate::arguments::named_as_flags;
 use crate::commands::{exit_with_parent, service_logs, service_runtime, unless_repeated};
@@ -14,9 +12,6 @@ use crate::security_flags::Security;
 use crate::systemd;
 use mesarch_cli::exit_status::usage;
 use mesarch_cli::process::StopSignals;
-
-/// Interval at which a new master looks for its first certificate.
-const CERTIFICATE_POLL: Duration = Duration::from_millis(50);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -72,8 +67,6 @@ async fn serve(options: Options) -> anyhow::Result<ExitCode> {
     let _hangups = super::survive_hangups()?;
     // A script that retires agents by the name of the program must not kill a master.
     let _retire = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::user_defined1())?;
-    let needs_certificate = options.security == SecurityMode::Required;
-    let keys = needs_certificate.then(|| options.data_dir.join(mesarch_storage::SECURITY_FOLDER));
     let mut master = tokio::select! {
         started = Master::start(options, exporter) => started.context("cannot start the master")?,
         signal = signals.next() => {
@@ -81,7 +74,11 @@ async fn serve(options: Options) -> anyhow::Result<ExitCode> {
             return Ok(ExitCode::SUCCESS);
         }
     };
-    tokio::spawn(report_ready(keys));
+    let ready = master.ready();
+    tokio::spawn(async {
+        ready.await;
+        systemd::report_ready();
+    });
     tokio::select! {
         ended = master.wait() => ended.context("the master failed")?,
         signal = signals.next() => {
@@ -91,15 +88,6 @@ async fn serve(options: Options) -> anyhow::Result<ExitCode> {
     }
     upkeep.abort();
     Ok(ExitCode::SUCCESS)
-}
-
-/// Reports readiness as soon as the folder `keys` has a certificate. The first master gets it only after it has created the
-/// cluster and the configuration of the administrator.
-async fn report_ready(keys: Option<PathBuf>) {
-    while keys.as_deref().is_some_and(|keys| !Identity::exists(keys)) {
-        tokio::time::sleep(CERTIFICATE_POLL).await;
-    }
-    systemd::report_ready();
 }
 
 pub(super) fn checked_options(Arguments { options, security, .. }: Arguments) -> anyhow::Result<Options> {
