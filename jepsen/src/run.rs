@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context, ensure};
 use mesarch_client::operator::Operator;
-use mesarch_testkit::{Cluster, Host, Settings, wait_for_within};
+use mesarch_testkit::{Cluster, Host, Settings, Timers, wait_for_within};
 use rand::{SeedableRng, rngs::StdRng};
 use serde_json::Value;
 use tokio::{
@@ -255,6 +255,7 @@ fn settings(plan: &Plan, hosts: Vec<Host>) -> Settings {
         master_flags: flags("--allocation-interval=200ms", of_masters),
         agent_flags: flags(RESOURCES, of_agents),
         secure: plan.is_secure,
+        timers: Timers::Production,
         piped_logs: plan.nemesis.needs_piped_logs(),
         hosts,
         program: plan.binary.clone(),

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# A Docker Engine for tests, with everything in the folder $2.
+# A Docker Engine for tests, with everything in the folder $2. `cargo xtask system-tests` installs the Debian packages that it needs.
 #
-#   engine.sh prepare FOLDER   installs Debian's packages if they are missing, and builds the root file system of an image
+#   engine.sh prepare FOLDER   builds the root file system of an image
 #   engine.sh image FOLDER     creates the image `box` in the running engine
 #   engine.sh push FOLDER ADDRESS   copies the image into a registry
 #   engine.sh clean FOLDER     removes all containers
@@ -12,19 +12,6 @@ folder=$2
 export DOCKER_HOST=unix://$folder/docker.sock
 
 prepare() {
-  if ! command -v dockerd runc skopeo docker-registry >"$folder/programs" || (($(wc -l <"$folder/programs") < 4)) ||
-    ! [[ -x /bin/busybox ]] || ldd /bin/busybox >/dev/null 2>&1; then
-    if ! command -v apt-get >/dev/null || [[ $(id -u) != 0 ]]; then
-      echo "install dockerd, runc, skopeo, docker-registry and a static busybox: this needs root and apt-get" >&2
-      exit 1
-    fi
-    packages=(docker.io runc skopeo docker-registry busybox-static)
-    install() { DEBIAN_FRONTEND=noninteractive apt-get -q -o DPkg::Lock::Timeout=300 install -y --no-install-recommends "${packages[@]}"; }
-    install >"$folder/install.log" 2>&1 || { apt-get -q update && install; } >>"$folder/install.log" 2>&1 || {
-      cat "$folder/install.log" >&2
-      exit 1
-    }
-  fi
   mkdir -p "$folder/root/"{bin,tmp,etc,proc,sys,dev,www}
   cp /bin/busybox "$folder/root/bin/"
   for name in $(/bin/busybox --list); do

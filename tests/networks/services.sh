@@ -170,8 +170,7 @@ import() { tar -C "$2" -c . | docker "$1" import "${@:3}" >/dev/null; }
 with_docker() {
   for node in 1 2 3; do
     nsenter "--net=/run/netns/a$node" dockerd "--data-root=$work/docker$node" "--exec-root=/run/docker$node" "--pidfile=/run/docker$node.pid" \
-      "--host=unix://$work/docker$node.sock" --iptables=false --ip6tables=false >>"docker$node.out" 2>&1 &
-    at $node nft 'add table nat; add chain nat out { type nat hook postrouting priority 100; }; add rule nat out oif eth0 masquerade'
+      "--host=unix://$work/docker$node.sock" >>"docker$node.out" 2>&1 &
   done
   # The program needs only the dynamic loader.
   mkdir proxy && cp -a "$traefik" "$postgres"/root/lib* proxy

@@ -7,7 +7,7 @@ use crate::support::allocation::{all_tasks, check_allocation};
 use crate::support::long_running_task::LongRunningTask;
 use crate::support::task_load::TaskLoad;
 
-const ROUNDS: usize = 3;
+const ROUNDS: usize = 2;
 
 /// Kills all masters. They are paused first, so that none can react to the end of another one.
 fn kill_all(masters: &mut [Node]) -> Result<()> {

@@ -5,22 +5,17 @@ use std::process::Output;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use mesarch_testkit::skip;
 use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::clients::script::installed;
 
 /// Maximum time for the download of the advisory database.
-const FETCH_WITHIN: Duration = Duration::from_secs(20);
+const FETCH_WITHIN: Duration = Duration::from_secs(120);
 
-/// Returns the path of `cargo-deny`. If it cannot be installed on this machine, the test is skipped.
-async fn program() -> Result<Option<PathBuf>> {
-    if Command::new("micromamba").arg("--version").output().await.is_err() {
-        skip("`cargo deny` did not run: its installation needs micromamba");
-        return Ok(None);
-    }
-    Ok(Some(installed("cargo-deny", "0.19").await?.join("bin/cargo-deny")))
+/// Installs `cargo-deny`, and returns its path.
+async fn program() -> Result<PathBuf> {
+    Ok(installed("cargo-deny", "0.19").await?.join("bin/cargo-deny"))
 }
 
 async fn run(program: &Path, arguments: &[&str]) -> Result<Output> {
@@ -36,21 +31,21 @@ async fn check(program: &Path, checks: &[&str]) -> Result<()> {
 }
 
 #[tokio::test]
-async fn crates_have_allowed_licences_and_sources_and_no_new_duplicates() {
-    if let Some(program) = program().await.unwrap() {
-        check(&program, &["licenses", "sources", "bans"]).await.unwrap();
-    }
+#[ignore = "system: needs micromamba"]
+async fn crates_have_allowed_licences_and_sources_and_no_new_duplicates() -> Result<()> {
+    check(&program().await?, &["licenses", "sources", "bans"]).await
 }
 
-#[tokio::test]
-async fn no_crate_has_a_security_advisory() {
-    let Some(program) = program().await.unwrap() else { return };
-    let fetched = timeout(FETCH_WITHIN, run(&program, &["fetch", "db"])).await;
-    if fetched.is_ok_and(|output| output.unwrap().status.success()) {
-        check(&program, &["advisories"]).await.unwrap();
-    } else {
-        skip(
-            "the check for security advisories did not run: `cargo deny fetch db` cannot download their database",
-        );
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    #[ignore = "long"]
+    async fn no_crate_has_a_security_advisory() -> Result<()> {
+        let program = program().await?;
+        let fetched = timeout(FETCH_WITHIN, run(&program, &["fetch", "db"])).await??;
+        let errors = String::from_utf8_lossy(&fetched.stderr);
+        ensure!(fetched.status.success(), "cannot download the database of advisories: {errors}");
+        check(&program, &["advisories"]).await
     }
 }

@@ -21,9 +21,9 @@ fn has_test(source: &str, name: &str) -> bool {
     let lines: Vec<&str> = source.lines().collect();
     let place = lines.iter().position(|line| is_named(line));
     place.is_some_and(|place| {
-        // Attributes and doc comments are directly above the function.
-        let above = lines[..place].iter().rev().take_while(|line| !line.trim().is_empty());
-        above.take(4).any(|line| line.trim().starts_with("#[test]") || line.contains("#[tokio::test"))
+        // Attributes and doc comments are on the line of the function, or directly above it.
+        let above = lines[..=place].iter().rev().take_while(|line| !line.trim().is_empty());
+        above.take(5).any(|line| line.trim().starts_with("#[test]") || line.contains("#[tokio::test"))
     })
 }
 

@@ -148,6 +148,7 @@ async fn exceeds_its_memory() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system: needs control groups"]
 async fn a_task_group_shares_a_memory_limit() {
     exceeds_its_memory().await.unwrap();
 }
@@ -170,6 +171,7 @@ async fn shares_a_directory() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system: needs root"]
 async fn tasks_of_a_group_can_share_a_directory_of_their_executor() {
     shares_a_directory().await.unwrap();
 }

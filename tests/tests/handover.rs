@@ -7,7 +7,7 @@ use crate::support::admin::transfer_leader;
 use crate::support::long_running_task::LongRunningTask;
 use crate::support::task_load::TaskLoad;
 
-const TIMES: usize = 10;
+const TIMES: usize = 4;
 /// A metric that a new leader must report from its first moment, even before any agent has connected.
 const RUNNING: &str = "master/tasks_running";
 

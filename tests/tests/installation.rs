@@ -1,21 +1,18 @@
 //! Installs the package on new Debian machines, and follows the pages about that. The scripts are in `tests/install`.
 //!
-//! These tests boot machines, which would disturb tests that measure times. They therefore have a test binary of their own.
+//! These tests boot machines, which would disturb tests that measure times. They therefore have a test binary of their own,
+//! and `tests/nextest.toml` runs one at a time.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use mesarch_testkit::cluster::binary;
-use parking_lot::Mutex;
 
 /// Time limit of one script, for `timeout`.
 const SCRIPT_WITHIN: &str = "20m";
 /// Number of lines of a failed script's output that are shown.
 const LINES_SHOWN: usize = 200;
-
-/// Lets one test run at a time. True once the package is built.
-static IS_PACKED: Mutex<bool> = Mutex::new(false);
 
 fn run_script(script: &str, arguments: &[&Path]) -> Result<()> {
     let log = tempfile::NamedTempFile::new()?;
@@ -33,33 +30,33 @@ fn run_script(script: &str, arguments: &[&Path]) -> Result<()> {
 }
 
 fn check(script: &str) -> Result<()> {
-    let mut is_packed = IS_PACKED.lock();
     let program = binary()?;
     let programs = program.parent().context("a program is in a folder")?;
     let debian = programs.with_file_name("clients").join("debian");
     let dist = programs.join("dist");
-    if !*is_packed {
-        run_script("install/debian.sh", &[&debian])?;
-        run_script("../ops/package/pack.sh", &[programs, &dist])?;
-        *is_packed = true;
-    }
+    run_script("install/debian.sh", &[&debian])?;
+    run_script("../ops/package/pack.sh", &[programs, &dist])?;
     run_script(script, &[&debian.join("root"), &dist])
 }
 
-#[test]
-#[ignore = "long"]
-fn the_units_run_in_debian_and_upgrade_and_removal_keep_the_data() {
-    check("install/package.sh").unwrap();
-}
+mod long {
+    use super::*;
 
-#[test]
-#[ignore = "long"]
-fn the_pages_about_the_installation_and_the_move_from_mesos_work() {
-    check("install/pages.sh").unwrap();
-}
+    #[test]
+    #[ignore = "long"]
+    fn the_units_run_in_debian_and_upgrade_and_removal_keep_the_data() {
+        check("install/package.sh").unwrap();
+    }
 
-#[test]
-#[ignore = "long"]
-fn the_compose_file_starts_a_monitored_cluster() {
-    check("install/compose.sh").unwrap();
+    #[test]
+    #[ignore = "long"]
+    fn the_pages_about_the_installation_and_the_move_from_mesos_work() {
+        check("install/pages.sh").unwrap();
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn the_compose_file_starts_a_monitored_cluster() {
+        check("install/compose.sh").unwrap();
+    }
 }

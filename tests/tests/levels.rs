@@ -3,7 +3,7 @@
 //! New masters are those that may use the next level, which only debug builds have.
 
 use anyhow::{Result, ensure};
-use mesarch_testkit::{Cluster, Settings, skip, wait_for};
+use mesarch_testkit::{Cluster, Settings, wait_for};
 
 use crate::support::admin::{make_leader, set_weight, status};
 
@@ -32,10 +32,6 @@ async fn restart(cluster: &mut Cluster, who: usize) -> Result<()> {
 }
 
 async fn rolling_upgrade() -> Result<()> {
-    if !mesarch_state::FEATURE_LEVELS.contains(&NEW_LEVEL) {
-        skip("only a debug build has a next feature level");
-        return Ok(());
-    }
     let new = format!("--feature-level-max={NEW_LEVEL}");
     let mut cluster = Cluster::start(3, 0, Settings::default()).await?;
     wait_for_levels(&cluster, OLD_LEVEL).await?;
@@ -77,6 +73,7 @@ async fn rolling_upgrade() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(debug_assertions), ignore = "only a debug build has a next feature level")]
 async fn the_feature_level_rises_after_the_last_master_is_upgraded() {
     rolling_upgrade().await.unwrap();
 }

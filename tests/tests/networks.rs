@@ -4,26 +4,13 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
-use mesarch_testkit::{cluster::binary, skip};
+use mesarch_testkit::cluster::binary;
 use tokio::process::Command;
 
 use crate::clients::script::installed;
 
 /// Number of lines of a failed scenario's output that are shown.
 const LINES_SHOWN: usize = 200;
-
-/// Returns true if this process can create network namespaces, and finds these programs. Otherwise the test is skipped.
-async fn has(programs: &str) -> bool {
-    let needs = format!(
-        "PATH=$PATH:/usr/sbin; unshare --net true && for it in {programs}; do command -v $it || exit; done"
-    );
-    let has_all =
-        Command::new("sh").args(["-c", &needs]).output().await.is_ok_and(|output| output.status.success());
-    if !has_all {
-        skip(&format!("this test needs root, network namespaces and the programs {programs}"));
-    }
-    has_all
-}
 
 /// Runs a script with the folder of the programs and these further arguments.
 async fn run(script: &str, arguments: &[PathBuf]) -> Result<()> {
@@ -43,27 +30,27 @@ async fn run(script: &str, arguments: &[PathBuf]) -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_workstation_works_through_one_proxy_before_and_after_the_masters_move() {
-    if has("haproxy nginx openssl nft chromium npm").await {
-        run("proxy.sh", &[installed("web-ui", "1").await.unwrap()]).await.unwrap();
-    }
+#[ignore = "system: needs root, Docker and micromamba"]
+async fn a_shop_with_its_database_loses_no_order_on_three_docker_engines() {
+    let traefik = installed("traefik", "3").await.unwrap();
+    let postgres = installed("postgres", "1").await.unwrap();
+    run("services.sh", &["with_docker".into(), traefik, postgres]).await.unwrap();
 }
 
-#[tokio::test]
-async fn no_request_fails_behind_the_forwarder_haproxy_and_traefik() {
-    if has("haproxy nft micromamba /usr/bin/python3").await {
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    #[ignore = "long"]
+    async fn a_workstation_works_through_one_proxy_before_and_after_the_masters_move() {
+        run("proxy.sh", &[installed("web-ui", "1").await.unwrap()]).await.unwrap();
+    }
+
+    #[tokio::test]
+    #[ignore = "long"]
+    async fn no_request_fails_behind_the_forwarder_haproxy_and_traefik() {
         run("services.sh", &["without_docker".into(), installed("traefik", "3").await.unwrap()])
             .await
             .unwrap();
-    }
-}
-
-#[tokio::test]
-#[ignore = "long"]
-async fn a_shop_with_its_database_loses_no_order_on_three_docker_engines() {
-    if has("nft micromamba openssl apt-get").await {
-        let traefik = installed("traefik", "3").await.unwrap();
-        let postgres = installed("postgres", "1").await.unwrap();
-        run("services.sh", &["with_docker".into(), traefik, postgres]).await.unwrap();
     }
 }

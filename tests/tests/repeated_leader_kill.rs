@@ -1,4 +1,4 @@
-//! The leader is killed twenty times in a row while tasks are launched.
+//! The leader is killed again and again while tasks are launched.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,6 @@ use tokio::task::JoinHandle;
 use crate::support::allocation::check_allocation;
 use crate::support::task_load::TaskLoad;
 
-const KILLS: usize = 20;
 const CPUS: f64 = 4.0;
 
 /// Starts a framework that declines all offers, and returns its number of offers.
@@ -32,14 +31,14 @@ async fn bystander(masters: Vec<String>) -> Result<(watch::Receiver<usize>, Join
     Ok((offers, task))
 }
 
-async fn kill_the_leader_again_and_again() -> Result<()> {
+async fn kill_the_leader_again_and_again(kills: usize) -> Result<()> {
     let settings =
         Settings { agent_flags: vec![format!("--resources=cpus:{CPUS};mem:2048")], ..Settings::default() };
     let mut cluster = Cluster::start(3, 1, settings).await?;
     let file = cluster.dir().join("marks");
     let load = Arc::new(TaskLoad::start(cluster.addresses(), &file, "sleep 0.1").await?);
     let (mut offers, bystander) = bystander(cluster.addresses()).await?;
-    for round in 0..KILLS {
+    for round in 0..kills {
         // The kill comes at a different point between launches in each round.
         load.resume_launching();
         load.wait_for_more(1 + 3 * (round % 5)).await?;
@@ -65,6 +64,16 @@ async fn kill_the_leader_again_and_again() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn twenty_leader_crashes_neither_lose_nor_repeat_tasks() {
-    kill_the_leader_again_and_again().await.unwrap();
+async fn three_leader_crashes_neither_lose_nor_repeat_tasks() {
+    kill_the_leader_again_and_again(3).await.unwrap();
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "long"]
+    async fn twenty_leader_crashes_neither_lose_nor_repeat_tasks() {
+        kill_the_leader_again_and_again(20).await.unwrap();
+    }
 }

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use mesarch_client::builders::framework;
 use mesarch_client::scheduler::{Event, Options, Scheduler};
 use mesarch_client::v1::Offer;
-use mesarch_testkit::{Cluster, DEADLINE, FaultyHost, RawHttp, Settings, wait_for, wait_for_within};
+use mesarch_testkit::{Cluster, DEADLINE, FaultyHost, RawHttp, Settings, Timers, wait_for, wait_for_within};
 use tokio::time::{sleep, timeout};
 
 use crate::binary::command::run;
@@ -18,8 +18,13 @@ use crate::support::long_running_task::LongRunningTask;
 /// heartbeats alone would end its stream.
 const MOVED_WITHIN: Duration = Duration::from_secs(20);
 
+/// The pauses and bounds of these tests are relative to the default lease.
+fn production() -> Settings {
+    Settings { timers: Timers::Production, ..Settings::default() }
+}
+
 async fn pause_the_leader() -> Result<()> {
-    let cluster = Cluster::start(3, 1, Settings::default()).await?;
+    let cluster = Cluster::start(3, 1, production()).await?;
     let long_task = LongRunningTask::start(cluster.addresses(), "steady", 0.0, cluster.dir()).await?;
     let silent = cluster.wait_for_leader().await?;
     let old_term = status(cluster.masters[silent].address).await?.term;
@@ -66,7 +71,7 @@ const SUBSCRIBE: &[u8] =
     br#"{"type":"SUBSCRIBE","subscribe":{"framework_info":{"user":"root","name":"plain"}}}"#;
 
 async fn pause_the_others() -> Result<()> {
-    let cluster = Cluster::start(3, 1, Settings::default()).await?;
+    let cluster = Cluster::start(3, 1, production()).await?;
     let long_task = LongRunningTask::start(cluster.addresses(), "steady", 0.0, cluster.dir()).await?;
     let leader = cluster.wait_for_leader().await?;
     let address = cluster.masters[leader].address.to_string();
@@ -109,7 +114,7 @@ const AN_HOUR: Option<Duration> = Some(Duration::from_secs(3_600));
 
 /// The leader answers a DECLINE before it is in the log, but a REVIVE only after it is committed.
 async fn revive_while_no_quorum_answers() -> Result<()> {
-    let cluster = Cluster::start(3, 1, Settings::default()).await?;
+    let cluster = Cluster::start(3, 1, production()).await?;
     let mut scheduler = Scheduler::connect(Options::new(cluster.addresses(), framework("reviver"))).await?;
     for round in 0..3 {
         let offers = next_offers(&mut scheduler).await.with_context(|| format!("in round {round}"))?;
@@ -158,7 +163,7 @@ const LONG_SILENCE: Duration = Duration::from_secs(6);
 
 /// The leader still names itself when the command starts, and then answers that it does not lead any more.
 async fn change_while_no_quorum_answers() -> Result<()> {
-    let cluster = Cluster::start(3, 0, Settings::default()).await?;
+    let cluster = Cluster::start(3, 0, production()).await?;
     let leader = cluster.wait_for_leader().await?;
     let others = || cluster.masters.iter().enumerate().filter(|(other, _)| *other != leader);
     others().try_for_each(|(_, other)| other.pause())?;

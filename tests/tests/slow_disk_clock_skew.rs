@@ -31,6 +31,7 @@ async fn with_odd_master(leads: bool) -> Result<(Cluster, FaultyHost, usize)> {
     Ok((cluster, machine, leader))
 }
 
+/// Checks that no leadership is handed over. The tests of `consensus` check the default election timeouts with such a disk.
 async fn slow_disk(leads: bool) -> Result<()> {
     let (cluster, machine, leader) = with_odd_master(leads).await?;
     let address = cluster.masters[leader].address;

@@ -70,47 +70,51 @@ async fn distant_host(cluster: &Cluster) -> Result<Vec<(String, String)>> {
     Ok(variables.map(|(name, value)| (name.to_owned(), value)).into())
 }
 
-#[tokio::test]
-#[ignore = "long"]
-async fn agents_and_commands_work_with_slow_dns_network_and_disk() -> Result<()> {
-    let mut cluster = Cluster::start(1, 0, Settings { secure: true, ..Settings::default() }).await?;
-    let disk = FaultyHost::build(cluster.dir())?;
-    cluster.masters[0].terminate().await?;
-    cluster.masters[0].forget_flag("--bootstrap");
-    cluster.masters[0].add_environment(disk.environment());
-    cluster.masters[0].start()?;
-    cluster.wait_for_leader().await?;
-    let token = create_token(cluster.program(), &cluster.admin_config(), "agent", 1)?;
-    let distant = distant_host(&cluster).await?;
-    let master = format!("master.slow:{}", cluster.masters[0].address.port());
-    disk.set(SYNC_MS, 0)?;
+mod long {
+    use super::*;
 
-    let mut agent = cluster.spare_agent(0, "distant")?;
-    ["--master", "--hostname"].into_iter().for_each(|flag| agent.forget_flag(flag));
-    agent.add_flag(&format!("--master={master}"));
-    agent.add_flag("--hostname=agent.slow");
-    agent.add_environment(distant.iter().cloned().chain([("MESARCH_JOIN".to_owned(), token)]));
-    agent.start()?;
-    wait_for_within(Duration::from_secs(60), "the distant agent", async || {
-        let state = cluster.operator().state().await.ok()?;
-        (mesarch_client::readiness::active_agents(&state) == 1).then_some(())
-    })
-    .await?;
+    #[tokio::test]
+    #[ignore = "long"]
+    async fn agents_and_commands_work_with_slow_dns_network_and_disk() -> Result<()> {
+        let mut cluster = Cluster::start(1, 0, Settings { secure: true, ..Settings::default() }).await?;
+        let disk = FaultyHost::build(cluster.dir())?;
+        cluster.masters[0].terminate().await?;
+        cluster.masters[0].forget_flag("--bootstrap");
+        cluster.masters[0].add_environment(disk.environment());
+        cluster.masters[0].start()?;
+        cluster.wait_for_leader().await?;
+        let token = create_token(cluster.program(), &cluster.admin_config(), "agent", 1)?;
+        let distant = distant_host(&cluster).await?;
+        let master = format!("master.slow:{}", cluster.masters[0].address.port());
+        disk.set(SYNC_MS, 0)?;
 
-    let run = async |arguments: &[&str], expect: &str| {
-        let mut command = mesarch(&master, arguments)?;
-        command.env("MESARCH_CONFIG", cluster.admin_config()).envs(distant.iter().cloned());
-        let ended = finish(command).await?;
-        ensure!(ended.status == 0 && ended.out.contains(expect), "{arguments:?}: {ended:?}");
-        ensure!(!ended.err.contains("lost the connection"), "{arguments:?}: {ended:?}");
+        let mut agent = cluster.spare_agent(0, "distant")?;
+        ["--master", "--hostname"].into_iter().for_each(|flag| agent.forget_flag(flag));
+        agent.add_flag(&format!("--master={master}"));
+        agent.add_flag("--hostname=agent.slow");
+        agent.add_environment(distant.iter().cloned().chain([("MESARCH_JOIN".to_owned(), token)]));
+        agent.start()?;
+        wait_for_within(Duration::from_secs(60), "the distant agent", async || {
+            let state = cluster.operator().state().await.ok()?;
+            (mesarch_client::readiness::active_agents(&state) == 1).then_some(())
+        })
+        .await?;
+
+        let run = async |arguments: &[&str], expect: &str| {
+            let mut command = mesarch(&master, arguments)?;
+            command.env("MESARCH_CONFIG", cluster.admin_config()).envs(distant.iter().cloned());
+            let ended = finish(command).await?;
+            ensure!(ended.status == 0 && ended.out.contains(expect), "{arguments:?}: {ended:?}");
+            ensure!(!ended.err.contains("lost the connection"), "{arguments:?}: {ended:?}");
+            Ok(())
+        };
+        tokio::try_join!(
+            run(&["run", "--", "echo", "far away"], "far away"),
+            run(&["weights", "set", "eng=2"], ""),
+            run(&["get", "agents"], "agent.slow"),
+            run(&["members", "list"], "leader"),
+            run(&["status"], ""),
+        )?;
         Ok(())
-    };
-    tokio::try_join!(
-        run(&["run", "--", "echo", "far away"], "far away"),
-        run(&["weights", "set", "eng=2"], ""),
-        run(&["get", "agents"], "agent.slow"),
-        run(&["members", "list"], "leader"),
-        run(&["status"], ""),
-    )?;
-    Ok(())
+    }
 }

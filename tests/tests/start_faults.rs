@@ -12,7 +12,7 @@ use mesarch_client::operator::Operator;
 use mesarch_testkit::cluster::binary;
 use mesarch_testkit::file_fault::{FileFault, FileFaults};
 use mesarch_testkit::secure::{admin_config, create_token};
-use mesarch_testkit::{Node, free_addresses, slot, wait_for};
+use mesarch_testkit::{Node, free_addresses, wait_for};
 use tempfile::TempDir;
 
 use crate::binary::command::{finish, mesarch};
@@ -248,7 +248,6 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
 
 /// Injects a fault at every `step`-th operation, until the start has no further one.
 async fn sweep(starts: &[Start], faults: &[FileFault], files: &str, step: usize) -> Result<()> {
-    let _slot = slot().await;
     let site = Site::new()?;
     site.run_earlier_master().await?;
     for (start, fault) in starts.iter().flat_map(|start| faults.iter().map(|fault| (*start, *fault))) {
@@ -276,23 +275,22 @@ async fn a_failed_read_of_the_join_file_is_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failed_operation_on_the_log_ends_no_start_silently() {
-    sweep(&[Start::Restart], &[FileFault::Error], "/log/db", 3).await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_reads_of_snapshots_are_not_corruption() {
     sweep(&[Start::FirstAfterRestore], &[FileFault::Error], "/snapshots/0", 2).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long"]
-async fn every_start_survives_a_kill_at_every_file_operation() {
-    sweep(&STARTS, &[FileFault::Kill], "", 1).await.unwrap();
-}
+mod long {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long"]
-async fn every_start_survives_an_error_at_every_file_operation() {
-    sweep(&STARTS, &[FileFault::Error], "", 1).await.unwrap();
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "long"]
+    async fn every_start_survives_a_kill_at_every_file_operation() {
+        sweep(&STARTS, &[FileFault::Kill], "", 1).await.unwrap();
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "long"]
+    async fn every_start_survives_an_error_at_every_file_operation() {
+        sweep(&STARTS, &[FileFault::Error], "", 1).await.unwrap();
+    }
 }

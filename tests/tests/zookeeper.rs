@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use bytes::{Buf, Bytes};
 use mesarch_testkit::cluster::binary;
-use mesarch_testkit::{ClusterPermit, DEADLINE, Node, Settings, free_addresses, slot, wait_for};
+use mesarch_testkit::{DEADLINE, Node, Settings, free_addresses, wait_for};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -154,12 +154,10 @@ struct Master {
     node: Node,
     listener: SocketAddr,
     _dir: TempDir,
-    _slot: ClusterPermit,
 }
 
 impl Master {
     async fn start(advertise: &str) -> Result<Self> {
-        let _slot = slot().await;
         let dir = tempfile::tempdir()?;
         let addresses = free_addresses(3)?;
         let flags = format!(
@@ -172,7 +170,7 @@ impl Master {
         let mut node = node.inside(vec!["prlimit".to_owned(), "--nofile=320".to_owned()]);
         node.add_flag(&format!("--data-dir={}", dir.path().join("data").display()));
         node.start()?;
-        Ok(Self { node, listener: addresses[2], _dir: dir, _slot })
+        Ok(Self { node, listener: addresses[2], _dir: dir })
     }
 
     async fn client(&self) -> Result<Client> {

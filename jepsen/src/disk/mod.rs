@@ -93,7 +93,6 @@ mod tests {
     use std::os::unix::fs::FileExt;
 
     use mesarch_storage::DataDir;
-    use mesarch_testkit::skip;
     use mesarch_types::NodeId;
 
     use super::*;
@@ -110,11 +109,9 @@ mod tests {
     /// The kernel reports a failed write only once and then treats the page as written. Opening the data directory must
     /// drop such pages.
     #[test]
+    #[ignore = "system: needs root and FUSE"]
     fn a_failed_write_is_not_read_after_a_restart() {
-        let disks = match Disks::mount(1) {
-            Ok(disks) => disks,
-            Err(error) => return skip(&format!("{error:#}")),
-        };
+        let disks = Disks::mount(1).unwrap();
         let folder = disks.folders().remove(0);
         let open = || DataDir::open(&folder, NodeId(1)).unwrap();
         let dir = open();

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpListener;
 
 use anyhow::{Context, Result, ensure};
-use mesarch_testkit::{Cluster, Settings, skip};
+use mesarch_testkit::{Cluster, Settings};
 use serde_json::{Value, json};
 
 use super::data_dir::Mounted;
@@ -32,10 +32,7 @@ fn proxy() -> Result<String> {
 /// Runs a task that copies a downloaded file to a whole disk.
 async fn use_disk_and_proxy() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let Some(mounted) = Mounted::with("size=1m")? else {
-        skip("only root may mount a disk");
-        return Ok(());
-    };
+    let mounted = Mounted::with("size=1m")?;
     let disk = mounted.0.path();
     let file = |name: &str| dir.path().join(name);
     let source = json!({ "type": "MOUNT", "mount": { "root": disk } });
@@ -79,6 +76,7 @@ async fn use_disk_and_proxy() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "system: needs root"]
 async fn tasks_use_the_disks_and_the_proxy_of_their_agent() {
     use_disk_and_proxy().await.unwrap();
 }

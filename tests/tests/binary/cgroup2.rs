@@ -16,8 +16,12 @@ fn tasks_are_isolated() -> Result<()> {
     Ok(())
 }
 
-#[test]
-#[ignore = "long"]
-fn tasks_are_isolated_with_control_groups_of_version_2() {
-    tasks_are_isolated().unwrap();
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn tasks_are_isolated_with_control_groups_of_version_2() {
+        tasks_are_isolated().unwrap();
+    }
 }

@@ -4,7 +4,7 @@ use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 
 use anyhow::{Result, ensure};
-use mesarch_testkit::{Cluster, Settings, skip, wait_for};
+use mesarch_testkit::{Cluster, Settings, wait_for};
 
 use super::command::{finish, mesarch, run};
 
@@ -13,7 +13,7 @@ pub(super) const NOBODY: u32 = 65_534;
 
 /// A port that was free a moment ago. The master with this port must fail before it listens.
 fn free_port() -> Result<u16> {
-    Ok(std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.port())
+    Ok(mesarch_testkit::free_address()?.port())
 }
 
 /// Starts a master that must refuse its data directory with this reason and name the directory.
@@ -51,22 +51,20 @@ async fn strangers() -> Result<()> {
 pub(super) struct Mounted(pub(super) tempfile::TempDir);
 
 impl Mounted {
-    pub(super) fn with(options: &str) -> Result<Option<Self>> {
+    pub(super) fn with(options: &str) -> Result<Self> {
         let place = tempfile::tempdir()?;
         let mut mount = std::process::Command::new("mount");
         mount.args(["-t", "tmpfs", "-o", options, "mesarch-test"]).arg(place.path());
-        let mounted = mount.stderr(std::process::Stdio::null()).status().is_ok_and(|status| status.success());
-        Ok(mounted.then_some(Self(place)))
+        ensure!(mount.status()?.success(), "cannot mount a file system; this test needs root");
+        Ok(Self(place))
     }
 
     /// Mounts a small file system and fills it.
-    fn full() -> Result<Option<Self>> {
-        let mounted = Self::with("size=64k")?;
-        if let Some(full) = &mounted {
-            // The disk is filled to the last byte, so this write must fail.
-            let _ = std::fs::write(full.0.path().join("ballast"), vec![0; 64 << 10]);
-        }
-        Ok(mounted)
+    fn full() -> Result<Self> {
+        let full = Self::with("size=64k")?;
+        // The disk is filled to the last byte, so this write must fail.
+        let _ = std::fs::write(full.0.path().join("ballast"), vec![0; 64 << 10]);
+        Ok(full)
     }
 }
 
@@ -78,18 +76,12 @@ impl Drop for Mounted {
 }
 
 async fn no_room() -> Result<()> {
-    let Some(full) = Mounted::full()? else {
-        skip("only root may mount a small file system");
-        return Ok(());
-    };
+    let full = Mounted::full()?;
     refused(1, &full.0.path().join("master").display().to_string(), "no space left").await
 }
 
 async fn no_changes() -> Result<()> {
-    let Some(mounted) = Mounted::with("ro")? else {
-        skip("only root may mount a read-only file system");
-        return Ok(());
-    };
+    let mounted = Mounted::with("ro")?;
     let dir = mounted.0.path().join("of-anybody").display().to_string();
     refused(1, &dir, "read-only").await?;
     let agent =
@@ -151,11 +143,13 @@ async fn a_directory_with_other_files_is_rejected_unchanged() {
 }
 
 #[tokio::test]
+#[ignore = "system: needs root"]
 async fn the_error_for_a_full_disk_has_the_path() {
     no_room().await.unwrap();
 }
 
 #[tokio::test]
+#[ignore = "system: needs root"]
 async fn the_error_for_a_read_only_disk_has_the_path() {
     no_changes().await.unwrap();
 }

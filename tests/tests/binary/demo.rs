@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use mesarch_testkit::slot;
 
 use super::command::{files_below, mesarch};
 use super::dev::processes_below;
@@ -12,7 +11,6 @@ use super::dev::processes_below;
 const WITHIN: Duration = Duration::from_secs(120);
 
 async fn plays() -> Result<()> {
-    let _slot = slot().await;
     let place = tempfile::Builder::new().prefix("mesarch-test-demo-").tempdir()?;
     let mut command = mesarch("", &["demo"])?;
     command.env("TMPDIR", place.path()).env("XDG_RUNTIME_DIR", place.path());

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use mesarch_client::operator::{self, Operator};
-use mesarch_testkit::{slot, wait_for};
+use mesarch_testkit::wait_for;
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -131,7 +131,6 @@ pub(super) fn processes_below(folder: &Path) -> Vec<u32> {
 }
 
 async fn ready_line_and_end() -> Result<()> {
-    let _slot = slot().await;
     let dev = Dev::start(&["--masters", "3", "--agents", "2"]).await?;
     let masters = dev.list("masters");
     let agents = dev.list("agents");
@@ -177,7 +176,6 @@ async fn started(mut command: tokio::process::Command, told: &str) -> Result<tok
 }
 
 async fn run_exits_as_its_command() -> Result<()> {
-    let _slot = slot().await;
     let dev = Dev::start(&["--masters", "1", "--agents", "1"]).await?;
     let ended = dev.run(&["run", "--", "sh", "-c", "echo hi; exit 3"]).await?;
     ensure!(ended.status == 3, "{ended:?}");
@@ -238,7 +236,6 @@ fn is_free_base(base: u16) -> bool {
 }
 
 async fn tells_of_a_kill_on_its_ports() -> Result<()> {
-    let _slot = slot().await;
     let first = 20_000 + u16::try_from(std::process::id() % 8_000)?;
     let base = (first..31_000).find(|base| is_free_base(*base)).context("no free ports")?;
     let flags = ["--masters", "3", "--agents", "1", "--base-port", &base.to_string()];
@@ -276,7 +273,6 @@ fn past(state: &Value) -> Result<Vec<(String, String, String)>> {
 }
 
 async fn second_life() -> Result<()> {
-    let _slot = slot().await;
     let place = Arc::new(tempfile::Builder::new().prefix("mesarch-test-dev-").tempdir()?);
     let folder = place.path().join("kept").display().to_string();
     let first = Dev::start_in(place.clone(), &["--masters", "3", "--agents", "2", "--dir", &folder]).await?;
@@ -316,7 +312,6 @@ async fn second_life() -> Result<()> {
 }
 
 async fn nobody_is_left_alone() -> Result<()> {
-    let _slot = slot().await;
     let mut dev = Dev::start(&["--masters", "3", "--agents", "1"]).await?;
     let mut task = started(dev.beside(&["run", "--", "sleep", "600"])?, "TASK_RUNNING").await?;
     let place = dev.place.clone();
@@ -342,7 +337,6 @@ async fn nobody_is_left_alone() -> Result<()> {
 }
 
 async fn get_tells_the_truth() -> Result<()> {
-    let _slot = slot().await;
     let dev = Dev::start(&["--masters", "3", "--agents", "2"]).await?;
     let _sleeper =
         started(dev.beside(&["run", "--name", "sleeper", "--", "sleep", "600"])?, "TASK_RUNNING").await?;

@@ -10,9 +10,11 @@ use mesarch_client::scheduler::{Event, Options, Scheduler};
 use mesarch_client::v1::{TaskInfo, TaskState, TaskStatus, task_status::Reason};
 use mesarch_mesos_api::json;
 use mesarch_testkit::{Cluster, DEADLINE, Settings, free_address, wait_for};
+use nix::sched::{CloneFlags, unshare};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
 use crate::clients::script::{Script, folder, installed};
@@ -55,8 +57,6 @@ impl Engine {
             .args(["--pdeathsig", "TERM", "dockerd", "--live-restore"])
             .args([flag("data-root", "data"), flag("exec-root", "exec"), flag("pidfile", "pid")])
             .arg(format!("--host=unix://{}", self.path("docker.sock").display()))
-            // Published ports work without firewall rules: a process of Docker copies their data.
-            .args(["--iptables=false", "--ip6tables=false", "--ip-forward=false", "--ip-masq=false"])
             .stdout(log.try_clone()?)
             .stderr(log)
             .spawn()
@@ -259,7 +259,7 @@ async fn a_team_stays_inside_its_container(engine: &Engine) -> Result<()> {
     Ok(())
 }
 
-async fn containers_run_and_end() -> Result<()> {
+async fn containers_run_and_end(task_processing: tokio::process::Command) -> Result<()> {
     let mut test = Test::start().await?;
     a_team_stays_inside_its_container(&test.engine).await?;
     let socket = format!("--docker-socket={}", test.engine.path("docker.sock").display());
@@ -333,7 +333,7 @@ async fn containers_run_and_end() -> Result<()> {
     a_container_ends_with_its_executor(&mut test, true).await?;
     an_archive_cannot_choose_what_is_mounted(&mut test).await?;
     a_container_can_be_killed_while_the_engine_hangs(&mut test).await?;
-    a_framework_runs_its_containers(&test).await?;
+    a_framework_runs_its_containers(&test, task_processing).await?;
     images_run_without_the_engine(&mut test).await?;
     let is_empty = |list: String| (list.lines().count() == 1).then_some(());
     wait_for("the end of all containers", async || {
@@ -545,11 +545,16 @@ async fn a_container_can_be_killed_while_the_engine_hangs(test: &mut Test) -> Re
     Ok(())
 }
 
-/// Runs `task_processing`, which starts containers with and without Docker.
-async fn a_framework_runs_its_containers(test: &Test) -> Result<()> {
+/// Installs the framework `task_processing`, and returns its command.
+async fn task_processing() -> Result<tokio::process::Command> {
     let packages = installed("task-processing", "1.4.0").await?.join("packages");
     let mut python = tokio::process::Command::new(installed("pymesos", "0.3.15").await?.join("bin/python"));
     python.env("PYTHONPATH", packages).arg(folder("task-processing").join("run.py"));
+    Ok(python)
+}
+
+/// Runs `task_processing`, which starts containers with and without Docker.
+async fn a_framework_runs_its_containers(test: &Test, mut python: tokio::process::Command) -> Result<()> {
     python.arg(&test.cluster.addresses()[0]).arg(test.engine.path("root/www"));
     Script::start(&mut python)?.finish(&["DOCKER", "IMAGE", "COMMAND"]).await
 }
@@ -626,7 +631,13 @@ async fn images_run_without_the_engine(test: &mut Test) -> Result<()> {
     test.engine.run().await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tasks_run_in_docker_containers() {
-    containers_run_and_end().await.unwrap();
+#[test]
+#[ignore = "system: needs root and Docker"]
+fn tasks_run_in_docker_containers() -> Result<()> {
+    // The installation needs the network of the machine.
+    let task_processing = Runtime::new()?.block_on(task_processing())?;
+    // The engine installs its firewall rules. The threads and processes that start from here on share a private network.
+    unshare(CloneFlags::CLONE_NEWNET).context("cannot create a network namespace; this test needs root")?;
+    ensure!(Command::new("ip").args(["link", "set", "lo", "up"]).status()?.success());
+    Runtime::new()?.block_on(containers_run_and_end(task_processing))
 }

@@ -5,14 +5,14 @@
 //!
 //! | comment | meaning |
 //! |---|---|
-//! | `<!-- not run: REASON -->` | the block is reported as skipped |
+//! | `<!-- not run: REASON -->` | no test runs the block |
 //! | `<!-- run by FILE -->` | the test in this file runs the commands |
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use mesarch_testkit::cluster::binary;
-use mesarch_testkit::{Cluster, Settings, skip_part};
+use mesarch_testkit::{Cluster, Settings};
 use tokio::process::Command;
 
 use super::command::{Ended, files_below, finish};
@@ -25,8 +25,6 @@ const TRACE: &str = "PS4='+ $0:$LINENO: '; set -ex; ";
 struct Script {
     /// The page with empty lines in place of all text, so that commands keep their line numbers.
     text: String,
-    /// Line number and reason of each block that is not run.
-    skipped: Vec<(usize, String)>,
     /// Files with the tests that run other blocks.
     others: Vec<PathBuf>,
 }
@@ -36,9 +34,9 @@ impl Script {
         let mut script = Self::default();
         let mut block = None;
         let mut above = "";
-        for (number, line) in (1..).zip(page.lines()) {
+        for line in page.lines() {
             match (block, line.trim_start().strip_prefix("```")) {
-                (None, Some(language)) => block = Some(language == "sh" && script.includes(number, above)),
+                (None, Some(language)) => block = Some(language == "sh" && script.includes(above)),
                 (Some(_), Some(_)) => block = None,
                 (Some(true), None) => script.text += line,
                 _ => {}
@@ -50,12 +48,11 @@ impl Script {
     }
 
     /// Returns true if the line above a block does not exclude the block.
-    fn includes(&mut self, number: usize, above: &str) -> bool {
+    fn includes(&mut self, above: &str) -> bool {
         let comment = above.strip_prefix("<!-- ").and_then(|rest| rest.strip_suffix(" -->"));
         let comment = comment.unwrap_or_default();
         let reason = comment.strip_prefix("not run: ");
         let file = comment.strip_prefix("run by ");
-        self.skipped.extend(reason.map(|reason| (number, reason.to_owned())));
         self.others.extend(file.map(PathBuf::from));
         reason.is_none() && file.is_none()
     }
@@ -91,9 +88,6 @@ async fn run_all() -> Result<()> {
     for page in pages(root)? {
         let name = page.display().to_string();
         let script = Script::of(&std::fs::read_to_string(root.join(&page))?);
-        for (line, reason) in &script.skipped {
-            skip_part(&format!("{name}:{line}"), reason);
-        }
         for file in &script.others {
             ensure!(root.join(file).is_file(), "{name}: there is no test {}", file.display());
         }
@@ -119,7 +113,6 @@ async fn a_failed_command_is_reported_with_its_page_and_line() {
     let page = "# Title\n```text\nfalse\n```\n<!-- not run: slow -->\n```sh\nfalse\n```\n\
         <!-- run by a.rs -->\n```sh\nfalse\n```\n```sh\ntest -x target/debug/mesarch\nfalse # 15\n```\n";
     let script = Script::of(page);
-    assert_eq!(script.skipped, [(6, "slow".to_owned())]);
     assert_eq!(script.others, [Path::new("a.rs")]);
     let ended = script.run("page.md", "").await.unwrap();
     assert_eq!((ended.status, ended.err.lines().last()), (1, Some("+ page.md:15: false")), "{ended:?}");

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use mesarch_testkit::{Cluster, cluster::binary, free_address, slot};
+use mesarch_testkit::{Cluster, cluster::binary, free_address};
 use tokio::process::Command;
 use tokio::time::timeout;
 
@@ -27,7 +27,6 @@ fn ops() -> PathBuf {
 
 /// Runs the first block of a page as its first terminal, and the others as its second one. Returns the output of the second.
 async fn follow(page: &str) -> Result<String> {
-    let _slot = slot().await;
     let mut blocks = page.split(MARK).skip(1).filter_map(|rest| rest.split("```").next());
     let first = blocks.next().and_then(|block| block.strip_prefix("target/debug/mesarch "));
     let (arguments, file) = first.and_then(|line| line.split_once(" >")).context("a start of the cluster")?;

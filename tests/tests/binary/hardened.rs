@@ -55,6 +55,7 @@ async fn other_users_can_use_their_sandboxes() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system: needs root"]
 async fn tasks_of_other_users_run_on_a_hardened_machine() {
     other_users_can_use_their_sandboxes().await.unwrap();
 }

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use mesarch_testkit::{Node, cluster::binary, secure::admin_config, slot, wait_for};
+use mesarch_testkit::{Node, cluster::binary, secure::admin_config, wait_for};
 use tokio::process::Command;
 
 use super::command::{Ended, finish, mesarch};
@@ -78,7 +78,6 @@ async fn is_complete(config: &Path, agents: usize) -> Result<()> {
 
 /// Runs the blocks of the page. Each master and agent has its own address and directory.
 async fn start_by_the_page() -> Result<()> {
-    let _slot = slot().await;
     let place = tempfile::tempdir()?;
     // A task of the user `nobody` must reach its sandbox.
     std::fs::set_permissions(&place, std::fs::Permissions::from_mode(0o755))?;

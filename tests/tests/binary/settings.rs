@@ -4,7 +4,7 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use mesarch_client::operator;
-use mesarch_testkit::{free_addresses, slot, wait_for};
+use mesarch_testkit::{free_addresses, wait_for};
 use serde_json::Value;
 
 use super::command::{Running, finish, mesarch, run};
@@ -14,7 +14,6 @@ fn host() -> String {
 }
 
 async fn each_source_overrides_the_next() -> Result<()> {
-    let _slot = slot().await;
     let folder = tempfile::tempdir()?;
     let addresses = free_addresses(2)?;
     let file = folder.path().join("mesarch.toml").display().to_string();

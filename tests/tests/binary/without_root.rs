@@ -6,7 +6,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 
 use anyhow::{Result, ensure};
-use mesarch_testkit::slot;
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
 use tokio::process::Command;
@@ -45,7 +44,6 @@ async fn on_terminal(mut command: Command) -> Result<String> {
 }
 
 async fn first_commands() -> Result<()> {
-    let _slot = slot().await;
     let place = Arc::new(tempfile::tempdir()?);
     std::fs::set_permissions(&*place, Permissions::from_mode(0o777))?;
     let mut command = mesarch("", &["dev", "--masters", "1"])?;
@@ -67,12 +65,11 @@ async fn first_commands() -> Result<()> {
 
     // A user to whom control groups are delegated has limits without root.
     let agents = finish(command("get agents -o json")?).await?.out;
-    if serde_json::from_str::<serde_json::Value>(&agents)?[0]["has_limits"] == true {
-        mesarch_testkit::skip("the warning about limits needs a user without control groups");
-    } else {
-        for line in ["run --mem 32M true", "status", "doctor"] {
-            prints(0, line, NO_LIMITS).await?;
-        }
+    let has_limits = serde_json::from_str::<serde_json::Value>(&agents)?[0]["has_limits"] == true;
+    for line in ["run --mem 32M true", "status", "doctor"] {
+        let ended = finish(command(line)?).await?;
+        let warns = format!("{}{}", ended.out, ended.err).contains(NO_LIMITS);
+        ensure!(ended.status == 0 && warns != has_limits, "{line}: {ended:?}");
     }
 
     prints(127, "run ubuntu echo", "--docker ubuntu").await?;

@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use mesarch_testkit::{Cluster, Settings, wait_for};
+use mesarch_testkit::{Cluster, Settings, Timers, wait_for};
 use tokio::process::Command;
 
 use super::script::{Script, folder, installed};
@@ -92,7 +92,8 @@ impl Scenario {
 }
 
 async fn follow_the_leader(command: impl FnOnce(&Listeners) -> Command) -> Result<()> {
-    let (cluster, listeners) = Listeners::start(0, Settings::default()).await?;
+    let (cluster, listeners) =
+        Listeners::start(0, Settings { timers: Timers::Production, ..Settings::default() }).await?;
     let term = status(cluster.masters[cluster.wait_for_leader().await?].address).await?.term;
     let detector = Script::start(&mut command(&listeners))?;
     let mut scenario = Scenario { cluster, detector, report: String::new(), term, unreported_terms: 1 };
@@ -103,37 +104,41 @@ async fn follow_the_leader(command: impl FnOnce(&Listeners) -> Command) -> Resul
     scenario.freeze_the_leader_with_the_session().await
 }
 
-#[tokio::test]
-#[ignore = "long"]
-async fn kazoo_follows_the_leader() {
-    let mut python = Command::new(installed("pymesos", "0.3.15").await.unwrap().join("bin/python"));
-    let command = |listeners: &Listeners| {
-        python.arg(folder("pymesos").join("kazoo_detector.py")).args([&listeners.hosts(), "/mesos"]);
-        python
-    };
-    follow_the_leader(command).await.unwrap();
-}
+mod long {
+    use super::*;
 
-#[tokio::test]
-#[ignore = "long"]
-async fn mesos_go_follows_the_leader() {
-    let mut detector = Command::new(installed("mesos-go", "debian").await.unwrap().join("bin/detector"));
-    let command = |listeners: &Listeners| {
-        detector.arg(listeners.url());
-        detector
-    };
-    follow_the_leader(command).await.unwrap();
-}
+    #[tokio::test]
+    #[ignore = "long"]
+    async fn kazoo_follows_the_leader() {
+        let mut python = Command::new(installed("pymesos", "0.3.15").await.unwrap().join("bin/python"));
+        let command = |listeners: &Listeners| {
+            python.arg(folder("pymesos").join("kazoo_detector.py")).args([&listeners.hosts(), "/mesos"]);
+            python
+        };
+        follow_the_leader(command).await.unwrap();
+    }
 
-#[tokio::test]
-#[ignore = "long"]
-async fn curator_follows_the_leader() {
-    let libraries = installed("curator", "debian").await.unwrap().join("*");
-    let command = |listeners: &Listeners| {
-        let mut java = Command::new("java");
-        java.arg("-cp").arg(libraries).arg(folder("curator").join("Detector.java"));
-        java.args([&listeners.hosts(), "/mesos"]);
-        java
-    };
-    follow_the_leader(command).await.unwrap();
+    #[tokio::test]
+    #[ignore = "long"]
+    async fn mesos_go_follows_the_leader() {
+        let mut detector = Command::new(installed("mesos-go", "debian").await.unwrap().join("bin/detector"));
+        let command = |listeners: &Listeners| {
+            detector.arg(listeners.url());
+            detector
+        };
+        follow_the_leader(command).await.unwrap();
+    }
+
+    #[tokio::test]
+    #[ignore = "long"]
+    async fn curator_follows_the_leader() {
+        let libraries = installed("curator", "debian").await.unwrap().join("*");
+        let command = |listeners: &Listeners| {
+            let mut java = Command::new("java");
+            java.arg("-cp").arg(libraries).arg(folder("curator").join("Detector.java"));
+            java.args([&listeners.hosts(), "/mesos"]);
+            java
+        };
+        follow_the_leader(command).await.unwrap();
+    }
 }

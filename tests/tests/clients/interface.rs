@@ -26,6 +26,7 @@ async fn check_with_apaches_messages() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "system: needs packages from PyPI"]
 async fn messages_are_compatible_with_the_apache_protobuf_classes() {
     check_with_apaches_messages().await.unwrap();
 }

@@ -41,6 +41,7 @@ async fn commands_next_to_a_task() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "system: needs packages from PyPI"]
 async fn the_mesos_cli_runs_commands_next_to_a_task() {
     commands_next_to_a_task().await.unwrap();
 }

@@ -9,7 +9,7 @@ use mesarch_client::scheduler::{Event, Options, Scheduler};
 use mesarch_client::v1::{
     AgentId, CommandInfo, ExecutorId, ExecutorInfo, FrameworkInfo, TaskId, TaskState, TaskStatus,
 };
-use mesarch_testkit::{Cluster, DEADLINE, Settings, wait_for};
+use mesarch_testkit::{Cluster, DEADLINE, Settings, Timers, wait_for};
 use tokio::time::{interval, timeout};
 
 use super::script::installed;
@@ -30,8 +30,12 @@ impl Scenario {
     async fn start(masters: usize, agent_flags: &[&str]) -> Result<Self> {
         let program = installed("mesos-go", "debian").await?.join("bin/executor");
         let agent_flags = agent_flags.iter().map(ToString::to_string).collect();
-        let cluster =
-            Cluster::start(masters, 1, Settings { secure: true, agent_flags, ..Settings::default() }).await?;
+        let cluster = Cluster::start(
+            masters,
+            1,
+            Settings { secure: true, timers: Timers::Production, agent_flags, ..Settings::default() },
+        )
+        .await?;
         let pid_file = cluster.dir().join("agent.pid");
         let value = Some(format!("exec {} {}", program.display(), pid_file.display()));
         let executor = ExecutorInfo {
@@ -158,14 +162,18 @@ async fn without_the_flag() -> Result<()> {
     wait_for("the flag in the log", async || agent.log().contains("--native-executors").then_some(())).await
 }
 
-#[tokio::test]
-#[ignore = "long"]
-async fn mesos_go_executors_outlast_leaders_and_their_agent() {
-    across_failures().await.unwrap();
-}
+mod long {
+    use super::*;
 
-#[tokio::test]
-#[ignore = "long"]
-async fn mesos_go_executors_fail_with_the_name_of_the_missing_flag() {
-    without_the_flag().await.unwrap();
+    #[tokio::test]
+    #[ignore = "long"]
+    async fn mesos_go_executors_outlast_leaders_and_their_agent() {
+        across_failures().await.unwrap();
+    }
+
+    #[tokio::test]
+    #[ignore = "long"]
+    async fn mesos_go_executors_fail_with_the_name_of_the_missing_flag() {
+        without_the_flag().await.unwrap();
+    }
 }

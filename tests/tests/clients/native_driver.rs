@@ -122,29 +122,11 @@ async fn through_failovers(mut cluster: Cluster, mut scheduler: Command) -> Resu
 }
 
 #[tokio::test]
-#[ignore = "long"]
+#[ignore = "system: needs root and micromamba"]
 async fn the_cpp_driver_follows_killed_and_frozen_leaders_with_security() {
     let (cluster, url) = start_cluster(true).await.unwrap();
     let mut scheduler = cpp_scheduler(&url).await.unwrap();
     secure(&cluster, &mut scheduler).await.unwrap();
-    through_failovers(cluster, scheduler).await.unwrap();
-}
-
-#[tokio::test]
-#[ignore = "long"]
-async fn the_cpp_driver_follows_killed_and_frozen_leaders_without_security() {
-    let (cluster, url) = start_cluster(false).await.unwrap();
-    let mut scheduler = cpp_scheduler(&url).await.unwrap();
-    scheduler.args(["", "*", "anybody", "secret"]);
-    through_failovers(cluster, scheduler).await.unwrap();
-}
-
-#[tokio::test]
-#[ignore = "long"]
-async fn the_scheduler_driver_of_mesos_go_follows_killed_and_frozen_leaders() {
-    let mut scheduler = Command::new(installed("mesos-go", "debian").await.unwrap().join("bin/scheduler"));
-    let (cluster, url) = start_cluster(false).await.unwrap();
-    scheduler.args([url, (KILLS + 1).to_string()]);
     through_failovers(cluster, scheduler).await.unwrap();
 }
 
@@ -178,8 +160,31 @@ async fn spark() -> Result<()> {
     wait_until_removed(&cluster).await
 }
 
-#[tokio::test]
-#[ignore = "long"]
-async fn spark_starts_executors_and_runs_jobs_after_a_killed_and_a_frozen_leader() {
-    spark().await.unwrap();
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    #[ignore = "long"]
+    async fn the_cpp_driver_follows_killed_and_frozen_leaders_without_security() {
+        let (cluster, url) = start_cluster(false).await.unwrap();
+        let mut scheduler = cpp_scheduler(&url).await.unwrap();
+        scheduler.args(["", "*", "anybody", "secret"]);
+        through_failovers(cluster, scheduler).await.unwrap();
+    }
+
+    #[tokio::test]
+    #[ignore = "long"]
+    async fn the_scheduler_driver_of_mesos_go_follows_killed_and_frozen_leaders() {
+        let mut scheduler =
+            Command::new(installed("mesos-go", "debian").await.unwrap().join("bin/scheduler"));
+        let (cluster, url) = start_cluster(false).await.unwrap();
+        scheduler.args([url, (KILLS + 1).to_string()]);
+        through_failovers(cluster, scheduler).await.unwrap();
+    }
+
+    #[tokio::test]
+    #[ignore = "long"]
+    async fn spark_starts_executors_and_runs_jobs_after_a_killed_and_a_frozen_leader() {
+        spark().await.unwrap();
+    }
 }

@@ -110,33 +110,41 @@ async fn operators_through_a_follower() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "system: needs packages from PyPI"]
 async fn pymesos_operator_calls_and_events_work_through_a_follower() {
     operators_through_a_follower().await.unwrap();
 }
 
 #[tokio::test]
+#[ignore = "system: needs packages from PyPI"]
 async fn pymesos_schedulers_work_through_a_follower() {
     through_a_follower().await.unwrap();
 }
 
 #[tokio::test]
+#[ignore = "system: needs packages from PyPI"]
 async fn pymesos_keeps_its_framework_id_after_a_leader_transfer() {
     across_a_change_of_leader(Change::Transfer).await.unwrap();
 }
 
 #[tokio::test]
+#[ignore = "system: needs packages from PyPI"]
 async fn pymesos_keeps_its_framework_id_after_a_leader_restart() {
     across_a_change_of_leader(Change::Restart).await.unwrap();
 }
 
-#[tokio::test]
-#[ignore = "long"]
-async fn pymesos_with_zk_keeps_its_tasks_when_the_leader_is_killed() {
-    with_zk_across_a_failure(Node::kill).await.unwrap();
-}
+mod long {
+    use super::*;
 
-#[tokio::test]
-#[ignore = "long"]
-async fn pymesos_with_zk_keeps_its_tasks_when_the_leader_is_frozen() {
-    with_zk_across_a_failure(|leader| leader.pause()).await.unwrap();
+    #[tokio::test]
+    #[ignore = "long"]
+    async fn pymesos_with_zk_keeps_its_tasks_when_the_leader_is_killed() {
+        with_zk_across_a_failure(Node::kill).await.unwrap();
+    }
+
+    #[tokio::test]
+    #[ignore = "long"]
+    async fn pymesos_with_zk_keeps_its_tasks_when_the_leader_is_frozen() {
+        with_zk_across_a_failure(|leader| leader.pause()).await.unwrap();
+    }
 }

@@ -8,11 +8,7 @@ use mesarch_testkit::DEADLINE;
 use tempfile::NamedTempFile;
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
-use tokio::sync::Mutex;
 use tokio::time::timeout;
-
-/// Allows one installation at a time, because several tests share an environment.
-static SETTING_UP: Mutex<()> = Mutex::const_new(());
 
 /// The folder with a client's scenarios and its `setup.sh`.
 pub(crate) fn folder(client: &str) -> PathBuf {
@@ -22,12 +18,14 @@ pub(crate) fn folder(client: &str) -> PathBuf {
 /// Installs a client below `target/` with its `setup.sh`, unless it is there already, and returns its folder. The
 /// folder's name contains `version`.
 pub(crate) async fn installed(client: &str, version: &str) -> Result<PathBuf> {
-    let _alone = SETTING_UP.lock().await;
     let test = std::env::current_exe()?;
     let target = test.ancestors().nth(3).context("tests lie below target/debug or target/release")?;
     std::fs::create_dir_all(target.join("clients"))?;
     let place = target.join("clients").join(format!("{client}-{version}"));
-    let setup = Command::new("bash").arg(folder(client).join("setup.sh")).arg(&place).status().await?;
+    // One installation runs at a time, because tests in several processes share a client.
+    let mut setup = Command::new("flock");
+    setup.arg("--close").arg(target.join("clients/lock")).arg("bash");
+    let setup = setup.arg(folder(client).join("setup.sh")).arg(&place).status().await?;
     ensure!(setup.success(), "{client} could not be installed; see above");
     Ok(place)
 }

@@ -4,7 +4,6 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use mesarch_testkit::skip_part;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
@@ -35,6 +34,7 @@ fn colors(panel: &Value) -> impl Iterator<Item = (&str, &str)> {
 }
 
 #[tokio::test]
+#[ignore = "system: needs npm"]
 async fn dashboards_match_the_schema_of_grafana() -> Result<()> {
     let version = COMPOSE.lines().find_map(|line| line.trim().strip_prefix("image: grafana/grafana:"));
     let tools = installed("grafana", version.context("compose.yml has Grafana")?).await?;
@@ -87,13 +87,9 @@ fn expand(query: &str, selected: &str) -> String {
     FILTERS.iter().fold(query, |query, variable| query.replace(variable, selected))
 }
 
-async fn check_panel(prometheus: &Prometheus, panel: &Value, has_control_groups: bool) -> Result<()> {
+async fn check_panel(prometheus: &Prometheus, panel: &Value) -> Result<()> {
     for target in items(&panel["targets"]) {
         let query = text(&target["expr"]);
-        if !has_control_groups && ["tasks_cpu", "tasks_memory"].iter().any(|part| query.contains(part)) {
-            skip_part(text(&panel["title"]), "only agents with control groups measure their tasks");
-            continue;
-        }
         ensure!(prometheus.has_had_values(&expand(query, ".*")).await?, "no values: {query}");
         if FILTERS.iter().any(|variable| query.contains(variable)) {
             ensure!(!prometheus.has_had_values(&expand(query, "unknown")).await?, "not filtered: {query}");
@@ -127,7 +123,7 @@ async fn check_leader_marks(prometheus: &Prometheus, annotation: &Value) -> Resu
 }
 
 /// Runs each query over the time for which `prometheus` has watched a cluster with work and failovers.
-pub(super) async fn check_queries(prometheus: &Prometheus, has_control_groups: bool) -> Result<()> {
+pub(super) async fn check_queries(prometheus: &Prometheus) -> Result<()> {
     let mut panels = 0;
     for dashboard in dashboards()? {
         check_leader_marks(prometheus, &dashboard["annotations"]["list"][0]).await?;
@@ -136,7 +132,7 @@ pub(super) async fn check_queries(prometheus: &Prometheus, has_control_groups: b
             check_variable(prometheus, variable).await?;
         }
         for panel in items(&dashboard["panels"]) {
-            let checked = check_panel(prometheus, panel, has_control_groups).await;
+            let checked = check_panel(prometheus, panel).await;
             checked.with_context(|| format!("{} {}", dashboard["title"], panel["title"]))?;
             panels += 1;
         }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result};
-use mesarch_testkit::{Cluster, FaultyHost, Settings, skip};
+use mesarch_testkit::{Cluster, FaultyHost, Settings};
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 
 use super::prometheus::Prometheus;
@@ -68,6 +68,7 @@ async fn faulty_hosts() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system: needs root and Prometheus"]
 async fn alerts_name_wrong_clocks_low_limits_and_slow_disks() {
     faulty_hosts().await.unwrap();
 }
@@ -76,11 +77,14 @@ async fn alerts_name_wrong_clocks_low_limits_and_slow_disks() {
 struct SmallDisk<'a>(&'a Path);
 
 impl<'a> SmallDisk<'a> {
-    /// Only root can mount one.
-    fn mount(folder: &'a Path) -> Option<Self> {
+    fn mount(folder: &'a Path) -> Self {
         let mut mount = Command::new("mount");
         mount.args(["-t", "tmpfs", "-o", "size=350m", "mesarch-test"]).arg(folder);
-        mount.output().is_ok_and(|output| output.status.success()).then(|| Self(folder))
+        assert!(
+            mount.status().is_ok_and(|status| status.success()),
+            "cannot mount a file system; this test needs root"
+        );
+        Self(folder)
     }
 }
 
@@ -116,15 +120,15 @@ async fn full_disk(disk: &Path) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system: needs root and Prometheus"]
 async fn alerts_name_a_full_disk() {
     let folder = tempfile::tempdir().unwrap();
-    let Some(disk) = SmallDisk::mount(folder.path()) else {
-        return skip("only root may mount a file system");
-    };
+    let disk = SmallDisk::mount(folder.path());
     full_disk(disk.0).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system: needs root and Prometheus"]
 async fn an_alert_reports_a_damaged_state() {
     let mut cluster = state_divergence::start().await.unwrap();
     let prometheus = Prometheus::watching(&cluster).await.unwrap();

@@ -24,6 +24,7 @@ async fn promtool_accepts_the_rules() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "system: needs Prometheus"]
 async fn each_rule_fires_for_its_samples_and_not_before() {
     promtool_accepts_the_rules().await.unwrap();
 }

@@ -19,6 +19,7 @@ async fn deploy(cluster: &Cluster, name: &str, service: &str, status: i32) -> Re
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system: needs Prometheus"]
 async fn alerts_name_the_stacks_that_fail_miss_a_run_or_were_restored() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let host = FaultyHost::build(folder.path())?;

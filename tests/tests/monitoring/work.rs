@@ -168,15 +168,18 @@ async fn watch_a_cluster() -> Result<()> {
     check_metrics(&cluster, &prometheus).await?;
     lose_masters(&mut cluster, &prometheus).await?;
     lose_agents(&mut cluster, &prometheus).await?;
-    dashboards::check_queries(&prometheus, agents[0]["has_limits"] == true).await
+    ensure!(agents[0]["has_limits"] == true, "only agents with control groups measure their tasks");
+    dashboards::check_queries(&prometheus).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system: needs control groups and Prometheus"]
 async fn alerts_and_dashboards_show_a_full_cluster_that_loses_masters_and_agents() {
     watch_a_cluster().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system: needs Prometheus"]
 async fn a_drain_that_waits_for_an_absent_framework_raises_an_alert_and_can_be_taken_back() -> Result<()> {
     let cluster = Cluster::start(1, 1, secure()).await?;
     drop(LongRunningTask::start_in(&cluster, "absent", 600.0).await?);

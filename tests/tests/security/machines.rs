@@ -612,12 +612,6 @@ async fn a_new_cluster_key_keeps_old_secrets_and_locks_later_backups() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long"]
-async fn a_master_without_a_quorum_stops_trusting_its_users() {
-    cut_off_master().await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_agent_has_a_share_of_the_requests_until_its_key_is_revoked() {
     greedy_agent().await.unwrap();
 }
@@ -625,4 +619,14 @@ async fn an_agent_has_a_share_of_the_requests_until_its_key_is_revoked() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_tokens_of_ended_executors_have_one_limit_together() {
     ended_executors().await.unwrap();
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "long"]
+    async fn a_master_without_a_quorum_stops_trusting_its_users() {
+        cut_off_master().await.unwrap();
+    }
 }

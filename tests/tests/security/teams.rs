@@ -90,10 +90,9 @@ async fn daily_work() -> Result<()> {
     let inside = teams
         .allowed(alice, &["exec", "till", "sh", "-c", "id -u; grep NoNewPrivs /proc/self/status"])
         .await?;
+    // Only an agent that runs as root switches to the Unix user of the team.
     if rustix::process::geteuid().is_root() {
         ensure!(inside.contains(&format!("{}\nNoNewPrivs:\t1", shop_user())), "{inside}");
-    } else {
-        mesarch_testkit::skip("the Unix user of a team needs root");
     }
     wait_for("the record of the command", async || {
         let audit = administer(&teams.cluster, &["audit", "exec"]).await.ok()?;
@@ -359,10 +358,8 @@ async fn task_group() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system: needs root"]
 async fn a_task_group_hides_its_sandbox_from_other_teams_and_the_token_of_its_executor_from_all() {
-    if !rustix::process::geteuid().is_root() {
-        return mesarch_testkit::skip("the Unix user of a team needs root");
-    }
     task_group().await.unwrap();
 }
 
@@ -372,10 +369,8 @@ async fn a_user_who_leaves_a_team_takes_none_of_its_tasks_along() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system: needs root"]
 async fn a_team_reads_its_sandboxes_after_the_agent_has_forgotten_their_runs() {
-    if !rustix::process::geteuid().is_root() {
-        return mesarch_testkit::skip("the Unix user of a team needs root");
-    }
     forgotten_sandbox().await.unwrap();
 }
 

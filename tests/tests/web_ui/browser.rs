@@ -4,8 +4,8 @@ use anyhow::Result;
 use mesarch_testkit::{Cluster, Settings};
 use serde_json::json;
 
+use super::in_chromium;
 use super::workload::{Job, Workload, wait_for_tasks};
-use super::{has_chromium, in_chromium, patient_masters};
 use crate::binary::command::{finish, mesarch};
 
 /// Writes a line every 200 ms, and files that the scenario opens.
@@ -18,7 +18,7 @@ const LONG_TASK: &str = "etl.947beaf6-e367-4c8d-8eeb-203d77758816";
 async fn browse() -> Result<()> {
     let flag = |node: &str, flag: &str| (node.to_owned(), flag.to_owned());
     let settings = Settings {
-        master_flags: [patient_masters(), vec!["--ui-color=#7a1f2b".into()]].concat(),
+        master_flags: vec!["--ui-color=#7a1f2b".into()],
         agent_flags: vec!["--resources=cpus:4;mem:4096;disk:10240".into()],
         node_flags: vec![
             flag("agent-2", "--hostname=spare-1"),
@@ -61,8 +61,7 @@ async fn browse() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system: needs Chromium and npm"]
 async fn an_operator_uses_every_page_and_action_in_chromium() {
-    if has_chromium() {
-        browse().await.unwrap();
-    }
+    browse().await.unwrap();
 }

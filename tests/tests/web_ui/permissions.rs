@@ -6,8 +6,8 @@ use mesarch_security::{Connector, Identity, SandboxUser, SecurityMode};
 use mesarch_testkit::{Cluster, RawHttp, wait_for};
 use serde_json::json;
 
+use super::in_chromium;
 use super::workload::{Job, Workload, wait_for_tasks};
-use super::{has_chromium, in_chromium, patient_masters};
 use crate::security::{administer, administer_with, secure};
 
 /// The status and the body of a response.
@@ -38,7 +38,6 @@ fn expect((status, body): Reply, expected_status: u16, part: &str) -> Result<()>
 
 async fn check() -> Result<()> {
     let mut settings = secure();
-    settings.master_flags = patient_masters();
     settings.agent_flags.push("--no-switch-user".into());
     let cluster = Cluster::start(3, 1, settings).await?;
     let token = administer(&cluster, &["user", "add", "ann"]).await?;
@@ -115,10 +114,8 @@ async fn check() -> Result<()> {
 
     check_agent(&cluster).await?;
     check_sessions(&cluster, &follower).await?;
-    if has_chromium() {
-        let settings = json!({"follower": follower, "token": token});
-        in_chromium("sign_in.mjs", &cluster, settings).await?.finish(&[]).await?;
-    }
+    let settings = json!({"follower": follower, "token": token});
+    in_chromium("sign_in.mjs", &cluster, settings).await?.finish(&[]).await?;
     Ok(())
 }
 
@@ -188,6 +185,7 @@ async fn check_agent(cluster: &Cluster) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system: needs Chromium and npm"]
 async fn pages_files_and_actions_follow_the_acls_also_on_a_follower() {
     check().await.unwrap();
 }

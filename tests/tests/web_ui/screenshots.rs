@@ -6,8 +6,8 @@ use anyhow::Result;
 use mesarch_testkit::{Cluster, Settings};
 use serde_json::json;
 
+use super::in_chromium;
 use super::workload::{Job, Workload, wait_for_tasks};
-use super::{has_chromium, in_chromium, patient_masters};
 use crate::clients::script::folder;
 use crate::security::{administer, secure};
 
@@ -32,7 +32,7 @@ async fn start_cluster() -> Result<Cluster> {
         [domain, format!("--hostname={}", host(index))].map(|flag| (format!("agent-{}", index + 1), flag))
     };
     let settings = Settings {
-        master_flags: [patient_masters(), vec!["--domain=fra1/a".into()]].concat(),
+        master_flags: vec!["--domain=fra1/a".into()],
         agent_flags: vec!["--resources=cpus:16;mem:65536;disk:512000".into(), "--no-switch-user".into()],
         node_flags: (0..AGENTS).flat_map(flags).collect(),
         ..secure()
@@ -65,10 +65,12 @@ async fn take() -> Result<()> {
     in_chromium("screenshots.mjs", &cluster, settings).await?.finish(&[]).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long"]
-async fn screenshots_are_taken() {
-    if has_chromium() {
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "long"]
+    async fn screenshots_are_taken() {
         take().await.unwrap();
     }
 }

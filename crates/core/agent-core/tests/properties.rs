@@ -351,6 +351,9 @@ proptest! {
         }
         world.relink();
         for _ in 0..400 {
+            if world.agent.durable().tasks.is_empty() && world.agent.durable().runs.is_empty() {
+                break;
+            }
             (0..6).for_each(|executor| world.take(Step::Exit { executor }));
             (0..5).for_each(|task| world.take(Step::Acknowledge { task }));
         }

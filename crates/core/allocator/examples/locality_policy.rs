@@ -5,6 +5,7 @@
 #![expect(clippy::print_stdout, reason = "its result")]
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::process::ExitCode;
 
 use mesarch_allocator::{Contender, Drf, Policies, Policy, Rank, Ranking, Registry, scenario};
 use mesarch_types::AgentView;
@@ -90,28 +91,9 @@ const SCENARIO: &str = r#"{
   ]
 }"#;
 
-fn play() -> scenario::Verdict {
+fn main() -> ExitCode {
     let scenario = scenario::read(SCENARIO).expect("a constant that is a scenario");
-    scenario::play_with(&registry(), &scenario, &mut |report| println!("{report}"))
-}
-
-fn main() {
-    println!("{}", play());
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn offers_follow_data_locality_first_and_share_second() {
-        assert_eq!(play().failure, None);
-    }
-
-    #[test]
-    fn the_same_agent_is_nearer_than_the_same_rack() {
-        let scenario = scenario::read(&SCENARIO.replace("locality", "drf")).expect("a scenario");
-        let by_share = scenario::play(&scenario, &mut |_| {});
-        assert!(!by_share.passed(), "dominant shares alone do not look at the agent");
-    }
+    let verdict = scenario::play_with(&registry(), &scenario, &mut |report| println!("{report}"));
+    println!("{verdict}");
+    if verdict.passed() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -513,6 +513,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "system: needs control groups"]
     fn a_group_limits_its_processes_and_finds_them() {
         let run = Cgroup::root().unwrap().child(&format!("test-{}", std::process::id()));
         run.create_run().unwrap();

@@ -194,6 +194,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "system: needs root"]
     fn a_label_gives_no_special_permissions_and_a_team_no_other_owner() {
         for (is_of_team, uid) in [(false, 5), (true, 7)] {
             let dir = tempfile::tempdir().unwrap();
@@ -213,6 +214,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "system: needs root"]
     fn a_link_in_the_sandbox_does_not_lead_a_file_elsewhere() {
         let dir = tempfile::tempdir().unwrap();
         let outside = tempfile::tempdir().unwrap();

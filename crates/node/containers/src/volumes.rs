@@ -486,6 +486,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "system: needs root"]
     fn links_of_tasks_are_not_followed() {
         let sandbox = tempfile::tempdir().unwrap();
         let other = tempfile::tempdir().unwrap();

@@ -257,6 +257,7 @@ fn small_run(work_dir: &Path) -> Cgroup {
 }
 
 #[tokio::test]
+#[ignore = "system: needs control groups"]
 async fn unpacking_an_archive_can_need_more_memory_than_its_task() {
     let dir = tempfile::tempdir().unwrap();
     let line = "head -c 80000000 /dev/zero >file && XZ_OPT=-9 tar --create --xz --file a.tar.xz file";
@@ -275,6 +276,7 @@ async fn unpacking_an_archive_can_need_more_memory_than_its_task() {
 }
 
 #[tokio::test]
+#[ignore = "system: needs control groups"]
 async fn a_child_process_that_needs_too_much_memory_ends_the_task() {
     let work_dir = tempfile::tempdir().unwrap();
     let run = small_run(work_dir.path());
@@ -291,6 +293,7 @@ async fn a_child_process_that_needs_too_much_memory_ends_the_task() {
 }
 
 #[tokio::test]
+#[ignore = "system: needs control groups"]
 async fn a_process_that_leaves_its_control_group_ends_with_its_task() {
     let work_dir = tempfile::tempdir().unwrap();
     let run = small_run(work_dir.path());

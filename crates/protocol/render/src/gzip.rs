@@ -114,6 +114,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(24))]
+
         #[test]
         fn fragments_and_text_in_any_order_form_one_gzip_stream(
             all in prop::collection::vec((any::<bool>(), 0..100_000_usize, 1..400_usize), 0..12),

@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::Context;
-use mesarch_testkit::Settings;
+use mesarch_testkit::{Settings, Timers};
 use tempfile::TempDir;
 
 /// Default number of masters.
@@ -24,7 +24,7 @@ impl Logs {
 
     /// Settings of a cluster that logs to this directory.
     pub(crate) fn settings(&self) -> Settings {
-        Settings { log_dir: Some(self.path().to_owned()), ..Settings::default() }
+        Settings { timers: Timers::Production, log_dir: Some(self.path().to_owned()), ..Settings::default() }
     }
 
     fn path(&self) -> &Path {

@@ -214,28 +214,12 @@ mod tests {
     }
 
     #[test]
-    fn waiting_makes_tasks_local_and_jobs_fast_as_published() {
-        let [fixed, at_once, one, five] = [
-            Scenario::Partitions,
-            Scenario::Shared(Millis(0)),
-            Scenario::Shared(Millis(1000)),
-            Scenario::Shared(Millis(5000)),
-        ]
-        .map(outcome);
-        assert!((16.0..20.0).contains(&fixed.0), "partitions: {fixed:?}");
-        assert!(at_once.0 > fixed.0 && at_once.0 < 45.0, "without waiting: {at_once:?}");
-        assert!(one.0 > 90.0, "1 s: {one:?}");
-        assert!(five.0 >= one.0, "5 s: {five:?} after {one:?}");
-        assert!(fixed.1 > at_once.1 && at_once.1 > one.1, "times: {fixed:?} {at_once:?} {one:?}");
-        assert!((1.5..1.9).contains(&(fixed.1 / five.1)), "5 s against partitions: {fixed:?} {five:?}");
-    }
-
-    #[test]
     fn the_results_depend_only_on_the_seed() {
         let few = Model { blocks: 100, ..PAPER };
-        let of = |seed| simulate(&few, Scenario::Shared(Millis(1000)), seed, 2).unwrap();
-        assert_eq!(of(3), of(3));
-        assert_ne!(of(3), of(4));
+        let of = |seed| simulate(&few, Scenario::Shared(Millis(1000)), seed, 1).unwrap();
+        let first = of(3);
+        assert_eq!(first, of(3));
+        assert_ne!(first, of(4));
     }
 
     #[test]
@@ -245,6 +229,28 @@ mod tests {
         }
         for text in ["-1", "3601", "NaN", "inf", "", "x"] {
             assert!(wait(text).is_err(), "{text}");
+        }
+    }
+
+    mod long {
+        use super::*;
+
+        #[test]
+        #[ignore = "long"]
+        fn waiting_makes_tasks_local_and_jobs_fast_as_published() {
+            let [fixed, at_once, one, five] = [
+                Scenario::Partitions,
+                Scenario::Shared(Millis(0)),
+                Scenario::Shared(Millis(1000)),
+                Scenario::Shared(Millis(5000)),
+            ]
+            .map(outcome);
+            assert!((16.0..20.0).contains(&fixed.0), "partitions: {fixed:?}");
+            assert!(at_once.0 > fixed.0 && at_once.0 < 45.0, "without waiting: {at_once:?}");
+            assert!(one.0 > 90.0, "1 s: {one:?}");
+            assert!(five.0 >= one.0, "5 s: {five:?} after {one:?}");
+            assert!(fixed.1 > at_once.1 && at_once.1 > one.1, "times: {fixed:?} {at_once:?} {one:?}");
+            assert!((1.5..1.9).contains(&(fixed.1 / five.1)), "5 s against partitions: {fixed:?} {five:?}");
         }
     }
 }

@@ -272,8 +272,12 @@ mod tests {
 
     #[test]
     fn only_damaged_replicas_stop() {
+        play_seeds(0..60);
+    }
+
+    fn play_seeds(seeds: std::ops::Range<u64>) {
         let log = log();
-        for seed in 0..if cfg!(debug_assertions) { 400 } else { 4000 } {
+        for seed in seeds {
             for damaged in [false, true] {
                 play(&log, seed, damaged).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
             }
@@ -290,5 +294,15 @@ mod tests {
         });
         let found = found.count();
         assert!(found > 150, "{found} of 200");
+    }
+
+    mod long {
+        use super::*;
+
+        #[test]
+        #[ignore = "long"]
+        fn only_damaged_replicas_stop_with_more_seeds() {
+            play_seeds(60..4000);
+        }
     }
 }

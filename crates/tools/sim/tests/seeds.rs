@@ -1,5 +1,5 @@
-//! Runs a few fixed seeds and seeds that once failed, and tests that a seed determines the whole run. `cargo xtask verify --full` runs
-//! new seeds.
+//! Runs a few fixed seeds and seeds that once failed, and tests that a seed determines the whole run. `cargo xtask verify --full simulator`
+//! runs new seeds.
 
 use mesarch_sim::{Options, Report, run};
 
@@ -34,8 +34,8 @@ fn play_stacks(seed: u64) -> usize {
 
 #[test]
 fn equal_seeds_produce_equal_logs() {
-    for seed in 0..3 {
-        let options = Options { seed, stacks: seed == 2, ..Options::default() };
+    for seed in 1..3 {
+        let options = Options { seed, stacks: seed == 2, quick: true, ..Options::default() };
         let first = run(options);
         let second = run(options);
         assert_eq!(
@@ -43,30 +43,18 @@ fn equal_seeds_produce_equal_logs() {
             (second.trace_hash, second.events, second.lines)
         );
     }
-    assert_ne!(run(Options::default()).trace_hash, run(Options { seed: 1, ..Options::default() }).trace_hash);
+    let hash_of = |seed| run(Options { seed, quick: true, ..Options::default() }).trace_hash;
+    assert_ne!(hash_of(0), hash_of(1));
 }
 
 #[test]
 fn clusters_survive_random_faults() {
-    (0..12).for_each(play);
-}
-
-/// Needs the release build, which `cargo xtask verify --full` uses: a seed takes more than a second in the dev build.
-#[test]
-#[ignore = "long"]
-fn clusters_survive_more_random_faults() {
-    (12..200).for_each(play);
+    (0..4).for_each(play);
 }
 
 #[test]
 fn stacks_keep_their_rules_and_converge() {
     assert!((1..4).map(play_stacks).sum::<usize>() > 10, "hardly an instance was replaced");
-}
-
-#[test]
-#[ignore = "long"]
-fn stacks_keep_their_rules_with_more_seeds() {
-    assert!((4..200).map(play_stacks).sum::<usize>() > 1000, "hardly an instance was replaced");
 }
 
 #[test]
@@ -83,7 +71,8 @@ fn a_scheduler_subscribes_again_after_its_framework_was_removed() {
 
 #[test]
 fn simulations_cover_failovers_tasks_and_late_messages() {
-    let reports: Vec<_> = (0..10).map(|seed| run(Options { seed, ..Options::default() })).collect();
+    let reports: Vec<_> =
+        (0..10).map(|seed| play_with(Options { seed, quick: true, ..Options::default() })).collect();
     for report in &reports {
         assert!(report.terms > 1 && report.tasks > 5 && report.entries > 100, "{report:?}");
     }
@@ -92,4 +81,20 @@ fn simulations_cover_failovers_tasks_and_late_messages() {
     assert!(reports.iter().map(|report| report.silent).sum::<usize>() > 2, "hardly a scheduler was silent");
     let ended = reports.iter().map(|report| report.operations_ended).sum::<u64>();
     assert!(ended > 10, "hardly an operation ended: {ended}");
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn clusters_survive_more_random_faults() {
+        (4..200).for_each(play);
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn stacks_keep_their_rules_with_more_seeds() {
+        assert!((4..200).map(play_stacks).sum::<usize>() > 1000, "hardly an instance was replaced");
+    }
 }

@@ -9,7 +9,6 @@ use mesarch_client::operator::Operator;
 use mesarch_client::{Access, MachineRole, orphans, readiness};
 use tempfile::TempDir;
 
-use crate::cluster_permits::{ClusterPermit, slot};
 use crate::node::Node;
 use crate::ports::free_addresses;
 use crate::secure;
@@ -20,6 +19,8 @@ use crate::wait::wait_for;
 pub struct Settings {
     /// Runs the cluster with TLS and credentials, and not with `--insecure`.
     pub secure: bool,
+    /// The election timeouts of the masters.
+    pub timers: Timers,
     /// Additional flags for all masters.
     pub master_flags: Vec<String>,
     /// Additional flags for all agents, such as `--resources=cpus:2;mem:512`.
@@ -41,6 +42,27 @@ pub struct Settings {
     pub log_dir: Option<PathBuf>,
     /// Sends the output of the first masters and agents through pipes that a test can block, see [`Node::log_pipe`].
     pub piped_logs: bool,
+}
+
+/// The election timeouts of a test cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Timers {
+    /// A leader is replaced after 7 to 8 s of silence, so that a busy machine causes no election. A killed leader is still
+    /// replaced at once.
+    #[default]
+    Patient,
+    /// The defaults of the product, for benchmarks and for tests of timing. Such a test must tolerate unplanned elections.
+    Production,
+}
+
+impl Timers {
+    /// Returns environment variables, so that the flags of a test take precedence.
+    fn environment(self) -> &'static [(&'static str, &'static str)] {
+        match self {
+            Self::Patient => &[("MESARCH_MASTER_ELECTION_MIN", "3s"), ("MESARCH_MASTER_ELECTION_MAX", "4s")],
+            Self::Production => &[],
+        }
+    }
 }
 
 /// Port of a second agent on a host, where the first one uses the default port.
@@ -73,7 +95,6 @@ pub struct Cluster {
     access: Access,
     dir: TempDir,
     program: PathBuf,
-    _slot: ClusterPermit,
 }
 
 #[derive(Clone, Debug)]
@@ -97,10 +118,9 @@ impl MasterConfig {
 }
 
 impl Cluster {
-    /// Starts all nodes. Waits until all masters report the same leader and all agents are attached. Waits for a free
-    /// [`slot`] first.
+    /// Starts all nodes. Waits until all masters report the same leader and all agents are attached.
     pub async fn start(masters: usize, agents: usize, settings: Settings) -> Result<Self> {
-        let mut cluster = Self::prepare(masters, agents, &settings, slot().await)?;
+        let mut cluster = Self::prepare(masters, agents, &settings)?;
         if settings.piped_logs {
             cluster.masters.iter_mut().chain(&mut cluster.agents).try_for_each(Node::pipe_log)?;
         }
@@ -123,6 +143,7 @@ impl Cluster {
         let log_dir = self.settings.log_dir.clone();
         let settings = Settings {
             secure: self.settings.secure,
+            timers: self.settings.timers,
             master_flags: flags.to_vec(),
             log_dir,
             ..Settings::default()
@@ -249,7 +270,7 @@ impl Cluster {
         bytes_below(&self.seats[index].data_dir)
     }
 
-    fn prepare(masters: usize, agents: usize, settings: &Settings, slot: ClusterPermit) -> Result<Self> {
+    fn prepare(masters: usize, agents: usize, settings: &Settings) -> Result<Self> {
         let program = settings.program.clone().map_or_else(binary, Ok)?;
         let dir = tempfile::Builder::new()
             .prefix("mesarch-test-")
@@ -296,7 +317,6 @@ impl Cluster {
             access: Access::default(),
             dir,
             program,
-            _slot: slot,
         })
     }
 
@@ -526,6 +546,8 @@ impl NodeTemplate<'_> {
         let mut node = self.node(master_name(seat.number), seat.client, arguments, host);
         // The wait would delay every test.
         node.add_environment([("MESARCH_MASTER_BOOTSTRAP_WAIT".to_owned(), "0s".to_owned())]);
+        let timers = self.settings.timers.environment().iter();
+        node.add_environment(timers.map(|(name, value)| ((*name).to_owned(), (*value).to_owned())));
         if let Some(name) = &seat.host_name {
             node.add_flag(&format!("--advertise={name}"));
             node.advertised = format!("{name}:{}", seat.client.port());

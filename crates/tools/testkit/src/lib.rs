@@ -9,12 +9,10 @@
 //! Invariants:
 //! - All processes of a [`Cluster`] end when it is dropped, even if the test panics. After a panic, the logs are
 //!   printed.
-//! - At most [`CLUSTERS_MAX`] clusters run at the same time in one test process.
 //! - No traffic leaves the machine.
 //! - The crate ends only processes that it has started.
 
 pub mod cluster;
-mod cluster_permits;
 pub mod faulty_host;
 pub mod file_fault;
 mod log_pipe;
@@ -22,15 +20,12 @@ pub mod node;
 mod ports;
 pub mod raw_http;
 pub mod secure;
-mod skip;
 mod wait;
 
-pub use cluster::{Cluster, Host, Settings, SpareMaster, Spares};
-pub use cluster_permits::{CLUSTERS_MAX, ClusterPermit, slot};
+pub use cluster::{Cluster, Host, Settings, SpareMaster, Spares, Timers};
 pub use faulty_host::FaultyHost;
 pub use log_pipe::{BlockedLog, LogPipe};
 pub use node::Node;
 pub use ports::{free_address, free_addresses};
 pub use raw_http::RawHttp;
-pub use skip::{skip, skip_part};
 pub use wait::{DEADLINE, wait_for, wait_for_within};

@@ -1,19 +1,18 @@
 //! Commands for developers and the CI, started with `cargo xtask`.
 //!
-//! The CI runs `verify`, which runs all checks and tests. `fix` formats the code, and `dist` builds the packages. The other
-//! commands run more random test cases, an upgrade test, or tests of the tests themselves. Each variant of `Command` describes one command.
+//! The CI runs `verify`, which runs the lints, `cargo test` and the system tests. `fix` formats the code, and `dist` builds the
+//! packages. The other commands run more random test cases, an upgrade test, or tests of the tests themselves. Each variant of
+//! `Command` describes one command.
 //!
-//! `verify` writes only to `target/`, so it checks the source tree as it is. As root, it also installs Debian packages
-//! that the tests need.
+//! `verify` writes only to `target/`, so it checks the source tree as it is. It needs root, and installs the Debian
+//! packages that the tests need.
 
-mod background_fuzz;
 mod mutants;
+mod nextest;
 mod packages;
 mod profile;
-mod report;
 mod self_test;
 mod steps;
-mod test_binaries;
 mod upgrade;
 mod verify;
 
@@ -30,17 +29,20 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Runs all checks and tests.
+    /// Runs the lints, `cargo test` and the system tests.
     ///
-    /// Installs missing Debian packages first (only as root). While the tests run, parsers are tested with random input
-    /// for one minute. The summary shows the time of each step, the slowest tests, and the tests that did not run, with
-    /// the reason. Never changes a source file.
+    /// Needs root on Debian, and micromamba. Names and installs the missing Debian packages first. The summary shows the
+    /// result and the time of each step. Never changes a source file.
     Verify {
-        /// Run everything against the release build, and the long tests as well: the whole chaos matrix, properties
-        /// with 10,000 cases, and new random seeds. Takes about two hours on two cores. After three hours, nothing new is
-        /// started, and the summary lists what did not run.
-        #[arg(long)]
-        full: bool,
+        /// Run these parts of the long tests instead. Most parts build the release programs first.
+        #[arg(long, value_name = "PART", num_args = 1..)]
+        full: Vec<verify::Part>,
+    },
+    /// Runs only the system tests of `verify`: those that need root, Docker, a browser or foreign clients.
+    SystemTests {
+        /// Run only tests with one of these texts in their name, for example `docker`.
+        #[arg(value_name = "TEXT")]
+        filters: Vec<String>,
     },
     /// Formats the code and applies the suggestions of clippy.
     Fix,
@@ -67,10 +69,10 @@ enum Command {
     /// Runs the property tests with many more cases than `verify` does.
     Laws {
         /// Number of cases per property.
-        #[arg(long, default_value_t = test_binaries::LAWS_CASES)]
+        #[arg(long, default_value_t = steps::LAWS_CASES)]
         cases: u32,
         /// Package to test. Can be repeated.
-        #[arg(long = "package", default_values = test_binaries::LAWS)]
+        #[arg(long = "package", default_values = steps::LAWS)]
         packages: Vec<String>,
         /// Random seed, to repeat an earlier run. Taken from the clock by default.
         #[arg(long)]
@@ -128,7 +130,9 @@ enum Command {
 
 fn main() -> anyhow::Result<ExitCode> {
     match Arguments::parse().command {
-        Command::Verify { full } => verify::verify(full),
+        Command::Verify { full } if full.is_empty() => verify::verify(),
+        Command::Verify { full } => verify::verify_full(&full),
+        Command::SystemTests { filters } => verify::system_tests(&filters),
         Command::Fix => steps::fix(),
         Command::Reference => steps::reference(),
         Command::Dist => steps::dist(),

@@ -1,23 +1,29 @@
-//! Installs the Debian packages that the tests need.
+//! Prepares a Debian machine for the system tests and the long tests.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::process::{Command, Stdio};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
 use crate::steps::say;
 
-/// Debian packages, each with a shell command that succeeds if the package is installed.
-const PACKAGES: [(&str, &str); 10] = [
-    ("command -v haproxy || test -x /usr/sbin/haproxy", "haproxy"),
-    ("command -v nginx || test -x /usr/sbin/nginx", "nginx-light"),
+/// Debian packages, each after a shell command that succeeds if the machine has the package, or its content from elsewhere.
+const PACKAGES: [(&str, &str); 16] = [
+    ("command -v haproxy", "haproxy"),
+    ("command -v nginx", "nginx-light"),
     ("command -v openssl", "openssl"),
     ("command -v nft", "nftables"),
+    ("command -v iptables", "iptables"),
     ("command -v ip", "iproute2"),
     ("command -v curl", "curl"),
     ("command -v chromium", "chromium"),
     ("command -v npm", "npm"),
+    ("command -v dockerd", "docker.io"),
+    ("command -v runc", "runc"),
+    ("command -v skopeo", "skopeo"),
+    ("command -v docker-registry", "docker-registry"),
+    ("test -x /bin/busybox && ! ldd /bin/busybox", "busybox-static"),
     ("python3 -c 'import ensurepip, venv'", "python3-venv"),
     (
         "python3 -c 'import os, sysconfig; os.stat(sysconfig.get_path(\"include\") + \"/Python.h\")'",
@@ -25,37 +31,38 @@ const PACKAGES: [(&str, &str); 10] = [
     ),
 ];
 
-/// Installs the missing packages.
+/// Installs the missing Debian packages, and says what the tests install later.
 ///
-/// Without root, this function only prints the missing packages. Tests that need a missing package are skipped, or fail
-/// with the reason.
+/// # Errors
+/// This process is not root, micromamba is missing, or a package cannot be installed.
 pub(crate) fn install() -> Result<()> {
-    let missing = missing();
+    let is_root = fs::metadata("/proc/self").is_ok_and(|process| process.uid() == 0);
+    ensure!(is_root, "these tests need root on Debian; `cargo test` runs the tests that do not");
+    ensure!(
+        holds("command -v micromamba"),
+        "these tests need micromamba in the PATH, to install programs from conda-forge; see https://mamba.readthedocs.io"
+    );
+    say(
+        "The tests install their clients in target/clients, from PyPI, npm, conda-forge and Debian. Some clients also",
+    )?;
+    say("install Debian packages. The scripts tests/clients/*/setup.sh name all of them.")?;
+
+    let missing: Vec<&str> =
+        PACKAGES.iter().filter(|(probe, _)| !holds(probe)).map(|(_, package)| *package).collect();
     if missing.is_empty() {
-        return say("packages: nothing is missing");
+        return say("No Debian package is missing.");
     }
     let names = missing.join(" ");
-    if !fs::metadata("/proc/self").is_ok_and(|process| process.uid() == 0) {
-        return say(&format!("packages: the tests need {names}; as root, run: apt-get install {names}"));
-    }
-    say(&format!("packages: installing {names} with apt-get"))?;
-    let fails = |&package: &&str| !apt_get(&["install", "--yes", "--no-install-recommends", package]);
-    let mut failed: Vec<&str> = missing.into_iter().filter(fails).collect();
-    if !failed.is_empty() {
-        // The package lists of a new machine may be missing or out of date.
-        apt_get(&["update"]);
-        failed.retain(fails);
-    }
-    if !failed.is_empty() {
-        let names = failed.join(" ");
-        say(&format!("packages: apt-get cannot install {names}; tests that need them are skipped or fail"))?;
-    }
+    say(&format!("Installing with apt-get: {names}"))?;
+    let install = [&["install", "--yes", "--no-install-recommends"], &missing[..]].concat();
+    // The package lists of a new machine may be missing or out of date. A source that fails need not be one of ours.
+    apt_get(&["update"]);
+    ensure!(apt_get(&install), "apt-get cannot install {names}");
     Ok(())
 }
 
-fn missing() -> Vec<&'static str> {
-    let is_missing = |probe: &str| !succeeds(Command::new("sh").args(["-c", probe]).stderr(Stdio::null()));
-    PACKAGES.iter().filter(|(probe, _)| is_missing(probe)).map(|(_, package)| *package).collect()
+fn holds(probe: &str) -> bool {
+    succeeds(Command::new("sh").args(["-c", probe]).stderr(Stdio::null()))
 }
 
 fn apt_get(arguments: &[&str]) -> bool {

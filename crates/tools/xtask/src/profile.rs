@@ -14,11 +14,11 @@ pub(crate) enum Profile {
 }
 
 impl Profile {
-    /// Returns the option that selects this profile in a cargo command.
-    pub(crate) fn option(self) -> &'static str {
+    /// Returns the name of this profile in `Cargo.toml`.
+    pub(crate) fn name(self) -> &'static str {
         match self {
-            Self::Dev => "--profile=dev",
-            Self::Release => "--profile=release",
+            Self::Dev => "dev",
+            Self::Release => "release",
         }
     }
 

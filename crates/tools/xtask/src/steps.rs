@@ -12,11 +12,9 @@ use crate::profile::Profile;
 /// Applies the suggestions of clippy and formats the code.
 pub(crate) fn fix() -> Result<ExitCode> {
     let mut good = true;
-    for arguments in [
-        &["clippy", "--release", "--workspace", "--all-targets", "--fix", "--allow-dirty", "--allow-staged"]
-            [..],
-        &["fmt", "--all"],
-    ] {
+    for arguments in
+        [&["clippy", "--all-targets", "--fix", "--allow-dirty", "--allow-staged"][..], &["fmt", "--all"]]
+    {
         good &= finish(cargo(arguments)?)? == ExitCode::SUCCESS;
     }
     Ok(if good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -31,7 +29,7 @@ pub(crate) fn reference() -> Result<ExitCode> {
 
 /// Builds the release programs and packs them.
 pub(crate) fn dist() -> Result<ExitCode> {
-    let built = finish(cargo(&["build", "--release", "--locked"])?)?;
+    let built = finish(cargo(&["build", "--release", "--locked", "--package=mesarch"])?)?;
     if built != ExitCode::SUCCESS {
         return Ok(built);
     }
@@ -87,8 +85,13 @@ pub(crate) fn turmoil(first: u64, seeds: u64) -> Result<ExitCode> {
     finish(cargo)
 }
 
+/// Packages whose property tests `cargo xtask laws` runs by default.
+pub(crate) const LAWS: [&str; 5] =
+    ["mesarch-types", "mesarch-allocator", "mesarch-state", "mesarch-leader-core", "mesarch-agent-core"];
+/// Default number of cases per property in `cargo xtask laws`.
+pub(crate) const LAWS_CASES: u32 = 10_000;
 /// Environment variable with the random seed of all property tests.
-pub(crate) const PROPERTY_SEED: &str = "PROPTEST_RNG_SEED";
+const PROPERTY_SEED: &str = "PROPTEST_RNG_SEED";
 
 /// Runs the tests of these packages, with this number of cases per property.
 ///

@@ -1,158 +1,194 @@
-//! The command `verify`: runs all checks one after the other, and prints a summary.
+//! The command `verify`: runs checks one after the other, and prints a summary. `CONTRIBUTING.md` describes the tiers of tests.
 
 use std::process::{Command, ExitCode};
-use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use clap::ValueEnum;
 
-use crate::background_fuzz::BackgroundFuzz;
 use crate::profile::Profile;
-use crate::report::{Step, Tests, summary};
-use crate::steps::{cargo, finish, say, seed_from_clock, turmoil};
-use crate::test_binaries::Binary;
-use crate::{packages, test_binaries};
+use crate::steps::{self, cargo, finish, say, seed_from_clock};
+use crate::{nextest, packages};
 
-/// Time limit of a run. Steps and test binaries that would begin later do not run, which counts as a failure.
-const TIME_MAX: Duration = Duration::from_secs(90 * 60);
-/// Time limit with `--full`, which builds the release programs and their tests first.
-const TIME_MAX_FULL: Duration = Duration::from_secs(180 * 60);
-/// Reason in the summary for what did not run because of [`TIME_MAX`].
-pub(crate) const TIME_IS_UP: &str = "the time limit of the run was reached";
-/// Duration of the parser tests with random input, in seconds.
-const FUZZ_SECONDS: u64 = 60;
-/// Duration of the same tests with `--full`, in seconds.
-const FUZZ_SECONDS_FULL: u64 = 600;
-/// Seed of the random input without `--full`. The seed is fixed, because random failures would hide the effect of a
-/// change.
-const FUZZ_SEED: u64 = 1;
-/// Number of seeds for the simulator with `--full`.
+/// Duration of the parser tests with random input in `verify`, in seconds. Their seed is fixed, because random failures would
+/// hide the effect of a change.
+const FUZZ_SECONDS: &str = "15";
+/// Duration of all tests with random input in the part `fuzz`, in minutes.
+const FUZZ_MINUTES_FULL: u64 = 20;
+/// Number of new seeds for the simulator.
 const SIM_SEEDS: &str = "10000";
-/// Number of seeds for masters in a simulated network with `--full`.
+/// Number of new seeds for masters in a simulated network.
 const TURMOIL_SEEDS: u64 = 100;
 
-/// Results of the finished steps and tests.
+/// A part of the long tests. Parts do not depend on each other.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(crate) enum Part {
+    /// Chaos runs with crashes, partitions and failing disks
+    Chaos,
+    /// Chaos runs with slow, hung and half-connected masters
+    GrayFailures,
+    /// Foreign clients: ZooKeeper libraries, native drivers, Spark
+    Clients,
+    /// The package on new machines and in a virtual machine
+    Installation,
+    /// All other long tests of real processes: proxies, slow networks, faults at the start, screenshots
+    Scenarios,
+    /// The long tests of single crates, such as further fixed seeds of the simulator
+    Crates,
+    /// The simulator with new seeds
+    Simulator,
+    /// Masters with real Raft and gRPC in a simulated network, with new seeds
+    Turmoil,
+    /// Property tests with many new cases
+    Properties,
+    /// Parsers and sockets with new random input
+    Fuzz,
+    /// Lints of optional features, and links in doc comments
+    Lints,
+    /// Security advisories for third-party crates; needs the internet
+    Advisories,
+}
+
+/// A finished step.
+struct Step {
+    name: &'static str,
+    took: Duration,
+    has_passed: bool,
+}
+
+/// The steps of one command. Later steps run even after a failure.
+#[derive(Default)]
 struct Run {
-    /// End of the time limit.
-    end: Instant,
     steps: Vec<Step>,
-    tests: Tests,
 }
 
 impl Run {
-    fn start(limit: Duration) -> Self {
-        // A running step is not interrupted, so this message may be the only sign that it hangs.
-        thread::spawn(move || {
-            thread::sleep(limit);
-            say(&format!("verify: {TIME_IS_UP}; after the running step, nothing else will run"))
-        });
-        Self { end: Instant::now() + limit, steps: Vec::new(), tests: Tests::default() }
-    }
-
-    /// Runs one step. Returns true if it succeeded.
-    fn step(&mut self, name: &'static str, run: impl FnOnce(&mut Tests) -> Result<bool>) -> Result<bool> {
-        if Instant::now() >= self.end {
-            return self.omit(name, TIME_IS_UP);
-        }
+    /// Runs one step. Returns true if it passed.
+    fn step(&mut self, name: &'static str, run: impl FnOnce() -> Result<ExitCode>) -> Result<bool> {
         say(&format!("== {name}"))?;
         let started = Instant::now();
-        let good = match run(&mut self.tests) {
-            Ok(good) => good,
+        let has_passed = match run() {
+            Ok(code) => code == ExitCode::SUCCESS,
             Err(error) => say(&format!("{name}: {error:#}")).map(|()| false)?,
         };
-        self.steps.push(Step { name, took: started.elapsed(), good });
-        Ok(good)
+        self.steps.push(Step { name, took: started.elapsed(), has_passed });
+        Ok(has_passed)
     }
 
-    /// Records a step that cannot run. It counts as failed.
-    fn omit(&mut self, name: &'static str, reason: &str) -> Result<bool> {
-        say(&format!("== {name}: not run, because {reason}"))?;
-        self.tests.add(Tests::omitted(name, reason));
-        self.steps.push(Step { name, took: Duration::ZERO, good: false });
-        Ok(false)
+    fn cargo(&mut self, name: &'static str, arguments: &[&str]) -> Result<bool> {
+        self.step(name, || finish(cargo(arguments)?))
     }
 
-    fn command(&mut self, name: &'static str, command: Command) -> Result<bool> {
-        self.step(name, |_| Ok(finish(command)? == ExitCode::SUCCESS))
+    /// Runs the ignored tests that a profile of nextest selects. `options` go to nextest.
+    fn ignored_tests(&mut self, name: &'static str, build: Profile, options: &[&str]) -> Result<bool> {
+        self.step(name, || {
+            let mut nextest = nextest::command(name, build)?;
+            nextest.args(options);
+            finish(nextest)
+        })
+    }
+
+    /// Runs the long tests of a part against the release programs. `targets` selects the test binaries to build.
+    fn long_tests(&mut self, name: &'static str, targets: &[&str]) -> Result<()> {
+        packages::install()?;
+        if self.cargo("release build", &["build", "--release", "--package=mesarch"])? {
+            self.ignored_tests(name, Profile::Release, targets)?;
+        }
+        Ok(())
+    }
+
+    /// Prints the result and the time of each step.
+    fn summary(&self) -> Result<ExitCode> {
+        say("== summary")?;
+        for step in &self.steps {
+            let result = if step.has_passed { "ok" } else { "FAILED" };
+            say(&format!("{result:<6} {:>5} s  {}", step.took.as_secs(), step.name))?;
+        }
+        Ok(if self.steps.iter().all(|step| step.has_passed) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 }
 
-/// Runs all steps, even after a failed one. The last line of the output has the numbers of passed, failed and skipped
-/// tests.
-///
-/// With `full`, the long tests run as well, and random tests run longer with new seeds. The seeds come from the clock
-/// and are printed.
-pub(crate) fn verify(full: bool) -> Result<ExitCode> {
-    let profile = if full { Profile::Release } else { Profile::Dev };
-    let mut run = Run::start(if full { TIME_MAX_FULL } else { TIME_MAX });
-    // Run cheap steps first, and build the programs before the tests that start them.
-    run.step("packages", |_| packages::install().map(|()| true))?;
-    run.command("format", cargo(&["fmt", "--all", "--", "--check"])?)?;
-    run.step("lints", |_| lint())?;
-    if full {
-        let mut doc = cargo(&["doc", "--workspace", "--no-deps", "--document-private-items"])?;
-        doc.env("RUSTDOCFLAGS", "--deny warnings");
-        run.command("links in doc comments", doc)?;
+/// Runs the lints, `cargo test` and the system tests.
+pub(crate) fn verify() -> Result<ExitCode> {
+    packages::install()?;
+    let mut run = Run::default();
+    run.cargo("format", &["fmt", "--all", "--", "--check"])?;
+    run.cargo("lints", &["clippy", "--all-targets", "--", "--deny=warnings"])?;
+    if run.cargo("build", &["test", "--no-run"])? {
+        run.cargo("cargo test", &["test", "--no-fail-fast"])?;
+        run.step("parsers with random input", || {
+            let mut fuzz = Command::new(Profile::Dev.program("mesarch-fuzz")?);
+            fuzz.args(["--seconds", FUZZ_SECONDS, "--seed=1"]);
+            finish(fuzz)
+        })?;
+        run.ignored_tests("system", Profile::Dev, &[])?;
     }
-    let are_programs_built =
-        run.command("build", cargo(&["build", profile.option(), "--workspace", "--bins", "--examples"])?)?;
-    let mut binaries = Vec::new();
-    let are_tests_built = run.step("build of the tests", |_| {
-        binaries = test_binaries::build(profile)?;
-        Ok(!binaries.is_empty())
-    })?;
-    if are_programs_built && are_tests_built {
-        test(&mut run, profile, &binaries, full.then(seed_from_clock).transpose()?)?;
-    } else {
-        run.omit("all tests", "the build failed")?;
-    }
-
-    let is_good = run.steps.iter().all(|step| step.good);
-    say(&summary(&run.steps, run.tests))?;
-    Ok(if is_good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    run.summary()
 }
 
-/// Checks the workspace, and the code of optional features, which the workspace's default build does not contain.
-fn lint() -> Result<bool> {
-    let selections: [&[&str]; 3] = [
-        &["--workspace", "--all-targets"],
-        &["--package", "mesarch", "--features", "faults"],
-        &["--package", "mesarch-consensus", "--features", "turmoil", "--lib", "--test", "turmoil"],
-    ];
-    let mut is_clean = true;
-    for selection in selections {
-        let mut cargo = cargo(&["clippy"])?;
-        cargo.args(selection).args(["--", "--deny", "warnings"]);
-        is_clean &= finish(cargo)? == ExitCode::SUCCESS;
-    }
-    Ok(is_clean)
+/// Runs the system tests with one of these texts in their name, or all of them.
+pub(crate) fn system_tests(filters: &[String]) -> Result<ExitCode> {
+    packages::install()?;
+    let mut nextest = nextest::command("system", Profile::Dev)?;
+    nextest.args(filters);
+    finish(nextest)
 }
 
-/// Runs all tests. `full` has the random seed for a run with the long tests.
-fn test(run: &mut Run, profile: Profile, binaries: &[Binary], full: Option<u64>) -> Result<()> {
-    if let Some(seed) = full {
-        say(&format!("verify: random seed {seed}"))?;
+/// Runs parts of the long tests. Random tests get a new seed from the clock.
+pub(crate) fn verify_full(parts: &[Part]) -> Result<ExitCode> {
+    let seed = seed_from_clock()?;
+    say(&format!("verify: random seed {seed}"))?;
+    let mut run = Run::default();
+    for part in parts {
+        run_part(&mut run, *part, seed)?;
     }
-    let (seconds, seed) = full.map_or((FUZZ_SECONDS, FUZZ_SEED), |seed| (FUZZ_SECONDS_FULL, seed));
-    let fuzz = BackgroundFuzz::fuzz(profile, seconds, seed)?;
-    let end = run.end;
-    run.step("tests", |all| add(all, test_binaries::run(binaries, full, end)?))?;
-    run.step("parsers with random input, during the tests", |_| fuzz.finish())?;
-    run.step("examples in doc comments", |all| add(all, test_binaries::run_doc_tests(profile)?))?;
-    if let Some(seed) = full {
-        let mut sim = Command::new(profile.program("mesarch-sim")?);
-        sim.args(["--quick", "--operators", "--seeds", SIM_SEEDS, "--first", &seed.to_string()]);
-        run.command("simulator", sim)?;
-        run.step("simulated network", |_| Ok(turmoil(seed, TURMOIL_SEEDS)? == ExitCode::SUCCESS))?;
+    run.summary()
+}
+
+fn run_part(run: &mut Run, part: Part, seed: u64) -> Result<()> {
+    match part {
+        Part::Chaos => run.long_tests("chaos", &["--test=matrix"])?,
+        Part::GrayFailures => run.long_tests("gray-failures", &["--test=matrix"])?,
+        Part::Clients => run.long_tests("clients", &["--test=main"])?,
+        Part::Installation => run.long_tests("installation", &["--test=main", "--test=installation"])?,
+        Part::Scenarios => run.long_tests("scenarios", &["--test=main"])?,
+        Part::Crates => {
+            run.ignored_tests("crates", Profile::Dev, &[])?;
+        }
+        Part::Simulator => {
+            let options = ["--quick", "--operators", "--seeds", SIM_SEEDS, "--first", &seed.to_string()];
+            run.step("simulator with new seeds", || steps::sim(&options.map(str::to_owned)))?;
+        }
+        Part::Turmoil => {
+            run.step("turmoil", || steps::turmoil(seed, TURMOIL_SEEDS))?;
+        }
+        Part::Properties => {
+            let packages = steps::LAWS.map(str::to_owned);
+            run.step("properties", || steps::laws(steps::LAWS_CASES, &packages, Some(seed)))?;
+        }
+        Part::Fuzz => {
+            run.step("fuzz", || steps::fuzz_all(FUZZ_MINUTES_FULL, Some(seed)))?;
+        }
+        Part::Lints => lint_features_and_docs(run)?,
+        Part::Advisories => {
+            run.ignored_tests("advisories", Profile::Dev, &["--test=main"])?;
+        }
     }
     Ok(())
 }
 
-/// Adds test results. Returns true if no test failed.
-fn add(all: &mut Tests, tests: Tests) -> Result<bool> {
-    let is_good = tests.failed == 0;
-    all.add(tests);
-    Ok(is_good)
+fn lint_features_and_docs(run: &mut Run) -> Result<()> {
+    let faults = ["--package=mesarch", "--features=faults"];
+    let turmoil = ["--package=mesarch-consensus", "--features=turmoil", "--lib", "--test=turmoil"];
+    for (name, selection) in [("lints with faults", &faults[..]), ("lints with turmoil", &turmoil[..])] {
+        run.cargo(name, &[&["clippy"], selection, &["--", "--deny=warnings"]].concat())?;
+    }
+    run.step("links in doc comments", || {
+        let mut doc = cargo(&["doc", "--no-deps", "--document-private-items"])?;
+        doc.env("RUSTDOCFLAGS", "--deny warnings");
+        finish(doc)
+    })?;
+    Ok(())
 }
 
 #[cfg(test)]
@@ -162,13 +198,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_fails_its_step_and_a_step_after_the_time_limit_does_not_run() {
-        let mut run = Run { end: Instant::now() + TIME_MAX, steps: Vec::new(), tests: Tests::default() };
-        assert!(!run.step("error", |_| bail!("no program")).unwrap());
-        assert!(run.step("good", |_| Ok(true)).unwrap());
-        run.end = Instant::now();
-        assert!(!run.step("late", |_| Ok(true)).unwrap());
-        assert_eq!(run.tests.counts(), "0 passed, 1 failed, 1 skipped");
-        assert_eq!(run.steps.iter().map(|step| step.good).collect::<Vec<_>>(), [false, true, false]);
+    fn an_error_or_a_failed_command_fails_the_run() {
+        let failures: [fn() -> Result<ExitCode>; 2] = [|| bail!("no program"), || Ok(ExitCode::FAILURE)];
+        for failure in failures {
+            let mut run = Run::default();
+            assert!(run.step("good", || Ok(ExitCode::SUCCESS)).unwrap());
+            assert_eq!(run.summary().unwrap(), ExitCode::SUCCESS);
+            assert!(!run.step("bad", failure).unwrap());
+            assert!(run.step("good", || Ok(ExitCode::SUCCESS)).unwrap());
+            assert_eq!(run.summary().unwrap(), ExitCode::FAILURE);
+        }
     }
 }

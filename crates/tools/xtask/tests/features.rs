@@ -10,13 +10,13 @@ type Features = BTreeMap<String, BTreeSet<String>>;
 
 fn features(selection: &[&str]) -> Features {
     let mut cargo = Command::new(env!("CARGO"));
-    cargo.args(["tree", "--format", "{p}|{f}", "--prefix", "none", "--no-dedupe"]).args(selection);
+    cargo.args(["tree", "--format", "{p}|{f}", "--prefix", "none"]).args(selection);
     let output = cargo.output().expect("cargo starts");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let mut features = Features::new();
     // Empty lines separate the packages of the workspace.
     for line in String::from_utf8_lossy(&output.stdout).lines().filter(|line| !line.is_empty()) {
-        let (package, enabled) = line.split_once('|').expect("the format has a bar");
+        let (package, enabled) = line.trim_end_matches(" (*)").split_once('|').expect("the format has a bar");
         // Only crates of this workspace have a path after the version.
         if !package.contains('(') {
             features.entry(package.to_owned()).or_default().insert(enabled.to_owned());

@@ -279,7 +279,7 @@ fn cases(default: u32) -> u32 {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: cases(if cfg!(debug_assertions) { 60 } else { 600 }), max_shrink_iters: 2000, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: cases(20), max_shrink_iters: 2000, ..ProptestConfig::default() })]
 
     #[test]
     fn all_guarantees_hold_after_random_faults(events in prop::collection::vec(event(), 0..60)) {

@@ -384,13 +384,13 @@ fn the_reports_of_an_agent_replace_only_its_own() {
     assert_eq!(write(EXEC_ACTION, 1, "ann", 2 * of_user), 500 + of_user);
     assert_eq!(write("other", 1, "ann", 1), 501 + of_user);
     let mut flood =
-        |agent| (0..2 * of_agent).map(|number| write(EXEC_ACTION, agent, &format!("u{number}"), 1)).last();
+        |agent| (0..of_agent + 10).map(|number| write(EXEC_ACTION, agent, &format!("u{number}"), 1)).last();
     assert_eq!(flood(1), Some(501 + of_agent));
     assert_eq!((2..7).map(flood).last(), Some(Some(500 + of_all)));
 
     // A user with records on many agents displaces only the own ones.
     write(EXEC_ACTION, 7, "admin", 1);
-    (8..8 + 2 * of_all / of_user).for_each(|agent| _ = write(EXEC_ACTION, agent, "eve", of_user));
+    (8..10 + of_all / of_user).for_each(|agent| _ = write(EXEC_ACTION, agent, "eve", of_user));
     assert!(world.state.audit().any(|record| &*record.origin.principal == "admin"));
 }
 

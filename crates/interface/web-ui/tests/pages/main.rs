@@ -402,8 +402,12 @@ fn pages_of_1000_agents_are_small() {
     check_size(1000);
 }
 
-#[test]
-#[ignore = "long"]
-fn pages_of_10000_agents_are_small() {
-    check_size(10_000);
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn pages_of_10000_agents_are_small() {
+        check_size(10_000);
+    }
 }

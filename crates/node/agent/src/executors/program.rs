@@ -56,7 +56,7 @@ mod tests {
 
     use super::*;
 
-    /// Needs `cargo build` first.
+    /// Needs the programs, which `cargo build` and a `cargo test` of the workspace build.
     #[test]
     fn only_a_program_of_this_version_is_used_and_it_outlives_its_file() {
         assert!(ExecutorProgram::open("/bin/true".into()).is_none());

@@ -263,6 +263,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "system: needs root"]
     fn the_last_user_of_a_whole_disk_keeps_no_access() {
         let dir = tempfile::tempdir().unwrap();
         // Version 2, then the entries for the owner, the user 7, the group, the mask and all others.
@@ -283,6 +284,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "system: needs root"]
     fn a_volume_that_has_filled_its_disk_is_wiped() {
         use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
         let dir = tempfile::tempdir().unwrap();

@@ -17,6 +17,7 @@ fn with(name: &str, amount: f64, task: TaskInfo) -> TaskInfo {
 }
 
 #[tokio::test]
+#[ignore = "system: needs control groups"]
 async fn a_task_that_exceeds_its_memory_fails_with_the_reason() {
     let dir = tempfile::tempdir().unwrap();
     let mut master = Master::leading(1).await;
@@ -53,6 +54,7 @@ async fn a_task_that_fills_the_disk_fails_with_the_reason() {
 }
 
 #[tokio::test]
+#[ignore = "system: needs control groups"]
 async fn nothing_that_a_task_has_started_survives_it() {
     let dir = tempfile::tempdir().unwrap();
     let mut master = Master::leading(1).await;
@@ -78,14 +80,16 @@ async fn nothing_that_a_task_has_started_survives_it() {
 }
 
 #[tokio::test]
+#[ignore = "system: needs control groups"]
 async fn a_fork_bomb_ends_with_its_task() {
     let dir = tempfile::tempdir().unwrap();
     let mut master = Master::leading(1).await;
     let _agent = Process::start(dir.path(), &[&master]).await;
     master.attach().await;
     let place = dir.path().join("group").display().to_string();
+    // Outside a control group, the bomb would take the machine.
     let bomb = format!(
-        "grep -m 1 -o '/mesarch/.*' /proc/self/cgroup > {place}; bomb() {{ bomb | bomb & }}; bomb; exec sleep 1000"
+        "grep -m 1 -o '/mesarch/.*' /proc/self/cgroup > {place} || exit; bomb() {{ bomb | bomb & }}; bomb; exec sleep 1000"
     );
     master.run(&with("mem", 32.0, shell("t", &bomb)), 1).await;
     master.goes_through(&[TaskStarting, TaskRunning]).await;

@@ -22,12 +22,6 @@ use crate::{
     process::{Process, executor_of, session, shell, until},
 };
 
-fn skip() {
-    // `cargo xtask verify` reads such lines. They go past the capture of the test harness.
-    let test = std::thread::current().name().unwrap_or_default().to_owned();
-    let _ = writeln!(std::io::stderr(), "SKIPPED {test}: only root may mount a file system or switch users");
-}
-
 /// A disk of 9 MB with further fields in JSON.
 fn resource(more: &str) -> Resource {
     let text = format!(r#"{{"name":"disk","type":"SCALAR","scalar":{{"value":9}}{more}}}"#);
@@ -38,11 +32,12 @@ fn resource(more: &str) -> Resource {
 struct SmallDisk(tempfile::TempDir);
 
 impl SmallDisk {
-    fn mount(size: &str) -> Option<Self> {
+    fn mount(size: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut mount = Command::new("mount");
         mount.args(["-t", "tmpfs", "-o", size, "mesarch-test"]).arg(dir.path());
-        mount.output().is_ok_and(|output| output.status.success()).then_some(Self(dir))
+        assert!(mount.status().unwrap().success(), "cannot mount a file system; this test needs root");
+        Self(dir)
     }
 
     fn path(&self) -> &Path {
@@ -63,11 +58,10 @@ impl Drop for SmallDisk {
 }
 
 #[tokio::test]
+#[ignore = "system: needs root"]
 async fn an_agent_with_a_full_disk_kills_the_task_that_has_filled_it() {
     const LAUNCHES: u64 = 40;
-    let Some(disk) = SmallDisk::mount("size=64m") else {
-        return skip();
-    };
+    let disk = SmallDisk::mount("size=64m");
     let mut master = Master::leading(1).await;
     let agent = Process::start(disk.path(), &[&master]).await;
     master.attach().await;
@@ -94,10 +88,9 @@ async fn an_agent_with_a_full_disk_kills_the_task_that_has_filled_it() {
 }
 
 #[tokio::test]
+#[ignore = "system: needs root"]
 async fn an_agent_that_starts_on_a_full_disk_reserves_space_for_its_log_later() {
-    let Some(disk) = SmallDisk::mount("size=64m") else {
-        return skip();
-    };
+    let disk = SmallDisk::mount("size=64m");
     let work_dir = disk.path().join("agent");
     let filler = disk.path().join("filler");
     std::fs::write(&filler, vec![0; (disk.free_bytes() - (1 << 20)) as usize]).unwrap();
@@ -115,10 +108,9 @@ async fn an_agent_that_starts_on_a_full_disk_reserves_space_for_its_log_later() 
 }
 
 #[tokio::test]
+#[ignore = "system: needs root"]
 async fn a_task_is_killed_although_the_disk_has_no_space_for_the_log() {
-    let Some(disk) = SmallDisk::mount("size=64m") else {
-        return skip();
-    };
+    let disk = SmallDisk::mount("size=64m");
     let work_dir = disk.path().join("agent");
     let filler = disk.path().join("filler");
     std::fs::write(&filler, vec![0; (disk.free_bytes() - (1 << 19)) as usize]).unwrap();
@@ -147,11 +139,11 @@ struct HungDisk {
 }
 
 impl HungDisk {
-    fn mount(path: PathBuf) -> Option<Self> {
-        let requests = File::options().read(true).write(true).open("/dev/fuse").ok()?;
+    fn mount(path: PathBuf) -> Self {
+        let requests = File::options().read(true).write(true).open("/dev/fuse").unwrap();
         let options = format!("fd={},rootmode=40000,user_id=0,group_id=0", requests.as_raw_fd());
-        mount(Some("mesarch-test"), &path, Some("fuse"), MsFlags::empty(), Some(options.as_str())).ok()?;
-        Some(Self { path, _requests: requests })
+        mount(Some("mesarch-test"), &path, Some("fuse"), MsFlags::empty(), Some(options.as_str())).unwrap();
+        Self { path, _requests: requests }
     }
 }
 
@@ -163,6 +155,7 @@ impl Drop for HungDisk {
 }
 
 #[tokio::test]
+#[ignore = "system: needs root"]
 async fn a_volume_that_does_not_answer_delays_only_its_own_task() {
     let volume = resource(
         r#","reservations":[{"type":"DYNAMIC","role":"eng","principal":"op"}],
@@ -177,7 +170,7 @@ async fn a_volume_that_does_not_answer_delays_only_its_own_task() {
     let path = dir.path().join("volumes/roles/eng/v1");
     until(|| path.exists().then_some(())).await;
     agent.die();
-    let Some(disk) = HungDisk::mount(path) else { return skip() };
+    let disk = HungDisk::mount(path);
     let agent = agent.restart().await;
     master.attach().await;
     master.run(&TaskInfo { resources: vec![volume], ..shell("waits", "true") }, 1).await;
@@ -191,10 +184,9 @@ async fn a_volume_that_does_not_answer_delays_only_its_own_task() {
 }
 
 #[tokio::test]
+#[ignore = "system: needs root"]
 async fn an_agent_frees_a_disk_that_images_and_cached_files_have_filled() {
-    let Some(disk) = SmallDisk::mount("size=64m") else {
-        return skip();
-    };
+    let disk = SmallDisk::mount("size=64m");
     let master = Master::start().await;
     let agent =
         Process::start_with(disk.path(), &[&master], |options| options.disk_watch_interval_ms = 10).await;
@@ -214,10 +206,8 @@ async fn an_agent_frees_a_disk_that_images_and_cached_files_have_filled() {
 }
 
 #[tokio::test]
+#[ignore = "system: needs root"]
 async fn a_shared_volume_keeps_its_owner_while_a_task_uses_it() {
-    if !mesarch_containers::users::can_switch() {
-        return skip();
-    }
     let volume = resource(
         r#","reservations":[{"type":"DYNAMIC","role":"eng","principal":"op"}],"shared":{},
             "disk":{"persistence":{"id":"v1"},"volume":{"container_path":"data","mode":"RW"}}"#,
@@ -240,10 +230,8 @@ async fn a_shared_volume_keeps_its_owner_while_a_task_uses_it() {
 }
 
 #[tokio::test]
+#[ignore = "system: needs root"]
 async fn a_read_only_volume_cannot_be_written_and_its_files_can_be_read() {
-    if !rustix::process::geteuid().is_root() {
-        return skip();
-    }
     let dir = tempfile::tempdir().unwrap();
     let mut master = Master::leading(1).await;
     let agent = Process::start(dir.path(), &[&master]).await;

@@ -1,6 +1,6 @@
 //! Executors with Mesos' old driver. The test is the driver, and writes its requests as Apache's C++ driver does.
 
-use std::{net::SocketAddr, path::Path};
+use std::{net::SocketAddr, path::Path, time::Duration};
 
 use mesarch_agent::Options;
 use mesarch_libprocess::{Message, Named, Pid};
@@ -102,6 +102,16 @@ impl Driver {
             }
             assert!(head.contains(ReconnectExecutorMessage::NAME), "instead of {}: {head}", T::NAME);
         }
+    }
+
+    /// Restarts the agent, and forgets all connections of the old one.
+    async fn outlive(&mut self, mut agent: Process) -> Process {
+        agent.die();
+        self.outgoing = None;
+        self.incoming = None;
+        // The tasks of the agent's runtime end in any order, so one of them can still have asked the driver to reconnect.
+        while timeout(Duration::from_millis(20), self.listener.accept()).await.is_ok() {}
+        agent.restart().await
     }
 
     /// Registers, and returns the first task.
@@ -277,8 +287,7 @@ async fn an_old_driver_gets_each_task_once_across_restarts_of_the_agent() {
     // The driver does not list this task below, as if the message had been lost.
     driver.receive::<RunTaskMessage>().await;
 
-    agent = agent.restart().await;
-    (driver.outgoing, driver.incoming) = (None, None);
+    agent = driver.outlive(agent).await;
     master.attach().await;
     assert_eq!(driver.receive::<ReconnectExecutorMessage>().await.agent_id.value, AGENT);
     // The second answer is that to a repeated request.
@@ -289,8 +298,7 @@ async fn an_old_driver_gets_each_task_once_across_restarts_of_the_agent() {
     assert_eq!(driver.receive::<RunTaskMessage>().await.task.task_id.value, "second");
     driver.report(&mut master, TaskRunning).await;
 
-    let _agent = agent.restart().await;
-    (driver.outgoing, driver.incoming) = (None, None);
+    let _agent = driver.outlive(agent).await;
     master.attach().await;
     driver.receive::<ReconnectExecutorMessage>().await;
     driver.send(reregistration(vec![second_task()], vec![update("E", TaskFinished).update])).await;

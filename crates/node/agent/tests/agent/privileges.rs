@@ -13,6 +13,7 @@ use crate::{
 };
 
 #[tokio::test]
+#[ignore = "system: needs root"]
 async fn a_program_does_not_start_in_a_directory_that_its_user_cannot_reach() {
     let dir = tempfile::tempdir().unwrap();
     let hidden = dir.path().join("private/hidden");
@@ -38,6 +39,7 @@ async fn a_program_does_not_start_in_a_directory_that_its_user_cannot_reach() {
 }
 
 #[tokio::test]
+#[ignore = "system: needs root"]
 async fn the_launcher_does_not_look_for_control_groups_in_the_volumes_of_a_task() {
     let dir = tempfile::tempdir().unwrap();
     let mut master = Master::leading(1).await;
@@ -58,6 +60,7 @@ async fn the_launcher_does_not_look_for_control_groups_in_the_volumes_of_a_task(
 }
 
 #[tokio::test]
+#[ignore = "system: needs root"]
 async fn a_command_of_another_user_does_not_inherit_the_variables_of_the_task() {
     for (user, inherited) in [("nobody", "yes"), ("root", "")] {
         let dir = tempfile::tempdir().unwrap();
@@ -98,6 +101,7 @@ async fn inspect_curl(server: &tokio::net::TcpListener) -> (u32, bool) {
 }
 
 #[tokio::test]
+#[ignore = "system: needs root"]
 async fn a_task_cannot_read_the_environment_of_a_download_and_no_check_runs_curl_as_root() {
     let dir = tempfile::tempdir().unwrap();
     let mut master = Master::leading(1).await;
@@ -122,6 +126,7 @@ async fn a_task_cannot_read_the_environment_of_a_download_and_no_check_runs_curl
 }
 
 #[tokio::test]
+#[ignore = "system: needs root"]
 async fn a_team_that_replaces_curl_gets_no_password_of_a_proxy() {
     use std::os::unix::fs::PermissionsExt;
     let dir = tempfile::tempdir().unwrap();

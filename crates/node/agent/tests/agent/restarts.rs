@@ -107,41 +107,50 @@ async fn an_agent_does_not_change_its_address_while_executors_know_only_the_old_
 /// The file with the identity of the executor can become unreadable.
 #[tokio::test]
 async fn the_environment_of_an_executor_does_not_affect_the_next_agent_process() {
-    for is_readable in [true, false] {
-        let dir = tempfile::tempdir().unwrap();
-        let mut master = Master::leading(1).await;
-        let agent = Process::start(dir.path(), &[&master]).await;
-        master.attach().await;
-        let mut task = custom();
-        let variable = |(name, value): (&str, &str)| Variable {
-            name: name.into(),
-            value: Some(value.into()),
-            ..Default::default()
-        };
-        // The sandbox of an agent in /tmp.
-        let others = [("MESOS_AGENT_ENDPOINT", "127.0.0.1:9"), ("MESOS_SANDBOX", "/tmp/a/b/c/d/e/f/g/h")];
-        let environment = Environment { variables: others.map(variable).into() };
-        task.executor.as_mut().unwrap().command.as_mut().unwrap().environment = Some(environment);
-        master.run(&task, 1).await;
-        until(|| environment_file(dir.path()).exists().then_some(())).await;
-        let run = std::fs::read_dir(dir.path().join("meta/runs")).unwrap().next().unwrap().unwrap();
-        let note = run.path().join("process");
-        let executor = leader_in(&std::fs::read_to_string(&note).unwrap()).unwrap();
-        if !is_readable {
-            std::fs::remove_file(&note).unwrap();
-            std::fs::create_dir(&note).unwrap();
-        }
-        let agent = agent.restart().await;
-        let pid = json!(executor.as_raw_nonzero().get());
-        let adopted = timeout(DEADLINE, async {
-            while get_json(agent.address, "/containers").await[0]["status"]["executor_pid"] != pid {
-                tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-            }
-        });
-        let adopted = adopted.await;
-        kill_session(executor);
-        adopted.unwrap_or_else(|_| panic!("the executor is not tracked, is_readable = {is_readable}"));
+    adopt_an_executor_with_misleading_variables(true).await;
+}
+
+#[tokio::test]
+#[ignore = "system: needs control groups"]
+async fn an_executor_without_a_readable_note_is_found_in_its_control_group() {
+    adopt_an_executor_with_misleading_variables(false).await;
+}
+
+/// `is_readable` says whether the next agent process can read the note with the executor's process id.
+async fn adopt_an_executor_with_misleading_variables(is_readable: bool) {
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
+    let agent = Process::start(dir.path(), &[&master]).await;
+    master.attach().await;
+    let mut task = custom();
+    let variable = |(name, value): (&str, &str)| Variable {
+        name: name.into(),
+        value: Some(value.into()),
+        ..Default::default()
+    };
+    // The sandbox of an agent in /tmp.
+    let others = [("MESOS_AGENT_ENDPOINT", "127.0.0.1:9"), ("MESOS_SANDBOX", "/tmp/a/b/c/d/e/f/g/h")];
+    let environment = Environment { variables: others.map(variable).into() };
+    task.executor.as_mut().unwrap().command.as_mut().unwrap().environment = Some(environment);
+    master.run(&task, 1).await;
+    until(|| environment_file(dir.path()).exists().then_some(())).await;
+    let run = std::fs::read_dir(dir.path().join("meta/runs")).unwrap().next().unwrap().unwrap();
+    let note = run.path().join("process");
+    let executor = leader_in(&std::fs::read_to_string(&note).unwrap()).unwrap();
+    if !is_readable {
+        std::fs::remove_file(&note).unwrap();
+        std::fs::create_dir(&note).unwrap();
     }
+    let agent = agent.restart().await;
+    let pid = json!(executor.as_raw_nonzero().get());
+    let adopted = timeout(DEADLINE, async {
+        while get_json(agent.address, "/containers").await[0]["status"]["executor_pid"] != pid {
+            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+        }
+    });
+    let adopted = adopted.await;
+    kill_session(executor);
+    adopted.expect("the executor is not tracked");
 }
 
 #[tokio::test]

@@ -87,6 +87,7 @@ async fn a_command_runs_in_the_sandbox_with_the_variables_of_the_task() {
 }
 
 #[tokio::test]
+#[ignore = "system: needs root"]
 async fn a_command_sees_the_volumes_of_the_task() {
     let dir = tempfile::tempdir().unwrap();
     let outside = tempfile::tempdir().unwrap();

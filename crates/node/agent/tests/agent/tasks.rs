@@ -58,6 +58,7 @@ fn as_user(name: &str, task: TaskInfo) -> TaskInfo {
 }
 
 #[tokio::test]
+#[ignore = "system: needs root"]
 async fn a_task_runs_as_its_user_and_inherits_nothing_from_the_agent() {
     let dir = tempfile::tempdir().unwrap();
     let mut master = Master::leading(1).await;
@@ -206,6 +207,7 @@ async fn an_update_is_repeated_until_it_is_acknowledged() {
 }
 
 #[tokio::test]
+#[ignore = "system: needs control groups"]
 async fn a_task_can_have_a_terminal() {
     let dir = tempfile::tempdir().unwrap();
     let mut master = Master::leading(1).await;

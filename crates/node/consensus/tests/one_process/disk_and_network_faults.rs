@@ -4,7 +4,7 @@
 //! `ops/docs/reference/fault-matrix.md` lists the guarantees that these tests check.
 
 use std::fs;
-use std::io::{ErrorKind, Write};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -146,8 +146,9 @@ impl Small {
         mount.status().is_ok_and(|status| status.success())
     }
 
-    fn over(folder: &Path) -> Option<Self> {
-        Self::mount(folder, "size=2m").then(|| Self(folder.to_path_buf()))
+    fn over(folder: &Path) -> Self {
+        assert!(Self::mount(folder, "size=2m"), "cannot mount a file system; this test needs root");
+        Self(folder.to_path_buf())
     }
 
     fn grow(&self) {
@@ -167,15 +168,11 @@ fn no_reserve(options: &mut Options) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "system: needs root"]
 async fn a_follower_recovers_from_a_full_disk() {
     let mut cluster = Cluster::plan_on_sled(3, no_reserve).await;
     let folder = cluster.options(3).data_dir;
-    let Some(small) = Small::over(&folder) else {
-        // `cargo xtask verify` reads such lines. They go past the capture of the test harness.
-        let test = std::thread::current().name().unwrap_or_default().to_owned();
-        let _ = writeln!(std::io::stderr(), "SKIPPED {test}: only root may mount a small file system");
-        return;
-    };
+    let small = Small::over(&folder);
     cluster.boot().await;
     let mut expected = Vec::new();
     let full = cluster.handle(3).fatal().clone();

@@ -125,6 +125,7 @@ mod tests {
     };
 
     #[test]
+    #[ignore = "system: needs control groups"]
     fn processes_that_are_killed_for_another_reason_do_not_count() {
         let run = Cgroup::root().unwrap().child(&format!("test-memory-{}", std::process::id()));
         run.create_run().unwrap();

@@ -51,6 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "system: needs root"]
     fn a_sandbox_may_have_no_directory_at_first() {
         let sandbox = tempfile::tempdir().unwrap();
         let sandbox = sandbox.path();

@@ -266,6 +266,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "system: needs the seccomp profile of containers-common"]
     fn files_are_mounted_while_only_the_image_is_there() {
         let command = Some(CommandInfo { value: Some("true".into()), ..Default::default() });
         let task = TaskInfo { command, ..Default::default() };

@@ -99,6 +99,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "system: needs root"]
     async fn layers_hide_what_they_delete_or_replace() {
         let dir = tempfile::tempdir().unwrap();
         sh(

@@ -9,7 +9,7 @@ use tokio::{net::TcpListener, time::Instant};
 use crate::client;
 
 /// Maximum time that a test waits for anything.
-pub(crate) const DEADLINE: Duration = Duration::from_secs(20);
+pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
 
 /// Calls `probe` until it returns a value.
 pub(crate) async fn wait_for<T, F: Future<Output = Option<T>>>(
@@ -69,6 +69,9 @@ impl Cluster {
                 initial_masters: members.clone(),
                 bootstrap_wait_ms: 0,
                 allocation_interval_ms: 50,
+                // A busy machine must not cause elections. A stopped leader is still replaced at once.
+                election_min_ms: 3000,
+                election_max_ms: 4000,
                 ..Options::default()
             };
             change(&mut options);

@@ -34,11 +34,7 @@ async fn tasks_known(cluster: &Cluster, node: usize) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn large_accepts_survive_restarts_and_snapshots() {
-    // On a busy machine, a master needs longer than the default lease to catch up.
-    let patient = |options: &mut mesarch_master::Options| {
-        (options.election_min_ms, options.election_max_ms) = (1500, 2500)
-    };
-    let mut cluster = Cluster::start_with(3, patient).await;
+    let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let behind = cluster.follower().await;
     let other = 3 - leader - behind;

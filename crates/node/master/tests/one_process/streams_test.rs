@@ -238,34 +238,39 @@ async fn without_a_leader_requests_fail_with_503_after_a_delay() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn an_unread_stream_is_closed_without_an_error_event() {
-    // More updates than the queue and the socket buffers can hold.
-    const ASKED: usize = 100_000;
-    const CALLS: usize = 16;
-    let cluster = Cluster::start(1).await;
-    let address = cluster.address(cluster.leader().await);
-    let mut slow = Scheduler::subscribe(address, framework_info("slow"), &[]).await;
-    let requested: Vec<_> =
-        (0..ASKED).map(|number| json!({"task_id": {"value": format!("t{number}")}})).collect();
-    let requested = json!({"tasks": requested});
-    let mut refused = None;
-    for _ in 0..CALLS {
-        let reply = slow.call("RECONCILE", requested.clone()).await;
-        if reply.status != 202 {
-            refused = Some((reply.status, reply.text()));
-            break;
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "long"]
+    async fn an_unread_stream_is_closed_without_an_error_event() {
+        // More updates than the queue and the socket buffers can hold.
+        const ASKED: usize = 100_000;
+        const CALLS: usize = 16;
+        let cluster = Cluster::start(1).await;
+        let address = cluster.address(cluster.leader().await);
+        let mut slow = Scheduler::subscribe(address, framework_info("slow"), &[]).await;
+        let requested: Vec<_> =
+            (0..ASKED).map(|number| json!({"task_id": {"value": format!("t{number}")}})).collect();
+        let requested = json!({"tasks": requested});
+        let mut refused = None;
+        for _ in 0..CALLS {
+            let reply = slow.call("RECONCILE", requested.clone()).await;
+            if reply.status != 202 {
+                refused = Some((reply.status, reply.text()));
+                break;
+            }
         }
+        assert_eq!(refused, Some((403, "Framework is not subscribed".to_owned())));
+        let mut read = 0;
+        while let Some(event) = slow.event().await {
+            assert_ne!(event["type"], "ERROR", "{event}");
+            read += 1;
+        }
+        assert!(read < ASKED, "queued events must be dropped, but {read} were sent");
+        let info = slow.info_again(framework_info("slow"));
+        let mut again = Scheduler::subscribe(address, info, &[]).await;
+        again.accepted("RECONCILE", json!({"tasks": [{"task_id": {"value": "t1"}}]})).await;
+        assert_eq!(again.update().await["state"], "TASK_UNKNOWN");
     }
-    assert_eq!(refused, Some((403, "Framework is not subscribed".to_owned())));
-    let mut read = 0;
-    while let Some(event) = slow.event().await {
-        assert_ne!(event["type"], "ERROR", "{event}");
-        read += 1;
-    }
-    assert!(read < ASKED, "queued events must be dropped, but {read} were sent");
-    let info = slow.info_again(framework_info("slow"));
-    let mut again = Scheduler::subscribe(address, info, &[]).await;
-    again.accepted("RECONCILE", json!({"tasks": [{"task_id": {"value": "t1"}}]})).await;
-    assert_eq!(again.update().await["state"], "TASK_UNKNOWN");
 }

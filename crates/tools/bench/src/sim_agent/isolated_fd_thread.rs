@@ -109,7 +109,6 @@ fn threads_needed(connections: usize, masters: usize, files: usize) -> anyhow::R
 
 #[cfg(test)]
 mod tests {
-    use mesarch_testkit::skip;
     use tokio::{sync::watch, time::timeout};
 
     use super::*;
@@ -132,6 +131,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "system: needs the system call unshare, which containers often forbid"]
     async fn an_isolated_thread_can_wake_tasks_of_other_threads() {
         let (told, mut heard) = watch::channel(false);
         let run = async move {
@@ -140,9 +140,7 @@ mod tests {
         };
         let thread = thread::spawn(move || own_runtime().map(|runtime| runtime.block_on(run)));
         let woken = timeout(SOON, heard.wait_for(|told| *told)).await.map(|heard| heard.is_ok());
-        match thread.join().unwrap() {
-            Ok(()) => assert_eq!(woken, Ok(true)),
-            Err(error) => skip(&format!("a thread may not have files of its own here: {error}")),
-        }
+        thread.join().unwrap().unwrap();
+        assert_eq!(woken, Ok(true));
     }
 }

@@ -155,6 +155,7 @@ async fn an_executor_that_ends_before_its_container_has_started_does_not_wait_fo
 }
 
 #[test]
+#[ignore = "system: needs control groups"]
 fn a_run_that_is_killed_while_it_is_prepared_leaves_no_control_group() {
     let dir = tempfile::tempdir().unwrap();
     let groups = RunGroups::new(dir.path()).unwrap();
