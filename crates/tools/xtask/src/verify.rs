@@ -97,6 +97,10 @@ impl Run {
         Ok(())
     }
 
+    fn exit_code(&self) -> ExitCode {
+        if self.steps.iter().all(|step| step.has_passed) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    }
+
     /// Prints the result and the time of each step.
     fn summary(&self) -> Result<ExitCode> {
         say("== summary")?;
@@ -104,7 +108,7 @@ impl Run {
             let result = if step.has_passed { "ok" } else { "FAILED" };
             say(&format!("{result:<6} {:>5} s  {}", step.took.as_secs(), step.name))?;
         }
-        Ok(if self.steps.iter().all(|step| step.has_passed) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+        Ok(self.exit_code())
     }
 }
 
@@ -199,14 +203,14 @@ mod tests {
 
     #[test]
     fn an_error_or_a_failed_command_fails_the_run() {
-        let failures: [fn() -> Result<ExitCode>; 2] = [|| bail!("no program"), || Ok(ExitCode::FAILURE)];
+        let failures: [fn() -> Result<ExitCode>; 2] = [|| bail!("a sample error"), || Ok(ExitCode::FAILURE)];
         for failure in failures {
             let mut run = Run::default();
-            assert!(run.step("good", || Ok(ExitCode::SUCCESS)).unwrap());
-            assert_eq!(run.summary().unwrap(), ExitCode::SUCCESS);
-            assert!(!run.step("bad", failure).unwrap());
-            assert!(run.step("good", || Ok(ExitCode::SUCCESS)).unwrap());
-            assert_eq!(run.summary().unwrap(), ExitCode::FAILURE);
+            assert!(run.step("a sample step", || Ok(ExitCode::SUCCESS)).unwrap());
+            assert_eq!(run.exit_code(), ExitCode::SUCCESS);
+            assert!(!run.step("a sample step", failure).unwrap());
+            assert!(run.step("a sample step", || Ok(ExitCode::SUCCESS)).unwrap());
+            assert_eq!(run.exit_code(), ExitCode::FAILURE);
         }
     }
 }

@@ -28,7 +28,12 @@ fn large_accept(offer: &Value, name: &str, count: u32, length: usize) -> Value {
 }
 
 async fn tasks_known(cluster: &Cluster, node: usize) -> usize {
-    let state = get(cluster.address(node), "/state").await.json();
+    // A read is refused after 5 s if the master still applies a large entry.
+    let state = wait_for("the state", || async {
+        let reply = get(cluster.address(node), "/state").await;
+        (reply.status == 200).then(|| reply.json())
+    })
+    .await;
     state["frameworks"][0]["tasks"].as_array().map_or(0, Vec::len)
 }
 
@@ -111,7 +116,8 @@ fn inventory(agent: &FakeAgent, framework: &str, count: u32, length: usize) -> l
 
 #[tokio::test(flavor = "multi_thread")]
 async fn large_inventories_are_accepted_up_to_the_limit() {
-    let cluster = Cluster::start(3).await;
+    // Unoptimised code applies such an entry for seconds. One of several masters would count as stalled, and hand over.
+    let cluster = Cluster::start(1).await;
     let leader = cluster.leader().await;
     let address = cluster.address(leader);
     let scheduler = Scheduler::subscribe(address, framework_info("many"), &[]).await;
