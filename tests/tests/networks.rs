@@ -37,6 +37,12 @@ async fn a_shop_with_its_database_loses_no_order_on_three_docker_engines() {
     run("services.sh", &["with_docker".into(), traefik, postgres]).await.unwrap();
 }
 
+#[tokio::test]
+#[ignore = "system: needs root and Docker"]
+async fn postgres_keeps_its_rows_with_each_kind_of_local_data() {
+    run("data.sh", &[installed("postgres", "1").await.unwrap()]).await.unwrap();
+}
+
 mod long {
     use super::*;
 

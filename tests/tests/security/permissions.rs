@@ -362,9 +362,9 @@ async fn framework_apis() -> Result<()> {
 }
 
 /// Methods of our own services that every user may call.
-const METHODS_OF_EVERY_USER: &str = "Status Members GetWeights GetQuota GetPriorities GetPolicy GetWhitelist GetAuthority GetCaller Summarize List Get Resolve Complete ListEvents";
+const METHODS_OF_EVERY_USER: &str = "Status Members GetWeights GetQuota GetPriorities GetPolicy GetWhitelist GetAuthority GetCaller Summarize List Get Resolve Complete ListEvents ListVolumes";
 /// Methods whose ACLs depend on their arguments. `mesos_api` covers their operations.
-const METHODS_WITH_OBJECTS: &str = "SetWeights SetQuota Reserve Unreserve CreateVolumes DestroyVolumes Explain KillTasks RemoveFramework Change Plan";
+const METHODS_WITH_OBJECTS: &str = "SetWeights SetQuota Reserve Unreserve CreateVolumes DestroyVolumes Explain KillTasks RemoveFramework Change Plan RemoveVolume";
 
 /// Returns a request that passes the validation of a method, which comes before the check of the caller.
 fn valid_request(method: &str) -> Vec<u8> {

@@ -1,4 +1,4 @@
-//! Known bugs that can be enabled, to verify that the chaos suite detects them.
+//! Known bugs that can be enabled, to verify that the chaos suite or the simulator detects them.
 //!
 //! Each [`Fault`] breaks one guarantee of the design with a single `if` at the place that normally ensures it. Call
 //! [`on`] to check for a fault, and `switch_on` to enable one.
@@ -51,11 +51,19 @@ pub enum Fault {
     ElectionTimeFixed,
     /// One refused connection to the leader starts an election, without a pre-vote.
     RefusalTrusted,
+    /// An instance may start on another agent than the one with its data.
+    IgnoreVolumeLocation,
+    /// An instance with data starts beside its predecessor, or beside an unreachable writer of shared data.
+    IgnorePredecessor,
+    /// The resources of a slot are free while it has no instance.
+    ReleaseVacantPlace,
+    /// A run of a job starts while the instances of the previous run are still stopping.
+    OverlapRuns,
 }
 
 impl Fault {
     /// All faults.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 21] = [
         Self::AckBeforeSync,
         Self::SyncSkipped,
         Self::VoteUnsaved,
@@ -73,6 +81,10 @@ impl Fault {
         Self::HandoverSkipped,
         Self::ElectionTimeFixed,
         Self::RefusalTrusted,
+        Self::IgnoreVolumeLocation,
+        Self::IgnorePredecessor,
+        Self::ReleaseVacantPlace,
+        Self::OverlapRuns,
     ];
 
     /// Name of the fault on the command line.
@@ -95,6 +107,10 @@ impl Fault {
             Self::HandoverSkipped => "handover-skipped",
             Self::ElectionTimeFixed => "election-time-fixed",
             Self::RefusalTrusted => "refusal-trusted",
+            Self::IgnoreVolumeLocation => "ignore-volume-location",
+            Self::IgnorePredecessor => "ignore-predecessor",
+            Self::ReleaseVacantPlace => "release-vacant-place",
+            Self::OverlapRuns => "overlap-runs",
         }
     }
 

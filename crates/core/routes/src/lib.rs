@@ -10,14 +10,13 @@
 //! - A clone is cheap, and the cost of a difference between related tables grows only with its size.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
+    hash::{DefaultHasher, Hash, Hasher},
     sync::Arc,
 };
 
 use imbl::{OrdMap, ordmap::DiffItem};
-use mesarch_proto::forwarder::{
-    GoneAgents, Instance, InstanceName, KeptServices, Service, ServiceUpdate, TableUpdate,
-};
+use mesarch_proto::forwarder::{GoneAgents, Instance, InstanceName, Service, ServiceUpdate, TableUpdate};
 
 /// The routes of one agent.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -109,7 +108,6 @@ impl Table {
             agent: self.agent.to_string(),
             services: changed.map(|(name, route)| (name.to_string(), route.changes_since(None))).collect(),
             removed: digests.keys().filter(|name| self.route(name).is_none()).cloned().collect(),
-            kept: None,
             gone_agents: Some(GoneAgents { ids: self.gone_agents.to_vec() }),
         }
     }
@@ -135,25 +133,30 @@ impl Table {
             let service = update.service.unwrap_or_default();
             self.services.insert(name.into(), Arc::new(Route { service, instances }));
         }
-        if let Some(kept) = update.kept {
-            self.remove_ended_instances(&kept);
-        }
     }
 
-    fn remove_ended_instances(&mut self, kept: &KeptServices) {
-        let running = BTreeSet::from_iter(&kept.tasks);
-        for name in &kept.services {
-            let Some(mut route) = self.route(name).cloned() else { continue };
-            for (task, instance) in route.instances.clone() {
-                if self.is_local(&instance)
-                    && !running.contains(&format!("{}/{task}", route.service.framework))
-                {
-                    route.instances.remove(&task);
-                    route.service.digest = route.service.digest.wrapping_add(1);
-                }
+    /// Returns the table without the instances on this agent that do not run, because another task may get their ports. `runs` gets
+    /// the ids of a framework and a task.
+    pub fn without_ended(&self, runs: impl Fn(&str, &str) -> bool) -> Self {
+        let mut table = self.clone();
+        for (name, route) in &self.services {
+            let local = route.instances.iter().filter(|(_, instance)| self.is_local(instance));
+            let ended = local.map(|(task, _)| task).filter(|task| !runs(&route.service.framework, task));
+            let ended = Vec::from_iter(ended);
+            if ended.is_empty() {
+                continue;
             }
-            self.services.insert(name.as_str().into(), Arc::new(route));
+            // Routes are compared by their digests.
+            let mut hasher = DefaultHasher::new();
+            (route.service.digest, &ended).hash(&mut hasher);
+            let mut route = Route::clone(route);
+            route.service.digest = hasher.finish();
+            for task in ended {
+                route.instances.remove(&**task);
+            }
+            table.services.insert(name.clone(), Arc::new(route));
         }
+        table
     }
 
     /// The service with this name.

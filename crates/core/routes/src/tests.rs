@@ -1,5 +1,3 @@
-use std::hash::{DefaultHasher, Hash, Hasher};
-
 use mesarch_proto::forwarder::Link;
 use proptest::prelude::*;
 
@@ -83,6 +81,24 @@ fn an_agent_without_a_valid_key_is_admitted_only_while_security_is_not_required(
     let admits =
         |requires_key| keyless.admits(&name("shop/web", "t"), Some(b"old"), "shop/web", requires_key);
     assert!(admits(false).is_some() && admits(true).is_none());
+}
+
+#[test]
+fn a_forwarder_has_the_local_instances_that_run_and_all_others() {
+    let table = changed("shop/web", |route| {
+        route.instances.insert("u".into(), route.instances["t"].clone());
+        route.instances.insert("remote".into(), Arc::default());
+    });
+    let mut sent = Table::default();
+    let mut of_forwarder = Table::default();
+    for running in [&["t", "u"][..], &["t"], &["u"], &[], &["t", "u"]] {
+        let next = table.without_ended(|framework, task| framework == "f-shop" && running.contains(&task));
+        of_forwarder.apply(next.changes_since(&sent));
+        sent = next;
+        let tasks = of_forwarder.route("shop/web").unwrap().instances.keys().map(|task| &**task);
+        assert_eq!(Vec::from_iter(tasks), [&["remote"][..], running].concat());
+        assert!(of_forwarder.route("blog/web").unwrap().instances.is_empty());
+    }
 }
 
 /// Sets or removes an instance, or removes its service.

@@ -4,14 +4,18 @@ use std::collections::BTreeSet;
 
 use mesarch_state::{
     State,
-    command::{OfferRequest, ServiceAction, StepStack},
+    command::{ServiceAction, StepStack},
     model::stack::{Stack, StopReason},
 };
-use mesarch_types::{AgentId, Millis, Resources, WallMillis};
+use mesarch_types::{AgentId, Millis, Resources, TaskId, data::VolumeId};
 
-use crate::{claims::renew_claims, placement::Cluster, reconciler::Reconciler};
+use crate::{
+    context::{Context, Inputs, ServiceView},
+    placement::{Supply, place},
+    service, survey,
+};
 
-/// Maximum number of actions, and of kills, in one step. The others follow in the next one.
+/// Maximum number of actions, of kills, and of changes of places, in one step. The others follow in the next one.
 pub(crate) const ACTIONS_MAX: usize = 500;
 
 /// The result of one look at a stack.
@@ -25,6 +29,9 @@ pub struct Decision {
     pub poll: Option<Millis>,
     /// The resources that the stack would accept at once.
     pub wanted: Vec<(AgentId, Resources)>,
+    /// The volumes about which the agents should be asked, for [`locate`](crate::locate). Each decision repeats them while a
+    /// location stays unclear.
+    pub questions: BTreeSet<VolumeId>,
 }
 
 impl Decision {
@@ -34,120 +41,86 @@ impl Decision {
     }
 }
 
-/// The inputs of a decision, and its growing result.
-pub(crate) struct Context<'a> {
-    pub(crate) state: &'a State,
-    pub(crate) stack: &'a Stack,
-    pub(crate) full: &'a BTreeSet<String>,
-    pub(crate) now: Millis,
-    pub(crate) wall: WallMillis,
-    pub(crate) cluster: Cluster<'a>,
-    pub(crate) step: StepStack,
-    timer: Option<Millis>,
-    poll: Option<Millis>,
+/// Returns a step that changes nothing.
+pub(crate) fn empty_step(stack: &Stack) -> StepStack {
+    StepStack { stack: stack.name.to_string(), version: stack.version, ..StepStack::default() }
 }
 
-/// Decides the next step of a stack. `now` is the cluster time, and `wall` the time of day for schedules and maintenance.
-/// `full` has the ids of the agents that refuse launches, which only the leader knows.
-pub fn decide(
-    state: &State,
-    stack: &Stack,
-    full: &BTreeSet<String>,
-    now: Millis,
-    wall: WallMillis,
-) -> Decision {
-    let empty = StepStack { stack: stack.name.to_string(), version: stack.version, ..StepStack::default() };
-    let cluster = Cluster::new(state, stack);
-    let mut context =
-        Context { state, stack, full, now, wall, cluster, step: empty.clone(), timer: None, poll: None };
-    renew_claims(&mut context);
+/// Decides the next step of a stack.
+pub fn decide(state: &State, stack: &Stack, inputs: Inputs<'_>) -> Decision {
+    let context = Context::new(state, stack, inputs);
+    let mut supply = Supply::new(state, stack);
+    let mut step = empty_step(stack);
     // A service that may run anywhere must not take the only agent of another one.
-    let mut services = Vec::from_iter(&stack.services);
-    services.sort_by_key(|(name, _)| {
+    let mut names = Vec::from_iter(stack.services.keys());
+    names.sort_by_key(|name| {
         stack.current_spec(name).is_some_and(|spec| spec.placement.constraints.is_empty())
     });
-    for (name, service) in services {
-        Reconciler::run(&mut context, name, service);
+    for name in names {
+        let actions = match ServiceView::new(&context, name) {
+            Some(view) => decide_service(&view, &mut supply, &mut step),
+            None => vec![ServiceAction::Remove],
+        };
+        step.actions.extend(actions.into_iter().map(|action| (name.clone(), action)));
     }
-    context.kill_retired();
-    context.answer_offers();
-
-    let Context { mut step, timer, poll, cluster, .. } = context;
+    step.kills = retired_tasks(&context).chain(replaced_tasks(&context)).take(ACTIONS_MAX).cloned().collect();
     step.actions.sort_by_key(|(_, action)| matches!(action, ServiceAction::SetWait(..)));
     step.actions.truncate(ACTIONS_MAX);
-    step.kills.truncate(ACTIONS_MAX);
-    Decision { step: (step != empty).then_some(step), timer, poll, wanted: cluster.into_wanted() }
+    let wanted = supply.answer_offers(&mut step);
+    let questions = survey::questions(&context);
+    Decision {
+        step: (step != empty_step(stack)).then_some(step),
+        timer: context.timer.get(),
+        poll: context.poll.get(),
+        wanted,
+        questions,
+    }
 }
 
-impl Context<'_> {
-    /// Returns true if this cluster time has come. Otherwise sets a timer for it.
-    pub(crate) fn is_due(&mut self, at: Millis) -> bool {
-        if at > self.now {
-            self.timer = Some(self.timer.map_or(at, |timer| timer.min(at)));
-        }
-        at <= self.now
+/// Adds the launches and places of a service to the step, and returns its actions.
+fn decide_service<'a>(
+    view: &ServiceView<'a>,
+    supply: &mut Supply<'a>,
+    step: &mut StepStack,
+) -> Vec<ServiceAction> {
+    let mut actions = service::transition(view);
+    if !actions.is_empty() || view.context.is_paused() {
+        return actions;
     }
-
-    /// Like [`Self::is_due`], for a deadline. If it has passed without a leader or in a pause, agents first get time to
-    /// deliver their updates.
-    pub(crate) fn has_expired(&mut self, deadline: Millis) -> bool {
-        /// After a time without any master, agents try to connect every ten seconds.
-        const RETURN_TIME: Millis = Millis::from_secs(15);
-        let resumed_at = self.state.term_began().max(self.stack.resumed_at);
-        self.is_due(if deadline < resumed_at { resumed_at.saturating_add(RETURN_TIME) } else { deadline })
-    }
-
-    /// Asks for another decision after at most this time.
-    pub(crate) fn poll_after(&mut self, delay: Millis) {
-        let at = self.now.saturating_add(delay);
-        self.poll = Some(self.poll.map_or(at, |poll| poll.min(at)));
-    }
-
-    /// Asks for another decision at a time of day, or earlier, because the clock may jump.
-    pub(crate) fn poll_at(&mut self, wall: WallMillis) {
-        const CLOCK_CHECK: Millis = Millis::from_secs(10);
-        self.poll_after(Millis(wall.0.saturating_sub(self.wall.0)).min(CLOCK_CHECK));
-    }
-
-    pub(crate) fn is_paused(&self) -> bool {
-        self.stack.pause.is_some() && !self.stack.is_removing
-    }
-
-    /// Returns true if the agent's drain has reached its deadline.
-    pub(crate) fn is_drain_overdue(&mut self, agent: &AgentId) -> bool {
-        let drain = self.state.agent(agent).and_then(|agent| agent.administration.drain);
-        drain.is_some_and(|drain| self.is_due(drain.deadline))
-    }
-
-    /// Kills the instances whose shutdown delay is over, and the tasks of services that no longer exist.
-    fn kill_retired(&mut self) {
-        let (state, stack) = (self.state, self.stack);
-        for task in
-            state.tasks_of(&stack.framework).filter(|task| task.kill.is_none() && !task.state.is_terminal())
-        {
-            let retirement = stack
-                .instance(&task.spec.id)
-                .map_or(Some((StopReason::Removed, Millis::ZERO)), |(_, instance)| instance.retirement);
-            let Some((reason, kill_at)) = retirement else { continue };
-            if self.is_due(kill_at)
-                && (!self.is_paused()
-                    || matches!(reason, StopReason::RunEnded | StopReason::ScaledDown)
-                    || self.is_drain_overdue(&task.agent))
-            {
-                self.step.kills.push(task.spec.id.clone());
-            }
+    let mut orders = service::orders(view);
+    place(view, &mut orders, supply, step);
+    actions.append(&mut orders.actions);
+    for (id, slot) in &view.service.slots {
+        let reason = orders.waits.get(id).copied();
+        if reason != slot.wait.map(|(known, _)| known) {
+            actions.push(ServiceAction::SetWait(*id, reason));
         }
     }
+    actions
+}
 
-    /// Declines the offers that no launch uses, and asks for those that empty slots need.
-    fn answer_offers(&mut self) {
-        let inverse_offers = self.state.inverse_offers_of(&self.stack.framework);
-        self.step.inverse_offers = inverse_offers.into_iter().map(|(_, offer)| offer.id).collect();
-        self.step.declines = self.cluster.unused_offers(&self.step.launches);
-        self.step.offers = match self.cluster.demand() {
-            None => self.stack.demand.map(|_| OfferRequest::Suppress),
-            Some((key, _)) if self.stack.demand == Some(key) && self.step.launches.is_empty() => None,
-            Some((key, rules)) => Some(OfferRequest::Revive(key, rules)),
-        };
-    }
+/// The retired instances whose shutdown delay is over. In a pause, only requests of users and drains stop instances.
+fn retired_tasks<'a>(context: &'a Context<'a>) -> impl Iterator<Item = &'a TaskId> {
+    let instances = context.stack.services.values().flat_map(|service| &service.instances);
+    instances.filter_map(move |(id, instance)| {
+        let (reason, kill_at) = instance.retirement?;
+        let task = context.state.task(&context.stack.framework, id)?;
+        let is_requested = matches!(reason, StopReason::RunEnded | StopReason::ScaledDown);
+        let may_stop = !context.is_paused() || is_requested || context.is_drain_overdue(&task.agent);
+        let runs = task.kill.is_none() && !task.state.is_terminal();
+        (runs && context.is_due(kill_at) && may_stop).then_some(id)
+    })
+}
+
+/// The tasks without a record that their services no longer need.
+fn replaced_tasks<'a>(context: &'a Context<'a>) -> impl Iterator<Item = &'a TaskId> {
+    let names = context.unknown.iter().filter_map(|task| context.stack.parse_task_id(&task.spec.id));
+    let mut needy = BTreeSet::from_iter(names.map(|(name, ..)| name));
+    needy.retain(|name| ServiceView::new(context, name).is_some_and(|view| service::is_starting(&view)));
+    let unwanted = context.unknown.iter().filter(move |task| {
+        let service = context.stack.parse_task_id(&task.spec.id).map(|(name, ..)| name);
+        let is_needed = service.is_some_and(|name| needy.contains(name)) && !crate::data::has_data(task);
+        task.kill.is_none() && (!(is_needed || context.is_paused()) || context.is_drain_overdue(&task.agent))
+    });
+    unwanted.map(|task| &task.spec.id)
 }

@@ -33,7 +33,13 @@ use mesarch_types::{
 };
 use prost::Message;
 
-use crate::{diff::duration, schedule::Schedule, task::has_own_network, traefik};
+use crate::{
+    diff::duration,
+    mounts::{self, StackData},
+    schedule::Schedule,
+    task::has_own_network,
+    traefik,
+};
 
 /// The services of a revision, by name.
 pub(crate) type Services = BTreeMap<String, Arc<ServiceSpec>>;
@@ -75,7 +81,7 @@ pub fn framework_spec(name: &str, role: &Role, user: &str) -> FrameworkSpec {
     use FrameworkCapability::{
         GpuResources, MultiRole, PartitionAware, ReservationRefinement, TaskKillingState,
     };
-    /// After a restore, agents report stacks that the backup lacks. Their tasks must run on until a deploy adopts them.
+    /// After a restore, agents report stacks that the backup lacks. Their tasks must run on until a deploy replaces them.
     const FAILOVER_SECONDS: u32 = 100 * 365 * 86_400;
     let capabilities = FrameworkCapabilities::from_iter([
         GpuResources,
@@ -137,9 +143,11 @@ pub fn compile(
         )]);
     }
     traefik::check_count(services.iter().map(|service| &service.labels)).map_err(|error| vec![error])?;
-    let (mut compiled, mut errors) = (Services::new(), Vec::new());
+    let data = StackData::of(services);
+    let mut compiled = Services::new();
+    let mut errors = Vec::new();
     for service in services {
-        let mut compiler = Compiler { service, errors: &mut errors };
+        let mut compiler = Compiler { service, data: &data, errors: &mut errors };
         compiler.require(
             is_service_name(&service.name),
             "name",
@@ -225,7 +233,8 @@ fn pattern(constraint: &v1::scheduler::AttributeConstraint) -> Option<&str> {
 }
 
 fn published_twice(services: &Services) -> Vec<String> {
-    let (mut owners, mut errors) = (BTreeMap::new(), Vec::new());
+    let mut owners = BTreeMap::new();
+    let mut errors = Vec::new();
     for (name, port) in
         services.iter().flat_map(|(name, spec)| spec.published.keys().map(move |port| (name, port)))
     {
@@ -258,6 +267,7 @@ fn first_in_cycle(services: &Services) -> Option<&String> {
 /// Converts one service, and collects its errors.
 struct Compiler<'a> {
     service: &'a pb::Service,
+    data: &'a StackData,
     errors: &'a mut Vec<String>,
 }
 
@@ -349,7 +359,10 @@ impl Compiler<'_> {
                 ),
                 // A server exits with 0 when Docker stops it, and has not completed anything.
                 only_on_failure: service.restart_only_on_failure && !gets_requests,
-                replace_unreachable: service.replace_unreachable.unwrap_or(true),
+                replace_after: service.replace_after_ms.map(|millis| match Millis(millis) {
+                    Millis::FOREVER => Millis::FOREVER,
+                    _ => self.duration("x-mesarch.replace_after", millis, 0, DURATION_MAX),
+                }),
             },
             shutdown_delay: self.duration("x-mesarch.shutdown_delay", shutdown_delay, 0, 3600 * SECOND),
             job: service.job.as_ref().map(|job| self.job(job)),
@@ -451,43 +464,34 @@ impl Compiler<'_> {
             "image",
             "it and the name of the task must have at most 1024 bytes",
         );
-        let (ports, resources) = (self.ports(), self.resources(&mut task));
+        let ports = self.ports();
+        let resources = self.resources(&mut task);
         self.complete_check(&mut task, &ports);
         if let Err(error) = prepare(&self.service.name, &mut task) {
             self.fail(error);
         }
         (task.task_id, task.agent_id, task.resources) = Default::default();
 
-        let mounts = || task.container.iter().flat_map(|container| &container.volumes);
-        let named = || mounts().filter_map(|volume| volume.source.as_ref()?.docker_volume.as_ref());
-        let is_host_path = |volume: &v1::Volume| {
-            volume.host_path.is_some()
-                || volume.source.as_ref().is_some_and(|source| source.host_path.is_some())
-        };
+        let service = self.service;
+        let has_valid_mounts =
+            mounts::check(service).inspect_err(|error| self.fail(format_args!("volumes: {error}"))).is_ok();
         let mut template = Template {
             task: task.encode_to_vec().into(),
             resources,
             ports,
-            volumes: named()
-                .filter(|volume| volume.driver.is_none())
-                .map(|volume| volume.name.clone())
-                .collect(),
-            writes_outside: named().next().is_some()
-                || mounts().any(|volume| is_host_path(volume) && volume.mode() == v1::volume::Mode::Rw),
+            volumes: if has_valid_mounts { self.data.used_by(service) } else { BTreeMap::new() },
+            writes_data: mounts::writes_data(service),
+            may_keep_anonymous_volumes: image_bytes > 0 && service.job.is_none() && !service.is_ephemeral,
             links: self.links(&task),
             ..Template::default()
         };
-        self.require(
-            template.volumes.iter().all(|name| mesarch_types::valid_text_id(name)),
-            "volumes",
-            "a name must have 1 to 255 bytes, without slashes",
-        );
         template.update_fingerprint();
         template
     }
 
     fn ports(&mut self) -> Vec<Port> {
-        let (mut ports, mut fixed) = (Vec::new(), BTreeSet::new());
+        let mut ports = Vec::new();
+        let mut fixed = BTreeSet::new();
         self.at_most("ports", self.service.ports.len(), PORTS_MAX);
         for port in self.service.ports.iter().take(PORTS_MAX) {
             self.require(port.target.max(port.host) <= u16::MAX.into(), "ports", "must be from 1 to 65535");
@@ -526,7 +530,8 @@ impl Compiler<'_> {
     }
 
     fn published(&mut self) -> BTreeMap<u16, u16> {
-        let (service, mut published) = (self.service, BTreeMap::new());
+        let service = self.service;
+        let mut published = BTreeMap::new();
         for port in service.ports.iter().take(PORTS_MAX).filter(|port| port.published != 0) {
             let problem = match (u16::try_from(port.published), u16::try_from(port.target)) {
                 _ if service.job.is_some() => "is not possible in a job",

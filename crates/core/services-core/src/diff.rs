@@ -4,7 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo};
 use mesarch_state::model::stack::{Port, ServiceSpec, Template};
-use mesarch_types::Millis;
+use mesarch_types::{
+    Millis,
+    duration::{UnitStyle, format_exact},
+};
 
 use crate::task::template_task;
 
@@ -13,12 +16,7 @@ const VALUE_CHARS_MAX: usize = 120;
 
 /// Formats a duration as Compose files write it.
 pub(crate) fn duration(Millis(millis): Millis) -> String {
-    let units = [(3_600_000, "h"), (60_000, "m"), (1000, "s")];
-    let (size, unit) = units
-        .into_iter()
-        .find(|(size, _)| millis >= *size && millis.is_multiple_of(*size))
-        .unwrap_or((1, "ms"));
-    if millis == 0 { "0s".to_owned() } else { format!("{}{unit}", millis / size) }
+    format_exact(millis, UnitStyle::Short)
 }
 
 /// Returns one line for each field that differs.
@@ -57,7 +55,8 @@ struct Fields(BTreeMap<String, Value>);
 
 impl Fields {
     fn of(spec: &ServiceSpec) -> Self {
-        let (mut fields, update, restart) = (Self::default(), &spec.update, &spec.restart);
+        let ServiceSpec { update, restart, .. } = spec;
+        let mut fields = Self::default();
         fields.template(&spec.template);
         fields.hide("depends_on", &spec.depends_on);
         fields.hide("placement", &spec.placement);
@@ -69,7 +68,12 @@ impl Fields {
         fields.show("order", if update.stop_first { "stop-first" } else { "start-first" });
         fields.show("failure_action", if update.pause_on_failure { "pause" } else { "rollback" });
         fields.show("restart", if restart.only_on_failure { "on-failure" } else { "any" });
-        fields.show("replace_unreachable", restart.replace_unreachable);
+        if let Some(time) = restart.replace_after {
+            fields.show(
+                "replace_after",
+                if time == Millis::FOREVER { "never".to_owned() } else { duration(time) },
+            );
+        }
         let durations = [
             ("update_config.delay", update.delay),
             ("monitor", update.monitor),
@@ -111,6 +115,7 @@ impl Fields {
         for (name, limit) in task.limits.iter().filter(|(_, limit)| limit.value.is_finite()) {
             self.show(&format!("limit of {name}"), limit.value);
         }
+        self.hide("data", (&template.volumes, template.may_keep_anonymous_volumes));
         template.links.iter().for_each(|(alias, link)| self.show(&format!("link {alias}"), &link.service));
         task.health_check.iter().for_each(|check| self.hide("healthcheck", check));
         self.hide("stop_grace_period", task.kill_policy);

@@ -7,10 +7,12 @@ use mesarch_proto::cluster::{ServicePlan, StackPlan, service_plan::Change};
 use mesarch_state::{
     State,
     command::{ServiceAction, StepStack},
-    model::stack::{RunState, Service, ServiceSpec, Stack, StopReason, WaitReason},
+    model::stack::{Location, RunState, ServiceSpec, SlotId, Stack, StopReason},
 };
 
-use crate::{Simulation, diff::differences, is_memory_limited, next_run, template_task};
+use mesarch_types::{data::VolumeKind, text::first_few};
+
+use crate::{Simulation, data, diff::differences, explain, is_memory_limited, next_run, template_task};
 
 /// Limits the time of a plan. Each decision counts as the number of the stack's slots and of the agents, plus [`STEP_WORK`].
 const WORK_MAX: usize = 500_000;
@@ -28,6 +30,7 @@ struct Course {
     replaced: u32,
     /// True if an instance was retired before its successor started.
     has_stopped_first: bool,
+    keeps_anonymous_volumes: bool,
     least_ready: Option<usize>,
     /// The reason why the rollout or the run would fail. The plan leaves out what follows.
     failure: Option<String>,
@@ -49,20 +52,20 @@ pub fn plan(before: Option<&Stack>, mut simulation: Simulation, name: &str) -> S
     let describe = |service: &String| {
         let course = recorder.courses.remove(service).unwrap_or_default();
         let (change, differences) = compare(before, &changed, service);
-        let at_end = simulation
-            .state
-            .stack(name)
-            .and_then(|stack| stack.services.get(service))
-            .filter(|_| is_complete);
-        let obstacles = course
-            .failure
-            .clone()
-            .map_or_else(|| at_end.map(|end| obstacles(end)).unwrap_or_default(), |failure| vec![failure]);
+        let obstacles = match &course.failure {
+            Some(failure) => vec![failure.clone()],
+            None => obstacles(&simulation.state, name, service).filter(|_| is_complete).unwrap_or_default(),
+        };
         if change == Change::Unchanged && course.starts + course.stops == 0 && obstacles.is_empty() {
             return None;
         }
-        let notes =
-            target(&changed, service).map(|spec| notes(&start, &changed, spec, &course)).unwrap_or_default();
+        let notes = target(&changed, service).map_or_else(Vec::new, |spec| {
+            [
+                notes(&start, &changed, spec, &course),
+                data_notes(&start, &simulation.state, &changed, service, spec),
+            ]
+            .concat()
+        });
         Some(ServicePlan {
             name: service.clone(),
             change: change.into(),
@@ -105,7 +108,8 @@ impl Recorder {
     /// `stack` is from before the step.
     fn record(&mut self, state: &State, stack: &Stack, step: &StepStack) {
         for (name, action) in &step.actions {
-            let (course, service) = (self.courses.entry(name.clone()).or_default(), &stack.services[name]);
+            let course = self.courses.entry(name.clone()).or_default();
+            let service = &stack.services[name];
             match action {
                 _ if course.failure.is_some() => {}
                 ServiceAction::Retire(task, reason) => {
@@ -120,6 +124,7 @@ impl Recorder {
                             service.instances.values().filter(|other| other.slot == instance.slot).count()
                                 == 1;
                         course.replaced += 1;
+                        course.keeps_anonymous_volumes |= instance.keeps_anonymous_volumes;
                         course.has_stopped_first |= is_alone && instance.is_ready();
                         course.least_ready = course.least_ready.into_iter().chain(ready).min();
                     }
@@ -153,7 +158,7 @@ impl Recorder {
         for task in step.kills.iter().filter(|task| stack.instance(task).is_none()) {
             let name = stack.parse_task_id(task).map_or(task.as_str(), |(name, ..)| name);
             self.courses.entry(name.to_owned()).or_default().stops += 1;
-            self.lines.push(format!("stop {task}, because the definition does not have its service"));
+            self.lines.push(format!("stop {task}, because the masters have no record of it"));
         }
         self.lines.truncate(LINES_MAX);
     }
@@ -180,14 +185,20 @@ fn compare(before: Option<&Stack>, after: &Stack, name: &str) -> (Change, Vec<St
     (if lines.is_empty() { Change::Unchanged } else { Change::Changed }, lines)
 }
 
-fn obstacles(service: &Service) -> Vec<String> {
-    let reasons = || service.slots.values().filter_map(|slot| slot.wait).map(|(reason, _)| reason);
-    let describe = |reason: WaitReason| {
-        format!(
-            "{} of {} slots: {reason}",
-            reasons().filter(|other| *other == reason).count(),
-            service.slots.len()
-        )
+fn obstacles(state: &State, stack: &str, name: &str) -> Option<Vec<String>> {
+    let stack = state.stack(stack)?;
+    let service = stack.services.get(name)?;
+    let mut waiting = BTreeMap::<_, Vec<_>>::new();
+    for (id, slot) in &service.slots {
+        slot.wait.inspect(|(reason, _)| waiting.entry(*reason).or_default().push(*id));
+    }
+    let describe = |slots: Vec<SlotId>| {
+        Some(format!(
+            "{} of {} slots: {}",
+            slots.len(),
+            service.slots.len(),
+            explain(state, stack, name, slots[0])?
+        ))
     };
     // A run waits for such an instance, and a global service has no slot for it.
     let lost = service
@@ -198,11 +209,13 @@ fn obstacles(service: &Service) -> Vec<String> {
         })
         .count();
     let lost = (lost > 0).then(|| format!("instances on unreachable agents without a replacement: {lost}"));
-    reasons().collect::<BTreeSet<_>>().into_iter().rev().map(describe).chain(lost).collect()
+    Some(waiting.into_values().rev().filter_map(describe).chain(lost).collect())
 }
 
 fn notes(simulation: &Simulation, stack: &Stack, spec: &ServiceSpec, course: &Course) -> Vec<String> {
-    let (state, template, mut notes) = (&simulation.state, &spec.template, Vec::new());
+    let state = &simulation.state;
+    let template = &spec.template;
+    let mut notes = Vec::new();
     if let Some(least_ready) = course.least_ready {
         let pace = match spec.update.parallelism {
             1 => "one by one".to_owned(),
@@ -213,13 +226,6 @@ fn notes(simulation: &Simulation, stack: &Stack, spec: &ServiceSpec, course: &Co
             course.replaced,
             order(spec, course)
         ));
-    }
-    notes.extend(competition(state, stack).filter(|_| course.has_stopped_first).map(str::to_owned));
-    for volume in template.volumes.iter().filter(|_| !spec.is_global) {
-        let host = state
-            .volume_pin(volume)
-            .map_or("the agent of its first instance", |pin| state.host_of(&pin.agent));
-        notes.push(format!("pinned to {host} by volume {volume}"));
     }
     let reserved = template.resources.get("mem");
     let has_higher_limit =
@@ -233,39 +239,38 @@ fn notes(simulation: &Simulation, stack: &Stack, spec: &ServiceSpec, course: &Co
     notes
 }
 
-/// Warns if another stack waits for something that the instances of this one release.
-fn competition(state: &State, stack: &Stack) -> Option<&'static str> {
-    let unreserved = state
-        .tasks_of(&stack.framework)
-        .filter(|task| task.spec.resources.unreserved().size_of("cpus").0 > 0);
-    let agents: BTreeSet<_> = unreserved.map(|task| &task.agent).collect();
-    let sizes =
-        Vec::from_iter(agents.into_iter().filter_map(|id| Some(state.agent(id)?.total().quantities())));
-    let warning = |other: &Stack, name: &str, service: &Service| {
-        let waits_for =
-            |reason| service.slots.values().any(|slot| slot.wait.is_some_and(|(own, _)| own == reason));
-        let needed = &other.current_spec(name)?.template.resources;
-        if waits_for(WaitReason::Quota)
-            && other.role.top_level() == stack.role.top_level()
-            && !sizes.is_empty()
+/// Says where each volume of a service is, or will be at the `end` of the simulation.
+fn data_notes(start: &Simulation, end: &State, stack: &Stack, name: &str, spec: &ServiceSpec) -> Vec<String> {
+    let keeps_anonymous = data::keeps_anonymous_volumes(end, stack, name, spec, 1);
+    let silent = first_few(start.survey.silent.iter().map(|agent| start.state.host_of(agent)));
+    let mut notes = Vec::new();
+    for (id, _) in data::located_volumes(stack, name, spec, keeps_anonymous) {
+        let before = start.state.volume(&id).map(|volume| &volume.location);
+        let mut findings = start.survey.findings.get(&id).into_iter().flat_map(BTreeMap::values);
+        let is_new = before.is_none() && !findings.any(|finding| finding.has_data);
+        let note = match end.volume(&id).map(|volume| volume.location.agent().map(|agent| end.host_of(agent)))
         {
-            Some("another stack of the team waits for quota, and may get that of a stopped instance")
-        } else if waits_for(WaitReason::Resources) && sizes.iter().any(|size| size.contains(needed)) {
-            Some(
-                "another stack waits for resources, and may get those of a stopped instance; `mesarch reserve` keeps them from other roles",
-            )
+            Some(Some(host)) if is_new => format!("its data {id} starts empty on {host}"),
+            Some(Some(host)) => format!("its data {id} is on {host}"),
+            Some(None) => format!("its data {id} is shared"),
+            None if id.kind() == VolumeKind::Slot => continue,
+            None => format!("its data {id} has no agent yet"),
+        };
+        let is_certain =
+            silent.is_empty() || matches!(before, Some(Location::Local(_) | Location::Shared(_)));
+        notes.push(if is_certain {
+            note
         } else {
-            None
-        }
-    };
-    let mut others = state.stacks().filter(|other| other.name != stack.name);
-    others.find_map(|other| other.services.iter().find_map(|(name, service)| warning(other, name, service)))
+            format!("{note}; no answer from {silent}, which may have it")
+        });
+    }
+    notes
 }
 
 fn order(spec: &ServiceSpec, course: &Course) -> &'static str {
     if spec.update.stop_first {
         "stop first"
-    } else if spec.template.writes_outside {
+    } else if spec.template.writes_data || course.keeps_anonymous_volumes {
         "stop first because of its volumes"
     } else if !course.has_stopped_first {
         "start first"

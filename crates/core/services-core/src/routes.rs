@@ -16,7 +16,7 @@ use mesarch_state::{
     State,
     model::{
         Framework,
-        stack::{Instance, PRINCIPAL_PREFIX, Pause, ServiceSpec, Stack},
+        stack::{Instance, Pause, ServiceSpec, Stack},
     },
 };
 use mesarch_types::{AgentId, TaskId, TaskState};
@@ -148,100 +148,100 @@ fn instance(
 
 /// Computes the updates for one agent.
 ///
-/// After a restore, the agent may have routes to instances that are newer than the backup. It keeps these routes until a deploy
-/// adopts the instances, or they end.
+/// After a restore, the agent may have routes to instances that the masters do not know. These routes are *held*: the agent loses
+/// none of their instances until successors are ready, or the instances end.
 #[derive(Debug)]
 pub struct RouteFeed {
-    /// The agent's table without the services in `newer`.
+    /// The table of the last update.
     sent: Table,
-    /// For each of these services, true if the state has known its stack.
-    newer: BTreeMap<String, bool>,
-    sent_kept: Option<pb::KeptServices>,
+    /// The names of the held routes. Only a route that the agent had before this stream can be newer than the state.
+    held: BTreeSet<String>,
 }
 
 impl RouteFeed {
     /// Returns the feed and its first update, which brings a table with these `digests` to `table`.
-    pub fn start(
-        state: &State,
-        mut table: Table,
-        mut digests: BTreeMap<String, u64>,
-    ) -> (Self, pb::TableUpdate) {
-        let newer = newer_than_backup(state, digests.keys().map(|name| (name, false)));
-        for name in newer.keys() {
-            table.services.remove(name.as_str());
-            digests.remove(name);
-        }
-        let update = table.changes_since_digests(&digests);
-        let mut feed = Self { sent: table, newer, sent_kept: None };
-        let kept = feed.changed_kept(state);
-        (feed, pb::TableUpdate { kept, ..update })
+    pub fn start(state: &State, table: Table, digests: BTreeMap<String, u64>) -> (Self, pb::TableUpdate) {
+        let mut feed = Self { sent: Table::default(), held: held_routes(state, digests.keys()) };
+        feed.sent = feed.additions(state, table);
+        let update = feed.without_removals(feed.sent.changes_since_digests(&digests));
+        (feed, update)
     }
 
     /// Returns the update that brings the agent to `table`.
-    pub fn next(&mut self, state: &State, mut table: Table) -> pb::TableUpdate {
-        let newer = newer_than_backup(state, self.newer.iter().map(|(name, was_known)| (name, *was_known)));
-        newer.keys().for_each(|name| drop(table.services.remove(name.as_str())));
-        let mut update = table.changes_since(&self.sent);
-        let released = self.newer.keys().filter(|name| !newer.contains_key(*name));
-        update.removed.extend(released.filter(|name| table.route(name).is_none()).cloned());
-        (self.sent, self.newer) = (table, newer);
-        pb::TableUpdate { kept: self.changed_kept(state), ..update }
+    pub fn next(&mut self, state: &State, table: Table) -> pb::TableUpdate {
+        let held = held_routes(state, self.held.iter());
+        let released = Vec::from_iter(self.held.difference(&held).cloned());
+        self.held = held;
+        // The update then replaces these routes as a whole.
+        for name in &released {
+            self.sent.services.remove(name.as_str());
+        }
+        let table = self.additions(state, table);
+        let mut update = self.without_removals(table.changes_since(&self.sent));
+        update.removed.extend(released.into_iter().filter(|name| table.route(name).is_none()));
+        self.sent = table;
+        update
     }
 
     /// Returns true if [`next`](Self::next) may have an update although the table has not changed.
     pub fn is_waiting(&self) -> bool {
-        !self.newer.is_empty()
+        !self.held.is_empty()
     }
 
-    /// Returns the services that the agent keeps, with its tasks, unless it has got them already.
-    fn changed_kept(&mut self, state: &State) -> Option<pb::KeptServices> {
-        let agent = state.agent(&AgentId::from(&*self.sent.agent));
-        let agent = agent.filter(|agent| self.is_waiting() && !state.is_unheard(agent))?;
-        let tasks = agent.tasks.iter().filter_map(|(framework, id)| state.task(framework, id));
-        let running = tasks.filter(|task| !task.state.is_terminal());
-        let kept = Some(pb::KeptServices {
-            services: self.newer.keys().cloned().collect(),
-            tasks: running.map(|task| format!("{}/{}", task.framework, task.spec.id)).collect(),
-        });
-        let earlier = std::mem::replace(&mut self.sent_kept, kept.clone());
-        kept.filter(|kept| earlier.as_ref() != Some(kept))
+    /// Reduces the held routes of a table to those whose instances the agent adds to its own. A successor needs that after the
+    /// pause: its container gets its names only when the forwarder knows it.
+    fn additions(&self, state: &State, mut table: Table) -> Table {
+        for name in &self.held {
+            let is_paused = state.stack(stack_of(name)).is_some_and(|stack| is_paused_by_restore(stack));
+            let route = table.services.remove(name.as_str());
+            let Some(mut route) = route.filter(|route| !is_paused && !route.instances.is_empty()) else {
+                continue;
+            };
+            // The agent's route has further instances, so a later stream must not take it for the masters' one.
+            let service = &mut Arc::make_mut(&mut route).service;
+            service.digest = !service.digest;
+            table.services.insert(name.as_str().into(), route);
+        }
+        table
+    }
+
+    fn without_removals(&self, mut update: pb::TableUpdate) -> pb::TableUpdate {
+        update.removed.retain(|name| !self.held.contains(name));
+        for (name, service) in &mut update.services {
+            service.is_complete &= !self.held.contains(name);
+        }
+        update
     }
 }
 
-/// Returns those of the services, named `STACK/SERVICE`, for whose instances a restored state may have no definition. Each has a
-/// flag that is true if the state knows its stack, or has known it.
-fn newer_than_backup<'a>(
-    state: &State,
-    services: impl Iterator<Item = (&'a String, bool)>,
-) -> BTreeMap<String, bool> {
-    // An agent that has not returned may run an instance of any service.
+fn is_paused_by_restore(stack: &Stack) -> bool {
+    stack.pause == Some(Pause::Restore) && !stack.is_removing
+}
+
+/// Returns those of the services, named `STACK/SERVICE`, that may have instances which the masters do not know.
+fn held_routes<'a>(state: &State, services: impl Iterator<Item = &'a String>) -> BTreeSet<String> {
     let lacks_agent = LazyCell::new(|| state.agents().any(|agent| state.is_unheard(agent)));
-    let orphans = LazyCell::new(|| {
-        // Nobody acknowledges the last update of such a task, so it stays after its end.
-        let may_run = |orphan: &Framework| {
-            *lacks_agent
-                || !orphan.unreachable.is_empty()
-                || state.tasks_of(&orphan.id).any(|task| !task.state.is_terminal())
-        };
-        let frameworks = state.frameworks().filter(|framework| !framework.is_built_in());
-        let names = frameworks.filter_map(|it| it.spec.principal.as_deref()?.strip_prefix(PRINCIPAL_PREFIX));
-        BTreeSet::from_iter(names.filter(|name| state.orphaned_stack(name).is_some_and(may_run)))
-    });
-    let with_flag = |(name, was_known): (&String, bool)| {
-        let (stack, service) = name.split_once('/').unwrap_or_default();
-        let is_unknown = |instance: &Arc<Instance>| instance.revision.is_none();
-        let (is_newer, is_known) = match state.stack(stack) {
-            Some(stack) if stack.pause == Some(Pause::Restore) => {
-                let known = stack.services.get(service);
-                (known.is_none_or(|known| known.instances.values().any(is_unknown)) || *lacks_agent, true)
-            }
-            Some(_) => (false, true),
-            None if orphans.contains(stack) => (true, true),
-            None => (!was_known && *lacks_agent, false),
-        };
-        is_newer.then(|| (name.clone(), is_known))
+    // Nobody acknowledges the last update of such a task, so it stays after its end.
+    let may_run = |orphan: &Framework| {
+        !orphan.unreachable.is_empty() || state.tasks_of(&orphan.id).any(|task| !task.state.is_terminal())
     };
-    services.filter_map(with_flag).collect()
+    let is_held = |name: &&String| {
+        let (stack, service) = name.split_once('/').unwrap_or_default();
+        match state.stack(stack) {
+            Some(stack) => is_paused_by_restore(stack) || awaits_successor(state, stack, service),
+            None => *lacks_agent || state.orphaned_stack(stack).is_some_and(may_run),
+        }
+    };
+    services.filter(is_held).cloned().collect()
+}
+
+/// Returns true if only instances without a record can serve the requests of a service.
+fn awaits_successor(state: &State, stack: &Stack, service: &str) -> bool {
+    let mut known = stack.services.get(service).into_iter().flat_map(|record| record.instances.values());
+    !known.any(|instance| instance.is_ready())
+        && state.unknown_instances(stack).any(|task| {
+            task.kill.is_none() && stack.parse_task_id(&task.spec.id).is_some_and(|(own, ..)| own == service)
+        })
 }
 
 /// The agents whose tables may have changed.

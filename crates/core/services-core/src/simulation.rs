@@ -8,10 +8,12 @@ use mesarch_state::{
     command::{IssueOffers, OfferItem, RecordUpdates, RescindOffers, StatusUpdate},
     model::{Task, stack::Stack},
 };
-use mesarch_types::{AgentId, CommandStamp, Millis, Resources, Source, TaskState, UpdateUuid, WallMillis};
+use mesarch_types::{
+    AgentId, CommandStamp, Millis, Resources, Source, TaskState, UpdateUuid, WallMillis, data::VolumeId,
+};
 use prost::Message;
 
-use crate::{Decision, decide};
+use crate::{Decision, Inputs, Survey, decide, locate};
 
 /// A state with a log and clocks of its own.
 #[derive(Clone, Debug)]
@@ -26,6 +28,8 @@ pub struct Simulation {
     pub now: Millis,
     /// Time of day.
     pub wall: WallMillis,
+    /// The answers of the agents. No agent has a volume that is missing here.
+    pub survey: Survey,
 }
 
 impl Simulation {
@@ -46,11 +50,31 @@ impl Simulation {
     /// the state has changed.
     pub fn step(&mut self, name: &str) -> (Decision, bool) {
         let Some(stack) = self.state.stack(name).cloned() else { return Default::default() };
-        let decision = decide(&self.state, &stack, &self.full, self.now, self.wall);
+        let decision = self.decide(&stack);
         let has_stepped =
             decision.step.clone().is_some_and(|step| self.apply(Command::StepStack(step)) == Outcome::Done);
         let has_offers = self.offer(&stack, &decision.wanted);
-        (decision, has_stepped || has_offers)
+        let has_answers = self.answer(name, &decision.questions);
+        (decision, has_stepped || has_offers || has_answers)
+    }
+
+    /// Makes one decision, and changes nothing.
+    pub fn decide(&self, stack: &Stack) -> Decision {
+        decide(
+            &self.state,
+            stack,
+            Inputs { now: self.now, wall: self.wall, full: &self.full, last_shortage: None },
+        )
+    }
+
+    /// Returns true if the answers were new.
+    fn answer(&mut self, name: &str, questions: &BTreeSet<VolumeId>) -> bool {
+        let Some(stack) = self.state.stack(name).filter(|_| !questions.is_empty()) else { return false };
+        for id in questions {
+            self.survey.findings.entry(id.clone()).or_default();
+        }
+        locate(&self.state, stack, &self.survey)
+            .is_some_and(|step| self.apply(Command::StepStack(step)) == Outcome::Done)
     }
 
     /// Returns true if an offer was possible. Other frameworks lose their offers, as they would after some time.

@@ -13,12 +13,15 @@ use mesarch_proto::mesos::v1::{
 use mesarch_state::{
     State,
     command::InstanceLaunch,
-    model::stack::{Port, ServiceSpec, Stack, Template},
+    model::stack::{Port, ServiceSpec, Stack, Template, VolumeUse},
 };
-use mesarch_types::{Role, SERVICE_LABEL};
+use mesarch_types::{
+    Role, SERVICE_LABEL,
+    data::{EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, STACK_LABEL},
+};
 use prost::Message;
 
-use crate::{decision::Context, routes::host_names};
+use crate::{context::Context, routes::host_names};
 
 /// Decodes the task of a template.
 pub fn template_task(template: &Template) -> TaskInfo {
@@ -36,14 +39,23 @@ pub(crate) fn has_own_network(task: &TaskInfo) -> bool {
     docker.is_some_and(|docker| docker.network() != Network::Host)
 }
 
-/// Encodes the overlay of the step's next launch. Merging appends to lists, and replaces other fields.
-pub(crate) fn overlay(context: &Context<'_>, spec: &ServiceSpec, launch: &InstanceLaunch) -> Vec<u8> {
-    let (stack, template, base) = (context.stack, &spec.template, template_task(&spec.template));
-    let position = u8::try_from(context.step.launches.len()).expect("a step has at most 100 launches");
+/// Encodes the overlay of the launch at this position in its step. Merging appends to lists, and replaces other fields.
+pub(crate) fn overlay(
+    context: &Context<'_>,
+    spec: &ServiceSpec,
+    launch: &InstanceLaunch,
+    position: u8,
+) -> Vec<u8> {
+    let stack = context.stack;
+    let template = &spec.template;
+    let base = template_task(template);
     let id = stack.task_id(&launch.service, launch.slot, template.fingerprint, position);
     let default_name = || format!("{}_{}.{}", stack.name, launch.service, launch.slot.number);
     let ports: Vec<_> = template.ports.iter().copied().zip(launch.ports.iter().copied()).collect();
-    let (is_mapped, digest) = (has_own_network(&base), stack.digests.get(&template.image_key));
+    let is_mapped = has_own_network(&base);
+    let digest = stack.digests.get(&template.image_key);
+    let mut labels = data_labels(context, spec, launch);
+    labels.extend(is_mapped.then(|| service_label(stack, &launch.service, spec)));
     // The quota may be newer than the revision.
     let memory_limit =
         is_memory_limited(context.state, &stack.role).then(|| template.resources.get("mem").to_f64());
@@ -60,7 +72,7 @@ pub(crate) fn overlay(context: &Context<'_>, spec: &ServiceSpec, launch: &Instan
             environment: Some(environment(context, spec, launch)),
             ..CommandInfo::default()
         }),
-        labels: is_mapped.then(|| service_label(stack, &launch.service, spec)),
+        labels: (!labels.is_empty()).then_some(v1::Labels { labels }),
         health_check: base.health_check.map(|check| health_check(&check, &ports, is_mapped)),
         container: base.container.map(|base| {
             let must_pull = digest.is_none() && template.pulled_in > 0;
@@ -76,10 +88,36 @@ pub(crate) fn overlay(context: &Context<'_>, spec: &ServiceSpec, launch: &Instan
     .encode_to_vec()
 }
 
-fn service_label(stack: &Stack, service: &str, spec: &ServiceSpec) -> v1::Labels {
+fn service_label(stack: &Stack, service: &str, spec: &ServiceSpec) -> v1::Label {
     let names = host_names(stack, service, spec).into_iter().map(|name| format!(" {name}"));
     let value = format!("{}/{service}{}", stack.name, String::from_iter(names));
-    v1::Labels { labels: vec![v1::Label { key: SERVICE_LABEL.to_owned(), value: Some(value) }] }
+    label(SERVICE_LABEL, value)
+}
+
+fn label(key: &str, value: impl ToString) -> v1::Label {
+    v1::Label { key: key.to_owned(), value: Some(value.to_string()) }
+}
+
+/// Tells the agent which data it must guard.
+fn data_labels(context: &Context<'_>, spec: &ServiceSpec, launch: &InstanceLaunch) -> Vec<v1::Label> {
+    let stack = context.stack;
+    let of_mount = |(id, usage)| {
+        let is_shared = !spec.is_global
+            && context.state.volume(&id).is_some_and(|volume| volume.location.agent().is_none());
+        match usage {
+            VolumeUse::Own if !is_shared => label(LOCAL_LABEL, id),
+            VolumeUse::External if !is_shared => label(EXTERNAL_LABEL, id),
+            _ => label(SHARED_LABEL, id),
+        }
+    };
+    let mut labels = Vec::from_iter(stack.mounted_volumes(spec).map(of_mount));
+    labels.extend(
+        launch.keeps_anonymous_volumes.then(|| label(LOCAL_LABEL, stack.slot_volume(&launch.service))),
+    );
+    if !labels.is_empty() {
+        labels.push(label(STACK_LABEL, &stack.name));
+    }
+    labels
 }
 
 fn environment(context: &Context<'_>, spec: &ServiceSpec, launch: &InstanceLaunch) -> Environment {

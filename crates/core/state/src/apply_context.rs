@@ -192,7 +192,7 @@ impl<'a> ApplyContext<'a> {
         }
     }
 
-    /// Rebuilds an agent's ledger from its tasks, executors and offers.
+    /// Rebuilds an agent's ledger from its tasks, executors, vacancies and offers.
     pub(crate) fn rebuild_ledger(&mut self, agent: &AgentId) {
         self.count_agent(agent, Direction::Out);
         self.rebuild_uncounted_ledger(agent);
@@ -343,7 +343,7 @@ impl Framework {
 }
 
 impl State {
-    /// Builds the ledger of an agent from its tasks, executors and offers.
+    /// Builds the ledger of an agent from its tasks, executors, vacancies and offers.
     pub(crate) fn computed_ledger(&self, agent: &AgentId) -> Option<Ledger> {
         let known = self.agents.get(agent)?;
         let executors = known.executors.iter().filter_map(|(framework, executor)| {
@@ -366,7 +366,11 @@ impl State {
             let holder = (offer.framework.clone(), offer.role.clone());
             Some((LedgerKind::Offered, holder, offer.resources.without_allocation()))
         });
-        Some(Ledger::draw_up(&known.total(), executors.chain(tasks).chain(offers)))
+        let vacancies = known.vacancies.iter().filter_map(|key| {
+            let vacancy = self.vacancies.get(key)?;
+            Some((LedgerKind::Used, vacancy.holder.clone(), vacancy.resources.clone()))
+        });
+        Some(Ledger::draw_up(&known.total(), executors.chain(tasks).chain(vacancies).chain(offers)))
     }
 }
 

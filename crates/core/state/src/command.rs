@@ -45,7 +45,10 @@ pub use framework::{
 pub use offer::{AcceptOffers, DeclineOffers, IssueOffers, OfferItem, Refuse, RescindOffers};
 pub use operation::{AcknowledgeOperation, Operation, ResourcesStored, StoredResources};
 pub use security::{AuditSubject, Audited, SecurityChange};
-pub use stack::{ChangeStack, InstanceLaunch, OfferRequest, ServiceAction, StackChange, StepStack};
+pub use stack::{
+    ChangeStack, ForgetVolume, InstanceLaunch, OfferRequest, PlaceChange, ServiceAction, StackChange,
+    StepStack, SurveyResult,
+};
 pub use status_update::{AcknowledgeUpdates, Acknowledgement, AgentForgot, RecordUpdates, StatusUpdate};
 pub use task::{
     ExecutorExited, ExecutorKey, ExecutorSpec, KillTasks, Launch, RequestKill, TaskSpec, ValidatedTask,
@@ -193,6 +196,9 @@ pub enum Command {
     /// Carries out the decisions of a stack's scheduler, all of them or none.
     #[n(47)]
     StepStack(#[n(0)] StepStack),
+    /// Drops the record of a volume whose data was deleted. Its next user starts with an empty one.
+    #[n(48)]
+    ForgetVolume(#[n(0)] ForgetVolume),
 }
 
 impl Command {

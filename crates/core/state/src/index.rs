@@ -23,6 +23,7 @@ impl State {
         self.index_offers();
         self.index_executors();
         self.index_tasks();
+        self.index_vacancies();
         self.index_groups();
         self.index_operations();
         self.index_filters();
@@ -114,6 +115,19 @@ impl State {
         }
     }
 
+    fn index_vacancies(&mut self) {
+        let vacancies = self.placed_slots().filter_map(|(stack, service, slot, _)| {
+            let vacancy = self.computed_vacancy(stack, service, slot)?;
+            Some(((stack.name.clone(), service.to_owned(), slot), vacancy))
+        });
+        self.vacancies = vacancies.collect();
+        for (key, vacancy) in &self.vacancies {
+            if let Some(agent) = self.agents.get_mut(&vacancy.agent) {
+                Arc::make_mut(agent).vacancies.insert(key.clone());
+            }
+        }
+    }
+
     fn index_groups(&mut self) {
         let unreported = |group: &TaskGroup| {
             let tasks = self.tasks_of_group(group).filter(|task| !task.reported);
@@ -180,6 +194,7 @@ fn clear_agent(agent: &mut Agent) {
     agent.offers = BTreeSet::new();
     agent.tasks = OrdSet::new();
     agent.executors = BTreeSet::new();
+    agent.vacancies = BTreeSet::new();
     agent.operations = BTreeSet::new();
 }
 

@@ -60,6 +60,7 @@ fn check_indexes(state: &State) -> Result<(), Violation> {
     )?;
     same(&state.executors, &rebuilt.executors, "an executor's tasks match the task table")?;
     same(&state.groups, &rebuilt.groups, "the unreported tasks of a group match the task table")?;
+    same(&state.vacancies, &rebuilt.vacancies, "the vacancies match the slots and tasks")?;
     same(&state.nonces, &rebuilt.nonces, "the nonces match the agents")?;
     require(
         state.pending_deliveries == rebuilt.pending_deliveries && state.task_sizes == rebuilt.task_sizes,

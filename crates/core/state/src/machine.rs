@@ -5,6 +5,7 @@ use std::{ops::RangeInclusive, sync::Arc};
 use imbl::{OrdMap, OrdSet, Vector};
 use mesarch_types::{
     AgentId, ClusterId, CommandStamp, Epoch, FrameworkId, LaunchId, Millis, OfferId, WallMillis,
+    data::VolumeId,
 };
 use minicbor::{Decode, Encode};
 
@@ -19,7 +20,7 @@ use crate::{
     model::{
         Agent, AuditRecord, Executor, Framework, GoneAgent, Maintenance, Offer, Operation, OperationKey,
         RemovedFramework, Security, Task, TaskGroup, TaskKey, UnreachableAgent,
-        stack::{Stack, VolumePin},
+        stack::{SlotKey, Stack, Vacancy, Volume},
     },
     outcome::{CommandRejection, Outcome},
     pending_deliveries::PendingDeliveries,
@@ -90,8 +91,9 @@ pub struct State {
     /// The audit trail, oldest first.
     pub(crate) audit: Vector<Arc<AuditRecord>>,
     pub(crate) stacks: OrdMap<Arc<str>, Arc<Stack>>,
-    /// The agents of local named volumes, by the name of the volume.
-    pub(crate) volume_pins: OrdMap<String, VolumePin>,
+    /// Index of the slots that hold more resources than their tasks use.
+    pub(crate) vacancies: OrdMap<SlotKey, Vacancy>,
+    pub(crate) volumes: OrdMap<VolumeId, Volume>,
 }
 
 /// Number of terms whose start the state remembers, so that operators learn of frequent elections.
@@ -242,6 +244,7 @@ impl ApplyContext<'_> {
             Command::Audited(c) => self.audited(c),
             Command::ChangeStack(c) => Ok(self.change_stack(c)),
             Command::StepStack(c) => self.step_stack(c),
+            Command::ForgetVolume(c) => Ok(self.forget_volume(&c)),
         }
     }
 }

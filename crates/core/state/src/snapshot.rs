@@ -15,6 +15,7 @@ use std::{
 use mesarch_types::{
     AgentId, FrameworkId, LaunchId,
     cbor::{self, DecodeError},
+    data::VolumeId,
     filter::RefuseFilter,
 };
 use minicbor::{Decode, Encode};
@@ -27,7 +28,7 @@ use crate::{
         Agent, AgentKey, AuditRecord, Executor, Framework, GoneAgent, InverseAnswer, InverseOffer,
         InverseOfferKey, KeyFingerprint, Maintenance, Offer, Operation, RemovedFramework, Security, Task,
         TaskGroup, UnreachableAgent,
-        stack::{Stack, VolumePin},
+        stack::{Stack, Volume},
     },
 };
 
@@ -131,7 +132,7 @@ enum Record {
     #[n(23)]
     Stack(#[cbor(n(0), with = "cbor")] Arc<Stack>),
     #[n(24)]
-    VolumePin(#[n(0)] String, #[n(1)] VolumePin),
+    Volume(#[n(0)] VolumeId, #[n(1)] Volume),
 }
 
 /// Writes a state, one record at a time.
@@ -234,9 +235,7 @@ impl State {
             .chain(self.security.agent_keys.iter().map(|(key, agent)| Record::AgentKey(*key, agent.clone())))
             .chain(self.audit.iter().cloned().map(Record::Audit))
             .chain(self.stacks.values().cloned().map(Record::Stack))
-            .chain(
-                self.volume_pins.iter().map(|(volume, pin)| Record::VolumePin(volume.clone(), pin.clone())),
-            )
+            .chain(self.volumes.iter().map(|(id, volume)| Record::Volume(id.clone(), volume.clone())))
     }
 
     /// Returns the agent with its current attachment. The stored one may date from an earlier term, and replicas compare
@@ -277,7 +276,7 @@ impl State {
             Record::AgentKey(key, agent) => Arc::make_mut(&mut self.security).put_agent_key(key, agent),
             Record::Audit(record) => self.audit.push_back(record),
             Record::Stack(stack) => drop(self.stacks.insert(stack.name.clone(), stack)),
-            Record::VolumePin(volume, pin) => drop(self.volume_pins.insert(volume, pin)),
+            Record::Volume(id, volume) => drop(self.volumes.insert(id, volume)),
         }
     }
 }

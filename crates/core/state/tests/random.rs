@@ -238,10 +238,11 @@ fn kind(command: &Command) -> &'static str {
         Command::Audited(_) => "Audited",
         Command::ChangeStack(_) => "ChangeStack",
         Command::StepStack(_) => "StepStack",
+        Command::ForgetVolume(_) => "ForgetVolume",
     }
 }
 
-const KINDS: [&str; 46] = [
+const KINDS: [&str; 47] = [
     "AcceptOffers",
     "AcknowledgeOperation",
     "AcknowledgeUpdates",
@@ -261,6 +262,7 @@ const KINDS: [&str; 46] = [
     "EventsDelivered",
     "ExecutorExited",
     "ExpireFailover",
+    "ForgetVolume",
     "IssueInverseOffers",
     "IssueOffers",
     "KillTasks",

@@ -17,6 +17,7 @@ pub mod backoff;
 pub mod capability;
 pub mod cbor;
 pub mod constraint;
+pub mod data;
 pub mod digest;
 pub mod domain;
 pub mod duration;

@@ -47,6 +47,12 @@ pub(super) fn amount(resource: &str, amount: f64) -> String {
     format!("{}{unit}", (amount / size * 10.0).round() / 10.0)
 }
 
+/// Formats a number of bytes, such as `12K` or `1.5G`.
+pub(super) fn size(bytes: u64) -> String {
+    const MB: u64 = 1 << 20;
+    if bytes < MB { format!("{}K", bytes.div_ceil(1024)) } else { amount("disk", bytes as f64 / MB as f64) }
+}
+
 /// Amounts of scalar resources by name.
 pub(super) type Amounts = BTreeMap<String, f64>;
 

@@ -26,6 +26,7 @@ pub mod reports;
 mod stacks;
 mod summary;
 mod view;
+mod volumes;
 
 pub use health::{AgentHealth, AllocationHealth, ForwarderFault, Health, Member, MemberVitals};
 pub use lookup::QueryError;
@@ -35,3 +36,4 @@ pub use mesarch_proto::cluster::{
 pub use stacks::{ServiceRow, StackRow};
 pub use summary::{Failures, Totals};
 pub use view::{AgentRow, FrameworkRow, TaskRow, View, framework_in_path};
+pub use volumes::sees_volumes;

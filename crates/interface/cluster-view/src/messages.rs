@@ -9,7 +9,8 @@ use strum::VariantArray;
 
 use crate::{AgentRow, FrameworkRow, FrameworkState, TaskRow, View, format::shortened, reports};
 
-/// Maximum number of the labels, and of the ranges of ports, of a task. Frameworks choose how many there are.
+/// Maximum number of the labels, and of the ranges of ports, of a task, and of the volumes of an agent. Users choose how many
+/// there are.
 const ITEMS_MAX: usize = 100;
 
 pub(crate) fn seconds(at: WallMillis) -> f64 {
@@ -80,6 +81,7 @@ impl View {
             registered_time: seconds(agent.registered),
             reregistered_time: agent.reregistered.map(seconds),
             tasks: row.tasks as u64,
+            volumes: self.volumes_on(&agent.id).iter().take(ITEMS_MAX).map(ToString::to_string).collect(),
         }
     }
 

@@ -124,12 +124,18 @@ impl View {
                 format!("{} are {state}{}: {names}", counted(rows.len(), "agent"), common_location(&rows))
             }
         };
-        let affected = match rows.iter().map(|row| row.tasks).sum() {
+        let mut affected = match rows.iter().map(|row| row.tasks).sum() {
             0 if self.is_restricted => "No task that you may see is affected".to_owned(),
             0 => "No task is affected".to_owned(),
             tasks => format!("{} may still run there", counted(tasks, "task")),
         };
-        let check = "Check the machine and its agent. `mesarch gone` removes a machine that never returns";
+        let mut check =
+            "Check the machine and its agent. `mesarch gone` removes a machine that never returns".to_owned();
+        let volumes = first_few(rows.iter().flat_map(|row| self.volumes_on(&row.agent.id)));
+        if !volumes.is_empty() {
+            affected += &format!(". The data of {volumes} is there, and its users start nowhere else");
+            check += ". Then copy its volumes from a backup to another agent, and run `mesarch stack volume assign`";
+        }
         let found = match state {
             AgentState::Unreachable => problem(Code::AgentsUnreachable, cause, affected, check),
             AgentState::Disconnected => problem(Code::AgentsDisconnected, cause, affected, check),
@@ -290,7 +296,7 @@ impl View {
                 format!("Stack {name} is not in the restored backup"),
                 "Instances that still run continue, but none is replaced, Traefik and DNS do not list them, and an agent that restarts loses their routes",
                 format!(
-                    "`mesarch stack deploy` with its file adopts them; a detached run just finishes. `mesarch teardown {id}` kills them"
+                    "`mesarch stack deploy` with its file replaces them; a detached run just finishes. `mesarch teardown {id}` kills them"
                 ),
             ),
             Code::FrameworkDisconnected => problem(

@@ -21,7 +21,7 @@ use mesarch_state::{
 };
 use mesarch_types::{
     AgentCapability, AgentId, FrameworkId, LaunchId, Millis, Quantities, Role, TASK_ID_BYTES, TaskState,
-    WallMillis, acl::Permissions,
+    WallMillis, acl::Permissions, data::VolumeId,
 };
 
 use crate::{
@@ -63,6 +63,7 @@ pub struct View {
     totals: OnceLock<Totals>,
     pub(crate) stacks: OnceLock<Vec<StackRow>>,
     pub(crate) problems_of_rows: OnceLock<Vec<Problem>>,
+    pub(crate) volumes_by_agent: OnceLock<BTreeMap<AgentId, Vec<VolumeId>>>,
     consumption: OnceLock<BTreeMap<Role, Quantities>>,
 }
 
@@ -319,6 +320,7 @@ impl View {
             totals: OnceLock::new(),
             stacks: OnceLock::new(),
             problems_of_rows: OnceLock::new(),
+            volumes_by_agent: OnceLock::new(),
             consumption: OnceLock::new(),
         };
         view.add_frameworks(&state);

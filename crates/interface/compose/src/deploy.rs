@@ -53,7 +53,8 @@ pub(crate) fn read<'a>(
         update: Some(update(&deploy.take("update_config"), &extension.take("deadline"))),
         backoff_max_ms: extension.take("backoff_max").duration_ms(),
         shutdown_delay_ms: extension.take("shutdown_delay").duration_ms(),
-        replace_unreachable: extension.take("replace_unreachable").boolean(),
+        replace_after_ms: extension.take("replace_after").duration_or_never_ms(),
+        is_ephemeral: extension.take("ephemeral").is_true(),
         labels: deploy.take("labels").labels(),
         ..restarts(fields.take("restart"), &deploy.take("restart_policy"), extension, is_job)
     };

@@ -244,6 +244,16 @@ impl<'a> Field<'a> {
         self.duration_ms().and_then(|ms| if ms == 0 { self.fail("must be at least 1ms") } else { Some(ms) })
     }
 
+    /// A duration, or [`u64::MAX`] for `never`.
+    pub(crate) fn duration_or_never_ms(&self) -> Option<u64> {
+        let expected =
+            format!("never, or a duration such as 10s or 1m30s, of at most {DURATION_DAYS_MAX} days");
+        self.parse(expected, |text| match text {
+            "never" => Some(u64::MAX),
+            _ => parse_duration_ms(text).filter(|ms| *ms <= DURATION_DAYS_MAX * DAY_MS),
+        })
+    }
+
     pub(crate) fn duration_up_to(&self, days: u64) -> Option<u64> {
         let expected = format!("a duration such as 10s or 1m30s, of at most {days} days");
         self.parse(expected, |text| parse_duration_ms(text).filter(|ms| *ms <= days * DAY_MS))

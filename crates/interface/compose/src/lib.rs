@@ -37,7 +37,7 @@ pub struct ComposeFile {
     pub name: String,
     /// The services, sorted by name.
     pub definition: Definition,
-    /// Remarks about fields that have no effect.
+    /// Remarks about fields that have no effect, or another one than in Compose.
     pub warnings: Vec<Diagnostic>,
     path: PathBuf,
     /// The line of each field, by its path.

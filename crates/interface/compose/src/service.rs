@@ -27,8 +27,8 @@ pub(crate) fn read(mut fields: Mapping, declarations: &Declarations) -> Service 
     command.environment = environment(&mut fields, &extension.take("secret_env"));
     let urls = extension.take("fetch").texts().into_iter();
     command.uris = urls.map(|value| command_info::Uri { value, ..Default::default() }).collect();
-    let labels;
-    (container.volumes, labels) = volumes::read(&mut fields, runtime, declarations);
+    let mounts = volumes::read(&mut fields, runtime, declarations);
+    container.volumes = mounts.volumes;
     let grace_period_ms = fields.take("stop_grace_period").duration_ms().unwrap_or(STOP_GRACE_PERIOD_MS);
     let grace_period = Some(DurationInfo { nanoseconds: grace_period_ms as i64 * 1_000_000 });
     let mut service = deploy::read(&mut fields, &mut deploy, &mut extension);
@@ -45,11 +45,11 @@ pub(crate) fn read(mut fields: Mapping, declarations: &Declarations) -> Service 
             &mut service,
         ),
         kill_policy: Some(KillPolicy { grace_period }),
-        labels,
+        labels: mounts.labels,
         ..TaskInfo::default()
     };
     deploy::read_resources(&mut fields, &deploy.take("resources"), &mut task);
-    Service { task: Some(task), ..service }
+    Service { task: Some(task), external_volumes: mounts.external_volumes, ..service }
 }
 
 /// Files for a single Docker Engine have the labels for Traefik on the container. Those in `deploy.labels` win.

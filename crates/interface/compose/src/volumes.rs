@@ -1,15 +1,17 @@
 //! Volumes, configs and secrets: their declarations at the top level, and their use in a service.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use bytes::Bytes;
 use mesarch_proto::mesos::v1::volume::source::{DockerVolume, Type};
 use mesarch_proto::mesos::v1::volume::{Mode, Source};
-use mesarch_proto::mesos::v1::{Label, Labels, Secret, Volume, secret};
-use mesarch_types::FILE_LABEL_PREFIX;
+use mesarch_proto::mesos::v1::{Label, Labels, Parameter, Parameters, Secret, Volume, secret};
+use mesarch_types::data::{ANONYMOUS_VOLUME_LABEL, is_volume_name};
 use mesarch_types::file_targets;
+use mesarch_types::{FILE_LABEL_PREFIX, TEXT_ID_BYTES_MAX};
 use prost::Message;
 
 use crate::container::{NEEDS_DOCKER, Runtime};
@@ -30,43 +32,64 @@ pub(crate) fn stored_secret(name: String) -> Secret {
     }
 }
 
-/// The declarations at the top level, by section and key.
-pub(crate) struct Declarations(BTreeMap<(&'static str, String), Source>);
+/// The declarations at the top level.
+pub(crate) struct Declarations {
+    stack: String,
+    /// The sources by section and key.
+    sources: BTreeMap<(&'static str, String), Source>,
+    /// The keys of the volumes with `external: true`.
+    external: BTreeSet<String>,
+}
 
 impl Declarations {
     pub(crate) fn read(top: &mut Mapping, stack: &str) -> Self {
-        let mut sources = BTreeMap::new();
+        let mut declarations =
+            Self { stack: stack.to_owned(), sources: BTreeMap::new(), external: BTreeSet::new() };
         for section in ["volumes", "configs", "secrets"] {
             for (key, entry) in top.take(section).entries() {
                 let source = match section {
-                    "volumes" => declared_volume(entry.mapping(), stack, key),
+                    "volumes" => declarations.declare_volume(entry.mapping(), key),
                     "configs" => file_source(declared_config(entry.mapping())),
                     _ => file_source(declared_secret(entry.mapping(), key)),
                 };
-                sources.insert((section, key.to_owned()), source);
+                declarations.sources.insert((section, key.to_owned()), source);
             }
         }
-        Self(sources)
+        declarations
+    }
+
+    fn declare_volume(&mut self, mut fields: Mapping, key: &str) -> Source {
+        let is_external = fields.take("external").is_true();
+        let default = if is_external { key.to_owned() } else { format!("{}_{key}", self.stack) };
+        let name = fields.take("name").text().unwrap_or(default);
+        if !is_volume_name(&name) {
+            fields.field.error(format!(
+                "the name of a volume has at most {TEXT_ID_BYTES_MAX} letters, digits, `-`, `_` and `.`"
+            ));
+        }
+        let driver = fields.take("driver").text().filter(|driver| driver != "local");
+        let options = fields.take("driver_opts");
+        if is_external {
+            options
+                .refuse("an external volume keeps the options with which it was created; remove this field");
+            self.external.insert(key.to_owned());
+        }
+        let parameter =
+            Vec::from_iter(options.labels().into_iter().map(|(key, value)| Parameter { key, value }));
+        let driver_options = (!parameter.is_empty()).then_some(Parameters { parameter });
+        volume_source(DockerVolume { name, driver, driver_options })
     }
 
     fn find(&self, section: &'static str, key: &str, user: &Field) -> Option<Source> {
-        let Some(source) = self.0.get(&(section, key.to_owned())) else {
+        let Some(source) = self.sources.get(&(section, key.to_owned())) else {
             return user.fail(format!("{key:?} is not declared in `{section}` at the top level"));
         };
         user.reader.charge(source.encoded_len()).ok().map(|()| source.clone())
     }
 }
 
-fn declared_volume(mut fields: Mapping, stack: &str, key: &str) -> Source {
-    let default = if fields.take("external").is_true() { key.to_owned() } else { format!("{stack}_{key}") };
-    let name = fields.take("name").text().unwrap_or(default);
-    // Docker would take a name with a slash for a path of the agent.
-    if !name.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_.".contains(letter)) {
-        fields.field.error("the name of a volume has only letters, digits, `-`, `_` and `.`");
-    }
-    let driver = fields.take("driver").text().filter(|driver| driver != "local");
-    let docker_volume = Some(DockerVolume { name, driver, driver_options: None });
-    Source { r#type: Some(Type::DockerVolume.into()), docker_volume, ..Source::default() }
+fn volume_source(volume: DockerVolume) -> Source {
+    Source { r#type: Some(Type::DockerVolume.into()), docker_volume: Some(volume), ..Source::default() }
 }
 
 fn declared_config(mut fields: Mapping) -> Option<Secret> {
@@ -108,6 +131,8 @@ struct Mount {
     volume: Volume,
     /// The value of the label [`FILE_LABEL_PREFIX`].
     permissions: Option<String>,
+    is_anonymous: bool,
+    is_external: bool,
 }
 
 impl Mount {
@@ -115,20 +140,39 @@ impl Mount {
         self.volume.source.as_ref()?.secret.as_ref()
     }
 
+    fn named_volume(&self) -> Option<&DockerVolume> {
+        self.volume.source.as_ref()?.docker_volume.as_ref()
+    }
+
+    fn label(&self) -> Option<Label> {
+        let path = &self.volume.container_path;
+        if self.is_anonymous {
+            return Some(Label { key: ANONYMOUS_VOLUME_LABEL.to_owned(), value: Some(path.clone()) });
+        }
+        Some(Label { key: format!("{FILE_LABEL_PREFIX}{path}"), value: Some(self.permissions.clone()?) })
+    }
+
     fn new(source: Option<Source>, container_path: String, mode: Mode) -> Self {
         Self {
             volume: Volume { mode: mode.into(), container_path, source, ..Volume::default() },
             permissions: None,
+            is_anonymous: false,
+            is_external: false,
         }
     }
 }
 
-/// Returns the volumes of a service, sorted by path, and the labels of its files.
-pub(crate) fn read(
-    fields: &mut Mapping,
-    runtime: Runtime,
-    declarations: &Declarations,
-) -> (Vec<Volume>, Option<Labels>) {
+/// The volumes and files of a service.
+pub(crate) struct Mounts {
+    /// The mounts that have a source, sorted by path.
+    pub(crate) volumes: Vec<Volume>,
+    /// The task labels with the anonymous volumes and the permissions of files.
+    pub(crate) labels: Option<Labels>,
+    /// The names of the volumes that must exist already.
+    pub(crate) external_volumes: Vec<String>,
+}
+
+pub(crate) fn read(fields: &mut Mapping, runtime: Runtime, declarations: &Declarations) -> Mounts {
     let mut mounts = BTreeMap::new();
     for section in ["volumes", "configs", "secrets"] {
         for item in fields.take(section).items() {
@@ -158,15 +202,14 @@ pub(crate) fn read(
             .field
             .error(format!("the files of the service have {bytes} bytes; the limit is {FILES_BYTES_MAX}"));
     }
-    let labels = mounts.iter().map(|(path, mount)| Label {
-        key: format!("{FILE_LABEL_PREFIX}{path}"),
-        value: mount.permissions.clone(),
-    });
-    let labels: Vec<Label> = labels.filter(|label| label.value.is_some()).collect();
-    (
-        mounts.into_values().map(|mount| mount.volume).collect(),
-        (!labels.is_empty()).then_some(Labels { labels }),
-    )
+    let labels = Vec::from_iter(mounts.values().filter_map(Mount::label));
+    let external = mounts.values().filter(|mount| mount.is_external).filter_map(Mount::named_volume);
+    let external = BTreeSet::from_iter(external.map(|volume| volume.name.clone()));
+    Mounts {
+        volumes: mounts.into_values().filter(|mount| !mount.is_anonymous).map(|mount| mount.volume).collect(),
+        labels: (!labels.is_empty()).then_some(Labels { labels }),
+        external_volumes: Vec::from_iter(external),
+    }
 }
 
 /// Reads an item of `configs` or `secrets`.
@@ -201,39 +244,107 @@ fn volume(item: &Field, runtime: Runtime, declarations: &Declarations) -> Option
         let mut fields = item.mapping();
         let is_path = fields.take("type").choice(&[("volume", false), ("bind", true)]);
         let mode = if fields.take("read_only").is_true() { Mode::Ro } else { Mode::Rw };
-        let source = fields.require("source").text();
-        let target = fields.require("target").text();
-        (source?, target?, mode, is_path)
+        let is_anonymous_allowed = is_path != Some(true) && mode == Mode::Rw;
+        let source = if is_anonymous_allowed { fields.take("source") } else { fields.require("source") };
+        (source.text(), fields.require("target").text()?, mode, is_path)
     } else {
-        item.parse(
-            "SOURCE:TARGET or SOURCE:TARGET:ro",
-            |text| match text.split(':').collect::<Vec<_>>()[..] {
-                [source, target] | [source, target, "rw"] => {
-                    Some((source.to_owned(), target.to_owned(), Mode::Rw, None))
-                }
-                [source, target, "ro"] => Some((source.to_owned(), target.to_owned(), Mode::Ro, None)),
-                _ => None,
-            },
-        )?
+        item.parse("TARGET, SOURCE:TARGET or SOURCE:TARGET:ro", |text| {
+            let (source, target, mode) = match text.split(':').collect::<Vec<_>>()[..] {
+                [target] => (None, target, Mode::Rw),
+                [source, target] | [source, target, "rw"] => (Some(source), target, Mode::Rw),
+                [source, target, "ro"] => (Some(source), target, Mode::Ro),
+                _ => return None,
+            };
+            Some((source.map(str::to_owned), target.to_owned(), mode, None))
+        })?
     };
-    if !is_path.unwrap_or(source.starts_with(['/', '.', '~'])) {
-        if runtime != Runtime::Docker {
-            return item.fail(format!("a named volume {NEEDS_DOCKER}; use an absolute path of the agent"));
+    let mut mount = Mount::new(None, target, mode);
+    match source {
+        None => mount.is_anonymous = true,
+        Some(key) if !is_path.unwrap_or(key.starts_with(['/', '.', '~'])) => {
+            mount.volume.source = Some(declarations.find("volumes", &key, item)?);
+            mount.is_external = declarations.external.contains(&key);
         }
-        return Some(Mount::new(Some(declarations.find("volumes", &source, item)?), target, mode));
+        Some(path) if path.starts_with('/') => mount.volume.host_path = Some(path),
+        Some(path) if item.reader.resolve(&path).is_file() => copy_file(item, &path, &mut mount),
+        Some(path) => mount.volume.source = Some(folder_volume(item, &path, mode, &declarations.stack)?),
     }
-    if source.starts_with('/') {
-        let mut mount = Mount::new(None, target, mode);
-        mount.volume.host_path = Some(source);
-        return Some(mount);
+    let named = mount.named_volume();
+    if runtime == Runtime::Command && (mount.is_anonymous || named.is_some()) {
+        return item.fail("a volume needs `image`; use an absolute path of the agent");
     }
-    let path = item.reader.resolve(&source);
-    let Some(metadata) = path.metadata().ok().filter(|metadata| metadata.is_file()) else {
-        return item.fail(format!("{source:?} is not a file, and only files are copied to the agents; use a named volume, or an absolute path of the agent"));
-    };
-    if mode == Mode::Rw {
+    let has_driver = named.is_some_and(|volume| volume.driver.is_some() || volume.driver_options.is_some());
+    if runtime == Runtime::Runc && has_driver {
+        return item.fail(format!("a volume with `driver` or `driver_opts` {NEEDS_DOCKER}"));
+    }
+    Some(mount)
+}
+
+/// Mounts a read-only copy of a file whose path is relative to the Compose file.
+fn copy_file(item: &Field, source: &str, mount: &mut Mount) {
+    if mount.volume.mode() == Mode::Rw {
         item.warn(format!("the instances get a read-only copy of {source}; add :ro"));
     }
-    let permissions = (metadata.permissions().mode() & 0o100 != 0).then(|| "::555".to_owned());
-    Some(Mount { permissions, ..Mount::new(Some(file_source(read_file(item, &path))), target, Mode::Ro) })
+    let path = item.reader.resolve(source);
+    let is_executable = path.metadata().is_ok_and(|metadata| metadata.permissions().mode() & 0o100 != 0);
+    mount.permissions = is_executable.then(|| "::555".to_owned());
+    mount.volume.source = Some(file_source(read_file(item, &path)));
+    mount.volume.set_mode(Mode::Ro);
+}
+
+/// Replaces a relative folder, which Compose would create, by a named volume. The volume starts empty, so the folder must be empty too.
+fn folder_volume(item: &Field, source: &str, mode: Mode, stack: &str) -> Option<Source> {
+    if source.starts_with('~') {
+        return item.fail(format!("{source:?} is in a home folder; write its absolute path on the agent"));
+    }
+    if mode == Mode::Ro {
+        return item.fail(format!(
+            "{source:?} is not a file, and only files are copied to the agents; \
+             name each file, put them into the image, or use a named volume that another service fills"
+        ));
+    }
+    let parts = normalized(source);
+    let path = item.reader.resolve(".").join(parts.join("/"));
+    let is_missing = path.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound);
+    if !is_missing && !path.read_dir().is_ok_and(|mut entries| entries.next().is_none()) {
+        return item.fail(format!(
+            "{source:?} is not an empty folder, and only files are copied to the agents; put programs into the image, \
+             or put data on one agent and write its absolute path, so that the service runs there"
+        ));
+    }
+    let name = folder_volume_name(stack, &parts);
+    if !is_volume_name(&name) {
+        return item
+            .fail(format!("\"{source:.80}\" is too long for the name of a volume; use a named volume"));
+    }
+    item.warn(format!(
+        "{source} becomes the named volume {name} on an agent; `mesarch stack volume list` shows it"
+    ));
+    Some(volume_source(DockerVolume { name, driver: None, driver_options: None }))
+}
+
+/// The parts of a relative path, without `.`, and with `..` only at the beginning.
+fn normalized(path: &str) -> Vec<&str> {
+    let mut parts = Vec::new();
+    for part in path.split('/').filter(|part| !matches!(*part, "" | ".")) {
+        if part == ".." && parts.last().is_some_and(|last| *last != "..") {
+            parts.pop();
+        } else {
+            parts.push(part);
+        }
+    }
+    parts
+}
+
+/// Names the volume of `./db/data` as `STACK_.db.data`. Existing data is found by this name, so the form must never change.
+///
+/// The first dot separates it from the declared volume `db.data`. Any other dot of the path, and each byte that a name cannot have,
+/// becomes two dots and two hexadecimal digits. Different paths therefore have different names.
+fn folder_volume_name(stack: &str, parts: &[&str]) -> String {
+    let escape = |byte: u8| match byte {
+        b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' => char::from(byte).to_string(),
+        _ => format!("..{byte:02x}"),
+    };
+    let parts: Vec<String> = parts.iter().map(|part| part.bytes().map(escape).collect()).collect();
+    format!("{stack}_.{}", parts.join("."))
 }

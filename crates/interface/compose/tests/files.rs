@@ -3,13 +3,14 @@
 #![allow(clippy::unwrap_used)]
 
 use mesarch_compose::ComposeFile;
-use mesarch_proto::mesos::v1::TaskInfo;
+use mesarch_proto::mesos::v1::{TaskInfo, volume::source::DockerVolume};
+use mesarch_types::data::ANONYMOUS_VOLUME_LABEL;
 
-/// Reads `c.yml` in a folder with further files. The errors have no folder.
+/// Reads `c.yml` in a folder with further files, and with the empty folder `empty`. The errors have no folder.
 fn read_with(text: &str, files: &[(&str, &str)]) -> Result<ComposeFile, Vec<String>> {
     let temporary = tempfile::tempdir().unwrap();
     let folder = temporary.path().join("My_Shop");
-    std::fs::create_dir(&folder).unwrap();
+    std::fs::create_dir_all(folder.join("empty")).unwrap();
     for (name, text) in files.iter().chain(&[("c.yml", text)]) {
         std::fs::write(folder.join(name), text).unwrap();
     }
@@ -193,6 +194,8 @@ fn invalid_fields_of_containers_are_refused() {
         x-mesarch: { schedule: x, start_within: 8d } => 7 days
         x-mesarch: { schedule: x }, restart: always => a job ends
         x-mesarch: { runtime: runc }, user: u => runtime docker
+        x-mesarch: { replace_after: false } => never, or a duration
+        x-mesarch: { replace_after: 367d } => 366 days
         restart: often => expected no
         depends_on: [b] => no service "b"
         depends_on: [a] => a -> a
@@ -207,9 +210,18 @@ fn invalid_fields_of_containers_are_refused() {
         cpus: 1, deploy: { resources: { limits: { cpus: 2 } } } => conflicts
         cpus: 1, deploy: { resources: { reservations: { cpus: 2 } } } => above the limit
         deploy: { resources: { reservations: { devices: [{ count: 1 }] } } } => [gpu]
-        volumes: [/data] => SOURCE:TARGET
+        volumes: ['v:/a:b'] => SOURCE:TARGET
+        volumes: [data] => absolute
+        volumes: [/c, 'v:/c'] => used twice
+        volumes: [{ type: bind, target: /w }] => source: this field is required
+        volumes: [{ target: /w, read_only: true }] => source: this field is required
+        volumes: ['./absent:/w:ro'] => is not a file
+        volumes: ['./empty:/w:ro'] => is not a file
+        volumes: ['~/data:/w'] => home folder
+        volumes: ['./absent/..:/w'] => is not an empty folder
+        volumes: ['./c.yml/x:/x'] => is not an empty folder
         volumes: ['w:/w'] => not declared
-        volumes: ['.:/w'] => is not a file
+        volumes: ['.:/w'] => is not an empty folder
         volumes: ['v:w'] => absolute
         volumes: ['v:/../w'] => without `..`
         volumes: ['v:/c'], configs: [c] => used twice
@@ -229,6 +241,8 @@ fn plain_commands_refuse_the_fields_of_containers() {
         "build: .",
         "pull_policy: always",
         "volumes: ['v:v']",
+        "volumes: [/data]",
+        "volumes: ['./data:data']",
         "x-mesarch: { runtime: runc }",
         "configs: [{ source: c, target: /c }]",
     ] {
@@ -245,6 +259,7 @@ fn invalid_files_are_refused() {
         services: 1 => already in line 1
         x-mesarch: { role: a b } => name of a role
         volumes: { v: { name: /etc } } => name of a volume
+        volumes: { v: { external: true, driver_opts: { type: nfs } } } => keeps the options
         configs: { c: {} } => `file` or `content`
         secrets: { s: {} } => `external: true`
         secrets: { s: { file: . } } => not a regular file
@@ -289,6 +304,7 @@ fn sizes_are_bounded() {
         (service("image: i, env_file: doubling"), "16 MiB"),
         (service(&format!("image: &i {large}, user: *i ")), "limit is 1048576"),
         (service("image: i, volumes: ['./large:/f']"), "limit is 131072"),
+        (service(&format!("image: i, volumes: ['.{}:/d']", "/folder".repeat(40))), "too long"),
         (service(&format!("image: i, ports: [{}]", "1,".repeat(65))), "limit is 64"),
         (placement("constraints", "node.hostname != a,", 33), "limit is 32"),
         (placement("preferences", "spread: node.labels.a,", 9), "limit is 8"),
@@ -351,4 +367,82 @@ fn a_service_has_published_ports_links_and_labels_for_traefik() {
     assert_eq!(format!("{:?}", service.labels), r#"{"traefik.a": "1", "traefik.b": "4"}"#);
     let parameters = service.task.take().unwrap().container.unwrap().docker.unwrap().parameters;
     assert_eq!(Vec::from_iter(parameters.iter().map(|parameter| &parameter.value)), ["own=3"]);
+}
+
+fn named_volumes(task: &TaskInfo) -> Vec<&DockerVolume> {
+    let volumes = task.container.iter().flat_map(|container| &container.volumes);
+    volumes.filter_map(|volume| volume.source.as_ref()?.docker_volume.as_ref()).collect()
+}
+
+#[test]
+fn anonymous_volumes_become_labels() {
+    for runtime in ["docker", "runc"] {
+        let volumes = "[/b, { type: volume, target: /a }, { target: /c }]";
+        let task = task(&format!("image: i, volumes: {volumes}, x-mesarch: {{ runtime: {runtime} }}"), &[]);
+        let labels = task.labels.unwrap().labels;
+        assert!(labels.iter().all(|label| label.key == ANONYMOUS_VOLUME_LABEL), "{labels:?}");
+        assert_eq!(Vec::from_iter(labels.iter().map(|label| label.value())), ["/a", "/b", "/c"]);
+        assert!(task.container.unwrap().volumes.is_empty());
+    }
+}
+
+#[test]
+fn a_missing_or_empty_folder_becomes_a_named_volume() {
+    let table = "
+        ./data => my-shop_.data
+        ./data/ => my-shop_.data
+        ./x/.././/data => my-shop_.data
+        ./empty => my-shop_.empty
+        ./db_1-a => my-shop_.db_1-a
+        ./a/b => my-shop_.a.b
+        ./a.b => my-shop_.a..2eb
+        ./a b => my-shop_.a..20b
+        ../data => my-shop_...2e..2e.data";
+    for (source, name) in rows(table) {
+        let file = read_with(&service(&format!("image: i, volumes: ['{source}:/d']")), &[]).unwrap();
+        assert_eq!(named_volumes(file.definition.services[0].task.as_ref().unwrap())[0].name, name);
+        let [warning] = &file.warnings[..] else { panic!("{file:?}") };
+        assert!(
+            warning.to_string().contains(&format!("{source} becomes the named volume {name} ")),
+            "{warning}"
+        );
+    }
+}
+
+#[test]
+fn driver_options_are_passed_on_and_need_docker() {
+    let file = |runtime: &str, volume: &str| {
+        let fields = format!("image: i, volumes: ['v:/v'], x-mesarch: {{ runtime: {runtime} }}");
+        format!("services: {{ a: {{ {fields} }} }}\nvolumes: {{ v: {{ {volume} }} }}")
+    };
+    let nfs = "driver_opts: { type: nfs, o: 'addr=nas,rw', device: ':/export' }";
+    let task = read_with(&file("docker", nfs), &[]).unwrap().definition.services.remove(0).task.unwrap();
+    let options = &named_volumes(&task)[0].driver_options.as_ref().unwrap().parameter;
+    let options = Vec::from_iter(options.iter().map(|option| format!("{}={}", option.key, option.value)));
+    assert_eq!(options, ["device=:/export", "o=addr=nas,rw", "type=nfs"]);
+    read_with(&file("runc", "driver: local"), &[]).unwrap();
+    for volume in [nfs, "driver: plugin"] {
+        assert_refused(&file("runc", volume), &[], "runtime docker");
+    }
+}
+
+#[test]
+fn a_service_lists_the_external_volumes_that_it_mounts() {
+    let text = "services: { a: { image: i, volumes: ['own:/a', 'x:/b', 'x:/c', 'y:/d:ro'] } }\n\
+        volumes: { own: {}, x: { external: true }, y: { external: true, name: old }, unused: { external: true } }";
+    assert_eq!(read_with(text, &[]).unwrap().definition.services[0].external_volumes, ["old", "x"]);
+}
+
+#[test]
+fn ephemeral_and_replace_after_are_read() {
+    for (fields, is_ephemeral, replace_after_ms) in [
+        ("", false, None),
+        ("ephemeral: true, replace_after: 0s", true, Some(0)),
+        ("replace_after: 1m30s", false, Some(90_000)),
+        ("replace_after: never", false, Some(u64::MAX)),
+    ] {
+        let file = read_with(&service(&format!("image: i, x-mesarch: {{ {fields} }}")), &[]).unwrap();
+        let service = &file.definition.services[0];
+        assert_eq!((service.is_ephemeral, service.replace_after_ms), (is_ephemeral, replace_after_ms));
+    }
 }

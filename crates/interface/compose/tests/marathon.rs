@@ -61,7 +61,7 @@ services:
         reservations:
           cpus: 1.0
     x-mesarch:
-      replace_unreachable: false
+      replace_after: never
       secret_env:
         PASSWORD: shop/db
   front-web:
@@ -146,6 +146,8 @@ fn fields_are_converted() {
         "backoffSeconds": 5, "maxLaunchDelaySeconds": 90, "taskKillGracePeriodSeconds": 7 => delay: 5s stop_grace_period: 7s x-mesarch: backoff_max: 90s
         "uris": ["http://h/a"], "fetch": [{"uri": "http://h/a"}, {"uri": "http://h/b"}] => fetch: - http://h/a - http://h/b
         "gpus": 2, "resourceLimits": {"cpus": 2, "mem": "unlimited"} => limits: cpus: 2.0 reservations: cpus: 1.0 devices: - capabilities: - gpu count: 2 memory: 128M
+        "unreachableStrategy": {"inactiveAfterSeconds": 300, "expungeAfterSeconds": 600} => replace_after: 300s
+        "container": {"type": "MESOS", IMAGE, "volumes": [{"containerPath": "d", "persistent": {"size": 1}}]} => - a-d:/mnt/mesos/sandbox/d
         "user": "www", "role": "web" => x-mesarch: role: web user: www
         "container": {IMAGE, "volumes": [{"containerPath": "/c", "hostPath": "/h", "mode": "RO"}]} => - /h:/c:ro
         "container": {IMAGE, "volumes": [{"containerPath": "/c", "external": {"name": "v", "options": {"dvdi/driver": "d"}}}]} => name: v driver: d external: true
@@ -224,7 +226,7 @@ fn losses_are_named() {
         "constraints": [["rack", "LIKE", "r[1-3]"]] => /a: constraints[0]: dropped
         "labels": {"traefik.frontend.rule": "x"} => /a: labels.traefik.frontend.rule: dropped
         "dependencies": ["/b"] => /a: dependencies[0]: dropped: /b is not in the input
-        "unreachableStrategy": {"inactiveAfterSeconds": 300} => /a: unreachableStrategy: dropped
+        "container": {"volumes": [{"containerPath": "d", "persistent": {"size": 1}}]} => named volumes need an image
         "instances": 1001 => edit the result before you deploy it: line 10: services.a.deploy.replicas
     "#;
     for (fields, expected) in rows(table) {

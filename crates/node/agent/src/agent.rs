@@ -182,7 +182,7 @@ pub enum RunError {
     ShutDown(Arc<str>),
     /// Same as [`RunError::ShutDown`], and the masters never accept this agent again.
     #[error(
-        "the masters shut this agent down: {0}. To have this machine join as a new agent, empty its work directory and give it a new \
+        "the masters shut this agent down: {0}. To have this machine join as a new agent, choose another work directory and give it a new \
          token"
     )]
     Gone(Arc<str>),
@@ -313,12 +313,14 @@ impl Agent {
         let forwarder_settings = forwarder_settings(&self.options, &self.identity, self.checkpoint.nonce());
         let table = watch::Sender::default();
         let faults = watch::Sender::default();
+        let live_tasks = watch::Sender::default();
         let supervisor = Supervisor {
             work_dir: work_dir.clone(),
             program: self.program.path.clone(),
             settings: forwarder_settings.clone(),
             identity: own_keys.clone(),
             table: table.subscribe(),
+            live_tasks: live_tasks.subscribe(),
             faults,
         };
         let routes =
@@ -418,6 +420,7 @@ impl Agent {
             has_cleaned: false,
             retirement: Default::default(),
             limits_due: Default::default(),
+            live_tasks,
             gpus,
             launch_failures: 0,
             progress,
@@ -516,6 +519,7 @@ fn settings(options: &Options, program: &ExecutorProgram) -> Settings {
         docker_socket: absolute(&options.docker_socket),
         docker_config: options.docker_config.as_deref().map(absolute),
         docker_registry: options.docker_registry.clone(),
+        shared_paths: options.shared_paths.clone(),
         fetch_cache_bytes_max: options.fetch_cache_mb.saturating_mul(1 << 20),
         downloads: DownloadSettings {
             stall_timeout: Duration::from_millis(options.fetcher_stall_timeout_ms),

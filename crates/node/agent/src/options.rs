@@ -118,6 +118,10 @@ pub struct Options {
     /// Those on this machine are always among them
     #[arg(long = "insecure-registry", value_delimiter = ',', value_name = "HOST[:PORT]")]
     pub insecure_registries: Vec<String>,
+    /// Directory that several agents mount from the same network file system. Services with a host path below it can run on each
+    /// of these agents. Can be repeated
+    #[arg(long = "shared-path", value_name = "DIR")]
+    pub shared_paths: Vec<PathBuf>,
     /// Size of the cache for files that tasks fetch, for each user, in MB or with a unit; 0 turns it off
     #[arg(long = "fetcher-cache-size", default_value_t = 2048, value_parser = mesos_flags::megabytes, value_name = "SIZE")]
     pub fetch_cache_mb: u64,
@@ -214,6 +218,9 @@ pub enum InvalidOptions {
     /// The work directory is relative, so it would depend on the current directory.
     #[error("work-dir: {0} is not an absolute path")]
     RelativeWorkDir(PathBuf),
+    /// Host paths of services are absolute, and are compared as text.
+    #[error("shared-path: {0} is not an absolute path without `..`")]
+    SharedPath(PathBuf),
     /// Images can come from a registry or from a directory.
     #[error(
         "docker-registry: {0:?} is neither a URL, such as https://registry.example.com, nor an existing directory with an absolute path"
@@ -280,6 +287,10 @@ impl Options {
         }
         if !self.work_dir.is_absolute() {
             return Err(InvalidOptions::RelativeWorkDir(self.work_dir.clone()));
+        }
+        let is_plain = |path: &Path| path.is_absolute() && path.iter().all(|part| part != "..");
+        if let Some(path) = self.shared_paths.iter().find(|path| !is_plain(path)) {
+            return Err(InvalidOptions::SharedPath(path.clone()));
         }
         let can_run =
             |path: &Path| path.is_absolute() && path.is_file() && access(path, Access::EXEC_OK).is_ok();
@@ -455,6 +466,7 @@ mod tests {
         check(|it| it.masters.push("host:0".into()), "masters");
         check(|it| it.listen = "0.0.0.0:5051".parse().unwrap(), "listen");
         check(|it| it.work_dir = "relative".into(), "work-dir");
+        check(|it| it.shared_paths.push("nfs".into()), "shared-path");
         check(|it| it.docker_registry = Some("images".into()), "docker-registry");
         check(|it| it.insecure_registries.push("http://host".into()), "insecure-registry");
         check(|it| it.resources = Some("cpus".into()), "resources: ");

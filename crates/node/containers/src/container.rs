@@ -87,6 +87,8 @@ pub struct Running {
     pub details: Option<Bytes>,
     /// The digest under which a registry has the image, such as `sha256:…`.
     pub image_digest: Option<String>,
+    /// The container paths of the anonymous volumes.
+    pub anonymous_volumes: Vec<String>,
 }
 
 /// Exit status of a task's program, and its memory use if that exceeded the limit.

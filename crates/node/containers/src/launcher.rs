@@ -48,6 +48,7 @@ use tokio::{
 use crate::{
     Settings,
     cgroup::{CGROUP, Cgroup, begin_fetching},
+    data::directory::VolumeInit,
     downloads::{DOWNLOADS, DownloadSettings},
     environment::{RUN_FILE, RUN_STARTER, Variables},
     fetch_cache::FetchCache,
@@ -94,6 +95,9 @@ pub struct Program {
     /// Number of layers of the container's file system. They are the links `0`, `1`, … in the directory, the uppermost first,
     /// and the file system appears at `root`. 0 means that there is none.
     pub(crate) layers: usize,
+    /// Volumes that get the files of the image if they are empty.
+    #[serde(default)]
+    pub(crate) volume_inits: Vec<VolumeInit>,
     /// Volumes of the container. Only this program and its children see them.
     #[serde(default)]
     pub(crate) mounts: Vec<Mount>,
@@ -148,6 +152,7 @@ impl Program {
             cache: None,
             input: ProgramInput::default(),
             layers: 0,
+            volume_inits: Vec::new(),
             mounts: Vec::new(),
             beside: None,
             limits: Vec::new(),
@@ -315,6 +320,12 @@ fn prepare(starter: &mut UnixStream) -> io::Result<(String, Command)> {
     if program.layers > 0 {
         mount_layers(program.layers)
             .map_err(|error| about(&"cannot mount the file system of the container", &error))?;
+    }
+    for volume in &program.volume_inits {
+        let failed = |error: io::Error| {
+            about(&format!("cannot fill the volume at {} from the image", volume.target), &error)
+        };
+        volume.run(Path::new("root")).map_err(failed)?;
     }
     mount_all(&program.mounts, &program.directory)?;
     if let Some(process) = &program.beside {

@@ -9,7 +9,8 @@
 //!
 //! # Invariants
 //!
-//! - Only `runtime.rs` names the runtimes. No other code asks which one a task uses.
+//! - Only `runtime.rs` names the runtimes. No other code asks which one a task uses. [`data`] knows only where named volumes are.
+//! - No container starts on missing data, see [`data`].
 //! - Nothing that a framework chooses has an effect on a process with the agent's privileges, see [`launcher`].
 //! - A signal interrupts the download of files and images, and every wait for a Docker Engine during a start.
 
@@ -30,6 +31,7 @@ mod validation;
 mod volumes;
 
 pub mod cgroup;
+pub mod data;
 pub mod downloads;
 pub mod environment;
 pub mod files;

@@ -30,7 +30,7 @@ pub(crate) trait Runtime: Sync {
     /// Reason why `info`, the container of `task` or of its executor, cannot run, if any. The text names the field.
     fn refusal(&self, task: &TaskInfo, info: &ContainerInfo, used: ContainerUse) -> Option<String>;
 
-    /// See [`Container::start`]. The runtime calls [`Container::fetch`] before the program starts.
+    /// See [`Container::start`]. The runtime calls [`Container::fetch`] and [`crate::data::prepare`] before the program starts.
     async fn start(&self, container: Arc<Container>, signals: Signals) -> io::Result<Started>;
 
     /// See [`Container::exec`].

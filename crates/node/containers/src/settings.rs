@@ -24,6 +24,8 @@ pub struct Settings {
     pub docker_config: Option<PathBuf>,
     /// Source of the images that run without Docker. `None` means that the name of each image contains its registry.
     pub docker_registry: Option<String>,
+    /// Directories that several agents mount from the same network file system.
+    pub shared_paths: Vec<PathBuf>,
     /// Settings for the download of files and images.
     pub downloads: DownloadSettings,
     /// Maximum size of each user's cache for fetched files, in bytes. 0 disables the cache.

@@ -11,7 +11,7 @@ use mesarch_proto::mesos::v1::{
     network_info::{IpAddress, Protocol},
     task_status::Reason,
 };
-use mesarch_types::IMAGE_DIGEST_LABEL;
+use mesarch_types::{IMAGE_DIGEST_LABEL, data::ANONYMOUS_VOLUMES_LABEL};
 use rustix::process::Signal;
 use tokio::{sync::mpsc, task::JoinSet, time::Instant};
 
@@ -20,6 +20,9 @@ use crate::{
     limitation::Limitation,
     task_info::{kill_grace, millis},
 };
+
+/// Maximum length of the label with the paths of anonymous volumes, in bytes. The rest is cut off.
+const ANONYMOUS_VOLUMES_BYTES_MAX: usize = 512;
 
 /// A task that was launched and has not ended.
 #[derive(Debug)]
@@ -192,13 +195,22 @@ impl Task {
         TaskStatus { reason, limitation, ..self.status(state, Some(message)) }
     }
 
+    /// The labels with the facts that only the image tells.
+    fn labels(&self) -> Option<Labels> {
+        let mut paths = self.running.anonymous_volumes.join(", ");
+        paths.truncate(paths.floor_char_boundary(ANONYMOUS_VOLUMES_BYTES_MAX));
+        let paths = Some(paths).filter(|paths| !paths.is_empty());
+        let values =
+            [(IMAGE_DIGEST_LABEL, self.running.image_digest.clone()), (ANONYMOUS_VOLUMES_LABEL, paths)];
+        let present = values.into_iter().filter(|(_, value)| value.is_some());
+        let labels: Vec<Label> = present.map(|(key, value)| Label { key: key.to_owned(), value }).collect();
+        (!labels.is_empty()).then_some(Labels { labels })
+    }
+
     /// Creates an update.
     pub(super) fn status(&self, state: TaskState, message: Option<String>) -> TaskStatus {
         let is_running = state == TaskState::TaskRunning;
-        let Running { pid, addresses, details, image_digest } = &self.running;
-        let digest = image_digest
-            .clone()
-            .map(|digest| Label { key: IMAGE_DIGEST_LABEL.to_owned(), value: Some(digest) });
+        let Running { pid, addresses, details, .. } = &self.running;
         let address = |ip: &IpAddr| {
             let protocol = if ip.is_ipv6() { Protocol::IPv6 } else { Protocol::IPv4 };
             IpAddress { protocol: Some(protocol as i32), ip_address: Some(ip.to_string()) }
@@ -220,7 +232,7 @@ impl Task {
             message,
             uuid: Some(Bytes::copy_from_slice(uuid::Uuid::new_v4().as_bytes())),
             container_status: container,
-            labels: digest.map(|digest| Labels { labels: vec![digest] }),
+            labels: self.labels(),
             data: details.clone().filter(|_| is_running),
             // In the last updates, only a failed health check that has ended the task counts.
             healthy: self.healthy.filter(|_| is_running || self.sickness.is_some()),

@@ -105,7 +105,7 @@ pub struct Options {
     #[arg(long = "heartbeat", default_value = format_exact(Timing::default().heartbeat.as_millis() as u64, UnitStyle::Mesos), value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
     pub heartbeat_ms: u64,
     /// Minimum delay between the end of the leader's lease and an election. Slow networks and disks extend all timeouts
-    /// of elections by themselves
+    /// of elections by themselves. Until a master has known a leader, it uses the default
     #[arg(long = "election-min", default_value = format_exact(Timing::default().election_min.as_millis() as u64, UnitStyle::Mesos), value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
     pub election_min_ms: u64,
     /// Maximum delay between the end of the leader's lease and an election; also the time after the leader's heartbeat for

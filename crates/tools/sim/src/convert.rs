@@ -18,7 +18,9 @@ use mesarch_state::{
 };
 use mesarch_types::{
     AgentCapabilities, Disk, ExecutorId, FrameworkId, Millis, Resource, Resources, Role, Source, TaskId,
-    TaskKey, parse_resources,
+    TaskKey,
+    data::{LOCAL_LABEL, SHARED_LABEL, VolumeId},
+    parse_resources,
 };
 use prost::Message;
 
@@ -52,13 +54,25 @@ pub(crate) fn volume(id: &str, disk: &str) -> Resources {
 pub(crate) struct Program {
     pub(crate) command: String,
     pub(crate) has_check: bool,
+    /// True for a container. The only image has a VOLUME.
+    pub(crate) has_image: bool,
+    /// The volume that the labels name. No service has several.
+    pub(crate) volume: Option<VolumeId>,
 }
 
 impl Program {
     /// Returns `None` for the task of a simulated scheduler.
     pub(crate) fn of(info: &Bytes) -> Option<Self> {
         let task = instance_task(info)?;
-        Some(Self { command: task.command?.value?, has_check: task.health_check.is_some() })
+        let mut labels = task.labels.iter().flat_map(|labels| &labels.labels);
+        let label = labels.find(|label| [LOCAL_LABEL, SHARED_LABEL].contains(&label.key.as_str()));
+        let volume = label.map(|label| VolumeId::from(label.value()));
+        Some(Self {
+            command: task.command?.value?,
+            has_check: task.health_check.is_some(),
+            has_image: task.container.is_some_and(|container| container.docker.is_some()),
+            volume,
+        })
     }
 }
 

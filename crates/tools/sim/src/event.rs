@@ -2,6 +2,7 @@
 
 use mesarch_agent_core::{MasterMessage, Run, ToMaster};
 use mesarch_leader_core::ProposalId;
+use mesarch_services_core::Survey;
 use mesarch_state::{Command, command::OutboxPosition};
 use mesarch_types::{
     AgentId, Epoch, FencingToken, FrameworkId, OfferId, OperationId, StreamId, TaskId, TaskState, UpdateUuid,
@@ -63,6 +64,8 @@ pub(crate) enum Event {
     UseStacks,
     /// The scheduler of a stack decides.
     Decide { stack: &'static str },
+    /// The leader has the agents' answers about the volumes of a stack.
+    Surveyed { term: u64, stack: &'static str, survey: Survey },
 }
 
 /// The component that waits for the result of a proposal.

@@ -6,6 +6,7 @@ use mesarch_agent_core::{Agent, Config, Input, Now, Output, Record, Run};
 use mesarch_types::{Millis, Resource, Resources, WallMillis};
 
 use crate::{
+    data::FileSystem,
     event::{Act, ConnId, Event},
     process::Process,
     world::World,
@@ -23,8 +24,10 @@ pub(crate) struct Host {
     pub(crate) dies_next: bool,
     /// The machine cannot connect before this time.
     pub(crate) away_until: Millis,
-    /// The volumes on the machine's disk.
+    /// The persistent volumes of frameworks on the machine's disk.
     pub(crate) volumes: BTreeSet<String>,
+    /// The local data of stacks.
+    pub(crate) data: FileSystem,
 }
 
 impl Host {

@@ -1,8 +1,10 @@
 //! The invariants of the simulation, one file each. The first violation ends the run.
 
 mod accepted_known;
+mod data_kept;
 mod executors_charged;
 mod liveness;
+mod places_kept;
 mod replicas_agree;
 mod resources_stored;
 mod runs_once;
@@ -13,7 +15,7 @@ mod updates_in_order;
 
 use mesarch_agent_core::Record;
 use mesarch_state::{Applied, Command, Outcome, State, outcome::LaunchResult};
-use mesarch_types::{FrameworkId, TaskId, TaskState, UpdateUuid};
+use mesarch_types::{CommandStamp, FrameworkId, TaskId, TaskState, UpdateUuid};
 
 pub(crate) use executors_charged::check as check_executors;
 pub(crate) use liveness::check as check_liveness;
@@ -57,6 +59,8 @@ impl Violation {
 pub(crate) struct Watch {
     pub(crate) accepted: accepted_known::Accepted,
     pub(crate) stacks: stack_rules::StackRules,
+    pub(crate) data: data_kept::Writes,
+    places: places_kept::Places,
     runs: runs_once::Runs,
     ends: terminal_final::Ends,
     updates: updates_in_order::Updates,
@@ -71,6 +75,22 @@ impl Watch {
         }
         let ends = self.ends.check(&applied.changes);
         self.note(ends);
+    }
+
+    /// Checks the invariants of stacks. `state` is the state after the command.
+    pub(crate) fn check_stacks(
+        &mut self,
+        state: &State,
+        at: CommandStamp,
+        command: &Command,
+        outcome: &Outcome,
+    ) {
+        let rules = self.stacks.applied(state, at, command, outcome);
+        self.note(rules);
+        self.data.applied(state, command, outcome);
+        self.places.applied(state, at, command, outcome);
+        let places = self.places.check(state, &self.stacks.replicas);
+        self.note(places);
     }
 
     pub(crate) fn check_state(&mut self, state: &State, command: &Command) {

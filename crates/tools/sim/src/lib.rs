@@ -24,6 +24,7 @@
 mod chaos;
 mod comparison;
 mod convert;
+mod data;
 mod event;
 mod handover;
 mod host;

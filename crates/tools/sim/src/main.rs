@@ -63,6 +63,15 @@ struct Arguments {
     /// Print the full trace of failed seeds, or of the seed given with --seed, instead of its last lines.
     #[arg(long)]
     trace: bool,
+    /// Inject a known bug, to test that an invariant detects it.
+    #[cfg(feature = "faults")]
+    #[arg(long = "fault", value_name = "NAME", value_parser = fault)]
+    faults: Vec<mesarch_fault_injection::Fault>,
+}
+
+#[cfg(feature = "faults")]
+fn fault(name: &str) -> Result<mesarch_fault_injection::Fault, String> {
+    mesarch_fault_injection::Fault::named(name).ok_or_else(|| "unknown fault".to_owned())
 }
 
 fn agents(text: &str) -> Result<usize, String> {
@@ -98,6 +107,8 @@ const REPORT_EVERY: Duration = Duration::from_secs(10);
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
+    #[cfg(feature = "faults")]
+    arguments.faults.iter().copied().for_each(mesarch_fault_injection::switch_on);
     let seeds = arguments.seeds();
     let began = Instant::now();
     let mut played = 0_u64;

@@ -175,8 +175,9 @@ impl World {
         self.master.log.push((at, command.clone()));
         let applied = self.master.state.apply(at, command.clone());
         self.watch.applied(&command, &applied);
-        let rules = self.watch.stacks.applied(&self.master.state, at, &command, &applied.outcome);
-        self.watch.note(rules);
+        if self.options.stacks {
+            self.watch.check_stacks(&self.master.state, at, &command, &applied.outcome);
+        }
         if !self.options.quick || self.master.log.len().is_multiple_of(QUICK_CHECK_EVERY) {
             self.watch.check_state(&self.master.state, &command);
         }

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use mesarch_agent_core::{ExecutorEvent, ExecutorUpdate, Input, Resume, Run, StartExecutor};
-use mesarch_proto::mesos::v1::TaskStatus;
-use mesarch_types::{TaskId, TaskState, UpdateUuid};
+use mesarch_proto::mesos::v1::{Label, Labels, TaskStatus};
+use mesarch_types::{TaskId, TaskState, UpdateUuid, data::ANONYMOUS_VOLUMES_LABEL};
 use prost::Message;
 
 use crate::{
     convert::{self, Program},
     event::{Act, Event},
-    stacks::{BROKEN, JOB},
+    stacks::{BROKEN, DATA_PATH, JOB},
     world::World,
 };
 
@@ -24,6 +24,16 @@ pub(crate) struct Process {
     /// Tasks without any acknowledged update.
     fresh: BTreeSet<TaskId>,
     unacknowledged: Vec<ExecutorUpdate>,
+    /// The program of its only task, if that is an instance of a stack.
+    program: Option<Program>,
+}
+
+impl Process {
+    /// The instance of a stack, from its start to its end.
+    pub(crate) fn running_instance(&self) -> Option<(&TaskId, &Program)> {
+        let (task, _) = self.tasks.iter().find(|(_, state)| !state.is_terminal())?;
+        Some((task, self.program.as_ref()?))
+    }
 }
 
 impl World {
@@ -34,6 +44,7 @@ impl World {
             tasks: BTreeMap::new(),
             fresh: BTreeSet::new(),
             unacknowledged: Vec::new(),
+            program: None,
         };
         self.hosts[agent].processes.insert(start.run.clone(), process);
         self.act(agent, &start.run, 5, 300, Act::Subscribe);
@@ -87,7 +98,14 @@ impl World {
             return;
         }
         *now = state;
-        let status = TaskStatus { healthy, ..TaskStatus::default() }.encode_to_vec().into();
+        let has_image = process.program.as_ref().is_some_and(|program| program.has_image);
+        let labels = (has_image && state == TaskState::Running).then(|| Labels {
+            labels: vec![Label {
+                key: ANONYMOUS_VOLUMES_LABEL.to_owned(),
+                value: Some(DATA_PATH.to_owned()),
+            }],
+        });
+        let status = TaskStatus { healthy, labels, ..TaskStatus::default() }.encode_to_vec().into();
         let update = ExecutorUpdate { task, uuid: UpdateUuid(uuid), state, status };
         process.unacknowledged.push(update.clone());
         if process.subscribed {
@@ -105,7 +123,13 @@ impl World {
                 infos.iter().for_each(|info| self.launched(agent, run, info));
             }
             ExecutorEvent::Kill(task, _) => {
-                self.act(agent, run, 1, 100, Act::Advance(task, TaskState::Killed))
+                // A successor that does not wait must meet its predecessor.
+                let within = match &process.program {
+                    Some(program) if program.command == JOB => 10_000,
+                    Some(_) if self.rng.chance(25) => 3000,
+                    _ => 100,
+                };
+                self.act(agent, run, 1, within, Act::Advance(task, TaskState::Killed));
             }
             ExecutorEvent::Acknowledged(task, uuid) => {
                 process.unacknowledged.retain(|update| update.uuid != uuid);
@@ -128,6 +152,7 @@ impl World {
         };
         process.tasks.insert(task.clone(), TaskState::Staging);
         process.fresh.insert(task.clone());
+        process.program = Program::of(info);
         self.act(agent, run, 1, 50, Act::Advance(task.clone(), TaskState::Running));
         if let Some(program) = Program::of(info) {
             return self.run_program(agent, run, task, &program);
@@ -140,12 +165,13 @@ impl World {
     fn run_program(&mut self, agent: usize, run: &Run, task: TaskId, program: &Program) {
         let once = self.watch.stacks.started(&task, program);
         self.watch.note(once);
+        self.use_data(agent, &task, program.volume.as_ref());
         if program.has_check {
             self.act(agent, run, 50, 500, Act::Check(task.clone(), true));
         }
         let (within, act) = match program.command.as_str() {
             BROKEN => (900, Act::Advance(task, TaskState::Failed)),
-            JOB => (if self.calm { 1000 } else { 90_000 }, Act::Advance(task, TaskState::Finished)),
+            JOB => (if self.calm { 1000 } else { 120_000 }, Act::Advance(task, TaskState::Finished)),
             _ if self.calm || self.rng.chance(80) => return,
             _ if program.has_check && self.rng.chance(50) => (15_000, Act::Check(task, false)),
             _ => (15_000, Act::Advance(task, TaskState::Failed)),

@@ -5,16 +5,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mesarch_mesos_api::convert::{ResourceForm, resources_to_v1};
 use mesarch_proto::{mesos::v1, stack as pb};
-use mesarch_services_core::{compile, decide, framework_spec};
+use mesarch_services_core::{Inputs, Survey, compile, decide, framework_spec, locate};
 use mesarch_state::{
     Change, Command,
-    command::{ChangeStack, StackChange},
+    command::{ChangeStack, StackChange, StepStack},
     model::stack::{Pause, Revision},
 };
-use mesarch_types::{Millis, Role};
+use mesarch_types::{Millis, Role, data::VolumeId};
 
 use crate::{
+    convert,
+    data::SHARED_PATH,
     event::{Event, Proposer},
     world::World,
 };
@@ -29,6 +32,21 @@ pub(crate) const BROKEN: &str = "broken";
 pub(crate) const MONITOR: Millis = Millis(1000);
 /// Time after the faults at which the user replaces a version that has failed, in ms.
 const REPAIR_AFTER_MS: u64 = 30_000;
+/// The least time between two questions about a volume.
+const SURVEY_INTERVAL: Millis = Millis::from_secs(5);
+/// The container path of all data.
+pub(crate) const DATA_PATH: &str = "/data";
+
+/// The place to which a service writes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Data {
+    NamedVolume,
+    HostPath,
+    /// A VOLUME of the image. The masters learn of it from the first TASK_RUNNING.
+    ImageVolume,
+    /// A host path on the network file system.
+    SharedPath,
+}
 
 /// The settings of a service that no deploy changes.
 pub(crate) struct Policy {
@@ -36,7 +54,8 @@ pub(crate) struct Policy {
     pub(crate) parallelism: u32,
     pub(crate) stop_first: bool,
     pub(crate) is_global: bool,
-    pub(crate) has_volume: bool,
+    pub(crate) data: Option<Data>,
+    replicas_max: u64,
     has_check: bool,
 }
 
@@ -45,14 +64,18 @@ const PLAIN: Policy = Policy {
     parallelism: 1,
     stop_first: false,
     is_global: false,
-    has_volume: false,
+    data: None,
+    replicas_max: 1,
     has_check: false,
 };
-pub(crate) static SERVICES: [Policy; 5] = [
-    Policy { name: "web", has_check: true, ..PLAIN },
-    Policy { name: "api", parallelism: 2, ..PLAIN },
-    Policy { name: "queue", stop_first: true, ..PLAIN },
-    Policy { name: "db", has_volume: true, ..PLAIN },
+pub(crate) static SERVICES: [Policy; 8] = [
+    Policy { name: "web", replicas_max: 3, has_check: true, ..PLAIN },
+    Policy { name: "api", replicas_max: 4, parallelism: 2, ..PLAIN },
+    Policy { name: "queue", replicas_max: 2, stop_first: true, ..PLAIN },
+    Policy { name: "db", replicas_max: 2, data: Some(Data::NamedVolume), ..PLAIN },
+    Policy { name: "files", data: Some(Data::HostPath), ..PLAIN },
+    Policy { name: "search", data: Some(Data::ImageVolume), ..PLAIN },
+    Policy { name: "mail", data: Some(Data::SharedPath), ..PLAIN },
     Policy { name: "logs", is_global: true, ..PLAIN },
 ];
 
@@ -62,6 +85,8 @@ pub(crate) struct StackLoop {
     /// The time of each stack's next decision. Events for other times are outdated.
     wakes: BTreeMap<&'static str, Millis>,
     in_flight: BTreeSet<&'static str>,
+    /// The time from which the agents may be asked for a volume again.
+    next_surveys: BTreeMap<VolumeId, Millis>,
 }
 
 fn task(command: &str) -> v1::TaskInfo {
@@ -69,19 +94,39 @@ fn task(command: &str) -> v1::TaskInfo {
     v1::TaskInfo { command: Some(command), ..Default::default() }
 }
 
+impl Data {
+    fn container(self) -> v1::ContainerInfo {
+        let mut container = v1::ContainerInfo::default();
+        let mut volume = v1::Volume {
+            mode: v1::volume::Mode::Rw.into(),
+            container_path: DATA_PATH.to_owned(),
+            ..Default::default()
+        };
+        match self {
+            Self::NamedVolume => {
+                let source = volume.source.get_or_insert_default();
+                source.r#type = Some(v1::volume::source::Type::DockerVolume.into());
+                source.docker_volume.get_or_insert_default().name = "data".to_owned();
+            }
+            Self::HostPath => volume.host_path = Some("/srv/files".to_owned()),
+            Self::SharedPath => volume.host_path = Some(format!("{SHARED_PATH}/mail")),
+            Self::ImageVolume => container.docker.get_or_insert_default().image = "search:1".to_owned(),
+        }
+        container.volumes.extend((self != Self::ImageVolume).then_some(volume));
+        container
+    }
+}
+
 impl Policy {
-    fn service(&self, command: &str, replicas: u32) -> pb::Service {
+    fn service(&self, command: &str, replicas: u32, resources: &str) -> pb::Service {
         let check =
             v1::HealthCheck { r#type: Some(v1::health_check::Type::Command.into()), ..Default::default() };
-        let mut volume = v1::Volume::default();
-        volume.source.get_or_insert_default().docker_volume.get_or_insert_default().name = "data".to_owned();
-        let container =
-            self.has_volume.then(|| v1::ContainerInfo { volumes: vec![volume], ..Default::default() });
         pb::Service {
             name: self.name.to_owned(),
             task: Some(v1::TaskInfo {
                 health_check: self.has_check.then_some(check),
-                container,
+                container: self.data.map(Data::container),
+                resources: resources_to_v1(&convert::resources(resources), ResourceForm::New),
                 ..task(command)
             }),
             is_global: self.is_global,
@@ -118,7 +163,13 @@ impl World {
             return self.at(repair_at, Event::UseStacks);
         }
         if self.master.state.stack(JOB).is_none() {
-            let job = Some(pb::Job { schedule: "* * * * *".to_owned(), ..Default::default() });
+            let overlap =
+                if self.rng.chance(50) { pb::job::Overlap::Replace } else { pb::job::Overlap::Skip };
+            let job = Some(pb::Job {
+                schedule: "* * * * *".to_owned(),
+                overlap: overlap.into(),
+                ..Default::default()
+            });
             let job = pb::Service { name: JOB.to_owned(), task: Some(task(JOB)), job, ..Default::default() };
             self.change_stack(JOB, StackChange::Deploy(revision(&[job])));
         }
@@ -133,16 +184,20 @@ impl World {
             35..50 => self.deploy(BROKEN),
             50..55 => self.change_stack(SHOP, StackChange::Pause(Pause::User)),
             _ => {
-                let service = SERVICES[self.rng.index(SERVICES.len())].name.to_owned();
-                let replicas = self.rng.between(0, 5) as u32;
-                self.change_stack(SHOP, StackChange::Scale(service, replicas));
+                let policy = &SERVICES[self.rng.index(SERVICES.len())];
+                let replicas = self.rng.between(0, policy.replicas_max + 1) as u32;
+                self.change_stack(SHOP, StackChange::Scale(policy.name.to_owned(), replicas));
             }
         }
     }
 
     fn deploy(&mut self, command: &str) {
-        let services =
-            SERVICES.each_ref().map(|policy| policy.service(command, self.rng.between(1, 4) as u32));
+        let services = SERVICES.each_ref().map(|policy| {
+            let replicas = self.rng.between(1, policy.replicas_max + 1) as u32;
+            // Places must grow and shrink.
+            let resources = if self.rng.chance(75) { "cpus:0.1" } else { "cpus:0.2" };
+            policy.service(command, replicas, resources)
+        });
         self.change_stack(SHOP, StackChange::Deploy(revision(&services)));
     }
 
@@ -198,18 +253,57 @@ impl World {
     }
 
     pub(crate) fn decide(&mut self, name: &'static str) {
-        let StackLoop { wakes, in_flight } = &mut self.master.stack_loop;
+        let StackLoop { wakes, in_flight, .. } = &mut self.master.stack_loop;
         if self.master.leader.is_none() || wakes.get(name) != Some(&self.now) {
             return;
         }
         wakes.remove(name);
         let Some(stack) = self.master.state.stack(name).filter(|_| !in_flight.contains(name)) else { return };
-        let mut decision = decide(&self.master.state, stack, &BTreeSet::new(), self.now, self.wall());
+        let full = BTreeSet::new();
+        let inputs = Inputs { now: self.now, wall: self.wall(), full: &full, last_shortage: None };
+        let mut decision = decide(&self.master.state, stack, inputs);
+        self.ask_agents(name, &decision.questions);
         if let Some(step) = decision.step.take() {
-            self.master.stack_loop.in_flight.insert(name);
-            self.propose(Proposer::Stack(name), Command::StepStack(step));
+            self.propose_step(name, step);
         } else if let Some(at) = decision.wake() {
             self.wake_stack(name, at);
+        }
+    }
+
+    fn propose_step(&mut self, stack: &'static str, step: StepStack) {
+        self.master.stack_loop.in_flight.insert(stack);
+        self.propose(Proposer::Stack(stack), Command::StepStack(step));
+    }
+
+    /// Asks for the volumes whose interval is over, and wakes the stack for the next repetition.
+    fn ask_agents(&mut self, stack: &'static str, questions: &BTreeSet<VolumeId>) {
+        let mut due = BTreeSet::new();
+        for volume in questions {
+            let next = self.master.stack_loop.next_surveys.entry(volume.clone()).or_default();
+            if *next <= self.now {
+                *next = self.now.saturating_add(SURVEY_INTERVAL);
+                due.insert(volume.clone());
+            }
+            let next = *next;
+            self.wake_stack(stack, next);
+        }
+        if !due.is_empty() {
+            let survey = self.survey(&due);
+            let within = if survey.silent.is_empty() { 100 } else { 3000 };
+            self.soon(2, within, Event::Surveyed { term: self.master.term, stack, survey });
+        }
+    }
+
+    pub(crate) fn surveyed(&mut self, term: u64, name: &'static str, survey: Survey) {
+        if self.master.leader.is_none() || term != self.master.term {
+            return;
+        }
+        if self.master.stack_loop.in_flight.contains(name) {
+            return self.soon(1, 20, Event::Surveyed { term, stack: name, survey });
+        }
+        let state = &self.master.state;
+        if let Some(step) = state.stack(name).and_then(|stack| locate(state, stack, &survey)) {
+            self.propose_step(name, step);
         }
     }
 }

@@ -8,6 +8,7 @@ use mesarch_types::{Millis, WallMillis};
 
 use crate::{
     comparison,
+    data::FileSystem,
     event::Event,
     handover,
     host::Host,
@@ -129,6 +130,8 @@ pub(crate) struct World {
     pub(crate) queue: BTreeMap<(Millis, u64), Event>,
     pub(crate) master: Master,
     pub(crate) hosts: Vec<Host>,
+    /// The network file system that all machines mount.
+    pub(crate) shared_data: FileSystem,
     pub(crate) schedulers: Vec<Scheduler>,
     pub(crate) watch: Watch,
     /// True in the phase without faults.
@@ -171,6 +174,7 @@ impl World {
             queue: BTreeMap::new(),
             master: Master::default(),
             hosts: (0..options.agents).map(|_| Host::default()).collect(),
+            shared_data: FileSystem::new(),
             schedulers: (0..options.schedulers).map(|_| Scheduler::wanting(4)).collect(),
             watch: Watch::default(),
             calm: false,
@@ -309,6 +313,7 @@ impl World {
             Event::Operate => self.operate(),
             Event::UseStacks => self.use_stacks(),
             Event::Decide { stack } => self.decide(stack),
+            Event::Surveyed { term, stack, survey } => self.surveyed(term, stack, survey),
         }
     }
 

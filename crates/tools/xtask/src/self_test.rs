@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use crate::steps::{cargo, root, say};
 
 /// Target folder for the program with the known bugs. It is separate, so that no other build can be confused with it.
-const TARGET: &str = "target/faults";
+pub(crate) const TARGET: &str = "target/faults";
 /// Default duration of a run, in seconds.
 const SECONDS: u64 = 15;
 /// Duration of a run in which the masters compare their states, in seconds.

@@ -74,6 +74,13 @@ pub(crate) fn sim(options: &[String]) -> Result<ExitCode> {
     finish(cargo)
 }
 
+/// Tests that the simulator detects known bugs.
+pub(crate) fn sim_with_faults() -> Result<ExitCode> {
+    let mut cargo = cargo(&["test", "--release", "--package", "mesarch-sim", "--features", "faults"])?;
+    cargo.args(["--test", "faults", "--target-dir", crate::self_test::TARGET]);
+    finish(cargo)
+}
+
 /// Runs masters in a simulated network.
 ///
 /// The feature `turmoil` changes the crates, so they are built in a separate target folder.

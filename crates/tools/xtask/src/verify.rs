@@ -15,7 +15,7 @@ use crate::{nextest, packages};
 const FUZZ_SECONDS: &str = "15";
 /// Duration of all tests with random input in the part `fuzz`, in minutes.
 const FUZZ_MINUTES_FULL: u64 = 20;
-/// Number of new seeds for the simulator.
+/// Number of new seeds for the simulator, once with stacks and once without.
 const SIM_SEEDS: &str = "10000";
 /// Number of new seeds for masters in a simulated network.
 const TURMOIL_SEEDS: u64 = 100;
@@ -35,7 +35,7 @@ pub(crate) enum Part {
     Scenarios,
     /// The long tests of single crates, such as further fixed seeds of the simulator
     Crates,
-    /// The simulator with new seeds
+    /// The simulator with new seeds, and with known bugs that it must detect
     Simulator,
     /// Masters with real Raft and gRPC in a simulated network, with new seeds
     Turmoil,
@@ -161,7 +161,11 @@ fn run_part(run: &mut Run, part: Part, seed: u64) -> Result<()> {
         }
         Part::Simulator => {
             let options = ["--quick", "--operators", "--seeds", SIM_SEEDS, "--first", &seed.to_string()];
-            run.step("simulator with new seeds", || steps::sim(&options.map(str::to_owned)))?;
+            let mut options = options.map(str::to_owned).to_vec();
+            run.step("simulator with new seeds", || steps::sim(&options))?;
+            options.push("--stacks".to_owned());
+            run.step("simulator with stacks and new seeds", || steps::sim(&options))?;
+            run.step("simulator with known bugs", steps::sim_with_faults)?;
         }
         Part::Turmoil => {
             run.step("turmoil", || steps::turmoil(seed, TURMOIL_SEEDS))?;
@@ -182,7 +186,7 @@ fn run_part(run: &mut Run, part: Part, seed: u64) -> Result<()> {
 }
 
 fn lint_features_and_docs(run: &mut Run) -> Result<()> {
-    let faults = ["--package=mesarch", "--features=faults"];
+    let faults = ["--package=mesarch", "--package=mesarch-sim", "--features=faults"];
     let turmoil = ["--package=mesarch-consensus", "--features=turmoil", "--lib", "--test=turmoil"];
     for (name, selection) in [("lints with faults", &faults[..]), ("lints with turmoil", &turmoil[..])] {
         run.cargo(name, &[&["clippy"], selection, &["--", "--deny=warnings"]].concat())?;

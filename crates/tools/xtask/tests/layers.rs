@@ -24,7 +24,7 @@ const TABLE: &[(&str, &[&str])] = &[
     ("mesos-api", &["types", "proto"]),
     ("http-server", &["types", "proto", "security", "telemetry", "mesos-api"]),
     ("libprocess", &["proto", "security", "mesos-api"]),
-    ("services-core", &["types", "proto", "routes", "state", "mesos-api"]),
+    ("services-core", &["fault-injection", "types", "proto", "routes", "state", "mesos-api"]),
     ("render", &["types", "proto", "state", "mesos-api"]),
     ("cluster-view", &["types", "proto", "allocator", "state", "mesos-api", "services-core"]),
     ("web-ui", &["types", "proto", "allocator", "state", "mesos-api", "cluster-view"]),
@@ -88,6 +88,7 @@ const TABLE: &[(&str, &[&str])] = &[
     (
         "sim",
         &[
+            "fault-injection",
             "types",
             "proto",
             "allocator",

@@ -1,27 +1,38 @@
 //! Chooses the agents of new instances.
 //!
-//! The scheduler sees all agents, but like any framework it may use only what the allocator offers. It therefore picks the best
-//! agent first, and asks for offers of only that host. One restart thus costs one offer, and not one of every agent. If the offer
-//! does not come in time, any suitable one is taken.
+//! An instance that fits into the place of its slot starts there without an offer. For anything more, the scheduler may use only what
+//! the allocator offers, like any framework. But it sees all agents, so it picks the best one first, and asks for offers of only that
+//! host. If the offer does not come in time, any suitable one is taken.
 
-mod agents;
-mod cluster;
+mod explain;
+pub(crate) mod filter;
+mod score;
+mod supply;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use mesarch_state::{
-    command::InstanceLaunch,
+    command::{InstanceLaunch, PlaceChange, StepStack},
     model::{
         Agent,
-        stack::{ServiceSpec, Slot, SlotId, WaitReason},
+        stack::{Location, Place, ServiceSpec, StopReason, VolumeUse, WaitReason},
     },
 };
-use mesarch_types::{AgentId, AttributeValue, Millis, TaskState};
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+use mesarch_types::{AgentId, Millis, Resources};
 
-pub(crate) use cluster::{Cluster, Release, Room};
+pub use explain::explain;
+pub(crate) use explain::explain_wait;
+use score::Spread;
+pub(crate) use supply::Supply;
+use supply::{Allocation, Held, find_port};
 
-use crate::{reconciler::Reconciler, task};
+use crate::{
+    budget::{Orders, Request},
+    context::ServiceView,
+    data,
+    decision::ACTIONS_MAX,
+    task,
+};
 
 /// Maximum number of launches in one step.
 const LAUNCHES_MAX: usize = 100;
@@ -32,225 +43,266 @@ const BEST_AGENT_WAIT: Millis = Millis::from_secs(2);
 /// Upper estimate of what a task counts in its team's share besides its template, in bytes.
 const TASK_OVERHEAD_BYTES: usize = 16 * 1024;
 
-/// A slot that should get an instance of a revision now.
-pub(crate) struct Opening<'a> {
-    pub(crate) id: SlotId,
-    pub(crate) slot: &'a Slot,
-    pub(crate) revision: u32,
+/// The agent for a request.
+struct Choice<'a> {
+    agent: &'a Agent,
+    /// `None` while the slot waits for an offer.
+    allocation: Option<Allocation>,
 }
 
-/// The numbers of a service's instances, including those that this step has placed.
-struct Spread<'a> {
-    attributes: &'a [String],
-    by_value: BTreeMap<(&'a str, Option<&'a AttributeValue>), u32>,
-    by_agent: BTreeMap<&'a AgentId, u32>,
+/// The results of a service's earlier requests in this decision.
+struct Chosen<'a> {
+    spread: Spread<'a>,
+    /// The number of instances that each agent gets besides those that it has a place for.
+    added: BTreeMap<&'a AgentId, usize>,
+    /// The eligible agents of slots without data, by revision.
+    eligible: BTreeMap<u32, Result<Vec<&'a Agent>, WaitReason>>,
 }
 
-impl<'a> Spread<'a> {
-    fn values(
-        &self,
-        agent: &'a Agent,
-    ) -> impl Iterator<Item = (&'a str, Option<&'a AttributeValue>)> + use<'a> {
-        let value = move |name: &str| {
-            agent.spec.attributes.iter().find(|attribute| *attribute.name == *name).map(|found| &found.value)
+/// Carries out the requests of a service, or records why that is not possible yet.
+pub(crate) fn place<'a>(
+    view: &ServiceView<'a>,
+    orders: &mut Orders<'a>,
+    supply: &mut Supply<'a>,
+    step: &mut StepStack,
+) {
+    let room = ACTIONS_MAX.saturating_sub(step.places.len());
+    step.places.extend(orders.places.drain(..).take(room));
+    let mut requests = std::mem::take(&mut orders.requests);
+    if requests.is_empty() {
+        return;
+    }
+    requests.sort_by_key(|request| request.target.slot.place.is_none());
+    let mut chosen =
+        Chosen { spread: Spread::new(view, &requests), added: BTreeMap::new(), eligible: BTreeMap::new() };
+    let mut resolving = revisions_resolving_image(view);
+    // A reason that holds for all further slots of a revision that have neither a place nor an agent of their own.
+    let mut blocked = BTreeMap::new();
+    let mut choices = 0;
+    for request in requests {
+        let target = request.target;
+        let is_like_others = target.slot.place.is_none()
+            && target.slot.agent.is_none()
+            && !view.keeps_anonymous_volumes(target);
+        let result = match blocked.get(&target.revision).filter(|_| is_like_others) {
+            Some(reason) => Err(*reason),
+            None if resolving.contains(&target.revision) => Err(WaitReason::Digest),
+            None if choices >= CHOICES_MAX => Err(WaitReason::OtherSlots),
+            None => choose(view, request, &mut chosen, supply, step.launches.len() < LAUNCHES_MAX),
         };
-        self.attributes.iter().map(move |name| (name.as_str(), value(name)))
-    }
-
-    fn add(&mut self, agent: &'a Agent) {
-        self.values(agent).for_each(|value| *self.by_value.entry(value).or_default() += 1);
-        *self.by_agent.entry(&agent.id).or_default() += 1;
-    }
-
-    /// The numbers of instances that share each attribute with an agent, and of those on it.
-    fn crowding(&self, agent: &'a Agent) -> (Vec<u32>, u32) {
-        let by_value = self.values(agent).map(|value| self.by_value.get(&value).copied().unwrap_or_default());
-        (by_value.collect(), self.by_agent.get(&agent.id).copied().unwrap_or_default())
-    }
-}
-
-impl<'a> Reconciler<'a, '_> {
-    /// Launches an instance in each opening, or records why that is not possible yet.
-    pub(crate) fn place(&mut self, mut openings: Vec<Opening<'a>>) {
-        if openings.is_empty() {
-            return;
-        }
-        let mut spread = Spread {
-            attributes: &self.spec.placement.spread,
-            by_value: BTreeMap::new(),
-            by_agent: BTreeMap::new(),
-        };
-        let replaced: BTreeSet<_> = openings.iter().map(|opening| opening.id).collect();
-        let staying = self
-            .reachable()
-            .filter(|(_, instance)| instance.retirement.is_none() && !replaced.contains(&instance.slot));
-        staying
-            .filter_map(|(_, instance)| self.context.state.agent(&instance.agent))
-            .for_each(|agent| spread.add(agent));
-
-        openings.sort_by_key(|opening| {
-            (!self.context.cluster.has_claim(self.name, opening.id), opening.slot.claim.is_none())
-        });
-        // A reason that holds for all further slots of a revision.
-        let mut blocked = self.revisions_resolving_image();
-        let mut choices = 0;
-        for opening in openings {
-            let limit = (choices >= CHOICES_MAX).then_some(WaitReason::OtherSlots);
-            if let Some(reason) = blocked.get(&opening.revision).copied().or(limit) {
-                self.wait(opening.id, reason);
+        let Choice { agent, allocation } = match result {
+            Ok(choice) => choice,
+            Err(reason) => {
+                blocked.extend(is_like_others.then_some((target.revision, reason)));
+                orders.waits.insert(target.id, reason);
                 continue;
             }
-            let claim = self.context.cluster.unclaim(self.name, opening.id);
-            match self.place_one(&opening, &spread) {
-                Ok(agent) => {
-                    spread.add(agent);
-                    choices += 1;
-                    // A slot whose offer is overdue must not keep the others from resolving the image.
-                    let is_first =
-                        self.lacks_digest(self.spec_in(opening.revision)) && !self.is_stuck(&opening);
-                    blocked.extend(is_first.then_some((opening.revision, WaitReason::Digest)));
-                }
-                Err(reason) => {
-                    self.wait(opening.id, reason);
-                    // Each slot with room of its own may be able to start although this one is not.
-                    if let Some(room) = claim {
-                        self.context.cluster.claim(self.name, opening.id, room);
-                        choices += 1;
-                    } else if !self.spec.is_global {
-                        blocked.insert(opening.revision, reason);
-                    }
-                }
+        };
+        choices += 1;
+        note(view, request, agent, &mut chosen, supply);
+        // A slot whose offer is overdue must not keep the others from resolving the image.
+        let is_stuck = view.spec.is_global && allocation.is_none() && takes_any_offer(view, request);
+        resolving.extend((lacks_digest(view, target.spec) && !is_stuck).then_some(target.revision));
+        match (allocation, request.predecessor) {
+            (None, _) => drop(orders.waits.insert(target.id, WaitReason::Offer)),
+            (Some(allocation), None) => {
+                step.launches.push(launch(view, request, agent, allocation, step.launches.len()))
+            }
+            (Some(allocation), Some(predecessor)) => {
+                let resources =
+                    held(view, request, agent, false).resources.saturating_add(&allocation.lacking);
+                let place = Place {
+                    agent: agent.id.clone(),
+                    resources: resources.allocated_to(&view.context.stack.role),
+                };
+                let service = view.name.to_owned();
+                step.places.push(PlaceChange {
+                    service,
+                    slot: target.id,
+                    place: Some(place),
+                    successor: Some(target.revision),
+                });
+                orders.actions.push(predecessor.action());
             }
         }
     }
+}
 
-    /// Returns true if a removed service still writes to a volume. This service may be the same one under a new name.
-    fn is_removed_service_writing(&self, spec: &ServiceSpec) -> bool {
-        let stack = self.context.stack;
-        stack.services.iter().filter(|(name, _)| stack.is_removing_service(name)).any(|(name, removed)| {
-            // Host paths are not compared, so any instance that will end soon counts.
-            let ends_soon = removed.instances.values().any(|instance| instance.is_reachable);
-            stack.current_spec(name).is_some_and(|old| {
-                (old.template.writes_outside && ends_soon)
-                    || !old.template.volumes.is_disjoint(&spec.template.volumes)
-            })
-        })
+/// Lets the further choices of this decision see that a slot goes to an agent.
+fn note<'a>(
+    view: &ServiceView<'a>,
+    request: Request<'a>,
+    agent: &'a Agent,
+    chosen: &mut Chosen<'a>,
+    supply: &mut Supply<'a>,
+) {
+    let target = request.target;
+    chosen.spread.add(agent);
+    let positions = view.slots_on(&agent.id).iter().filter(|slot| **slot == target.id).count();
+    let staying = view
+        .members(target.id)
+        .filter(|member| request.predecessor.is_none() && member.instance.agent == agent.id);
+    *chosen.added.entry(&agent.id).or_default() += usize::from(positions == staying.count());
+    let own = view.context.stack.mounted_volumes(target.spec).filter(|(_, usage)| *usage == VolumeUse::Own);
+    if !target.spec.is_global {
+        supply.planned.extend(own.map(|(id, _)| (id, Location::Planned(agent.id.clone()))));
     }
+}
 
-    fn lacks_digest(&self, spec: &ServiceSpec) -> bool {
-        !self.context.stack.digests.contains_key(&spec.template.image_key) && spec.template.image().is_some()
+/// Chooses the agent for a request, and takes or asks for its resources.
+fn choose<'a>(
+    view: &ServiceView<'a>,
+    request: Request<'a>,
+    chosen: &mut Chosen<'a>,
+    supply: &mut Supply<'a>,
+    may_launch: bool,
+) -> Result<Choice<'a>, WaitReason> {
+    let target = request.target;
+    let template = &target.spec.template;
+    if data::has_other_writer(view, target) {
+        return Err(WaitReason::Predecessor);
     }
-
-    /// The revisions whose first instance is about to report the digest of its image.
-    fn revisions_resolving_image(&self) -> BTreeMap<u32, WaitReason> {
-        let (state, stack) = (self.context.state, self.context.stack);
-        let starting = self.reachable().filter(|(id, instance)| {
-            let has_run = state
-                .task(&stack.framework, id)
-                .is_some_and(|task| task.statuses.iter().any(|status| status.state == TaskState::Running));
-            !has_run
-                && instance.retirement.is_none()
-                && state.agent(&instance.agent).is_some_and(Agent::is_present)
+    let mut agents = candidates(view, request, chosen, supply)?;
+    supply.free_task_bytes = supply
+        .free_task_bytes
+        .checked_sub(template.task.len() + TASK_OVERHEAD_BYTES)
+        .ok_or(WaitReason::TeamShare)?;
+    let takes_any = takes_any_offer(view, request);
+    let mut search = |moves: bool| {
+        let is_avoided = |agent: &Agent| is_own(view, request, agent) == moves;
+        score::rank(view, target.slot, &chosen.spread, &mut agents, is_avoided, |agent| {
+            supply.has_offer(agent)
         });
-        let revisions = starting
-            .filter_map(|(_, instance)| instance.revision)
-            .filter(|revision| self.lacks_digest(self.spec_in(*revision)));
-        revisions.map(|revision| (revision, WaitReason::Digest)).collect()
-    }
-
-    /// Returns true if the slot has waited long enough for its best agent.
-    fn takes_any_offer(&mut self, slot: &Slot) -> bool {
-        matches!(slot.wait, Some((WaitReason::Offer, since)) if self.context.is_due(since.saturating_add(BEST_AGENT_WAIT)))
-    }
-
-    fn is_stuck(&mut self, opening: &Opening<'_>) -> bool {
-        let last = self.context.step.launches.last();
-        let is_launched = last.is_some_and(|launch| launch.service == self.name && launch.slot == opening.id);
-        self.spec.is_global && !is_launched && self.takes_any_offer(opening.slot)
-    }
-
-    /// Launches an instance, or asks for an offer. Returns the chosen agent.
-    fn place_one(&mut self, opening: &Opening<'a>, spread: &Spread<'a>) -> Result<&'a Agent, WaitReason> {
-        let spec = self.spec_in(opening.revision);
-        let (template, name) = (&spec.template, self.name);
-        if template.writes_outside && self.is_removed_service_writing(spec) {
-            return Err(WaitReason::Predecessor);
+        let mut nearest = WaitReason::Resources;
+        for agent in &agents {
+            match supply.fit(agent, template, &held(view, request, agent, moves)) {
+                Ok(allocation) => return Ok((*agent, allocation.lacking, moves)),
+                Err(reason) => nearest = nearest.max(reason),
+            }
         }
-        let mut agents = self.spare_agents(opening.slot, spec)?;
-        if !self.context.cluster.reserve_task_bytes(template.task.len() + TASK_OVERHEAD_BYTES) {
-            return Err(WaitReason::TeamShare);
-        }
-        self.rank(&mut agents, opening.slot, spread);
-        let (takes_any, may_launch) =
-            (self.takes_any_offer(opening.slot), self.context.step.launches.len() < LAUNCHES_MAX);
-        let staying = agents.partition_point(|agent| !self.is_going_down(agent));
-        let cluster = &mut self.context.cluster;
-        // The stack asks for offers even if nothing is free, so that it gets its share of what becomes free.
-        let room = cluster
-            .first_room(&agents, template, &Release::default())
-            .inspect_err(|_| cluster.ask(name, opening.id, template, &agents, false))?;
-        if opening.slot.claim.is_none() && spec.job.is_none() && cluster.takes_kept_quota(&room) {
-            return Err(WaitReason::QuotaKept);
-        }
-        let best = room.agent;
-        // Machines that go down soon are only the last resort.
-        if agents[..staying].iter().any(|agent| agent.id == best.id) {
-            agents.truncate(staying);
-        }
-        let acceptable = if takes_any { &agents[..] } else { std::slice::from_ref(&best) };
-        let offered = acceptable
-            .iter()
-            .filter(|_| may_launch)
-            .find_map(|agent| Some((*agent, cluster.take_offered(agent, template)?)));
-        let Some((agent, allocation)) = offered else {
-            cluster.ask(name, opening.id, template, acceptable, true);
-            cluster.expect(room);
-            self.occupy(best, spec);
-            self.wait(opening.id, WaitReason::Offer);
-            return Ok(best);
-        };
-        self.occupy(agent, spec);
-        let mut launch = InstanceLaunch {
-            service: name.to_owned(),
-            slot: opening.id,
-            revision: opening.revision,
-            agent: agent.id.clone(),
-            resources: allocation.resources.allocated_to(&self.context.stack.role),
-            ports: allocation.ports,
-            overlay: Default::default(),
-        };
-        launch.overlay = task::overlay(self.context, spec, &launch).into();
-        self.context.step.launches.push(launch);
-        Ok(agent)
+        Err(nearest)
+    };
+    let moves = score::should_move(target.slot) && !takes_any;
+    let found = if moves { search(true).or_else(|_| search(false)) } else { search(false) };
+    // The stack asks for offers even if nothing is free, so that it gets its share of what becomes free.
+    let (best, lacking, moves) = found.inspect_err(|_| {
+        let own = agents.iter().map(|agent| held(view, request, agent, false).resources.quantities());
+        let size = own
+            .fold(template.resources.clone(), |size, own| size.min(&template.resources.saturating_sub(&own)));
+        supply.ask(view.name, target, size, &agents, false)
+    })?;
+    // Machines that go down soon are only the last resort.
+    agents.retain(|agent| {
+        agent.id == best.id
+            || takes_any && (filter::is_going_down(view, best) || !filter::is_going_down(view, agent))
+    });
+    let mut acceptable = agents.iter().filter(|_| may_launch);
+    if let Some((agent, allocation)) = acceptable
+        .find_map(|agent| Some((*agent, supply.take(agent, template, &held(view, request, agent, moves))?)))
+    {
+        return Ok(Choice { agent, allocation: Some(allocation) });
     }
+    if !lacking.is_empty() {
+        supply.ask(view.name, target, lacking.scalars_only().quantities(), &agents, true);
+        supply.expect(best, lacking);
+    }
+    Ok(Choice { agent: best, allocation: None })
+}
 
-    /// Sorts agents, the best first. One failure only breaks ties, because nothing restores the spread later.
-    fn rank(&self, agents: &mut [&'a Agent], slot: &Slot, spread: &Spread<'a>) {
-        let failed_on = slot.last_end.as_ref().filter(|_| slot.failures > 0).map(|end| &end.agent);
-        // Different services prefer different agents, so that they do not wait for the same offer.
-        let seed = xxh3_64_with_seed(self.name.as_bytes(), xxh3_64(self.context.stack.name.as_bytes()));
-        // Agents that cannot run the service are the emptiest ones, so every second retry may go anywhere.
-        let ignores_spread = slot.failures > 0 && slot.failures.is_multiple_of(2);
-        agents.sort_by_cached_key(|agent| {
-            let has_failed = failed_on == Some(&agent.id);
-            let shuffled = ignores_spread
-                .then(|| xxh3_64_with_seed(agent.id.as_str().as_bytes(), seed ^ u64::from(slot.failures)));
-            let quality = (has_failed && slot.failures > 1, shuffled, spread.crowding(agent), has_failed);
-            // An instance stays on its reservation, but does not take the one that is meant for another service.
-            let has_reservation = slot.claim.as_ref() == Some(&agent.id)
-                && agent.total().iter().any(|resource| {
-                    resource.reserved_role().is_some() && resource.is_allocatable_to(&self.context.stack.role)
-                });
-            let is_scarce = agent.spec.total.size_of("gpus").0 > 0;
-            let load = (is_scarce, agent.tasks.len().checked_ilog2(), !agent.offers.is_empty());
-            (
-                self.is_going_down(agent),
-                quality,
-                !has_reservation,
-                !self.context.cluster.has_offer(agent),
-                load,
-                xxh3_64_with_seed(agent.id.as_str().as_bytes(), seed),
-            )
-        });
+/// Applies all filters. Returns at least one agent.
+fn candidates<'a>(
+    view: &ServiceView<'a>,
+    request: Request<'a>,
+    chosen: &mut Chosen<'a>,
+    supply: &Supply<'a>,
+) -> Result<Vec<&'a Agent>, WaitReason> {
+    let target = request.target;
+    let eligible = || filter::eligible(view, target, &supply.planned);
+    let agents = if target.slot.agent.is_none() && view.volumes(target).is_empty() {
+        chosen.eligible.entry(target.revision).or_insert_with(eligible).clone()?
+    } else {
+        eligible()?
+    };
+    // An instance that leaves for maintenance stays until it has a better place.
+    let must_leave = request.defect == Some(StopReason::Maintenance);
+    filter::narrow(agents, WaitReason::LimitPerAgent, |agent| {
+        let added = chosen.added.get(&agent.id).copied().unwrap_or_default();
+        filter::free_positions(view, target, &agent.id, request.predecessor.is_some()) > added
+            && !(must_leave && filter::is_going_down(view, agent))
+    })
+}
+
+/// Returns true if the slot has room on this agent, now or after the end of its predecessor.
+fn is_own(view: &ServiceView<'_>, request: Request<'_>, agent: &Agent) -> bool {
+    let context = view.context;
+    request.predecessor.is_some_and(|old| old.member.instance.agent == agent.id)
+        || context.state.vacant_resources(context.stack, view.name, request.target.id, agent).is_some()
+}
+
+/// The resources that a slot has on an agent for its next instance. A slot that `moves` takes other dynamic ports.
+fn held(view: &ServiceView<'_>, request: Request<'_>, agent: &Agent, moves: bool) -> Held {
+    if !is_own(view, request, agent) {
+        return Held::default();
     }
+    let stack = view.context.stack;
+    let vacant = view.context.state.vacant_resources(stack, view.name, request.target.id, agent);
+    let old = request
+        .predecessor
+        .and_then(|old| view.task(old.member))
+        .filter(|task| task.agent == agent.id && !task.state.is_terminal());
+    let released = old.map(|task| task.spec.resources.without_allocation());
+    let resources =
+        Resources::sum(vacant.filter(|_| !agent.ledger.is_overcommitted()).into_iter().chain(&released));
+    // Another service may wait for a fixed port that this one has left.
+    let specs = stack.revisions.values().filter_map(|revision| revision.services.get(view.name));
+    let fixed = specs
+        .flat_map(|spec| &spec.template.ports)
+        .filter_map(|port| find_port(&resources, Some(port.host?), 0));
+    let ports = if moves { Resources::default() } else { resources.non_scalars() };
+    Held { dynamic_ports: fixed.fold(ports, |ports, (_, fixed)| ports.saturating_sub(&fixed)), resources }
+}
+
+/// Returns true if the slot has waited long enough for its best agent.
+fn takes_any_offer(view: &ServiceView<'_>, request: Request<'_>) -> bool {
+    let wait = request.target.slot.wait;
+    matches!(wait, Some((WaitReason::Offer, since)) if view.context.is_due(since.saturating_add(BEST_AGENT_WAIT)))
+}
+
+fn launch(
+    view: &ServiceView<'_>,
+    request: Request<'_>,
+    agent: &Agent,
+    allocation: Allocation,
+    position: usize,
+) -> InstanceLaunch {
+    let target = request.target;
+    let mut launch = InstanceLaunch {
+        service: view.name.to_owned(),
+        slot: target.id,
+        revision: target.revision,
+        agent: agent.id.clone(),
+        resources: allocation.resources.allocated_to(&view.context.stack.role),
+        ports: allocation.ports,
+        overlay: Default::default(),
+        keeps_anonymous_volumes: view.keeps_anonymous_volumes(target),
+    };
+    let position = u8::try_from(position).expect("a step has at most 100 launches");
+    launch.overlay = task::overlay(view.context, target.spec, &launch, position).into();
+    launch
+}
+
+fn lacks_digest(view: &ServiceView<'_>, spec: &ServiceSpec) -> bool {
+    !view.context.stack.digests.contains_key(&spec.template.image_key) && spec.template.image().is_some()
+}
+
+/// The revisions whose first instance is about to report the digest of its image.
+fn revisions_resolving_image(view: &ServiceView<'_>) -> Vec<u32> {
+    let instances = view.in_service().map(|member| member.instance);
+    let starting = instances.filter(|instance| {
+        !instance.has_run && view.context.state.agent(&instance.agent).is_some_and(Agent::is_present)
+    });
+    starting
+        .map(|instance| instance.revision)
+        .filter(|revision| lacks_digest(view, view.spec_in(*revision)))
+        .collect()
 }

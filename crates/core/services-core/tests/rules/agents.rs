@@ -40,7 +40,7 @@ fn rule_11_an_unreachable_instance_is_replaced_and_retired_when_it_returns() {
 #[test]
 fn rule_11_a_pinned_or_irreplaceable_instance_is_awaited() {
     let db = service("db", "v1", 1);
-    for db in [with_volume(db.clone()), pb::Service { replace_unreachable: Some(false), ..db }] {
+    for db in [with_volume(db.clone()), pb::Service { replace_after_ms: Some(u64::MAX), ..db }] {
         let mut cluster = Cluster::with(&[db]);
         let agent = cluster.task("db").agent;
         let inventory = cluster.lose(&agent);
@@ -67,7 +67,9 @@ fn rule_12_a_volume_keeps_its_users_on_one_agent_until_it_is_assigned() {
     let mut cluster = Cluster::with(&services);
     assert!(per_agent(&cluster, "").contains(&3));
     let other = per_agent(&cluster, "").iter().position(|count| *count == 0).unwrap();
-    cluster.change(StackChange::AssignVolume("data".into(), cluster.agents[other].clone())).run(60);
+    cluster
+        .change(StackChange::AssignVolume("data".into(), Location::Local(cluster.agents[other].clone())))
+        .run(60);
     assert_eq!(per_agent(&cluster, "")[other], 3);
     cluster.change(StackChange::Remove).run(0);
     cluster.deploy(&services).run(0);
@@ -255,27 +257,39 @@ pub(crate) fn restore_without_agents(mut backup: Cluster, present: &Cluster) -> 
 }
 
 #[test]
-fn rule_19_a_restore_pauses_and_a_deploy_adopts_what_is_newer() {
+fn rule_19_a_restore_pauses_and_then_unknown_instances_are_replaced() {
     let mut present = Cluster::new(3);
     let without_stack = present.clone();
-    present.deploy(&[web("v1")]).run(60);
+    present.deploy(&[service("web", "v1", 1)]).run(60);
     let with_v1 = present.clone();
-    let depends_on = [("db".to_owned(), pb::Condition::Healthy as i32)].into();
-    let newest = [pb::Service { depends_on, ..web("v2") }, with_volume(service("db", "v1", 1))];
+    let newest = [service("web", "v2", 1), with_volume(service("db", "v1", 1))];
     present.deploy(&newest).run(60);
     for backup in [without_stack, with_v1.clone()] {
         let mut cluster = restore(backup, &present);
+        cluster.simulation.now = cluster.simulation.now.saturating_add(Millis::from_secs(15));
         assert!(cluster.run(600).is_empty());
-        assert_eq!(cluster.deploy(&newest).run(60), [""; 0]);
+        assert_eq!(
+            cluster.deploy(&newest).run(60),
+            ["0 -db.1 v1", "0 +web.1 v2", "0 +db.1 v1", "10 -web.1 v2"]
+        );
         assert_eq!([cluster.phase("web"), cluster.phase("db")], [Phase::Done; 2]);
-        assert_eq!(cluster.state().volume_pin("data").unwrap().agent, present.task("db").agent);
     }
     let mut resumed = restore(with_v1, &present);
     let plan =
         mesarch_services_core::plan(None, resumed.change(StackChange::Resume).simulation.clone(), SHOP);
     assert!(plan.services.iter().any(|service| service.name == "db" && service.stops == 1));
     resumed.run(120);
-    assert_eq!(resumed.programs(""), ["v1"; 3]);
+    assert_eq!(resumed.programs(""), ["v1"]);
+}
+
+#[test]
+fn rule_19_an_unknown_instance_makes_room_for_its_successor() {
+    let mut present = Cluster::new(1);
+    let backup = present.clone();
+    present.deploy(&[service("web", "v1", 4)]).run(60);
+    let mut cluster = restore(backup, &present);
+    assert_eq!(cluster.deploy(&[service("web", "v2", 4)]).run(60).len(), 8);
+    assert_eq!(cluster.programs("web"), ["v2"; 4]);
 }
 
 #[test]
@@ -332,28 +346,6 @@ fn rule_16_a_drain_shortens_the_grace_period_of_an_instance_that_is_being_killed
 }
 
 #[test]
-fn rule_19_a_deploy_adopts_replicas_ports_and_running_jobs() {
-    let web = pb::Service { replicas: None, ports: vec![pb::Port::default()], ..web("v1") };
-    let newest = [web, job("report", "slow", pb::Job::default())];
-    let mut present = Cluster::new(3);
-    let without_stack = present.clone();
-    present.deploy(&newest[..1]).run(60);
-    let with_one = present.clone();
-    present.deploy(&newest).change(StackChange::Scale("web".into(), 3)).run(60);
-    let ports = |cluster: &Cluster| {
-        Vec::from_iter(
-            cluster.stack().services["web"].instances.values().map(|instance| instance.ports.clone()),
-        )
-    };
-    for backup in [without_stack, with_one] {
-        let mut cluster = restore(backup, &present);
-        assert_eq!(cluster.deploy(&newest).run(60), [""; 0]);
-        assert!(cluster.report(&cluster.task("report"), TaskState::Finished, None).run(60).is_empty());
-        assert_eq!((cluster.phase("report"), ports(&cluster)), (Phase::Done, ports(&present)));
-    }
-}
-
-#[test]
 fn rule_19_a_run_that_has_ended_since_the_backup_is_not_repeated() {
     let mut present =
         Cluster::with(&[job("report", "slow", pb::Job { max_attempts: Some(2), ..Default::default() })]);
@@ -372,14 +364,14 @@ fn rule_9_agents_that_cannot_start_a_service_trap_neither_its_slot_nor_its_new_v
         for _ in 0..12 {
             for task in cluster.tasks("web") {
                 let state =
-                    if task.agent == cluster.agents[good] { TaskState::Running } else { TaskState::Failed };
+                    if task.agent == cluster.agents[good] { TaskState::Running } else { TaskState::Dropped };
                 cluster.report(&task, state, Some(true));
             }
             cluster.run(60);
         }
         assert_eq!(per_agent(&cluster, "web")[good], service.replicas() as usize);
         cluster.crash("web").run(60);
-        assert_eq!(cluster.crash("web").state().volume_pin("data").is_some(), service.replicas() == 1);
+        assert_eq!(cluster.crash("web").state().volume(&"data".into()).is_some(), service.replicas() == 1);
     }
 }
 
@@ -427,30 +419,6 @@ fn a_removal_that_waits_does_not_block_the_users_of_other_volumes() {
 }
 
 #[test]
-fn rule_19_a_volume_stays_where_it_was_assigned_after_the_backup() {
-    let db = [with_volume(service("db", "v1", 1))];
-    let mut present = Cluster::with(&db);
-    let backup = present.clone();
-    let other = present.agents.iter().find(|agent| **agent != present.task("db").agent).unwrap().clone();
-    present.change(StackChange::AssignVolume("data".into(), other)).run(60);
-    assert_eq!(restore(backup, &present).deploy(&db).run(60), [""; 0]);
-}
-
-#[test]
-fn rule_19_a_task_of_a_newer_revision_moves_only_the_volumes_that_it_mounts() {
-    let db = |version| service("db", version, 1);
-    let backup = Cluster::with(&[with_volume(db("v1"))]);
-    let first = backup.task("db").agent;
-    let mut present = backup.clone();
-    present.apply(Command::DeactivateAgent(DeactivateAgent { agent: first.clone() }));
-    present.deploy(&[db("v2")]).run(60);
-    assert_ne!(present.task("db").agent, first);
-    let mut cluster = restore(backup, &present);
-    cluster.change(StackChange::Resume).run(60);
-    assert_eq!(cluster.task("db").agent, first);
-}
-
-#[test]
 fn rule_19_a_volume_can_be_assigned_during_the_pause() {
     let db = |version| [with_volume(service("db", version, 1))];
     let backup = Cluster::with(&db("v1"));
@@ -459,7 +427,7 @@ fn rule_19_a_volume_can_be_assigned_during_the_pause() {
     let other = present.agents.iter().find(|agent| **agent != present.task("db").agent).unwrap().clone();
     let mut cluster = restore(backup, &present);
     cluster
-        .change(StackChange::AssignVolume("data".into(), other.clone()))
+        .change(StackChange::AssignVolume("data".into(), Location::Local(other.clone())))
         .change(StackChange::Resume)
         .run(60);
     assert_eq!(cluster.task("db").agent, other);
@@ -607,15 +575,15 @@ fn rule_7_a_rollback_does_not_wait_for_a_slot_that_the_update_has_not_changed() 
 }
 
 #[test]
-fn rule_19_a_task_that_began_after_the_backup_gets_a_run() {
+fn rule_19_a_task_of_a_run_that_began_after_the_backup_is_stopped() {
     let hourly = pb::Job { schedule: "@hourly".into(), ..Default::default() };
     let mut present = Cluster::with(&[pb::Service { replicas: Some(2), ..job("report", "slow", hourly) }]);
     let backup = present.clone();
     present.change(StackChange::RunJob("report".into())).run(5);
     present.report(&present.task("report.2"), TaskState::Finished, None);
     let mut cluster = restore(backup, &present);
-    assert!(cluster.change(StackChange::Resume).run(60).is_empty());
-    assert_eq!(cluster.change(StackChange::StopRuns("report".into(), None)).run(0), ["0 -report.1 slow"]);
+    assert!(cluster.run(60).is_empty());
+    assert_eq!(cluster.change(StackChange::Resume).run(0), ["0 -report.1 slow"]);
 }
 
 #[test]
@@ -647,7 +615,7 @@ fn rule_12_volumes_that_a_service_needs_together_get_one_agent() {
         ]);
         assert_eq!(cluster.task("app").agent, cluster.task("db").agent);
         let other = cluster.agents.iter().find(|agent| **agent != cluster.task("db").agent).unwrap().clone();
-        cluster.change(StackChange::AssignVolume("b".into(), other));
+        cluster.change(StackChange::AssignVolume("b".into(), Location::Local(other)));
         cluster.change(StackChange::RunJob("backup".into())).run(1);
         assert!(cluster.waits("backup")[0].to_string().contains("different agents"));
     }

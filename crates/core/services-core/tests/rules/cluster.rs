@@ -6,7 +6,7 @@ use mesarch_proto::{
     mesos::v1::{TaskInfo, TaskStatus},
     stack as pb,
 };
-use mesarch_services_core::{Simulation, carry_over, compile, decide, framework_spec};
+use mesarch_services_core::{Simulation, carry_over, compile, framework_spec};
 use mesarch_state::{
     Command, Outcome, State,
     command::*,
@@ -89,6 +89,7 @@ impl Cluster {
     pub(crate) fn new(agents: u8) -> Self {
         let simulation = Simulation {
             full: Default::default(),
+            survey: Default::default(),
             state: State::new(),
             index: 0,
             now: Millis::ZERO,
@@ -327,8 +328,7 @@ impl Cluster {
     }
 
     pub(crate) fn next_step(&self) -> Option<StepStack> {
-        decide(self.state(), self.stack(), &self.simulation.full, self.simulation.now, self.simulation.wall)
-            .step
+        self.simulation.decide(self.stack()).step
     }
 
     fn fail_over(&mut self) {
@@ -378,16 +378,29 @@ impl Cluster {
     fn check_bounds(&self, before: &Stack, step: &StepStack) {
         for launch in step.launches.iter().filter(|launch| launch.slot.run == 0) {
             let (name, spec) = (&launch.service, before.current_spec(&launch.service).unwrap());
-            let in_slot = self.tasks(&format!("{name}.{}.", launch.slot.number)).len();
-            assert!(in_slot <= if spec.update.stop_first || spec.template.writes_outside { 1 } else { 2 });
+            // Instances that are newer than a restored backup count only if they must stop first.
+            let known = |prefix: &str| {
+                self.tasks(prefix)
+                    .iter()
+                    .filter(|task| self.stack().instance(&task.spec.id).is_some())
+                    .count()
+            };
+            let slot = format!("{name}.{}.", launch.slot.number);
+            assert!(if spec.is_always_stop_first() {
+                self.tasks(&slot).len() == 1
+            } else {
+                known(&slot) <= 2
+            });
             assert!(
-                self.tasks(&format!("{name}.")).len()
+                known(&format!("{name}."))
                     <= before.services[name].slots.len() + spec.update.parallelism as usize
             );
         }
         let mut retired = BTreeMap::<_, usize>::new();
         for (name, action) in &step.actions {
-            if let ServiceAction::Retire(task, StopReason::Outdated | StopReason::Maintenance) = action {
+            if let ServiceAction::Retire(task, StopReason::Outdated | StopReason::Maintenance) = action
+                && !before.services[name].instances[task].keeps_anonymous_volumes
+            {
                 *retired.entry(name).or_default() +=
                     usize::from(before.services[name].instances[task].is_ready());
             }

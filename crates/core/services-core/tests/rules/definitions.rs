@@ -7,7 +7,7 @@ use mesarch_state::{
     command::{SecurityChange, StackChange},
     model::{
         User,
-        stack::{Pause, Revision},
+        stack::{Location, Pause, Revision},
     },
 };
 use serde_json::json;
@@ -122,8 +122,8 @@ fn an_impossible_change_changes_nothing() {
         (scale("other", 2), "no service"),
         (StackChange::RunJob("web".into()), "no job"),
         (StackChange::StopRuns("report".into(), Some(1)), "no active run"),
-        (StackChange::AssignVolume("other".into(), cluster.agents[0].clone()), "no local volume"),
-        (StackChange::AssignVolume("data".into(), "S9".into()), "unknown or unreachable"),
+        (StackChange::AssignVolume("other".into(), Location::Local(cluster.agents[0].clone())), "no volume"),
+        (StackChange::AssignVolume("data".into(), Location::Local("S9".into())), "unknown or unreachable"),
         (cluster.deployment(&[global(web("v1"))], false), "cannot change from replicated to global"),
         (cluster.deployment(&many, false), "11000 replicas in the stack"),
         (cluster.deployment(&[service("web", &"x".repeat(300_000), 1000)], false), "files of all instances"),
@@ -261,11 +261,14 @@ fn a_plan_names_what_would_not_fit() {
         plan(Some(&before), cluster.simulation.clone(), SHOP).services.remove(0).obstacles
     };
     cluster.lose(&cluster.task("web").agent);
-    assert_eq!(obstacles(&cluster), ["2 of 10 slots: no matching agent has enough free resources"]);
-    cluster.deploy(&[service("web", "v2", 10)]);
-    assert!(
-        obstacles(&cluster)[0].starts_with("would fail: no new stable instance for 10m (no matching agent")
+    assert_eq!(
+        obstacles(&cluster),
+        [
+            "2 of 10 slots: cpus: needs 1, the most free is 0 (2 agents); reserve less in `deploy.resources`, or make room"
+        ]
     );
+    cluster.deploy(&[service("web", "v2", 10)]);
+    assert!(obstacles(&cluster)[0].starts_with("would fail: no new stable instance for 10m (cpus: needs 1"));
 }
 
 #[test]

@@ -87,6 +87,14 @@ fn rule_13_overlapping_runs_are_skipped_allowed_or_replaced() {
 }
 
 #[test]
+fn rule_13_a_run_does_not_start_beside_its_stopping_predecessor() {
+    let report = job("report", "slow", Job { overlap: Overlap::Replace.into(), ..Job::default() });
+    let mut cluster = Cluster::with(&[pb::Service { shutdown_delay_ms: Some(5000), ..report }]);
+    let log = cluster.change(StackChange::RunJob("report".into())).run(60);
+    assert_eq!(log, ["5 -report.1 slow", "5 +report.1 slow"]);
+}
+
+#[test]
 fn rule_13_of_missed_times_only_the_newest_runs_and_only_within_the_limit() {
     for (now, expected) in
         [("2027-01-05T00:59:00Z", [Missed, Succeeded]), ("2027-01-05T01:01:00Z", [Missed, Missed])]

@@ -5,10 +5,11 @@
 
 mod agents;
 mod cluster;
+mod data;
 mod definitions;
 mod jobs;
 mod network;
+mod places;
 mod properties;
 mod rollouts;
 mod stale_steps;
-mod stop_first;

@@ -14,8 +14,8 @@ use mesarch_types::TaskState;
 use serde_json::{Value, json};
 
 use crate::{
-    agents::restore_without_agents,
-    cluster::{Cluster, SHOP, global, in_docker, info, job, service, web},
+    agents::{restore, restore_without_agents},
+    cluster::{Cluster, SHOP, global, in_docker, info, job, program, service, web},
 };
 
 fn container(name: &str, replicas: u32) -> pb::Service {
@@ -104,13 +104,19 @@ fn an_agent_gets_only_the_routes_that_it_needs() {
     }
 }
 
+/// The masters' table for the first agent.
+fn table(cluster: &Cluster) -> Table {
+    let mut router = Router::default();
+    router.refresh(cluster);
+    router.tables.into_values().next().unwrap()
+}
+
+fn tasks_in(table: &Table, service: &str) -> BTreeSet<String> {
+    table.route(service).iter().flat_map(|route| route.instances.keys()).map(ToString::to_string).collect()
+}
+
 #[test]
-fn routes_that_are_newer_than_a_backup_stay_until_a_deploy() {
-    let table = |cluster: &Cluster| {
-        let mut router = Router::default();
-        router.refresh(cluster);
-        router.tables.into_values().next().unwrap()
-    };
+fn routes_stay_after_a_restore_until_their_instances_are_replaced() {
     let mut present = Cluster::new(3);
     let without_stack = present.clone();
     present.deploy(&[published(service("web", "v1", 2), 80, 3000)]).run(60);
@@ -118,7 +124,8 @@ fn routes_that_are_newer_than_a_backup_stay_until_a_deploy() {
     let newest = [published(service("web", "v2", 2), 80, 3000), published(service("db", "v1", 1), 81, 5432)];
     present.deploy(&newest).run(60);
     for backup in [without_stack, with_v1] {
-        let (mut cluster, mut of_agent) = (restore_without_agents(backup, &present), table(&present));
+        let mut cluster = restore_without_agents(backup, &present);
+        let mut of_agent = table(&present);
         let (mut feed, first) = RouteFeed::start(cluster.state(), table(&cluster), of_agent.digests());
         of_agent.apply(first);
         // The masters learn of the newer instances only when their agents return.
@@ -132,35 +139,61 @@ fn routes_that_are_newer_than_a_backup_stay_until_a_deploy() {
         cluster.deploy(&newest[..1]).run(60);
         of_agent.apply(feed.next(cluster.state(), table(&cluster)));
         assert_eq!(of_agent.services, table(&cluster).services);
+        assert_eq!(tasks_in(&of_agent, "shop/web"), tasks_in(&table(&cluster), "shop/web"));
         assert!(!feed.is_waiting());
     }
 }
 
 #[test]
-fn kept_routes_end_with_their_instances_and_their_stack_although_an_agent_is_missing() {
+fn successors_join_the_unknown_instances_until_one_is_ready() {
+    let mut present = Cluster::new(3);
+    let backup = present.clone();
+    present.deploy(&[published(service("web", "v1", 1), 80, 3000)]).run(60);
+    let mut cluster = restore(backup, &present);
+    let mut of_agent = table(&present);
+    let (mut feed, first) = RouteFeed::start(cluster.state(), table(&cluster), of_agent.digests());
+    of_agent.apply(first);
+
+    cluster.deploy(&[published(service("web", "hang", 1), 80, 3000)]).run(60);
+    of_agent.apply(feed.next(cluster.state(), table(&cluster)));
+    assert_eq!(tasks_in(&of_agent, "shop/web").len(), 2);
+
+    let successor = cluster.tasks("web").into_iter().find(|task| program(task) == "hang").unwrap();
+    cluster.report(&successor, TaskState::Running, Some(true));
+    let (_, after_failover) = RouteFeed::start(cluster.state(), table(&cluster), of_agent.digests());
+    for update in [after_failover, feed.next(cluster.state(), table(&cluster))] {
+        let mut of_agent = of_agent.clone();
+        of_agent.apply(update);
+        assert_eq!(Vec::from_iter(tasks_in(&of_agent, "shop/web")), [successor.spec.id.to_string()]);
+    }
+}
+
+#[test]
+fn an_agent_without_a_route_gets_that_of_the_backup() {
+    let present = Cluster::with(&[published(web("run"), 80, 3000)]);
+    let cluster = restore(present.clone(), &present);
+    let (feed, first) = RouteFeed::start(cluster.state(), table(&cluster), BTreeMap::new());
+    assert_eq!(first.services["shop/web"].instances.len(), 3);
+    assert!(!feed.is_waiting());
+}
+
+#[test]
+fn held_routes_end_with_their_stack_although_an_agent_is_missing() {
     let mut present = Cluster::new(1);
     present.deploy(&[published(service("web", "v1", 2), 80, 3000)]).run(60);
     present.add_agent();
-    let (own, mut router) = (present.agents[0].clone(), Router::default());
-    router.refresh(&present);
-    let mut of_agent = router.index.table(own.as_str());
-
+    let mut of_agent = table(&present);
     let mut cluster = restore_without_agents(present.clone(), &present);
-    let (mut feed, first) = RouteFeed::start(cluster.state(), of_agent.clone(), of_agent.digests());
+    let (mut feed, first) = RouteFeed::start(cluster.state(), table(&cluster), of_agent.digests());
     of_agent.apply(first);
     let mut instances = |cluster: &Cluster| {
-        router.refresh(cluster);
-        let earlier = of_agent.clone();
-        of_agent.apply(feed.next(cluster.state(), router.index.table(own.as_str())));
-        // The forwarder gets only the difference.
-        let mut of_forwarder = earlier.clone();
-        of_forwarder.apply(of_agent.changes_since(&earlier));
-        of_forwarder.route("shop/web").map(|route| route.instances.len())
+        of_agent.apply(feed.next(cluster.state(), table(cluster)));
+        of_agent.route("shop/web").map(|route| route.instances.len())
     };
-    cluster.attach(&own, present.inventory(&own));
-    assert_eq!(instances(&cluster), Some(2));
-    assert_eq!(instances(cluster.crash("web.1")), Some(1));
-    cluster.change(StackChange::Remove).run(60);
+    cluster.attach(&present.agents[0], present.inventory(&present.agents[0]));
+    assert_eq!(instances(cluster.crash("web.1")), Some(2));
+    assert_eq!(instances(cluster.change(StackChange::Remove)), Some(1));
+    cluster.run(60);
     assert_eq!(instances(&cluster), None);
 }
 

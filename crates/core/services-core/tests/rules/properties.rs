@@ -29,7 +29,7 @@ fn definition(program: &str, is_global: bool, options: u8) -> [pb::Service; 2] {
             has(3).then(|| pb::Port { host: if has(4) { 80 } else { 0 }, ..Default::default() }),
         ),
         max_replicas_per_node: has(5).into(),
-        replace_unreachable: Some(has(6)),
+        replace_after_ms: (!has(6)).then_some(u64::MAX),
         ..service("web", program, 2 + u32::from(has(7)))
     };
     [

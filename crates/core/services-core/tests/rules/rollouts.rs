@@ -182,9 +182,9 @@ fn rule_9_restart_delays_double_and_reset() {
     );
     let mut cluster = Cluster::with(&[service("web", "v1", 1)]);
     for (ready_for, delay) in [(590, 1), (610, 2), (10, 1)] {
-        let failed_on = cluster.task("web").agent;
+        let agent = cluster.task("web").agent;
         assert_eq!(seconds(cluster.crash("web").run(ready_for)), [delay]);
-        assert_ne!(cluster.task("web").agent, failed_on);
+        assert_eq!(cluster.task("web").agent, agent);
     }
 }
 

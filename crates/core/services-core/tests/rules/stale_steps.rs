@@ -50,7 +50,7 @@ fn a_launch_is_refused_as_a_whole() {
     cluster.apply(Command::RescindOffers(RescindOffers {
         offers: cluster.state().offers().map(|offer| offer.id.clone()).collect(),
     }));
-    assert_refused(&cluster, step, "an offer was rescinded");
+    assert_refused(&cluster, step, "a task does not fit into its place, the offers or the team's share");
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn a_launch_is_refused_if_its_volume_has_moved_or_its_predecessor_has_returned()
     let mut cluster = Cluster::new(2);
     let step = launching(cluster.deploy(&[with_volume(service("db", "v1", 1))]));
     let other = cluster.agents.iter().find(|agent| **agent != step.launches[0].agent).unwrap().clone();
-    cluster.change(StackChange::AssignVolume("data".into(), other.clone()));
+    cluster.change(StackChange::AssignVolume("data".into(), Location::Local(other.clone())));
     assert_refused(
         &cluster,
         StepStack { version: cluster.stack().version, ..step.clone() },
@@ -68,7 +68,10 @@ fn a_launch_is_refused_if_its_volume_has_moved_or_its_predecessor_has_returned()
     cluster.run(60);
     let inventory = cluster.lose(&other);
     let step =
-        launching(cluster.change(StackChange::AssignVolume("data".into(), step.launches[0].agent.clone())));
+        launching(cluster.change(StackChange::AssignVolume(
+            "data".into(),
+            Location::Local(step.launches[0].agent.clone()),
+        )));
     cluster.attach(&other, inventory);
     assert_refused(&cluster, step, "the slot has too many instances");
 }
@@ -97,6 +100,24 @@ fn a_retirement_is_refused_if_only_another_slot_has_a_successor() {
     assert_eq!(cluster.deploy(&[global(web("v2"))]).run(5), ["0 +web.1 v2"]);
     let step = step_with(&cluster, "web", ServiceAction::Retire(only, StopReason::Outdated));
     assert_refused(&cluster, step, "too few instances would stay ready");
+}
+
+#[test]
+fn a_stop_for_a_drain_is_refused_if_the_drain_has_ended() {
+    let mut cluster = Cluster::with(&[with_volume(service("db", "v1", 1))]);
+    let agent = cluster.task("db").agent;
+    let step = cluster.drain(&agent).next_step().unwrap();
+    cluster.apply(Command::ReactivateAgent(ReactivateAgent { agent }));
+    assert_refused(&cluster, step, "an agent is no longer being drained");
+}
+
+#[test]
+fn a_restart_in_place_is_refused_if_the_agent_was_deactivated() {
+    let mut cluster = Cluster::with(&[pb::Service { restart_delay_ms: Some(0), ..service("web", "v1", 1) }]);
+    let agent = cluster.task("web").agent;
+    let step = cluster.crash("web").next_step().unwrap();
+    cluster.apply(Command::DeactivateAgent(DeactivateAgent { agent }));
+    assert_refused(&cluster, step, "an agent is not active");
 }
 
 #[test]

@@ -247,6 +247,7 @@ impl ApplyContext<'_> {
             self.end_with_agent(&key, lost);
         }
         self.give_up(id);
+        self.release_vacancies_on(id);
         // The leader only tells a removed agent to shut down. All other messages to the agent are dropped.
         self.effects.retain(|effect| effect.agent() != Some(id));
     }

@@ -55,6 +55,7 @@ impl ApplyContext<'_> {
         if !is_believed && self.reserves_more_for_teams(&c) {
             return Err(CommandRejection::ReservesForTeam);
         }
+        let was_absent = self.state.agent(&c.agent).is_none();
         let mut returned = self.admit(&c)?;
         if let Some(nonce) = c.nonce {
             self.store_nonce(&c.agent, nonce);
@@ -78,6 +79,9 @@ impl ApplyContext<'_> {
                 self.forget_ended_after_backup(&c.agent, &inventory, &mut returned);
             }
             self.take_inventory(&c.agent, inventory, returned);
+        }
+        if was_absent {
+            self.settle_places_on(&c.agent);
         }
         // If the agent is being drained, kill also the tasks that it has just reported.
         self.kill_all(&c.agent, |kill| kill.is_none());
@@ -199,6 +203,7 @@ impl ApplyContext<'_> {
             tasks: OrdSet::new(),
             operations: BTreeSet::new(),
             executors: BTreeSet::new(),
+            vacancies: BTreeSet::new(),
             forgetting: OrdMap::new(),
             pending_shutdowns: OrdSet::new(),
             owes_inventory: false,

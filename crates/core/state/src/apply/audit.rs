@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use mesarch_types::{AgentId, Conversion, Quantities, Role, team::ReadAccess};
+use mesarch_types::{AgentId, Conversion, Quantities, Role, data::VolumeId, team::ReadAccess};
 
 use crate::{
     apply_context::ApplyContext,
@@ -212,6 +212,11 @@ fn describe(state: &State, command: &Command) -> Description {
             Description::new(conversion_name(&c.conversion), agent_name(state, &c.agent), value)
         }
         Command::ChangeStack(c) => describe_stack(state, c),
+        Command::ForgetVolume(c) => Description::new(
+            "remove_volume",
+            format!("{} on {}", c.volume, state.host_of(&c.agent)),
+            agent_of_volume(state, &c.volume).as_deref().unwrap_or(NONE),
+        ),
         Command::Secure(change) => describe_security(&state.security, change),
         _ => describe_allocation(state, command),
     }
@@ -242,12 +247,14 @@ fn describe_stack(state: &State, c: &ChangeStack) -> Description {
         ),
         StackChange::RunJob(job) => of_part("run_job", job, runs(job)),
         StackChange::StopRuns(job, _) => of_part("stop_job", job, runs(job)),
-        StackChange::AssignVolume(volume, _) => of_part(
-            "assign_volume",
-            volume,
-            state.volume_pin(volume).map(|pin| agent_name(state, &pin.agent)),
-        ),
+        StackChange::AssignVolume(volume, _) => {
+            of_part("assign_volume", volume.as_str(), agent_of_volume(state, volume))
+        }
     }
+}
+
+fn agent_of_volume(state: &State, volume: &VolumeId) -> Option<String> {
+    Some(agent_name(state, state.volume(volume)?.location.agent()?))
 }
 
 fn describe_allocation(state: &State, command: &Command) -> Description {

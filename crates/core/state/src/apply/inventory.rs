@@ -333,7 +333,7 @@ impl ApplyContext<'_> {
     }
 
     /// Withdraws the agent's offers if they occupy resources that are already in use.
-    fn make_room(&mut self, agent: &AgentId, resources: &Resources) {
+    pub(super) fn make_room(&mut self, agent: &AgentId, resources: &Resources) {
         if self.state.agents.get(agent).is_some_and(|known| !known.available().contains(resources)) {
             self.withdraw_offers_of_agent(agent);
         }

@@ -48,6 +48,7 @@ impl ApplyContext<'_> {
         for key in executors {
             self.remove_executor(&key);
         }
+        self.release_vacancies_on(id);
         self.notify_operations_on(id, OperationState::Unreachable, "Agent is unreachable");
         self.count_agent(id, Direction::Out);
         let Some(mut agent) = self.state.agents.remove(id) else {

@@ -2,12 +2,14 @@
 
 use bytes::Bytes;
 use mesarch_proto::mesos::v1::TaskInfo;
-use mesarch_types::{AgentId, Epoch, FrameworkId, OfferId, Resources, TaskId, WallMillis, cbor};
+use mesarch_types::{
+    AgentId, Epoch, FrameworkId, OfferId, Resources, TaskId, WallMillis, cbor, data::VolumeId,
+};
 use minicbor::{Decode, Encode};
 use serde::Serialize;
 
 use super::{FrameworkSpec, OfferRules, json};
-use crate::model::stack::{Pause, Revision, RunState, SlotId, StopReason, WaitReason};
+use crate::model::stack::{Location, Pause, Place, Revision, RunState, SlotId, StopReason, WaitReason};
 
 /// See [`Command::ChangeStack`](super::Command::ChangeStack).
 #[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
@@ -32,7 +34,7 @@ pub struct ChangeStack {
 /// One change of a stack.
 #[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
 pub enum StackChange {
-    /// Creates the stack. Adopts its framework if agents have reported that after a restore.
+    /// Creates the stack. After a restore, agents may have reported its framework already.
     #[n(0)]
     Create {
         /// Description of the framework, with the name of the stack and one role.
@@ -69,9 +71,20 @@ pub enum StackChange {
     /// Stops one run of a job, or all.
     #[n(8)]
     StopRuns(#[n(0)] String, #[n(1)] Option<u32>),
-    /// Pins a volume to an agent.
+    /// Sets the location of a volume that the stack uses.
     #[n(9)]
-    AssignVolume(#[n(0)] String, #[n(1)] AgentId),
+    AssignVolume(#[n(0)] VolumeId, #[n(1)] Location),
+}
+
+/// See [`Command::ForgetVolume`](super::Command::ForgetVolume).
+#[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
+pub struct ForgetVolume {
+    /// Id of the volume.
+    #[n(0)]
+    pub volume: VolumeId,
+    /// The agent on which the data was deleted. The record stays if it names another one.
+    #[n(1)]
+    pub agent: AgentId,
 }
 
 impl StackChange {
@@ -101,9 +114,15 @@ pub struct StepStack {
     /// Tasks to kill: retired instances, and tasks without a record.
     #[n(3)]
     pub kills: Vec<TaskId>,
-    /// New instances. They use up all offers of their agents.
+    /// The results of asking the agents for volumes.
+    #[n(8)]
+    pub volumes: Vec<(VolumeId, SurveyResult)>,
+    /// New instances. They take what their places lack from the offers of their agents, and use up all of these.
     #[n(4)]
     pub launches: Vec<InstanceLaunch>,
+    /// Changes of places without a launch. They use offers in the same way.
+    #[n(9)]
+    pub places: Vec<PlaceChange>,
     /// Offers to decline.
     #[n(5)]
     pub declines: Vec<OfferId>,
@@ -113,6 +132,34 @@ pub struct StepStack {
     /// A change of the offers that the stack wants.
     #[n(7)]
     pub offers: Option<OfferRequest>,
+}
+
+/// The result of asking the agents for a volume.
+#[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
+pub enum SurveyResult {
+    /// The location is clear.
+    #[n(0)]
+    Located(#[n(0)] Location),
+    /// No agent or several agents have a copy.
+    #[n(1)]
+    Copies(#[n(0)] Vec<AgentId>),
+}
+
+/// Moves, resizes or releases the place of a slot.
+#[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
+pub struct PlaceChange {
+    /// Name of the service.
+    #[n(0)]
+    pub service: String,
+    /// The slot.
+    #[n(1)]
+    pub slot: SlotId,
+    /// The new place.
+    #[n(2)]
+    pub place: Option<Place>,
+    /// The revision of a successor that will start there. Its new volumes get this agent.
+    #[n(3)]
+    pub successor: Option<u32>,
 }
 
 /// The offers that a stack wants.
@@ -177,9 +224,6 @@ pub enum ServiceAction {
     /// Drops the records of a removed service. A stack that is being removed ends with its last service.
     #[n(15)]
     Remove,
-    /// Chooses the agent on which a slot keeps room for its next instance.
-    #[n(16)]
-    Claim(#[n(0)] SlotId, #[n(1)] AgentId),
 }
 
 /// The launch of one instance.
@@ -194,7 +238,7 @@ pub struct InstanceLaunch {
     /// The revision with the template.
     #[n(2)]
     pub revision: u32,
-    /// The agent, of which the stack has offers.
+    /// The agent. It becomes that of the slot's place.
     #[n(3)]
     pub agent: AgentId,
     /// The resources of the task, allocated to the role.
@@ -208,4 +252,7 @@ pub struct InstanceLaunch {
     #[serde(serialize_with = "json::message::<TaskInfo, _>")]
     #[cbor(n(6), with = "cbor")]
     pub overlay: Bytes,
+    /// True if the anonymous volumes of the instance outlast it.
+    #[n(7)]
+    pub keeps_anonymous_volumes: bool,
 }

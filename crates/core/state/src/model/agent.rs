@@ -13,7 +13,7 @@ use mesarch_types::{
 };
 use minicbor::{Decode, Encode};
 
-use super::{Ledger, OperationKey, Task, TaskKey};
+use super::{Ledger, OperationKey, Task, TaskKey, stack::SlotKey};
 use crate::command::{AgentSpec, Link};
 
 /// A registered agent. Unreachable and gone agents have types of their own.
@@ -86,6 +86,9 @@ pub struct Agent {
     /// Executors that run on the agent, or that start with their first task.
     #[cbor(skip)]
     pub executors: BTreeSet<(FrameworkId, ExecutorId)>,
+    /// The slots of stacks that hold more resources on the agent than their tasks use.
+    #[cbor(skip)]
+    pub(crate) vacancies: BTreeSet<SlotKey>,
     /// Ended tasks whose last acknowledgement the agent has not confirmed. The leader repeats these acknowledgements
     /// until the agent confirms them.
     #[cbor(n(15), with = "cbor::list")]

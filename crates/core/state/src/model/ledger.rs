@@ -26,7 +26,7 @@ pub struct Ledger {
 /// Selects the holdings of tasks and executors or those of offers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LedgerKind {
-    /// Held by tasks and executors.
+    /// Held by tasks, executors and slots.
     Used,
     /// Held by outstanding offers.
     Offered,
@@ -38,7 +38,7 @@ impl Ledger {
         Self { available: total.clone(), ..Self::default() }
     }
 
-    /// Resources held by running tasks and by executors.
+    /// Resources held by running tasks, by executors, and by the slots of stacks.
     pub fn used(&self) -> &BTreeMap<Holder, Resources> {
         &self.used
     }

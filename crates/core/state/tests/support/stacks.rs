@@ -2,8 +2,8 @@
 
 use mesarch_proto::mesos::v1;
 use mesarch_state::model::stack::{
-    JobSpec, Overlap, Pause, REPLICAS_MAX, Revision, RunState, Service, ServiceLink, ServiceSpec, SlotId,
-    Stack, StopReason, WaitReason,
+    JobSpec, Location, Overlap, Pause, Place, REPLICAS_MAX, Revision, RunState, Service, ServiceLink,
+    ServiceSpec, SlotId, Stack, StopReason, VolumeUse, WaitReason,
 };
 
 use super::*;
@@ -16,8 +16,8 @@ fn service_spec(name: &str, choice: u8) -> ServiceSpec {
     let health_check = (choice % 4 == 3).then(Default::default);
     spec.template.task =
         encoded(&TaskInfo { name: (choice % 3).to_string(), health_check, ..TaskInfo::default() });
-    spec.template.writes_outside = name == "db";
-    spec.template.volumes.extend((name == "db").then(|| VOLUME.to_owned()));
+    spec.template.writes_data = name == "db";
+    spec.template.volumes.extend((name == "db").then(|| (VOLUME.to_owned(), VolumeUse::Own)));
     let link = || ServiceLink { service: "other/db".to_owned(), role: "*".into() };
     spec.template.links.extend((choice % 16 == 5).then(|| ("db".to_owned(), link())));
     spec.published.extend((name == "web" && choice % 16 == 6).then_some((80, 3000)));
@@ -53,6 +53,12 @@ impl Driver {
         let Some((name, service)) = pick(&stack.services, a).filter(|_| kind >= 40) else {
             return self.audited(self.change_stack(&stack, a, b, c), kind / 2);
         };
+        if kind == 40 {
+            return self.audited(
+                Command::ForgetVolume(ForgetVolume { volume: VOLUME.into(), agent: self.agent(b) }),
+                c,
+            );
+        }
         let version = if kind == u8::MAX { Epoch(1) } else { stack.version };
         let mut step = StepStack { stack: stack.name.to_string(), version, ..StepStack::default() };
         let offer = self.state.offers().find(|offer| offer.framework == stack.framework);
@@ -63,6 +69,15 @@ impl Driver {
             }
             (0..=2, None, _) if stack.demand.is_some() => return self.offer_to_stack(&stack, b),
             (0..=2, Some(offer), _) if c < 16 => step.declines.push(offer.id.clone()),
+            (0..=2, Some(offer), _) if c < 48 => {
+                let resources = resources("cpus:0.2").allocated_to(&stack.role);
+                step.places.push(PlaceChange {
+                    service: name.clone(),
+                    slot: pick(service.slots.keys().copied(), b).unwrap_or_default(),
+                    place: (c < 40).then(|| Place { agent: offer.agent.clone(), resources }),
+                    successor: service.revision,
+                });
+            }
             (0..=2, Some(offer), _) => {
                 let launch = |position| Self::launch(&stack, name, &offer.agent, [b ^ position, c, position]);
                 step.launches = (0..=c / 192).map(launch).collect();
@@ -86,6 +101,11 @@ impl Driver {
             }
             _ if stack.is_removing_service(name) => step.actions.push((name.clone(), ServiceAction::Remove)),
             _ => step.actions.push((name.clone(), self.service_action(service, b, c))),
+        }
+        if c % 32 == 7 {
+            let located = SurveyResult::Located(Location::Shared([self.agent(b)].into()));
+            step.volumes
+                .push((VOLUME.into(), if b < 128 { located } else { SurveyResult::Copies(Vec::new()) }));
         }
         step.inverse_offers =
             self.state.inverse_offers_of(&stack.framework).into_iter().map(|(_, offer)| offer.id).collect();
@@ -121,7 +141,7 @@ impl Driver {
             3 => StackChange::Scale(service, if a < 16 { REPLICAS_MAX + 1 } else { u32::from(a % 4) }),
             4 => StackChange::RunJob("job".to_owned()),
             5 => StackChange::StopRuns("job".to_owned(), (b < 64).then_some(1)),
-            6 => StackChange::AssignVolume(VOLUME.to_owned(), self.agent(b)),
+            6 => StackChange::AssignVolume(VOLUME.into(), Location::Local(self.agent(b))),
             7 => {
                 let mut revision = Revision::clone(&stack.revisions[&stack.revision()]);
                 if let Some(spec) = revision.services.get_mut(&service).map(Arc::make_mut) {
@@ -197,6 +217,7 @@ impl Driver {
             resources: resources(if c % 16 == 2 { "cpus:9" } else { "cpus:0.1" }).allocated_to(&stack.role),
             ports: Vec::new(),
             overlay: encoded(&TaskInfo { task_id: v1::TaskId { value }, ..TaskInfo::default() }),
+            keeps_anonymous_volumes: c % 16 == 3,
         }
     }
 }

@@ -172,13 +172,25 @@ pub(crate) fn gone(arguments: &GoneArguments) -> Result<ExitCode> {
         let condition = agent.state();
         let tasks = agent.tasks;
         let consequence = format!(
-            "removes the {condition} agent {label} for good, with its persistent volumes and all tasks (you see {tasks})"
+            "removes the {condition} agent {label} for good, with its persistent volumes and all tasks (you see {tasks}){}",
+            lost_data(agent)
         );
         arguments.confirmation.ask(target, &consequence)?;
         let mark_agent_gone = Some(call::MarkAgentGone { agent_id });
         call_operator(target, Call { mark_agent_gone, ..empty_call(Type::MarkAgentGone) }).await?;
         Ok("is gone".to_owned())
     })
+}
+
+/// Continues the question about a removal with the volumes of stacks on the agent.
+fn lost_data(agent: &Agent) -> String {
+    if agent.volumes.is_empty() {
+        return String::new();
+    }
+    format!(
+        "; the users of {} lose their data, and wait for `mesarch stack volume assign`",
+        first_few(&agent.volumes)
+    )
 }
 
 pub(crate) fn drain(arguments: &DrainArguments) -> Result<ExitCode> {
@@ -191,7 +203,11 @@ pub(crate) fn drain(arguments: &DrainArguments) -> Result<ExitCode> {
             // A repeated command only waits.
             if has_options || !agent.has_drain {
                 let when = if !agent.is_connected { " as soon as it returns" } else { "" };
-                let then = if arguments.mark_gone { ", and then removes the agent for good" } else { "" };
+                let then = if arguments.mark_gone {
+                    format!(", and then removes the agent for good{}", lost_data(agent))
+                } else {
+                    String::new()
+                };
                 let consequence = format!(
                     "moves services first, and kills all tasks on {} (you see {}){when}{then}",
                     agent_label(agent),

@@ -6,10 +6,11 @@ use futures::{StreamExt, stream::FuturesUnordered};
 use mesarch_proto::cluster::{
     DrainAgentRequest, ErrorCode, Events, EventsRequest, Freshness, KillTasksRequest, ListRequest,
     NameRequest, Names, Objects, RemoveFrameworkRequest, Source, StackPlan, Summary, SummaryRequest,
-    cluster_client::ClusterClient,
+    VolumeCopies, cluster_client::ClusterClient,
 };
 use mesarch_proto::stack::{
-    ChangeReply, ChangeRequest, PlanRequest, change_request::Change, stacks_client::StacksClient,
+    ChangeReply, ChangeRequest, ListVolumesRequest, PlanRequest, RemoveVolumeReply, RemoveVolumeRequest,
+    change_request::Change, stacks_client::StacksClient,
 };
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::{Response, Status};
@@ -158,6 +159,26 @@ impl Operator {
         let request = PlanRequest { request: Some(change), without_agents };
         let call = async |channel| StacksClient::new(channel).plan(request.clone()).await;
         self.ask_leader(Delivery::Repeatable, call).await
+    }
+
+    /// Returns the copies of a stack's volumes; with an empty name, those of all stacks. The leader asks all agents.
+    pub async fn list_volumes(&self, stack: &str) -> Result<VolumeCopies, OperatorError> {
+        let request = ListVolumesRequest { stack: stack.to_owned() };
+        let call = async |channel| {
+            StacksClient::new(channel)
+                .max_decoding_message_size(ANSWER_BYTES_MAX)
+                .list_volumes(request.clone())
+                .await
+        };
+        self.ask_leader(Delivery::Repeatable, call).await
+    }
+
+    /// Deletes the copy of a volume on the agent with this full id.
+    pub async fn remove_volume(&self, volume: &str, agent: &str) -> Result<RemoveVolumeReply, OperatorError> {
+        let request = RemoveVolumeRequest { volume: volume.to_owned(), agent: agent.to_owned() };
+        let call = async |channel| StacksClient::new(channel).remove_volume(request.clone()).await;
+        // A repetition could delete the data of an instance that has started meanwhile.
+        self.ask_leader(Delivery::AtMostOnce, call).await
     }
 
     /// Asks the leader, on the connection of the previous read if that still leads there.

@@ -10,16 +10,19 @@ use mesarch_proto::{
     fields,
     mesos::v1::container_info::docker_info::Network,
 };
-use mesarch_services_core::{next_run, restart_time, template_task};
+use mesarch_services_core::{explain, next_run, restart_time, template_task};
 use mesarch_state::model::stack::{
     Event, EventKind, Instance, Revision, Run, RunState, Slot, SlotId, Template, WaitReason,
 };
-use mesarch_types::{AgentId, TaskId, TaskState, WallMillis, text::first_few};
+use mesarch_types::{
+    AgentId, TaskId, TaskState, WallMillis,
+    data::{VolumeId, VolumeKind},
+    text::first_few,
+};
 
 use super::{ServiceRow, StackRow, instances_by_slot};
 use crate::{
-    AgentState, StackState, View,
-    amounts::Kind,
+    StackState, View,
     format::{MINUTE_MS, agreeing, counted, duration, precise_duration, shortened, utc},
     messages::seconds,
 };
@@ -53,51 +56,21 @@ impl StackRow {
     }
 
     /// Explains why a slot gets no new instance.
-    fn wait_text(&self, view: &View, service: &ServiceRow, slot: &Slot) -> String {
+    fn wait_text(&self, view: &View, service: &ServiceRow, id: SlotId, slot: &Slot) -> String {
         if let Some(pause) = self.stack.pause {
             return format!("the stack is {pause}");
         }
         if view.is_leader_full {
             return format!("the stack is {LEADER_FULL}");
         }
-        // A slot that the rollout has not reached is repaired with its old revision.
-        let old =
-            slot.revision.filter(|_| !slot.is_updating).and_then(|old| self.stack.spec(&service.name, old));
-        let template = &old.unwrap_or(&service.spec).template;
         let failure = self.failure_text(slot).zip(slot.last_end.as_ref());
         match (slot.wait.map(|(reason, _)| reason), failure) {
             (None | Some(WaitReason::RestartDelay), Some((failure, end))) => {
                 let delay = restart_time(&service.spec.restart, slot).saturating_sub(end.at);
                 format!("{} of {}; {failure}", WaitReason::RestartDelay, precise_duration(delay.0))
             }
-            (Some(reason @ (WaitReason::Resources | WaitReason::Quota)), _) => {
-                let amounts = Kind::ALL.map(|kind| (kind, template.resources.get(kind.name()).to_f64()));
-                let needed = amounts.into_iter().filter(|(_, amount)| *amount > 0.0);
-                let needed =
-                    first_few(needed.map(|(kind, amount)| format!("{} {}", kind.text(amount), kind.name())));
-                self.with_detail(reason, &format!("needs {needed}"))
-            }
-            (Some(reason @ WaitReason::Ports), _) => {
-                let ports = template
-                    .ports
-                    .iter()
-                    .map(|port| port.host.map_or("any port".to_owned(), |port| format!("port {port}")));
-                self.with_detail(reason, &format!("needs {}", first_few(ports)))
-            }
-            (Some(reason @ WaitReason::Volume), _) if self.shows_instances => {
-                // The advice to choose another agent would lose the data of an agent that can return.
-                let absent = template.volumes.iter().find_map(|volume| {
-                    let agent = &view.state.volume_pin(volume)?.agent;
-                    let host = view.state.host_of(agent);
-                    let state = view.agent(agent.as_str())?.state;
-                    (state != AgentState::Active)
-                        .then(|| format!("its volume {volume} is on {host}, which is {state}"))
-                });
-                absent.unwrap_or_else(|| {
-                    format!(
-                        "{reason}; `mesarch stack volume assign` chooses another agent, but moves no data"
-                    )
-                })
+            (Some(reason), _) if self.shows_instances && reason >= WaitReason::Unreachable => {
+                explain(&view.state, &self.stack, &service.name, id).unwrap_or_else(|| reason.to_string())
             }
             (reason, _) => reason.unwrap_or(WaitReason::Offer).to_string(),
         }
@@ -247,9 +220,9 @@ impl View {
             parts.push(format!("{noun} {} on every agent", first_few(spec.published.keys())));
         }
         if parts.is_empty() && !spec.is_global && row.shows_instances {
-            parts.extend(spec.template.volumes.iter().find_map(|volume| {
-                let host = self.state.host_of(&self.state.volume_pin(volume)?.agent);
-                Some(format!("pinned to {host} by volume {volume}"))
+            parts.extend(row.stack.volumes_of(&service.name, spec).find_map(|id| {
+                let host = self.state.host_of(self.state.volume(&id)?.location.agent()?);
+                Some(format!("its data {id} is on {host}"))
             }));
         }
         parts
@@ -297,7 +270,7 @@ impl View {
             Some(_) if slot.wait.is_none() => {
                 row.failure_text(slot).unwrap_or_else(|| "does not become ready".to_owned())
             }
-            _ => row.wait_text(self, service, slot),
+            _ => row.wait_text(self, service, *id, slot),
         };
         Some(format!("slot {}: {text}", id.number))
     }
@@ -319,6 +292,8 @@ impl View {
         let mut messages = Vec::from_iter(
             instances.map(|(id, instance)| self.instance_message(row, service, id, instance, &check)),
         );
+        // An explanation looks at all agents, so slots in the same situation share one.
+        let mut texts = BTreeMap::new();
         for (id, slot) in record.slots.iter().filter(|_| service.rollout != Rollout::Removing) {
             let mut instances = by_slot.get(id).into_iter().flatten();
             // A job replaces no unreachable instance.
@@ -327,7 +302,15 @@ impl View {
             });
             let lacks_successor = slot.wait.is_some_and(|(reason, _)| !keeps_instance(reason));
             if !is_filled || lacks_successor {
-                messages.push(self.empty_slot_message(row, service, *id, slot));
+                let text = || row.wait_text(self, service, *id, slot);
+                let wait = match slot.wait.filter(|(reason, _)| *reason >= WaitReason::NoAgent) {
+                    Some((reason, _)) => {
+                        let situation = (reason, &slot.agent, slot.is_updating, id.number == 1);
+                        texts.entry(situation).or_insert_with(text).clone()
+                    }
+                    None => text(),
+                };
+                messages.push(self.empty_slot_message(row, service, *id, slot, wait));
             }
         }
         messages.sort_by_key(|message| (message.run, message.slot));
@@ -390,21 +373,28 @@ impl View {
             state: state.into(),
             reason,
             task_id: id.to_string(),
-            revision: instance.revision.unwrap_or_default(),
+            revision: instance.revision,
             ports: instance.ports.iter().copied().map(u32::from).collect(),
             failures: slot.map_or(0, |slot| slot.failures),
             ..self.slot_on(instance.slot, Some(&instance.agent))
         }
     }
 
-    fn empty_slot_message(&self, row: &StackRow, service: &ServiceRow, id: SlotId, slot: &Slot) -> StackSlot {
+    fn empty_slot_message(
+        &self,
+        row: &StackRow,
+        service: &ServiceRow,
+        id: SlotId,
+        slot: &Slot,
+        wait: String,
+    ) -> StackSlot {
         let record = &service.record;
         let end = slot.last_end.as_ref();
         let of_run = record.runs.iter().find(|run| run.number == id.run).map(|run| run.revision);
         let (state, reason) = match &service.spec.job {
             _ if slot.is_complete => (SlotState::Succeeded, end.map(|end| end.message.clone())),
             Some(job) if slot.attempts >= job.max_attempts => (SlotState::Failed, row.failure_text(slot)),
-            _ => (SlotState::Waiting, Some(row.wait_text(self, service, slot))),
+            _ => (SlotState::Waiting, Some(wait)),
         };
         StackSlot {
             state: state.into(),
@@ -415,22 +405,33 @@ impl View {
                 .or(record.revision)
                 .unwrap_or_default(),
             failures: slot.failures,
-            ..self.slot_on(id, slot.agent.as_ref().or(end.map(|end| &end.agent)))
+            needs_volume: matches!(
+                slot.wait,
+                Some((WaitReason::VolumeMissing | WaitReason::VolumeCopies | WaitReason::VolumesApart, _))
+            ),
+            ..self.slot_on(
+                id,
+                slot.agent
+                    .as_ref()
+                    .or(slot.place.as_ref().map(|place| &place.agent))
+                    .or(end.map(|end| &end.agent)),
+            )
         }
     }
 
     /// Omits the volumes of global services, because each agent has its own.
     fn volume_messages(&self, row: &StackRow) -> Vec<StackVolume> {
-        let mut users = BTreeMap::<&String, Vec<String>>::new();
+        let mut users = BTreeMap::<VolumeId, Vec<String>>::new();
         for service in row.services.iter().filter(|service| !service.spec.is_global) {
-            for volume in &service.spec.template.volumes {
-                users.entry(volume).or_default().push(service.name.clone());
+            let exists = |id: &VolumeId| id.kind() != VolumeKind::Slot || self.state.volume(id).is_some();
+            for id in row.stack.volumes_of(&service.name, &service.spec).filter(exists) {
+                users.entry(id).or_default().push(service.name.clone());
             }
         }
-        let message = |(name, services): (&String, _)| {
-            let agent = self.state.volume_pin(name).map(|pin| &pin.agent);
+        let message = |(id, services): (VolumeId, _)| {
+            let agent = self.state.volume(&id).and_then(|volume| volume.location.agent());
             let host = row.detail(agent.map(|agent| self.state.host_of(agent)));
-            StackVolume { name: name.clone(), agent_id: row.detail(agent), host, services }
+            StackVolume { name: id.to_string(), agent_id: row.detail(agent), host, services }
         };
         users.into_iter().map(message).collect()
     }

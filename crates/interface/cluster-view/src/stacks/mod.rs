@@ -239,11 +239,10 @@ impl View {
             return is_crashing && age_ms(since) < policy.monitor.0;
         }
         let is_blocked = slot.wait.is_some_and(|(reason, since)| match reason {
-            Unreachable | NoAgent | Constraints | Volume | Full | VolumesApart | TeamShare => true,
-            LimitPerAgent | Resources | Ports | Quota | QuotaKept => {
-                !slot.is_updating || age_ms(since) > OFFER_WAIT_MS
-            }
-            Offer | RestartDelay => age_ms(since) > OFFER_WAIT_MS,
+            Unreachable | NoAgent | Constraints | Volume | Full | TeamShare => true,
+            VolumeMissing | VolumeCopies | VolumesApart => true,
+            LimitPerAgent | Resources | Ports | Quota => !slot.is_updating || age_ms(since) > OFFER_WAIT_MS,
+            Offer | Survey | RestartDelay => age_ms(since) > OFFER_WAIT_MS,
             OtherSlots | Predecessor | Digest | Availability | DrainOrder => {
                 age_ms(since) > policy.deadline.0
             }

@@ -225,13 +225,14 @@ impl App<'_, '_> {
             fields.take("taskKillGracePeriodSeconds").seconds().map(duration).into();
         let unreachable = fields.take("unreachableStrategy");
         if unreachable.value == "disabled" {
-            service["x-mesarch"]["replace_unreachable"] = false.into();
+            service["x-mesarch"]["replace_after"] = "never".into();
         } else if unreachable.entries().iter().all(|(_, seconds)| seconds.value == 0) {
             unreachable.omit();
         } else {
-            unreachable.dropped(
-                "an unreachable instance is replaced at once; `x-mesarch.replace_unreachable: false` waits for its agent",
-            );
+            let strategy = unreachable.object();
+            let delay = strategy.take("inactiveAfterSeconds").seconds().filter(|seconds| *seconds > 0);
+            service["x-mesarch"]["replace_after"] = delay.map(duration).into();
+            strategy.take("expungeAfterSeconds").omit();
         }
     }
 

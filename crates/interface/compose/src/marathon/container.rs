@@ -73,11 +73,15 @@ impl<'a> App<'a, '_> {
                     None
                 }
                 Some(host_path) if host_path.starts_with('/') => Some(host_path.to_owned()),
-                _ if self.runtime != Runtime::Docker => {
-                    fields.take("persistent");
+                _ if self.runtime != Runtime::Docker && external.is_set() => {
                     item.dropped(
-                        "named volumes need Docker; use an absolute path of the agent, and a constraint",
+                        "volume drivers need Docker; use a path below a --shared-path of the agents",
                     );
+                    None
+                }
+                _ if self.runtime == Runtime::Command => {
+                    fields.take("persistent");
+                    item.dropped("named volumes need an image; use an absolute path of the agent");
                     None
                 }
                 _ if external.is_set() => self.external_volume(&external.object()),
@@ -118,7 +122,7 @@ impl<'a> App<'a, '_> {
         let key = format!("external-{}", dns_label(&[name]));
         let driver = options.take("dvdi/driver").text();
         external.take("provider").omit();
-        external.field.note("becomes a Docker volume; install its driver on the agents");
+        external.field.note("becomes a Docker volume that must exist; install its driver on the agents");
         self.stack["volumes"][&key] = json!({ "name": name, "external": true, "driver": driver });
         Some(key)
     }

@@ -35,7 +35,7 @@ const DROPPED: &[(&str, &str, &str)] = &[
     ("linuxInfo", "", "in Docker, use `security_opt` and `shm_size`"),
     ("preserveLastResponse", "false", "responses are not stored"),
     ("pullConfig", "", "give the agents --docker-config"),
-    ("residency", "", "a named volume pins its service until `mesarch stack volume assign`"),
+    ("residency", "", "a service stays with its data until `mesarch stack volume assign`"),
     ("storeUrls", "", "use `x-mesarch.fetch`"),
     ("tty", "false", "instances have no terminal; use `mesarch exec`"),
 ];

@@ -14,7 +14,8 @@ use mesarch_state::{
     Command, Outcome,
     command::{ServiceAction::*, *},
     model::stack::{
-        JobSpec, Overlap, Pause, Port, Revision, RunState, ServiceSpec, SlotId, StopReason, WaitReason,
+        JobSpec, Overlap, Pause, Port, Revision, RunState, ServiceSpec, SlotId, StopReason, VolumeUse,
+        WaitReason,
     },
 };
 use mesarch_types::{
@@ -50,7 +51,7 @@ fn service(version: u32) -> ServiceSpec {
     spec.template.task = task.encode_to_vec().into();
     spec.template.resources = resources("cpus:1;mem:64").quantities();
     spec.template.ports = vec![Port { target: None, host: Some(80), is_udp: false }];
-    spec.template.volumes = ["data".to_owned()].into();
+    spec.template.volumes = [("data".to_owned(), VolumeUse::Own)].into();
     spec.template.update_fingerprint();
     (spec.update.parallelism, spec.update.monitor, spec.update.deadline) =
         (1, Millis::from_secs(10), Millis::from_secs(600));
@@ -159,6 +160,7 @@ impl Shop {
             resources: resources("cpus:1;mem:64").allocated_to(&stack.role),
             ports: vec![80],
             overlay: overlay.encode_to_vec().into(),
+            keeps_anonymous_volumes: false,
         };
         self.step(StepStack { launches: vec![launch], ..Default::default() });
         id
@@ -227,24 +229,24 @@ fn a_start_is_a_problem_only_if_it_takes_too_long() {
     shop.change(StackChange::Scale("web".into(), 3));
     shop.expect(StackState::Running, Rollout::Done, &[]);
     let web = shop.web();
-    assert_eq!(
-        (web.ready, web.updated, web.desired, &*web.summary),
-        (1, 1, 3, "pinned to node1 by volume data")
-    );
+    assert_eq!((web.ready, web.updated, web.desired, &*web.summary), (1, 1, 3, "its data data is on node1"));
 }
 
 #[test]
 fn a_slot_without_an_agent_says_what_it_needs() {
-    let mut shop = Shop::new(service(1), false);
+    let mut spec = service(1);
+    spec.template.volumes.clear();
+    spec.template.resources = resources("cpus:1;mem:2048").quantities();
+    let mut shop = Shop::new(spec, false);
     for (reason, text) in [
         (WaitReason::Constraints, "placement"),
-        (WaitReason::Resources, "needs 1 cpus, 64 MB mem"),
-        (WaitReason::Ports, "needs port 80"),
+        (WaitReason::Resources, "memory: needs 2 GB, the most free is 1 GB (1 agent)"),
+        (WaitReason::Ports, "port 80: in use or not offered"),
     ] {
         shop.act([SetWait(SLOT, Some(reason))]);
         assert_eq!(shop.problems_after(0), MISSING);
         assert!(
-            shop.web().slots[0].reason.ends_with(text) && shop.get().reason.ends_with(text),
+            shop.web().slots[0].reason.contains(text) && shop.get().reason.contains(text),
             "{:?}",
             shop.get()
         );
@@ -538,7 +540,10 @@ fn a_pinned_slot_names_its_agent_and_advises_no_move_while_it_can_return() {
     shop.act([SetWait(SLOT, Some(WaitReason::Volume))]);
     assert_contains(&shop.web().slots[0].reason, "volume assign");
     shop.cluster.lose(&shop.agent);
-    assert_eq!(shop.web().slots[0].reason, "its volume data is on node1, which is unreachable");
+    assert_eq!(
+        shop.web().slots[0].reason,
+        "its data data is on node1, which is unreachable; the instance starts when it returns"
+    );
 }
 
 #[test]

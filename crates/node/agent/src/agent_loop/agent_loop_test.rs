@@ -125,6 +125,7 @@ impl Driven {
             has_cleaned: false,
             retirement: Default::default(),
             limits_due: Default::default(),
+            live_tasks: Default::default(),
             gpus: Gpus::load(dir.path(), &[]),
             launch_failures: 0,
             progress: LoopProgress::default(),

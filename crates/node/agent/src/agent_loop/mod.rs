@@ -15,12 +15,15 @@ use mesarch_agent_core::{self as core, Input, Output, Record, Run, RunPhase, Shu
 use mesarch_containers::files::runs_meta;
 use mesarch_http_server::ByteBudget;
 use mesarch_proto::link::{FromAgent, from_agent};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::{
     background_tasks::Tasks,
     clock::Clock,
-    executors::{containerizer::Containerizer, gpus::Gpus, resource_use::DiskUse, streams::Streams},
+    executors::{
+        containerizer::Containerizer, forwarder::LiveTasks, gpus::Gpus, resource_use::DiskUse,
+        streams::Streams,
+    },
     link::link_codec::{self, LinkEncoder},
     metrics,
     model::{
@@ -89,6 +92,8 @@ pub(crate) struct AgentLoop {
     pub(crate) retirement: Retirement,
     /// Executor runs whose tasks have changed, so that they need other limits.
     pub(crate) limits_due: BTreeSet<Run>,
+    /// The forwarder connects only to these tasks.
+    pub(crate) live_tasks: watch::Sender<LiveTasks>,
     pub(crate) gpus: Gpus,
     pub(crate) progress: LoopProgress,
 }
@@ -193,6 +198,7 @@ impl AgentLoop {
     /// Searches for the executors of a previous agent process. Those that have ended are reported to the core. Must be called
     /// before [`AgentLoop::run`].
     pub(crate) fn adopt(&self) {
+        self.publish_live_tasks();
         self.containerizer.resume_removals();
         let rebooted = origin::has_rebooted(&self.facts.work_dir);
         let runs: Vec<_> = self.core.runs().map(|view| run_meta(&self.facts.work_dir, &view.run)).collect();
@@ -282,6 +288,9 @@ impl AgentLoop {
                     self.note_outcome(record);
                     self.history.apply(record);
                 }
+                if records.iter().any(starts_or_ends_task) {
+                    self.publish_live_tasks();
+                }
                 self.store(records, &decided).await?;
             }
             if std::mem::take(&mut self.has_cleaned) {
@@ -295,6 +304,12 @@ impl AgentLoop {
         }
         self.measure();
         Ok(())
+    }
+
+    fn publish_live_tasks(&self) {
+        let live = self.core.durable().tasks.iter().filter(|(_, task)| !task.state.is_terminal());
+        self.live_tasks
+            .send_replace(live.map(|(key, _)| (key.framework.clone(), key.task.clone())).collect());
     }
 
     fn has_retired(&self) -> bool {
@@ -420,6 +435,14 @@ impl AgentLoop {
         ::metrics::gauge!(metrics::ATTACHED).set(f64::from(u8::from(attached)));
         ::metrics::gauge!(metrics::EXECUTORS).set(self.core.durable().runs.len() as f64);
         ::metrics::gauge!(metrics::TASKS).set(self.core.durable().tasks.len() as f64);
+    }
+}
+
+fn starts_or_ends_task(record: &Record) -> bool {
+    match record {
+        Record::Task(_) | Record::FrameworkEnded(_) => true,
+        Record::Update(_, update) => update.state.is_terminal(),
+        _ => false,
     }
 }
 

@@ -2,6 +2,7 @@
 //! executor, and exits by itself when its table is empty.
 
 use std::{
+    collections::BTreeSet,
     convert::Infallible,
     io::{self, ErrorKind},
     os::fd::OwnedFd,
@@ -14,6 +15,7 @@ use mesarch_forwarder::control::{self, FRAME_BYTES_MAX, read_frame, send};
 use mesarch_proto::forwarder::{Faults, Settings, Status, TableUpdate, control::Kind};
 use mesarch_routes::Table;
 use mesarch_security::Identity;
+use mesarch_types::{FrameworkId, TaskId};
 use tokio::{
     net::{
         UnixStream,
@@ -34,6 +36,9 @@ const STATUS_WITHIN: Duration = Duration::from_secs(8);
 /// Time for which an agent that leaves tries to stop its forwarder.
 const STOP_WITHIN: Duration = Duration::from_secs(2);
 
+/// The tasks on this agent that have not ended.
+pub(crate) type LiveTasks = BTreeSet<(FrameworkId, TaskId)>;
+
 /// The agent's side of its forwarder.
 pub(crate) struct Supervisor {
     pub(crate) work_dir: PathBuf,
@@ -42,6 +47,7 @@ pub(crate) struct Supervisor {
     /// `None` if security is off.
     pub(crate) identity: Option<Identity>,
     pub(crate) table: watch::Receiver<Option<Table>>,
+    pub(crate) live_tasks: watch::Receiver<LiveTasks>,
     pub(crate) faults: watch::Sender<Faults>,
 }
 
@@ -107,6 +113,7 @@ impl Supervisor {
 
     async fn send_routes(&self, mut writer: WriteHalf<'_>) -> io::Result<Infallible> {
         let mut tables = self.table.clone();
+        let mut live_tasks = self.live_tasks.clone();
         let mut sent_table = None;
         let mut sent_generation = None;
         loop {
@@ -115,12 +122,19 @@ impl Supervisor {
                 send(&mut writer, Kind::Settings(self.settings.clone())).await?;
             }
             let table = tables.borrow_and_update().clone();
+            let live = live_tasks.borrow_and_update().clone();
+            // The leader's table may be old, or have an instance whose launch has not arrived yet.
+            let runs = |framework: &str, task: &str| {
+                live.contains(&(FrameworkId::from(framework), TaskId::from(task)))
+            };
+            let table = table.map(|table| table.without_ended(runs));
             if let Some(table) = table.filter(|table| sent_table.as_ref() != Some(table)) {
                 send(&mut writer, Kind::Update(table.changes_since(&sent_table.unwrap_or_default()))).await?;
                 sent_table = Some(table);
             }
             tokio::select! {
                 Ok(()) = tables.changed() => {}
+                Ok(()) = live_tasks.changed() => {}
                 () = sleep(CERTIFICATE_INTERVAL) => {}
             }
         }

@@ -1,17 +1,10 @@
 //! Measures what the tasks of this agent use, for its metrics, and ends runs that use more disk space than their tasks have
 //! requested.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fs,
-    os::unix::fs::MetadataExt,
-    path::Path,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use mesarch_agent_core::{Input, Run};
-use mesarch_containers::cgroup::RunGroups;
+use mesarch_containers::{cgroup::RunGroups, files::bytes_below};
 use mesarch_executor::Limitation;
 use mesarch_mesos_api::convert::resources_from_v1;
 use mesarch_types::ContainerId;
@@ -25,8 +18,6 @@ use crate::{
 };
 
 const MB: u64 = 1 << 20;
-/// Size of the blocks in which the kernel counts the space of a file.
-const BLOCK_BYTES: u64 = 512;
 
 /// The disk space that each run used at the last measurement, in bytes. Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -84,47 +75,9 @@ fn measure(state: &AgentSnapshot) -> Vec<(Run, u64, Option<u64>)> {
         let limit = (given.get("disk").to_f64() * MB as f64) as u64;
         let sandbox = SandboxPaths::new(&state.facts.work_dir, agent, &run).sandbox;
         let written = state.containers(&run.container).written_directories();
-        let used = written.iter().chain([&sandbox]).map(|directory| bytes_below(directory)).sum();
+        let used =
+            written.iter().chain([&sandbox]).filter_map(|directory| bytes_below(directory, None)).sum();
         (run, used, (limit > 0).then_some(limit))
     });
     measured.collect()
-}
-
-/// The space of a directory with everything in it. Symbolic links are not followed, and a file with several names counts once.
-fn bytes_below(directory: &Path) -> u64 {
-    let mut sum = 0;
-    let mut open = vec![directory.to_owned()];
-    let mut linked = BTreeSet::new();
-    while let Some(directory) = open.pop() {
-        // The task can delete anything at any time.
-        for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
-            let Ok(facts) = entry.metadata() else { continue };
-            if facts.is_dir() || facts.nlink() == 1 || linked.insert((facts.dev(), facts.ino())) {
-                sum += facts.blocks() * BLOCK_BYTES;
-            }
-            if facts.is_dir() {
-                open.push(entry.path());
-            }
-        }
-    }
-    sum
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn all_files_below_a_directory_count_but_not_what_links_point_at() {
-        let dir = tempfile::tempdir().unwrap();
-        let sandbox = dir.path().join("sandbox");
-        fs::create_dir_all(sandbox.join("a/b")).unwrap();
-        fs::write(dir.path().join("other"), vec![1; 4 << 20]).unwrap();
-        std::os::unix::fs::symlink("../other", sandbox.join("link")).unwrap();
-        fs::write(sandbox.join("a/b/file"), vec![1; 1 << 20]).unwrap();
-        fs::hard_link(sandbox.join("a/b/file"), sandbox.join("same")).unwrap();
-        fs::File::create(sandbox.join("sparse")).unwrap().set_len(1 << 30).unwrap();
-        let bytes = bytes_below(&sandbox);
-        assert!((1 << 20..2 << 20).contains(&bytes), "{bytes}");
-    }
 }

@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// Converts a message of the leader. `newest` is the framework of the newest launch on the link, and `unavailable` the reason
-/// why nothing can start at the moment. Returns `None` for `Ping`, which the link itself answers.
+/// why nothing can start at the moment. Returns `None` for `Ping` and `VolumeRequest`, which the link itself answers.
 pub(crate) fn master_message(
     kind: to_agent::Kind,
     launching: &launch_validation::LaunchValidator,
@@ -66,7 +66,7 @@ pub(crate) fn master_message(
             reason: it.reason.into(),
             is_gone: it.is_gone,
         }),
-        Kind::Ping(_) => return Ok(None),
+        Kind::Ping(_) | Kind::VolumeRequest(_) => return Ok(None),
     };
     Ok(Some(message))
 }

@@ -10,4 +10,5 @@ pub mod master_watch;
 pub(crate) mod routes;
 mod session;
 mod shorten;
+mod volume_requests;
 mod wire;

@@ -1,4 +1,4 @@
-//! Serves one link: answers the leader's pings, and passes its other messages to the main loop.
+//! Serves one link: answers the leader's pings and requests about volumes, and passes its other messages to the main loop.
 
 use std::{
     sync::{
@@ -21,7 +21,9 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Streaming};
 
-use super::{launch_validation::LaunchValidator, leader_finder::Leader, link_codec};
+use super::{
+    launch_validation::LaunchValidator, leader_finder::Leader, link_codec, volume_requests::VolumeRequests,
+};
 use crate::{
     clock::wall_now,
     model::{
@@ -100,6 +102,7 @@ pub(super) struct Session {
     launching: Option<FrameworkSpec>,
     /// True if the leader was last told that this agent refuses launches.
     refuses_launches: bool,
+    volume_requests: VolumeRequests,
 }
 
 impl Session {
@@ -114,6 +117,7 @@ impl Session {
         let messages = ByteBudget::new(LINK_MESSAGES_BYTES_MAX);
         Self {
             link,
+            volume_requests: VolumeRequests::new(requests.clone()),
             requests,
             rules,
             progress,
@@ -208,6 +212,13 @@ impl Session {
         let is_accepted = matches!(kind, Kind::Attached(_));
         self.attached.fetch_or(is_accepted, Ordering::Relaxed);
         let fence = decode_fence(message.fence.as_ref().ok_or(InvalidField("fence"))?)?;
+        if is_accepted {
+            self.volume_requests.attached = Some(fence);
+        }
+        if let Kind::VolumeRequest(request) = kind {
+            self.volume_requests.start(request, fence, pongs.clone());
+            return Ok(());
+        }
         let Some(message) =
             link_codec::master_message(kind, &self.rules, &mut self.launching, unavailable.as_ref())?
         else {

@@ -11,6 +11,7 @@ use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo, TaskInfo};
 use crate::{
     Container, ContainerKind, Exec, ExecError, ExecMode, Properties, Running, Signals, Started,
     container::{gone_error, unless_killed},
+    data::{self, Store},
     environment::{CUDA_DEVICES, NVIDIA_DEVICES},
     launcher::{exec::LauncherExec, task::TaskProcess},
     process::ProcessId,
@@ -50,6 +51,7 @@ impl Runtime for CommandRuntime {
 
     async fn start(&self, container: Arc<Container>, mut signals: Signals) -> io::Result<Started> {
         unless_killed(&mut signals, container.fetch()).await?;
+        let watch = unless_killed(&mut signals, data::prepare(&container, Store::WorkDir, &[])).await?;
         let command = CommandInfo { uris: Vec::new(), ..container.task.command.clone().unwrap_or_default() };
         let mut process = TaskProcess::start(&container, &mut signals, move |container, owner| {
             secret_files::write_and_link(container, owner)?;
@@ -63,7 +65,7 @@ impl Runtime for CommandRuntime {
             process.finish(&container).await;
             ending
         });
-        Ok(Started { running, wait })
+        Ok(watch.attach(Started { running, wait }))
     }
 
     async fn exec(

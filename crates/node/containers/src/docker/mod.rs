@@ -15,6 +15,7 @@ mod output;
 mod parameters;
 mod removal;
 mod request;
+pub(crate) mod volumes;
 
 use std::{
     fs, io,
@@ -41,6 +42,7 @@ use crate::{
     Settings, Signals, Started,
     cgroup::Cgroup,
     container::unless_killed,
+    data::{self, Store},
     environment::NVIDIA_DEVICES,
     images::repository,
     output::OutputFile,
@@ -126,7 +128,7 @@ impl Runtime for DockerRuntime {
             unused: run.meta().join(UNUSED),
             first_process: run.meta().join(FIRST_PROCESS),
         };
-        let started = start(&run.settings.docker_socket, &container.task, options, outputs, signals).await?;
+        let started = start(&container, options, outputs, signals).await?;
         if let Some(Err(error)) =
             started.running.pid.map(|pid| fs::write(run.meta().join(PID), pid.to_string()))
         {
@@ -241,13 +243,14 @@ fn connect(socket: &Path) -> Result<Docker, Error> {
 
 /// Starts a task in a new container. If the daemon does not answer after the end of the container, the agent removes it later.
 async fn start(
-    socket: &Path,
-    task: &TaskInfo,
+    description: &Arc<Container>,
     options: ContainerOptions,
     outputs: [OutputFile; 2],
     mut signals: Signals,
 ) -> io::Result<Started> {
-    let request = request::create(task, &options).map_err(io::Error::other)?;
+    let socket = &description.run.settings.docker_socket;
+    let task = &description.task;
+    let mut request = request::create(task, &options).map_err(io::Error::other)?;
     let failed = |error: Error| io::Error::other(describe(&error));
     let pull = task.container.as_ref().and_then(|container| container.docker.as_ref());
     let pull = pull.is_some_and(|docker| docker.force_pull_image());
@@ -255,6 +258,9 @@ async fn start(
     let docker = unless_killed(&mut signals, with_image(socket, &image, pull, &options)).await?;
     let inspected =
         unless_killed(&mut signals, async { Ok(docker.inspect_image(&image).await.ok()) }).await?;
+    let anonymous_volumes = volumes::add_anonymous(&mut request, description, inspected.as_ref())?;
+    let watch =
+        unless_killed(&mut signals, data::prepare(description, Store::Docker, &anonymous_volumes)).await?;
     let container = DockerContainer { docker, name: options.name.clone() };
     // The daemon continues to create the container if this request is cancelled, and even if this process ends.
     options.record_unused()?;
@@ -279,7 +285,8 @@ async fn start(
     options.forget_unused();
     // Another pull may have moved the tag meanwhile.
     let digests = inspected.filter(|image| image.id == found.image).and_then(|image| image.repo_digests);
-    let running = Running { image_digest: digest(&image, &digests.unwrap_or_default()), ..facts(&found) };
+    let image_digest = digest(&image, &digests.unwrap_or_default());
+    let running = Running { image_digest, anonymous_volumes, ..facts(&found) };
     let wait = Box::pin(async move {
         let ending = container.finish(&found, attached, outputs, &mut signals).await;
         if ending.is_none() || timeout(REMOVE_WITHIN, container.remove()).await.is_err() {
@@ -289,7 +296,7 @@ async fn start(
         }
         Ok(ending.unwrap_or_default())
     });
-    Ok(Started { running, wait })
+    Ok(watch.attach(Started { running, wait }))
 }
 
 /// Removes a container whose start has failed. If the daemon takes too long, or at the next signal, the agent removes the container
@@ -395,7 +402,7 @@ fn facts(found: &ContainerInspectResponse) -> Running {
     let mut found = found.clone();
     found.config.iter_mut().for_each(|config| config.env = None);
     let details = serde_json::to_vec(&[found]).ok().map(Into::into);
-    Running { pid, addresses, details, image_digest: None }
+    Running { pid, addresses, details, ..Running::default() }
 }
 
 /// The exit status of a container. `found` is `None` if it does not exist any more.

@@ -58,14 +58,6 @@ pub(super) fn create(task: &TaskInfo, options: &ContainerOptions) -> Result<Cont
             true => mounts.push(mount_of_volume(source, target, is_read_only)?),
         }
     }
-    let mut drivers = container
-        .volumes
-        .iter()
-        .filter_map(|volume| volume.source.as_ref()?.docker_volume.as_ref()?.driver.as_ref());
-    let driver = docker.volume_driver.as_ref().or_else(|| drivers.next());
-    if drivers.any(|other| Some(other) != driver) {
-        return Err("container.volumes: all Docker volumes of a task must have the same driver".to_owned());
-    }
     let host = HostConfig {
         privileged: Some(docker.privileged()),
         cap_drop: options.team_ids.map(|_| vec!["ALL".to_owned()]),
@@ -78,7 +70,7 @@ pub(super) fn create(task: &TaskInfo, options: &ContainerOptions) -> Result<Cont
         pids_limit: Some(PIDS_MAX.into()),
         mounts: Some(mounts),
         binds: Some(binds),
-        volume_driver: driver.cloned(),
+        volume_driver: docker.volume_driver.clone(),
         device_requests: gpus_of(task, &command).map(|gpus| vec![gpus]),
         network_mode: Some(network),
         port_bindings: Some(bindings),

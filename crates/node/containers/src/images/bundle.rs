@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use mesarch_mesos_api::secrets::is_file;
 use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo, TaskInfo, Volume, volume};
 use nix::unistd::User;
 use serde_json::{Value, json};
@@ -66,12 +67,16 @@ pub(crate) fn refusal(task: &TaskInfo) -> Option<String> {
 
 /// The mount of a volume whose content is at `source`.
 pub(super) fn volume(volume: &Volume, source: &Path) -> Value {
-    let path = &volume.container_path;
-    let inside = if path.starts_with('/') { path.clone() } else { format!("{SANDBOX}/{path}") };
-    bind(source, &inside, volume.mode() == volume::Mode::Ro)
+    bind(source, &target(volume), volume.mode() == volume::Mode::Ro)
 }
 
-fn bind(source: &Path, destination: &str, read_only: bool) -> Value {
+/// The absolute path of a volume in the container.
+pub(super) fn target(volume: &Volume) -> String {
+    let path = &volume.container_path;
+    if path.starts_with('/') { path.clone() } else { format!("{SANDBOX}/{path}") }
+}
+
+pub(super) fn bind(source: &Path, destination: &str, read_only: bool) -> Value {
     let mode = if read_only { "ro" } else { "rw" };
     json!({ "destination": destination, "type": "bind", "source": source, "options": ["rbind", mode] })
 }
@@ -152,7 +157,7 @@ pub(super) fn settings(
     task: &TaskInfo,
     sandbox: &Sandbox<'_>,
     persistent: &[(PathBuf, bool)],
-    volumes: Vec<Value>,
+    mut volumes: Vec<Value>,
     files: &[SecretFile],
     open_files: Option<(u64, u64)>,
 ) -> Result<Value, String> {
@@ -184,11 +189,15 @@ pub(super) fn settings(
         persistent.iter().map(|(volume, read_only)| bind(volume, &volume.to_string_lossy(), *read_only)),
     );
     // `runc` creates mount points as root, and a link in the image could lead it into the sandbox, which other tasks can change.
-    // Files therefore come first. A task with other volumes is privileged, and may have files in them.
-    let position = if volumes.is_empty() { 0 } else { mounts.len() + volumes.len() };
-    mounts.extend(volumes);
-    mounts.splice(position..position, files.iter().map(|file| bind(&file.source, &file.target, true)));
+    // Anonymous volumes and files therefore come first. A task with other volumes is privileged, and may have files in them.
     let container = task.container.clone().unwrap_or_default();
+    let position = if container.volumes.iter().all(is_file) { 0 } else { mounts.len() };
+    // A volume would hide those inside it that were mounted earlier.
+    volumes.sort_by_key(|volume| {
+        volume["destination"].as_str().map(|path| Path::new(path).components().count())
+    });
+    volumes.extend(files.iter().map(|file| bind(&file.source, &file.target, true)));
+    mounts.splice(position..position, volumes);
     let terminal = container.tty_info.as_ref();
     let size = terminal.and_then(|terminal| terminal.window_size.as_ref());
     let limits = limits(&container, open_files);

@@ -18,10 +18,16 @@ mod runc;
 mod seccomp;
 mod store;
 
-use std::{fs, io, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use async_trait::async_trait;
 use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo, Image, TaskInfo, image};
+use mesarch_types::data::is_volume_name;
 use rustix::process::{Signal, geteuid};
 use tokio::task::{JoinSet, spawn_blocking};
 
@@ -31,6 +37,7 @@ use crate::{
     Container, Exec, ExecError, ExecMode, Properties, Removal, RunContainers, RunEnd, Running, Settings,
     Signals, Started,
     container::unless_killed,
+    data::{self, Store, anonymous, named_volume, needs_docker},
     files::delete_tree,
     gpu_count,
     init_shell::InitShell,
@@ -66,7 +73,22 @@ impl Runtime for ImageRuntime {
         if gpu_count(&task.resources) > 0.0 {
             return Some("not implemented: gpus for images without Docker".to_owned());
         }
-        bundle::refusal(task).or_else(|| refusal_of_launcher(info, used))
+        let mut info = info.clone();
+        for volume in &mut info.volumes {
+            let Some(named) = named_volume(volume) else { continue };
+            let name = &named.name;
+            if !is_volume_name(name) {
+                return Some(format!("container.volumes: {name:?} is not the name of a volume"));
+            }
+            if needs_docker(named) {
+                return Some(format!(
+                    "container.volumes: the volume {name} has a driver or options, which need Docker"
+                ));
+            }
+            // For the other checks, a named volume is a directory of the machine.
+            volume.host_path = Some("/".to_owned());
+        }
+        bundle::refusal(task).or_else(|| refusal_of_launcher(&info, used))
     }
 
     async fn start(&self, container: Arc<Container>, mut signals: Signals) -> io::Result<Started> {
@@ -77,8 +99,13 @@ impl Runtime for ImageRuntime {
         let image = of(container.task.container.as_ref()).ok_or(io::ErrorKind::InvalidInput)?;
         let image = unless_killed(&mut signals, store(&container.run.settings).pull(image)).await?;
         let image_digest = image.digest.clone();
+        let anonymous_volumes = anonymous_paths(&container, &image.config.volumes);
+        let watch =
+            unless_killed(&mut signals, data::prepare(&container, Store::WorkDir, &anonymous_volumes))
+                .await?;
+        let anonymous = anonymous_volumes.clone();
         let started = TaskProcess::start(&container, &mut signals, move |container, owner| {
-            find(container).create(&image, container, owner)
+            find(container).create(&image, container, owner, &anonymous)
         });
         let mut process = match started.await {
             Ok(process) => process,
@@ -113,7 +140,9 @@ impl Runtime for ImageRuntime {
         });
         match pid {
             Ok(pid) => {
-                Ok(Started { running: Running { pid: Some(pid), image_digest, ..Running::default() }, wait })
+                let running =
+                    Running { pid: Some(pid), image_digest, anonymous_volumes, ..Running::default() };
+                Ok(watch.attach(Started { running, wait }))
             }
             Err(error) => wait.await.and(Err(error)),
         }
@@ -134,7 +163,9 @@ impl Runtime for ImageRuntime {
 
     fn written_directories(&self, run: &RunContainers) -> Vec<PathBuf> {
         let entries = fs::read_dir(runc::containers(run)).into_iter().flatten().flatten();
-        entries.map(|container| container.path().join("upper")).collect()
+        entries
+            .flat_map(|container| ["upper", runc::ANONYMOUS].map(|name| container.path().join(name)))
+            .collect()
     }
 
     async fn remove(&self, run: &RunContainers, _: Option<&ContainerInfo>, end: RunEnd) -> Option<Removal> {
@@ -153,6 +184,16 @@ impl Runtime for ImageRuntime {
         let kept: Vec<_> = kept.iter().filter_map(name).map(str::to_owned).collect();
         store::prune(&provisioner(settings), &kept)
     }
+}
+
+/// The paths of a task's anonymous volumes. Unlike in Docker, a VOLUME of the image inside another mount is part of this mount, as
+/// in Mesos.
+fn anonymous_paths(container: &Container, of_image: &[String]) -> Vec<String> {
+    let volumes = container.task.container.iter().flat_map(|info| &info.volumes);
+    let mounted: Vec<String> = volumes.map(bundle::target).chain([SANDBOX.to_owned()]).collect();
+    let mut of_image = of_image.to_vec();
+    of_image.retain(|path| !mounted.iter().any(|target| Path::new(path).starts_with(target)));
+    anonymous::paths(container, &of_image, &mounted)
 }
 
 fn find(container: &Container) -> RuncContainer {

@@ -19,6 +19,11 @@ use nix::unistd::User;
 use super::{bundle, provisioner, store::UnpackedImage, text};
 use crate::{
     Container, RunContainers, Settings,
+    data::{
+        anonymous,
+        directory::{self, VolumeInit},
+        named_volume,
+    },
     environment::PATH,
     files::delete_tree,
     inherited,
@@ -31,6 +36,8 @@ use crate::{
 const RUNC: &str = "runc";
 /// Directory with the state of `runc`.
 const STATE: &str = "state";
+/// Directory with the volumes that end with the container.
+pub(super) const ANONYMOUS: &str = "anonymous";
 /// File with the process id of the container's program, as soon as it runs.
 const PID: &str = "pid";
 /// File with the messages of `runc`.
@@ -64,12 +71,13 @@ impl RuncContainer {
         Self { name: format!("{}-{name}", run.id), directory, settings }
     }
 
-    /// Creates the container. Returns the program that runs it. Blocking.
+    /// Creates the container, with anonymous volumes at the paths `anonymous`. Returns the program that runs it. Blocking.
     pub(super) fn create(
         &self,
         image: &UnpackedImage,
         container: &Container,
         owner: Option<&User>,
+        anonymous: &[String],
     ) -> io::Result<Program> {
         let task = &container.task;
         let directory = container.directory();
@@ -91,10 +99,17 @@ impl RuncContainer {
         // With `--keep`, the control group still has the reason of the end.
         let mut program = self.program(&["run", "--keep", "--pid-file", PID, "--bundle", ".", &self.name]);
         program.layers = image.layers.len();
+        let init = |directory, target| VolumeInit { directory, target, owner: owner.map(users::ids) };
         let mut volumes = Vec::new();
         for volume in
             task.container.iter().flat_map(|container| &container.volumes).filter(|volume| !is_file(volume))
         {
+            if let Some(named) = named_volume(volume) {
+                let directory = directory::of_volume(&self.settings, &named.name);
+                volumes.push(bundle::volume(volume, &directory::content(&directory)));
+                program.volume_inits.push(init(directory, bundle::target(volume)));
+                continue;
+            }
             let source = match sandbox.source(volume).map_err(io::Error::other)? {
                 VolumePath::Machine(path) => path,
                 // `runc` would follow the links of the task, so the launcher mounts these volumes first.
@@ -107,6 +122,10 @@ impl RuncContainer {
             };
             volumes.push(bundle::volume(volume, &source));
         }
+        for (target, directory) in self.anonymous_directories(container, anonymous)? {
+            volumes.push(bundle::bind(&directory::content(&directory), &target, false));
+            program.volume_inits.push(init(directory, target));
+        }
         let open_files = self.settings.open_files.map(inherited::open_files_range);
         let read_only = container.read_only_volumes()?;
         let persistent: Vec<_> =
@@ -117,6 +136,29 @@ impl RuncContainer {
         let settings = serde_json::to_vec(&settings.map_err(io::Error::other)?)?;
         users::create_private(&self.directory.join(CONFIG))?.write_all(&settings)?;
         Ok(program)
+    }
+
+    /// The anonymous volumes that need a mount, each with its directory. A VOLUME of the image that no slot keeps needs none,
+    /// because the writable layer also ends with the container. Blocking.
+    fn anonymous_directories(
+        &self,
+        container: &Container,
+        paths: &[String],
+    ) -> io::Result<Vec<(String, PathBuf)>> {
+        let slot = anonymous::slot(container);
+        let declared = anonymous::declared(container);
+        let mut mounted = Vec::new();
+        for (number, path) in paths.iter().enumerate() {
+            if let Some(slot) = &slot {
+                mounted
+                    .push((path.clone(), directory::of_volume(&self.settings, &anonymous::name(slot, path))));
+            } else if declared.contains(path) {
+                let directory = self.directory.join(ANONYMOUS).join(number.to_string());
+                directory::create(&directory)?;
+                mounted.push((path.clone(), directory));
+            }
+        }
+        Ok(mounted)
     }
 
     /// The reason why the container has not started.

@@ -1,7 +1,7 @@
 //! The images of an agent. Several executors use the store at the same time.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     ffi::OsString,
     fs::{self, DirBuilder, File},
     io,
@@ -17,7 +17,10 @@ use rustix::{
     fs::{FlockOperation, flock, syncfs},
     io::Errno,
 };
-use serde::{Deserialize, de::DeserializeOwned};
+use serde::{
+    Deserialize,
+    de::{DeserializeOwned, IgnoredAny},
+};
 use tokio::process::Command;
 
 use super::{
@@ -58,7 +61,7 @@ pub(crate) struct UnpackedImage {
     _in_use: Arc<File>,
 }
 
-/// Program, environment variables and directory that an image sets for its containers.
+/// Program, environment variables, directory and volumes that an image sets for its containers.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct ImageConfig {
@@ -69,6 +72,14 @@ pub(crate) struct ImageConfig {
     #[serde(deserialize_with = "list")]
     pub(super) cmd: Vec<String>,
     pub(super) working_dir: Option<String>,
+    #[serde(deserialize_with = "keys")]
+    pub(super) volumes: Vec<String>,
+}
+
+/// Reads the keys of an object that may be null.
+fn keys<'de, D: serde::Deserializer<'de>>(value: D) -> Result<Vec<String>, D::Error> {
+    let object = Option::<BTreeMap<String, IgnoredAny>>::deserialize(value)?;
+    Ok(object.unwrap_or_default().into_keys().collect())
 }
 
 /// Reads a list that may be null.

@@ -3,6 +3,9 @@
 //! Each stack has one task, with at most one step in flight. It sleeps until the stack changes or a timer ends. No stack can harm
 //! the master or the others: decisions run on blocking threads one per team, a stack pauses in proportion to the time
 //! that it has used, its steps have a rate limit, and a panic pauses only that stack.
+//!
+//! A decision may ask where volumes are. The task then surveys the agents beside its further decisions, so that a silent agent delays
+//! only the users of these volumes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,15 +20,15 @@ use std::{
 };
 
 use mesarch_consensus::Handle;
-use mesarch_services_core::decide;
+use mesarch_services_core::{Inputs, Survey, decide, locate};
 use mesarch_state::{
     Command, Outcome, State,
     command::{ChangeStack, StackChange},
     model::stack::{Pause, Stack},
 };
-use mesarch_types::{Millis, Role, WallMillis, backoff::doubled};
+use mesarch_types::{Millis, backoff::doubled, data::VolumeId};
 use tokio::{
-    sync::{Notify, Semaphore},
+    sync::{Mutex, Notify, Semaphore, watch},
     task::spawn_blocking,
     time::{Instant, sleep, sleep_until, timeout},
 };
@@ -34,7 +37,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::{
     blocking_pool::UserPermits,
     context::ServerContext,
-    leader::LeaderHandle,
+    leader::{LeaderHandle, agent_links::Links, volume_requests::VolumeClient},
     replica::{
         clock::{Clock, wall_now},
         state_machine::{CommandResult, StateHandles},
@@ -52,23 +55,33 @@ const BURST: Duration = Duration::from_secs(4);
 /// Pause after a step that was not applied. It doubles up to [`RETRY_PAUSE_MAX`].
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(2);
-/// Interval between two decisions while the masters lack disk space or memory.
-const SHORTAGE_POLL: Millis = Millis::from_secs(1);
+/// Pause before the agents are asked for the same volumes again.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum number of surveys of one team that run at the same time.
+const TEAM_SURVEYS_MAX: usize = 8;
+/// Number of attempts to record a survey. After that, the agents are asked again.
+const RECORD_ATTEMPTS_MAX: usize = 5;
 /// Time at the start of a term in which only stacks with changes decide. Agents and frameworks return in it.
 const START_DELAY: Duration = Duration::from_millis(100);
 /// Interval between the first decisions of two stacks after that time.
 const START_INTERVAL: Duration = Duration::from_micros(500);
+
+/// The volumes about which the agents should be asked.
+type Questions = BTreeSet<VolumeId>;
 
 /// Shared context of the stacks' tasks.
 struct Driver {
     handles: StateHandles,
     clock: Arc<Clock>,
     leader: Arc<LeaderHandle>,
+    links: Arc<Links>,
     permits: Semaphore,
     /// One team cannot take all permits, however many stacks it has.
     team_turns: UserPermits<1>,
+    team_surveys: UserPermits<TEAM_SURVEYS_MAX>,
     consensus: Handle<CommandResult>,
     /// The last cluster time at which the masters lacked disk space or memory, so that stacks got no offers and no updates.
+    /// 0 if they never did.
     last_shortage: AtomicU64,
 }
 
@@ -80,8 +93,10 @@ pub(super) async fn run(server: &ServerContext, leader: Arc<LeaderHandle>) -> In
         handles,
         clock,
         leader,
+        links: server.links.clone(),
         permits: Semaphore::new(DECISIONS_MAX),
         team_turns: UserPermits::default(),
+        team_surveys: UserPermits::default(),
         consensus: server.consensus.clone(),
         last_shortage: AtomicU64::new(0),
     });
@@ -111,21 +126,42 @@ pub(super) async fn run(server: &ServerContext, leader: Arc<LeaderHandle>) -> In
 impl Driver {
     async fn drive(self: Arc<Self>, name: Arc<str>, changed: Arc<Notify>, delay: Duration) {
         let _ = timeout(delay, changed.notified()).await;
+        // Two steps in flight would refuse each other.
+        let step_lock = Mutex::new(());
+        let (sender, receiver) = watch::channel(BTreeSet::new());
+        tokio::join!(
+            self.run_decisions(&name, &changed, &step_lock, &sender),
+            self.run_surveys(&name, &step_lock, receiver)
+        );
+    }
+
+    async fn run_decisions(
+        &self,
+        name: &str,
+        changed: &Notify,
+        step_lock: &Mutex<()>,
+        questions: &watch::Sender<Questions>,
+    ) {
         // The time until which the stack has used its share.
         let mut used_until = Instant::now();
         let mut retry_pause = RETRY_PAUSE;
         loop {
-            let (next, took) = self.decide(&name).await;
+            let step_guard = step_lock.lock().await;
+            let (next, took) = self.decide(name, questions).await;
             used_until = used_until.max(Instant::now()) + took * TIME_SHARE_DIVISOR;
             match next {
                 Next::Commit(command) => {
                     used_until += STEP_INTERVAL;
-                    retry_pause = self.commit(&name, &command, retry_pause).await;
+                    retry_pause = self.commit(name, &command, retry_pause).await;
+                    drop(step_guard);
                 }
-                Next::Sleep(until) => tokio::select! {
-                    () = changed.notified() => {}
-                    () = self.sleep_until(until) => {}
-                },
+                Next::Sleep(until) => {
+                    drop(step_guard);
+                    tokio::select! {
+                        () = changed.notified() => {}
+                        () = self.sleep_until(until) => {}
+                    }
+                }
             }
             if let Some(excess) = used_until.checked_duration_since(Instant::now() + BURST) {
                 sleep(excess).await;
@@ -133,10 +169,46 @@ impl Driver {
         }
     }
 
-    /// Returns the next thing to do, and the duration of the decision.
-    async fn decide(&self, name: &str) -> (Next, Duration) {
-        let role = self.handles.newest().state.stack(name).map(|stack| stack.role.clone());
-        let Ok(_turn) = self.team_turns.acquire(role.as_ref().map_or("", Role::top_level)).await else {
+    /// Answers the questions of the newest decision, and repeats that while they stay open.
+    async fn run_surveys(
+        &self,
+        name: &str,
+        step_lock: &Mutex<()>,
+        mut questions: watch::Receiver<Questions>,
+    ) {
+        while questions.wait_for(|open| !open.is_empty()).await.is_ok() {
+            let Ok(permit) = self.team_surveys.acquire(&self.team_of(name)).await else { continue };
+            let asked = questions.borrow().clone();
+            let survey = VolumeClient { leader: &self.leader, links: &self.links }.survey(&asked).await;
+            drop(permit);
+            self.record_survey(name, step_lock, Arc::new(survey)).await;
+            let has_changed = |open: &Questions| open.is_empty() || !open.is_subset(&asked);
+            let _ = timeout(SURVEY_INTERVAL, questions.wait_for(has_changed)).await;
+        }
+    }
+
+    /// Commits steps until the state has all results of a survey.
+    async fn record_survey(&self, name: &str, step_lock: &Mutex<()>, survey: Arc<Survey>) {
+        let mut retry_pause = RETRY_PAUSE;
+        for _ in 0..RECORD_ATTEMPTS_MAX {
+            let _step_guard = step_lock.lock().await;
+            let published = self.handles.newest();
+            let Some(stack) = published.state.stack(name).cloned() else { return };
+            let survey = survey.clone();
+            let located = spawn_blocking(move || locate(&published.state, &stack, &survey));
+            let Ok(Some(step)) = located.await else { return };
+            retry_pause = self.commit(name, &Command::StepStack(step), retry_pause).await;
+        }
+    }
+
+    fn team_of(&self, name: &str) -> String {
+        let published = self.handles.newest();
+        published.state.stack(name).map_or("", |stack| stack.role.top_level()).to_owned()
+    }
+
+    /// Publishes the questions of a decision. Returns the next thing to do, and the duration of the decision.
+    async fn decide(&self, name: &str, questions: &watch::Sender<Questions>) -> (Next, Duration) {
+        let Ok(_turn) = self.team_turns.acquire(&self.team_of(name)).await else {
             return (Next::Sleep(Some(Millis::ZERO)), Duration::ZERO);
         };
         let _permit = self.permits.acquire().await;
@@ -147,18 +219,17 @@ impl Driver {
         if self.consensus.shortage().is_some() {
             self.last_shortage.fetch_max(now.0, Ordering::Relaxed);
         }
-        let last_shortage = Millis(self.last_shortage.load(Ordering::Relaxed));
+        let last_shortage = Some(Millis(self.last_shortage.load(Ordering::Relaxed))).filter(|at| at.0 > 0);
         let allocation = self.leader.allocation.load_full();
         let decided = spawn_blocking(move || {
             let began = Instant::now();
-            let wall = wall_now();
-            (
-                next(&published.state, stack, &allocation.agents.full, now, wall, last_shortage),
-                began.elapsed(),
-            )
+            let inputs = Inputs { now, wall: wall_now(), full: &allocation.agents.full, last_shortage };
+            (next(&published.state, &stack, inputs), began.elapsed())
         });
         // This fails only while the runtime shuts down.
-        decided.await.unwrap_or(nothing)
+        let Ok(((next, open), took)) = decided.await else { return nothing };
+        questions.send_replace(open);
+        (next, took)
     }
 
     /// Commits a command, or pauses. The next decision finds the same work again. Returns the pause after the next failure.
@@ -196,32 +267,16 @@ enum Next {
 }
 
 /// Makes one decision. After a panic, the result pauses the stack. A decision only reads, so a panic leaves nothing broken.
-///
-/// A shortage works like a pause. The stack then retires nothing that it could not replace, and its deadlines start again.
-fn next(
-    state: &State,
-    mut stack: Arc<Stack>,
-    full: &BTreeSet<String>,
-    now: Millis,
-    wall: WallMillis,
-    last_shortage: Millis,
-) -> Next {
-    let mut poll = None;
-    if last_shortage > stack.resumed_at {
-        let stack = Arc::make_mut(&mut stack);
-        stack.resumed_at = last_shortage;
-        if last_shortage >= now {
-            (stack.pause, poll) = (Some(Pause::User), Some(now.saturating_add(SHORTAGE_POLL)));
-        }
-    }
-    if let Ok(decision) =
-        std::panic::catch_unwind(AssertUnwindSafe(|| decide(state, &stack, full, now, wall)))
-    {
-        let wake = decision.wake().into_iter().chain(poll).min();
-        return decision
-            .step
-            .map_or(Next::Sleep(wake), |step| Next::Commit(Box::new(Command::StepStack(step))));
-    }
+fn next(state: &State, stack: &Stack, inputs: Inputs<'_>) -> (Next, Questions) {
+    let Ok(decision) = std::panic::catch_unwind(AssertUnwindSafe(|| decide(state, stack, inputs))) else {
+        return (after_panic(stack), Questions::new());
+    };
+    let wake = decision.wake();
+    let commit = |step| Next::Commit(Box::new(Command::StepStack(step)));
+    (decision.step.map_or(Next::Sleep(wake), commit), decision.questions)
+}
+
+fn after_panic(stack: &Stack) -> Next {
     tracing::error!(
         stack = &*stack.name,
         "a fault in the scheduler pauses a stack; please report the panic above"
@@ -243,13 +298,20 @@ mod tests {
     use mesarch_services_core::Simulation;
     use mesarch_services_core::framework_spec;
     use mesarch_state::{command::BeginTerm, model::stack::Revision};
-    use mesarch_types::ClusterId;
+    use mesarch_types::{ClusterId, Role, WallMillis};
 
     use super::*;
 
     fn with_new_stack() -> Simulation {
         let (now, wall) = Default::default();
-        let mut cluster = Simulation { state: State::new(), index: 0, full: Default::default(), now, wall };
+        let mut cluster = Simulation {
+            state: State::new(),
+            index: 0,
+            full: Default::default(),
+            now,
+            wall,
+            survey: Survey::default(),
+        };
         cluster.apply(Command::BeginTerm(BeginTerm {
             cluster: ClusterId([1; 16]),
             incarnation: 1,
@@ -277,10 +339,12 @@ mod tests {
     fn during_a_shortage_a_stack_waits_but_can_be_removed() {
         let mut cluster = with_new_stack();
         let now = Millis(5000);
+        let full = BTreeSet::new();
         let decide = |state: &State, shortage| {
-            next(state, state.stack("shop").unwrap().clone(), &BTreeSet::new(), now, WallMillis(0), shortage)
+            let inputs = Inputs { now, wall: WallMillis(0), full: &full, last_shortage: Some(shortage) };
+            next(state, state.stack("shop").unwrap(), inputs).0
         };
-        assert_eq!(decide(&cluster.state, now), Next::Sleep(Some(Millis(6000))));
+        assert!(matches!(decide(&cluster.state, now), Next::Sleep(Some(_))));
         assert!(matches!(decide(&cluster.state, Millis(4000)), Next::Commit(_)));
 
         cluster.apply(Command::ChangeStack(ChangeStack {
@@ -303,7 +367,13 @@ mod tests {
         let decide_with_missing_revision = |state: &State| {
             let mut stack = Stack::clone(state.stack("shop").unwrap());
             Arc::make_mut(stack.services.get_mut("web").unwrap()).next = Some(99);
-            next(state, Arc::new(stack), &BTreeSet::new(), Millis::ZERO, WallMillis(0), Millis::ZERO)
+            let full = BTreeSet::new();
+            next(
+                state,
+                &stack,
+                Inputs { now: Millis::ZERO, wall: WallMillis(0), full: &full, last_shortage: None },
+            )
+            .0
         };
 
         let Next::Commit(command) = decide_with_missing_revision(&cluster.state) else {

@@ -152,7 +152,8 @@ pub(crate) fn scheduler_message(state: &State, term: u64, message: link::Schedul
     fenced(state, term, link::to_agent::Kind::Message(message))
 }
 
-fn fenced(state: &State, term: u64, kind: link::to_agent::Kind) -> link::ToAgent {
+/// Adds the fencing token of this leader to a message.
+pub(super) fn fenced(state: &State, term: u64, kind: link::to_agent::Kind) -> link::ToAgent {
     let cluster = state.cluster().map_or_else(Bytes::new, |cluster| Bytes::copy_from_slice(&cluster.0));
     let fence = link::Fence { cluster, incarnation: state.incarnation(), term };
     link::ToAgent { fence: Some(fence), level: state.level(), kind: Some(kind) }

@@ -20,6 +20,7 @@ pub(crate) mod router;
 pub(crate) mod scheduler_streams;
 pub(crate) mod spec_conversion;
 mod term;
+pub(crate) mod volume_requests;
 
 use std::{fmt, sync::Arc};
 
@@ -84,6 +85,7 @@ pub(crate) struct LeaderHandle {
     pub(crate) cluster_metrics: ArcSwap<String>,
     pub(crate) changed_stacks: ChangedStacks,
     pub(crate) router: router::Router,
+    pub(crate) volume_requests: volume_requests::PendingVolumeRequests,
 }
 
 /// Message to the leader task.
@@ -166,6 +168,7 @@ impl LeaderHandle {
             cluster_metrics,
             changed_stacks: ChangedStacks::default(),
             router: Default::default(),
+            volume_requests: Default::default(),
         };
         (Arc::new(leader), messages)
     }

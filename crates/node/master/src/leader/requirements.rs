@@ -90,6 +90,7 @@ pub(crate) fn requirements(command: &Command) -> Requirements {
         | Command::StartMaintenance(_)
         | Command::StopMaintenance(_)
         | Command::ChangeStack(_)
+        | Command::ForgetVolume(_)
         | Command::Secure(_) => (FEATURE_LEVEL_MIN, ReserveUse::All),
         Command::Audited(audited) => match &audited.subject {
             AuditSubject::Command(command) | AuditSubject::Once(command) => {

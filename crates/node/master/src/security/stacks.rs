@@ -13,6 +13,7 @@ use mesarch_state::{
 use mesarch_types::{
     Role,
     acl::{Action, Denied, Permissions, effective_user},
+    data::{VolumeId, VolumeKind},
     team::ReadAccess,
 };
 
@@ -35,10 +36,11 @@ pub(crate) fn check_may_manage(
     }
 }
 
-/// Checks a change of a stack with this role and Unix user. `stack` is `None` if the change creates it.
+/// Checks a change of a stack with this name, role and Unix user. `stack` is `None` if the change creates it.
 pub(crate) fn check_stack_change(
     permissions: &Permissions,
     state: &State,
+    stack_name: &str,
     stack: Option<&Stack>,
     owner: (&Role, &str),
     change: &StackChange,
@@ -47,7 +49,8 @@ pub(crate) fn check_stack_change(
         return Ok(());
     }
     let check = |name: &str, template| {
-        check_template(permissions, state, owner, template).map_err(|forbidden| forbidden.in_service(name))
+        check_template(permissions, state, stack_name, owner, template)
+            .map_err(|forbidden| forbidden.in_service(name))
     };
     let new = change.revision();
     new.iter().flat_map(|revision| &revision.services).try_for_each(|(name, spec)| {
@@ -101,6 +104,7 @@ pub(crate) fn may_discover(permissions: &Permissions, state: &State, stack: &Sta
 fn check_template(
     permissions: &Permissions,
     state: &State,
+    stack_name: &str,
     (role, user): (&Role, &str),
     template: &Template,
 ) -> Result<(), Forbidden> {
@@ -112,13 +116,28 @@ fn check_template(
     {
         permissions.check(Action::RunPrivileged, None)?;
     }
-    template.volumes.iter().try_for_each(|volume| check_volume(permissions, state, volume))
+    let mut volumes = template.volumes.keys().map(|source| VolumeId::of_source(stack_name, source));
+    volumes.try_for_each(|id| check_volume(permissions, state, &id))
 }
 
 /// Checks that a volume is new, or that the caller may manage the stack that has used it first.
-pub(crate) fn check_volume(permissions: &Permissions, state: &State, volume: &str) -> Result<(), Forbidden> {
+pub(crate) fn check_volume(permissions: &Permissions, state: &State, id: &VolumeId) -> Result<(), Forbidden> {
     let is_allowed = state
-        .volume_pin(volume)
-        .is_none_or(|pin| permissions.allows(Action::ManageStack, Some(pin.role.as_str())));
-    if is_allowed { Ok(()) } else { Err(Forbidden::VolumeOfOthers(volume.to_owned())) }
+        .volume(id)
+        .is_none_or(|volume| permissions.allows(Action::ManageStack, Some(volume.role.as_str())));
+    if is_allowed { Ok(()) } else { Err(Forbidden::VolumeOfOthers(id.to_string())) }
+}
+
+/// Checks that the caller may delete a volume of this role. A host path needs the permission to mount it, because an administrator
+/// may have deployed the stack.
+pub(crate) fn check_may_delete(
+    permissions: &Permissions,
+    id: &VolumeId,
+    role: &Role,
+) -> Result<(), Forbidden> {
+    permissions.check(Action::ManageStack, Some(role.as_str()))?;
+    if matches!(id.kind(), VolumeKind::Path(_)) {
+        permissions.check(Action::RunPrivileged, None)?;
+    }
+    Ok(())
 }

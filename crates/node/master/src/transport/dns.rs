@@ -273,7 +273,14 @@ mod tests {
     /// A cluster in which `shop/Web` has these ready instances on the agent at 10.0.0.7.
     fn state(replicas: u32) -> State {
         let (now, wall) = Default::default();
-        let mut cluster = Simulation { state: State::new(), index: 0, full: Default::default(), now, wall };
+        let mut cluster = Simulation {
+            state: State::new(),
+            index: 0,
+            full: Default::default(),
+            now,
+            wall,
+            survey: Default::default(),
+        };
         let cluster_id = ClusterId([1; 16]);
         cluster.apply(Command::BeginTerm(BeginTerm {
             cluster: cluster_id,

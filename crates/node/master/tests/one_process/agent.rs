@@ -225,7 +225,7 @@ impl FakeAgent {
         Ok(agent)
     }
 
-    /// Returns the next message. Answers pings.
+    /// Returns the next message. Answers pings, and has no volumes.
     pub(crate) async fn next(&mut self) -> Result<to_agent::Kind, Status> {
         loop {
             let message = soon("a message for the agent", self.messages.message()).await?;
@@ -235,6 +235,11 @@ impl FakeAgent {
                 to_agent::Kind::Ping(ping) => {
                     let pong = mesarch_proto::link::Pong { number: ping.number, refuses_launches: false };
                     self.send(from_agent::Kind::Pong(pong)).await;
+                }
+                to_agent::Kind::VolumeRequest(request) => {
+                    let reply =
+                        mesarch_proto::link::VolumeReply { number: request.number, ..Default::default() };
+                    self.send(from_agent::Kind::VolumeReply(reply)).await;
                 }
                 kind => return Ok(kind),
             }

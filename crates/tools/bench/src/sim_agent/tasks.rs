@@ -158,6 +158,9 @@ impl Tasks {
             Hear::KillTask(kill) => self.kill(&kill.key.context("KillTask without a key")?),
             Hear::Ping(ping) => vec![Say::Pong(link::Pong { number: ping.number, refuses_launches: false })],
             Hear::InventoryRequest(_) => vec![self.inventory()],
+            Hear::VolumeRequest(request) => {
+                vec![Say::VolumeReply(link::VolumeReply { number: request.number, ..Default::default() })]
+            }
             Hear::ShutdownFramework(end) => {
                 self.live.retain(|(framework, _), _| *framework != end.framework);
                 self.frameworks.remove(&end.framework);

@@ -1,4 +1,4 @@
-//! Invariants of stacks: the bounds on instances and on ready instances, the agent of a volume, one run per scheduled time, and
+//! Invariants of stacks: the bounds on instances and on ready instances, one run at a time and per scheduled time, and
 //! convergence after the faults.
 //!
 //! The checks read commands, tasks and processes, and never the records from which the scheduler decides. The bounds apply when a
@@ -10,9 +10,12 @@ use mesarch_proto::fields;
 use mesarch_state::{
     Command, Outcome, State,
     command::{InstanceLaunch, ServiceAction, StackChange, StepStack},
-    model::{Task, stack::StopReason},
+    model::{
+        Task,
+        stack::{Overlap, StopReason},
+    },
 };
-use mesarch_types::{AgentId, CommandStamp, Millis, TaskId, TaskState, WallMillis};
+use mesarch_types::{CommandStamp, Millis, TaskId, TaskState, WallMillis};
 
 use super::Violation;
 use crate::{
@@ -30,7 +33,7 @@ pub(crate) struct StackRules {
     /// The command of the newest deploy.
     pub(crate) command: String,
     /// The number of replicas that the user has asked for.
-    replicas: BTreeMap<String, usize>,
+    pub(super) replicas: BTreeMap<String, usize>,
     /// The numbers that deploys have replaced since the last scaling. A failed rollout returns to one of them.
     earlier_replicas: BTreeMap<String, BTreeSet<usize>>,
     /// The command of each program that has started.
@@ -40,30 +43,37 @@ pub(crate) struct StackRules {
     retired: BTreeSet<TaskId>,
     /// Number of ready instances that were retired under the bound.
     pub(crate) replaced: usize,
-    volume: Option<AgentId>,
     last_step: Millis,
     /// The scheduled time of the newest run, that of each launch, and those whose program has started.
     scheduled: WallMillis,
     launched_for: BTreeMap<TaskId, WallMillis>,
     executed: BTreeSet<WallMillis>,
+    /// True if a new run stops the active one. It does not wait for an unreachable agent.
+    replaces_runs: bool,
+    /// The job's tasks that have been unreachable.
+    were_unreachable: BTreeSet<TaskId>,
 }
 
-fn require(holds: bool, invariant: &'static str, subject: impl std::fmt::Debug) -> Result<(), Violation> {
+pub(super) fn require(
+    holds: bool,
+    invariant: &'static str,
+    subject: impl std::fmt::Debug,
+) -> Result<(), Violation> {
     if holds { Ok(()) } else { Err(Violation::new(invariant, format!("{subject:?}"))) }
 }
 
 /// The service and the slot in the id of a task, which begins with `STACK_SERVICE.SLOT.`.
-fn slot_of(id: &TaskId) -> (&str, usize) {
+pub(super) fn slot_of(id: &TaskId) -> (&str, usize) {
     let mut parts = id.as_str().split(['_', '.']).skip(1);
     (parts.next().unwrap_or_default(), parts.next().and_then(|slot| slot.parse().ok()).unwrap_or_default())
 }
 
-fn policy(service: &str) -> &'static Policy {
+pub(super) fn policy(service: &str) -> &'static Policy {
     SERVICES.iter().find(|policy| policy.name == service).expect("the user deploys no other")
 }
 
 /// The reachable tasks of a service that have not ended.
-fn live<'a>(state: &'a State, service: &'a str) -> impl Iterator<Item = &'a Task> {
+pub(super) fn live<'a>(state: &'a State, service: &'a str) -> impl Iterator<Item = &'a Task> {
     state.tasks().filter(move |task| slot_of(&task.spec.id).0 == service && !task.state.is_terminal())
 }
 
@@ -78,6 +88,14 @@ impl StackRules {
     ) -> Result<(), Violation> {
         match (command, outcome) {
             (Command::ChangeStack(c), Outcome::StackChanged(_)) if c.stack == SHOP => self.changed(&c.change),
+            (Command::ChangeStack(c), Outcome::StackChanged(_)) if c.stack == JOB => {
+                let job = c.change.revision().and_then(|revision| revision.services[JOB].job.as_ref());
+                self.replaces_runs = job.is_some_and(|job| job.overlap == Overlap::Replace);
+            }
+            (Command::MarkUnreachable(_), _) => {
+                let job = state.framework(&JOB.into());
+                self.were_unreachable.extend(job.into_iter().flat_map(|job| job.unreachable.keys().cloned()));
+            }
             (Command::StepStack(step), Outcome::Done) if step.stack == JOB => {
                 self.check_job(state, at, step)?
             }
@@ -162,7 +180,7 @@ impl StackRules {
         let policy = policy(service);
         let drain = state.agent(&task.agent).and_then(|agent| agent.administration.drain);
         let must_stop =
-            drain.is_some_and(|drain| drain.deadline <= at.now || policy.has_volume || policy.is_global);
+            drain.is_some_and(|drain| drain.deadline <= at.now || policy.data.is_some() || policy.is_global);
         let replicas = self.replicas.get(service).copied();
         if must_stop || replicas.is_some_and(|replicas| slot > replicas) || !self.is_ready(task) {
             return Ok(());
@@ -171,7 +189,8 @@ impl StackRules {
         // A global service needs one instance on this agent.
         let counts = |other: &&Task| self.is_ready(other) && (!policy.is_global || other.agent == task.agent);
         let staying = live(state, service).filter(counts).count() - 1;
-        let may_lack = if policy.stop_first || policy.has_volume { policy.parallelism as usize } else { 0 };
+        let may_lack =
+            if policy.stop_first || policy.data.is_some() { policy.parallelism as usize } else { 0 };
         require(
             staying + may_lack >= replicas.unwrap_or(1),
             "enough instances stay ready",
@@ -179,21 +198,19 @@ impl StackRules {
         )
     }
 
-    fn check_launch(&mut self, state: &State, launch: &InstanceLaunch) -> Result<(), Violation> {
+    fn check_launch(&self, state: &State, launch: &InstanceLaunch) -> Result<(), Violation> {
         let policy = policy(&launch.service);
         let ids: Vec<_> = live(state, policy.name).map(|task| &task.spec.id).collect();
         let in_slot = ids.iter().filter(|id| slot_of(id).1 == launch.slot.number as usize).count();
-        let in_slot_max = if policy.stop_first || policy.has_volume { 1 } else { 2 };
+        // `data_kept` checks the services with data.
+        let in_slot_max = if policy.stop_first { 1 } else { 2 };
         require(in_slot <= in_slot_max, "a slot has at most two instances, or one with stop-first", &ids)?;
         let replicas = self.replicas.get(policy.name).copied().unwrap_or(state.agents().count());
         require(
             ids.len() <= replicas + policy.parallelism as usize,
             "a service has at most N + P instances",
             (&ids, replicas),
-        )?;
-        let is_at_volume =
-            !policy.has_volume || *self.volume.get_or_insert(launch.agent.clone()) == launch.agent;
-        require(is_at_volume, "the users of a volume run on its agent", &ids)
+        )
     }
 
     fn check_job(&mut self, state: &State, at: CommandStamp, step: &StepStack) -> Result<(), Violation> {
@@ -208,9 +225,12 @@ impl StackRules {
         for task in live(state, JOB) {
             self.launched_for.entry(task.spec.id.clone()).or_insert(self.scheduled);
         }
-        let away = state.unreachable_agents().flat_map(|away| away.tasks.values());
+        let away = state.unreachable_agents().flat_map(|away| away.tasks.values()).map(|task| &**task);
         let away = away.filter(|task| task.framework.as_str() == JOB && !task.state.is_terminal());
-        require(live(state, JOB).count() + away.count() <= 1, "runs do not overlap", self.scheduled)
+        let ids = live(state, JOB).chain(away).map(|task| &task.spec.id);
+        let ids =
+            Vec::from_iter(ids.filter(|id| !(self.replaces_runs && self.were_unreachable.contains(*id))));
+        require(ids.len() <= 1, "a run does not start beside its predecessor", &ids)
     }
 
     /// Checks a program that an executor has started.

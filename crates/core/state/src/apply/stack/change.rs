@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use mesarch_types::{AgentId, CommandStamp, FrameworkId, Millis, Role};
+use mesarch_types::{CommandStamp, FrameworkId, Millis, Role};
 
 use crate::{
     apply_context::ApplyContext,
@@ -12,8 +12,8 @@ use crate::{
     model::{
         Connection,
         stack::{
-            ACTIVE_RUNS_MAX, Overlap, Pause, Phase, REPLICAS_MAX, Receipt, Revision, RunState, Service,
-            ServiceSpec, Stack, VolumePin,
+            ACTIVE_RUNS_MAX, Location, Overlap, Pause, Phase, REPLICAS_MAX, Receipt, Revision, RunState,
+            Service, ServiceSpec, Stack,
         },
     },
     outcome::{Outcome, StackError},
@@ -46,6 +46,7 @@ impl ApplyContext<'_> {
         }
         c.change.revision().map(|revision| self.check_published_ports(&stack, revision)).transpose()?;
         let at = self.at;
+        let is_new = stack.revisions.is_empty();
         let first_event = stack.next_event();
         let mut run = 0;
         let may_grow =
@@ -61,7 +62,9 @@ impl ApplyContext<'_> {
             StackChange::Scale(service, replicas) => stack.scale(at, &service, replicas)?,
             StackChange::RunJob(job) => run = stack.run_job(at, &job)?,
             StackChange::StopRuns(job, number) => stack.stop_runs(at, &job, number, "requested by a user")?,
-            StackChange::AssignVolume(volume, agent) => self.assign_volume(&mut stack, volume, agent)?,
+            StackChange::AssignVolume(volume, location) => {
+                self.assign_volume(&mut stack, volume, location)?
+            }
         }
         if may_grow {
             self.fit_into_limits(&mut stack)?;
@@ -72,8 +75,13 @@ impl ApplyContext<'_> {
             stack.receipts.drain(..stack.receipts.len().saturating_sub(RECEIPTS_KEPT));
         }
         self.put_stack(stack);
-        self.prune_volume_pins();
-        self.adopt_instances(&c.framework);
+        self.prune_volumes();
+        if is_new {
+            // After a restore, the framework may have tasks with updates that nobody has acknowledged.
+            for task in self.task_ids_of(&c.framework) {
+                self.follow_task(&(c.framework.clone(), task));
+            }
+        }
         Ok(receipt)
     }
 
@@ -90,7 +98,7 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Adds or adopts the framework of a new stack.
+    /// Adds the framework of a new stack, unless agents have reported it after a restore.
     fn new_stack(
         &mut self,
         id: &FrameworkId,
@@ -131,35 +139,16 @@ impl ApplyContext<'_> {
             receipts: Vec::new(),
             bytes: 0,
             digests: BTreeMap::new(),
+            unlocated: BTreeMap::new(),
         })
-    }
-
-    fn assign_volume(&mut self, stack: &mut Stack, volume: String, agent: AgentId) -> Result<(), StackError> {
-        let mut specs = stack.services.keys().filter_map(|name| stack.current_spec(name));
-        if !specs.any(|spec| !spec.is_global && spec.template.volumes.contains(&volume)) {
-            return Err(StackError::Unknown("local volume", volume));
-        }
-        if self.state.agent(&agent).is_none() {
-            return Err(StackError::AgentAbsent(agent));
-        }
-        stack.record_progress(
-            self.at,
-            "",
-            &format!("volume {volume} assigned to {}", self.state.host_of(&agent)),
-        );
-        let role = self.state.volume_pin(&volume).map_or(&stack.role, |pin| &pin.role).clone();
-        self.state
-            .volume_pins
-            .insert(volume, VolumePin { agent, role, since: self.epoch(), is_provisional: false });
-        // Other stacks may use the volume too.
-        self.changes.extend(self.state.stacks.keys().cloned().map(Change::Stack));
-        Ok(())
     }
 }
 
 impl Stack {
     fn deploy(&mut self, at: CommandStamp, revision: Revision) -> Result<(), StackError> {
         self.end_pause(at);
+        // The user may have copied data to an agent.
+        self.unlocated.clear();
         let services = revision.services.clone();
         let is_rollback = revision.is_rollback;
         self.add_revision(at, revision);
@@ -333,8 +322,15 @@ impl Stack {
 }
 
 impl State {
-    /// Pauses all stacks. Only for a state from which a cluster is restored: its definitions may be older than what runs.
+    /// Pauses all stacks, and doubts the locations of their volumes. Only for a state from which a cluster is restored.
     pub(crate) fn pause_stacks(&mut self) {
+        for id in Vec::from_iter(self.volumes.keys().cloned()) {
+            if let Some(volume) = self.volumes.get_mut(&id)
+                && let Some(agent) = volume.location.agent()
+            {
+                volume.location = Location::Restored(agent.clone());
+            }
+        }
         let at = CommandStamp { wall: self.meta.wall, ..CommandStamp::default() };
         for name in Vec::from_iter(self.stacks.keys().cloned()) {
             let Some(stack) =
@@ -343,6 +339,7 @@ impl State {
                 continue;
             };
             stack.pause(at, Pause::Restore);
+            stack.unlocated.clear();
             for service in stack.services.values_mut().map(Arc::make_mut) {
                 // A slot of a run may have had its attempts since the backup.
                 service.slots_mut().for_each(|slot| slot.attempts = u32::MAX);

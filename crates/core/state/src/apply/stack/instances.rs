@@ -1,14 +1,12 @@
 //! Keeps the records of instances equal to their tasks. The command that changes a task also changes the record, and acknowledges
 //! the task's update. No update is therefore lost or counted twice, whenever the leader changes.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, sync::Arc};
 
-use mesarch_proto::{fields, mesos::v1::TaskInfo};
-use mesarch_types::{CommandStamp, FrameworkId, IMAGE_DIGEST_LABEL, Millis, Reason, TaskId, TaskState};
-use prost::Message;
+use mesarch_proto::fields;
+use mesarch_types::{
+    CommandStamp, FrameworkId, IMAGE_DIGEST_LABEL, Millis, Reason, TaskState, data::ANONYMOUS_VOLUMES_LABEL,
+};
 
 use crate::{
     apply_context::ApplyContext,
@@ -17,10 +15,7 @@ use crate::{
     machine::State,
     model::{
         Task, TaskKey,
-        stack::{
-            EventKind, Instance, InstanceEnd, Pause, REPLICAS_MAX, Service, ServiceSpec, SlotId, Stack,
-            StopReason,
-        },
+        stack::{EventKind, Instance, InstanceEnd, Service, ServiceSpec, SlotId, SlotKey, Stack, StopReason},
     },
 };
 
@@ -29,7 +24,7 @@ const BACKOFF_RESET: Millis = Millis::from_secs(600);
 /// Number of a slot's first instances that use no attempt if their program cannot be started. Their agent may be broken.
 const FREE_STARTS: u32 = 2;
 /// Maximum length of an agent's message in an event, in bytes.
-const MESSAGE_BYTES_MAX: usize = 300;
+const MESSAGE_BYTES_MAX: usize = 500;
 
 impl ApplyContext<'_> {
     /// Updates the instances of the tasks that the command has changed, and reports the stacks whose scheduler has work.
@@ -40,7 +35,9 @@ impl ApplyContext<'_> {
         }
         let mut tasks = BTreeSet::new();
         let mut frameworks = BTreeSet::new();
+        let mut slots = BTreeSet::new();
         for change in &self.changes {
+            slots.extend(slots_with_other_use(state, change).into_iter().flatten());
             match change {
                 Change::TaskAdded(framework, task) | Change::TaskUpdated { framework, task, .. } => {
                     tasks.extend(state.stack_of(framework).map(|_| (framework.clone(), task.clone())));
@@ -61,17 +58,7 @@ impl ApplyContext<'_> {
         let changed: Vec<_> = stacks.map(|stack| Change::Stack(stack.name.clone())).collect();
         self.changes.extend(changed);
         tasks.iter().for_each(|key| self.follow_task(key));
-    }
-
-    /// Gives records to the tasks that are newer than the backup from which the cluster was restored.
-    pub(super) fn adopt_instances(&mut self, id: &FrameworkId) {
-        let Some(framework) = self.state.framework(id).filter(|_| self.state.meta.restored_at.is_some())
-        else {
-            return;
-        };
-        for task in Vec::from_iter(framework.tasks.iter().chain(framework.unreachable.keys()).cloned()) {
-            self.follow_task(&(id.clone(), task));
-        }
+        slots.into_iter().for_each(|key| self.settle_place(key));
     }
 
     /// Makes an instance prove again that it is stable. It may have failed while its agent was disconnected.
@@ -90,7 +77,7 @@ impl ApplyContext<'_> {
         self.state.stacks.get_mut(&name).map(Arc::make_mut)
     }
 
-    fn follow_task(&mut self, key: &TaskKey) {
+    pub(super) fn follow_task(&mut self, key: &TaskKey) {
         let (framework, task_id) = key;
         let is_reachable = self.state.tasks.contains_key(key);
         let Some(task) =
@@ -100,7 +87,7 @@ impl ApplyContext<'_> {
         };
         let at = self.at;
         let host = self.state.host_of(&task.agent).to_owned();
-        self.adopt_instance(&task);
+        self.record_start(&task);
         if let Some(stack) = self.stack_mut_of(&task.framework) {
             stack.update_instance(at, &task, is_reachable, &host);
         }
@@ -111,86 +98,44 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Adds a missing record if the task's service exists, or completes the record once the task's revision does.
-    fn adopt_instance(&mut self, task: &Task) -> Option<()> {
-        let id = &task.spec.id;
-        let stack = self.state.stack_of(&task.framework)?;
-        if stack.instance(id).is_some_and(|(_, instance)| instance.revision.is_some()) {
-            return None;
-        }
-        let (name, number, fingerprint) = stack.parse_task_id(id)?;
-        let is_origin = |revision: &u32| {
-            stack.spec(name, *revision).is_some_and(|spec| spec.template.fingerprint == fingerprint)
-        };
-        let revision = stack.revisions.keys().copied().rfind(is_origin);
-        let spec = stack.spec(name, stack.revision())?.clone();
-        let role = stack.role.clone();
-        let is_restored = stack.pause == Some(Pause::Restore);
-        let mounted = volumes_in(task);
-        let volumes =
-            spec.template.volumes.iter().filter(|volume| !spec.is_global && mounted.contains(volume));
-        if is_restored && stack.instance(id).is_none() && !task.state.is_terminal() {
-            // The volume may have been assigned since the backup, and its earlier agent then has old data.
-            volumes.clone().for_each(|volume| drop(self.state.volume_pins.remove(volume)));
-        }
-        self.pin_volumes(volumes, &task.agent, &role);
-        let adopted = Instance {
-            slot: SlotId { run: 0, number },
-            revision,
-            fingerprint,
-            agent: task.agent.clone(),
-            ports: ports_of(task),
-            is_reachable: true,
-            is_healthy: Some(true),
-            ready_since: None,
-            retirement: None,
-            launched_at: self.at.now,
-        };
-        let stack = self.stack_mut_of(&task.framework)?;
-        let service = stack.service_mut(name)?;
-        Arc::make_mut(service.instances.entry(id.clone()).or_insert(Arc::new(adopted))).revision = revision;
-        // The service may have been scaled since the backup.
-        if is_restored || (service.revision.is_none() && spec.replicas.is_none()) {
-            service.replicas = service.replicas.max(number.min(REPLICAS_MAX));
-            stack.resize(name);
-        }
-        Some(())
-    }
+    /// Records what the first TASK_RUNNING of an instance tells about its image and its data.
+    fn record_start(&mut self, task: &Task) -> Option<()> {
+        let report = task.reported_by_agent().filter(|report| report.state == TaskState::Running)?;
+        let stack = self.state.stack_of(&task.framework)?.clone();
+        let (name, instance) = stack.instance(&task.spec.id).filter(|(_, instance)| !instance.has_run)?;
+        let status = fields::TaskStatus(&report.status);
+        let paths = status.label(ANONYMOUS_VOLUMES_LABEL).map(short_line);
+        self.confirm_volumes(&stack, name, instance);
+        let news =
+            paths.as_ref().and_then(|paths| self.record_anonymous_volumes(&stack, name, instance, paths));
+        let image = stack.spec(name, instance.revision)?.template.image_key;
+        // Otherwise the change would copy the stack.
+        drop(stack);
 
-    /// Confirms the provisional pins of an ended task's volumes, or drops them if nothing has run with them.
-    fn settle_volumes(&mut self, ended: &Task) {
-        let volumes_of = |state: &State, framework: &FrameworkId, task: &TaskId| {
-            let stack = state.stack_of(framework)?;
-            let (name, instance) = stack.instance(task)?;
-            Some(stack.spec(name, instance.revision.unwrap_or(stack.revision()))?.template.volumes.clone())
-        };
-        let has_not_run = matches!(ended.state, TaskState::Failed | TaskState::Dropped | TaskState::Error)
-            && !has_run(ended);
-        for volume in volumes_of(self.state, &ended.framework, &ended.spec.id).unwrap_or_default() {
-            let Some(pin) = self
-                .state
-                .volume_pins
-                .get_mut(&volume)
-                .filter(|pin| pin.is_provisional && pin.agent == ended.agent)
-            else {
-                continue;
-            };
-            pin.is_provisional = has_not_run;
-            let is_unused = |(framework, task): &TaskKey| {
-                volumes_of(self.state, framework, task).is_none_or(|used| !used.contains(&volume))
-            };
-            if has_not_run
-                && self.state.agent(&ended.agent).is_some_and(|agent| agent.tasks.iter().all(is_unused))
-            {
-                self.state.volume_pins.remove(&volume);
-            }
-        }
+        let at = self.at;
+        let stack = self.stack_mut_of(&task.framework)?;
+        let digest = status.label(IMAGE_DIGEST_LABEL).filter(|digest| is_digest(digest));
+        stack.digests.entry(image).or_insert_with(|| digest.map(str::to_owned));
+        news.inspect(|news| stack.record_progress(at, name, news));
+        let instance = Arc::make_mut(stack.service_mut(name)?.instances.get_mut(&task.spec.id)?);
+        instance.has_run = true;
+        instance.keeps_anonymous_volumes &= paths.is_some();
+        Some(())
     }
 
     /// Records the end of a task if it is an instance.
     pub(crate) fn end_instance(&mut self, task: &Task) {
-        let Some(name) = self.state.stack_of(&task.framework).map(|stack| stack.name.clone()) else { return };
-        self.settle_volumes(task);
+        let Some(stack) = self.state.stack_of(&task.framework).cloned() else { return };
+        if let Some((service, instance)) = stack.instance(&task.spec.id) {
+            // After other ends, the program may have run without a report.
+            if is_failed_start(task) || matches!(task.state, TaskState::Dropped | TaskState::Error) {
+                self.unplan_volumes(&stack, service, instance);
+            } else {
+                self.confirm_volumes(&stack, service, instance);
+            }
+        }
+        let name = stack.name.clone();
+        drop(stack);
         let at = self.at;
         let host = self.state.host_of(&task.agent).to_owned();
         if let Some(stack) = self.stack_mut_of(&task.framework)
@@ -212,16 +157,11 @@ impl Stack {
     ) -> Option<()> {
         let id = &task.spec.id;
         let (name, before) = self.instance(id).map(|(name, instance)| (name, instance.clone()))?;
-        let spec = before.revision.and_then(|revision| self.spec(name, revision)).cloned();
         let report = task.reported_by_agent();
         let status = fields::TaskStatus(report.map_or(&[][..], |report| &report.status));
         let is_healthy = status.healthy().filter(|_| task.pending().is_some()).or(before.is_healthy);
         let is_ready = task.state == TaskState::Running && is_healthy == Some(true);
 
-        if let Some(spec) = spec.filter(|_| report.is_some_and(|report| report.state == TaskState::Running)) {
-            let digest = status.label(IMAGE_DIGEST_LABEL).filter(|digest| is_digest(digest));
-            self.digests.entry(spec.template.image_key).or_insert_with(|| digest.map(str::to_owned));
-        }
         let service = self.service_mut(name)?;
         service.reset_backoff(at, &before);
         let ready_since = is_ready.then(|| before.ready_since.unwrap_or(at.now));
@@ -257,18 +197,8 @@ impl Stack {
         let id = &task.spec.id;
         let (name, instance) = self.instance(id).map(|(name, instance)| (name, instance.clone()))?;
         let spec = self.current_spec(name).cloned();
-        let has_unknown_result = self.pause == Some(Pause::Restore) && task.state == TaskState::Gone;
         let service = self.service_mut(name)?;
         service.instances.remove(id);
-        // The slot needs its room where an instance remains, for example after its successor has failed.
-        let mut in_service =
-            service.instances.values().filter(|other| other.retirement.is_none() && other.is_reachable);
-        if let Some(agent) =
-            in_service.find(|other| other.slot == instance.slot).map(|other| other.agent.clone())
-            && let Some(slot) = service.slot_mut(instance.slot)
-        {
-            slot.claim = Some(agent);
-        }
         service.reset_backoff(at, &instance);
         if let Some(run) = service.runs.iter_mut().find(|run| run.number == instance.slot.run) {
             run.last_task = Some(id.clone());
@@ -283,21 +213,15 @@ impl Stack {
         let Some((slot, spec)) = service.slot_mut(instance.slot).filter(|_| counts).zip(spec) else {
             return Some((EventKind::Ended, "stopped".to_owned()));
         };
-        let message = match retirement {
-            _ if has_unknown_result => "ended after the backup; its result is unknown".to_owned(),
-            Some(reason) => reason.to_string(),
-            None => last_message(task),
-        };
+        let message = retirement.map_or_else(|| last_message(task), |reason| reason.to_string());
         slot.last_end = Some(InstanceEnd {
             task: id.clone(),
             agent: task.agent.clone(),
             at: at.now,
             was_unhealthy,
             message: message.clone(),
+            has_run: instance.has_run,
         });
-        if has_unknown_result {
-            return Some((EventKind::Ended, message));
-        }
         service.count_result(&spec, &instance, task, &message)
     }
 }
@@ -323,12 +247,12 @@ impl Service {
         let may_complete_service = spec.restart.only_on_failure && is_current && !is_successor;
         if is_exit && (is_job || may_complete_service) {
             slot.is_complete = true;
+            slot.place = None;
             return Some((EventKind::Ended, "succeeded".to_owned()));
         }
         slot.failures = slot.failures.saturating_add(1);
-        let is_failed_start = !has_run(task)
-            && task.forwarded().is_some_and(|last| last.reason == Some(Reason::ContainerLaunchFailed));
-        let is_free = state == TaskState::Dropped || (is_failed_start && slot.failures <= FREE_STARTS);
+        let is_free = state == TaskState::Dropped
+            || (is_failed_start(task) && !instance.has_run && slot.failures <= FREE_STARTS);
         slot.attempts = slot.attempts.saturating_add((!is_free).into());
         let times = if slot.failures > 1 { format!(" {} times", slot.failures) } else { String::new() };
         // A lost agent or a kill by a user says nothing about the revision.
@@ -350,26 +274,22 @@ impl Service {
     }
 }
 
-fn has_run(task: &Task) -> bool {
-    task.statuses.iter().any(|status| status.state == TaskState::Running)
+fn is_failed_start(task: &Task) -> bool {
+    task.forwarded().is_some_and(|last| last.reason == Some(Reason::ContainerLaunchFailed))
 }
 
-/// Reads the variables `PORT0`, `PORT1`, … of a task.
-fn ports_of(task: &Task) -> Vec<u16> {
-    let environment = TaskInfo::decode(task.spec.info.clone())
-        .ok()
-        .and_then(|info| info.command?.environment)
-        .unwrap_or_default();
-    let values: BTreeMap<_, _> =
-        environment.variables.iter().map(|variable| (&variable.name, variable.value())).collect();
-    (0..).map_while(|index| values.get(&format!("PORT{index}"))?.parse().ok()).collect()
-}
-
-/// The named volumes that a task mounts. Its revision may be unknown.
-fn volumes_in(task: &Task) -> Vec<String> {
-    let container =
-        TaskInfo::decode(task.spec.info.clone()).ok().and_then(|info| info.container).unwrap_or_default();
-    container.volumes.into_iter().filter_map(|volume| Some(volume.source?.docker_volume?.name)).collect()
+/// The slots whose tasks may use more or less of their places after a change.
+fn slots_with_other_use(state: &State, change: &Change) -> Option<Vec<SlotKey>> {
+    let (framework, task) = match change {
+        Change::TaskAdded(framework, task) | Change::TaskRemoved(framework, task) => (framework, task),
+        Change::TaskUpdated { framework, task, state } if state.is_terminal() => (framework, task),
+        _ => return None,
+    };
+    let stack = state.stack_of(framework)?;
+    let (name, number, _) = stack.parse_task_id(task)?;
+    // The record of the instance may be gone, so the run is unknown.
+    let runs = stack.services.get(name)?.active_runs().map(|run| run.number).chain([0]);
+    Some(runs.map(|run| (stack.name.clone(), name.to_owned(), SlotId { run, number })).collect())
 }
 
 /// An agent reports the digest, and it becomes a part of the image's name on other agents.
@@ -383,6 +303,9 @@ fn last_message(task: &Task) -> String {
     let last = task
         .forwarded()
         .map(|report| fields::TaskStatus(&report.status).message().unwrap_or(&report.message));
-    let message = last.filter(|message| !message.is_empty()).unwrap_or("the agent names no reason");
-    message[..message.floor_char_boundary(MESSAGE_BYTES_MAX)].replace(char::is_control, " ")
+    short_line(last.filter(|message| !message.is_empty()).unwrap_or("the agent names no reason"))
+}
+
+fn short_line(text: &str) -> String {
+    text[..text.floor_char_boundary(MESSAGE_BYTES_MAX)].replace(char::is_control, " ")
 }

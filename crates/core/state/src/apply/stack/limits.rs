@@ -18,7 +18,7 @@ const REVISIONS_KEPT: u32 = 10;
 /// Number of a user's or team's ended stacks of `mesarch run --detach` that are kept.
 const ENDED_RUN_STACKS_KEPT: usize = 100;
 /// Number of volumes above which the locations of unused ones are forgotten, oldest first.
-const VOLUME_PINS_KEPT: usize = 10_000;
+const VOLUMES_KEPT: usize = 10_000;
 /// The size that a slot counts as, in bytes.
 const SLOT_BYTES: usize = 512;
 /// The size that the records of a service count as, in bytes.
@@ -144,18 +144,21 @@ impl ApplyContext<'_> {
         }
     }
 
-    pub(super) fn prune_volume_pins(&mut self) {
-        let surplus = self.state.volume_pins.len().saturating_sub(VOLUME_PINS_KEPT);
+    /// The agents are asked for a forgotten volume at its next use.
+    pub(super) fn prune_volumes(&mut self) {
+        let surplus = self.state.volumes.len().saturating_sub(VOLUMES_KEPT);
         if surplus == 0 {
             return;
         }
-        let revisions = self.state.stacks().flat_map(|stack| stack.revisions.values());
-        let specs = revisions.flat_map(|revision| revision.services.values());
-        let used: BTreeSet<_> = specs.flat_map(|spec| &spec.template.volumes).collect();
-        let unused = self.state.volume_pins.iter().filter(|(volume, _)| !used.contains(volume));
-        let by_age: BTreeSet<_> = unused.map(|(volume, pin)| (pin.since, volume.clone())).collect();
-        for (_, volume) in by_age.into_iter().take(surplus) {
-            self.state.volume_pins.remove(&volume);
+        let mut used = BTreeSet::new();
+        for stack in self.state.stacks() {
+            let specs = stack.revisions.values().flat_map(|revision| &revision.services);
+            used.extend(specs.flat_map(|(name, spec)| stack.volumes_of(name, spec)));
+        }
+        let unused = self.state.volumes().filter(|(id, _)| !used.contains(*id));
+        let by_age: BTreeSet<_> = unused.map(|(id, volume)| (volume.since, id.clone())).collect();
+        for (_, id) in by_age.into_iter().take(surplus) {
+            self.state.volumes.remove(&id);
         }
     }
 }

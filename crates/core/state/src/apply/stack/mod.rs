@@ -1,10 +1,12 @@
 //! Stacks: changes by users (`change.rs`), steps of the scheduler (`step.rs`), and the effects of other commands on their
-//! instances (`instances.rs`). This file has the operations on records that they share.
+//! instances (`instances.rs`), places (`places.rs`) and volumes (`volumes.rs`). This file has the operations on records that they share.
 
 mod change;
 mod instances;
 mod limits;
+mod places;
 mod step;
+mod volumes;
 
 use std::sync::Arc;
 
@@ -39,8 +41,10 @@ impl ApplyContext<'_> {
     /// Stores a stack after a change or a step.
     fn put_stack(&mut self, mut stack: Stack) {
         stack.version = self.epoch();
-        self.change(Change::Stack(stack.name.clone()));
-        self.state.stacks.insert(stack.name.clone(), Arc::new(stack));
+        let name = stack.name.clone();
+        self.state.stacks.insert(name.clone(), Arc::new(stack));
+        self.settle_places_of(&name);
+        self.change(Change::Stack(name));
     }
 
     /// Removes the ended runs that a removed team has left.
@@ -54,6 +58,7 @@ impl ApplyContext<'_> {
 
     fn remove_stack(&mut self, name: &str) {
         if let Some(stack) = self.state.stacks.remove(name) {
+            self.settle_places_of(name);
             self.remove_framework(&stack.framework);
             self.change(Change::Stack(stack.name.clone()));
         }
@@ -150,23 +155,8 @@ impl Stack {
     /// Starts a run, and returns its number. The scheduler adds the slots of a global job.
     fn start_run(&mut self, at: CommandStamp, job: &str, scheduled: Option<WallMillis>) -> Option<u32> {
         let number = self.add_run(at, job, scheduled)?;
-        let spec = self.current_spec(job)?.clone();
-        if !spec.is_global {
-            let service = self.service_mut(job)?;
-            // After a restore, the tasks of this run may be running already.
-            let adopted = service.instances.values_mut().filter(|instance| {
-                scheduled.is_none()
-                    && instance.slot.run == 0
-                    && instance.fingerprint == spec.template.fingerprint
-            });
-            for instance in adopted.map(Arc::make_mut) {
-                instance.slot.run = number;
-                service.slots.entry(instance.slot).or_default();
-            }
-            // The other slots of such a run may have succeeded. Only a rollout has to be sure.
-            if service.rollout.phase.is_active() || service.slots.keys().all(|slot| slot.run != number) {
-                service.add_replicas(number);
-            }
+        if !self.current_spec(job)?.is_global {
+            self.service_mut(job)?.add_replicas(number);
         }
         self.record_progress(at, job, &format!("run {number} started"));
         Some(number)

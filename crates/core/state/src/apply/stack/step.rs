@@ -5,18 +5,20 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use mesarch_fault_injection::{Fault, on};
 use mesarch_proto::mesos::v1::TaskInfo;
-use mesarch_types::{AgentId, CommandStamp, Millis, OfferId, Role, TaskId, WallMillis};
+use mesarch_types::{AgentId, CommandStamp, Millis, OfferId, Resources, TaskId, WallMillis};
 use prost::Message;
 
 use crate::{
+    apply::accept::OfferedResources,
     apply_context::ApplyContext,
     change::Change,
     command::{
-        AnswerInverseOffers, DeclineOffers, FrameworkRoles, InstanceLaunch, Launch, OfferRequest, Refuse,
-        RequestKill, ServiceAction, StepStack, TaskSpec, ValidatedTask,
+        AnswerInverseOffers, DeclineOffers, FrameworkRoles, InstanceLaunch, Launch, OfferRequest,
+        PlaceChange, Refuse, RequestKill, ServiceAction, StepStack, TaskSpec, ValidatedTask,
     },
-    model::stack::{ACTIVE_RUNS_MAX, EventKind, Instance, Phase, Run, Slot, Stack, StopReason, VolumePin},
+    model::stack::{ACTIVE_RUNS_MAX, EventKind, Instance, Phase, Place, Run, Slot, Stack, StopReason},
     outcome::{CommandRejection, Outcome},
 };
 
@@ -24,6 +26,8 @@ use crate::{
 const REFUSE: Refuse = Refuse { duration: Millis::from_secs(3600) };
 /// The rejection of a step that does not fit the records.
 const UNKNOWN: CommandRejection = CommandRejection::StaleStep("it names something that does not exist");
+const NO_ROOM: CommandRejection = CommandRejection::StaleStep("a place does not fit into the offers");
+const ELSEWHERE: &str = "a volume is on another agent";
 
 fn require(holds: bool, otherwise: &'static str) -> Result<(), CommandRejection> {
     if holds { Ok(()) } else { Err(CommandRejection::StaleStep(otherwise)) }
@@ -44,7 +48,10 @@ impl ApplyContext<'_> {
         for task in c.kills {
             self.kill_instance(&mut stack, task)?;
         }
-        self.launch_instances(&mut stack, c.launches)?;
+        for (volume, result) in c.volumes {
+            self.record_survey(&mut stack, volume, result);
+        }
+        self.fill_places(&mut stack, c.launches, c.places)?;
         self.decline_offers(DeclineOffers {
             framework: framework.clone(),
             offers: c.declines,
@@ -97,7 +104,6 @@ impl ApplyContext<'_> {
             ServiceAction::SetWait(id, reason) => {
                 service.slot_mut(id).map(|slot| slot.wait = reason.map(|reason| (reason, at.now)))
             }
-            ServiceAction::Claim(id, agent) => service.slot_mut(id).map(|slot| slot.claim = Some(agent)),
             ServiceAction::Retire(task, reason) => return self.retire(stack, &task, reason),
             ServiceAction::StartRun(scheduled) => {
                 scheduled.map_or(Ok(()), is_new_time)?;
@@ -134,6 +140,14 @@ impl ApplyContext<'_> {
         let was_ready = instance.is_ready();
         let host = self.state.host_of(&instance.agent).to_owned();
         let is_overdue = reason == StopReason::DrainDeadline;
+        let is_draining = self
+            .state
+            .remembered_agent(&instance.agent)
+            .is_some_and(|agent| agent.administration.drain.is_some());
+        require(
+            is_draining || !(is_overdue || reason == StopReason::Drain),
+            "an agent is no longer being drained",
+        )?;
         require(
             !was_ready || is_overdue || stack.may_retire(name, instance, reason),
             "too few instances would stay ready",
@@ -178,32 +192,62 @@ impl ApplyContext<'_> {
             .map(drop)
     }
 
-    /// Accepts the offers of each agent that gets instances.
-    fn launch_instances(
+    /// Accepts the offers of each agent that gets instances or places.
+    fn fill_places(
         &mut self,
         stack: &mut Stack,
         launches: Vec<InstanceLaunch>,
+        places: Vec<PlaceChange>,
     ) -> Result<(), CommandRejection> {
-        let mut by_agent = BTreeMap::<AgentId, Vec<_>>::new();
+        let mut by_agent = BTreeMap::new();
         for (position, launch) in launches.into_iter().enumerate() {
-            by_agent.entry(launch.agent.clone()).or_default().push((position, launch));
+            let offered = self.offered_on(stack, &launch.agent, &mut by_agent)?;
+            let key = (stack.name.clone(), launch.service.clone(), launch.slot);
+            self.open_place(&key, offered);
+            let task = ValidatedTask::Valid(self.add_instance(stack, launch)?);
+            let launched = self.try_launch(offered, position, Launch { agent: None, group: None, task });
+            require(launched.is_ok(), "a task does not fit into its place, the offers or the team's share")?;
+            self.close_place(stack, key, offered).ok_or(NO_ROOM)?;
         }
-        for (agent, launches) in by_agent {
-            let is_own =
-                |id: &&OfferId| self.state.offer(id).is_some_and(|offer| offer.framework == stack.framework);
-            let offers: Vec<_> =
-                self.state.agent(&agent).ok_or(UNKNOWN)?.offers.iter().filter(is_own).cloned().collect();
-            let mut offered =
-                self.use_up(&offers).ok_or(CommandRejection::StaleStep("an offer was rescinded"))?;
-            for (position, launch) in launches {
-                let task = ValidatedTask::Valid(self.add_instance(stack, launch)?);
-                let launched =
-                    self.try_launch(&mut offered, position, Launch { agent: None, group: None, task });
-                require(launched.is_ok(), "a task does not fit into the offers or the team's share")?;
+        for PlaceChange { service, slot, place, successor } in places {
+            let record =
+                stack.service_mut(&service).and_then(|service| service.slot_mut(slot)).ok_or(UNKNOWN)?;
+            record.place = place.clone().filter(|_| !record.is_complete);
+            // `put_stack` releases the vacancy of a slot without a place.
+            let Some(place) = place else { continue };
+            if let Some(spec) = successor.and_then(|revision| stack.spec(&service, revision)) {
+                require(self.plan_volumes(stack, spec, &place.agent), ELSEWHERE)?;
             }
-            self.refuse(&agent, (offered.framework, offered.role), offered.left, REFUSE);
+            let offered = self.offered_on(stack, &place.agent, &mut by_agent)?;
+            let key = (stack.name.clone(), service, slot);
+            self.open_place(&key, offered);
+            self.close_place(stack, key, offered).ok_or(NO_ROOM)?;
+        }
+        for offered in by_agent.into_values() {
+            self.refuse(&offered.agent, (offered.framework, offered.role), offered.left, REFUSE);
         }
         Ok(())
+    }
+
+    /// Uses up the stack's offers of an agent at the first call, and returns what is left of them.
+    fn offered_on<'o>(
+        &mut self,
+        stack: &Stack,
+        agent: &AgentId,
+        by_agent: &'o mut BTreeMap<AgentId, OfferedResources>,
+    ) -> Result<&'o mut OfferedResources, CommandRejection> {
+        let is_own =
+            |id: &&OfferId| self.state.offer(id).is_some_and(|offer| offer.framework == stack.framework);
+        let offers =
+            Vec::from_iter(self.state.agent(agent).ok_or(UNKNOWN)?.offers.iter().filter(is_own).cloned());
+        Ok(by_agent.entry(agent.clone()).or_insert_with(|| {
+            self.use_up(&offers).unwrap_or_else(|| OfferedResources {
+                framework: stack.framework.clone(),
+                role: stack.role.clone(),
+                agent: agent.clone(),
+                left: Resources::default(),
+            })
+        }))
     }
 
     /// Adds the record of an instance, and returns its task.
@@ -212,25 +256,35 @@ impl ApplyContext<'_> {
         stack: &mut Stack,
         launch: InstanceLaunch,
     ) -> Result<TaskSpec, CommandRejection> {
-        let InstanceLaunch { service: name, slot, revision, agent, resources, ports, overlay } = launch;
+        let InstanceLaunch {
+            service: name,
+            slot,
+            revision,
+            agent,
+            resources,
+            ports,
+            overlay,
+            keeps_anonymous_volumes,
+        } = launch;
+        require(self.state.agent(&agent).is_some_and(|agent| agent.is_active()), "an agent is not active")?;
         let spec = stack.spec(&name, revision).ok_or(UNKNOWN)?.clone();
         let policy = stack.current_spec(&name).ok_or(UNKNOWN)?.clone();
         let service = stack.service_mut(&name).ok_or(UNKNOWN)?;
         let reachable = || service.instances.values().filter(|instance| instance.is_reachable);
-        let per_slot_max = if policy.is_always_stop_first() { 1 } else { 2 };
-        require(
-            reachable().filter(|other| other.slot == slot).count() < per_slot_max,
-            "the slot has too many instances",
-        )?;
+        let mut in_slot = reachable().filter(|other| other.slot == slot);
+        let has_room = in_slot.next().is_none_or(|other| {
+            let stops_first = policy.is_always_stop_first() || other.keeps_anonymous_volumes;
+            (!stops_first || on(Fault::IgnorePredecessor)) && in_slot.next().is_none()
+        });
+        require(has_room, "the slot has too many instances")?;
         let total_max = service.slots.len() + policy.update.parallelism as usize;
         require(
             policy.job.is_some() || reachable().count() < total_max,
             "the service has too many instances",
         )?;
-        require(
-            spec.is_global || self.pin_volumes(&spec.template.volumes, &agent, &stack.role),
-            "a volume is on another agent",
-        )?;
+        let needs_slot_volume = keeps_anonymous_volumes && !spec.is_global;
+        require(!needs_slot_volume || self.may_use_on(&stack.slot_volume(&name), &agent), ELSEWHERE)?;
+        require(self.plan_volumes(stack, &spec, &agent), ELSEWHERE)?;
 
         let mut info = TaskInfo::decode(spec.template.task.clone()).map_err(|_| UNKNOWN)?;
         info.merge(overlay).map_err(|_| UNKNOWN)?;
@@ -243,7 +297,7 @@ impl ApplyContext<'_> {
         stack.record_instance(self.at, EventKind::Started, &id, self.state.host_of(&agent), &text);
         let instance = Instance {
             slot,
-            revision: Some(revision),
+            revision,
             fingerprint: spec.template.fingerprint,
             agent,
             ports,
@@ -252,26 +306,20 @@ impl ApplyContext<'_> {
             ready_since: None,
             retirement: None,
             launched_at: self.at.now,
+            keeps_anonymous_volumes,
+            has_run: false,
         };
         let service = stack.service_mut(&name).ok_or(UNKNOWN)?;
         let slot = service.slot_mut(slot).ok_or(UNKNOWN)?;
-        (slot.wait, slot.claim) = (None, Some(instance.agent.clone()));
+        // The place does not shrink here, so that a rollback finds its room.
+        let held =
+            slot.place.take().filter(|place| place.agent == instance.agent).map(|place| place.resources);
+        let surplus = held.unwrap_or_default().saturating_sub(&resources);
+        slot.place =
+            Some(Place { agent: instance.agent.clone(), resources: resources.saturating_add(&surplus) });
+        slot.wait = None;
         service.instances.insert(id.clone(), Arc::new(instance));
         Ok(TaskSpec { id, info: info.encode_to_vec().into(), resources, executor: None })
-    }
-
-    /// Pins the volumes that have no agent yet. Returns true if all are on `agent`.
-    pub(super) fn pin_volumes<'v>(
-        &mut self,
-        volumes: impl IntoIterator<Item = &'v String>,
-        agent: &AgentId,
-        role: &Role,
-    ) -> bool {
-        let since = self.epoch();
-        let new = || VolumePin { agent: agent.clone(), role: role.clone(), since, is_provisional: true };
-        volumes
-            .into_iter()
-            .all(|volume| self.state.volume_pins.entry(volume.clone()).or_insert_with(new).agent == *agent)
     }
 
     fn request_offers(&mut self, stack: &mut Stack, request: OfferRequest) -> Result<(), CommandRejection> {
@@ -301,8 +349,10 @@ impl Stack {
         let Some((service, spec)) = self.services.get(name).zip(self.current_spec(name)) else { return true };
         let is_unwanted = self.is_removing_service(name)
             || service.slots.get(&instance.slot).is_none_or(|slot| slot.is_complete);
-        let cannot_move = reason == StopReason::Drain && spec.is_bound_to_agent();
-        let may_stop_first = spec.is_always_stop_first() || spec.limit_per_agent().is_some();
+        let own = self.spec(name, instance.revision).unwrap_or(spec);
+        let has_data = instance.keeps_anonymous_volumes || !own.template.volumes.is_empty();
+        let cannot_move = reason == StopReason::Drain && (spec.is_global || has_data);
+        let may_stop_first = has_data || spec.is_always_stop_first() || spec.limit_per_agent().is_some();
         let may_lack = if may_stop_first { spec.update.parallelism as usize } else { 0 };
         let ready_in_slot = service.instances.values().filter(|it| it.slot == instance.slot && it.is_ready());
         let keeps_slot = may_stop_first || ready_in_slot.count() > 1;

@@ -91,12 +91,12 @@ pub struct Template {
     /// Ports of one instance.
     #[n(2)]
     pub ports: Vec<Port>,
-    /// The local named volumes in `task`.
+    /// The names of the volumes and the host paths in `task` that have data.
     #[n(3)]
-    pub volumes: BTreeSet<String>,
-    /// True if `task` has a named volume or a writable host path.
+    pub volumes: BTreeMap<String, VolumeUse>,
+    /// True if `task` writes to a named volume or a host path, even if that data may be lost.
     #[n(4)]
-    pub writes_outside: bool,
+    pub writes_data: bool,
     /// The revision that has asked to pull the image again, or 0.
     #[n(5)]
     pub pulled_in: u32,
@@ -112,6 +112,24 @@ pub struct Template {
     /// The services of other stacks that instances may reach, by their host name. [`Self::fingerprint`] includes them.
     #[cbor(n(9), default, skip_if = "cbor::is_default")]
     pub links: BTreeMap<String, ServiceLink>,
+    /// True for a service with an image whose data must not be lost.
+    #[n(10)]
+    pub may_keep_anonymous_volumes: bool,
+}
+
+/// The kind of a mount that has data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
+#[cbor(index_only)]
+pub enum VolumeUse {
+    /// A named volume or a host path that is created at its first use. The agents may report that a path is shared.
+    #[n(0)]
+    Own,
+    /// A named volume that must exist already. The agents report whether it is shared.
+    #[n(1)]
+    External,
+    /// A named volume that every agent can mount.
+    #[n(2)]
+    Shared,
 }
 
 /// A service of another stack.
@@ -125,7 +143,7 @@ pub struct ServiceLink {
     pub role: Role,
 }
 
-/// Hash of a [`Template`]. Task ids contain it, so that restored masters recognize what a task runs.
+/// Hash of a [`Template`]. Instances with another one are outdated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Serialize)]
 #[cbor(transparent)]
 pub struct Fingerprint(#[n(0)] pub u32);
@@ -150,8 +168,8 @@ impl Template {
 
     /// Returns true if the templates are equal except for restarts.
     pub fn runs_like(&self, other: &Self) -> bool {
-        (&self.task, &self.resources, &self.ports, &self.links, self.pulled_in)
-            == (&other.task, &other.resources, &other.ports, &other.links, other.pulled_in)
+        let hashes = Self { fingerprint: other.fingerprint, image_key: other.image_key, ..self.clone() };
+        Self { restarted_in: other.restarted_in, ..hashes } == *other
     }
 
     /// Returns true for `pull_policy: always`.
@@ -241,9 +259,10 @@ pub struct RestartPolicy {
     /// True if the exit status 0 completes a slot.
     #[n(2)]
     pub only_on_failure: bool,
-    /// True if an instance on an unreachable agent is replaced.
+    /// Time after which an instance on an unreachable agent is replaced. `None` means at once, and never if it is the only writer of
+    /// shared data.
     #[n(3)]
-    pub replace_unreachable: bool,
+    pub replace_after: Option<Millis>,
 }
 
 /// Rules for the runs of a job.
@@ -287,18 +306,13 @@ pub enum Overlap {
 impl ServiceSpec {
     /// Returns true if two instances of a slot never run together.
     pub fn is_always_stop_first(&self) -> bool {
-        self.update.stop_first || self.template.writes_outside || self.job.is_some()
+        self.update.stop_first || self.template.writes_data || self.job.is_some()
     }
 
     /// Maximum number of instances on one agent. Without a spare agent, this limit forces the order stop-first.
     pub fn limit_per_agent(&self) -> Option<u32> {
         let has_fixed_port = self.template.ports.iter().any(|port| port.host.is_some());
         if has_fixed_port { Some(1) } else { self.placement.max_replicas_per_node }
-    }
-
-    /// Returns true if instances cannot move to another agent.
-    pub fn is_bound_to_agent(&self) -> bool {
-        self.is_global || !self.template.volumes.is_empty()
     }
 
     /// The cron expression and the time zone of a scheduled job.

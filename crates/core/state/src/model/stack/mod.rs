@@ -6,25 +6,33 @@
 
 mod definition;
 mod service;
+mod volume;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
 
-use mesarch_types::{AgentId, Epoch, FrameworkId, Millis, Role, TaskId, WallMillis, cbor};
+use mesarch_types::{
+    AgentId, Epoch, FrameworkId, Millis, Resources, Role, TaskId, WallMillis, cbor, data::VolumeId,
+};
 use minicbor::{Decode, Encode};
 use serde::Serialize;
 
 pub use definition::{
     Condition, Fingerprint, JobSpec, Overlap, Placement, Port, RestartPolicy, Revision, ServiceLink,
-    ServiceSpec, Template, UpdatePolicy,
+    ServiceSpec, Template, UpdatePolicy, VolumeUse,
 };
 pub use service::{
-    Instance, InstanceEnd, Phase, Rollout, Run, RunState, Service, Slot, SlotId, StopReason, WaitReason,
+    Instance, InstanceEnd, Phase, Place, Rollout, Run, RunState, Service, Slot, SlotId, StopReason,
+    WaitReason,
 };
+pub use volume::{Location, Volume};
 
-use crate::{machine::State, model::Framework};
+use crate::{
+    machine::State,
+    model::{Agent, Framework, Task},
+};
 
 /// Maximum number of stacks. A team, or a user who is no administrator, may have a quarter of them.
 pub const STACKS_MAX: usize = 1000;
@@ -88,6 +96,20 @@ pub struct Stack {
     /// The digest that the first instance has reported, by [`Template::image_key`]. Local images have none.
     #[n(15)]
     pub digests: BTreeMap<Fingerprint, Option<String>>,
+    /// The volumes for which the agents were asked without a clear result, each with the agents that have a copy: none or several.
+    #[n(16)]
+    pub unlocated: BTreeMap<VolumeId, Vec<AgentId>>,
+}
+
+/// Identifies a slot in the cluster: the names of its stack and of its service, and its id.
+pub(crate) type SlotKey = (Arc<str>, String, SlotId);
+
+/// The part of a slot's place that no task uses. The agent's ledger counts it as used.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Vacancy {
+    pub(crate) agent: AgentId,
+    pub(crate) holder: super::Holder,
+    pub(crate) resources: Resources,
 }
 
 /// Reason why a stack is paused.
@@ -167,23 +189,6 @@ pub enum EventKind {
     Failed,
 }
 
-/// The location of a local named volume. It outlasts its stack, as the data does.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct VolumePin {
-    /// The agent that has the data.
-    #[n(0)]
-    pub agent: AgentId,
-    /// The role of the first stack that used the volume.
-    #[n(1)]
-    pub role: Role,
-    /// Log position of the first use or of the assignment.
-    #[n(2)]
-    pub since: Epoch,
-    /// True until a user of the volume has run and ended. If all fail to start, the volume may go to another agent.
-    #[n(3)]
-    pub is_provisional: bool,
-}
-
 impl Stack {
     /// Number of the newest revision.
     pub fn revision(&self) -> u32 {
@@ -200,14 +205,37 @@ impl Stack {
         self.spec(service, self.services.get(service)?.revision.unwrap_or_else(|| self.revision()))
     }
 
-    /// The definition that applies to the instances of a revision. It is the one in force if that would not replace them, or if
-    /// their revision is unknown.
-    pub fn effective_spec(&self, service: &str, revision: Option<u32>) -> Option<&Arc<ServiceSpec>> {
+    /// The definition that applies to the instances of a revision. It is the one in force if that would not replace them.
+    pub fn effective_spec(&self, service: &str, revision: u32) -> Option<&Arc<ServiceSpec>> {
         let current = self.current_spec(service);
         let is_replaced = |own: &&Arc<ServiceSpec>| {
             current.is_none_or(|current| current.template.fingerprint != own.template.fingerprint)
         };
-        revision.and_then(|revision| self.spec(service, revision)).filter(is_replaced).or(current)
+        self.spec(service, revision).filter(is_replaced).or(current)
+    }
+
+    /// The named volumes and host paths of a definition.
+    pub fn mounted_volumes<'a>(
+        &'a self,
+        spec: &'a ServiceSpec,
+    ) -> impl Iterator<Item = (VolumeId, VolumeUse)> + 'a {
+        spec.template.volumes.iter().map(|(source, usage)| (VolumeId::of_source(&self.name, source), *usage))
+    }
+
+    /// The id of a service's anonymous volumes.
+    pub fn slot_volume(&self, service: &str) -> VolumeId {
+        let team = xxhash_rust::xxh3::xxh3_64(self.role.top_level().as_bytes());
+        VolumeId::of_slot(&self.name, service, team as u32)
+    }
+
+    /// The volumes that a definition of a service may use. The image decides whether it has anonymous ones.
+    pub fn volumes_of<'a>(
+        &'a self,
+        service: &str,
+        spec: &'a ServiceSpec,
+    ) -> impl Iterator<Item = VolumeId> + 'a {
+        let anonymous = spec.template.may_keep_anonymous_volumes.then(|| self.slot_volume(service));
+        self.mounted_volumes(spec).map(|(id, _)| id).chain(anonymous)
     }
 
     /// The published ports that the stack has, or would have after a rollout or a rollback.
@@ -218,7 +246,7 @@ impl Stack {
             let in_use = BTreeSet::from_iter(service.revisions_in_use()).into_iter();
             let specs = planned
                 .filter_map(|revision| self.spec(name, revision))
-                .chain(in_use.filter_map(|revision| self.effective_spec(name, Some(revision))));
+                .chain(in_use.filter_map(|revision| self.effective_spec(name, revision)));
             ports.extend(specs.flat_map(|spec| spec.published.keys()));
         }
         ports
@@ -262,11 +290,12 @@ impl Stack {
 
     /// The id of the task with this position among the launches of the next step. No id is used twice.
     pub fn task_id(&self, service: &str, slot: SlotId, fingerprint: Fingerprint, position: u8) -> TaskId {
-        format!(
-            "{}_{service}.{}.{:x}{position:02x}-{:08x}",
-            self.name, slot.number, self.version.0, fingerprint.0
-        )
-        .into()
+        let prefix = self.task_id_prefix(service, slot);
+        format!("{prefix}{:x}{position:02x}-{:08x}", self.version.0, fingerprint.0).into()
+    }
+
+    pub(crate) fn task_id_prefix(&self, service: &str, slot: SlotId) -> String {
+        format!("{}_{service}.{}.", self.name, slot.number)
     }
 
     /// Returns the service, the number of the slot and the fingerprint in the id of a task.
@@ -314,9 +343,26 @@ impl State {
         })
     }
 
-    /// The location of a local named volume; `None` before its first use.
-    pub fn volume_pin(&self, volume: &str) -> Option<&VolumePin> {
-        self.volume_pins.get(volume)
+    /// The running tasks of a stack that have no record: they are newer than a restored backup, or their service was removed while
+    /// their agent was unreachable.
+    pub fn unknown_instances<'a>(&'a self, stack: &'a Stack) -> impl Iterator<Item = &'a Task> {
+        let tasks = self.tasks_of(&stack.framework);
+        tasks.filter(|task| !task.state.is_terminal() && stack.instance(&task.spec.id).is_none())
+    }
+
+    /// The resources that a slot holds on an agent, and that none of its tasks uses.
+    pub fn vacant_resources(
+        &self,
+        stack: &Stack,
+        service: &str,
+        slot: SlotId,
+        agent: &Agent,
+    ) -> Option<&Resources> {
+        if agent.vacancies.is_empty() {
+            return None;
+        }
+        let vacancy = self.vacancies.get(&(stack.name.clone(), service.to_owned(), slot))?;
+        (vacancy.agent == agent.id).then_some(&vacancy.resources)
     }
 
     /// The host name of an agent, or its id if the agent was removed.

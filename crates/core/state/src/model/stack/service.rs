@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
-use mesarch_types::{AgentId, Millis, TaskId, WallMillis, cbor};
+use mesarch_types::{AgentId, Millis, Resources, TaskId, WallMillis, cbor};
 use minicbor::{Decode, Encode};
 use serde::Serialize;
 
@@ -65,7 +65,7 @@ impl Service {
     /// The revisions that the service still needs, with repetitions.
     pub fn revisions_in_use(&self) -> impl Iterator<Item = u32> {
         let of_slots = self.slots.values().map(|slot| slot.revision);
-        let of_instances = self.instances.values().map(|instance| instance.revision);
+        let of_instances = self.instances.values().map(|instance| Some(instance.revision));
         let own = [self.revision, self.next, self.completed].into_iter();
         own.chain(of_slots).chain(of_instances).flatten().chain(self.active_runs().map(|run| run.revision))
     }
@@ -109,10 +109,20 @@ pub struct Slot {
     /// The reason why the slot cannot proceed, and the cluster time since which it applies.
     #[n(7)]
     pub wait: Option<(WaitReason, Millis)>,
-    /// The agent on which the other slots leave room while this one has no instance in service: that of its newest instance, or the
-    /// one that was chosen for the successor.
+    /// The place of the newest instance, or of the next one. `None` before the first one, and in a complete slot.
     #[n(8)]
-    pub claim: Option<AgentId>,
+    pub place: Option<Place>,
+}
+
+/// The resources that a slot holds on an agent, with or without an instance. The tasks of the slot on that agent use them.
+#[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
+pub struct Place {
+    /// The agent.
+    #[n(0)]
+    pub agent: AgentId,
+    /// The resources, allocated to the role of the stack.
+    #[n(1)]
+    pub resources: Resources,
 }
 
 /// The end of an instance.
@@ -133,6 +143,9 @@ pub struct InstanceEnd {
     /// Explanation for people.
     #[n(4)]
     pub message: String,
+    /// False if the agent has not started the program.
+    #[n(5)]
+    pub has_run: bool,
 }
 
 /// The task in a slot.
@@ -141,9 +154,9 @@ pub struct Instance {
     /// The slot, which may have been removed.
     #[n(0)]
     pub slot: SlotId,
-    /// The revision; `None` for a task that is newer than the backup from which the cluster was restored.
+    /// The revision with its template.
     #[n(1)]
-    pub revision: Option<u32>,
+    pub revision: u32,
     /// Hash of the template.
     #[n(2)]
     pub fingerprint: Fingerprint,
@@ -165,9 +178,15 @@ pub struct Instance {
     /// The decision to stop the instance, and the cluster time from which it may be killed.
     #[n(8)]
     pub retirement: Option<(StopReason, Millis)>,
-    /// Cluster time of the launch or of the adoption.
+    /// Cluster time of the launch.
     #[n(9)]
     pub launched_at: Millis,
+    /// True if its anonymous volumes outlast it. It becomes false when the instance reports that it has none.
+    #[n(10)]
+    pub keeps_anonymous_volumes: bool,
+    /// True if the agent has reported TASK_RUNNING.
+    #[n(11)]
+    pub has_run: bool,
 }
 
 impl Instance {
@@ -364,37 +383,43 @@ pub enum WaitReason {
     #[error("stops after the other tasks of its draining agent")]
     #[n(7)]
     DrainOrder,
-    #[error("no agent is active")]
+    #[error("waits until the agents have looked for its data")]
     #[n(8)]
+    Survey,
+    #[error("no agent is active")]
+    #[n(9)]
     NoAgent,
     #[error("no active agent matches the placement")]
-    #[n(9)]
-    Constraints,
-    #[error("the agent of its volume is not active, or does not match the placement")]
     #[n(10)]
+    Constraints,
+    #[error("the agent with its data is not active, or does not match the placement")]
+    #[n(11)]
     Volume,
     #[error("its agents refuse launches; `mesarch status` names them and the cause")]
-    #[n(17)]
+    #[n(12)]
     Full,
+    #[error("no agent has its external volume")]
+    #[n(13)]
+    VolumeMissing,
+    #[error("several agents have its data; `mesarch stack volume assign` chooses one")]
+    #[n(14)]
+    VolumeCopies,
     #[error("its volumes are on different agents; move the data, and use `mesarch stack volume assign`")]
-    #[n(16)]
+    #[n(15)]
     VolumesApart,
     #[error("every matching agent has as many instances as `max_replicas_per_node` or a host port allows")]
-    #[n(11)]
+    #[n(16)]
     LimitPerAgent,
     #[error("no matching agent has enough free resources")]
-    #[n(12)]
+    #[n(17)]
     Resources,
     #[error("no matching agent has its host ports free; agents offer only the ports in their --resources")]
-    #[n(13)]
+    #[n(18)]
     Ports,
     #[error("the quota of the role is used up")]
-    #[n(14)]
+    #[n(19)]
     Quota,
-    #[error("the rest of the role's quota is kept for missing instances of the stack")]
-    #[n(18)]
-    QuotaKept,
     #[error("the descriptions of the team's tasks have reached their size limit")]
-    #[n(15)]
+    #[n(20)]
     TeamShare,
 }

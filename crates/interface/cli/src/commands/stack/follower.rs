@@ -262,6 +262,12 @@ fn rollout_result(stack: &Stack, services: &[StackService], own_revision: u32) -
     if !failures.is_empty() {
         bail!("the rollout has failed: {}", first_few(failures));
     }
+    // After a restore, or after its rollout is done, nothing else would fail such a service.
+    for service in services {
+        if let Some(slot) = service.slots.iter().find(|slot| slot.needs_volume) {
+            bail!("{}.{} cannot start: {}", service.name, slot.slot, slot.reason);
+        }
+    }
     let lacking = first_few(services.iter().filter(|service| !service.is_job).filter_map(|service| {
         let StackService { name, ready, desired, .. } = service;
         if lacks_agents(service) {
@@ -367,6 +373,13 @@ mod tests {
     fn a_deploy_reports_a_global_service_without_agents() {
         let service = StackService { is_global: true, ..Default::default() };
         assert!(result_of(Goal::RolledOut, State::Degraded, &[service]).contains("runs on no agent"));
+    }
+
+    #[test]
+    fn a_deploy_fails_if_a_slot_lacks_its_volume() {
+        let slots = vec![StackSlot { needs_volume: true, reason: "no volume".into(), ..Default::default() }];
+        let service = StackService { desired: 1, slots, ..Default::default() };
+        assert!(result_of(Goal::RolledOut, State::Degraded, &[service]).contains("cannot start: no volume"));
     }
 
     #[test]

@@ -9,13 +9,15 @@ mod output;
 mod pages;
 pub(super) mod progress;
 pub(crate) mod service;
+mod volume;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Result;
 use mesarch_proto::cluster::{Kind, ListRequest, NameRequest};
-use mesarch_proto::stack::{AssignVolume, Remove, change_request::Change};
+use mesarch_proto::stack::{Remove, change_request::Change};
+use mesarch_types::text::first_few;
 
 use crate::admin_request::{Output, Target};
 use crate::commands::completion;
@@ -24,7 +26,7 @@ use crate::confirmation::Confirmation;
 use crate::exit_status::usage;
 use crate::format::{count, now};
 use crate::messages::eprint;
-use crate::model::{self, agent_label, first, named, staleness};
+use crate::model::{self, first, named, staleness};
 use crate::process::{command_runtime, print, print_line};
 use crate::watch::watch;
 use change::{FileFlags, Request};
@@ -37,7 +39,8 @@ Examples:
   mesarch stack plan shop --without node7   what would the loss of this agent do?
   mesarch stack status shop
   mesarch stack rollback shop               deploy the last good revision again
-  mesarch stack rm shop
+  mesarch stack rm shop                     its data stays
+  mesarch stack volume list                 where is the data?
   mesarch stack convert app.json            print a Compose file for an app of Marathon
 
 A stack is a Compose file under a name. The cluster restarts its failed instances, and moves them off drained agents.
@@ -157,9 +160,9 @@ enum Action {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Shows and changes the agents of named volumes
-    #[command(subcommand)]
-    Volume(VolumeAction),
+    /// Lists, assigns and deletes the data of stacks
+    #[command(subcommand, after_help = volume::EXAMPLES)]
+    Volume(volume::Action),
     Convert(convert::Arguments),
 }
 
@@ -176,30 +179,6 @@ struct PlanArguments {
     /// Output format
     #[arg(long, short, default_value = "table")]
     output: Output,
-}
-
-#[derive(clap::Subcommand)]
-enum VolumeAction {
-    /// Lists the named volumes of a stack with their agents
-    List {
-        #[command(flatten)]
-        stack: StackName,
-        /// Output format
-        #[arg(long, short, default_value = "table")]
-        output: Output,
-    },
-    /// Moves the services that use a volume to another agent. Copy the data there first
-    Assign {
-        #[command(flatten)]
-        stack: StackName,
-        /// Name of the volume, or its key in the file
-        volume: String,
-        /// Host name or id of the agent
-        #[arg(add = completion::agents())]
-        agent: String,
-        #[command(flatten)]
-        confirmation: Confirmation,
-    },
 }
 
 pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
@@ -240,23 +219,8 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
         Action::Resume { stack, wait } => {
             Request::new(stack.name, Change::SetPaused(false)).roll_out(target, &wait).await
         }
-        Action::Rm { stack, confirmation, wait } => {
-            let stack = model::stack(&target.operator()?, &stack.name).await?;
-            let services = count(stack.services.len(), "service");
-            confirmation.ask(
-                target,
-                &format!("stops {services}, and removes the stack {} with its history", stack.name),
-            )?;
-            Request::new(stack.name, Change::Remove(Remove {})).commit(target, &wait, Goal::Removed).await
-        }
-        Action::Volume(VolumeAction::List { stack, output }) => pages::print_list(
-            &model::stack(&target.viewer()?, &stack.name).await?.volumes,
-            output,
-            pages::volumes,
-        ),
-        Action::Volume(VolumeAction::Assign { stack, volume, agent, confirmation }) => {
-            assign_volume(target, &stack.name, &volume, &agent, &confirmation).await
-        }
+        Action::Rm { stack, confirmation, wait } => remove(target, &stack.name, &confirmation, &wait).await,
+        Action::Volume(action) => volume::execute(target, action).await,
     }
 }
 
@@ -317,30 +281,16 @@ async fn status(
     if is_watched { watch(page).await } else { print(&page(None).await?.0) }
 }
 
-async fn assign_volume(
-    target: &Target,
-    stack: &str,
-    name: &str,
-    agent: &str,
-    confirmation: &Confirmation,
-) -> Result<()> {
+async fn remove(target: &Target, name: &str, confirmation: &Confirmation, wait: &Wait) -> Result<()> {
     let operator = target.operator()?;
-    let volumes = model::stack(&operator, stack).await?.volumes;
-    let agent = model::agent(&operator, agent).await?;
-    let find = |name: &str| volumes.iter().find(|volume| volume.name == name);
-    let Some(volume) = find(name).or(find(&format!("{stack}_{name}"))) else {
-        return Err(usage(format!(
-            "{stack} has no volume {name:?}; see `mesarch stack volume list {stack}`"
-        )));
-    };
-    let users = volume.services.join(", ");
-    let label = agent_label(&agent);
-    confirmation.ask(target, &format!("moves {users} to {label}, but not the data of {}", volume.name))?;
-    operator
-        .change_stack(
-            stack,
-            Change::AssignVolume(AssignVolume { volume: volume.name.clone(), agent: agent.id }),
-        )
-        .await?;
-    print_line(&format!("{} is assigned to {label}", volume.name))
+    let stack = model::stack(&operator, name).await?;
+    let services = count(stack.services.len(), "service");
+    let mut consequence = format!("stops {services}, and removes the stack {} with its history", stack.name);
+    let volumes = first_few(stack.volumes.iter().map(|volume| &volume.name));
+    if !volumes.is_empty() {
+        consequence += &format!(", but keeps the data of {volumes}");
+    }
+    confirmation.ask(target, &consequence)?;
+    Request::new(stack.name.clone(), Change::Remove(Remove {})).commit(target, wait, Goal::Removed).await?;
+    if wait.detach { Ok(()) } else { volume::print_remaining(&operator, &stack.name).await }
 }

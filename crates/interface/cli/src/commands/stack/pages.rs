@@ -2,14 +2,14 @@
 
 use anyhow::Result;
 use mesarch_proto::cluster::{
-    Stack, StackPlan, StackRevision, StackRun, StackService, StackSlot, StackVolume, service_plan::Change,
+    Stack, StackPlan, StackRevision, StackRun, StackService, StackSlot, VolumeCopy, service_plan::Change,
     stack_slot,
 };
 use serde::Serialize;
 
 use super::lookup::{label, revision};
 use crate::admin_request::Output;
-use crate::format::{duration, now, or_dash, printable, utc_seconds};
+use crate::format::{duration, now, or_dash, printable, size, utc_seconds};
 use crate::process::print;
 use crate::table::Style::{self, Exact, Host, Number, State};
 use crate::table::{Screen, render_with_expendable};
@@ -155,11 +155,27 @@ pub(super) fn revisions(revisions: &[StackRevision]) -> String {
     )
 }
 
-pub(super) fn volumes(volumes: &[StackVolume]) -> String {
-    let row = |volume: &StackVolume| {
-        [volume.name.clone(), volume.host.clone(), volume.services.join(", ")].map(or_dash)
+pub(super) fn volumes(copies: &[VolumeCopy]) -> String {
+    let row = |copy: &VolumeCopy| {
+        [
+            copy.name.clone(),
+            copy.stack.clone(),
+            copy.host.clone(),
+            copy.users.join(", "),
+            copy.bytes.map(size).unwrap_or_default(),
+            copy.state().to_string().replace('_', " "),
+        ]
+        .map(or_dash)
     };
-    table([("VOLUME", Exact), ("HOST", Exact), ("SERVICES", Exact)], volumes.iter().map(row))
+    let columns = [
+        ("VOLUME", Exact),
+        ("STACK", Exact),
+        ("HOST", Exact),
+        ("USERS", Exact),
+        ("SIZE", Number),
+        ("STATE", State),
+    ];
+    table(columns, copies.iter().map(row))
 }
 
 pub(super) fn runs(runs: &[StackRun]) -> String {

@@ -4,6 +4,8 @@ mod network_plan;
 mod request;
 #[cfg(test)]
 mod request_test;
+mod volume_list;
+mod volumes;
 
 use std::time::Duration;
 
@@ -11,11 +13,11 @@ use mesarch_proto::{
     cluster::StackPlan,
     stack::{ChangeReply, ChangeRequest, PlanRequest, change_request::Change},
 };
-use mesarch_services_core::{Simulation, plan};
+use mesarch_services_core::{Simulation, Survey, plan, unlocated_volumes};
 use mesarch_state::{
     Command, Outcome,
-    command::{AuditSubject, MarkUnreachable},
-    model::stack::Receipt,
+    command::{AuditSubject, MarkUnreachable, StackChange},
+    model::stack::{Location, Receipt},
     outcome::{OperatorError, StackError},
 };
 use mesarch_types::{AgentId, cbor};
@@ -36,14 +38,29 @@ impl Operator<'_> {
     pub(crate) async fn change_stack(&self, request: ChangeRequest) -> Result<ChangeReply, ApiError> {
         let reply =
             |Receipt { revision, run, first_event }, index| ChangeReply { revision, run, first_event, index };
+        let accepts_empty =
+            matches!(&request.change, Some(Change::AssignVolume(assign)) if assign.accepts_empty);
         for _ in 0..ATTEMPTS_MAX {
-            let change = match self.prepare(request.clone()).await? {
-                (_, Prepared::Command(change)) => *change,
+            let (published, mut change) = match self.prepare(request.clone()).await? {
+                (translator, Prepared::Command(change)) => (translator.published, *change),
                 (translator, Prepared::Repeated(receipt)) => {
                     return Ok(reply(receipt, translator.published.index));
                 }
                 (_, Prepared::Nothing) => return Err(invalid("change: is missing").into()),
             };
+            if let StackChange::AssignVolume(id, Location::Local(agent)) = &change.change
+                && let Some(stack) = published.state.stack(&change.stack)
+            {
+                let accepted = self.accept_volume(&published.state, stack, id, agent, accepts_empty).await?;
+                let Some(location) = accepted else {
+                    return Ok(ChangeReply {
+                        revision: change.base,
+                        index: published.index,
+                        ..Default::default()
+                    });
+                };
+                change.change = StackChange::AssignVolume(id.clone(), location);
+            }
             if let Some(shortage) =
                 self.server.consensus.shortage().filter(|_| change.change.revision().is_some())
             {
@@ -77,32 +94,35 @@ impl Operator<'_> {
         let name = change.stack.clone();
         let (Translator { published, now, wall, .. }, prepared) = self.prepare(change).await?;
 
+        let full = self.leader.allocation.load().agents.full.clone();
+        let mut simulation = Simulation {
+            state: published.state.clone(),
+            index: published.index,
+            full,
+            now,
+            wall,
+            survey: Survey::default(),
+        };
+        let stack_name = name.clone();
+        let apply = move || -> Result<_, ApiError> {
+            apply_change(&mut simulation, without, prepared)?;
+            let state = &simulation.state;
+            let unlocated = state.stack(&stack_name).map(|stack| unlocated_volumes(state, stack));
+            Ok((simulation, unlocated.unwrap_or_default()))
+        };
+        let user = self.context.caller.name();
+        let (mut simulation, unlocated) = self.server.stack_pool.run(user, apply).await??;
+        simulation.survey = self.volume_client().survey(&unlocated).await;
+
         let leader = self.leader.clone();
         let simulate = move || {
             let state = &published.state;
-            let link = |id: String| {
-                let agent =
-                    state.agent(&AgentId::from(id.as_str())).map(|agent| (agent.id.clone(), agent.link));
-                agent.ok_or_else(|| {
-                    ApiError::NotFound(format!("without_agents: {id:.255} is unknown or unreachable"))
-                })
-            };
-            let full = leader.allocation.load().agents.full.clone();
-            let mut simulation = Simulation { state: state.clone(), index: published.index, full, now, wall };
-            simulation.apply(Command::MarkUnreachable(MarkUnreachable {
-                agents: without.into_iter().map(link).collect::<Result<_, _>>()?,
-            }));
-            if let Prepared::Command(command) = prepared
-                && let Outcome::Denied(denial) = simulation.apply(Command::ChangeStack(*command))
-            {
-                return Err(ApiError::Denied(denial));
-            }
             let changed = simulation.state.stack(&name).cloned();
             let mut plan = plan(state.stack(&name).map(|stack| &**stack), simulation, &name);
             changed.inspect(|stack| network_plan::add_limits(&mut plan, state, stack, &leader.router));
-            Ok(plan)
+            plan
         };
-        self.server.stack_pool.run(self.context.caller.name(), simulate).await?
+        Ok(self.server.stack_pool.run(user, simulate).await?)
     }
 
     /// Checks a request against the newest state, and records a refusal.
@@ -138,4 +158,26 @@ impl Operator<'_> {
         }
         result
     }
+}
+
+/// Makes the agents `without` unreachable, and applies the change of a plan.
+fn apply_change(
+    simulation: &mut Simulation,
+    without: Vec<String>,
+    prepared: Prepared,
+) -> Result<(), ApiError> {
+    let link = |id: String| {
+        let agent =
+            simulation.state.agent(&AgentId::from(id.as_str())).map(|agent| (agent.id.clone(), agent.link));
+        agent
+            .ok_or_else(|| ApiError::NotFound(format!("without_agents: {id:.255} is unknown or unreachable")))
+    };
+    let agents = without.into_iter().map(link).collect::<Result<_, _>>()?;
+    simulation.apply(Command::MarkUnreachable(MarkUnreachable { agents }));
+    if let Prepared::Command(command) = prepared
+        && let Outcome::Denied(denial) = simulation.apply(Command::ChangeStack(*command))
+    {
+        return Err(ApiError::Denied(denial));
+    }
+    Ok(())
 }

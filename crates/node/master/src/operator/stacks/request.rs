@@ -16,16 +16,17 @@ use mesarch_state::{
     command::{ChangeStack, StackChange},
     model::{
         Agent,
-        stack::{Pause, Receipt, Revision, ServiceSpec, Stack},
+        stack::{Location, Pause, Receipt, Revision, ServiceSpec, Stack},
     },
     outcome::StackError,
 };
 use mesarch_types::{
-    FrameworkId, Millis, Resource, Role, WallMillis, acl::Permissions, resource::Value, text::first_few,
-    valid_text_id,
+    FrameworkId, Millis, Resource, Role, WallMillis, acl::Permissions, data::VolumeId, resource::Value,
+    text::first_few, valid_text_id,
 };
 
 use crate::{
+    leader::volume_requests::VOLUME_ID_BYTES_MAX,
     operator::{ApiError, validation::invalid},
     scheduler::task_validation::{Context, TaskSecurity, validate_template},
     security::{
@@ -112,7 +113,14 @@ impl Translator {
             },
             _ => return Ok(Prepared::Nothing),
         };
-        check_stack_change(&self.permissions, self.state(), stack, (&owner.role, &owner.user), &change)?;
+        check_stack_change(
+            &self.permissions,
+            self.state(),
+            &name,
+            stack,
+            (&owner.role, &owner.user),
+            &change,
+        )?;
         if matches!(
             change,
             StackChange::Create { is_run: false, .. } | StackChange::Deploy(_) | StackChange::Resume
@@ -219,7 +227,7 @@ impl Translator {
         Ok(Owner { framework: orphan.map_or_else(new_id, |known| known.id.clone()), role, user: user.into() })
     }
 
-    /// After a restore, agents may run a stack that is newer than the backup. Checks that its instances would not start again.
+    /// After a restore, agents may run a stack that is newer than the backup. Checks that no new instances would start beside those.
     fn check_no_duplicate(&self, name: &str, owner: &Owner) -> Result<(), ApiError> {
         if self.state().awaits_unknown_agents_at(self.now) {
             return Err(ApiError::Conflict("the cluster was just restored, and agents are still reporting their tasks; try again in 15 s".to_owned()));
@@ -239,7 +247,7 @@ impl Translator {
         let role = orphan.spec.roles.first().map_or("*", Role::as_str);
         let user = &orphan.spec.user;
         Err(ApiError::Conflict(format!(
-            "agents run a stack {name} that is newer than the backup. To adopt it, {first}deploy with the role {role} and the user {user}; `mesarch teardown {}` stops it",
+            "agents run a stack {name} that is newer than the backup. To replace its instances, {first}deploy with the role {role} and the user {user}; `mesarch teardown {}` only stops them",
             orphan.id
         )))
     }
@@ -269,11 +277,10 @@ impl Translator {
                 StackChange::StopRuns(check_name("job", &stop.job)?, Some(stop.run).filter(|run| *run > 0))
             }
             Change::AssignVolume(assign) => {
-                check_volume(&self.permissions, self.state(), &assign.volume)?;
-                StackChange::AssignVolume(
-                    check_name("volume", &assign.volume)?,
-                    check_name("agent", &assign.agent)?.into(),
-                )
+                let id = check_volume_id(&assign.volume)?;
+                check_volume(&self.permissions, self.state(), &id)?;
+                // Before the commit, the answer of the agent may turn this into shared data.
+                StackChange::AssignVolume(id, Location::Local(check_name("agent", &assign.agent)?.into()))
             }
         })
     }
@@ -468,7 +475,7 @@ fn previous_revision(stack: &Stack) -> Option<u32> {
 }
 
 /// Keeps long texts out of the log.
-fn check_name(field: &str, name: &str) -> Result<String, ApiError> {
+pub(super) fn check_name(field: &str, name: &str) -> Result<String, ApiError> {
     if !valid_text_id(name) {
         return Err(invalid(format!(
             "{field}: must have 1 to 255 bytes, without slashes and control characters"
@@ -476,6 +483,13 @@ fn check_name(field: &str, name: &str) -> Result<String, ApiError> {
         .into());
     }
     Ok(name.to_owned())
+}
+
+pub(super) fn check_volume_id(id: &str) -> Result<VolumeId, ApiError> {
+    if id.is_empty() || id.len() > VOLUME_ID_BYTES_MAX {
+        return Err(invalid(format!("volume: must have 1 to {VOLUME_ID_BYTES_MAX} bytes")).into());
+    }
+    Ok(id.into())
 }
 
 fn lines(errors: &[String]) -> String {

@@ -1,10 +1,11 @@
 //! Tests of the permissions for stacks, and of their secrets.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use mesarch_proto::stack::{
     AssignVolume, ChangeRequest, Definition, Port, Remove, Scale, Service, StopRuns, change_request::Change,
 };
+use mesarch_proto::{cluster::volume_copy::State as CopyState, link::VolumeInfo};
 use mesarch_services_core::{Simulation, framework_spec, template_task};
 use mesarch_state::{
     Command, Outcome, Published, State,
@@ -15,17 +16,21 @@ use mesarch_state::{
     model::stack::Stack,
 };
 use mesarch_types::{
-    ClusterId, TaskState,
+    AgentId, ClusterId, TaskState,
     acl::{Acls, Entity, Permissions, Rule},
+    data::VolumeId,
     team::{ReadAccess, Rights},
 };
 use serde_json::{Value, json};
 
-use super::request::{Prepared, Translator};
+use super::{
+    request::{Prepared, Translator},
+    volume_list::merge,
+};
 use crate::security::{
     KeyRing,
     secrets::stored_purpose,
-    stacks::{check_may_manage, check_stack_change, may_discover},
+    stacks::{check_may_delete, check_may_manage, check_stack_change, may_discover},
 };
 
 /// A cluster with one agent, and with the teams `shop` and `blog`.
@@ -39,6 +44,7 @@ impl Cluster {
             index: 0,
             now: Default::default(),
             wall: Default::default(),
+            survey: Default::default(),
         });
         cluster.0.apply(Command::BeginTerm(BeginTerm {
             cluster: ClusterId([1; 16]),
@@ -155,7 +161,11 @@ fn with_volume() -> Value {
 
 fn starting_changes() -> [Change; 6] {
     let scale = Change::Scale(Scale { service: "web".into(), replicas: 2 });
-    let assign = Change::AssignVolume(AssignVolume { volume: "data".into(), agent: "S1".into() });
+    let assign = Change::AssignVolume(AssignVolume {
+        volume: "data".into(),
+        agent: "S1".into(),
+        accepts_empty: false,
+    });
     [
         Change::Rollback(1),
         Change::SetPaused(false),
@@ -252,7 +262,8 @@ fn a_member_may_scale_but_not_resume_after_a_privileged_update_has_failed() {
     // The service has returned to the first revision. Resuming would start the second one again.
     let stack = Stack { services: before.services, ..Stack::clone(cluster.0.state.stack("a").unwrap()) };
     let is_allowed = |change| {
-        check_stack_change(&alice, &cluster.0.state, Some(&stack), (&stack.role, "shop"), &change).is_ok()
+        check_stack_change(&alice, &cluster.0.state, "a", Some(&stack), (&stack.role, "shop"), &change)
+            .is_ok()
     };
     assert_eq!([StackChange::Scale("web".into(), 2), StackChange::Resume].map(is_allowed), [true, false]);
 }
@@ -277,7 +288,12 @@ fn a_volume_belongs_to_the_team_that_has_used_it_first() {
     let [alice, bob] = ["shop", "blog"].map(|team| cluster.user(&[team], &["run_privileged_containers"]));
     let agent = cluster.0.state.agents().next().unwrap().id.to_string();
     cluster.expect(&alice, "a", deploy("", with_volume()), "");
-    cluster.expect(&alice, "a", Change::AssignVolume(AssignVolume { volume: "data".into(), agent }), "");
+    cluster.expect(
+        &alice,
+        "a",
+        Change::AssignVolume(AssignVolume { volume: "data".into(), agent, accepts_empty: true }),
+        "",
+    );
     cluster.expect(&alice, "b", deploy("", with_volume()), "");
     cluster.expect(
         &bob,
@@ -285,6 +301,47 @@ fn a_volume_belongs_to_the_team_that_has_used_it_first() {
         deploy("", with_volume()),
         "the volume data belongs to a stack of another team",
     );
+}
+
+#[test]
+fn a_template_cannot_name_data_in_its_labels() {
+    let labels = json!({"labels": {"labels": [{"key": "mesarch.data.local", "value": "blog_db@1f0c9a27"}]}});
+    Cluster::new().expect(&Permissions::all(), "a", deploy("", labels), "reserved for the masters");
+}
+
+#[test]
+fn only_its_team_deletes_a_volume_and_a_host_path_is_privileged() {
+    let cluster = Cluster::new();
+    for (team, lists, id, is_allowed) in [
+        ("shop", &[][..], "a_data", true),
+        ("blog", &["run_privileged_containers"], "a_data", false),
+        ("shop", &[], "a:/srv/db", false),
+        ("shop", &["run_privileged_containers"], "a:/srv/db", true),
+    ] {
+        let allowed = check_may_delete(&cluster.user(&[team], lists), &id.into(), &"shop".into());
+        assert_eq!(allowed.is_ok(), is_allowed, "{team} {lists:?} {id}");
+    }
+}
+
+#[test]
+fn the_list_of_volumes_trusts_an_agent_only_without_a_record() {
+    let mut cluster = Cluster::new();
+    let [alice, bob] = ["shop", "blog"].map(|team| cluster.user(&[team], &["run_privileged_containers"]));
+    let agent = cluster.0.state.agents().next().unwrap().id.to_string();
+    cluster.expect(&alice, "a", deploy("", with_volume()), "");
+    let assign = AssignVolume { volume: "data".into(), agent, accepts_empty: true };
+    cluster.expect(&alice, "a", Change::AssignVolume(assign), "");
+
+    let info = VolumeInfo { stack: "b".into(), role: "blog".into(), ..Default::default() };
+    let infos = BTreeMap::from(["data", "b_logs"].map(|id| (VolumeId::from(id), info.clone())));
+    let reports = BTreeMap::from([(AgentId::from("other"), infos)]);
+    let list = |permissions: &Permissions| {
+        let copies = merge(&cluster.0.state, permissions, "", &reports);
+        BTreeMap::from_iter(copies.into_iter().map(|copy| (copy.state(), copy.name)))
+    };
+    let of_shop = [CopyState::OldCopy, CopyState::NoAnswer].map(|state| (state, "data".to_owned()));
+    assert_eq!(list(&alice), BTreeMap::from(of_shop));
+    assert_eq!(list(&bob), BTreeMap::from([(CopyState::Unused, "b_logs".to_owned())]));
 }
 
 #[test]
@@ -349,7 +406,7 @@ fn a_rollback_skips_restarts_and_failed_revisions() {
 }
 
 #[test]
-fn a_stack_that_is_newer_than_the_backup_is_adopted_and_never_runs_twice() {
+fn a_stack_that_is_newer_than_the_backup_never_runs_twice() {
     let mut cluster = Cluster::new();
     let alice = cluster.user(&["shop"], &[]);
     let bob = cluster.user(&["blog"], &[]);

@@ -23,7 +23,8 @@ use mesarch_state::{
     model::Security,
 };
 use mesarch_types::{
-    AgentCapability, AgentId, ExecutorId, FrameworkId, Role, TaskId, acl::Permissions, valid_text_id,
+    AgentCapability, AgentId, ExecutorId, FrameworkId, Role, TaskId, acl::Permissions,
+    data::DATA_LABEL_PREFIX, valid_text_id,
 };
 use prost::Message;
 
@@ -197,6 +198,7 @@ fn validate_description(info: &v1::TaskInfo, context: &Context) -> Rule {
         return Err(format!("Task is larger than {TASK_BYTES_MAX} bytes"));
     }
     validate_agent(info, context)?;
+    validate_labels(info)?;
     validate_kill_policy(info.kill_policy.as_ref())?;
     if info.max_completion_time.is_some_and(|time| time.nanoseconds < 0) {
         return Err("Task's 'max_completion_time' must be non-negative".to_owned());
@@ -245,6 +247,15 @@ fn validate_agent(info: &v1::TaskInfo, context: &Context) -> Rule {
         )),
         Some(_) | None => Ok(()),
     }
+}
+
+/// Agents mount the data that these labels name, whichever team it belongs to.
+fn validate_labels(info: &v1::TaskInfo) -> Rule {
+    let mut labels = info.labels.iter().flat_map(|labels| &labels.labels);
+    if labels.any(|label| label.key.starts_with(DATA_LABEL_PREFIX)) {
+        return Err(format!("Labels that begin with '{DATA_LABEL_PREFIX}' are reserved for the masters"));
+    }
+    Ok(())
 }
 
 fn validate_kill_policy(policy: Option<&v1::KillPolicy>) -> Rule {

@@ -405,6 +405,10 @@ impl Reader {
                 self.forward(message);
                 return Ok(None);
             }
+            Kind::VolumeReply(reply) => {
+                self.leader.volume_requests.complete(link, reply);
+                return Ok(None);
+            }
             Kind::Unregister(_) => return Ok(None),
             Kind::Updates(updates) => agent_link_codec::updates(updates),
             Kind::Forgot(forgot) => agent_link_codec::forgot(forgot)?,

@@ -23,7 +23,7 @@ use crate::{
 
 /// Maximum size of a request, in bytes: the digests of more than 10,000 services.
 pub(super) const REQUEST_BYTES_MAX: usize = 2 << 20;
-/// Interval between two checks of routes that are newer than a restored backup.
+/// Interval between two checks of the routes that an agent holds after a restore.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug)]

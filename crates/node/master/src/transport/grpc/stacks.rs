@@ -1,4 +1,4 @@
-//! The gRPC service that changes stacks.
+//! The gRPC service that changes stacks and their volumes.
 
 use std::sync::Arc;
 
@@ -44,6 +44,8 @@ impl BytesService for Calls {
         match name {
             "Change" => Some(Method::Unary(|calls, request| change(calls, request).boxed())),
             "Plan" => Some(Method::Unary(|calls, request| plan(calls, request).boxed())),
+            "ListVolumes" => Some(Method::Unary(|calls, request| list_volumes(calls, request).boxed())),
+            "RemoveVolume" => Some(Method::Unary(|calls, request| remove_volume(calls, request).boxed())),
             _ => None,
         }
     }
@@ -67,6 +69,28 @@ async fn plan(Calls { server }: Calls, request: Request<Bytes>) -> Result<Respon
         Operator::at_leader(&server, &context).await?.plan_stack(decode(bytes, SERVICES_OF_PLAN)?).await
     };
     respond(plan.await.map(|plan| plan.encode_to_vec().into()))
+}
+
+async fn list_volumes(Calls { server }: Calls, request: Request<Bytes>) -> Result<Response<Bytes>, Status> {
+    let context = context(&request)?;
+    let bytes = request.into_inner();
+    let copies = async {
+        let _permit = server.stack_requests.acquire(context.caller.name()).await?;
+        let request = Message::decode(bytes).map_err(invalid)?;
+        Operator::at_leader(&server, &context).await?.list_volumes(request).await
+    };
+    respond(copies.await.map(|copies| copies.encode_to_vec().into()))
+}
+
+async fn remove_volume(Calls { server }: Calls, request: Request<Bytes>) -> Result<Response<Bytes>, Status> {
+    let context = context(&request)?;
+    let bytes = request.into_inner();
+    let reply = async {
+        let _permit = server.stack_requests.acquire(context.caller.name()).await?;
+        let request = Message::decode(bytes).map_err(invalid)?;
+        Operator::at_leader(&server, &context).await?.remove_volume(request).await
+    };
+    respond(reply.await.map(|reply| reply.encode_to_vec().into()))
 }
 
 /// Decodes a request unless it needs too much memory. An empty service has 2 bytes on the wire, and thousands in memory.

@@ -1,13 +1,12 @@
-//! A slot keeps the room for the successor of an instance that has ended, or that stops first.
+//! A slot holds its resources through crashes and updates.
 
 use mesarch_proto::stack as pb;
-use mesarch_services_core::plan;
 use mesarch_state::{
     Command,
-    command::{SetQuota, StackChange},
-    model::stack::WaitReason,
+    command::{ReactivateAgent, SetQuota, StackChange},
+    model::stack::{Location, SlotId},
 };
-use mesarch_types::{Quantities, Quota, TaskState};
+use mesarch_types::{Quantities, Quota, Scalar, TaskState};
 
 use crate::{agents::in_rack, cluster::*, network::create};
 
@@ -114,16 +113,6 @@ fn rule_4_waiting_slots_do_not_take_the_room_of_an_instance_that_stops_or_crashe
 }
 
 #[test]
-fn rule_16_slots_that_wait_for_quota_occupy_no_agent() {
-    let mut cluster = with_quota(1, "cpus:3");
-    cluster.deploy(&[service("app", "v1", 2), stopping_first("db", 1, 1.0, 0)]).run(60);
-    cluster.add_agent();
-    cluster.change(StackChange::Scale("app".into(), 12)).run(60);
-    cluster.drain(&cluster.agents[0].clone()).run(60);
-    assert_eq!(cluster.task("db").agent, cluster.agents[1]);
-}
-
-#[test]
 fn rule_4_instances_that_a_limit_stops_first_do_not_count_on_the_same_room() {
     let services = |cpus| {
         ["a", "b"].map(|name| pb::Service {
@@ -154,7 +143,7 @@ fn an_instance_stays_on_its_reservation_and_leaves_it_only_with_enough_quota() {
 }
 
 #[test]
-fn claims_do_not_exceed_the_limit_per_agent() {
+fn places_do_not_exceed_the_limit_per_agent() {
     let mut cluster = Cluster::new(1);
     cluster.deploy(&[service("a", "v1", 2)]).run(60);
     cluster.deploy(&[pb::Service { max_replicas_per_node: 1, ..service("a", "v1", 2) }]).run(60);
@@ -163,50 +152,6 @@ fn claims_do_not_exceed_the_limit_per_agent() {
     cluster.tasks("a").iter().for_each(|task| _ = cluster.report(task, TaskState::Failed, None));
     cluster.run(60);
     assert_eq!(cluster.tasks("a").len(), 1);
-}
-
-#[test]
-fn rule_4_a_slot_keeps_its_quota_while_its_agent_is_drained() {
-    let anywhere = pb::Service { max_replicas_per_node: 1, ..service("db", "v1", 2) };
-    let on_first = in_rack("1", service("db", "v1", 2));
-    for (db, first_agent) in
-        [(anywhere, "cpus:2"), (on_first.clone(), "cpus:2"), (on_first, "cpus(shop):1;cpus:1")]
-    {
-        let mut cluster = with_quota(0, "cpus:4");
-        cluster.add_agent_with(&format!("{first_agent};mem:4096"));
-        cluster.add_agent();
-        cluster.deploy(&[in_rack("2", service("app", "v1", 2)), db]).run(60);
-        cluster.change(StackChange::Scale("app".into(), 4)).run(60);
-        let agent = cluster.agents[0].clone();
-        for task in cluster.tasks("db").iter().filter(|task| task.agent == agent) {
-            cluster.report(task, TaskState::Failed, None);
-        }
-        cluster.drain(&agent).run(60);
-        assert_eq!(cluster.waits("app"), [WaitReason::QuotaKept; 2], "{first_agent}");
-    }
-}
-
-#[test]
-fn rule_4_a_slot_keeps_its_quota_while_its_instance_is_unreachable() {
-    let mut cluster = with_quota(2, "cpus:4");
-    let db = pb::Service { max_replicas_per_node: 1, ..service("db", "v1", 2) };
-    cluster.deploy(&[in_rack("2", service("app", "v1", 2)), db]).run(60);
-    cluster.change(StackChange::Scale("app".into(), 4)).run(60);
-    cluster.lose(&cluster.agents[0].clone());
-    cluster.run(600);
-    assert_eq!(cluster.waits("app"), [WaitReason::QuotaKept; 2]);
-}
-
-#[test]
-fn a_slot_that_exceeds_the_whole_quota_keeps_none() {
-    let mut cluster = with_quota(2, "cpus:4");
-    cluster
-        .deploy(&[in_rack("2", service("app", "v1", 1)), in_rack("1", stopping_first("db", 1, 3.0, 0))])
-        .run(60);
-    cluster.drain(&cluster.agents[0].clone()).crash("db").run(60);
-    set_quota(&mut cluster, "cpus:2");
-    cluster.change(StackChange::Scale("app".into(), 2)).run(60);
-    assert_eq!(cluster.tasks("app").len(), 2);
 }
 
 #[test]
@@ -239,11 +184,12 @@ fn rule_4_a_slot_that_has_lost_its_room_does_not_take_that_of_another() {
 }
 
 #[test]
-fn the_claim_returns_to_the_instance_that_outlives_its_successor() {
+fn the_place_returns_to_the_instance_that_outlives_its_successor() {
     let mut cluster = Cluster::with(&[in_rack("1", service("db", "v1", 1))]);
     cluster.deploy(&[in_rack("2", service("db", "crash", 1))]).run(120);
-    let claims = cluster.stack().services["db"].slots.values().map(|slot| slot.claim.clone());
-    assert_eq!(Vec::from_iter(claims), [Some(cluster.agents[0].clone())]);
+    let places =
+        cluster.stack().services["db"].slots.values().map(|slot| Some(slot.place.as_ref()?.agent.clone()));
+    assert_eq!(Vec::from_iter(places), [Some(cluster.agents[0].clone())]);
 }
 
 #[test]
@@ -258,50 +204,17 @@ fn a_service_with_constraints_chooses_its_agent_first() {
 }
 
 #[test]
-fn the_plan_warns_if_another_stack_waits_for_what_an_instance_releases() {
-    for (limit, cpus, warning) in [
-        ("cpus:9", 1.0, None),
-        ("cpus:9", 2.0, Some("resources")),
-        ("cpus:9", 5.0, None),
-        ("cpus:3", 1.0, Some("quota")),
-    ] {
-        let mut cluster = with_quota(1, limit);
-        cluster.deploy(&[stopping_first("db", 1, 3.0, 0)]).run(60);
-        create(&mut cluster, "blog", &[stopping_first("site", 1, cpus, 0)]);
-        let before = cluster.stack().clone();
-        cluster.deploy(&[stopping_first("db", 1, 2.5, 0)]);
-        let notes = plan(Some(&before), cluster.simulation.clone(), SHOP).services.remove(0).notes;
-        let waits_for = notes.iter().find_map(|note| note.split_once("waits for ")?.1.split(',').next());
-        assert_eq!(waits_for, warning, "{limit}, {cpus}");
-    }
-}
-
-#[test]
-fn rule_4_the_claim_follows_a_volume_to_its_new_agent() {
+fn rule_4_the_place_follows_a_volume_to_its_new_agent() {
     let services = |rack| {
         [with_volume(stopping_first("db", 1, 3.0, 0)), in_rack(rack, stopping_first("web", 1, 3.0, 0))]
     };
     let mut cluster = Cluster::new(2);
     cluster.deploy(&services("2")).run(60);
-    cluster.change(StackChange::AssignVolume("data".into(), cluster.agents[1].clone())).run(60);
+    cluster
+        .change(StackChange::AssignVolume("data".into(), Location::Local(cluster.agents[1].clone())))
+        .run(60);
     cluster.deploy(&services("1")).run(60);
     assert_eq!([cluster.task("web").agent, cluster.task("db").agent], cluster.agents[..]);
-}
-
-#[test]
-fn rule_4_a_job_leaves_the_room_on_the_new_agent_of_a_volume_free() {
-    let report = pb::Service {
-        job: Some(pb::Job { schedule: "@yearly".into(), ..Default::default() }),
-        update: None,
-        shutdown_delay_ms: None,
-        ..stopping_first("report", 1, 3.0, 0)
-    };
-    let mut cluster = Cluster::new(1);
-    cluster.deploy(&[with_volume(stopping_first("db", 1, 3.0, 8000)), report]).run(60);
-    cluster.add_agent();
-    cluster.change(StackChange::AssignVolume("data".into(), cluster.agents[1].clone())).run(1);
-    cluster.change(StackChange::RunJob("report".into())).run(60);
-    assert_eq!([cluster.task("report").agent, cluster.task("db").agent], cluster.agents[..]);
 }
 
 #[test]
@@ -330,7 +243,9 @@ fn rule_4_a_volume_that_moves_does_not_take_the_room_of_an_instance_that_restart
     let db = with_volume(stopping_first("db", 1, 3.0, 8000));
     let mut cluster = Cluster::new(2);
     cluster.deploy(&[db.clone(), web(3.0)]).run(60);
-    cluster.change(StackChange::AssignVolume("data".into(), cluster.agents[1].clone())).run(1);
+    cluster
+        .change(StackChange::AssignVolume("data".into(), Location::Local(cluster.agents[1].clone())))
+        .run(1);
     cluster.deploy(&[db, web(2.5)]).run(60);
     assert_eq!([cluster.tasks("web").len(), cluster.tasks("db").len()], [1, 0]);
 }
@@ -343,4 +258,111 @@ fn rule_4_a_new_volume_keeps_its_agent_until_the_first_successor_has_started() {
     cluster.deploy(&[b.clone(), stopping_first("a", 1, 3.0, 0)]).run(1);
     cluster.deploy(&[b, with_volume(stopping_first("a", 1, 3.0, 0))]);
     assert_eq!(least_instances(&mut cluster), 2);
+}
+
+fn free_cpus(cluster: &Cluster) -> Vec<i64> {
+    let free = |id| cluster.state().agent(id).map_or(Scalar(0), |agent| agent.available().size_of("cpus"));
+    cluster.agents.iter().map(|id| free(id).0 / 1000).collect()
+}
+
+#[test]
+fn rule_4_another_stack_never_gets_the_place_of_a_database() {
+    let db = |program| [with_volume(service("db", program, 1))];
+    let mut cluster = Cluster::new(1);
+    cluster.deploy(&db("v1")).run(60);
+    create(&mut cluster, "blog", &[service("site", "v1", 4)]);
+    let assert_kept = |cluster: &mut Cluster| {
+        (0..5).for_each(|_| drop(cluster.simulation.step("blog")));
+        let tasks = cluster.state().tasks().filter(|task| task.spec.id.as_str().starts_with("blog"));
+        assert_eq!((tasks.count(), free_cpus(cluster)), (3, vec![0]));
+    };
+    assert_kept(cluster.crash("db"));
+    assert_eq!(cluster.run(60), ["1 +db.1 v1"]);
+
+    cluster.deploy(&db("v2"));
+    while cluster.task("db").kill.is_none() {
+        cluster.simulation.step(SHOP);
+    }
+    assert_kept(cluster.report(&cluster.task("db"), TaskState::Killed, None));
+    assert_eq!(cluster.run(60), ["0 +db.1 v2"]);
+}
+
+#[test]
+fn rule_4_a_database_keeps_its_place_through_a_drain_and_a_long_reboot() {
+    let mut cluster = Cluster::new(1);
+    let agent = cluster.agents[0].clone();
+    cluster.deploy(&[with_volume(service("db", "v1", 1)), service("web", "v1", 1)]).run(60);
+    cluster.drain(&agent).run(700);
+    assert_eq!((cluster.tasks("").len(), free_cpus(&cluster)), (0, vec![3]));
+    cluster.apply(Command::ReactivateAgent(ReactivateAgent { agent: agent.clone() }));
+    cluster.run(60);
+
+    cluster.lose(&agent);
+    cluster.run(60);
+    cluster.attach(&agent, Default::default());
+    assert_eq!(free_cpus(&cluster), [3]);
+    assert_eq!(cluster.run(60).len(), 2);
+}
+
+#[test]
+fn rule_4_a_rollback_finds_the_room_that_a_smaller_successor_has_left() {
+    let mut cluster = Cluster::new(1);
+    cluster.deploy(&[stopping_first("db", 1, 3.0, 0)]).run(60);
+    cluster.deploy(&[stopping_first("db", 1, 1.0, 0)]).run(9);
+    assert_eq!(free_cpus(&cluster), [1]);
+    cluster.run(1);
+    assert_eq!(free_cpus(&cluster), [3]);
+}
+
+#[test]
+fn rule_4_completed_and_removed_slots_hold_nothing() {
+    let once = pb::Service { restart_only_on_failure: true, ..service("once", "exit", 1) };
+    let report = job("report", "crash", pb::Job::default());
+    let mut cluster = Cluster::new(1);
+    cluster.deploy(&[once, report, service("web", "crash", 1)]).run(60);
+    assert_eq!(free_cpus(&cluster), [3]);
+    cluster.change(StackChange::Scale("web".into(), 0));
+    assert_eq!(free_cpus(&cluster), [4]);
+}
+
+#[test]
+fn rule_9_a_slot_keeps_its_agent_and_port_until_the_third_failure() {
+    let web = pb::Service { ports: vec![pb::Port::default()], ..service("web", "v1", 1) };
+    for (web, may_move) in [(web.clone(), true), (with_volume(web), false)] {
+        let mut cluster = Cluster::with(&[web]);
+        let address = |cluster: &Cluster| {
+            let instance = cluster.stack().services["web"].instances.values().next().unwrap();
+            (instance.agent.clone(), instance.ports.clone())
+        };
+        let first = address(&cluster);
+        for _ in 0..2 {
+            cluster.crash("web").run(60);
+            assert_eq!(address(&cluster), first);
+        }
+        cluster.crash("web").run(60);
+        assert_ne!(address(&cluster), first);
+        assert_eq!(cluster.task("web").agent != first.0, may_move);
+    }
+}
+
+#[test]
+fn rule_21_a_waiting_slot_names_what_it_lacks() {
+    let one = || service("web", "v1", 1);
+    let on_port = pb::Service { ports: vec![pb::Port { host: 443, ..Default::default() }], ..one() };
+    for (service, expected) in [
+        (stopping_first("web", 1, 9.0, 0), "cpus: needs 9, the most free is 4 (3 agents)"),
+        (stopping_first("web", 1, 3.0, 0), "quota: an instance needs 3 cpus, and shop has 2 left"),
+        (on_port, "port 443: in use or not offered (3 agents)"),
+        (in_rack("9", one()), "constraint rack == 9: no agent matches (3 agents)"),
+    ] {
+        let mut cluster = with_quota(3, "cpus:2");
+        cluster.deploy(&[service]).run(60);
+        let text = mesarch_services_core::explain(
+            cluster.state(),
+            cluster.stack(),
+            "web",
+            SlotId { run: 0, number: 1 },
+        );
+        assert!(text.as_ref().unwrap().starts_with(expected), "{text:?}");
+    }
 }

@@ -1,0 +1,127 @@
+//! The volumes of slots and instances, and the agents to which they bind them.
+
+use mesarch_proto::fields;
+use mesarch_state::{
+    State,
+    model::{
+        Task,
+        stack::{Instance, Location, ServiceSpec, Stack, VolumeUse},
+    },
+};
+use mesarch_types::data::{STACK_LABEL, VolumeId};
+
+use crate::context::{ServiceView, Target};
+
+/// The reason why an instance of a service cannot move. A drain stops instances in this order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Binding {
+    Free,
+    Data,
+    Global,
+}
+
+/// The volumes with a location that an instance of this definition uses. Global services have none.
+pub(crate) fn located_volumes(
+    stack: &Stack,
+    service: &str,
+    spec: &ServiceSpec,
+    keeps_anonymous: bool,
+) -> Vec<(VolumeId, VolumeUse)> {
+    if spec.is_global {
+        return Vec::new();
+    }
+    let mounted = stack.mounted_volumes(spec).filter(|(_, usage)| *usage != VolumeUse::Shared);
+    mounted.chain(keeps_anonymous.then(|| (stack.slot_volume(service), VolumeUse::Own))).collect()
+}
+
+/// Returns true if the anonymous volumes of a slot outlast its instances. The first slot keeps its data if replicas are added.
+pub(crate) fn keeps_anonymous_volumes(
+    state: &State,
+    stack: &Stack,
+    service: &str,
+    spec: &ServiceSpec,
+    slot: u32,
+) -> bool {
+    let is_single = || stack.services.get(service).is_some_and(|service| service.replicas == 1);
+    let has_data = || state.volume(&stack.slot_volume(service)).is_some();
+    spec.template.may_keep_anonymous_volumes && (spec.is_global || slot == 1 && (is_single() || has_data()))
+}
+
+impl ServiceView<'_> {
+    pub(crate) fn keeps_anonymous_volumes(&self, target: Target<'_>) -> bool {
+        keeps_anonymous_volumes(
+            self.context.state,
+            self.context.stack,
+            self.name,
+            target.spec,
+            target.id.number,
+        )
+    }
+
+    /// The volumes with a location that the next instance of a slot uses.
+    pub(crate) fn volumes(&self, target: Target<'_>) -> Vec<(VolumeId, VolumeUse)> {
+        located_volumes(self.context.stack, self.name, target.spec, self.keeps_anonymous_volumes(target))
+    }
+}
+
+fn locations<'a>(state: &'a State, stack: &Stack, service: &str, instance: &Instance) -> Vec<&'a Location> {
+    let spec = stack.spec(service, instance.revision);
+    let volumes = spec.map(|spec| located_volumes(stack, service, spec, instance.keeps_anonymous_volumes));
+    volumes.iter().flatten().filter_map(|(id, _)| Some(&state.volume(id)?.location)).collect()
+}
+
+pub(crate) fn binding(state: &State, stack: &Stack, service: &str, instance: &Instance) -> Binding {
+    let is_here = |location: &&Location| location.agent() == Some(&instance.agent);
+    // A drain lets runs finish before it stops anything that they may need.
+    if instance.slot.run > 0 {
+        Binding::Free
+    } else if stack.current_spec(service).is_some_and(|spec| spec.is_global) {
+        Binding::Global
+    } else if locations(state, stack, service, instance).iter().any(is_here) {
+        Binding::Data
+    } else {
+        Binding::Free
+    }
+}
+
+/// Returns true if a volume of the instance is on another agent, so that it writes to an old copy.
+pub(crate) fn has_moved(view: &ServiceView<'_>, instance: &Instance) -> bool {
+    let locations = locations(view.context.state, view.context.stack, view.name, instance);
+    locations.iter().any(|location| matches!(location, Location::Local(agent) if *agent != instance.agent))
+}
+
+/// Returns true if the instance writes shared data, and its service is not made for several writers.
+pub(crate) fn is_only_shared_writer(view: &ServiceView<'_>, instance: &Instance) -> bool {
+    let template = &view.spec_in(instance.revision).template;
+    let locations = locations(view.context.state, view.context.stack, view.name, instance);
+    let is_shared = template.volumes.values().any(|usage| *usage == VolumeUse::Shared)
+        || locations.iter().any(|location| location.agent().is_none());
+    is_shared && template.writes_data && !view.spec.is_global && view.service.replicas <= 1
+}
+
+/// Returns true if a task without a record may keep data.
+pub(crate) fn has_data(task: &Task) -> bool {
+    fields::TaskInfo(&task.spec.info).labels().any(|(key, _)| key == STACK_LABEL)
+}
+
+/// Returns true if a task outside of the service may still write the data of a slot's next instance: one without a record, or one of
+/// a removed service, which may be the same service under an earlier name.
+pub(crate) fn has_other_writer(view: &ServiceView<'_>, target: Target<'_>) -> bool {
+    let context = view.context;
+    let stack = context.stack;
+    let template = &target.spec.template;
+    let uses_data = !template.volumes.is_empty() || view.keeps_anonymous_volumes(target);
+    let is_predecessor = |task: &&Task| {
+        let is_own = stack.parse_task_id(&task.spec.id).is_some_and(|(name, ..)| name == view.name);
+        (is_own && view.spec.is_always_stop_first()) || (uses_data && has_data(task))
+    };
+    let shares_volume = |name: &String| {
+        let old = stack
+            .current_spec(name)
+            .filter(|old| stack.is_removing_service(name) && old.template.writes_data);
+        old.is_some_and(|old| old.template.volumes.keys().any(|volume| template.volumes.contains_key(volume)))
+    };
+    context.unknown.iter().any(is_predecessor)
+        || (!template.volumes.is_empty()
+            && (context.awaits_agents() || stack.services.keys().any(shares_volume)))
+}

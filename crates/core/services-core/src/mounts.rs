@@ -1,0 +1,105 @@
+//! Decides which mounts of a definition have data. A mount that one service only reads has data if another one writes it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::{Component, Path, PathBuf},
+};
+
+use mesarch_proto::{mesos::v1, stack as pb};
+use mesarch_state::model::stack::VolumeUse;
+use mesarch_types::data::{Storage, is_system_path, is_volume_name};
+
+/// Maximum number of named volumes and host paths of a service.
+const MOUNTS_MAX: usize = 64;
+/// Maximum length of a host path, in bytes.
+const PATH_BYTES_MAX: usize = 1024;
+
+/// A named volume, or a host path that is no system path.
+struct Mount {
+    /// A name, or an absolute path without redundant parts.
+    source: String,
+    usage: VolumeUse,
+    is_writable: bool,
+}
+
+fn mounts(service: &pb::Service) -> impl Iterator<Item = Mount> {
+    let volumes =
+        service.task.iter().flat_map(|task| &task.container).flat_map(|container| &container.volumes);
+    volumes.filter_map(|volume| {
+        let is_writable = volume.mode() == v1::volume::Mode::Rw;
+        let source = volume.source.as_ref();
+        let Some(named) = source.and_then(|source| source.docker_volume.as_ref()) else {
+            let path = volume.host_path.as_ref().or_else(|| Some(&source?.host_path.as_ref()?.path))?;
+            let source = PathBuf::from_iter(Path::new(path).components()).display().to_string();
+            let has_data = path.starts_with('/') && (has_parent(path) || !is_system_path(path));
+            return has_data.then_some(Mount { source, usage: VolumeUse::Own, is_writable });
+        };
+        let mut options = named.driver_options.iter().flat_map(|options| &options.parameter);
+        let file_system = options.find(|option| option.key == "type").map(|option| option.value.as_str());
+        let usage = match Storage::of(named.driver.as_deref(), file_system) {
+            Storage::Memory => return None,
+            Storage::Shared => VolumeUse::Shared,
+            Storage::Local if service.external_volumes.contains(&named.name) => VolumeUse::External,
+            Storage::Local => VolumeUse::Own,
+        };
+        Some(Mount { source: named.name.clone(), usage, is_writable })
+    })
+}
+
+fn has_parent(path: &str) -> bool {
+    Path::new(path).components().any(|part| part == Component::ParentDir)
+}
+
+/// Returns the reason why the mounts of a service are invalid.
+pub(crate) fn check(service: &pb::Service) -> Result<(), String> {
+    let volumes =
+        service.task.iter().flat_map(|task| &task.container).flat_map(|container| &container.volumes);
+    let mut named = volumes.filter_map(|volume| volume.source.as_ref()?.docker_volume.as_ref());
+    if let Some(invalid) = named.find(|volume| !is_volume_name(&volume.name)) {
+        return Err(format!(
+            "the name {:.255?} must have 1 to 255 letters, digits, `-`, `_` and `.`",
+            invalid.name
+        ));
+    }
+    let is_invalid =
+        |path: &str| path.len() > PATH_BYTES_MAX || path.contains(char::is_control) || has_parent(path);
+    if let Some(invalid) = mounts(service).find(|mount| is_invalid(&mount.source)) {
+        return Err(format!(
+            "the path {:.100?} must have at most {PATH_BYTES_MAX} bytes, without `..`",
+            invalid.source
+        ));
+    }
+    let count = mounts(service).count().max(service.external_volumes.len());
+    if count > MOUNTS_MAX { Err(format!("{count} exceed the limit of {MOUNTS_MAX}")) } else { Ok(()) }
+}
+
+/// The named volumes and host paths of a stack whose data must not be lost.
+pub(crate) struct StackData(BTreeSet<String>);
+
+impl StackData {
+    pub(crate) fn of(services: &[pb::Service]) -> Self {
+        let durable = services.iter().filter(|service| !service.is_ephemeral && check(service).is_ok());
+        let with_data =
+            durable.flat_map(mounts).filter(|mount| mount.is_writable || !mount.source.starts_with('/'));
+        Self(with_data.map(|mount| mount.source).collect())
+    }
+
+    /// The data that a service uses. A host path also uses each written path above it.
+    pub(crate) fn used_by(&self, service: &pb::Service) -> BTreeMap<String, VolumeUse> {
+        let mut volumes = BTreeMap::new();
+        for mount in mounts(service) {
+            let sources =
+                Path::new(&mount.source).ancestors().filter_map(|source| self.0.get(source.to_str()?));
+            volumes.extend(sources.map(|source| (source.clone(), mount.usage)));
+            if mount.usage != VolumeUse::Own {
+                volumes.insert(mount.source, mount.usage);
+            }
+        }
+        volumes
+    }
+}
+
+/// Returns true if a service writes to a named volume or a host path.
+pub(crate) fn writes_data(service: &pb::Service) -> bool {
+    mounts(service).any(|mount| mount.is_writable)
+}

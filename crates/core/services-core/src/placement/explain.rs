@@ -1,0 +1,214 @@
+//! Explains a [`WaitReason`] with names and numbers. The log has only the reason, because the numbers change all the time.
+
+use std::collections::BTreeSet;
+
+use mesarch_state::{
+    State,
+    model::{
+        Agent,
+        stack::{SlotId, Stack, VolumeUse, WaitReason},
+    },
+};
+use mesarch_types::{
+    AgentId, Constraint, Millis, Predicate, Quantities, Resources, Scalar, Selector, WallMillis,
+    text::first_few,
+};
+
+use super::{
+    filter::{self, Planned},
+    supply::{find_port, free_quota, free_resources},
+};
+use crate::context::{Context, Inputs, ServiceView, Target};
+
+/// Returns the reason why a slot waits, with what it lacks and the way out; `None` if it does not wait. The text may name agents.
+pub fn explain(state: &State, stack: &Stack, service: &str, slot: SlotId) -> Option<String> {
+    let inputs =
+        Inputs { now: Millis::ZERO, wall: WallMillis(0), full: &BTreeSet::new(), last_shortage: None };
+    let context = Context::new(state, stack, inputs);
+    explain_wait(&ServiceView::new(&context, service)?, slot)
+}
+
+pub(crate) fn explain_wait(view: &ServiceView<'_>, slot: SlotId) -> Option<String> {
+    let target = view.target(slot)?;
+    let (reason, _) = target.slot.wait?;
+    let agents = || filter::eligible(view, target, &Planned::new()).ok();
+    let text = match reason {
+        WaitReason::Constraints => constraints(view, target),
+        WaitReason::Unreachable | WaitReason::Volume => absent_data(view, target),
+        WaitReason::VolumeMissing | WaitReason::VolumeCopies | WaitReason::VolumesApart => {
+            unclear_data(view, target, reason)
+        }
+        WaitReason::LimitPerAgent => agents().map(|agents| format!("{reason} ({})", counted(&agents))),
+        WaitReason::Resources => agents().map(|agents| resources(view, target, &agents)),
+        WaitReason::Ports => agents().map(|agents| ports(view, target, &agents)),
+        WaitReason::Quota => quota(view, target),
+        _ => None,
+    };
+    Some(text.unwrap_or_else(|| reason.to_string()))
+}
+
+fn counted(agents: &[&Agent]) -> String {
+    format!("{} agent{}", agents.len(), if agents.len() == 1 { "" } else { "s" })
+}
+
+fn constraints(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
+    let mut agents =
+        Vec::from_iter(view.context.state.agents().filter(|agent| filter::is_usable(view, agent)));
+    for constraint in filter::constraints(view, target.spec) {
+        let before = counted(&agents);
+        agents.retain(|agent| filter::satisfies(view, agent, std::slice::from_ref(constraint)));
+        if agents.is_empty() {
+            let constraint = constraint_text(constraint);
+            return Some(format!(
+                "constraint {constraint:.200}: no agent matches ({before}); correct `deploy.placement`, or add such an agent"
+            ));
+        }
+    }
+    None
+}
+
+fn constraint_text(Constraint { selector, predicate }: &Constraint) -> String {
+    let name = match selector {
+        Selector::Attribute(name) => &**name,
+        Selector::Hostname => "hostname",
+        Selector::Region => "region",
+        Selector::Zone => "zone",
+    };
+    match predicate {
+        Predicate::Exists => format!("{name} exists"),
+        Predicate::NotExists => format!("{name} does not exist"),
+        Predicate::TextEquals(text) => format!("{name} == {text}"),
+        Predicate::TextNotEquals(text) => format!("{name} != {text}"),
+        Predicate::TextMatches(pattern) => format!("{name} matches {}", pattern.as_str()),
+        Predicate::TextNotMatches(pattern) => format!("{name} does not match {}", pattern.as_str()),
+    }
+}
+
+fn absent_data(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
+    let state = view.context.state;
+    let stack = &view.context.stack.name;
+    let volumes = view.volumes(target);
+    let (id, home) = volumes.iter().find_map(|(id, _)| Some((id, state.volume(id)?.location.agent()?)))?;
+    let other_agent =
+        format!("`mesarch stack volume assign {stack} {id} HOST` names another agent, but moves no data");
+    // The advice to choose another agent would lose the data of an agent that can return.
+    let problem = match state.agent(home) {
+        None if state.remembered_agent(home).is_none() => format!("is gone; {other_agent}"),
+        None => "is unreachable; the instance starts when it returns".to_owned(),
+        Some(agent) if agent.administration.deactivated => {
+            format!("is drained or deactivated; `mesarch reactivate {}` ends the wait", agent.spec.hostname)
+        }
+        Some(agent) if !agent.is_present() => {
+            "is disconnected; the instance starts when it returns".to_owned()
+        }
+        Some(agent) if filter::is_usable(view, agent) => {
+            format!("does not match `deploy.placement`; {other_agent}")
+        }
+        Some(_) => "offers nothing to the role of the stack".to_owned(),
+    };
+    Some(format!("its data {id} is on {}, which {problem}", state.host_of(home)))
+}
+
+fn unclear_data(view: &ServiceView<'_>, target: Target<'_>, reason: WaitReason) -> Option<String> {
+    let Context { state, stack, .. } = view.context;
+    let name = &stack.name;
+    let volumes = view.volumes(target);
+    let hosts = |agents: &[AgentId]| first_few(agents.iter().map(|agent| state.host_of(agent)));
+    if reason == WaitReason::VolumesApart {
+        let located = volumes.iter().filter_map(|(id, _)| {
+            Some(format!("{id} on {}", state.host_of(state.volume(id)?.location.agent()?)))
+        });
+        return Some(format!("{reason}: {}", first_few(located)));
+    }
+    volumes.iter().find_map(|(id, usage)| match (reason, &stack.unlocated.get(id)?[..]) {
+        (WaitReason::VolumeMissing, []) if *usage == VolumeUse::External && state.volume(id).is_none() => {
+            Some(format!(
+                "no connected agent has the external volume {id}; create it on one, or remove `external`"
+            ))
+        }
+        (WaitReason::VolumeCopies, copies @ [_, ..]) => Some(format!(
+            "its data {id} is on {}; `mesarch stack volume assign {name} {id} HOST` chooses one",
+            hosts(copies)
+        )),
+        _ => None,
+    })
+}
+
+/// The resources that the next instance of a slot could have on an agent.
+fn available(view: &ServiceView<'_>, target: Target<'_>, agent: &Agent) -> Resources {
+    let Context { state, stack, .. } = view.context;
+    let leaving =
+        view.members(target.id).filter(|member| crate::classify::stops_first(view, member.instance));
+    let tasks = leaving.filter_map(|member| view.task(member)).filter(|task| task.agent == agent.id);
+    let vacant = state.vacant_resources(stack, view.name, target.id, agent);
+    let released = Resources::sum(tasks.map(|task| &task.spec.resources)).without_allocation();
+    Resources::sum(vacant.into_iter().chain([&released, &free_resources(agent, &stack.role)]))
+}
+
+fn resources(view: &ServiceView<'_>, target: Target<'_>, agents: &[&Agent]) -> String {
+    let free: Vec<Quantities> =
+        agents.iter().map(|agent| available(view, target, agent).quantities()).collect();
+    let needs = &target.spec.template.resources;
+    let most = |name: &str| free.iter().map(|free| free.get(name)).max().unwrap_or_default();
+    let problem = match needs.iter().find(|(name, needed)| *needed > most(name)) {
+        Some((name, needed)) => {
+            format!(
+                "{}: needs {}, the most free is {}",
+                label(name),
+                amount(name, needed),
+                amount(name, most(name))
+            )
+        }
+        None => {
+            let amounts =
+                needs.iter().map(|(name, needed)| format!("{} {}", amount(name, needed), label(name)));
+            format!("resources: no agent has {} free together", first_few(amounts))
+        }
+    };
+    format!("{problem} ({}); reserve less in `deploy.resources`, or make room", counted(agents))
+}
+
+fn ports(view: &ServiceView<'_>, target: Target<'_>, agents: &[&Agent]) -> String {
+    let pools = Vec::from_iter(agents.iter().map(|agent| available(view, target, agent)));
+    let fixed = Vec::from_iter(target.spec.template.ports.iter().filter_map(|port| port.host));
+    let is_scarce = |port: &&u16| pools.iter().all(|pool| find_port(pool, Some(**port), 0).is_none());
+    let subject = match (fixed.iter().find(is_scarce), &fixed[..]) {
+        (Some(port), _) | (None, [port]) => format!("port {port}"),
+        _ => "ports".to_owned(),
+    };
+    format!(
+        "{subject}: in use or not offered ({}); agents offer only the ports in their --resources",
+        counted(agents)
+    )
+}
+
+fn quota(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
+    let Context { state, stack, .. } = view.context;
+    let free = free_quota(state, &stack.role);
+    let mut needs = target.spec.template.resources.iter();
+    let (name, needed) =
+        needs.find(|(name, needed)| free.get_exact(name).is_some_and(|free| *needed > free))?;
+    Some(format!(
+        "quota: an instance needs {} {}, and {} has {} left; raise the quota, or stop something",
+        amount(name, needed),
+        label(name),
+        stack.role.top_level(),
+        amount(name, free.get(name)),
+    ))
+}
+
+fn label(resource: &str) -> &str {
+    if resource == "mem" { "memory" } else { resource }
+}
+
+fn amount(resource: &str, amount: Scalar) -> String {
+    const MB_PER_GB: i64 = 1024;
+    match resource {
+        // One decimal.
+        "mem" | "disk" if amount >= Scalar(MB_PER_GB * 1000) => {
+            format!("{} GB", Scalar(amount.0 / MB_PER_GB / 100 * 100))
+        }
+        "mem" | "disk" => format!("{amount} MB"),
+        _ => amount.to_string(),
+    }
+}

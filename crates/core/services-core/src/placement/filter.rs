@@ -1,0 +1,237 @@
+//! The third stage: finds the agents that can take an instance.
+//!
+//! The filters apply in this order: data, availability, constraints, launches, and the limit per agent. The first one that leaves no
+//! agent gives the slot its [`WaitReason`]. Resources, ports and quota are last, in `supply.rs`.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
+
+use mesarch_fault_injection::{Fault, on};
+use mesarch_state::model::{
+    Agent,
+    stack::{Instance, Location, Place, ServiceSpec, VolumeUse, WaitReason},
+};
+use mesarch_types::{AgentId, Attribute, AttributeValue, Constraint, Millis, WallMillis, data::VolumeId};
+
+use super::supply::could_fit;
+use crate::context::{ServiceView, Target};
+
+/// Time before a maintenance window from which instances leave its machines.
+const MAINTENANCE_LEAD: Millis = Millis::from_secs(600);
+
+/// The agents that this decision has chosen for new volumes.
+pub(super) type Planned = BTreeMap<VolumeId, Location>;
+
+/// Keeps the agents that pass a test. Fails with `reason` if none does.
+pub(super) fn narrow<'a>(
+    mut agents: Vec<&'a Agent>,
+    reason: WaitReason,
+    test: impl Fn(&'a Agent) -> bool,
+) -> Result<Vec<&'a Agent>, WaitReason> {
+    agents.retain(|agent| test(agent));
+    if agents.is_empty() { Err(reason) } else { Ok(agents) }
+}
+
+/// Applies all filters but the limit per agent. Returns at least one agent.
+pub(super) fn eligible<'a>(
+    view: &ServiceView<'a>,
+    target: Target<'a>,
+    planned: &Planned,
+) -> Result<Vec<&'a Agent>, WaitReason> {
+    view.context.poll_agents();
+    let state = view.context.state;
+    let companions = companions(view, target, planned);
+    let matching = |agent| matches(view, agent, target.spec);
+    let fits = |agent| is_usable(view, agent) && matching(agent);
+    let agents = if let Some(own) = &target.slot.agent {
+        narrow(Vec::from_iter(state.agent(own)), WaitReason::Constraints, fits)?
+    } else if let Some(with_data) = agents_with_data(view, target, &companions, planned)? {
+        narrow(with_data.into_iter().filter_map(|id| state.agent(id)).collect(), WaitReason::Volume, fits)?
+    } else {
+        let active = narrow(state.agents().collect(), WaitReason::NoAgent, |agent| is_usable(view, agent))?;
+        narrow(active, WaitReason::Constraints, matching)?
+    };
+    let agents = narrow(agents, WaitReason::Full, |agent| accepts_launches(view, agent))?;
+    // The first user of a volume chooses the agent for the others too.
+    let suits_all = |agent| companions.iter().all(|companion| matches(view, agent, companion));
+    Ok(narrow(agents.clone(), WaitReason::Constraints, suits_all).unwrap_or(agents))
+}
+
+fn location<'p>(view: &ServiceView<'p>, id: &VolumeId, planned: &'p Planned) -> Option<&'p Location> {
+    view.context.state.volume(id).map(|volume| &volume.location).or_else(|| planned.get(id))
+}
+
+/// The agents that reach all volumes of a slot; `None` if any agent will do.
+fn agents_with_data<'p>(
+    view: &ServiceView<'p>,
+    target: Target<'_>,
+    companions: &[&ServiceSpec],
+    planned: &'p Planned,
+) -> Result<Option<BTreeSet<&'p AgentId>>, WaitReason> {
+    let stack = view.context.stack;
+    let mut allowed: Option<BTreeSet<_>> = None;
+    for (id, usage) in view.volumes(target).into_iter().filter(|_| !on(Fault::IgnoreVolumeLocation)) {
+        let mut agents = match (location(view, &id, planned), stack.unlocated.get(&id)) {
+            (Some(Location::Planned(agent) | Location::Local(agent)), _) => BTreeSet::from([agent]),
+            (Some(Location::Shared(agents)), _) => agents.iter().collect(),
+            (_, Some(copies)) if !copies.is_empty() => return Err(WaitReason::VolumeCopies),
+            (Some(Location::Restored(agent)), _) if view.context.state.agent(agent).is_none() => {
+                return Err(WaitReason::Volume);
+            }
+            (Some(Location::Restored(_)), _) | (None, None) => return Err(WaitReason::Survey),
+            (None, Some(_)) if usage == VolumeUse::External => return Err(WaitReason::VolumeMissing),
+            (None, Some(_)) => continue,
+        };
+        if let Some(earlier) = &allowed {
+            agents.retain(|agent| earlier.contains(agent));
+            if agents.is_empty() {
+                return Err(WaitReason::VolumesApart);
+            }
+        }
+        allowed = Some(agents);
+    }
+    let mut of_companions = companions.iter().flat_map(|companion| stack.mounted_volumes(companion));
+    let followed = of_companions.find_map(|(id, _)| location(view, &id, planned)?.agent());
+    let followed = followed.filter(|agent| allowed.as_ref().is_none_or(|allowed| allowed.contains(agent)));
+    Ok(followed.map(|agent| BTreeSet::from([agent])).or(allowed))
+}
+
+/// If a slot has a new volume, the definitions that must run on one agent with it: they share local data with it, directly or through
+/// each other.
+fn companions<'a>(view: &ServiceView<'a>, target: Target<'a>, planned: &Planned) -> Vec<&'a ServiceSpec> {
+    let stack = view.context.stack;
+    let local = |spec: &ServiceSpec| {
+        let own =
+            stack.mounted_volumes(spec).filter(|(_, usage)| !spec.is_global && *usage != VolumeUse::Shared);
+        let is_local =
+            |id: &VolumeId| location(view, id, planned).is_none_or(|location| location.agent().is_some());
+        BTreeSet::from_iter(own.map(|(id, _)| id).filter(is_local))
+    };
+    let mut volumes = local(target.spec);
+    if volumes.iter().all(|id| location(view, id, planned).is_some()) {
+        return Vec::new();
+    }
+    let newest =
+        stack.revisions.values().next_back().into_iter().flat_map(|revision| revision.services.values());
+    let mut rest = Vec::from_iter(newest.map(|spec| (&**spec, local(spec))));
+    let mut companions = Vec::new();
+    while let Some(position) = rest.iter().position(|(_, own)| !own.is_disjoint(&volumes)) {
+        let (spec, own) = rest.swap_remove(position);
+        companions.push(spec);
+        volumes.extend(own);
+    }
+    companions
+}
+
+/// Returns true if the allocator can offer the agent to the stack at all.
+pub(crate) fn is_usable(view: &ServiceView<'_>, agent: &Agent) -> bool {
+    let role = &view.context.stack.role;
+    let has_cpus =
+        agent.total().iter().any(|resource| &*resource.name == "cpus" && resource.is_allocatable_to(role));
+    agent.is_active() && has_cpus && view.context.state.is_whitelisted(agent)
+}
+
+/// The constraints in force. An older template keeps its own, because it may not work elsewhere.
+pub(super) fn constraints<'s>(view: &ServiceView<'s>, spec: &'s ServiceSpec) -> &'s [Constraint] {
+    let is_current = spec.template.fingerprint == view.spec.template.fingerprint;
+    &if is_current { view.spec } else { spec }.placement.constraints
+}
+
+pub(crate) fn matches(view: &ServiceView<'_>, agent: &Agent, spec: &ServiceSpec) -> bool {
+    satisfies(view, agent, constraints(view, spec))
+}
+
+pub(super) fn satisfies(view: &ServiceView<'_>, agent: &Agent, constraints: &[Constraint]) -> bool {
+    if constraints.is_empty() {
+        return true;
+    }
+    // In Mesos, a number satisfies every condition on text. Here, `rack == 1` must not match rack 2.
+    let as_text = |attribute: &Attribute| Attribute {
+        name: attribute.name.clone(),
+        value: AttributeValue::Text(attribute.value.to_string().into()),
+    };
+    let mut agent = agent.view();
+    agent.attributes = agent.attributes.iter().map(as_text).collect();
+    let patterns = &mut view.context.patterns.borrow_mut();
+    constraints.iter().all(|constraint| constraint.holds(&agent, patterns))
+}
+
+fn accepts_launches(view: &ServiceView<'_>, agent: &Agent) -> bool {
+    !view.context.inputs.full.contains(agent.id.as_str())
+}
+
+/// Applies the filters to one agent, for a slot that has no data.
+pub(super) fn accepts(view: &ServiceView<'_>, target: Target<'_>, agent: &Agent) -> bool {
+    is_usable(view, agent) && matches(view, agent, target.spec) && accepts_launches(view, agent)
+}
+
+/// The number of instances that an agent may get besides those of the slot that stay there.
+pub(super) fn free_positions(
+    view: &ServiceView<'_>,
+    target: Target<'_>,
+    agent: &AgentId,
+    stops_first: bool,
+) -> usize {
+    let Some(limit) = view.spec.limit_per_agent() else { return usize::MAX };
+    let others = view.slots_on(agent).iter().filter(|slot| **slot != target.id).count();
+    let own =
+        view.members(target.id).filter(|member| !stops_first && member.instance.agent == *agent).count();
+    (limit as usize).saturating_sub(others + own)
+}
+
+/// Returns true if only the limit per agent keeps the successor of an instance from starting beside it, and no other agent has its
+/// size and its fixed ports. A lack of free resources never forces an instance to stop first.
+pub(crate) fn lacks_spare_agent<'a>(view: &ServiceView<'a>, target: Target<'a>, old: &Instance) -> bool {
+    let is_spare =
+        |agent: &&Agent| free_positions(view, target, &agent.id, false) > 0 && could_fit(view, target, agent);
+    free_positions(view, target, &old.agent, false) == 0
+        && !eligible(view, target, &Planned::new()).is_ok_and(|agents| agents.iter().any(is_spare))
+}
+
+/// Returns true if the next instance of an empty slot can start in its place, or if only that agent has its data.
+pub(crate) fn may_keep_place(view: &ServiceView<'_>, target: Target<'_>, place: &Place) -> bool {
+    let state = view.context.state;
+    let volumes = view.volumes(target);
+    let homes = Vec::from_iter(volumes.iter().filter_map(|(id, _)| state.volume(id)?.location.agent()));
+    if homes.iter().any(|home| **home != place.agent) {
+        return false;
+    }
+    let is_bound = target.slot.agent.is_some() || !homes.is_empty();
+    let Some(agent) = state.agent(&place.agent) else { return is_bound };
+    !agent.ledger.is_overcommitted()
+        && free_positions(view, target, &agent.id, true) > 0
+        && (is_bound || accepts(view, target, agent))
+}
+
+/// The time for which instances avoid an agent: from shortly before its maintenance window until the end.
+fn leaving_time(agent: &Agent) -> Option<Range<WallMillis>> {
+    let window = agent.unavailability?;
+    let millis = |nanos: i64| u64::try_from(nanos / 1_000_000).unwrap_or_default();
+    let end =
+        window.duration_ns.map_or(u64::MAX, |duration| millis(window.start_ns.saturating_add(duration)));
+    Some(WallMillis(millis(window.start_ns).saturating_sub(MAINTENANCE_LEAD.0))..WallMillis(end))
+}
+
+pub(super) fn is_going_down(view: &ServiceView<'_>, agent: &Agent) -> bool {
+    leaving_time(agent).is_some_and(|time| time.contains(&view.context.inputs.wall))
+}
+
+/// Returns true if the instance's machine goes down soon, and a suitable one does not.
+pub(crate) fn can_avoid_maintenance<'a>(
+    view: &ServiceView<'a>,
+    target: Target<'a>,
+    instance: &Instance,
+) -> bool {
+    let context = view.context;
+    let Some(time) = context.state.agent(&instance.agent).and_then(leaving_time) else { return false };
+    if context.inputs.wall < time.start {
+        context.poll_at(time.start);
+    }
+    let is_refuge = |agent: &&Agent| !is_going_down(view, agent) && could_fit(view, target, agent);
+    // The slot asks for its data only when it needs a successor.
+    time.contains(&context.inputs.wall)
+        && eligible(view, target, &Planned::new())
+            .map_or_else(|reason| reason == WaitReason::Survey, |agents| agents.iter().any(is_refuge))
+}

@@ -1,0 +1,120 @@
+//! The last stage: orders the agents that can take an instance.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesarch_state::model::{Agent, stack::Slot};
+use mesarch_types::{AgentId, AttributeValue};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use super::filter::is_going_down;
+use crate::{budget::Request, context::ServiceView};
+
+/// Number of failures in a row after which a slot may leave its place.
+const FAILURES_IN_PLACE: u32 = 3;
+
+/// The properties of an agent in the order of their weight. The lowest score wins.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Score {
+    is_going_down: bool,
+    /// True for the agent of a slot that should leave it, and for all other agents of a slot that should stay.
+    is_avoided: bool,
+    /// Agents that cannot run the service are the emptiest ones, so every second move goes anywhere.
+    shuffled: Option<u64>,
+    /// The numbers of instances that share each attribute of `spread` with the agent.
+    sharing_attributes: Vec<u32>,
+    instances: u32,
+    /// An instance stays on its reservation, but does not take the one that is meant for another service.
+    leaves_reservation: bool,
+    lacks_offer: bool,
+    has_gpus: bool,
+    /// The logarithm of the number of all tasks.
+    load: Option<u32>,
+    is_offered_to_others: bool,
+    /// Different services prefer different agents, so that they do not wait for the same offer.
+    tie_breaker: u64,
+}
+
+/// The numbers of a service's instances, including those that this step has placed.
+pub(super) struct Spread<'a> {
+    attributes: &'a [String],
+    by_value: BTreeMap<(&'a str, Option<&'a AttributeValue>), u32>,
+    by_agent: BTreeMap<&'a AgentId, u32>,
+}
+
+impl<'a> Spread<'a> {
+    /// Counts the places of the slots that do not look for one.
+    pub(super) fn new(view: &ServiceView<'a>, requests: &[Request<'_>]) -> Self {
+        let mut spread = Self {
+            attributes: &view.spec.placement.spread,
+            by_value: BTreeMap::new(),
+            by_agent: BTreeMap::new(),
+        };
+        let looking: BTreeSet<_> = requests.iter().map(|request| request.target.id).collect();
+        let places = view
+            .service
+            .slots
+            .iter()
+            .filter(|(id, _)| !looking.contains(id))
+            .flat_map(|(_, slot)| &slot.place);
+        places.filter_map(|place| view.context.state.agent(&place.agent)).for_each(|agent| spread.add(agent));
+        spread
+    }
+
+    fn values(
+        &self,
+        agent: &'a Agent,
+    ) -> impl Iterator<Item = (&'a str, Option<&'a AttributeValue>)> + use<'a> {
+        let value = move |name: &str| {
+            agent.spec.attributes.iter().find(|attribute| *attribute.name == *name).map(|found| &found.value)
+        };
+        self.attributes.iter().map(move |name| (name.as_str(), value(name)))
+    }
+
+    pub(super) fn add(&mut self, agent: &'a Agent) {
+        self.values(agent).for_each(|value| *self.by_value.entry(value).or_default() += 1);
+        *self.by_agent.entry(&agent.id).or_default() += 1;
+    }
+}
+
+/// Returns true if the cause of a slot's failures may be its agent, or another program on one of its ports.
+pub(super) fn should_move(slot: &Slot) -> bool {
+    let has_not_started = slot.failures > 0 && slot.last_end.as_ref().is_some_and(|end| !end.has_run);
+    has_not_started || slot.failures >= FAILURES_IN_PLACE
+}
+
+/// Sorts agents, the best first. `is_avoided` and `has_offer` describe an agent.
+pub(super) fn rank<'a>(
+    view: &ServiceView<'a>,
+    slot: &Slot,
+    spread: &Spread<'a>,
+    agents: &mut [&'a Agent],
+    is_avoided: impl Fn(&Agent) -> bool,
+    has_offer: impl Fn(&Agent) -> bool,
+) {
+    let stack = view.context.stack;
+    let seed = xxh3_64_with_seed(view.name.as_bytes(), xxh3_64(stack.name.as_bytes()));
+    let ignores_spread = should_move(slot) && slot.failures.is_multiple_of(2);
+    agents.sort_by_cached_key(|agent| {
+        let hash = |seed| xxh3_64_with_seed(agent.id.as_str().as_bytes(), seed);
+        let has_reservation = slot.place.as_ref().is_some_and(|place| place.agent == agent.id)
+            && agent.total().iter().any(|resource| {
+                resource.reserved_role().is_some() && resource.is_allocatable_to(&stack.role)
+            });
+        Score {
+            is_going_down: is_going_down(view, agent),
+            is_avoided: is_avoided(agent),
+            shuffled: ignores_spread.then(|| hash(seed ^ u64::from(slot.failures))),
+            sharing_attributes: spread
+                .values(agent)
+                .map(|value| spread.by_value.get(&value).copied().unwrap_or_default())
+                .collect(),
+            instances: spread.by_agent.get(&agent.id).copied().unwrap_or_default(),
+            leaves_reservation: !has_reservation,
+            lacks_offer: !has_offer(agent),
+            has_gpus: agent.spec.total.size_of("gpus").0 > 0,
+            load: agent.tasks.len().checked_ilog2(),
+            is_offered_to_others: !agent.offers.is_empty(),
+            tie_breaker: hash(seed),
+        }
+    });
+}

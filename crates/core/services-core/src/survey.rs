@@ -1,0 +1,162 @@
+//! Finds the data of volumes by asking the agents: before the first use, because it may be there from Docker Compose, and after a
+//! restore, because it may have moved since the backup.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesarch_state::{
+    State,
+    command::{StepStack, SurveyResult},
+    model::stack::{Location, Stack, VolumeUse, WaitReason},
+};
+use mesarch_types::{AgentId, data::VolumeId};
+
+use crate::{
+    context::Context,
+    data::{keeps_anonymous_volumes, located_volumes},
+    decision::empty_step,
+};
+
+/// The answers of the agents.
+#[derive(Clone, Debug, Default)]
+pub struct Survey {
+    /// The agents that have not answered.
+    pub silent: BTreeSet<AgentId>,
+    /// Each volume that was asked for, with the agents that know something about it.
+    pub findings: BTreeMap<VolumeId, BTreeMap<AgentId, Finding>>,
+}
+
+/// The answer of one agent about one volume.
+#[derive(Clone, Debug, Default)]
+pub struct Finding {
+    /// True if the named volume or the path exists.
+    pub exists: bool,
+    /// True if it has files, or had some at its last use.
+    pub has_data: bool,
+    /// True if other agents can reach the same data.
+    pub is_shared: bool,
+    /// True if a task mounts it.
+    pub is_in_use: bool,
+    /// Equal for agents on one machine that see the same directory. May be empty.
+    pub identity: String,
+}
+
+/// The volumes of a stack that have no certain agent. Shared ones are among them, because further agents may have mounted them.
+pub fn unlocated_volumes(state: &State, stack: &Stack) -> BTreeSet<VolumeId> {
+    unlocated(state, stack).into_keys().collect()
+}
+
+fn unlocated(state: &State, stack: &Stack) -> BTreeMap<VolumeId, VolumeUse> {
+    let mut volumes = BTreeMap::new();
+    for (name, service) in stack.services.iter().filter(|(name, _)| !stack.is_removing_service(name)) {
+        for spec in BTreeSet::from_iter(service.revisions_in_use())
+            .into_iter()
+            .filter_map(|revision| stack.spec(name, revision))
+        {
+            volumes.extend(located_volumes(
+                stack,
+                name,
+                spec,
+                keeps_anonymous_volumes(state, stack, name, spec, 1),
+            ));
+        }
+    }
+    volumes.retain(|id, _| !matches!(location(state, id), Some(Location::Planned(_) | Location::Local(_))));
+    volumes
+}
+
+fn location<'a>(state: &'a State, id: &VolumeId) -> Option<&'a Location> {
+    state.volume(id).map(|volume| &volume.location)
+}
+
+/// Asks for all unlocated volumes as soon as one of them matters.
+pub(crate) fn questions(context: &Context<'_>) -> BTreeSet<VolumeId> {
+    let Context { state, stack, .. } = context;
+    let needs_survey = stack.services.iter().any(|(name, service)| {
+        let waits =
+            Vec::from_iter(service.slots.values().filter_map(|slot| slot.wait).map(|(reason, _)| reason));
+        let mut volumes = stack.current_spec(name).into_iter().flat_map(|spec| stack.volumes_of(name, spec));
+        let is_doubtful = |id: VolumeId| match location(state, &id) {
+            Some(Location::Restored(_)) => true,
+            Some(Location::Shared(_)) => waits.iter().any(|reason| *reason >= WaitReason::Volume),
+            _ => false,
+        };
+        let is_unclear = |reason: &WaitReason| {
+            matches!(reason, WaitReason::Survey | WaitReason::VolumeMissing | WaitReason::VolumeCopies)
+        };
+        waits.iter().any(is_unclear) || volumes.any(is_doubtful)
+    });
+    if needs_survey && !context.awaits_agents() { unlocated_volumes(state, stack) } else { BTreeSet::new() }
+}
+
+/// Returns the step that records the results of a survey; `None` if they are not new.
+pub fn locate(state: &State, stack: &Stack, survey: &Survey) -> Option<StepStack> {
+    let results = unlocated(state, stack).into_iter().filter_map(|(id, usage)| {
+        let known = location(state, &id);
+        let result = judge(state, known, usage, survey.findings.get(&id)?, &survey.silent)?;
+        let is_new = match &result {
+            SurveyResult::Located(location) => known != Some(location),
+            SurveyResult::Copies(agents) => stack.unlocated.get(&id) != Some(agents),
+        };
+        is_new.then_some((id, result))
+    });
+    let volumes = Vec::from_iter(results);
+    (!volumes.is_empty()).then(|| StepStack { volumes, ..empty_step(stack) })
+}
+
+/// Returns `None` if the answer that matters is missing.
+fn judge(
+    state: &State,
+    known: Option<&Location>,
+    usage: VolumeUse,
+    findings: &BTreeMap<AgentId, Finding>,
+    silent: &BTreeSet<AgentId>,
+) -> Option<SurveyResult> {
+    let is_silent = |agent: &AgentId| silent.contains(agent) || state.unreachable_agent(agent).is_some();
+    let sharing = findings.iter().filter(|(_, finding)| finding.is_shared);
+    let mut shared = BTreeSet::from_iter(sharing.map(|(agent, _)| agent.clone()));
+    if let Some(Location::Shared(earlier)) = known {
+        shared.extend(earlier.iter().filter(|agent| is_silent(agent)).cloned());
+        return Some(SurveyResult::Located(Location::Shared(shared)));
+    }
+    let earlier = known.and_then(Location::agent);
+    let copies = |test: fn(&Finding) -> bool| distinct_copies(state, findings, earlier, test);
+    let local = |agent: &AgentId| Some(SurveyResult::Located(Location::Local(agent.clone())));
+    // The copy that a task writes is the newest one.
+    if let [agent] = &copies(|finding| finding.exists && finding.is_in_use)[..] {
+        return local(agent);
+    }
+    if earlier.is_some_and(is_silent) {
+        return None;
+    }
+    let mut with_data = copies(|finding| finding.has_data);
+    match (&with_data[..], shared.first()) {
+        ([], Some(_)) => Some(SurveyResult::Located(Location::Shared(shared))),
+        ([agent], None) => local(agent),
+        ([], None) => {
+            let empty = copies(|finding| finding.exists);
+            let external = empty.first().filter(|_| usage == VolumeUse::External);
+            earlier.or(external).map_or(Some(SurveyResult::Copies(Vec::new())), local)
+        }
+        (_, first_shared) => {
+            with_data.extend(first_shared.cloned());
+            Some(SurveyResult::Copies(with_data))
+        }
+    }
+}
+
+/// The agents with a local copy that passes a test, the best first. Of several agents that see one directory, only the best counts.
+fn distinct_copies(
+    state: &State,
+    findings: &BTreeMap<AgentId, Finding>,
+    earlier: Option<&AgentId>,
+    test: fn(&Finding) -> bool,
+) -> Vec<AgentId> {
+    let mut copies =
+        Vec::from_iter(findings.iter().filter(|(_, finding)| !finding.is_shared && test(finding)));
+    copies.sort_by_key(|(id, _)| {
+        (earlier != Some(*id), !state.agent(id).is_some_and(|agent| agent.is_active()))
+    });
+    let mut identities = BTreeSet::new();
+    copies.retain(|(_, finding)| finding.identity.is_empty() || identities.insert(&finding.identity));
+    copies.into_iter().map(|(agent, _)| agent.clone()).collect()
+}

@@ -1,0 +1,285 @@
+//! An instance starts only where its data is.
+
+use mesarch_proto::{
+    mesos::v1::{Label, Labels, TaskStatus},
+    stack as pb,
+};
+use mesarch_services_core::{Finding, compile, plan};
+use mesarch_state::{
+    Command,
+    command::{DeactivateAgent, ForgetVolume, StackChange},
+    model::stack::{Location, WaitReason},
+};
+use mesarch_types::{
+    AgentId, TaskState,
+    data::{ANONYMOUS_VOLUMES_LABEL, DATA_LABEL_PREFIX},
+};
+use serde_json::json;
+
+use crate::{
+    agents::{restore, restore_without_agents},
+    cluster::*,
+};
+
+const PATH: &str = "shop:/srv/db";
+
+fn db(program: &str) -> pb::Service {
+    service("db", program, 1)
+}
+
+fn with_path(mode: &str, path: &str, service: pb::Service) -> pb::Service {
+    in_docker(service, json!([{"mode": mode, "container_path": "/data", "host_path": path}]))
+}
+
+fn files() -> Finding {
+    Finding { exists: true, has_data: true, ..Finding::default() }
+}
+
+fn shared() -> Finding {
+    Finding { is_shared: true, ..files() }
+}
+
+impl Cluster {
+    fn finds(&mut self, volume: &str, agent: usize, finding: Finding) -> &mut Self {
+        let findings = self.simulation.survey.findings.entry(volume.into()).or_default();
+        findings.insert(self.agents[agent].clone(), finding);
+        self
+    }
+
+    fn host_of(&self, prefix: &str) -> usize {
+        self.agents.iter().position(|agent| *agent == self.task(prefix).agent).unwrap()
+    }
+
+    fn assign(&mut self, volume: &str, agent: usize) -> &mut Self {
+        self.change(StackChange::AssignVolume(volume.into(), Location::Local(self.agents[agent].clone())))
+    }
+
+    /// Starts the instances of `mute`, with an image that has a VOLUME. Returns the later starts and kills.
+    fn start_with_image_volume(&mut self) -> Vec<String> {
+        for task in self.tasks("").iter().filter(|task| task.state == TaskState::Staging) {
+            let label = Label { key: ANONYMOUS_VOLUMES_LABEL.into(), value: Some("/var/lib/db".into()) };
+            let labels = Some(Labels { labels: vec![label] });
+            self.simulation.report(
+                task,
+                TaskState::Running,
+                TaskStatus { labels, healthy: Some(true), ..Default::default() },
+            );
+        }
+        self.run(60)
+    }
+
+    fn data_labels(&self, prefix: &str) -> Vec<String> {
+        let labels = info(&self.task(prefix)).labels.unwrap().labels;
+        labels
+            .iter()
+            .filter_map(|label| {
+                Some(format!("{} {}", label.key.strip_prefix(DATA_LABEL_PREFIX)?, label.value()))
+            })
+            .collect()
+    }
+}
+
+#[test]
+fn rule_12_a_mount_has_data_if_a_service_of_the_stack_keeps_some_there() {
+    let nfs = json!({"name": "nfs", "driver_options": {"parameter": [{"key": "type", "value": "nfs"}]}});
+    let services = [
+        with_path("RW", "/srv//db/", db("v1")),
+        with_path("RO", "/srv/db/wal", service("reader", "v1", 1)),
+        with_path("RO", "/srv", service("monitor", "v1", 1)),
+        with_path("RW", "/var/run/docker.sock", service("proxy", "v1", 1)),
+        pb::Service { is_ephemeral: true, ..with_volume(service("cache", "v1", 1)) },
+        in_docker(
+            service("web", "v1", 1),
+            json!([{"mode": "RW", "container_path": "/a", "source": {"docker_volume": nfs}}]),
+        ),
+    ];
+    let specs = compile(&services, |_, _| Ok(())).unwrap();
+    let describe =
+        |name: &str| format!("{:?} {}", specs[name].template.volumes, specs[name].template.writes_data);
+    assert_eq!(
+        ["db", "reader", "monitor", "proxy", "cache", "web"].map(describe),
+        [
+            r#"{"/srv/db": Own} true"#,
+            r#"{"/srv/db": Own} false"#,
+            "{} false",
+            "{} false",
+            "{} true",
+            r#"{"nfs": Shared} true"#
+        ]
+    );
+    assert!(compile(&[with_path("RW", "/tmp/../srv", db("v1"))], |_, _| Ok(())).is_err());
+}
+
+#[test]
+fn rule_12_a_host_path_keeps_its_writer_through_any_number_of_crashes() {
+    let mut cluster = Cluster::with(&[with_path("RW", "/srv/db", db("v1"))]);
+    let host = cluster.host_of("db");
+    for _ in 0..6 {
+        cluster.crash("db").run(100);
+        assert_eq!(cluster.host_of("db"), host);
+    }
+    assert_eq!(cluster.data_labels("db")[0], "local shop:/srv/db");
+}
+
+#[test]
+fn rule_12_the_agent_that_has_the_data_is_chosen_and_of_several_the_user_chooses() {
+    let services = [with_path("RW", "/srv/db", db("v1"))];
+    for host in 0..3 {
+        let mut cluster = Cluster::new(3);
+        let mut copied = cluster.finds(PATH, host, files()).clone();
+        cluster.deploy(&services).run(60);
+        assert_eq!(cluster.host_of("db"), host);
+
+        assert!(copied.finds(PATH, (host + 1) % 3, files()).deploy(&services).run(60).is_empty());
+        assert_eq!(copied.waits("db"), [WaitReason::VolumeCopies]);
+        copied.assign(PATH, host).run(60);
+        assert_eq!(copied.host_of("db"), host);
+    }
+}
+
+#[test]
+fn agents_on_one_machine_have_one_copy() {
+    let same = || Finding { identity: "directory".into(), ..files() };
+    let mut cluster = Cluster::new(3);
+    cluster.finds("data", 1, same()).finds("data", 2, same());
+    assert_eq!(cluster.deploy(&[with_volume(db("v1"))]).run(60), ["0 +db.1 v1"]);
+}
+
+#[test]
+fn rule_12_an_external_volume_is_never_created() {
+    let mut cluster =
+        Cluster::with(&[pb::Service { external_volumes: vec!["data".into()], ..with_volume(db("v1")) }]);
+    assert_eq!(cluster.waits("db"), [WaitReason::VolumeMissing]);
+    cluster.apply(Command::DeactivateAgent(DeactivateAgent { agent: cluster.agents[1].clone() }));
+    assert!(cluster.finds("data", 1, Finding { has_data: false, ..files() }).run(60).is_empty());
+    assert_eq!(cluster.waits("db"), [WaitReason::Volume]);
+}
+
+#[test]
+fn rule_11_the_only_writer_of_shared_data_is_replaced_only_on_request() {
+    for (replicas, replace_after_ms, expected) in
+        [(1, None, &[][..]), (1, Some(30_000), &["30 +db.1 v1"]), (2, None, &["0 +db.1 v1"])]
+    {
+        let mut cluster = Cluster::new(3);
+        cluster.finds(PATH, 1, shared()).finds(PATH, 2, shared());
+        let db =
+            pb::Service { replace_after_ms, ..with_path("RW", "/srv/db", service("db", "v1", replicas)) };
+        cluster.deploy(&[db]).run(60);
+        assert_eq!(cluster.data_labels("db")[0], "shared shop:/srv/db");
+        cluster.lose(&cluster.task("db.1").agent);
+        assert_eq!(cluster.run(600), expected);
+        assert!(cluster.tasks("db").iter().all(|task| task.agent != cluster.agents[0]));
+    }
+}
+
+#[test]
+fn rule_12_the_volume_of_an_image_binds_a_single_replica_and_outlasts_its_stack() {
+    let image = |version: &str| {
+        let mut db = in_docker(db("mute"), json!([]));
+        db.task.as_mut().unwrap().command.as_mut().unwrap().arguments = vec![version.to_owned()];
+        [db]
+    };
+    let mut cluster = Cluster::with(&image("1"));
+    cluster.start_with_image_volume();
+    let host = cluster.host_of("db");
+    assert!(cluster.stack().events.iter().any(|event| event.message.contains("keeps /var/lib/db on node")));
+    assert_eq!(cluster.deploy(&image("2")).run(1), ["0 -db.1 mute", "0 +db.1 mute"]);
+    for _ in 0..4 {
+        cluster.start_with_image_volume();
+        cluster.crash("db").run(60);
+        assert_eq!(cluster.host_of("db"), host);
+    }
+    cluster.change(StackChange::Remove).run(60);
+    cluster.apply(Command::DeactivateAgent(DeactivateAgent { agent: cluster.agents[host].clone() }));
+    assert!(cluster.deploy(&image("2")).run(60).is_empty());
+
+    let volume = cluster.stack().slot_volume("db");
+    let forget = |agent: &AgentId| {
+        Command::ForgetVolume(ForgetVolume { volume: volume.clone(), agent: agent.clone() })
+    };
+    cluster.apply(forget(&cluster.agents[(host + 1) % 3]));
+    assert!(cluster.run(60).is_empty());
+    cluster.apply(forget(&cluster.agents[host]));
+    assert_eq!(cluster.run(60), ["0 +db.1 mute"]);
+}
+
+#[test]
+fn rule_12_the_volume_of_an_image_is_ephemeral_in_replicas_runs_and_caches() {
+    let image = |service| in_docker(service, json!([]));
+    for service in [
+        service("db", "mute", 2),
+        pb::Service { is_ephemeral: true, ..db("mute") },
+        job("db", "mute", pb::Job::default()),
+    ] {
+        let mut cluster = Cluster::with(&[image(service)]);
+        cluster.start_with_image_volume();
+        assert!(cluster.data_labels("db").is_empty() && cluster.state().volumes().next().is_none());
+    }
+}
+
+#[test]
+fn rule_3_a_single_replica_whose_image_has_no_volume_starts_first() {
+    let image = |program| [in_docker(db(program), json!([]))];
+    assert_eq!(Cluster::with(&image("v1")).deploy(&image("v2")).run(60), ["0 +db.1 v2", "10 -db.1 v1"]);
+}
+
+/// Returns a backup with the volume on the first agent, and the cluster after its move to the second one.
+fn moved_after_backup() -> [Cluster; 2] {
+    let mut present = Cluster::new(3);
+    present.finds("data", 0, files()).deploy(&[with_volume(db("v1"))]).run(60);
+    let mut backup = present.clone();
+    present.assign("data", 1).run(60);
+    backup.finds("data", 1, files());
+    [backup, present]
+}
+
+#[test]
+fn rule_19_after_a_restore_the_copy_in_use_counts() {
+    let [mut backup, present] = moved_after_backup();
+    backup.finds("data", 1, Finding { is_in_use: true, ..files() });
+    let mut cluster = restore(backup, &present);
+    assert!(cluster.run(60).is_empty());
+    assert_eq!(cluster.change(StackChange::Resume).run(60), ["0 -db.1 v1", "0 +db.1 v1"]);
+    assert_eq!(cluster.host_of("db"), 1);
+}
+
+#[test]
+fn rule_19_after_a_restore_no_instance_starts_on_a_doubtful_copy() {
+    let [backup, present] = moved_after_backup();
+    let mut cluster = restore_without_agents(backup.clone(), &present);
+    cluster.attach(&present.agents[0], present.inventory(&present.agents[0]));
+    assert!(cluster.change(StackChange::Resume).run(60).is_empty());
+    cluster.attach(&present.agents[1], Default::default());
+    cluster.attach(&present.agents[2], Default::default());
+    assert!(cluster.run(60).is_empty());
+    assert_eq!(cluster.waits("db"), [WaitReason::VolumeCopies]);
+
+    let mut cluster = restore(backup, &present);
+    cluster.simulation.survey.silent = [present.agents[0].clone()].into();
+    cluster
+        .simulation
+        .survey
+        .findings
+        .values_mut()
+        .for_each(|findings| drop(findings.remove(&present.agents[0])));
+    assert_eq!(cluster.change(StackChange::Resume).run(60), ["0 -db.1 v1"]);
+}
+
+#[test]
+fn the_plan_says_where_the_data_is_and_names_silent_agents() {
+    let notes = |cluster: &mut Cluster| {
+        let mut simulation = cluster.clone();
+        plan(None, simulation.deploy(&[with_volume(db("v1"))]).simulation.clone(), SHOP)
+            .services
+            .remove(0)
+            .notes
+    };
+    let mut cluster = Cluster::new(2);
+    assert_eq!(notes(cluster.clone().finds("data", 1, files())), ["its data data is on node1"]);
+    cluster.simulation.survey.silent = [cluster.agents[1].clone()].into();
+    cluster.lose(&cluster.agents[1].clone());
+    assert_eq!(
+        notes(&mut cluster),
+        ["its data data starts empty on node0; no answer from node1, which may have it"]
+    );
+}

@@ -1,0 +1,148 @@
+//! Records where the volumes of stacks are.
+
+use mesarch_types::{AgentId, data::VolumeId};
+
+use crate::{
+    apply_context::ApplyContext,
+    change::Change,
+    command::{ForgetVolume, SurveyResult},
+    model::stack::{Instance, Location, ServiceSpec, Stack, Volume, VolumeUse},
+    outcome::{Outcome, StackError},
+};
+
+impl ApplyContext<'_> {
+    pub(super) fn set_location(&mut self, stack: &Stack, id: VolumeId, location: Location) {
+        let since = self.epoch();
+        let volume = match self.state.volumes.remove(&id) {
+            Some(known) => Volume { location, since, ..known },
+            None => Volume { location, stack: stack.name.to_string(), role: stack.role.clone(), since },
+        };
+        self.state.volumes.insert(id, volume);
+    }
+
+    fn location(&self, id: &VolumeId) -> Option<&Location> {
+        self.state.volume(id).map(|volume| &volume.location)
+    }
+
+    pub(super) fn assign_volume(
+        &mut self,
+        stack: &mut Stack,
+        id: VolumeId,
+        location: Location,
+    ) -> Result<(), StackError> {
+        let uses_it = |name: &String| {
+            stack.current_spec(name).is_some_and(|spec| stack.volumes_of(name, spec).any(|own| own == id))
+        };
+        if !stack.services.keys().any(uses_it) {
+            return Err(StackError::Unknown("volume", id.to_string()));
+        }
+        if let Some(agent) = location.agent().filter(|agent| self.state.agent(agent).is_none()) {
+            return Err(StackError::AgentAbsent(agent.clone()));
+        }
+        let host = location.agent().map_or("the agents that share it", |agent| self.state.host_of(agent));
+        stack.record_progress(self.at, "", &format!("volume {id} assigned to {host}"));
+        stack.unlocated.remove(&id);
+        self.set_location(stack, id, location);
+        // Other stacks may use the volume too.
+        self.changes.extend(self.state.stacks.keys().cloned().map(Change::Stack));
+        Ok(())
+    }
+
+    pub(crate) fn forget_volume(&mut self, c: &ForgetVolume) -> Outcome {
+        if self.location(&c.volume).and_then(Location::agent) == Some(&c.agent) {
+            self.state.volumes.remove(&c.volume);
+        }
+        Outcome::Done
+    }
+
+    /// Ignores the result for a volume that has got an agent meanwhile.
+    pub(super) fn record_survey(&mut self, stack: &mut Stack, id: VolumeId, result: SurveyResult) {
+        match (self.location(&id), result) {
+            (Some(Location::Planned(_) | Location::Local(_)), _) => {}
+            (_, SurveyResult::Copies(agents)) => drop(stack.unlocated.insert(id, agents)),
+            (_, SurveyResult::Located(location)) => {
+                stack.unlocated.remove(&id);
+                self.set_location(stack, id, location);
+            }
+        }
+    }
+
+    /// Gives the new volumes of a definition to an agent. Returns false if the agent does not reach all its data.
+    pub(super) fn plan_volumes(&mut self, stack: &Stack, spec: &ServiceSpec, agent: &AgentId) -> bool {
+        let mut located =
+            stack.mounted_volumes(spec).filter(|(_, usage)| !spec.is_global && *usage != VolumeUse::Shared);
+        located.all(|(id, _)| {
+            if self.location(&id).is_none() {
+                self.set_location(stack, id.clone(), Location::Planned(agent.clone()));
+            }
+            self.may_use_on(&id, agent)
+        })
+    }
+
+    pub(super) fn may_use_on(&self, id: &VolumeId, agent: &AgentId) -> bool {
+        self.location(id).is_none_or(|location| location.admits(agent))
+    }
+
+    /// The volumes of an instance that are only planned on its agent.
+    fn planned_volumes(&self, stack: &Stack, service: &str, instance: &Instance) -> Vec<VolumeId> {
+        let planned = Location::Planned(instance.agent.clone());
+        let mounted =
+            stack.spec(service, instance.revision).into_iter().flat_map(|spec| stack.mounted_volumes(spec));
+        mounted.map(|(id, _)| id).filter(|id| self.location(id) == Some(&planned)).collect()
+    }
+
+    /// Records that an instance may have written to its volumes.
+    pub(super) fn confirm_volumes(&mut self, stack: &Stack, service: &str, instance: &Instance) {
+        for id in self.planned_volumes(stack, service, instance) {
+            self.set_location(stack, id, Location::Local(instance.agent.clone()));
+        }
+    }
+
+    /// Frees the planned volumes of an instance that could not start, unless another task on its agent uses them.
+    pub(super) fn unplan_volumes(&mut self, stack: &Stack, service: &str, instance: &Instance) {
+        for id in self.planned_volumes(stack, service, instance) {
+            let mut tasks = self.state.agent(&instance.agent).into_iter().flat_map(|agent| &agent.tasks);
+            let is_used = tasks.any(|(framework, task)| {
+                let user =
+                    self.state.stack_of(framework).and_then(|stack| Some((stack, stack.instance(task)?)));
+                user.is_some_and(|(stack, (name, other))| {
+                    self.planned_volumes(stack, name, other).contains(&id)
+                })
+            });
+            if !is_used {
+                self.state.volumes.remove(&id);
+            }
+        }
+    }
+
+    /// Records that an instance runs with anonymous volumes at `paths`. Returns what follows, unless the user knows it.
+    pub(super) fn record_anonymous_volumes(
+        &mut self,
+        stack: &Stack,
+        service: &str,
+        instance: &Instance,
+        paths: &str,
+    ) -> Option<String> {
+        let spec =
+            stack.spec(service, instance.revision).filter(|spec| spec.template.may_keep_anonymous_volumes)?;
+        let id = stack.slot_volume(service);
+        if instance.keeps_anonymous_volumes && !spec.is_global && self.location(&id).is_none() {
+            self.set_location(stack, id, Location::Local(instance.agent.clone()));
+            let host = self.state.host_of(&instance.agent);
+            return Some(format!(
+                "keeps {paths} on {host}, so it stays there and stops first; `x-mesarch.ephemeral: true` lets it move without this data"
+            ));
+        }
+        let slot = stack.services.get(service)?.slots.get(&instance.slot)?;
+        let is_first = slot.revision.is_none() && slot.failures == 0;
+        match (instance.keeps_anonymous_volumes, instance.slot.number) {
+            (true, 1) if is_first && spec.is_global => {
+                Some(format!("keeps {paths} on each agent, so it stops first"))
+            }
+            (false, 2) if is_first => Some(format!(
+                "with several replicas, {paths} ends with each instance; mount a named volume to keep this data"
+            )),
+            _ => None,
+        }
+    }
+}

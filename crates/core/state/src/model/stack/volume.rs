@@ -1,0 +1,75 @@
+//! The locations of volumes. The records outlast their stacks, as the data does.
+
+use std::collections::BTreeSet;
+
+use mesarch_fault_injection::{Fault, on};
+use mesarch_types::{AgentId, Epoch, Role, data::VolumeId};
+use minicbor::{Decode, Encode};
+use serde::Serialize;
+
+use crate::machine::State;
+
+/// The record of a volume. Global services have none, because each agent has its own data.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Volume {
+    /// The agents that reach the data.
+    #[n(0)]
+    pub location: Location,
+    /// The first stack that used the volume.
+    #[n(1)]
+    pub stack: String,
+    /// The role of that stack.
+    #[n(2)]
+    pub role: Role,
+    /// Log position of the last change of the location.
+    #[n(3)]
+    pub since: Epoch,
+}
+
+/// The agents that reach the data of a volume.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
+pub enum Location {
+    /// The agent of the first user, which has not run yet. If it cannot start, the volume may go to another agent.
+    #[n(0)]
+    Planned(#[n(0)] AgentId),
+    /// The agent that has the data.
+    #[n(1)]
+    Local(#[n(0)] AgentId),
+    /// The agent in a restored backup. No user starts until the agents have been asked.
+    #[n(2)]
+    Restored(#[n(0)] AgentId),
+    /// The agents that mount the data from a network file system.
+    #[n(3)]
+    Shared(#[n(0)] BTreeSet<AgentId>),
+}
+
+impl Location {
+    /// The only agent; `None` for shared data.
+    pub fn agent(&self) -> Option<&AgentId> {
+        match self {
+            Self::Planned(agent) | Self::Local(agent) | Self::Restored(agent) => Some(agent),
+            Self::Shared(_) => None,
+        }
+    }
+
+    /// Returns true if a user of the volume may start on this agent.
+    pub fn admits(&self, agent: &AgentId) -> bool {
+        match self {
+            Self::Planned(own) | Self::Local(own) => own == agent || on(Fault::IgnoreVolumeLocation),
+            Self::Restored(_) => false,
+            Self::Shared(agents) => agents.contains(agent),
+        }
+    }
+}
+
+impl State {
+    /// The record of a volume; `None` before its first use.
+    pub fn volume(&self, id: &VolumeId) -> Option<&Volume> {
+        self.volumes.get(id)
+    }
+
+    /// The records of all volumes, by id.
+    pub fn volumes(&self) -> impl Iterator<Item = (&VolumeId, &Volume)> {
+        self.volumes.iter()
+    }
+}

@@ -1,0 +1,154 @@
+//! The data of stacks: the ids of volumes, and the labels with which masters and agents describe them to each other.
+//!
+//! A *volume* is a named volume, a writable host path, or all anonymous volumes of one slot together.
+//! `ops/docs/reference/stack-rules.md` has the rules.
+
+use std::{fmt, path::Path};
+
+use minicbor::{Decode, Encode};
+use serde::{Deserialize, Serialize};
+
+/// Beginning of the keys of the task labels that only the scheduler of stacks may set. An instance that keeps no data has none.
+pub const DATA_LABEL_PREFIX: &str = "mesarch.data.";
+/// Key of the task label with the name of the stack.
+pub const STACK_LABEL: &str = "mesarch.data.stack";
+/// Key of the task labels with the [`VolumeId`]s of local data. The agent creates it at its first use, and never again. With the id
+/// of a slot, the agent keeps the anonymous volumes of the task after its end.
+pub const LOCAL_LABEL: &str = "mesarch.data.local";
+/// Key of the task labels with the ids of named volumes that must exist already.
+pub const EXTERNAL_LABEL: &str = "mesarch.data.external";
+/// Key of the task labels with the ids of volumes that several agents reach.
+pub const SHARED_LABEL: &str = "mesarch.data.shared";
+/// Key of the task labels with the container paths of anonymous volumes. Each works like a VOLUME of the image.
+pub const ANONYMOUS_VOLUME_LABEL: &str = "mesarch.anonymous_volume";
+/// Key of the label of TASK_RUNNING with the container paths of the task's anonymous volumes, separated by `, `. These are the
+/// declared ones, and each VOLUME of the image that no other mount covers. The label is absent if there are none.
+pub const ANONYMOUS_VOLUMES_LABEL: &str = "mesarch.anonymous_volumes";
+
+/// The host paths that belong to the machine, with everything below them.
+const SYSTEM_PATHS: [&str; 14] = [
+    "/dev",
+    "/etc/hostname",
+    "/etc/hosts",
+    "/etc/localtime",
+    "/etc/machine-id",
+    "/etc/resolv.conf",
+    "/etc/timezone",
+    "/lib/modules",
+    "/proc",
+    "/run",
+    "/sys",
+    "/tmp",
+    "/usr/lib/modules",
+    "/var/run",
+];
+
+/// Returns true for a host path that has no data of a stack, even if a service may write to it.
+pub fn is_system_path(path: &str) -> bool {
+    let path = Path::new(path);
+    path == Path::new("/") || SYSTEM_PATHS.iter().any(|system| path.starts_with(system))
+}
+
+/// Returns true for the name of a named volume. Docker would take a name with a slash for a host path.
+pub fn is_volume_name(name: &str) -> bool {
+    crate::valid_text_id(name)
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+}
+
+/// The storage of a named volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Storage {
+    /// A disk of one machine.
+    Local,
+    /// A network file system, or a plugin of Docker.
+    Shared,
+    /// Memory, which is empty at each mount.
+    Memory,
+}
+
+impl Storage {
+    /// Classifies a volume by its driver, and by the option `type` of Docker's local driver.
+    pub fn of(driver: Option<&str>, file_system: Option<&str>) -> Self {
+        const NETWORK: [&str; 8] = ["9p", "ceph", "cifs", "glusterfs", "lustre", "nfs", "nfs4", "smb3"];
+        match (driver.filter(|driver| *driver != "local"), file_system) {
+            (Some(_), _) => Self::Shared,
+            (None, Some(file_system)) if NETWORK.contains(&file_system) => Self::Shared,
+            (None, Some("tmpfs" | "ramfs")) => Self::Memory,
+            (None, _) => Self::Local,
+        }
+    }
+}
+
+/// Identifies a volume in the cluster: `shop_data` is a named volume, `shop:/srv/db` a host path of the stack `shop`, and
+/// `shop_db@1f0c9a27` the anonymous volumes of its service `db`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Serialize, Deserialize)]
+#[cbor(transparent)]
+pub struct VolumeId(#[n(0)] String);
+
+/// The meaning of a [`VolumeId`] on an agent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum VolumeKind<'a> {
+    /// A named volume. Several stacks may use it.
+    Named(&'a str),
+    /// An absolute host path.
+    Path(&'a str),
+    /// The anonymous volumes of a slot.
+    Slot,
+}
+
+impl VolumeId {
+    /// The id of a named volume, or of an absolute host path that this stack mounts.
+    pub fn of_source(stack: &str, source: &str) -> Self {
+        Self(if source.starts_with('/') { format!("{stack}:{source}") } else { source.to_owned() })
+    }
+
+    /// The id of the anonymous volumes of a service's first slot, or of a global service. `team` is a hash of the stack's team,
+    /// because another team may use the name of a removed stack.
+    pub fn of_slot(stack: &str, service: &str, team: u32) -> Self {
+        Self(format!("{stack}_{service}@{team:08x}"))
+    }
+
+    /// The kind of the volume.
+    pub fn kind(&self) -> VolumeKind<'_> {
+        match self.0.split_once(':') {
+            Some((_, path)) => VolumeKind::Path(path),
+            None if self.0.contains('@') => VolumeKind::Slot,
+            None => VolumeKind::Named(&self.0),
+        }
+    }
+
+    /// The id as text.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl From<&str> for VolumeId {
+    fn from(text: &str) -> Self {
+        Self(text.to_owned())
+    }
+}
+
+impl fmt::Display for VolumeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_id_tells_its_kind() {
+        assert_eq!(VolumeId::of_source("shop", "data").kind(), VolumeKind::Named("data"));
+        assert_eq!(VolumeId::of_source("shop", "/a:b@c").kind(), VolumeKind::Path("/a:b@c"));
+        assert_eq!(VolumeId::of_slot("shop", "db", 7).kind(), VolumeKind::Slot);
+    }
+
+    #[test]
+    fn system_paths_are_compared_by_components() {
+        let paths = ["/", "/var/run/docker.sock", "/tmp", "/tmpdata", "/etc/app", "/srv"];
+        assert_eq!(paths.map(is_system_path), [true, true, true, false, false, false]);
+    }
+}

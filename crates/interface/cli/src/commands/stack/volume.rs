@@ -1,0 +1,262 @@
+//! `mesarch stack volume`: lists, assigns and deletes the data of stacks.
+
+use anyhow::{Result, bail};
+use mesarch_client::operator::Operator;
+use mesarch_proto::cluster::{VolumeCopy, volume_copy::State};
+use mesarch_proto::stack::{AssignVolume, change_request::Change};
+use mesarch_types::text::first_few;
+
+use super::{StackName, pages};
+use crate::admin_request::{Output, Target};
+use crate::commands::completion;
+use crate::confirmation::Confirmation;
+use crate::exit_status::usage;
+use crate::format::{printable, size};
+use crate::messages::eprint;
+use crate::model::{self, agent_label, without_cluster};
+use crate::process::print_line;
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  mesarch stack volume list                             all data of stacks, with its agents and sizes
+  mesarch stack volume assign shop data node2           use the copy that you have made on node2
+  mesarch stack volume assign shop data node2 --empty   start there without the data
+  mesarch stack volume rm shop data --agent node1       delete the old copy
+  mesarch stack volume rm shop /srv/db                  delete all copies
+
+A volume is a named volume, a writable host path, or all anonymous volumes of a service. Name it as `list` does, or by its key in
+the file, its host path or its service. Its data stays on the agent of its first use, also after `mesarch stack rm`.";
+
+const LIST_EXAMPLES: &str = "\
+Examples:
+  mesarch stack volume list
+  mesarch stack volume list shop -o json
+
+States:
+  in use        an instance mounts it
+  unused        no instance mounts it now
+  old copy      its services use the copy on another agent
+  missing       it had files, and has none now; no instance starts until they return, or until `assign --empty`
+  shared        several agents reach it
+  not created   no instance has used it yet
+  no answer     its agent does not answer
+  agent gone    its agent was removed for good";
+
+const ASSIGN_EXAMPLES: &str = "\
+Examples:
+  mesarch stack volume assign shop data node2           after you have copied the data, or if several agents have a copy
+  mesarch stack volume assign shop /srv/db node2        a host path
+  mesarch stack volume assign shop db node2             the anonymous volumes of the service db
+  mesarch stack volume assign shop data node1 --empty   the data is lost; start without it
+
+To move data, scale its services to 0, copy the files, assign the volume, and scale them up. The old copy stays.";
+
+const RM_EXAMPLES: &str = "\
+Examples:
+  mesarch stack volume rm shop data                 all copies, also after `mesarch stack rm shop`
+  mesarch stack volume rm shop data --agent node1   only the copy on node1
+
+A service that still has the volume in its file starts with an empty one. If the agent is gone, only the record is dropped.";
+
+#[derive(clap::Subcommand)]
+pub(super) enum Action {
+    /// Lists the data of stacks with its agents, users and sizes
+    #[command(alias = "ls", after_help = LIST_EXAMPLES)]
+    List {
+        /// Name of a stack, which may have been removed [default: all stacks]
+        #[arg(add = completion::stacks())]
+        stack: Option<String>,
+        /// Output format
+        #[arg(long, short, default_value = "table")]
+        output: Output,
+    },
+    /// Chooses the agent whose copy of a volume the services use. Moves no data
+    #[command(after_help = ASSIGN_EXAMPLES)]
+    Assign {
+        #[command(flatten)]
+        volume: VolumeName,
+        /// Host name or id of the agent
+        #[arg(value_name = "HOST", add = completion::agents())]
+        agent: String,
+        /// Accept that the volume is empty or missing there
+        #[arg(long)]
+        empty: bool,
+        #[command(flatten)]
+        confirmation: Confirmation,
+    },
+    /// Deletes the data of a volume that no instance uses
+    #[command(alias = "remove", after_help = RM_EXAMPLES)]
+    Rm {
+        #[command(flatten)]
+        volume: VolumeName,
+        /// Delete only the copy on this agent
+        #[arg(long, value_name = "HOST", add = completion::agents())]
+        agent: Option<String>,
+        #[command(flatten)]
+        confirmation: Confirmation,
+    },
+}
+
+#[derive(clap::Args)]
+pub(super) struct VolumeName {
+    #[command(flatten)]
+    stack: StackName,
+    /// Name of the volume, its key in the file, its host path, or the service with anonymous volumes
+    volume: String,
+}
+
+pub(super) async fn execute(target: &Target, action: Action) -> Result<()> {
+    match action {
+        Action::List { stack, output } => {
+            let copies = list(&target.operator()?, stack.as_deref().unwrap_or_default()).await?;
+            pages::print_list(&copies, output, pages::volumes)
+        }
+        Action::Assign { volume, agent, empty, confirmation } => {
+            assign(target, &volume, &agent, empty, &confirmation).await
+        }
+        Action::Rm { volume, agent, confirmation } => {
+            remove(target, &volume, agent.as_deref(), &confirmation).await
+        }
+    }
+}
+
+/// Names the data that a removed stack has left. This is only a hint, so a failed request does not count.
+pub(super) async fn print_remaining(operator: &Operator, stack: &str) -> Result<()> {
+    let copies = operator.list_volumes(stack).await.unwrap_or_default().copies;
+    let remaining = first_few(copies.iter().filter(|copy| is_local(copy)).map(describe));
+    if remaining.is_empty() {
+        return Ok(());
+    }
+    print_line(&format!("this data stays: {remaining}; `mesarch stack volume rm {stack} VOLUME` deletes it"))
+}
+
+/// Returns the copies of a stack's volumes, and warns if the list may be incomplete.
+async fn list(operator: &Operator, stack: &str) -> Result<Vec<VolumeCopy>> {
+    let listed = operator.list_volumes(stack).await?;
+    if !listed.silent_hosts.is_empty() {
+        let hosts = printable(&first_few(&listed.silent_hosts));
+        eprint(&format!("warning: no answer from {hosts}; there may be more data"));
+    }
+    Ok(listed.copies)
+}
+
+impl VolumeName {
+    /// Returns the id of the volume, and its copies.
+    fn select(&self, mut copies: Vec<VolumeCopy>) -> Result<(String, Vec<VolumeCopy>)> {
+        let stack = &self.stack.name;
+        let name = &self.volume;
+        let of_key = format!("{stack}_{name}");
+        let of_path = format!("{stack}:{}", name.trim_end_matches('/'));
+        let of_service = format!("{of_key}@");
+        let ids = || copies.iter().map(|copy| &copy.name);
+        let exact = [name, &of_key, &of_path].into_iter().find_map(|wanted| ids().find(|id| *id == wanted));
+        let Some(id) = exact.or_else(|| ids().find(|id| id.starts_with(&of_service))).cloned() else {
+            return Err(usage(format!(
+                "{stack} has no volume {name:?}; see `mesarch stack volume list {stack}`"
+            )));
+        };
+        copies.retain(|copy| copy.name == id);
+        Ok((id, copies))
+    }
+}
+
+async fn assign(
+    target: &Target,
+    name: &VolumeName,
+    agent: &str,
+    accepts_empty: bool,
+    confirmation: &Confirmation,
+) -> Result<()> {
+    let operator = target.operator()?;
+    let stack = &name.stack.name;
+    let agent = model::agent(&operator, agent).await?;
+    let (id, _) = name.select(list(&operator, stack).await?)?;
+    let label = agent_label(&agent);
+    let even = if accepts_empty { ", even if it is empty" } else { "" };
+    confirmation.ask(
+        target,
+        &format!("lets the users of {id} run with the copy on {label}{even}, and moves no data"),
+    )?;
+    let assign = AssignVolume { volume: id.clone(), agent: agent.id, accepts_empty };
+    operator.change_stack(stack, Change::AssignVolume(assign)).await?;
+    print_line(&format!("{id} is assigned to {label}"))
+}
+
+async fn remove(
+    target: &Target,
+    name: &VolumeName,
+    agent: Option<&str>,
+    confirmation: &Confirmation,
+) -> Result<()> {
+    let operator = target.operator()?;
+    let (id, mut copies) = name.select(list(&operator, &name.stack.name).await?)?;
+    if let Some(agent) = agent {
+        // The masters cannot resolve the name of an agent that is gone.
+        let by_id =
+            copies.iter().find(|copy| copy.agent_id == agent || without_cluster(&copy.agent_id) == agent);
+        let agent_id = match by_id {
+            Some(copy) => copy.agent_id.clone(),
+            None => model::agent(&operator, agent).await?.id,
+        };
+        copies.retain(|copy| copy.agent_id == agent_id);
+        if copies.is_empty() {
+            return Err(usage(format!("{id} has no copy on {agent}")));
+        }
+    }
+    // The masters check each copy, but a refusal should not come after the deletion of another one.
+    copies.iter().try_for_each(check_removable)?;
+    let all: Vec<String> = copies.iter().map(describe).collect();
+    confirmation.ask(target, &format!("deletes all files of {} for good", all.join(", ")))?;
+    for copy in &copies {
+        let host = &copy.host;
+        if operator.remove_volume(&id, &copy.agent_id).await?.is_deleted {
+            print_line(&format!("deleted {id} on {host}"))?;
+        } else {
+            print_line(&format!("dropped the record of {id} on {host}; no files were deleted"))?;
+        }
+    }
+    Ok(())
+}
+
+fn check_removable(copy: &VolumeCopy) -> Result<()> {
+    let VolumeCopy { name, host, .. } = copy;
+    match copy.state() {
+        State::Shared => bail!("{name} is shared data, which Mesarch does not delete"),
+        State::InUse => bail!(
+            "{name} is in use on {host}; remove its services or scale them to 0, or choose another copy with --agent"
+        ),
+        State::NoAnswer => bail!(
+            "{name} is on {host}, which does not answer; wait for the agent, or give it up with `mesarch gone`"
+        ),
+        _ if copy.agent_id.is_empty() => bail!("no instance has used {name} yet"),
+        _ => Ok(()),
+    }
+}
+
+fn is_local(copy: &VolumeCopy) -> bool {
+    !matches!(copy.state(), State::Shared | State::NotCreated | State::AgentGone)
+}
+
+/// Formats a copy as `shop_data on node1 (1.5G)`.
+fn describe(copy: &VolumeCopy) -> String {
+    let size = copy.bytes.map_or_else(|| "size unknown".to_owned(), size);
+    format!("{} on {} ({size})", copy.name, copy.host)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_volume_has_several_names() {
+        let ids = ["shop_data", "shop:/srv/db", "shop_db@1f0c9a27", "outside"];
+        let copies = ids.map(|id| VolumeCopy { name: id.to_owned(), ..Default::default() });
+        let select = |volume: &str| {
+            let name = VolumeName { stack: StackName { name: "shop".to_owned() }, volume: volume.to_owned() };
+            name.select(copies.to_vec()).map(|(id, _)| id).unwrap_or_default()
+        };
+        assert_eq!(ids.map(select), ids);
+        assert_eq!(["data", "/srv/db/", "db", "outside"].map(select), ids);
+        assert_eq!(select("d"), "");
+    }
+}

@@ -1,0 +1,141 @@
+//! Answers the leader's requests about the data of stacks. Each runs in its own task, because a disk or Docker may not answer.
+
+use std::{collections::BTreeSet, io, time::Duration};
+
+use mesarch_containers::data::{AgentVolumes, volumes_of};
+use mesarch_proto::{
+    link::{FromAgent, VolumeInfo, VolumeReply, VolumeRequest, from_agent, volume_request::Action},
+    mesos::v1::TaskInfo,
+};
+use mesarch_types::{FencingToken, data::VolumeId};
+use prost::Message;
+use tokio::{
+    sync::{mpsc, oneshot},
+    task::JoinSet,
+    time::timeout,
+};
+
+use crate::model::{requests::Request, snapshot::AgentSnapshot};
+
+/// Maximum number of unanswered requests. Further ones fail at once.
+const RUNNING_MAX: usize = 64;
+/// Maximum times for the actions. Then the reply is an error.
+const INSPECT_WITHIN: Duration = Duration::from_millis(1500);
+const LIST_WITHIN: Duration = Duration::from_secs(5);
+const ACCEPT_WITHIN: Duration = Duration::from_secs(5);
+const DELETE_WITHIN: Duration = Duration::from_secs(600);
+
+/// The unanswered requests of one link. They end with it.
+pub(super) struct VolumeRequests {
+    running: JoinSet<()>,
+    main_loop: mpsc::Sender<Request>,
+    /// The fence with which the leader has attached this link.
+    pub(super) attached: Option<FencingToken>,
+}
+
+impl VolumeRequests {
+    pub(super) fn new(main_loop: mpsc::Sender<Request>) -> Self {
+        Self { running: JoinSet::new(), main_loop, attached: None }
+    }
+
+    /// Starts to answer a request that has arrived with `fence`.
+    pub(super) fn start(
+        &mut self,
+        request: VolumeRequest,
+        fence: FencingToken,
+        link: mpsc::WeakSender<FromAgent>,
+    ) {
+        while self.running.try_join_next().is_some() {}
+        let number = request.number;
+        if self.running.len() >= RUNNING_MAX {
+            let error = format!("the agent has {RUNNING_MAX} unanswered requests about volumes; retry later");
+            return reply(&link, number, Err(io::Error::other(error)));
+        }
+        let fence = self.attached.is_some_and(|attached| fence.admits_after(&attached)).then_some(fence);
+        let main_loop = self.main_loop.clone();
+        self.running.spawn(async move {
+            let longest = match request.action() {
+                Action::Inspect => INSPECT_WITHIN,
+                Action::List => LIST_WITHIN,
+                Action::Accept => ACCEPT_WITHIN,
+                Action::Delete => DELETE_WITHIN,
+            };
+            let result = timeout(longest, answer(request, fence, main_loop)).await.unwrap_or_else(|_| {
+                Err(io::Error::other(format!(
+                    "a disk or the Docker Engine has not answered within {longest:?}"
+                )))
+            });
+            reply(&link, number, result);
+        });
+    }
+}
+
+/// Performs a request. `fence` is `None` if the link does not permit changes.
+async fn answer(
+    request: VolumeRequest,
+    fence: Option<FencingToken>,
+    main_loop: mpsc::Sender<Request>,
+) -> io::Result<Vec<VolumeInfo>> {
+    let action = Action::try_from(request.action).map_err(|_| io::Error::other("the action is unknown"))?;
+    let (reply, snapshot) = oneshot::channel();
+    // Both fail only if the main loop has ended.
+    let _ = main_loop.send(Request::State { reply }).await;
+    let snapshot = snapshot.await.map_err(|_| io::Error::other("the agent is stopping"))?;
+    // The core may know a newer leader than the one that has attached this link.
+    let is_newest =
+        fence.zip(snapshot.core.durable().fence).is_some_and(|(own, highest)| own.admits_after(&highest));
+    if matches!(action, Action::Accept | Action::Delete) && !is_newest {
+        return Err(io::Error::other("the agent is not attached to this leader"));
+    }
+    let in_use = volumes_in_use(&snapshot);
+    let volumes = AgentVolumes::new(snapshot.settings.clone());
+    drop(snapshot);
+    let mut infos = if action == Action::List { volumes.list().await? } else { Vec::new() };
+    for text in &request.volumes {
+        let id = VolumeId::from(text.as_str());
+        let failed = |verb: &str, error: io::Error| io::Error::other(format!("cannot {verb} {id}: {error}"));
+        match action {
+            Action::Inspect => {
+                infos.push(volumes.inspect(&id).await.map_err(|error| failed("inspect", error))?)
+            }
+            Action::List => {}
+            Action::Accept => {
+                volumes.accept(&id).await.map_err(|error| failed("accept", error))?;
+                tracing::info!(volume = %id, "accepted the present content of a volume as its data");
+            }
+            Action::Delete => {
+                volumes.delete(&id, &in_use).await.map_err(|error| failed("delete", error))?;
+                tracing::info!(volume = %id, "deleted a volume");
+            }
+        }
+    }
+    for info in &mut infos {
+        info.is_in_use = in_use.contains(&VolumeId::from(info.id.as_str()));
+    }
+    infos.retain(|info| {
+        action == Action::List || info.exists || info.had_files || info.is_shared || info.is_in_use
+    });
+    Ok(infos)
+}
+
+/// The volumes of the tasks that have not ended.
+fn volumes_in_use(snapshot: &AgentSnapshot) -> BTreeSet<VolumeId> {
+    let mut in_use = BTreeSet::new();
+    for (_, task) in snapshot.history.live().filter(|(_, task)| !task.state.is_terminal()) {
+        // The agent has decoded the description when it arrived, so this does not fail.
+        let info = TaskInfo::decode(task.info.clone()).unwrap_or_default();
+        in_use.extend(volumes_of(&info));
+    }
+    in_use
+}
+
+fn reply(link: &mpsc::WeakSender<FromAgent>, number: u64, result: io::Result<Vec<VolumeInfo>>) {
+    let reply = match result {
+        Ok(volumes) => VolumeReply { number, error: String::new(), volumes },
+        Err(error) => VolumeReply { number, error: error.to_string(), volumes: Vec::new() },
+    };
+    if let Some(link) = link.upgrade() {
+        // The leader treats a missing reply as a failure.
+        let _ = link.try_send(FromAgent { kind: Some(from_agent::Kind::VolumeReply(reply)) });
+    }
+}

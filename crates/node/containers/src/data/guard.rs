@@ -1,0 +1,284 @@
+//! Checks the volumes of a task before its start, and creates those that are new.
+
+use std::{fs::File, io, path::Path, sync::Arc};
+
+use mesarch_proto::mesos::v1::{Volume, volume::source::DockerVolume};
+use mesarch_types::data::{EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, STACK_LABEL, VolumeId, VolumeKind};
+
+use super::{
+    anonymous, blocking_at, directory, host_path, labels,
+    mark::Mark,
+    named_volume, needs_docker,
+    source::{AgentVolumes, Content, Source, Store},
+    watch::DataWatch,
+};
+use crate::{Container, Settings, users};
+
+/// Maximum number of anonymous volumes that a slot keeps. A task with more does not start.
+const ANONYMOUS_VOLUMES_MAX: usize = 64;
+/// Maximum length of an id or a path in a refusal, in bytes. The masters shorten longer messages, whose end names the way out.
+const SHOWN_BYTES_MAX: usize = 80;
+
+/// The label that names a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Scope {
+    Local,
+    External,
+    Shared,
+}
+
+/// A source that a task mounts, and that has data of a stack.
+#[derive(Clone, Debug)]
+struct DataMount {
+    id: VolumeId,
+    scope: Scope,
+    source: Source,
+    /// The name, driver and options of a named volume.
+    declared: DockerVolume,
+}
+
+/// Checks the volumes of a task, creates the missing ones, and marks them. `store` has the named volumes of the task's runtime, and
+/// `anonymous` are the container paths of its anonymous volumes. Cancel-safe.
+///
+/// # Errors
+/// Returns an error with the way out if data is missing.
+pub(crate) async fn prepare(
+    container: &Arc<Container>,
+    store: Store,
+    anonymous: &[String],
+) -> io::Result<DataWatch> {
+    let volumes = AgentVolumes::new(container.run.settings.clone());
+    let mounts = data_mounts(container, store, anonymous)?;
+    let stack = labels(container, STACK_LABEL).first().copied().unwrap_or("STACK").to_owned();
+    check_shared_roots(container).await?;
+    let mut watch = DataWatch::new(volumes.marks.clone());
+    let mut contents = Vec::new();
+    for mount in &mounts {
+        if mount.scope != Scope::Shared {
+            let lock = volumes.marks.try_lock(&mount.id, File::try_lock_shared).await?;
+            watch.hold(lock.ok_or_else(|| io::Error::other(format!("{} is being deleted", mount.id)))?);
+        }
+        // The mark comes first, because another task may write its first files meanwhile.
+        let mark = volumes.marks.get(&mount.id).await?;
+        let content = volumes.content(&mount.source).await?;
+        if let Some(reason) = refusal(&volumes.settings, &stack, mount, &mark, &content) {
+            return Err(io::Error::other(reason));
+        }
+        contents.push(content);
+    }
+    create_unguarded(&volumes, container, store, &mounts).await?;
+    for (mount, mut content) in mounts.into_iter().zip(contents) {
+        if !content.exists {
+            create(&volumes, container, store, &mount).await?;
+            content = volumes.content(&mount.source).await?;
+        }
+        if mount.scope != Scope::Shared {
+            record(&volumes, &mount, &content, stack.clone(), role(container)).await?;
+            watch.add(mount.id, mount.source, content);
+        }
+    }
+    Ok(watch)
+}
+
+fn task_volumes(container: &Container) -> &[Volume] {
+    container.task.container.as_ref().map(|info| info.volumes.as_slice()).unwrap_or_default()
+}
+
+/// The sources of the volumes in the labels of a task.
+fn data_mounts(container: &Container, store: Store, anonymous: &[String]) -> io::Result<Vec<DataMount>> {
+    let named = |name: String| {
+        let mut all = task_volumes(container).iter().filter_map(named_volume);
+        let declared = all.find(|volume| volume.name == name).cloned();
+        (Source::Named(store, name.clone()), declared.unwrap_or(DockerVolume { name, ..Default::default() }))
+    };
+    let mut mounts = Vec::new();
+    let keys =
+        [(LOCAL_LABEL, Scope::Local), (EXTERNAL_LABEL, Scope::External), (SHARED_LABEL, Scope::Shared)];
+    for (key, scope) in keys {
+        for id in labels(container, key).into_iter().map(VolumeId::from) {
+            let sources = match id.kind() {
+                VolumeKind::Named(name) => vec![named(name.to_owned())],
+                VolumeKind::Path(path) => vec![(Source::HostPath(path.into()), DockerVolume::default())],
+                VolumeKind::Slot if anonymous.len() > ANONYMOUS_VOLUMES_MAX => {
+                    let count = anonymous.len();
+                    return Err(io::Error::other(format!(
+                        "the task has {count} anonymous volumes; the limit is {ANONYMOUS_VOLUMES_MAX}"
+                    )));
+                }
+                VolumeKind::Slot => anonymous.iter().map(|path| named(anonymous::name(&id, path))).collect(),
+            };
+            for (source, declared) in sources {
+                mounts.push(DataMount { id: id.clone(), scope, source, declared });
+            }
+        }
+    }
+    Ok(mounts)
+}
+
+/// Fails if the task mounts a path of a shared file system that is not mounted. This holds for all tasks, because a directory that
+/// Docker creates below the mount point would make it look mounted.
+async fn check_shared_roots(container: &Container) -> io::Result<()> {
+    for volume in task_volumes(container) {
+        let of_source = volume.source.as_ref().and_then(|source| source.host_path.as_ref());
+        let Some(path) = volume.host_path.as_ref().or(of_source.map(|host| &host.path)) else { continue };
+        let Some(root) = host_path::shared_root(&container.run.settings, Path::new(path)) else { continue };
+        if !blocking_at(root, host_path::is_mounted).await? {
+            return Err(io::Error::other(format!(
+                "the shared path {} of {} is not mounted: it is missing or empty; mount it on this agent",
+                shown(&root.to_string_lossy()),
+                shown(path)
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// The reason why a task must not start with this content, if any.
+fn refusal(
+    settings: &Settings,
+    stack: &str,
+    mount: &DataMount,
+    mark: &Mark,
+    content: &Content,
+) -> Option<String> {
+    let id = shown(mount.id.as_str());
+    let argument = if id == mount.id.as_str() { id.as_str() } else { "VOLUME" };
+    let assign = format!("mesarch stack volume assign {stack} {argument} HOST");
+    match (mount.scope, &mount.source) {
+        (Scope::Shared, Source::HostPath(_)) => (!content.is_shared).then(|| {
+            format!(
+                "{id} is shared data, but this agent has no --shared-path for it; start the agent with one"
+            )
+        }),
+        (Scope::Shared, Source::Named(..)) => (!content.exists && !needs_docker(&mount.declared))
+            .then(|| format!("the shared volume {id} does not exist on this agent; create it there")),
+        (Scope::External, _) if !content.exists => Some(format!(
+            "the external volume {id} does not exist on this agent; create it, or name another agent with `{assign}`"
+        )),
+        _ if is_lost(mark, &mount.source, content) => Some(format!(
+            "the data of {id} is missing or empty; mount its disk, or accept an empty one with `{assign} --empty`, or name \
+             another agent there"
+        )),
+        (_, Source::Named(store, name)) if !content.has_files => {
+            let (other, location) = match store {
+                Store::Docker => {
+                    (Store::WorkDir, shown(&directory::of_volume(settings, name).to_string_lossy()))
+                }
+                Store::WorkDir => (Store::Docker, "Docker".to_owned()),
+            };
+            mark.find(&Source::Named(other, name.clone())).is_some_and(|marked| marked.had_files).then(|| {
+                format!(
+                    "the data of {id} is in {location}, which this runtime does not use; return to the earlier runtime, or \
+                     delete the data with `mesarch stack volume rm`"
+                )
+            })
+        }
+        _ => None,
+    }
+}
+
+/// Returns true if a source had files, and has lost them.
+fn is_lost(mark: &Mark, source: &Source, content: &Content) -> bool {
+    let Some(marked) = mark.find(source).filter(|marked| marked.had_files) else { return false };
+    let times = marked.created_at.as_ref().zip(content.created_at.as_ref());
+    let is_replaced = content.path.is_none() && times.is_some_and(|(earlier, now)| earlier != now);
+    !content.has_files || is_replaced
+}
+
+/// Shortens a text to [`SHOWN_BYTES_MAX`].
+fn shown(text: &str) -> String {
+    if text.len() <= SHOWN_BYTES_MAX {
+        return text.to_owned();
+    }
+    format!("{}…", &text[..text.floor_char_boundary(SHOWN_BYTES_MAX)])
+}
+
+/// Creates the named volumes that have no data of a stack, such as those of frameworks.
+async fn create_unguarded(
+    volumes: &AgentVolumes,
+    container: &Container,
+    store: Store,
+    mounts: &[DataMount],
+) -> io::Result<()> {
+    for volume in task_volumes(container) {
+        let Some(declared) = named_volume(volume) else { continue };
+        let is_guarded = mounts.iter().any(|mount| mount.declared.name == declared.name);
+        // Docker creates plain volumes together with the container.
+        if !is_guarded && (store == Store::WorkDir || needs_docker(declared)) {
+            create_named(volumes, store, declared, None).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn create(
+    volumes: &AgentVolumes,
+    container: &Arc<Container>,
+    store: Store,
+    mount: &DataMount,
+) -> io::Result<()> {
+    match &mount.source {
+        Source::Named(..) => create_named(volumes, store, &mount.declared, Some(&mount.id)).await,
+        // The daemon creates host paths itself, because it may see other files than the agent.
+        Source::HostPath(_) if store == Store::Docker => Ok(()),
+        Source::HostPath(path) => {
+            let owner = container.blocking(|container| container.owner(None)).await?;
+            blocking_at(path, move |path| host_path::create(path, owner.as_ref().map(users::ids))).await
+        }
+    }
+}
+
+async fn create_named(
+    volumes: &AgentVolumes,
+    store: Store,
+    declared: &DockerVolume,
+    id: Option<&VolumeId>,
+) -> io::Result<()> {
+    match store {
+        Store::Docker => volumes.required_docker().await?.create(declared, id).await,
+        Store::WorkDir => {
+            blocking_at(&directory::of_volume(&volumes.settings, &declared.name), directory::create).await
+        }
+    }
+}
+
+async fn record(
+    volumes: &AgentVolumes,
+    mount: &DataMount,
+    content: &Content,
+    stack: String,
+    role: String,
+) -> io::Result<()> {
+    let source = mount.source.clone();
+    let content = content.clone();
+    let change = move |mark: &mut Mark| {
+        mark.stack = stack;
+        mark.role = role;
+        let marked = mark.entry(source);
+        marked.had_files |= content.has_files;
+        marked.created_at = content.created_at;
+    };
+    volumes.marks.update(&mount.id, change).await
+}
+
+fn role(container: &Container) -> String {
+    let mut resources = container.task.resources.iter();
+    resources.find_map(|resource| resource.allocation_info.as_ref()?.role.clone()).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::mark::MarkedSource, *};
+
+    #[test]
+    fn a_volume_that_the_agent_cannot_read_is_recognized_by_its_time() {
+        let source = Source::Named(Store::Docker, "data".into());
+        let marked = MarkedSource { source: source.clone(), had_files: true, created_at: Some("1".into()) };
+        let mark = Mark { id: "data".into(), stack: "s".into(), role: "r".into(), sources: vec![marked] };
+        let created_at = |time: &str| Content { created_at: Some(time.into()), ..Content::opaque() };
+        assert!(!is_lost(&mark, &source, &created_at("1")));
+        assert!(is_lost(&mark, &source, &created_at("2")));
+        let restored = Content { path: Some("/volume".into()), ..created_at("2") };
+        assert!(!is_lost(&mark, &source, &restored));
+    }
+}

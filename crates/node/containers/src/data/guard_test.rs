@@ -1,0 +1,245 @@
+//! Tests of the rules for data, with host paths and named volumes in a temporary directory.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    os::unix::{fs::symlink, net::UnixListener},
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use mesarch_mesos_api::command_exit::CommandExit;
+use mesarch_proto::mesos::v1::{ContainerInfo, Label, Labels, TaskInfo, Volume};
+use mesarch_types::data::{
+    ANONYMOUS_VOLUME_LABEL, EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, STACK_LABEL, VolumeId, VolumeKind,
+};
+
+use super::{AgentVolumes, Store, anonymous, directory, prepare, source::Source, watch::DataWatch};
+use crate::{Container, ContainerKind, Ending, RunContainers, Running, Settings, Started};
+
+struct Machine {
+    _dir: tempfile::TempDir,
+    root: PathBuf,
+    settings: Arc<Settings>,
+    volumes: AgentVolumes,
+}
+
+impl Machine {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().canonicalize().unwrap();
+        let shared_paths = vec![root.join("nfs")];
+        let settings =
+            Arc::new(Settings { work_dir: root.join("work"), shared_paths, ..Settings::default() });
+        Self { _dir: dir, root, volumes: AgentVolumes::new(settings.clone()), settings }
+    }
+
+    fn host_path(&self, name: &str) -> (VolumeId, PathBuf) {
+        let path = self.root.join(name);
+        (VolumeId::of_source("shop", path.to_str().unwrap()), path)
+    }
+
+    fn container(&self, labels: &[(&str, &VolumeId)]) -> Container {
+        let label = |key: &str, value: &str| Label { key: key.to_owned(), value: Some(value.to_owned()) };
+        let mut all = vec![label(STACK_LABEL, "shop")];
+        let mut info = ContainerInfo::default();
+        for (key, id) in labels {
+            all.push(label(key, id.as_str()));
+            if let VolumeKind::Path(path) = id.kind() {
+                info.volumes.push(Volume { host_path: Some(path.to_owned()), ..Volume::default() });
+            }
+        }
+        Container {
+            run: RunContainers { settings: self.settings.clone(), id: "run".into(), group: None },
+            kind: ContainerKind::Task,
+            task: TaskInfo {
+                labels: Some(Labels { labels: all }),
+                container: Some(info),
+                ..TaskInfo::default()
+            },
+            sandbox: self.root.clone(),
+            persistent_volumes: Vec::new(),
+            default_user: None,
+            executor_variables: Default::default(),
+            process: None,
+        }
+    }
+
+    async fn start(&self, labels: &[(&str, &VolumeId)]) -> Result<DataWatch, String> {
+        let container = Arc::new(self.container(labels));
+        prepare(&container, Store::WorkDir, &["/data".to_owned()]).await.map_err(|error| error.to_string())
+    }
+
+    async fn refusal(&self, key: &str, id: &VolumeId) -> Option<String> {
+        self.start(&[(key, id)]).await.err()
+    }
+
+    /// Runs a task that writes a file into its volume and crashes.
+    async fn write(&self, id: &VolumeId, path: &Path) {
+        let watch = self.start(&[(LOCAL_LABEL, id)]).await.unwrap();
+        fs::write(path.join("rows"), "1").unwrap();
+        end(watch, 1).await;
+    }
+
+    /// Deletes a volume. A child of another test may have inherited the lock of an ended task, until it runs its program.
+    async fn delete(&self, id: &VolumeId) -> Result<(), String> {
+        loop {
+            match self.volumes.delete(id, &BTreeSet::new()).await.map_err(|error| error.to_string()) {
+                Err(error) if error.contains("a task uses it") => tokio::task::yield_now().await,
+                result => return result,
+            }
+        }
+    }
+}
+
+async fn end(watch: DataWatch, status: i32) {
+    let running = Running::default();
+    let ending = Ending { exit: Some(CommandExit::Exited(status)), ..Ending::default() };
+    watch.attach(Started { running, wait: Box::pin(async move { Ok(ending) }) }).wait.await.unwrap();
+}
+
+#[tokio::test]
+async fn lost_data_prevents_the_start_until_it_is_accepted() {
+    let machine = Machine::new();
+    let (id, path) = machine.host_path("db");
+    let (new, new_path) = machine.host_path("new");
+    machine.write(&id, &path).await;
+    assert_eq!(machine.refusal(LOCAL_LABEL, &id).await, None);
+    fs::remove_dir_all(&path).unwrap();
+    let refusal = machine.start(&[(LOCAL_LABEL, &new), (LOCAL_LABEL, &id)]).await.err().unwrap();
+    assert!(refusal.contains("is missing or empty") && refusal.contains("assign shop"), "{refusal}");
+    assert!(!path.exists() && !new_path.exists());
+    fs::create_dir_all(path.join("lost+found")).unwrap();
+    let _socket = UnixListener::bind(path.join("socket")).unwrap();
+    assert!(machine.refusal(LOCAL_LABEL, &id).await.is_some());
+    machine.volumes.accept(&id).await.unwrap();
+    assert_eq!(machine.refusal(LOCAL_LABEL, &id).await, None);
+}
+
+#[tokio::test]
+async fn accepted_files_must_stay_and_a_long_path_leaves_room_for_the_way_out() {
+    let machine = Machine::new();
+    let (id, path) = machine.host_path(&"long/".repeat(100));
+    fs::create_dir_all(path.join("rows")).unwrap();
+    assert!(machine.delete(&id).await.unwrap_err().contains("no instance has used it"));
+    machine.volumes.accept(&id).await.unwrap();
+    fs::remove_dir_all(&path).unwrap();
+    assert!(machine.refusal(LOCAL_LABEL, &id).await.unwrap().len() < 380);
+}
+
+#[tokio::test]
+async fn files_are_recorded_while_the_task_runs() {
+    let machine = Machine::new();
+    let (id, path) = machine.host_path("db");
+    let watch = machine.start(&[(LOCAL_LABEL, &id)]).await.unwrap();
+    let started =
+        watch.attach(Started { running: Running::default(), wait: Box::pin(std::future::pending()) });
+    let _task = tokio::spawn(started.wait);
+    fs::write(path.join("rows"), "1").unwrap();
+    while !machine.volumes.inspect(&id).await.unwrap().had_files {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    assert!(machine.volumes.delete(&id, &BTreeSet::new()).await.is_err(), "the task holds its lock");
+}
+
+#[tokio::test]
+async fn a_program_that_exits_in_an_emptied_directory_does_not_start_again() {
+    let machine = Machine::new();
+    let (id, path) = machine.host_path("db");
+    machine.write(&id, &path).await;
+    let watch = machine.start(&[(LOCAL_LABEL, &id)]).await.unwrap();
+    fs::remove_file(path.join("rows")).unwrap();
+    end(watch, 0).await;
+    assert!(machine.refusal(LOCAL_LABEL, &id).await.is_some());
+}
+
+#[tokio::test]
+async fn external_and_shared_volumes_must_exist() {
+    let machine = Machine::new();
+    let id = VolumeId::from("data");
+    for key in [EXTERNAL_LABEL, SHARED_LABEL] {
+        assert!(machine.refusal(key, &id).await.unwrap().contains("does not exist"));
+    }
+    directory::create(&directory::of_volume(&machine.settings, "data")).unwrap();
+    for key in [EXTERNAL_LABEL, SHARED_LABEL] {
+        assert_eq!(machine.refusal(key, &id).await, None);
+    }
+}
+
+#[tokio::test]
+async fn a_shared_path_must_be_configured_and_mounted() {
+    let machine = Machine::new();
+    let (other, _) = machine.host_path("nfs2/db");
+    assert!(machine.refusal(SHARED_LABEL, &other).await.unwrap().contains("--shared-path"));
+    let (id, path) = machine.host_path("nfs/db");
+    assert!(machine.volumes.inspect(&id).await.unwrap().is_shared);
+    assert!(machine.refusal(SHARED_LABEL, &id).await.unwrap().contains("not mounted"));
+    fs::create_dir(machine.root.join("nfs")).unwrap();
+    assert!(machine.refusal(LOCAL_LABEL, &id).await.unwrap().contains("not mounted"));
+    fs::write(machine.root.join("nfs/file"), "").unwrap();
+    assert_eq!(machine.refusal(SHARED_LABEL, &id).await, None);
+    machine.write(&id, &path).await;
+    assert!(machine.delete(&id).await.unwrap_err().contains("shared"));
+}
+
+#[tokio::test]
+async fn another_runtime_does_not_start_without_the_data() {
+    let machine = Machine::new();
+    let id = VolumeId::from("data");
+    let source = Source::Named(Store::Docker, "data".into());
+    machine.volumes.marks.update(&id, |mark| mark.entry(source).had_files = true).await.unwrap();
+    assert!(machine.refusal(LOCAL_LABEL, &id).await.unwrap().contains("is in Docker"));
+    assert!(machine.delete(&id).await.unwrap_err().contains("Docker Engine"));
+}
+
+#[tokio::test]
+async fn a_slot_keeps_its_anonymous_volumes_until_they_are_deleted() {
+    let machine = Machine::new();
+    let slot = VolumeId::of_slot("shop", "db", 7);
+    let path = directory::content(&directory::of_volume(&machine.settings, &anonymous::name(&slot, "/data")));
+    machine.write(&slot, &path).await;
+    let listed = machine.volumes.list().await.unwrap().remove(0);
+    assert!(listed.has_files && listed.had_files && listed.bytes.is_some() && listed.stack == "shop");
+    fs::remove_file(path.join("rows")).unwrap();
+    assert!(machine.refusal(LOCAL_LABEL, &slot).await.is_some());
+    machine.delete(&slot).await.unwrap();
+    machine.delete(&slot).await.unwrap();
+    assert!(!path.exists() && machine.volumes.list().await.unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn a_deletion_spares_the_files_of_others() {
+    let machine = Machine::new();
+    let (outer, outer_path) = machine.host_path("srv");
+    let (inner, inner_path) = machine.host_path("srv/db");
+    machine.write(&outer, &outer_path).await;
+    assert!(machine.volumes.delete(&outer, &[inner.clone()].into()).await.is_err());
+    machine.write(&inner, &inner_path).await;
+    assert!(machine.delete(&outer).await.unwrap_err().contains("overlaps"));
+    fs::remove_file(inner_path.join("rows")).unwrap();
+    machine.delete(&inner).await.unwrap();
+    machine.delete(&outer).await.unwrap();
+    assert!(!outer_path.exists());
+
+    let (link, link_path) = machine.host_path("link");
+    fs::create_dir(&outer_path).unwrap();
+    symlink(&outer_path, &link_path).unwrap();
+    machine.write(&link, &link_path).await;
+    assert!(machine.delete(&link).await.unwrap_err().contains("symbolic link"));
+    let (work_dir, work_path) = machine.host_path("work");
+    machine.write(&work_dir, &work_path).await;
+    assert!(machine.delete(&work_dir).await.unwrap_err().contains("belongs to the machine"));
+}
+
+#[test]
+fn only_a_mount_at_the_same_path_covers_a_volume_of_the_image() {
+    let machine = Machine::new();
+    let mut container = machine.container(&[(ANONYMOUS_VOLUME_LABEL, &"/cache/".into())]);
+    let of_image = ["/a/", "/b/data", "/cache", "/", "c/../d"].map(str::to_owned);
+    let mounted = ["/a", "/b"].map(str::to_owned);
+    assert_eq!(anonymous::paths(&container, &of_image, &mounted), ["/b/data", "/cache", "/d"]);
+    assert_eq!(anonymous::paths(&container, &[], &[]), ["/cache"]);
+    container.kind = ContainerKind::GroupTask("nested".into());
+    assert!(anonymous::paths(&container, &[], &[]).is_empty());
+}

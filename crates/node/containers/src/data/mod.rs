@@ -1,0 +1,121 @@
+//! Guards the data of stacks on this machine.
+//!
+//! The masters decide on which agent a volume is, but they cannot see its content. A disk that is not mounted, or a pruned volume,
+//! looks like a first use: the runtime creates an empty directory, and a database starts in it and is "ready". Only the agent can
+//! tell the two apart, and only if it remembers what it has seen.
+//!
+//! The agent therefore keeps a *mark* for each volume that an instance has used here. The mark records whether the volume had files.
+//! A start fails if these files are gone, until an operator accepts the present content. Executors write the marks, because they
+//! continue while the agent is down, and because a volume must have its mark before a power failure.
+//!
+//! One volume has several *sources* if it stands for the anonymous volumes of a slot, or if its service has changed its runtime.
+//!
+//! | file | content |
+//! |---|---|
+//! | `source.rs` | the three kinds of sources, and a look at their content |
+//! | `mark.rs` | the marks and their locks |
+//! | `guard.rs` | the rules before a start |
+//! | `watch.rs` | the updates of the marks while a task runs, and at its end |
+//! | `anonymous.rs` | the paths and names of anonymous volumes |
+//! | `directory.rs` | named volumes without Docker |
+//! | `host_path.rs` | shared paths, and the deletion of host paths |
+//! | `requests.rs` | the answers to the leader |
+//!
+//! # Invariants
+//!
+//! - Everything is below `data` in the work directory. Only [`AgentVolumes::delete`] deletes anything there.
+//! - A refused start creates no volume and no host path.
+//! - An error of a file system or of Docker is never taken for an empty volume.
+
+pub(crate) mod anonymous;
+pub(crate) mod directory;
+mod guard;
+#[cfg(test)]
+mod guard_test;
+mod host_path;
+mod mark;
+mod requests;
+mod source;
+mod watch;
+
+use std::{
+    collections::BTreeMap,
+    fs::DirBuilder,
+    io,
+    os::unix::fs::DirBuilderExt,
+    path::{Path, PathBuf},
+    sync::{Arc, Weak},
+};
+
+use blake2::{Blake2s256, Digest};
+use mesarch_proto::mesos::v1::{TaskInfo, Volume, volume::source::DockerVolume};
+use mesarch_types::data::{EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, VolumeId};
+use tokio::{sync::Mutex, task::spawn_blocking};
+
+pub use self::source::AgentVolumes;
+pub(crate) use self::{guard::prepare, source::Store};
+use crate::{Container, ContainerKind};
+
+/// Directory in the work directory with the marks, and with the named volumes without Docker.
+const DATA: &str = "data";
+/// Length of the hashes in names, in bytes.
+const HASH_BYTES: usize = 16;
+
+/// The locks of [`blocking_at`].
+static PATH_LOCKS: Mutex<BTreeMap<PathBuf, Weak<Mutex<()>>>> = Mutex::const_new(BTreeMap::new());
+
+/// The volumes that the labels of a task name.
+pub fn volumes_of(task: &TaskInfo) -> impl Iterator<Item = VolumeId> {
+    let labels = task.labels.iter().flat_map(|all| &all.labels);
+    labels
+        .filter(|label| [LOCAL_LABEL, EXTERNAL_LABEL, SHARED_LABEL].contains(&label.key.as_str()))
+        .map(|label| label.value().into())
+}
+
+/// The named volume that a mount refers to, if any.
+pub(crate) fn named_volume(volume: &Volume) -> Option<&DockerVolume> {
+    volume.source.as_ref()?.docker_volume.as_ref().filter(|_| volume.host_path.is_none())
+}
+
+/// Returns true if a named volume has a driver or options, which only Docker understands.
+pub(crate) fn needs_docker(volume: &DockerVolume) -> bool {
+    let has_options = volume.driver_options.as_ref().is_some_and(|options| !options.parameter.is_empty());
+    has_options || !matches!(volume.driver(), "" | "local")
+}
+
+/// The values of a container's labels with this key. Only the task of a command executor can be an instance of a stack.
+fn labels<'a>(container: &'a Container, key: &str) -> Vec<&'a str> {
+    let labels = container.task.labels.iter().filter(|_| container.kind == ContainerKind::Task);
+    labels.flat_map(|all| &all.labels).filter(|label| label.key == key).map(|label| label.value()).collect()
+}
+
+/// A hash for names. It is cryptographic, because a team must not be able to reach the volume of another team.
+fn hash(text: &str) -> String {
+    Blake2s256::digest(text.as_bytes()).iter().take(HASH_BYTES).map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Creates a directory and its parents. Other users cannot enter them, because a volume can contain programs that make every user
+/// root.
+fn create_private_directory(path: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(path)
+}
+
+/// Runs blocking work on a path, after the earlier work on the same path. Repeated requests about a file system that does not
+/// answer therefore occupy only one thread. The text of an error starts with the path.
+async fn blocking_at<T: Send + 'static>(
+    path: &Path,
+    work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let path = path.to_owned();
+    let mut locks = PATH_LOCKS.lock().await;
+    locks.retain(|_, lock| lock.strong_count() > 0);
+    let lock = locks.get(&path).and_then(Weak::upgrade).unwrap_or_default();
+    locks.insert(path.clone(), Arc::downgrade(&lock));
+    drop(locks);
+    let guard = lock.lock_owned().await;
+    spawn_blocking(move || {
+        let _guard = guard;
+        work(&path).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
+    })
+    .await?
+}

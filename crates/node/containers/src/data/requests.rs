@@ -1,0 +1,239 @@
+//! Describes, accepts and deletes volumes for the leader. The caller sets the deadlines, and knows which volumes tasks use.
+
+use std::{
+    collections::BTreeSet,
+    fs::{self, File},
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use futures::{StreamExt, stream};
+use mesarch_proto::link::VolumeInfo;
+use mesarch_types::data::{VolumeId, VolumeKind};
+use tokio::{task::spawn_blocking, time::timeout_at};
+
+use super::{
+    directory, host_path,
+    mark::Mark,
+    source::{AgentVolumes, Content, Source, Store},
+};
+use crate::{
+    files::{bytes_below, delete_tree},
+    process::boot,
+};
+
+/// Time for the looks at all volumes of a list. A volume that does not answer counts as one into which the agent cannot look.
+const LOOK_WITHIN: Duration = Duration::from_secs(2);
+/// Time for a whole list. Sizes that are not known by then are omitted.
+const MEASURE_WITHIN: Duration = Duration::from_millis(4500);
+/// Maximum number of volumes that a list reads at the same time.
+const PARALLEL_MAX: usize = 16;
+
+impl AgentVolumes {
+    /// Describes a volume, even if no instance has used it here.
+    ///
+    /// # Errors
+    /// Returns an error if a file system or Docker fails.
+    pub async fn inspect(&self, id: &VolumeId) -> io::Result<VolumeInfo> {
+        let mark = self.marks.get(id).await?;
+        let contents = self.contents(&self.possible_sources(&mark).await?).await?;
+        Ok(describe(&mark, &contents))
+    }
+
+    /// Describes all volumes that instances have used here, with their sizes.
+    ///
+    /// # Errors
+    /// Returns an error if the marks cannot be read.
+    pub async fn list(&self) -> io::Result<Vec<VolumeInfo>> {
+        let began = Instant::now();
+        let mut looks = Vec::new();
+        for mark in self.marks.all().await? {
+            looks.push(self.look_until(mark, began + LOOK_WITHIN));
+        }
+        let looked: Vec<_> = stream::iter(looks).buffer_unordered(PARALLEL_MAX).collect().await;
+        let mut measurements = Vec::new();
+        for (mark, contents) in looked {
+            measurements.push(describe_with_size(mark, contents, began + MEASURE_WITHIN));
+        }
+        Ok(stream::iter(measurements).buffer_unordered(PARALLEL_MAX).collect().await)
+    }
+
+    /// Takes the present content of a volume for its data, even if it is empty or missing.
+    ///
+    /// # Errors
+    /// Returns an error if a file system or Docker fails.
+    pub async fn accept(&self, id: &VolumeId) -> io::Result<()> {
+        let sources = self.possible_sources(&self.marks.get(id).await?).await?;
+        let contents = self.contents(&sources).await?;
+        let change = move |mark: &mut Mark| {
+            for (source, content) in sources.into_iter().zip(contents) {
+                if content.has_files || mark.find(&source).is_some() {
+                    let marked = mark.entry(source);
+                    marked.had_files = content.has_files;
+                    marked.created_at = content.created_at;
+                }
+            }
+        };
+        self.marks.update(id, change).await
+    }
+
+    /// Deletes a volume and its mark. `in_use` has the volumes of all tasks that have not ended.
+    ///
+    /// # Errors
+    /// Returns an error if the volume is in use or shared, if no instance has used it here, or if other files could be lost.
+    pub async fn delete(&self, id: &VolumeId, in_use: &BTreeSet<VolumeId>) -> io::Result<()> {
+        let busy = || io::Error::other("a task uses it, or it is being deleted");
+        if in_use.iter().any(|used| shares_files(id, used)) {
+            return Err(busy());
+        }
+        if self.marks.get(id).await?.sources.is_empty() {
+            let exists = self.inspect(id).await?.exists;
+            return if exists {
+                Err(io::Error::other("no instance has used it on this agent"))
+            } else {
+                Ok(())
+            };
+        }
+        let lock = Arc::new(self.marks.try_lock(id, File::try_lock).await?.ok_or_else(busy)?);
+        let mark = self.marks.get(id).await?;
+        let contents = self.contents(&marked_sources(&mark)).await?;
+        if contents.iter().any(|content| content.is_shared) {
+            return Err(io::Error::other("it is shared with other machines"));
+        }
+        for (marked, content) in mark.sources.iter().zip(&contents) {
+            match &marked.source {
+                // Without its socket, Docker seems to have no volumes. The mark must then stay.
+                Source::Named(Store::Docker, name) if content.exists || marked.had_files => {
+                    self.required_docker().await?.delete(name).await?;
+                }
+                Source::Named(Store::WorkDir, name) => {
+                    let directory = directory::of_volume(&self.settings, name);
+                    while_locked(lock.clone(), move || delete_tree(&directory)).await?;
+                }
+                Source::HostPath(path) if content.exists => {
+                    self.delete_host_path(id, path.clone(), content.has_files, lock.clone()).await?;
+                }
+                _ => {}
+            }
+        }
+        self.marks.remove(id).await
+    }
+
+    /// Deletes a host path. If that is not safe, a path without files is left as it is, so that its mark can go.
+    async fn delete_host_path(
+        &self,
+        id: &VolumeId,
+        path: PathBuf,
+        has_files: bool,
+        lock: Arc<File>,
+    ) -> io::Result<()> {
+        let marks = self.marks.all().await?;
+        let others: Vec<PathBuf> = marks
+            .iter()
+            .filter(|mark| mark.id != *id)
+            .filter_map(|mark| path_of(&mark.id).map(Path::to_owned))
+            .collect();
+        let settings = self.settings.clone();
+        while_locked(lock, move || match host_path::deletion_refusal(&settings, &path, &others)? {
+            None => host_path::delete(&path),
+            Some(_) if !has_files => Ok(()),
+            Some(reason) => Err(io::Error::other(format!(
+                "{reason}; if nothing needs its files, delete them on the machine, and repeat this command"
+            ))),
+        })
+        .await
+    }
+
+    /// The marked sources of a volume, and those that Compose or an agent with another work directory may have left.
+    async fn possible_sources(&self, mark: &Mark) -> io::Result<Vec<Source>> {
+        let mut possible = Vec::new();
+        match mark.id.kind() {
+            VolumeKind::Named(name) => {
+                possible.push(Source::Named(Store::Docker, name.to_owned()));
+                possible.push(Source::Named(Store::WorkDir, name.to_owned()));
+            }
+            VolumeKind::Path(path) => possible.push(Source::HostPath(path.into())),
+            VolumeKind::Slot => {
+                if let Some(docker) = self.docker().await? {
+                    let names = docker.names_of(&mark.id).await?;
+                    possible.extend(names.into_iter().map(|name| Source::Named(Store::Docker, name)));
+                }
+            }
+        }
+        possible.retain(|source| mark.find(source).is_none());
+        Ok([marked_sources(mark), possible].concat())
+    }
+
+    async fn contents(&self, sources: &[Source]) -> io::Result<Vec<Content>> {
+        let mut contents = Vec::new();
+        for source in sources {
+            contents.push(self.content(source).await?);
+        }
+        Ok(contents)
+    }
+
+    async fn look_until(&self, mark: Mark, deadline: Instant) -> (Mark, Vec<Content>) {
+        let sources = marked_sources(&mark);
+        let contents = timeout_at(deadline.into(), self.contents(&sources)).await;
+        (mark, contents.ok().and_then(Result::ok).unwrap_or_else(|| vec![Content::opaque()]))
+    }
+}
+
+fn marked_sources(mark: &Mark) -> Vec<Source> {
+    mark.sources.iter().map(|marked| marked.source.clone()).collect()
+}
+
+fn path_of(id: &VolumeId) -> Option<&Path> {
+    if let VolumeKind::Path(path) = id.kind() { Some(Path::new(path)) } else { None }
+}
+
+fn shares_files(id: &VolumeId, other: &VolumeId) -> bool {
+    id == other || path_of(id).zip(path_of(other)).is_some_and(|(own, other)| host_path::overlaps(own, other))
+}
+
+/// Runs a deletion, which continues if the request is cancelled. No task may start on the remains meanwhile.
+async fn while_locked(
+    lock: Arc<File>,
+    work: impl FnOnce() -> io::Result<()> + Send + 'static,
+) -> io::Result<()> {
+    spawn_blocking(move || {
+        let _lock = lock;
+        work()
+    })
+    .await?
+}
+
+fn describe(mark: &Mark, contents: &[Content]) -> VolumeInfo {
+    let identified = contents.iter().filter(|content| !content.identity.is_empty());
+    let main = identified.max_by_key(|content| (content.has_files, content.identity.clone()));
+    let identity = main.zip(boot().ok()).map(|(content, boot)| format!("{boot}:{}", content.identity));
+    VolumeInfo {
+        id: mark.id.to_string(),
+        exists: contents.iter().any(|content| content.exists),
+        has_files: contents.iter().any(|content| content.has_files),
+        had_files: mark.sources.iter().any(|marked| marked.had_files),
+        is_shared: contents.iter().any(|content| content.is_shared),
+        identity: identity.unwrap_or_default(),
+        ..VolumeInfo::default()
+    }
+}
+
+async fn describe_with_size(mark: Mark, contents: Vec<Content>, deadline: Instant) -> VolumeInfo {
+    let info = describe(&mark, &contents);
+    let measured = timeout_at(deadline.into(), spawn_blocking(move || bytes(&contents, deadline))).await;
+    let bytes = measured.ok().and_then(Result::ok).flatten();
+    VolumeInfo { bytes, stack: mark.stack, role: mark.role, ..info }
+}
+
+/// The size of sources on the disk, if it can be measured in time. Blocking.
+fn bytes(contents: &[Content], deadline: Instant) -> Option<u64> {
+    let mut sum = 0;
+    for content in contents.iter().filter(|content| content.exists) {
+        let path = content.path.as_ref()?;
+        let metadata = fs::metadata(path).ok()?;
+        sum += if metadata.is_dir() { bytes_below(path, Some(deadline))? } else { metadata.len() };
+    }
+    Some(sum)
+}

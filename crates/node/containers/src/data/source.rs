@@ -1,0 +1,156 @@
+//! The sources that hold the content of volumes, and a look at this content.
+
+use std::{
+    fs,
+    io::{self, ErrorKind},
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use mesarch_types::data::{Storage, is_volume_name};
+use serde::{Deserialize, Serialize};
+use tokio::sync::OnceCell;
+
+use super::{blocking_at, directory, host_path, mark::Marks};
+use crate::{Settings, docker::volumes::DockerVolumes};
+
+/// A directory that every new ext4 file system has.
+pub(super) const LOST_AND_FOUND: &str = "lost+found";
+
+/// The storage of a runtime's named volumes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Store {
+    Docker,
+    WorkDir,
+}
+
+/// The thing that a container mounts.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Source {
+    Named(Store, String),
+    HostPath(PathBuf),
+}
+
+/// The content of a source at one moment. The default is a missing source.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Content {
+    pub(super) exists: bool,
+    /// Also true if the agent cannot look into the source.
+    pub(super) has_files: bool,
+    pub(super) is_shared: bool,
+    /// The path at which the agent sees the files, if it can.
+    pub(super) path: Option<PathBuf>,
+    /// Differs between the directories of one machine. Empty if unknown.
+    pub(super) identity: String,
+    /// The time at which Docker has created the volume.
+    pub(super) created_at: Option<String>,
+}
+
+impl Content {
+    /// Looks at a directory or file.
+    pub(super) async fn at(path: &Path) -> io::Result<Self> {
+        blocking_at(path, Self::read).await
+    }
+
+    /// An existing source into which the agent cannot look.
+    pub(super) fn opaque() -> Self {
+        Self { exists: true, has_files: true, ..Self::default() }
+    }
+
+    fn read(path: &Path) -> io::Result<Self> {
+        let missing = Self { path: Some(path.to_owned()), ..Self::default() };
+        let metadata = match fs::metadata(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(missing),
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(Self::opaque()),
+            metadata => metadata?,
+        };
+        let identity = format!("{}:{}", metadata.dev(), metadata.ino());
+        match if metadata.is_dir() { has_files(path) } else { Ok(metadata.is_file()) } {
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+                Ok(Self { identity, ..Self::opaque() })
+            }
+            has_files => Ok(Self { exists: true, has_files: has_files?, identity, ..missing }),
+        }
+    }
+}
+
+/// Returns true if a directory has a regular file or a directory. Sockets and pipes are no data.
+fn has_files(directory: &Path) -> io::Result<bool> {
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        let kind = entry.file_type()?;
+        if kind.is_file() || (kind.is_dir() && entry.file_name() != LOST_AND_FOUND) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Access to the volumes of this agent, for one start or one request.
+pub struct AgentVolumes {
+    pub(super) settings: Arc<Settings>,
+    pub(super) marks: Marks,
+    docker: OnceCell<Option<DockerVolumes>>,
+}
+
+impl AgentVolumes {
+    /// Creates the access without touching the disk or Docker.
+    pub fn new(settings: Arc<Settings>) -> Self {
+        Self { marks: Marks::new(&settings.work_dir), settings, docker: OnceCell::new() }
+    }
+
+    /// The connection to Docker; `None` if this agent has no Docker.
+    pub(super) async fn docker(&self) -> io::Result<Option<&DockerVolumes>> {
+        let connect = || DockerVolumes::connect(&self.settings.docker_socket);
+        Ok(self.docker.get_or_try_init(connect).await?.as_ref())
+    }
+
+    /// The connection to Docker, for a change.
+    pub(super) async fn required_docker(&self) -> io::Result<&DockerVolumes> {
+        let socket = self.settings.docker_socket.display().to_string();
+        let missing =
+            || io::Error::other(format!("cannot reach the Docker Engine of this agent at {socket}"));
+        self.docker().await?.ok_or_else(missing)
+    }
+
+    /// Looks at a source.
+    pub(super) async fn content(&self, source: &Source) -> io::Result<Content> {
+        match source {
+            Source::Named(_, name) if !is_volume_name(name) => {
+                Err(io::Error::other(format!("{name:?} is not the name of a volume")))
+            }
+            Source::Named(Store::Docker, name) => self.docker_content(name).await,
+            Source::Named(Store::WorkDir, name) => {
+                Content::at(&directory::content(&directory::of_volume(&self.settings, name))).await
+            }
+            Source::HostPath(path) => {
+                let is_shared = host_path::shared_root(&self.settings, path).is_some();
+                Ok(Content { is_shared, ..Content::at(path).await? })
+            }
+        }
+    }
+
+    async fn docker_content(&self, name: &str) -> io::Result<Content> {
+        let Some(docker) = self.docker().await? else { return Ok(Content::default()) };
+        let Some(volume) = docker.find(name).await? else { return Ok(Content::default()) };
+        let mut content = Content::opaque();
+        // The paths of a remote daemon do not exist here.
+        if let Some(directory) = &volume.directory
+            && Content::at(Path::new(&volume.mountpoint)).await?.exists
+        {
+            content = Content::at(directory).await?;
+        }
+        if content.path.is_none() {
+            content.identity =
+                format!("{}:{}", volume.mountpoint, volume.created_at.as_deref().unwrap_or(name));
+        }
+        Ok(Content {
+            exists: true,
+            has_files: content.has_files && volume.storage != Storage::Memory,
+            is_shared: volume.storage == Storage::Shared,
+            created_at: volume.created_at,
+            ..content
+        })
+    }
+}

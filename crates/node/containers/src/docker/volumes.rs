@@ -1,0 +1,188 @@
+//! The named and anonymous volumes of the Docker Engine.
+
+use std::{
+    collections::HashMap,
+    io,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use bollard::{
+    ClientVersion, Docker,
+    errors::Error,
+    models::{ContainerCreateBody, ImageInspect, Mount, MountType, Volume, VolumeCreateRequest},
+    query_parameters::{ListVolumesOptionsBuilder, RemoveVolumeOptions},
+};
+use mesarch_proto::mesos::v1::volume::source::DockerVolume;
+use mesarch_types::data::{Storage, VolumeId, is_volume_name};
+use rustix::fs::{Access, access};
+
+use super::{connect, describe, is_missing};
+use crate::{Container, data::anonymous};
+
+/// Key of the Docker label with the [`VolumeId`]. It identifies the volumes of a slot even without the work directory.
+const ID_LABEL: &str = "mesarch.data.volume";
+/// The API of Docker 23. Older daemons report the last change of a volume as the time of its creation.
+const STABLE_TIMES_SINCE: ClientVersion = ClientVersion { major_version: 1, minor_version: 42 };
+/// Maximum time for the daemon to delete a volume.
+const DELETE_WITHIN: Duration = Duration::from_secs(600);
+
+/// A connection to the daemon, for its volumes.
+pub(crate) struct DockerVolumes(Docker);
+
+/// The daemon's description of a volume.
+#[derive(Debug)]
+pub(crate) struct VolumeDetails {
+    pub(crate) storage: Storage,
+    /// The daemon's directory for the volume.
+    pub(crate) mountpoint: String,
+    /// The directory on the daemon's machine that has the content even while no container uses it.
+    pub(crate) directory: Option<PathBuf>,
+    pub(crate) created_at: Option<String>,
+}
+
+impl DockerVolumes {
+    /// Connects to the daemon. Returns `None` if there is no socket that this agent may use.
+    pub(crate) async fn connect(socket: &Path) -> io::Result<Option<Self>> {
+        if access(socket, Access::WRITE_OK).is_err() {
+            return Ok(None);
+        }
+        let docker = connect(socket).map_err(failed)?;
+        Ok(Some(Self(docker.negotiate_version().await.map_err(failed)?)))
+    }
+
+    /// Describes a volume, if it exists. The name must be valid, because it becomes part of a URL.
+    pub(crate) async fn find(&self, name: &str) -> io::Result<Option<VolumeDetails>> {
+        match self.0.inspect_volume(name).await {
+            Ok(volume) => Ok(Some(details(volume, self.0.client_version() >= STABLE_TIMES_SINCE))),
+            Err(error) if is_missing(&error) => Ok(None),
+            // The client cannot decode the status that plugins add.
+            Err(Error::JsonDataError { .. }) => Ok(Some(VolumeDetails {
+                storage: Storage::Shared,
+                mountpoint: String::new(),
+                directory: None,
+                created_at: None,
+            })),
+            Err(error) => Err(failed(error)),
+        }
+    }
+
+    /// The names of the volumes that an agent has created for this id.
+    pub(crate) async fn names_of(&self, id: &VolumeId) -> io::Result<Vec<String>> {
+        let filters = HashMap::from([("label", vec![format!("{ID_LABEL}={id}")])]);
+        let options = ListVolumesOptionsBuilder::new().filters(&filters).build();
+        let listed = self.0.list_volumes(Some(options)).await.map_err(failed)?;
+        Ok(listed.volumes.into_iter().flatten().map(|volume| volume.name).collect())
+    }
+
+    /// Creates a volume. An existing one keeps its driver and its options.
+    pub(crate) async fn create(&self, volume: &DockerVolume, id: Option<&VolumeId>) -> io::Result<()> {
+        let mut options = HashMap::new();
+        for option in volume.driver_options.iter().flat_map(|options| &options.parameter) {
+            options.insert(option.key.clone(), option.value.clone());
+        }
+        let request = VolumeCreateRequest {
+            name: Some(volume.name.clone()),
+            driver: volume.driver.clone(),
+            driver_opts: Some(options),
+            labels: id.map(|id| HashMap::from([(ID_LABEL.to_owned(), id.to_string())])),
+            ..Default::default()
+        };
+        let reason = match self.0.create_volume(request).await {
+            Ok(_) | Err(Error::JsonDataError { .. }) => return Ok(()),
+            Err(error) => describe(&error),
+        };
+        if is_volume_name(&volume.name) && self.find(&volume.name).await?.is_some() {
+            return Ok(());
+        }
+        Err(io::Error::other(format!("cannot create the volume {}: {reason}", volume.name)))
+    }
+
+    /// Deletes a volume, if it exists. Fails while a container has it.
+    pub(crate) async fn delete(&self, name: &str) -> io::Result<()> {
+        let docker = self.0.clone().with_timeout(DELETE_WITHIN);
+        match docker.remove_volume(name, None::<RemoveVolumeOptions>).await {
+            Err(error) if !is_missing(&error) => Err(failed(error)),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn failed(error: Error) -> io::Error {
+    io::Error::other(format!("the Docker Engine has failed: {}", describe(&error)))
+}
+
+fn details(volume: Volume, has_stable_time: bool) -> VolumeDetails {
+    let option = |key: &str| volume.options.get(key).map(String::as_str);
+    let storage = Storage::of(Some(volume.driver.as_str()), option("type"));
+    let is_bind = option("o").unwrap_or_default().split(',').any(|flag| matches!(flag, "bind" | "rbind"));
+    // The daemon mounts a device only while a container uses it.
+    let directory = match option("device") {
+        Some(device) => is_bind.then(|| PathBuf::from(device)),
+        None => Some(PathBuf::from(&volume.mountpoint)),
+    };
+    let is_local = storage == Storage::Local;
+    VolumeDetails {
+        storage,
+        mountpoint: volume.mountpoint,
+        directory: directory.filter(|_| is_local),
+        created_at: volume.created_at.filter(|_| is_local && has_stable_time),
+    }
+}
+
+/// Adds the mounts of a task's anonymous volumes to the request for its container, and returns their paths.
+///
+/// # Errors
+/// Returns an error if a slot keeps the volumes and the image is unknown. Its VOLUMEs would otherwise end with the task.
+pub(super) fn add_anonymous(
+    request: &mut ContainerCreateBody,
+    container: &Container,
+    image: Option<&ImageInspect>,
+) -> io::Result<Vec<String>> {
+    let slot = anonymous::slot(container);
+    if slot.is_some() && image.is_none() {
+        return Err(io::Error::other(
+            "the Docker Engine does not describe the image, so its volumes are unknown",
+        ));
+    }
+    let of_image = image.and_then(|image| image.config.as_ref()?.volumes.clone()).unwrap_or_default();
+    let host = request.host_config.get_or_insert_default();
+    let mut mounted: Vec<String> =
+        host.mounts.iter().flatten().filter_map(|mount| mount.target.clone()).collect();
+    mounted.extend(host.binds.iter().flatten().filter_map(|bind| bind.split(':').nth(1)).map(str::to_owned));
+    mounted.extend(host.tmpfs.iter().flat_map(HashMap::keys).cloned());
+    let paths = anonymous::paths(container, &of_image, &mounted);
+    let declared = anonymous::declared(container);
+    // The daemon itself adds the VOLUMEs of the image that end with the container.
+    for path in paths.iter().filter(|path| slot.is_some() || declared.contains(path)) {
+        host.mounts.get_or_insert_default().push(Mount {
+            typ: Some(MountType::VOLUME),
+            source: slot.as_ref().map(|slot| anonymous::name(slot, path)),
+            target: Some(path.clone()),
+            ..Default::default()
+        });
+    }
+    Ok(paths)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_options_of_a_volume_tell_where_its_content_is() {
+        for (options, storage, directory) in [
+            (json!({}), Storage::Local, Some("/volume")),
+            (json!({ "type": "none", "o": "ro,bind", "device": "/srv" }), Storage::Local, Some("/srv")),
+            (json!({ "type": "ext4", "device": "/dev/sdb" }), Storage::Local, None),
+            (json!({ "type": "nfs", "device": ":/export" }), Storage::Shared, None),
+        ] {
+            let volume = json!({ "Name": "v", "Driver": "local", "Mountpoint": "/volume", "Labels": {},
+                "Scope": "local", "Options": options });
+            let found = details(serde_json::from_str(&volume.to_string()).unwrap(), true);
+            assert_eq!((found.storage, found.directory), (storage, directory.map(PathBuf::from)));
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! Merges the masters' records of volumes, the definitions of stacks and the reports of agents into one list.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesarch_cluster_view::sees_volumes;
+use mesarch_proto::{
+    cluster::{VolumeCopy, volume_copy::State as CopyState},
+    link::VolumeInfo,
+};
+use mesarch_state::{
+    State,
+    model::stack::{Location, Stack, VolumeUse},
+};
+use mesarch_types::{AgentId, Role, acl::Permissions, data::VolumeId};
+
+use crate::leader::volume_requests::VolumeInfos;
+
+/// A service whose current definition may use a volume.
+pub(super) struct VolumeUser<'a> {
+    stack: &'a Stack,
+    service: &'a str,
+    is_global: bool,
+    /// `None` for anonymous volumes, which the image may not have.
+    usage: Option<VolumeUse>,
+}
+
+impl VolumeUser<'_> {
+    /// Returns true if the masters choose the agents on which this service finds the data.
+    pub(super) fn needs_location(&self) -> bool {
+        !self.is_global && self.usage != Some(VolumeUse::Shared)
+    }
+}
+
+/// Returns the users of each volume in these stacks.
+pub(super) fn volume_users<'a>(
+    stacks: impl IntoIterator<Item = &'a Stack>,
+) -> BTreeMap<VolumeId, Vec<VolumeUser<'a>>> {
+    let mut users = BTreeMap::<_, Vec<_>>::new();
+    for stack in stacks {
+        for service in stack.services.keys() {
+            let Some(spec) = stack.current_spec(service) else { continue };
+            let mounted: BTreeMap<_, _> = stack.mounted_volumes(spec).collect();
+            for id in stack.volumes_of(service, spec) {
+                let usage = mounted.get(&id).copied();
+                users.entry(id).or_default().push(VolumeUser {
+                    stack,
+                    service,
+                    is_global: spec.is_global,
+                    usage,
+                });
+            }
+        }
+    }
+    users
+}
+
+/// The stack and the role to which a copy belongs. The report of its agent counts only if the masters have no record.
+pub(super) fn owner_of(state: &State, id: &VolumeId, info: Option<&VolumeInfo>) -> Option<(String, Role)> {
+    let recorded = state.volume(id).map(|volume| (volume.stack.clone(), volume.role.clone()));
+    recorded.or_else(|| {
+        info.map(|info| (info.stack.clone(), Role::parse(&info.role).unwrap_or_else(|_| Role::any())))
+    })
+}
+
+/// Returns the copies that the caller may see, by volume and agent. An empty `stack` means all stacks. `reports` has a key for each
+/// agent that has answered.
+pub(super) fn merge(
+    state: &State,
+    permissions: &Permissions,
+    stack: &str,
+    reports: &BTreeMap<AgentId, VolumeInfos>,
+) -> Vec<VolumeCopy> {
+    let stacks = state.stacks().map(|stack| &**stack).filter(|stack| sees_volumes(permissions, &stack.role));
+    let users = volume_users(stacks);
+    let mut copies = Vec::new();
+    for (id, agent) in known_copies(state, &users, reports) {
+        let info = agent.and_then(|agent| reports.get(agent)?.get(id));
+        let all_users = users.get(id).map_or(&[][..], Vec::as_slice);
+        let of_first_user =
+            || all_users.first().map(|user| (user.stack.name.to_string(), user.stack.role.clone()));
+        let Some((owner, role)) = owner_of(state, id, info).or_else(of_first_user) else { continue };
+        let is_selected =
+            stack.is_empty() || owner == stack || all_users.iter().any(|user| *user.stack.name == *stack);
+        if !is_selected || !sees_volumes(permissions, &role) {
+            continue;
+        }
+        let location = state.volume(id).map(|volume| &volume.location);
+        // After a restore, the record may name the older copy.
+        let is_elsewhere = matches!(location, Some(Location::Local(recorded)) if Some(recorded) != agent);
+        let own_users: Vec<_> = all_users.iter().filter(|user| user.is_global || !is_elsewhere).collect();
+        let is_shared = matches!(location, Some(Location::Shared(_)))
+            || all_users.iter().any(|user| user.usage == Some(VolumeUse::Shared));
+        let copy_state = match (agent, info) {
+            (_, Some(info)) if is_elsewhere && own_users.is_empty() && !info.is_in_use => CopyState::OldCopy,
+            (_, Some(info)) => reported_state(info),
+            (None, None) if is_shared => CopyState::Shared,
+            (None, None) => CopyState::NotCreated,
+            (Some(agent), None) if state.remembered_agent(agent).is_none() => CopyState::AgentGone,
+            (Some(agent), None) if !reports.contains_key(agent) => CopyState::NoAnswer,
+            (Some(_), None) if matches!(location, Some(Location::Planned(_))) => CopyState::NotCreated,
+            (Some(_), None) => CopyState::Unused,
+        };
+        let user_name = |user: &VolumeUser<'_>| {
+            if *user.stack.name == *owner {
+                user.service.to_owned()
+            } else {
+                format!("{}/{}", user.stack.name, user.service)
+            }
+        };
+        let users = own_users.into_iter().map(user_name).collect();
+        copies.push(VolumeCopy {
+            name: id.to_string(),
+            stack: owner,
+            agent_id: agent.map(AgentId::to_string).unwrap_or_default(),
+            host: agent.map(|agent| state.host_of(agent).to_owned()).unwrap_or_default(),
+            users,
+            bytes: info.and_then(|info| info.bytes),
+            state: copy_state.into(),
+        });
+    }
+    copies
+}
+
+/// Returns each volume with each agent that has reported it or is recorded for it, or else once without an agent.
+fn known_copies<'a>(
+    state: &'a State,
+    users: &'a BTreeMap<VolumeId, Vec<VolumeUser<'_>>>,
+    reports: &'a BTreeMap<AgentId, VolumeInfos>,
+) -> BTreeSet<(&'a VolumeId, Option<&'a AgentId>)> {
+    let reported = reports.iter().flat_map(|(agent, infos)| infos.keys().map(move |id| (id, Some(agent))));
+    let recorded = state.volumes().filter_map(|(id, volume)| Some((id, Some(volume.location.agent()?))));
+    let mut copies: BTreeSet<_> = reported.chain(recorded).collect();
+    let located: BTreeSet<&VolumeId> = copies.iter().map(|(id, _)| *id).collect();
+    let mounted = users.iter().filter(|(_, users)| users.iter().any(|user| user.usage.is_some()));
+    let all = mounted.map(|(id, _)| id).chain(state.volumes().map(|(id, _)| id));
+    copies.extend(all.filter(|id| !located.contains(id)).map(|id| (id, None)));
+    copies
+}
+
+fn reported_state(info: &VolumeInfo) -> CopyState {
+    if info.had_files && !info.has_files {
+        CopyState::Missing
+    } else if info.is_shared {
+        CopyState::Shared
+    } else if info.is_in_use {
+        CopyState::InUse
+    } else {
+        CopyState::Unused
+    }
+}

@@ -1,0 +1,177 @@
+//! Lists, assigns and deletes volumes. These operations need the agents, because only they know the content.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::StreamExt;
+use mesarch_cluster_view::sees_volumes;
+use mesarch_proto::{
+    cluster::VolumeCopies,
+    link::volume_request::Action,
+    stack::{ListVolumesRequest, RemoveVolumeReply, RemoveVolumeRequest},
+};
+use mesarch_state::{
+    Command, State,
+    command::{AuditSubject, ForgetVolume},
+    model::stack::{Location, Stack},
+};
+use mesarch_types::{AgentId, data::VolumeId, text::first_few};
+
+use super::{
+    request::{check_name, check_volume_id},
+    volume_list::{VolumeUser, merge, owner_of, volume_users},
+};
+use crate::{
+    leader::volume_requests::{VolumeClient, VolumeRequestError},
+    operator::{ApiError, Operator},
+    security::{authorization::check_not_revoked, stacks::check_may_delete},
+};
+
+/// Maximum number of reported copies in a list. Agents whose reports exceed it count as silent.
+const COPIES_MAX: usize = 100_000;
+
+impl Operator<'_> {
+    pub(super) fn volume_client(&self) -> VolumeClient<'_> {
+        VolumeClient { leader: &self.leader, links: &self.server.links }
+    }
+
+    /// Returns the copies of volumes that the caller may see.
+    pub(crate) async fn list_volumes(&self, request: ListVolumesRequest) -> Result<VolumeCopies, ApiError> {
+        let mut reports = BTreeMap::new();
+        let mut silent = BTreeSet::new();
+        let mut count = 0;
+        let no_volumes = BTreeSet::new();
+        let mut replies = self.volume_client().ask_all(Action::List, &no_volumes);
+        while let Some((agent, reply)) = replies.next().await {
+            if let Some(infos) = reply.ok().filter(|infos| count + infos.len() <= COPIES_MAX) {
+                count += infos.len();
+                reports.insert(agent, infos);
+            } else {
+                silent.insert(agent);
+            }
+        }
+        let published = self.server.newest();
+        let permissions = self.context.caller.permissions.clone();
+        let list = move || VolumeCopies {
+            copies: merge(&published.state, &permissions, &request.stack, &reports),
+            silent_hosts: silent.iter().map(|agent| published.state.host_of(agent).to_owned()).collect(),
+        };
+        Ok(self.server.stack_pool.run(self.context.caller.name(), list).await?)
+    }
+
+    /// Lets an agent take its present copy for the data of a volume. The caller must have been authorized. Returns the location to
+    /// record, or `None` if the users of the volume need none.
+    pub(super) async fn accept_volume(
+        &self,
+        state: &State,
+        stack: &Stack,
+        id: &VolumeId,
+        agent: &AgentId,
+        accepts_empty: bool,
+    ) -> Result<Option<Location>, ApiError> {
+        let name = &stack.name;
+        let users = volume_users([stack]).remove(id);
+        let Some(needs_location) = users.map(|users| users.iter().any(VolumeUser::needs_location)) else {
+            return Err(ApiError::NotFound(format!("no service of {name} uses the volume {id}")));
+        };
+        let host = state.host_of(agent);
+        let failed =
+            |error: VolumeRequestError| ApiError::Conflict(format!("cannot assign {id}: {host} {error}"));
+        let volumes = BTreeSet::from([id.clone()]);
+        let info =
+            self.volume_client().ask(agent, Action::Inspect, &volumes).await.map_err(failed)?.remove(id);
+        if !accepts_empty && !info.as_ref().is_some_and(|info| info.has_files) {
+            return Err(ApiError::Conflict(format!(
+                "{id} has no files on {host}; copy the data there first, or add --empty to start without it"
+            )));
+        }
+        check_not_revoked(&self.context.caller)?;
+        self.volume_client().ask(agent, Action::Accept, &volumes).await.map_err(failed)?;
+        if !needs_location {
+            self.note("accept_volume", format!("{id} on {host}"), Default::default()).await;
+            return Ok(None);
+        }
+        let mut sharing = match state.volume(id).map(|volume| &volume.location) {
+            Some(Location::Shared(agents)) => agents.clone(),
+            _ => BTreeSet::new(),
+        };
+        if !info.map_or(sharing.contains(agent), |info| info.is_shared) {
+            return Ok(Some(Location::Local(agent.clone())));
+        }
+        sharing.insert(agent.clone());
+        Ok(Some(Location::Shared(sharing)))
+    }
+
+    /// Deletes the copy of a volume on one agent, and drops the record that names it.
+    pub(crate) async fn remove_volume(
+        &self,
+        request: RemoveVolumeRequest,
+    ) -> Result<RemoveVolumeReply, ApiError> {
+        let id = check_volume_id(&request.volume)?;
+        let agent = AgentId::from(check_name("agent", &request.agent)?);
+        let is_gone = self.server.newest().state.remembered_agent(&agent).is_none();
+        let listed = if is_gone {
+            Ok(BTreeMap::new())
+        } else {
+            self.volume_client().ask(&agent, Action::List, &BTreeSet::new()).await
+        };
+        let published = self.server.newest();
+        let state = &published.state;
+        let host = state.host_of(&agent);
+        let mut listed = listed.map_err(|error| {
+            ApiError::Conflict(format!(
+                "cannot delete {id}: {host} {error}; wait for the agent, or give it up with `mesarch gone`"
+            ))
+        })?;
+        let info = listed.remove(&id);
+
+        let permissions = &self.context.caller.permissions;
+        let is_recorded = state.volume(&id).is_some_and(|volume| volume.location.agent() == Some(&agent));
+        let owner = owner_of(state, &id, info.as_ref()).filter(|_| is_recorded || info.is_some());
+        let Some((_, role)) = owner.filter(|(_, role)| sees_volumes(permissions, role)) else {
+            return Err(ApiError::NotFound(format!("there is no volume {id} on {host}")));
+        };
+        self.report_refusal(check_may_delete(permissions, &id, &role)).await?;
+        let mounting = mounting_stacks(state, &id, &agent);
+        if !mounting.is_empty() {
+            return Err(ApiError::Conflict(format!(
+                "{id} is in use on {host}; remove its services from the stack {} first, or scale them to 0",
+                first_few(mounting)
+            )));
+        }
+        check_not_revoked(&self.context.caller)?;
+        if info.is_some() {
+            self.delete_copy(&id, &agent, host).await?;
+        }
+        let forget = Command::ForgetVolume(ForgetVolume { volume: id, agent: agent.clone() });
+        self.record(AuditSubject::Command(Box::new(forget))).await?;
+        Ok(RemoveVolumeReply { is_deleted: info.is_some() })
+    }
+
+    async fn delete_copy(&self, id: &VolumeId, agent: &AgentId, host: &str) -> Result<(), ApiError> {
+        // The agent continues if the caller or this master stops waiting, so the audit trail gets a record first.
+        self.note("start_volume_deletion", format!("{id} on {host}"), Default::default()).await;
+        let volumes = BTreeSet::from([id.clone()]);
+        match self.volume_client().ask(agent, Action::Delete, &volumes).await {
+            Ok(_) => Ok(()),
+            Err(VolumeRequestError::TimedOut) => {
+                Err(ApiError::Unknown(format!("{host} may still be deleting {id}; repeat the command later")))
+            }
+            Err(error) => Err(ApiError::Conflict(format!("cannot delete {id}: {host} {error}"))),
+        }
+    }
+}
+
+/// Returns the names of the stacks with an instance that mounts a volume on an agent.
+fn mounting_stacks<'a>(state: &'a State, id: &VolumeId, agent: &AgentId) -> BTreeSet<&'a str> {
+    let tasks = state.agent(agent).into_iter().flat_map(|agent| agent.tasks.iter());
+    let mounting = tasks.filter_map(|(framework, task)| {
+        state.task(framework, task).filter(|task| !task.state.is_terminal())?;
+        let stack = state.stack_of(framework)?;
+        let (service, instance) = stack.instance(task)?;
+        let spec = stack.spec(service, instance.revision)?;
+        let is_mounted = stack.mounted_volumes(spec).any(|(mounted, _)| mounted == *id)
+            || instance.keeps_anonymous_volumes && stack.slot_volume(service) == *id;
+        is_mounted.then_some(&*stack.name)
+    });
+    mounting.collect()
+}

@@ -1,0 +1,35 @@
+//! Tests that the invariants of stacks can fail: each must detect the known bug that removes its rule. A bug stays enabled until
+//! its process ends, so the tests run the program. `cargo xtask verify --full simulator` runs them.
+
+use std::process::Command;
+
+use mesarch_fault_injection::Fault;
+
+fn assert_detected(fault: Fault, invariant: &str) {
+    let mut simulator = Command::new(env!("CARGO_BIN_EXE_mesarch-sim"));
+    simulator.args(["--stacks", "--quick", "--operators", "--seeds=200", "--fault", fault.name()]);
+    let output = simulator.output().expect("the simulator starts");
+    let errors = String::from_utf8_lossy(&output.stderr);
+    let violations = Vec::from_iter(errors.lines().filter_map(|line| Some(line.split_once(" FAILED: ")?.1)));
+    assert!(violations.iter().any(|violation| violation.starts_with(invariant)), "{violations:#?}");
+}
+
+#[test]
+fn a_start_away_from_the_data_is_detected() {
+    assert_detected(Fault::IgnoreVolumeLocation, "an instance starts on the data of its predecessors");
+}
+
+#[test]
+fn a_second_writer_is_detected() {
+    assert_detected(Fault::IgnorePredecessor, "the data of a slot has one writer");
+}
+
+#[test]
+fn a_lost_place_is_detected() {
+    assert_detected(Fault::ReleaseVacantPlace, "no framework takes the place of a slot");
+}
+
+#[test]
+fn a_run_beside_its_predecessor_is_detected() {
+    assert_detected(Fault::OverlapRuns, "a run does not start beside its predecessor");
+}
