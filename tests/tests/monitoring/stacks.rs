@@ -1,6 +1,6 @@
 //! Alerts about stacks.
 
-use std::fs;
+use std::{fs, time::UNIX_EPOCH};
 
 use anyhow::{Result, ensure};
 use mesarch_testkit::{Cluster, FaultyHost, Settings};
@@ -39,9 +39,11 @@ async fn alerts_name_the_stacks_that_fail_miss_a_run_or_were_restored() -> Resul
         "command: sleep 600, ports: ['{}:80'], healthcheck: {{ disable: true }}, deploy: {{ update_config: {{ monitor: 1ms }} }}",
         taken.local_addr()?.port()
     );
+    // A run that starts in time during the test would end the alert.
+    let minute = (UNIX_EPOCH.elapsed()?.as_secs() / 60 + 30) % 60;
+    let late = format!("command: 'true', x-mesarch: {{ schedule: '{minute} * * * *', start_within: 1s }}");
     let causes = async {
-        deploy(&cluster, "late", "command: 'true', x-mesarch: { schedule: '@hourly', start_within: 1s }", 0)
-            .await?;
+        deploy(&cluster, "late", &late, 0).await?;
         host.set(0, 3600)?;
         deploy(&cluster, "good", &good, 0).await?;
         deploy(&cluster, "job", "command: 'false', restart: 'no'", 1).await?;
