@@ -10,11 +10,15 @@ use std::time::Duration;
 
 use mesarch_consensus::{Handle, ProposalError};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use crate::support::{Cluster, PATIENCE, command, plain, small_log};
 
 type Handles = Arc<Mutex<BTreeMap<u64, Handle<usize>>>>;
+
+/// Number of faults after which the test waits for a successful write. On a busy machine, faults could otherwise prevent all writes.
+const FAULTS_IN_A_ROW: usize = 3;
 
 /// The outcomes that the writer received.
 #[derive(Default)]
@@ -25,7 +29,7 @@ struct WriteResults {
 }
 
 /// Proposes 1, 2, 3, … one after the other to the current leader.
-async fn write(handles: Handles, stop: Arc<AtomicBool>) -> WriteResults {
+async fn write(handles: Handles, stop: Arc<AtomicBool>, progress: Arc<Notify>) -> WriteResults {
     let mut results = WriteResults::default();
     let mut number = 0;
     while !stop.load(Ordering::SeqCst) {
@@ -42,7 +46,10 @@ async fn write(handles: Handles, stop: Arc<AtomicBool>) -> WriteResults {
         };
         number += 1;
         match timeout(PATIENCE, ticket).await.expect("a command is resolved once the cluster is whole") {
-            Ok(_) => results.acknowledged.push(number),
+            Ok(_) => {
+                results.acknowledged.push(number);
+                progress.notify_waiters();
+            }
             Err(ProposalError::NotCommitted) => results.never.push(number),
             Err(ProposalError::Unknown) => results.unknown.push(number),
         }
@@ -96,14 +103,17 @@ async fn faults(seed: u64, rounds: usize, mut cluster: Cluster) {
         handles.lock().insert(*id, node.handle.clone());
     }
     let stop = Arc::new(AtomicBool::new(false));
-    let writer = tokio::spawn(write(handles.clone(), stop.clone()));
+    let progress = Arc::new(Notify::new());
+    let writer = tokio::spawn(write(handles.clone(), stop.clone(), progress.clone()));
     let mut choices = Choices(seed);
-    for _ in 0..rounds {
+    for round in 0..rounds {
+        if round % FAULTS_IN_A_ROW == 0 {
+            timeout(PATIENCE, progress.notified()).await.expect("a whole cluster accepts writes");
+        }
         one_fault(&mut cluster, &handles, &mut choices).await;
     }
     stop.store(true, Ordering::SeqCst);
     let results = writer.await.unwrap();
-    assert!(results.acknowledged.len() > 10, "the writer got nowhere: {}", results.acknowledged.len());
     cluster.commit(u64::MAX).await;
     let (leader, _) = cluster.leader().await;
     let history = cluster.nodes[&leader].history.lock().clone();
