@@ -216,12 +216,20 @@ groups:
           runbook: ops/docs/reference/alerts.md#mesarchagentstuck
 
       - alert: MesarchAgentRefusesTasks
-        expr: mesarch_agent_refuses_launches == 1
+        expr: mesarch_agent_condition{condition="work_disk_full"} == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: 'The agent {{ $labels.instance }} starts no tasks'
           runbook: ops/docs/reference/alerts.md#mesarchagentrefusestasks
+
+      - alert: MesarchEngineFault
+        expr: mesarch_agent_condition{condition=~"engine_.*|packet_rules_missing"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The Docker Engine of the agent {{ $labels.instance }} does not work: {{ $labels.condition }}'
+          runbook: ops/docs/reference/alerts.md#mesarchenginefault
 
       - alert: MesarchAgentDiskLow
         expr: mesarch_disk_free_bytes{mesarch_component="agent"} / mesarch_disk_size_bytes < 0.05

@@ -270,7 +270,7 @@ tests:
     input_series:
       - {series: 'mesarch_cluster_agents{job="m",instance="a",state="active"}', values: 1x59 0x120}
       - {series: 'mesarch_cluster_agents{job="m",instance="a",state="full"}', values: 1x59 2x120}
-      - {series: 'mesarch_agent_refuses_launches{job="m",instance="b"}', values: 1x180}
+      - {series: 'mesarch_agent_condition{condition="work_disk_full",job="m",instance="b"}', values: 1x180}
     alert_rule_test: [{alertname: MesarchNoActiveAgents, eval_time: 59m, exp_alerts: []}]
     promql_expr_test:
       - {expr: 'count(ALERTS{alertname="MesarchNoActiveAgents",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
@@ -331,10 +331,20 @@ tests:
   - name: MesarchAgentRefusesTasks
     interval: 1m
     input_series:
-      - {series: 'mesarch_agent_refuses_launches{job="m",instance="a"}', values: 0x59 1x120}
+      - {series: 'mesarch_agent_condition{condition="work_disk_full",job="m",instance="a"}', values: 0x59 1x120}
     alert_rule_test: [{alertname: MesarchAgentRefusesTasks, eval_time: 59m, exp_alerts: []}]
     promql_expr_test:
       - {expr: 'count(ALERTS{alertname="MesarchAgentRefusesTasks",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
+  - name: MesarchEngineFault
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_agent_condition{condition="engine_hangs",job="m",instance="a"}', values: 0x50 1x2 0x7 1x120}
+      - {series: 'mesarch_agent_condition{condition="packet_rules_missing",job="m",instance="b"}', values: 0x59 1x120}
+      - {series: 'mesarch_agent_condition{condition="no_engine",job="m",instance="c"}', values: 1x180}
+    alert_rule_test: [{alertname: MesarchEngineFault, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchEngineFault",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 2}]}
 
   - name: MesarchInstancesMissing
     interval: 1m

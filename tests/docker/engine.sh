@@ -4,6 +4,8 @@
 #   engine.sh prepare FOLDER   builds the root file system of an image
 #   engine.sh image FOLDER     creates the image `box` in the running engine
 #   engine.sh push FOLDER ADDRESS   copies the image into a registry
+#   engine.sh disk FOLDER SIZE      gives the engine a small disk, before its start
+#   engine.sh large FOLDER ADDRESS NAME MB   pushes an image with so many random megabytes, without the engine
 #   engine.sh clean FOLDER     removes all containers
 #   engine.sh unmount FOLDER   unmounts what an ended engine has left
 set -euo pipefail
@@ -32,6 +34,23 @@ image() {
 push() {
   docker save --output "$folder/box.tar" box
   skopeo copy --quiet --dest-tls-verify=false "docker-archive:$folder/box.tar" "docker://$2/box"
+}
+
+disk() {
+  mkdir "$folder/data"
+  mount -t tmpfs -o "size=$2" engine "$folder/data"
+}
+
+large() {
+  local image=$folder/large
+  mkdir -p "$image"
+  head -c "$4M" /dev/urandom >"$image/random"
+  tar -cf "$image/layer.tar" -C "$folder/root" bin -C "$image" random
+  printf '{"architecture":"%s","os":"linux","config":{},"rootfs":{"type":"layers","diff_ids":["sha256:%s"]}}' \
+    "$(dpkg --print-architecture)" "$(sha256sum "$image/layer.tar" | cut -c -64)" >"$image/config.json"
+  echo '[{"Config":"config.json","Layers":["layer.tar"]}]' >"$image/manifest.json"
+  tar -cf "$image.tar" -C "$image" manifest.json config.json layer.tar
+  skopeo copy --quiet --dest-tls-verify=false "docker-archive:$image.tar" "docker://$2/$3"
 }
 
 clean() {

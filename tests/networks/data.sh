@@ -148,6 +148,8 @@ docker 1 save --output images/postgres:17.tar postgres:17
 step=deploy
 mesarch deactivate node2
 deploy 1
+# A device node of an image must not work in a volume.
+prints '/var/lib/postgresql/data .*nodev' mesarch exec --no-stdin shop_runc.1 cat /proc/mounts
 mesarch reactivate node2
 for service in "${services[@]}"; do sql "$service" "CREATE TABLE steps (id serial, name text); INSERT INTO steps (name) VALUES ('$step')"; done
 rows=$step

@@ -3,6 +3,9 @@
 #
 #   services.sh PROGRAMS without_docker TRAEFIK          commands behind the forwarder, HAProxy and Traefik
 #   services.sh PROGRAMS with_docker TRAEFIK POSTGRES    containers, with a Docker Engine on each agent
+#   services.sh PROGRAMS power_loss                      a worker dies with open connections, and reboots
+#   services.sh PROGRAMS lost_forwarder                  forwarders are killed and frozen while the masters are down
+#   services.sh PROGRAMS cut_agent                       an agent reaches its peers, but no master
 #   services.sh PROGRAMS benchmark                       two forwarders against two HAProxies; needs wrk and nginx
 #
 # PROGRAMS has `mesarch`. TRAEFIK and POSTGRES are from setup.sh in tests/clients.
@@ -162,6 +165,122 @@ without_docker() {
   bob stack rm hello --yes
   eventually is_clean
   eventually prints 404 get --header 'Host: hello.example.org' http://127.0.0.1:81
+}
+
+# Prints the seconds since the time in `fault`.
+measured() { awk "BEGIN { printf \"measured: %.1f s until $1\n\", $EPOCHREALTIME - $fault }"; }
+# Deploys a server that repeats its input, as a stack with this name, published port and further keys.
+deploy_echo() {
+  cat >"$1.yml" <<END
+name: $1
+services:
+  echo:
+    command: |
+      exec python3 -c 'import os, socketserver
+      def echo(client, *_): [client.send(line) for line in client.makefile("rb")]
+      socketserver.ThreadingTCPServer(("", int(os.environ["PORT0"])), echo).serve_forever()'
+    ports: ["$2:7"]
+    deploy: { update_config: { monitor: 0s }, ${3:-} }
+    x-mesarch: { ${4:-} }
+END
+  mesarch stack deploy "$1.yml"
+}
+# Succeeds if a line returns on this file descriptor.
+echoes() { echo ping >&"$1" && read -r -t 5 -u "$1"; }
+# Succeeds if a line returns from this port of an agent.
+serves() { (exec 8<>"/dev/tcp/10.0.0.1$1/$2" && echoes 8); }
+await_reset() { prints 'reset by peer' timeout 120 cat <&"$1" && measured "$2 is reset"; }
+
+power_loss() {
+  deploy_echo web 8080
+  dead=$(agents_of web echo)
+  alive=$((dead % 3 + 1))
+  deploy_echo db 5432 "placement: { constraints: [node.hostname == node$dead] }" 'replace_after: never'
+  for port in 8080 5432; do eventually serves $alive $port; done
+  exec 5<>"/dev/tcp/10.0.0.1$alive/8080" 6<>"/dev/tcp/10.0.0.1$alive/5432" 7<>"/dev/tcp/10.0.0.1$alive/5432"
+  for connection in 5 6 7; do echoes $connection; done
+
+  ip link set "to-a$dead" down
+  fault=$EPOCHREALTIME
+  ip netns pids "a$dead" | xargs kill -KILL || true
+  echo query >&7
+  await_reset 5 'the connection to the replaced instance' &
+  local replaced=$!
+  await_reset 6 'an idle connection to the database' &
+  local idle=$!
+  await_reset 7 'a query to the database' &
+  local query=$!
+  eventually prints '0/1' mesarch stack status db
+  measured 'the dead instance is not counted'
+  eventually prints "^[^$dead]$" agents_of web echo
+  eventually serves $alive 8080
+  measured 'the replacement serves'
+  for client in $replaced $idle $query; do wait "$client"; done
+
+  : The machine boots again.
+  ip link set "to-a$dead" up
+  cat /proc/sys/kernel/random/uuid >boot_id
+  export -f start_agent
+  unshare --mount bash -c "mount --bind boot_id /proc/sys/kernel/random/boot_id && start_agent $dead"
+  eventually prints 'machine rebooted' mesarch stack status db
+  eventually serves $alive 5432
+}
+
+forwarder_of() { comm -12 <(forwarders | sort) <(ip netns pids "a$1" | sort); }
+
+lost_forwarder() {
+  deploy_echo web 8080 'placement: { constraints: [node.hostname == node1] }'
+  for node in 1 2 3; do eventually serves $node 8080; done
+  for node in 1 2 3; do eventually grep --quiet 10.0.0.11 a$node/meta/routes; done
+  for node in 1 2 3; do stop m$node; done
+
+  : A forwarder is killed with and without its agent.
+  for node in 1 2; do stop a$node; done
+  forwarders | xargs kill -KILL
+  fault=$EPOCHREALTIME
+  for node in 1 2; do start_agent $node; done
+  for node in 1 2 3; do eventually serves $node 8080; done
+  measured 'new forwarders serve'
+
+  : An agent replaces a frozen forwarder, also one that it has not started, but none after its own freeze.
+  healthy=$(forwarder_of 1)
+  stop a3
+  kill -STOP "${pids[a1]}" "$(forwarder_of 2)" "$(forwarder_of 3)"
+  fault=$EPOCHREALTIME
+  start_agent 3
+  for node in 2 3; do eventually serves $node 8080; done
+  measured 'frozen forwarders are replaced'
+  kill -CONT "${pids[a1]}"
+  for node in 1 2 3; do start_master $node; done
+  eventually prints 'No problems' mesarch status
+  [[ $(forwarder_of 1) == "$healthy" ]]
+}
+
+cut_agent() {
+  deploy_echo web 8080
+  cut=$(agents_of web echo)
+  for node in 1 2 3; do eventually serves $node 8080; done
+  at "$cut" nft 'add table t; add chain t out { type filter hook output priority 0; }; add rule t out tcp dport 5050 drop'
+  fault=$EPOCHREALTIME
+  eventually prints "^[^$cut]$" agents_of web echo
+  eventually prints 'Connection refused' serves "$cut" 8080
+  measured 'the published port is closed'
+  serves $((cut % 3 + 1)) 8080
+  at "$cut" nft delete table t
+  fault=$EPOCHREALTIME
+  eventually serves "$cut" 8080
+  measured 'it is open again'
+
+  : All ports stay open without masters, although one agent has missed a change.
+  stop "a$cut"
+  deploy_echo other 8081
+  for node in 1 2 3; do stop m$node; done
+  start_agent "$cut"
+  eventually serves "$cut" 8080
+  for _ in {1..40}; do
+    for node in 1 2 3; do serves $node 8080; done
+    sleep 1
+  done
 }
 
 docker() { DOCKER_HOST=unix://$work/docker$1.sock command docker "${@:2}"; }

@@ -43,8 +43,38 @@ async fn postgres_keeps_its_rows_with_each_kind_of_local_data() {
     run("data.sh", &[installed("postgres", "1").await.unwrap()]).await.unwrap();
 }
 
+#[tokio::test]
+#[ignore = "system: needs root and Docker"]
+async fn an_instance_that_hangs_loses_its_traffic_and_is_replaced_later() {
+    run("health.sh", &[]).await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "system: needs root and Docker"]
+async fn instances_avoid_a_docker_engine_that_hangs_is_stopped_or_has_lost_its_rules() {
+    run("conditions.sh", &[]).await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "system: needs root"]
+async fn no_connection_hangs_when_a_worker_loses_power() {
+    run("services.sh", &["power_loss".into()]).await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "system: needs root"]
+async fn a_killed_or_frozen_forwarder_is_replaced_without_the_masters() {
+    run("services.sh", &["lost_forwarder".into()]).await.unwrap();
+}
+
 mod long {
     use super::*;
+
+    #[tokio::test]
+    #[ignore = "long"]
+    async fn an_agent_closes_its_published_ports_only_if_others_have_a_leader() {
+        run("services.sh", &["cut_agent".into()]).await.unwrap();
+    }
 
     #[tokio::test]
     #[ignore = "long"]

@@ -42,9 +42,14 @@ pub(crate) async fn run(masters: &str, arguments: &[&str]) -> Result<Ended> {
 }
 
 /// Runs a prepared command to its end.
-pub(crate) async fn finish(mut command: Command) -> Result<Ended> {
+pub(crate) async fn finish(command: Command) -> Result<Ended> {
+    finish_within(WITHIN, command).await
+}
+
+/// Like [`finish`], for a script with many commands.
+pub(crate) async fn finish_within(limit: Duration, mut command: Command) -> Result<Ended> {
     let output =
-        timeout(WITHIN, command.output()).await.with_context(|| format!("{command:?} did not end"))??;
+        timeout(limit, command.output()).await.with_context(|| format!("{command:?} did not end"))??;
     let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
     Ok(Ended { status: status_of(output.status)?, out: text(output.stdout), err: text(output.stderr) })
 }

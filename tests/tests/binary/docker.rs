@@ -1,5 +1,7 @@
 //! Tasks in Docker containers, with a real Docker Engine that belongs to the test.
 
+mod upkeep;
+
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -20,16 +22,22 @@ use tokio::time::timeout;
 use crate::clients::script::{Script, folder, installed};
 use crate::security::{administer, run_as, secure};
 
-/// A Docker Engine with its own folder. Its containers survive its restart.
+/// A Docker Engine with its own folder.
 struct Engine {
     folder: TempDir,
+    /// Flags for the next start of the daemon.
+    flags: Vec<&'static str>,
     daemon: Option<Child>,
 }
 
 impl Engine {
-    async fn start() -> Result<Self> {
-        let mut engine = Self { folder: tempfile::tempdir()?, daemon: None };
+    /// Starts an engine whose containers survive its restart. With a size, it has a disk of its own.
+    async fn start(disk_size: Option<&str>) -> Result<Self> {
+        let mut engine = Self { folder: tempfile::tempdir()?, flags: vec!["--live-restore"], daemon: None };
         engine.script(&["prepare"])?;
+        if let Some(size) = disk_size {
+            engine.script(&["disk", size])?;
+        }
         engine.run().await?;
         engine.script(&["image"])?;
         Ok(engine)
@@ -54,7 +62,8 @@ impl Engine {
         let log = std::fs::File::options().create(true).append(true).open(self.path("log"))?;
         let flag = |name: &str, file: &str| format!("--{name}={}", self.path(file).display());
         let daemon = Command::new("setpriv")
-            .args(["--pdeathsig", "TERM", "dockerd", "--live-restore"])
+            .args(["--pdeathsig", "TERM", "dockerd"])
+            .args(&self.flags)
             .args([flag("data-root", "data"), flag("exec-root", "exec"), flag("pidfile", "pid")])
             .arg(format!("--host=unix://{}", self.path("docker.sock").display()))
             .stdout(log.try_clone()?)
@@ -144,13 +153,15 @@ struct Test {
 }
 
 impl Test {
-    async fn start() -> Result<Self> {
-        let engine = Engine::start().await?;
+    /// `flags` are further ones for the agent.
+    async fn start(engine: Engine, flags: &[&str]) -> Result<Self> {
         let socket = format!("--docker-socket={}", engine.path("docker.sock").display());
         let resources = "--resources=cpus:4;mem:2048;disk:1024;ports:[31000-32000]".to_owned();
         let registry = Registry::start(&engine).await?;
         let images = format!("--docker-registry=http://{}", registry.address);
-        let settings = Settings { agent_flags: vec![resources, socket, images], ..Settings::default() };
+        let mut agent_flags = vec![resources, socket, images];
+        agent_flags.extend(flags.iter().map(|flag| (*flag).to_owned()));
+        let settings = Settings { agent_flags, ..Settings::default() };
         let cluster = Cluster::start(1, 1, settings).await?;
         let info = mesarch_client::v1::FrameworkInfo { checkpoint: Some(true), ..framework("docker") };
         let scheduler = Scheduler::connect(Options::new(cluster.addresses(), info)).await?;
@@ -260,7 +271,7 @@ async fn a_team_stays_inside_its_container(engine: &Engine) -> Result<()> {
 }
 
 async fn containers_run_and_end(task_processing: tokio::process::Command) -> Result<()> {
-    let mut test = Test::start().await?;
+    let mut test = Test::start(Engine::start(None).await?, &[]).await?;
     a_team_stays_inside_its_container(&test.engine).await?;
     let socket = format!("--docker-socket={}", test.engine.path("docker.sock").display());
     super::stacks::a_member_follows_the_page_with_docker(socket).await?;
@@ -636,8 +647,12 @@ async fn images_run_without_the_engine(test: &mut Test) -> Result<()> {
 fn tasks_run_in_docker_containers() -> Result<()> {
     // The installation needs the network of the machine.
     let task_processing = Runtime::new()?.block_on(task_processing())?;
-    // The engine installs its firewall rules. The threads and processes that start from here on share a private network.
+    in_private_network(containers_run_and_end(task_processing))
+}
+
+/// Runs a test whose threads and processes share a private network, because the engine installs its firewall rules.
+fn in_private_network(test: impl Future<Output = Result<()>>) -> Result<()> {
     unshare(CloneFlags::CLONE_NEWNET).context("cannot create a network namespace; this test needs root")?;
     ensure!(Command::new("ip").args(["link", "set", "lo", "up"]).status()?.success());
-    Runtime::new()?.block_on(containers_run_and_end(task_processing))
+    Runtime::new()?.block_on(test)
 }

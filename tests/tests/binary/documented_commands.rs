@@ -15,7 +15,7 @@ use mesarch_testkit::cluster::binary;
 use mesarch_testkit::{Cluster, Settings};
 use tokio::process::Command;
 
-use super::command::{Ended, files_below, finish};
+use super::command::{Ended, WITHIN, files_below, finish_within};
 
 /// First line of each script. It prints the page and the line number before each command.
 const TRACE: &str = "PS4='+ $0:$LINENO: '; set -ex; ";
@@ -67,7 +67,8 @@ impl Script {
         let mut bash = Command::new("bash");
         bash.args(["-c", &format!("{TRACE}{}", self.text), page]).current_dir(place.path());
         bash.env("PATH", format!("{}:{path}", programs.display())).env("MESARCH_MASTER", masters);
-        finish(bash).await
+        // A page has up to fifty commands.
+        finish_within(10 * WITHIN, bash).await
     }
 }
 

@@ -22,10 +22,16 @@ async fn faulty_hosts() -> Result<()> {
         .flat_map(|(name, host)| host.environment().map(|variable| (name.to_owned(), variable)))
         .collect();
     let master_flags = ["--agent-ping-timeout=2s", "--max-agent-ping-timeouts=100"].map(str::to_owned).into();
-    let cluster =
-        Cluster::start(1, 1, Settings { node_environment, master_flags, ..Settings::default() }).await?;
+    let socket = folders[1].path().join("docker.sock");
+    let agent_flags = vec![format!("--docker-socket={}", socket.display())];
+    let settings = Settings { node_environment, master_flags, agent_flags, ..Settings::default() };
+    let cluster = Cluster::start(1, 1, settings).await?;
     let prometheus = Prometheus::watching(&cluster).await?;
     let at_agent = |alert: &str| format!(r#"{alert},instance="{}""#, cluster.agents[0].address);
+
+    // Like a frozen engine, the socket takes connections and never answers.
+    let hang = async { Ok(std::os::unix::net::UnixListener::bind(&socket)?) };
+    drop(prometheus.expect(&[&at_agent("MesarchEngineFault")], hang).await?);
 
     prometheus.expect(&[&at_agent("MesarchClockSkew")], async { of_agent.set(0, 60) }).await?;
 

@@ -198,6 +198,7 @@ impl Agent {
                 self.limit_exceeded(&mut out, &run, (reason, message));
             }
             Input::ExecutorNeverStarted { run } => self.never_started(&mut out, &run),
+            Input::ExecutorEndedByReboot { run } => self.ended_by_reboot(&mut out, &run),
             Input::ExecutorExited { run, status } => self.executor_exited(&mut out, &run, status),
             Input::VolumesWiped(volumes) => self.volumes_wiped(&mut out, &volumes),
             Input::Shutdown(reason) => self.shut_down(&mut out, reason),

@@ -35,6 +35,7 @@ const NOT_REGISTERED: (Reason, &str) =
     (Reason::ExecutorRegistrationTimeout, "The executor did not subscribe in time");
 const NOT_BACK: (Reason, &str) =
     (Reason::ExecutorReregistrationTimeout, "The executor did not reconnect after the agent's restart");
+const REBOOTED: &str = "The agent's machine rebooted";
 const TERMINATED: &str = "Executor terminated";
 
 impl Agent {
@@ -338,6 +339,13 @@ impl Agent {
                 self.run_over(out, run, status, (Reason::ExecutorTerminated, &message));
             }
         }
+    }
+
+    /// Only the message names the reboot. Frameworks get the same states and reasons as from Mesos.
+    pub(crate) fn ended_by_reboot(&mut self, out: &mut StepOutput, run: &Run) {
+        let Some(state) = self.present(run) else { return };
+        let reason = state.why.as_ref().map_or(Reason::ExecutorTerminated, |(reason, _)| *reason);
+        self.run_over(out, run, UNKNOWN_STATUS, (reason, REBOOTED));
     }
 
     fn run_over(&mut self, out: &mut StepOutput, run: &Run, status: i32, (reason, message): (Reason, &str)) {

@@ -206,6 +206,23 @@ fn a_running_task_survives_an_agent_restart() {
 }
 
 #[test]
+fn only_the_message_of_a_task_names_a_reboot() {
+    let mut driver = Driver::attached();
+    let run = driver.running("t", 10);
+    driver.acknowledge("t", 10, 1);
+    driver.restart();
+    driver.attach(1);
+    let outputs = driver.input(Input::ExecutorEndedByReboot { run });
+    expect(&outputs, &["t 10 TASK_FAILED latest TASK_FAILED"]);
+    let body = outputs.iter().find_map(|output| match output {
+        Output::ToMaster(ToMaster::Update { update, .. }) => Some(&update.body),
+        _ => None,
+    });
+    let message = "The agent's machine rebooted".into();
+    assert_eq!(body, Some(&Body::Agent { reason: Some(Reason::ExecutorTerminated), message }));
+}
+
+#[test]
 fn an_executor_that_does_not_reconnect_is_killed() {
     let mut driver = Driver::attached();
     let run = driver.running("t", 10);

@@ -103,6 +103,11 @@ pub enum Input {
         /// The executor run.
         run: Run,
     },
+    /// An executor run has ended, because the machine has rebooted since its start.
+    ExecutorEndedByReboot {
+        /// The executor run.
+        run: Run,
+    },
     /// All processes in the session of an executor run have ended.
     ExecutorExited {
         /// The executor run.

@@ -33,7 +33,7 @@
 //! # Obligations of the shell
 //!
 //! - After [`Output::StartExecutor`] and after [`Output::KillExecutor`], the shell reports the end of that run as
-//!   [`Input::ExecutorExited`] or [`Input::LaunchFailed`], even if no process existed.
+//!   [`Input::ExecutorExited`], [`Input::ExecutorEndedByReboot`] or [`Input::LaunchFailed`], even if no process existed.
 //! - Link numbers increase.
 //! - After [`Output::Volumes`], the shell reports the wiped volumes as [`Input::VolumesWiped`]. Until an output that follows
 //!   this report, no task may use a volume in the same place.

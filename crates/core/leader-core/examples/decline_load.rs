@@ -86,7 +86,7 @@ impl Load {
                 self.settle();
             }
             for (link, number) in std::mem::take(&mut self.pings) {
-                self.step(Input::Pong { link, number, refuses_launches: false });
+                self.step(Input::Pong { link, number, conditions: Default::default() });
             }
             for (framework, offers) in std::mem::take(&mut self.declines) {
                 let refuse = Refuse { duration: refuse };

@@ -124,7 +124,7 @@ impl RemovalLimiter {
             self.silent.insert(agent.clone());
         }
         // The agent may have lost its link, and this master may refuse the new one.
-        let times = if context.now < self.postponed_until { 2 } else { 1 };
+        let times = if self.is_postponed(context.now) { 2 } else { 1 };
         if silence.0 >= context.config.silence_max().0.saturating_mul(times) {
             self.due.insert(agent.clone(), link);
         }
@@ -154,6 +154,11 @@ impl RemovalLimiter {
     /// time as it may stay silent, so that dead agents are found even if this master refuses clients all the time.
     pub(crate) fn postpone(&mut self, context: &StepContext<'_>) {
         self.postponed_until = context.after(context.config.silence_max());
+    }
+
+    /// Returns true if this master has lately refused clients.
+    pub(crate) fn is_postponed(&self, now: Millis) -> bool {
+        now < self.postponed_until
     }
 
     /// Proposes an empty command if the log is idle. The state and the next leader know the cluster time only from the newest

@@ -30,6 +30,7 @@ impl Components {
             FromAgent::Forgot { acknowledged, frameworks } => {
                 self.forgot(context, &agent, acknowledged, frameworks);
             }
+            FromAgent::Restart => self.silence.restart_announced(context, &agent),
             FromAgent::ResourcesStored(version) => {
                 let known = context.state.agent(&agent).is_some_and(|known| known.stored >= version);
                 if !known {

@@ -5,7 +5,7 @@
 //!
 //! The planner and `apply` both count what an offer may take of a role's limit, and must agree.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_allocator::{Allocator, GiveBack, IssuedOffer, Registry, Stats};
 use mesarch_fault_injection::{Fault, on};
@@ -14,7 +14,8 @@ use mesarch_state::{
     model::{Agent, Holder, Offer},
 };
 use mesarch_types::{
-    AgentId, AgentView, Epoch, FrameworkId, Millis, Priority, Quantities, Quota, RefuseFilter, Role,
+    AgentCondition, AgentConditions, AgentId, AgentView, Epoch, FrameworkId, Millis, Priority, Quantities,
+    Quota, RefuseFilter, Role,
 };
 
 use crate::config::Config;
@@ -26,10 +27,8 @@ pub(crate) struct AllocatorIndex {
     pub(crate) policy: Epoch,
     registry: Registry,
     applied: AppliedPolicy,
-    /// Agents that refuse launches at the moment, for example because their disk is full. They are not offered.
-    pub(crate) refuse_launches: BTreeSet<AgentId>,
-    /// Agents that have a link, but do not answer pings. They are not offered.
-    pub(crate) unresponsive: BTreeSet<AgentId>,
+    /// The agents that have conditions. Those with a full work disk are not offered.
+    pub(crate) conditions: BTreeMap<AgentId, AgentConditions>,
 }
 
 /// Tracks the settings applied to the allocator, so that removed settings can be reset.
@@ -44,11 +43,6 @@ struct AppliedPolicy {
     frameworks: BTreeSet<FrameworkId>,
 }
 
-/// Adds or removes an agent. Returns true if the set has changed.
-fn set_member(agents: &mut BTreeSet<AgentId>, id: &AgentId, is_member: bool) -> bool {
-    if is_member { agents.insert(id.clone()) } else { agents.remove(id) }
-}
-
 impl AllocatorIndex {
     /// Builds the index of `state`.
     pub(crate) fn rebuild(config: &Config, state: &State) -> Self {
@@ -59,8 +53,7 @@ impl AllocatorIndex {
             policy: Epoch::default(),
             registry,
             applied: AppliedPolicy::default(),
-            refuse_launches: BTreeSet::new(),
-            unresponsive: BTreeSet::new(),
+            conditions: BTreeMap::new(),
         };
         index.set_allocation_settings(state);
         for framework in state.frameworks() {
@@ -88,7 +81,7 @@ impl AllocatorIndex {
 
     /// Returns true if an agent with a link cannot start tasks.
     pub(crate) fn is_unfit(&self, id: &AgentId) -> bool {
-        self.refuse_launches.contains(id) || self.unresponsive.contains(id)
+        self.conditions.get(id).is_some_and(|conditions| conditions.contains(AgentCondition::WorkDiskFull))
     }
 
     fn set_agent(&mut self, state: &State, agent: &Agent) {
@@ -98,17 +91,14 @@ impl AllocatorIndex {
         self.allocator.set_agent(AgentView { active, ..view });
     }
 
-    /// Records whether an agent refuses launches at the moment. Each link reports this again.
-    pub(crate) fn set_refuses_launches(&mut self, state: &State, id: &AgentId, refuses: bool) {
-        let has_changed = set_member(&mut self.refuse_launches, id, refuses);
-        if let Some(agent) = state.agent(id).filter(|_| has_changed) {
-            self.set_agent(state, agent);
-        }
-    }
-
-    /// Records whether an agent fails to answer pings.
-    pub(crate) fn set_unresponsive(&mut self, state: &State, id: &AgentId, is_unresponsive: bool) {
-        let has_changed = set_member(&mut self.unresponsive, id, is_unresponsive);
+    /// Records the conditions of an agent. Each link reports them again.
+    pub(crate) fn set_conditions(&mut self, state: &State, id: &AgentId, conditions: AgentConditions) {
+        let before = if conditions.is_empty() {
+            self.conditions.remove(id)
+        } else {
+            self.conditions.insert(id.clone(), conditions)
+        };
+        let has_changed = before.unwrap_or_default() != conditions;
         if let Some(agent) = state.agent(id).filter(|_| has_changed) {
             self.set_agent(state, agent);
         }
@@ -132,8 +122,7 @@ impl AllocatorIndex {
                 }
             }
             Change::AgentRemoved(id) => {
-                self.refuse_launches.remove(id);
-                self.unresponsive.remove(id);
+                self.conditions.remove(id);
                 self.allocator.remove_agent(id);
             }
             Change::Framework(id) => {

@@ -25,11 +25,11 @@ pub struct Config {
     pub resume_grace: Millis,
     /// Time after the loss of a link before the agent is detached.
     pub detach_after: Millis,
-    /// Time without an answer to a ping after which an agent is unresponsive. Its resources are then not offered.
+    /// Time without a sign of life after which an agent is [silent](mesarch_state::model::Silence).
     pub unresponsive_after: Millis,
-    /// Number of links up to which every agent gets a ping within `unresponsive_after`. With more, an agent that answers gets one
-    /// per `ping_timeout`, because 1,000 pings per second take a tenth of a core.
-    pub frequent_pings_links_max: usize,
+    /// Maximum rate of pings to agents that answer, because 1,000 pings per second take a tenth of a core. In larger clusters, each
+    /// agent gets fewer pings, but at least one per `ping_timeout`.
+    pub pings_per_second_max: u32,
     /// Time for an agent to answer a ping.
     pub ping_timeout: Millis,
     /// Number of consecutive ping timeouts after which an agent is marked unreachable.
@@ -71,7 +71,7 @@ impl Default for Config {
             resume_grace: Millis::from_secs(5),
             detach_after: Millis::from_secs(1),
             unresponsive_after: Millis::from_secs(5),
-            frequent_pings_links_max: 2000,
+            pings_per_second_max: 300,
             ping_timeout: Millis::from_secs(15),
             max_ping_timeouts: 5,
             agent_removals_per_second_max: 100,
@@ -105,6 +105,7 @@ impl Config {
             ("allocation_interval", self.allocation_interval.0),
             ("offers_per_second_max", u64::from(self.offers_per_second_max)),
             ("unresponsive_after", self.unresponsive_after.0),
+            ("pings_per_second_max", u64::from(self.pings_per_second_max)),
             ("agent_ping_timeout", self.ping_timeout.0),
             ("max_agent_ping_timeouts", u64::from(self.max_ping_timeouts)),
             ("agent_removals_per_second_max", u64::from(self.agent_removals_per_second_max)),
@@ -120,9 +121,16 @@ impl Config {
         Ok(self)
     }
 
-    /// Interval between two pings on a link.
+    /// Interval between two pings to an agent that does not answer.
     pub(crate) fn ping_interval(&self) -> Millis {
-        self.ping_timeout.min(self.unresponsive_after)
+        const PINGS_UNTIL_SILENT: u64 = 5;
+        self.ping_timeout.min(Millis(self.unresponsive_after.0.div_ceil(PINGS_UNTIL_SILENT)))
+    }
+
+    /// Time between an answer and the next ping, if there are this many links.
+    pub(crate) fn ping_pause(&self, links: usize) -> Millis {
+        let within_rate = Millis(links as u64 * 1000 / u64::from(self.pings_per_second_max));
+        within_rate.clamp(self.ping_interval(), self.ping_timeout)
     }
 
     /// Time without an answer to a ping after which an agent is marked unreachable.

@@ -7,7 +7,7 @@ use mesarch_state::{
     model::Attachment,
     open_work_of_framework,
 };
-use mesarch_types::{AgentId, CommandStamp, FrameworkId, Millis, Role};
+use mesarch_types::{AgentConditions, AgentId, CommandStamp, FrameworkId, Millis, Role};
 
 use crate::{
     ack_batcher::AckBatcher,
@@ -21,6 +21,7 @@ use crate::{
     message::{Input, Output, ProposalFailure, ProposalId, ToAgent},
     offer_planner::{PlanInFlight, Planner, rescind_expired},
     proposals::{ProposalKind, ProposalTracker},
+    silence::SilenceDetector,
     step_context::StepContext,
     timers::{Timer, Timers},
 };
@@ -47,6 +48,7 @@ pub(crate) struct Components {
     /// Log index of the initial state. Changes up to this entry are already in the allocator's index.
     begun: u64,
     pub(crate) links: Links,
+    pub(crate) silence: SilenceDetector,
     removals: RemovalLimiter,
     frameworks: Frameworks,
     pub(crate) batch: AckBatcher,
@@ -74,6 +76,7 @@ impl Leader {
         let parts = Components {
             begun: index,
             links: Links::default(),
+            silence: SilenceDetector::default(),
             removals: RemovalLimiter::new(&base.config),
             frameworks: Frameworks::default(),
             batch: AckBatcher::default(),
@@ -138,14 +141,9 @@ impl Leader {
         self.parts.index.allocator.hoarding_ids()
     }
 
-    /// Returns the agents that refuse launches at the moment, for example because their disk is full.
-    pub fn full_agents(&self) -> impl Iterator<Item = &AgentId> {
-        self.parts.index.refuse_launches.iter()
-    }
-
-    /// Returns the agents that have a link, but do not answer pings, for example because their process is frozen.
-    pub fn unresponsive_agents(&self) -> impl Iterator<Item = &AgentId> {
-        self.parts.index.unresponsive.iter()
+    /// Returns the agents that have conditions.
+    pub fn agent_conditions(&self) -> impl Iterator<Item = (&AgentId, AgentConditions)> {
+        self.parts.index.conditions.iter().map(|(id, conditions)| (id, *conditions))
     }
 
     /// Returns the time at which each disconnected framework is removed. It may include frameworks that have returned.
@@ -219,11 +217,10 @@ impl Components {
             Input::LinkInventory { link, inventory } => self.links.inventory(context, link, inventory),
             Input::LinkClosed { link } => self.links.closed(context, link),
             Input::FromAgent { link, message } => self.reported(context, link, message),
-            Input::Pong { link, number, refuses_launches } => {
-                self.links.pong(context, &mut self.removals, link, number);
+            Input::Pong { link, number, conditions } => {
+                self.links.pong(context, &mut self.removals, &mut self.silence, link, number);
                 if let Some(agent) = self.links.agent_of(link).cloned() {
-                    self.index.set_refuses_launches(context.state, &agent, refuses_launches);
-                    self.check_responsiveness(context, &agent);
+                    self.index.set_conditions(context.state, &agent, conditions);
                     self.rescind_if_unfit(context, &agent);
                 }
             }
@@ -267,11 +264,13 @@ impl Components {
             Timer::ExpectedAgents => self.links.expected_due(context),
             Timer::Reregister(agent, since) => self.removals.reregister_due(context, &agent, since),
             Timer::Ping(link) => {
-                self.links.ping_due(context, &mut self.removals, link);
+                self.links.ping_due(context, &mut self.removals, &mut self.silence, link);
                 if let Some(agent) = self.links.agent_of(link).cloned() {
-                    self.check_responsiveness(context, &agent);
                     self.rescind_if_unfit(context, &agent);
                 }
+            }
+            Timer::Silence(agent) => {
+                self.silence.tick(context, &agent, self.removals.is_postponed(context.now))
             }
             Timer::Inventory(link) => self.links.inventory_due(context, link),
             Timer::Challenge(link) => self.links.challenge_due(context, link),
@@ -313,6 +312,7 @@ impl Components {
             Change::Agent(id) => self.agent_changed(context, id),
             Change::AgentRemoved(id) => {
                 self.removals.forget(id);
+                self.silence.forget(id);
                 self.links.agent_removed(context, id);
             }
             Change::Framework(id) => {
@@ -349,7 +349,7 @@ impl Components {
         self.links.agent_changed(context, id);
         if let Some(agent) = state.agent(id) {
             self.removals.agent_changed(context, agent, self.links.last_seen(id));
-            self.check_responsiveness(context, id);
+            self.silence.agent_changed(context, agent, self.links.last_seen(id));
         }
     }
 
@@ -360,10 +360,6 @@ impl Components {
         if !offers.is_empty() {
             context.propose_with_retry(Command::RescindOffers(RescindOffers { offers }));
         }
-    }
-
-    fn check_responsiveness(&mut self, context: &StepContext<'_>, id: &AgentId) {
-        self.index.set_unresponsive(context.state, id, self.links.is_unresponsive(context.config, id));
     }
 
     fn answered(&mut self, context: &mut StepContext<'_>, id: ProposalId, outcome: &Outcome, index: u64) {

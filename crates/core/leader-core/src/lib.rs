@@ -32,6 +32,7 @@ mod links;
 mod message;
 mod offer_planner;
 mod proposals;
+mod silence;
 mod step_context;
 mod timers;
 

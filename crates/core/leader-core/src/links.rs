@@ -24,12 +24,12 @@ use addresses::Addresses;
 use challenge::was_here_lately;
 
 use crate::{
-    Config,
     agent_removal::RemovalLimiter,
     agent_reports::is_partition_unaware,
     attach::{AttachDecision, decide_attach},
     message::{Attach, AttachMethod, CloseReason, LinkHandshake, Process, ToAgent},
     proposals::ProposalKind,
+    silence::SilenceDetector,
     step_context::StepContext,
     timers::Timer,
 };
@@ -327,7 +327,7 @@ impl Links {
         }
         context.counters.attached(how);
         context.proposals.send(agent.link, ToAgent::Attached { agent: agent.id.clone(), how });
-        let first = context.after(spread(agent.link, context.config.ping_interval()));
+        let first = context.after(spread(agent.link, context.config.ping_pause(self.sessions.len())));
         context.timers.at(first, Timer::Ping(agent.link));
     }
 
@@ -432,19 +432,18 @@ impl Links {
         &mut self,
         context: &mut StepContext<'_>,
         removals: &mut RemovalLimiter,
+        silence: &mut SilenceDetector,
         link: Link,
     ) {
-        let is_large = self.sessions.len() > context.config.frequent_pings_links_max;
         let Some(session) = self.sessions.get_mut(&link) else {
             return;
         };
-        let (Some(agent), Phase::Attached { sent, answered, heard }) = (&session.agent, &mut session.phase)
+        let (Some(agent), Phase::Attached { sent, answered, .. }) = (&session.agent, &mut session.phase)
         else {
             return;
         };
-        let pause = Millis(context.config.ping_timeout.0 - context.config.ping_interval().0);
-        if is_large && sent == answered && context.now < heard.saturating_add(pause) {
-            return context.timers.at(context.after(pause), Timer::Ping(link));
+        if sent > answered {
+            silence.ping_missed(context, agent);
         }
         removals.silent(context, agent, link, Millis((*sent - *answered) * context.config.ping_interval().0));
         *sent += 1;
@@ -452,29 +451,19 @@ impl Links {
         context.timers.at(context.after(context.config.ping_interval()), Timer::Ping(link));
     }
 
-    /// Returns true if the agent has a link, but has not answered a ping within `Config::unresponsive_after`.
-    pub(crate) fn is_unresponsive(&self, config: &Config, agent: &AgentId) -> bool {
-        let Some(Phase::Attached { sent, answered, .. }) =
-            self.attached(agent).map(|link| &self.sessions[&link].phase)
-        else {
-            return false;
-        };
-        // The newest ping may have just been sent.
-        let overdue = (sent - answered).saturating_sub(1);
-        overdue * config.ping_interval().0 >= config.unresponsive_after.0
-    }
-
     /// Handles an answer to a ping. Any answer proves that the agent is alive.
     pub(crate) fn pong(
         &mut self,
         context: &mut StepContext<'_>,
         removals: &mut RemovalLimiter,
+        silence: &mut SilenceDetector,
         link: Link,
         number: u64,
     ) {
         if self.challenge_answered(context, link, number) {
             return;
         }
+        let pause = context.config.ping_pause(self.sessions.len());
         let Some(session) = self.sessions.get_mut(&link) else {
             return;
         };
@@ -485,6 +474,8 @@ impl Links {
         if number > *answered && number <= *sent {
             (*answered, *heard) = (*sent, context.now);
             removals.alive(context, agent);
+            silence.heard(context, agent);
+            context.timers.at(context.after(pause), Timer::Ping(link));
         }
     }
 }

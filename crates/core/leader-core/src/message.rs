@@ -8,8 +8,8 @@ use mesarch_state::{
     outcome::CommandRejection,
 };
 use mesarch_types::{
-    AgentId, Epoch, ExecutorId, FencingToken, FrameworkId, LaunchId, ResourceVersion, TaskId, TaskKey,
-    UpdateUuid, digest::SetHash,
+    AgentConditions, AgentId, Epoch, ExecutorId, FencingToken, FrameworkId, LaunchId, ResourceVersion,
+    TaskId, TaskKey, UpdateUuid, digest::SetHash,
 };
 
 /// Identifies a proposal of one [`Leader`](crate::Leader). Numbers start at 1.
@@ -86,8 +86,8 @@ pub enum Input {
         link: Link,
         /// The number of the ping; 0 without a ping.
         number: u64,
-        /// The agent refuses launches at the moment, for example because its disk is full.
-        refuses_launches: bool,
+        /// The parts of the agent's machine that do not work.
+        conditions: AgentConditions,
     },
     /// The event stream of an applied subscription is open.
     StreamOpened {
@@ -186,6 +186,8 @@ pub enum FromAgent {
         /// Frameworks that no longer run anything on the agent.
         frameworks: Vec<FrameworkId>,
     },
+    /// The agent stops in order, and its tasks continue. This is the last message of the link.
+    Restart,
     /// The agent has stored this version of its resources, and its volumes match it.
     ResourcesStored(ResourceVersion),
     /// An executor has ended and will not return. The agent repeats this until it gets [`ToAgent::ExecutorExitNoted`].

@@ -16,6 +16,8 @@ pub(crate) enum Timer {
     ExpectedAgents,
     /// Check if the agent that was detached at this epoch has returned.
     Reregister(AgentId, Epoch),
+    /// Count the time for which this agent has not been heard.
+    Silence(AgentId),
     /// Send the next ping.
     Ping(Link),
     /// Check if the requested inventory has arrived.
@@ -45,6 +47,7 @@ impl Timer {
             Self::StreamMissing(framework, _) => Self::StreamMissing(framework.clone(), Epoch::default()),
             Self::AgentAway(_)
             | Self::ExpectedAgents
+            | Self::Silence(_)
             | Self::Ping(_)
             | Self::Inventory(_)
             | Self::Challenge(_)

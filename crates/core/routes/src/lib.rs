@@ -16,7 +16,19 @@ use std::{
 };
 
 use imbl::{OrdMap, ordmap::DiffItem};
-use mesarch_proto::forwarder::{GoneAgents, Instance, InstanceName, Service, ServiceUpdate, TableUpdate};
+use mesarch_proto::forwarder::{
+    GoneAgents, Instance, InstanceName, Service, ServiceUpdate, TableUpdate, instance::State,
+};
+
+/// Returns true if forwarders may open connections to the instance.
+pub fn gets_connections(instance: &Instance) -> bool {
+    matches!(instance.state(), State::Ready | State::Running | State::Silent)
+}
+
+/// Returns true if the agent of the instance does not answer the leader.
+pub fn has_silent_agent(instance: &Instance) -> bool {
+    matches!(instance.state(), State::Silent | State::Replaced)
+}
 
 /// The routes of one agent.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -98,6 +110,12 @@ impl Table {
     /// The digest of each service.
     pub fn digests(&self) -> BTreeMap<String, u64> {
         self.services.iter().map(|(name, route)| (name.to_string(), route.service.digest)).collect()
+    }
+
+    /// The digest of the published services. The leader sends the same ones to all agents.
+    pub fn published_digest(&self) -> u64 {
+        let published = self.services.values().filter(|route| !route.service.published.is_empty());
+        published.fold(0, |sum, route| sum.wrapping_add(route.service.digest))
     }
 
     /// Returns the update for a table of which only the [digests](Self::digests) are known.

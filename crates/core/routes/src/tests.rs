@@ -101,6 +101,17 @@ fn a_forwarder_has_the_local_instances_that_run_and_all_others() {
     }
 }
 
+#[test]
+fn only_published_services_count_for_the_digest_that_agents_compare() {
+    let digest = |published: Vec<u32>, digest| {
+        let table =
+            changed("shop/web", |route| route.service = Service { published, digest, ..Service::default() });
+        table.published_digest()
+    };
+    assert_eq!(digest(vec![], 1), digest(vec![], 2));
+    assert_ne!(digest(vec![80], 1), digest(vec![80], 2));
+}
+
 /// Sets or removes an instance, or removes its service.
 fn edit(table: &mut Table, (service, task, state): (u8, u16, i32)) {
     let name = Arc::<str>::from(service.to_string());

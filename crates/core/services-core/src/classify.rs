@@ -17,6 +17,9 @@ use crate::{
 /// The least restart delay from which the doubling starts.
 const BACKOFF_BASE_MIN: Millis = Millis(100);
 
+/// Default time for which an agent is silent before its instances are replaced.
+const REPLACE_AFTER: Millis = Millis::from_secs(10);
+
 /// The needs of one slot.
 pub(crate) struct Diagnosis<'a> {
     pub(crate) target: Target<'a>,
@@ -133,16 +136,15 @@ fn need_of_defect<'a>(view: &ServiceView<'a>, target: Target<'a>, old: Retiremen
         || filter::lacks_spare_agent(view, target, instance)
     {
         Need::Replace(old)
+    } else if awaits_return(view, target) {
+        Need::Wait(WaitReason::Unreachable)
     } else {
         start(view, target, Some(old.reason))
     }
 }
 
 fn need_of_empty_slot<'a>(view: &ServiceView<'a>, target: Target<'a>) -> Need<'a> {
-    if view
-        .members(target.id)
-        .any(|member| !member.instance.is_reachable && must_return(view, member.instance))
-    {
+    if awaits_return(view, target) {
         return Need::Wait(WaitReason::Unreachable);
     }
     let is_vacant = view.members(target.id).all(|member| !member.instance.is_reachable);
@@ -152,16 +154,29 @@ fn need_of_empty_slot<'a>(view: &ServiceView<'a>, target: Target<'a>) -> Need<'a
     }
 }
 
-/// Returns true if an unreachable instance must not be replaced now.
+fn awaits_return(view: &ServiceView<'_>, target: Target<'_>) -> bool {
+    view.members(target.id).any(|member| !member.instance.is_reachable && must_return(view, member.instance))
+}
+
+/// Returns true if an instance on a silent or unreachable agent must not be replaced now.
 pub(crate) fn must_return(view: &ServiceView<'_>, instance: &Instance) -> bool {
-    let state = view.context.state;
-    if data::binding(state, view.context.stack, view.name, instance) == Binding::Data {
+    let context = view.context;
+    let binding = data::binding(context.state, context.stack, view.name, instance);
+    if binding == Binding::Data {
         return true;
     }
-    match view.spec.restart.replace_after.zip(state.unreachable_agent(&instance.agent)) {
-        Some((delay, away)) => !view.context.is_due(away.since.saturating_add(delay)),
-        None => data::is_only_shared_writer(view, instance) && !on(Fault::IgnorePredecessor),
+    let may_still_write = data::is_only_shared_writer(view, instance) && !on(Fault::IgnorePredecessor);
+    let delay = view.spec.restart.replace_after.or(may_still_write.then_some(Millis::FOREVER));
+    if let Some(silence) = context.state.agent(&instance.agent).and_then(|agent| agent.silence) {
+        let replace_at = silence.since.saturating_add(delay.unwrap_or(REPLACE_AFTER));
+        let may_be_replaced = !silence.is_excused && binding == Binding::Free;
+        return !(may_be_replaced && context.is_due(replace_at.max(context.agents_back_at())));
     }
+    let Some((delay, away)) = delay.zip(context.state.unreachable_agent(&instance.agent)) else {
+        return may_still_write;
+    };
+    let since = away.agent.silence.map_or(away.since, |silence| silence.since);
+    !context.is_due(since.saturating_add(delay))
 }
 
 /// Starts an instance when its predecessors and the restart delay allow it.

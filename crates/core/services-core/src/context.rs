@@ -2,7 +2,7 @@
 
 use std::{
     cell::{Cell, RefCell},
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
 };
 
 use mesarch_state::{
@@ -12,7 +12,10 @@ use mesarch_state::{
         stack::{Instance, Phase, Service, ServiceSpec, Slot, SlotId, Stack},
     },
 };
-use mesarch_types::{AgentId, Millis, PatternCache, TaskId, WallMillis};
+use mesarch_types::{AgentId, ConditionsByAgent, Millis, PatternCache, TaskId, WallMillis};
+
+/// Time in which agents return to a new leader. After a time without any master, they try to connect every ten seconds.
+const RETURN_TIME: Millis = Millis::from_secs(15);
 
 /// The inputs of a decision that are not in the state.
 #[derive(Clone, Copy, Debug)]
@@ -21,8 +24,8 @@ pub struct Inputs<'a> {
     pub now: Millis,
     /// Time of day, for schedules and maintenance.
     pub wall: WallMillis,
-    /// The ids of the agents that refuse launches.
-    pub full: &'a BTreeSet<String>,
+    /// The agents that have conditions.
+    pub conditions: &'a ConditionsByAgent,
     /// The last cluster time at which the masters lacked disk space or memory. Stacks get no offers and no updates then, so a shortage
     /// works like a pause. It lasts while this time is not before `now`.
     pub last_shortage: Option<Millis>,
@@ -73,10 +76,13 @@ impl<'a> Context<'a> {
     /// Like [`Self::is_due`], for a deadline. If it has passed without a leader or in a pause, agents first get time to
     /// deliver their updates.
     pub(crate) fn has_expired(&self, deadline: Millis) -> bool {
-        /// After a time without any master, agents try to connect every ten seconds.
-        const RETURN_TIME: Millis = Millis::from_secs(15);
         let resumed_at = self.state.term_began().max(self.resumed_at());
         self.is_due(if deadline < resumed_at { resumed_at.saturating_add(RETURN_TIME) } else { deadline })
+    }
+
+    /// Cluster time by which all living agents have found this leader.
+    pub(crate) fn agents_back_at(&self) -> Millis {
+        self.state.term_began().saturating_add(RETURN_TIME)
     }
 
     /// Asks for another decision soon, because this one depends on agents whose changes do not wake the stack.
@@ -176,6 +182,12 @@ impl<'a> ServiceView<'a> {
     pub(crate) fn reachable(&self) -> impl Iterator<Item = Member<'a>> + use<'a> {
         let all = self.service.instances.iter().map(|(task, instance)| Member { task, instance });
         all.filter(|member| member.instance.is_reachable)
+    }
+
+    /// The instances whose tasks count for frameworks: the reachable ones, and those on silent agents.
+    pub(crate) fn with_task(&self) -> impl Iterator<Item = Member<'a>> + '_ {
+        let all = self.service.instances.iter().map(|(task, instance)| Member { task, instance });
+        all.filter(|member| self.task(*member).is_some())
     }
 
     /// The reachable instances that are not retired.

@@ -99,14 +99,41 @@ pub(crate) fn is_only_shared_writer(view: &ServiceView<'_>, instance: &Instance)
     is_shared && template.writes_data && !view.spec.is_global && view.service.replicas <= 1
 }
 
+/// Returns true if an instance that has not reported its start has no data on its agent. A Docker Engine that hangs may still start its
+/// container later, so the only writer of shared data must stay too.
+pub(crate) fn may_start_elsewhere(view: &ServiceView<'_>, instance: &Instance) -> bool {
+    let locations = locations(view.context.state, view.context.stack, view.name, instance);
+    let has_local_data =
+        locations.iter().any(|location| matches!(location, Location::Local(_) | Location::Restored(_)));
+    !view.spec.is_global && !has_local_data && !is_only_shared_writer(view, instance)
+}
+
 /// Returns true if a task without a record may keep data.
 pub(crate) fn has_data(task: &Task) -> bool {
     fields::TaskInfo(&task.spec.info).labels().any(|(key, _)| key == STACK_LABEL)
 }
 
-/// Returns true if a task outside of the service may still write the data of a slot's next instance: one without a record, or one of
-/// a removed service, which may be the same service under an earlier name.
-pub(crate) fn has_other_writer(view: &ServiceView<'_>, target: Target<'_>) -> bool {
+/// Returns true if an instance of another service still writes a volume that this slot takes over from it. The other service may be
+/// the same one under an earlier name.
+pub(crate) fn awaits_handover(view: &ServiceView<'_>, target: Target<'_>) -> bool {
+    let stack = view.context.stack;
+    let volumes = &target.spec.template.volumes;
+    if volumes.is_empty() {
+        return false;
+    }
+    stack.services.iter().filter(|(name, _)| *name != view.name).any(|(name, service)| {
+        let next = service.next.or(service.revision).filter(|_| !stack.is_removing_service(name));
+        let next = next.and_then(|revision| stack.spec(name, revision));
+        let gives_up = |volume: &String| next.is_none_or(|next| !next.template.volumes.contains_key(volume));
+        let running = service.instances.values().filter_map(|instance| stack.spec(name, instance.revision));
+        let mut written =
+            running.filter(|spec| spec.template.writes_data).flat_map(|spec| spec.template.volumes.keys());
+        written.any(|volume| volumes.contains_key(volume) && gives_up(volume))
+    })
+}
+
+/// Returns true if a task without a record may still write the data of a slot's next instance.
+pub(crate) fn has_unknown_writer(view: &ServiceView<'_>, target: Target<'_>) -> bool {
     let context = view.context;
     let stack = context.stack;
     let template = &target.spec.template;
@@ -115,13 +142,5 @@ pub(crate) fn has_other_writer(view: &ServiceView<'_>, target: Target<'_>) -> bo
         let is_own = stack.parse_task_id(&task.spec.id).is_some_and(|(name, ..)| name == view.name);
         (is_own && view.spec.is_always_stop_first()) || (uses_data && has_data(task))
     };
-    let shares_volume = |name: &String| {
-        let old = stack
-            .current_spec(name)
-            .filter(|old| stack.is_removing_service(name) && old.template.writes_data);
-        old.is_some_and(|old| old.template.volumes.keys().any(|volume| template.volumes.contains_key(volume)))
-    };
-    context.unknown.iter().any(is_predecessor)
-        || (!template.volumes.is_empty()
-            && (context.awaits_agents() || stack.services.keys().any(shares_volume)))
+    context.unknown.iter().any(is_predecessor) || (!template.volumes.is_empty() && context.awaits_agents())
 }

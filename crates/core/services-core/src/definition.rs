@@ -12,7 +12,7 @@ use mesarch_mesos_api::convert::{
 use mesarch_proto::{
     fields,
     mesos::v1::{
-        self, HealthCheck, TaskInfo, health_check,
+        self, TaskInfo,
         scheduler::{
             OfferConstraints,
             offer_constraints::{RoleConstraints, role_constraints::Group},
@@ -60,6 +60,8 @@ const SPREAD_MAX: usize = 8;
 const SECOND: u64 = 1000;
 const DAY: u64 = 86_400 * SECOND;
 const DURATION_MAX: u64 = 366 * DAY;
+/// An unhealthy instance gets no requests, so its replacement can wait until an overload or a slow start has passed.
+const REPLACE_UNHEALTHY_AFTER_DEFAULT: u64 = 120 * SECOND;
 /// The reservation of an instance that names none: 0.1 cores and 128 MB.
 const RESERVATION_DEFAULT: [(&str, Scalar); 2] = [("cpus", Scalar(100)), ("mem", Scalar(128_000))];
 
@@ -294,6 +296,14 @@ impl Compiler<'_> {
         Millis(millis)
     }
 
+    fn duration_or_never(&mut self, field: &str, millis: u64) -> Millis {
+        if Millis(millis) == Millis::FOREVER {
+            Millis::FOREVER
+        } else {
+            self.duration(field, millis, 0, DURATION_MAX)
+        }
+    }
+
     fn check_dependencies(&mut self, all: &[pb::Service]) {
         if !self.at_most("depends_on", self.service.depends_on.len(), SERVICES_MAX) {
             return;
@@ -359,10 +369,13 @@ impl Compiler<'_> {
                 ),
                 // A server exits with 0 when Docker stops it, and has not completed anything.
                 only_on_failure: service.restart_only_on_failure && !gets_requests,
-                replace_after: service.replace_after_ms.map(|millis| match Millis(millis) {
-                    Millis::FOREVER => Millis::FOREVER,
-                    _ => self.duration("x-mesarch.replace_after", millis, 0, DURATION_MAX),
-                }),
+                replace_after: service
+                    .replace_after_ms
+                    .map(|millis| self.duration_or_never("x-mesarch.replace_after", millis)),
+                replace_unhealthy_after: self.duration_or_never(
+                    "x-mesarch.replace_unhealthy_after",
+                    service.replace_unhealthy_after_ms.unwrap_or(REPLACE_UNHEALTHY_AFTER_DEFAULT),
+                ),
             },
             shutdown_delay: self.duration("x-mesarch.shutdown_delay", shutdown_delay, 0, 3600 * SECOND),
             job: service.job.as_ref().map(|job| self.job(job)),
@@ -466,7 +479,7 @@ impl Compiler<'_> {
         );
         let ports = self.ports();
         let resources = self.resources(&mut task);
-        self.complete_check(&mut task, &ports);
+        self.complete_check(&mut task, &ports, image_bytes > 0);
         if let Err(error) = prepare(&self.service.name, &mut task) {
             self.fail(error);
         }
@@ -604,26 +617,27 @@ impl Compiler<'_> {
         amounts
     }
 
-    /// Adds the check of the first TCP port, and the label that makes a check fit rollouts.
-    fn complete_check(&mut self, task: &mut TaskInfo, ports: &[Port]) {
-        /// Time that a program without a check of its own has to open its port, in seconds.
-        const PORT_START_PERIOD: f64 = 600.0;
+    /// Adds the label that makes a check fit rollouts. A service without a check gets one without a type, for which the executor
+    /// chooses the HEALTHCHECK of the image or the TCP ports.
+    fn complete_check(&mut self, task: &mut TaskInfo, ports: &[Port], has_image: bool) {
         let service = self.service;
         let tcp_targets = || {
             ports.iter().filter(|port| !port.is_udp).map(|port| u32::from(port.target.unwrap_or_default()))
         };
-        if task.health_check.is_none() && !service.disable_check && service.job.is_none() {
-            task.health_check = tcp_targets().next().map(|port| HealthCheck {
-                r#type: Some(health_check::Type::Tcp.into()),
-                tcp: Some(health_check::TcpCheckInfo { port, protocol: None }),
-                grace_period_seconds: Some(PORT_START_PERIOD),
-                ..HealthCheck::default()
-            });
+        let may_choose =
+            !service.disable_check && service.job.is_none() && (has_image || tcp_targets().next().is_some());
+        if may_choose {
+            task.health_check.get_or_insert_default();
         }
         let is_mapped = has_own_network(task);
         let Some(check) = &mut task.health_check else { return };
         check.delay_seconds = Some(0.0);
-        self.require(check.r#type.is_some(), "healthcheck", "has no type");
+        let has_only_timings = check.command.is_none() && check.http.is_none() && check.tcp.is_none();
+        self.require(
+            check.r#type.is_some() || (may_choose && has_only_timings),
+            "healthcheck",
+            "has no type",
+        );
         // Each change of the result is a log entry, and nothing replaces an unhealthy instance of a job.
         let seconds_min = if service.job.is_some() { 1.0 } else { 0.1 };
         self.require(
@@ -640,14 +654,12 @@ impl Compiler<'_> {
                 format_args!("{port} is not among the TCP ports of the service"),
             );
         }
-        let interval = self.duration(
-            "healthcheck.start_interval",
-            service.start_interval_ms.unwrap_or(SECOND),
-            10,
-            DURATION_MAX,
-        );
+        let interval = service
+            .start_interval_ms
+            .map(|millis| self.duration("healthcheck.start_interval", millis, 10, DURATION_MAX));
         let labels = &mut task.labels.get_or_insert_default().labels;
         labels.retain(|label| label.key != START_INTERVAL_LABEL);
-        labels.push(v1::Label { key: START_INTERVAL_LABEL.to_owned(), value: Some(interval.0.to_string()) });
+        let value = interval.map(|interval| interval.0.to_string());
+        labels.push(v1::Label { key: START_INTERVAL_LABEL.to_owned(), value });
     }
 }

@@ -19,6 +19,10 @@ pub(crate) fn duration(Millis(millis): Millis) -> String {
     format_exact(millis, UnitStyle::Short)
 }
 
+fn duration_or_never(time: Millis) -> String {
+    if time == Millis::FOREVER { "never".to_owned() } else { duration(time) }
+}
+
 /// Returns one line for each field that differs.
 pub(crate) fn differences(old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
     let [old_fields, new_fields] = [old, new].map(Fields::of);
@@ -69,11 +73,9 @@ impl Fields {
         fields.show("failure_action", if update.pause_on_failure { "pause" } else { "rollback" });
         fields.show("restart", if restart.only_on_failure { "on-failure" } else { "any" });
         if let Some(time) = restart.replace_after {
-            fields.show(
-                "replace_after",
-                if time == Millis::FOREVER { "never".to_owned() } else { duration(time) },
-            );
+            fields.show("replace_after", duration_or_never(time));
         }
+        fields.show("replace_unhealthy_after", duration_or_never(restart.replace_unhealthy_after));
         let durations = [
             ("update_config.delay", update.delay),
             ("monitor", update.monitor),
@@ -117,7 +119,7 @@ impl Fields {
         }
         self.hide("data", (&template.volumes, template.may_keep_anonymous_volumes));
         template.links.iter().for_each(|(alias, link)| self.show(&format!("link {alias}"), &link.service));
-        task.health_check.iter().for_each(|check| self.hide("healthcheck", check));
+        self.hide("healthcheck", &task.health_check);
         self.hide("stop_grace_period", task.kill_policy);
         task.command.iter().for_each(|command| self.command(command));
         task.container.iter().for_each(|container| self.container(container));

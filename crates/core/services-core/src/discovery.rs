@@ -5,7 +5,7 @@ use mesarch_state::{
     command::AgentSpec,
     model::stack::{Instance, ServiceSpec, Stack},
 };
-use mesarch_types::TaskId;
+use mesarch_types::{TaskId, TaskState};
 
 /// A ready instance with ports on its agent.
 #[derive(Clone, Copy, Debug)]
@@ -35,20 +35,29 @@ impl Endpoint<'_> {
     }
 }
 
-/// The ready instances of a service or job that have ports.
+/// The ready instances of a service or job that have ports. If there are none, those that were ready until their agents became silent,
+/// because these may have lost only the masters.
 pub fn ready_instances<'a>(
     state: &'a State,
     stack: &'a Stack,
     service: &'a str,
 ) -> impl Iterator<Item = Endpoint<'a>> {
     let instances = stack.services.get(service).into_iter().flat_map(|service| &service.instances);
-    instances.filter(|(_, instance)| instance.is_ready() && !instance.ports.is_empty()).filter_map(
-        move |(task, instance)| {
+    let has_ready = instances.clone().any(|(_, instance)| instance.is_ready());
+    let is_listed = move |task: &TaskId, instance: &Instance| {
+        if has_ready {
+            return instance.is_ready();
+        }
+        let runs = state.task(&stack.framework, task).is_some_and(|task| task.state == TaskState::Running);
+        runs && instance.is_healthy == Some(true) && instance.retirement.is_none()
+    };
+    instances
+        .filter(move |(task, instance)| is_listed(task, instance) && !instance.ports.is_empty())
+        .filter_map(move |(task, instance)| {
             let (spec, agent) =
                 (stack.effective_spec(service, instance.revision)?, state.agent(&instance.agent)?);
             is_plain_host(agent.spec.host()).then_some(Endpoint { task, instance, spec, agent: &agent.spec })
-        },
-    )
+        })
 }
 
 /// Returns true for an IP address or a DNS name. An agent chooses its own host name, and could break the documents of all.

@@ -36,7 +36,7 @@ pub(crate) fn orders<'a>(view: &ServiceView<'a>, job: &JobSpec) -> Orders<'a> {
     let mut orders = Orders::default();
     for run in view.service.active_runs() {
         let may_overlap = job.overlap == Overlap::Allow || on(Fault::OverlapRuns);
-        let is_blocked = !may_overlap && view.reachable().any(|other| other.instance.slot.run != run.number);
+        let is_blocked = !may_overlap && view.with_task().any(|other| other.instance.slot.run != run.number);
         let open = slots_of(view, run)
             .filter(|(id, slot)| is_open(view, slot, job) && view.members(*id).next().is_none());
         for target in open.filter_map(|(id, _)| view.target(id)) {
@@ -168,6 +168,17 @@ fn replace_runs(view: &ServiceView<'_>, scheduled: Option<WallMillis>) -> Vec<Se
     view.service.active_runs().map(stop).chain([ServiceAction::StartRun(scheduled)]).collect()
 }
 
+/// Fails a run that waits only for unreachable agents, so that it does not block the next one.
+fn give_up_run(view: &ServiceView<'_>, run: &Run) -> Option<ServiceAction> {
+    let members = Vec::from_iter(slots_of(view, run).flat_map(|(id, _)| view.members(id)));
+    let host = view.context.state.host_of(&members.first()?.instance.agent);
+    members.iter().all(|member| view.task(*member).is_none()).then(|| {
+        let reason =
+            format!("{host} was still unreachable at the next scheduled time; the result is unknown");
+        ServiceAction::EndRun(run.number, RunState::Failed, reason)
+    })
+}
+
 pub(crate) fn follow_schedule(view: &ServiceView<'_>) -> Vec<ServiceAction> {
     let Some((schedule, job)) = Schedule::of(view.spec).zip(view.spec.job.as_ref()) else {
         return Vec::new();
@@ -201,6 +212,10 @@ pub(crate) fn follow_schedule(view: &ServiceView<'_>) -> Vec<ServiceAction> {
             RunState::Missed,
             format!("it could not start within {}", duration(job.start_within)),
         );
+    }
+    let lost = Vec::from_iter(view.service.active_runs().filter_map(|run| give_up_run(view, run)));
+    if !lost.is_empty() {
+        return lost;
     }
     let active: Vec<_> = view.service.active_runs().collect();
     let runs_max = if job.overlap == Overlap::Allow { ACTIVE_RUNS_MAX } else { 1 };

@@ -62,7 +62,7 @@ pub use context::Inputs;
 pub use decision::{Decision, decide};
 pub use definition::{carry_over, compile, framework_spec, is_stack_name};
 pub use discovery::{Endpoint, ready_instances};
-pub use placement::explain;
+pub use placement::{explain, single_point_of_failure};
 pub use plan::plan;
 pub use routes::{Affected, RouteFeed, RouteIndex, StackRoutes, host_names};
 pub use schedule::next_run;

@@ -84,13 +84,17 @@ impl StackData {
         Self(with_data.map(|mount| mount.source).collect())
     }
 
-    /// The data that a service uses. A host path also uses each written path above it.
+    /// The data that a service uses. A host path also uses each written path above it, and unless its service is global,
+    /// each one below it.
     pub(crate) fn used_by(&self, service: &pb::Service) -> BTreeMap<String, VolumeUse> {
         let mut volumes = BTreeMap::new();
         for mount in mounts(service) {
             let sources =
                 Path::new(&mount.source).ancestors().filter_map(|source| self.0.get(source.to_str()?));
             volumes.extend(sources.map(|source| (source.clone(), mount.usage)));
+            // `0` is the character after `/`.
+            let below = self.0.range(format!("{}/", mount.source)..format!("{}0", mount.source));
+            volumes.extend(below.filter(|_| !service.is_global).map(|source| (source.clone(), mount.usage)));
             if mount.usage != VolumeUse::Own {
                 volumes.insert(mount.source, mount.usage);
             }

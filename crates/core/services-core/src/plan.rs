@@ -10,7 +10,10 @@ use mesarch_state::{
     model::stack::{Location, RunState, ServiceSpec, SlotId, Stack, StopReason},
 };
 
-use mesarch_types::{data::VolumeKind, text::first_few};
+use mesarch_types::{
+    data::{VolumeId, VolumeKind},
+    text::first_few,
+};
 
 use crate::{Simulation, data, diff::differences, explain, is_memory_limited, next_run, template_task};
 
@@ -54,18 +57,21 @@ pub fn plan(before: Option<&Stack>, mut simulation: Simulation, name: &str) -> S
         let (change, differences) = compare(before, &changed, service);
         let obstacles = match &course.failure {
             Some(failure) => vec![failure.clone()],
-            None => obstacles(&simulation.state, name, service).filter(|_| is_complete).unwrap_or_default(),
+            None => obstacles(&simulation, name, service).filter(|_| is_complete).unwrap_or_default(),
         };
         if change == Change::Unchanged && course.starts + course.stops == 0 && obstacles.is_empty() {
             return None;
         }
-        let notes = target(&changed, service).map_or_else(Vec::new, |spec| {
+        let mut notes = target(&changed, service).map_or_else(Vec::new, |spec| {
             [
                 notes(&start, &changed, spec, &course),
                 data_notes(&start, &simulation.state, &changed, service, spec),
             ]
             .concat()
         });
+        notes.extend(
+            before.into_iter().flat_map(|before| unused_data(&start.state, before, &changed, service)),
+        );
         Some(ServicePlan {
             name: service.clone(),
             change: change.into(),
@@ -185,7 +191,8 @@ fn compare(before: Option<&Stack>, after: &Stack, name: &str) -> (Change, Vec<St
     (if lines.is_empty() { Change::Unchanged } else { Change::Changed }, lines)
 }
 
-fn obstacles(state: &State, stack: &str, name: &str) -> Option<Vec<String>> {
+fn obstacles(simulation: &Simulation, stack: &str, name: &str) -> Option<Vec<String>> {
+    let state = &simulation.state;
     let stack = state.stack(stack)?;
     let service = stack.services.get(name)?;
     let mut waiting = BTreeMap::<_, Vec<_>>::new();
@@ -197,7 +204,7 @@ fn obstacles(state: &State, stack: &str, name: &str) -> Option<Vec<String>> {
             "{} of {} slots: {}",
             slots.len(),
             service.slots.len(),
-            explain(state, stack, name, slots[0])?
+            explain(state, &simulation.conditions, stack, name, slots[0])?
         ))
     };
     // A run waits for such an instance, and a global service has no slot for it.
@@ -265,6 +272,21 @@ fn data_notes(start: &Simulation, end: &State, stack: &Stack, name: &str, spec: 
         });
     }
     notes
+}
+
+/// Names the local data of a service that no service uses after the change. A new name of a service or volume may be the cause.
+fn unused_data(state: &State, before: &Stack, after: &Stack, name: &str) -> Vec<String> {
+    let is_used = |id: &VolumeId| {
+        after.services.keys().any(|name| {
+            target(after, name).is_some_and(|spec| after.volumes_of(name, spec).any(|used| used == *id))
+        })
+    };
+    let earlier = target(before, name).into_iter().flat_map(|spec| before.volumes_of(name, spec));
+    let describe = |id: VolumeId| {
+        let host = state.host_of(state.volume(&id)?.location.agent()?);
+        Some(format!("its data {id} stays on {host}, and no service uses it any more"))
+    };
+    earlier.filter(|id| !is_used(id)).filter_map(describe).collect()
 }
 
 fn order(spec: &ServiceSpec, course: &Course) -> &'static str {

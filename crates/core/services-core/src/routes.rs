@@ -19,7 +19,7 @@ use mesarch_state::{
         stack::{Instance, Pause, ServiceSpec, Stack},
     },
 };
-use mesarch_types::{AgentId, TaskId, TaskState};
+use mesarch_types::{AgentId, TaskState};
 use prost::Message;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -97,10 +97,19 @@ fn route(state: &State, stack: &Stack, name: &str, old: Option<&Arc<Route>>) -> 
     let mut instances = old.map(|old| old.instances.clone()).unwrap_or_default();
     let mut ended = BTreeSet::from_iter(instances.keys().cloned());
     service.digest = xxh3_64(&service.encode_to_vec());
+    let ready = record.instances.values().filter(|instance| instance.is_reachable && instance.is_ready());
+    let ready_slots = BTreeSet::from_iter(ready.map(|instance| instance.slot));
     for (id, record) in &record.instances {
         let Some((spec, has_own_network)) = specs.get(&record.revision) else { continue };
-        let Some(instance) = instance(state, stack, (id, record), [spec, current]) else { continue };
-        let instance = pb::Instance { has_own_network: *has_own_network, ..instance };
+        let Some(instance) = instance(state, record, [spec, current]) else { continue };
+        // An agent that has only lost the masters still runs its instances.
+        let may_run = state.task(&stack.framework, id).is_none_or(|task| task.state == TaskState::Running);
+        let may_serve = may_run && spec.job.is_none();
+        let instance = pb::Instance {
+            state: instance_state(record, may_serve, ready_slots.contains(&record.slot)).into(),
+            has_own_network: *has_own_network,
+            ..instance
+        };
         let hash = xxh3_64_with_seed(&instance.encode_to_vec(), xxh3_64(id.as_str().as_bytes()));
         service.digest = service.digest.wrapping_add(hash);
         ended.remove(id.as_str());
@@ -113,20 +122,23 @@ fn route(state: &State, stack: &Stack, name: &str, old: Option<&Arc<Route>>) -> 
     Some(old.filter(|old| ***old == route).cloned().unwrap_or_else(|| Arc::new(route)))
 }
 
-fn instance(
-    state: &State,
-    stack: &Stack,
-    (id, record): (&TaskId, &Instance),
-    [own, current]: [&ServiceSpec; 2],
-) -> Option<pb::Instance> {
+fn instance_state(record: &Instance, may_serve: bool, is_slot_ready: bool) -> InstanceState {
+    if !record.is_reachable && is_slot_ready {
+        InstanceState::Replaced
+    } else if !may_serve {
+        InstanceState::Caller
+    } else if !record.is_reachable {
+        InstanceState::Silent
+    } else if record.is_ready() {
+        InstanceState::Ready
+    } else {
+        InstanceState::Running
+    }
+}
+
+/// Returns the agent and the ports of an instance.
+fn instance(state: &State, record: &Instance, [own, current]: [&ServiceSpec; 2]) -> Option<pb::Instance> {
     let agent = state.remembered_agent(&record.agent)?;
-    // An agent that has only lost the masters still runs its instances.
-    let may_run = state.task(&stack.framework, id).is_none_or(|task| task.state == TaskState::Running);
-    let instance_state = match record.is_ready() {
-        _ if own.job.is_some() || !may_run => InstanceState::Caller,
-        true => InstanceState::Ready,
-        false => InstanceState::Running,
-    };
     // Of two ports with one target, the first one counts.
     let tcp = own.template.ports.iter().zip(&record.ports).filter(|(port, _)| !port.is_udp).rev();
     let host_ports: BTreeMap<u32, u32> =
@@ -136,13 +148,12 @@ fn instance(
     let published =
         still_possible.chain(&own.published).map(|(port, target)| ((*port).into(), (*target).into()));
     Some(pb::Instance {
-        state: instance_state.into(),
         agent: agent.id.to_string(),
         address: authority(agent.spec.host(), agent.spec.forwarder_port),
         key: state.security().key_of(agent).map(|key| key.to_vec()).unwrap_or_default().into(),
-        has_own_network: false,
         published: published.collect(),
         host_ports,
+        ..pb::Instance::default()
     })
 }
 

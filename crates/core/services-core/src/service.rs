@@ -15,7 +15,7 @@ use crate::{
     data::{self, Binding},
     decision::ACTIONS_MAX,
     job,
-    placement::filter,
+    placement::{conditions, filter},
     rollout,
 };
 
@@ -26,14 +26,21 @@ const ALWAYS: &[Transition] = &[retire_overdue, retire_without_slot];
 const REMOVAL: &[Transition] = &[retire_all, remove];
 const OF_SERVICE: &[Transition] = &[
     rollout::begin,
+    retire_stranded,
     retire_hanging,
     follow_agents,
     retire_without_successor,
     retire_unhealthy,
     rollout::end,
 ];
-const OF_JOB: &[Transition] =
-    &[rollout::begin, retire_hanging, job::end_runs, job::follow_rollout, job::follow_schedule];
+const OF_JOB: &[Transition] = &[
+    rollout::begin,
+    retire_stranded,
+    retire_hanging,
+    job::end_runs,
+    job::follow_rollout,
+    job::follow_schedule,
+];
 
 /// Returns the actions of the first transition that has any.
 pub(crate) fn transition(view: &ServiceView<'_>) -> Vec<ServiceAction> {
@@ -133,6 +140,14 @@ fn remove(view: &ServiceView<'_>) -> Vec<ServiceAction> {
     Vec::from_iter((!has_tasks && awaited(view).next().is_none()).then_some(ServiceAction::Remove))
 }
 
+/// Retires the instances that cannot start because of a condition of their agent, if another agent may take them.
+fn retire_stranded(view: &ServiceView<'_>) -> Vec<ServiceAction> {
+    retire_where(view, |Member { instance, .. }| {
+        let moves = conditions::is_stranded(view, instance) && data::may_start_elsewhere(view, instance);
+        moves.then_some(StopReason::Stranded)
+    })
+}
+
 /// Retires the instances whose program has not started within the deadline.
 fn retire_hanging(view: &ServiceView<'_>) -> Vec<ServiceAction> {
     let state = view.context.state;
@@ -157,8 +172,11 @@ fn follow_agents(view: &ServiceView<'_>) -> Vec<ServiceAction> {
         return Vec::new();
     }
     view.context.poll_agents();
-    let occupied: BTreeMap<_, _> =
-        view.in_service().map(|Member { instance, .. }| (&instance.agent, instance.slot)).collect();
+    let occupied: BTreeMap<_, _> = view
+        .with_task()
+        .filter(|member| member.instance.retirement.is_none())
+        .map(|Member { instance, .. }| (&instance.agent, instance.slot))
+        .collect();
     let agents = view.context.state.agents();
     let present = agents.filter(|agent| filter::is_usable(view, agent) || occupied.contains_key(&agent.id));
     let mut wanted: BTreeSet<&AgentId> =
@@ -213,11 +231,20 @@ fn is_next_in_drain(view: &ServiceView<'_>, instance: &Instance) -> bool {
         })
 }
 
-/// Retires one unhealthy instance, unless the last one still lacks a successor with a result. If all checks fail because a
-/// database is down, the service is thus not restarted as a whole.
+/// Returns true if an instance has been unhealthy for `replace_unhealthy_after`. The time begins again with each leader, because the
+/// report of a recovery may still wait at the agent.
+fn stays_unhealthy(view: &ServiceView<'_>, instance: &Instance) -> bool {
+    let since = instance.unhealthy_since.map(|since| since.max(view.context.state.term_began()));
+    since.is_some_and(|since| {
+        view.context.is_due(since.saturating_add(view.spec.restart.replace_unhealthy_after))
+    })
+}
+
+/// Retires one instance that stays unhealthy, unless the last one still lacks a successor with a result. If all checks fail because
+/// a database is down, the service is thus not restarted as a whole.
 fn retire_unhealthy(view: &ServiceView<'_>) -> Vec<ServiceAction> {
     let slots = &view.service.slots;
-    let unhealthy = view.in_service().filter(|member| member.instance.is_healthy == Some(false));
+    let unhealthy = view.in_service().filter(|member| stays_unhealthy(view, member.instance));
     let next = unhealthy
         .min_by_key(|member| slots.get(&member.instance.slot).map(|slot| (!slot.is_updating, slot.failures)));
     let Some(next) = next else { return Vec::new() };

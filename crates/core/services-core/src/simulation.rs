@@ -9,7 +9,8 @@ use mesarch_state::{
     model::{Task, stack::Stack},
 };
 use mesarch_types::{
-    AgentId, CommandStamp, Millis, Resources, Source, TaskState, UpdateUuid, WallMillis, data::VolumeId,
+    AgentId, CommandStamp, ConditionsByAgent, Millis, Resources, Source, TaskState, UpdateUuid, WallMillis,
+    data::VolumeId,
 };
 use prost::Message;
 
@@ -22,8 +23,8 @@ pub struct Simulation {
     pub state: State,
     /// Log index of the last command.
     pub index: u64,
-    /// The ids of the agents that refuse launches.
-    pub full: BTreeSet<String>,
+    /// The agents that have conditions.
+    pub conditions: ConditionsByAgent,
     /// Cluster time.
     pub now: Millis,
     /// Time of day.
@@ -63,7 +64,7 @@ impl Simulation {
         decide(
             &self.state,
             stack,
-            Inputs { now: self.now, wall: self.wall, full: &self.full, last_shortage: None },
+            Inputs { now: self.now, wall: self.wall, conditions: &self.conditions, last_shortage: None },
         )
     }
 

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesarch_state::{
     State,
     command::{StepStack, SurveyResult},
-    model::stack::{Location, Stack, VolumeUse, WaitReason},
+    model::stack::{Location, Pause, Stack, VolumeUse, WaitReason},
 };
 use mesarch_types::{AgentId, data::VolumeId};
 
@@ -92,7 +92,12 @@ pub(crate) fn questions(context: &Context<'_>) -> BTreeSet<VolumeId> {
 pub fn locate(state: &State, stack: &Stack, survey: &Survey) -> Option<StepStack> {
     let results = unlocated(state, stack).into_iter().filter_map(|(id, usage)| {
         let known = location(state, &id);
-        let result = judge(state, known, usage, survey.findings.get(&id)?, &survey.silent)?;
+        let findings = survey.findings.get(&id)?;
+        // Nothing starts in this pause, so agents that are away have time to return with a newer copy.
+        if stack.pause == Some(Pause::Restore) && !findings.values().any(|finding| finding.is_in_use) {
+            return None;
+        }
+        let result = judge(state, known, usage, findings, &survey.silent)?;
         let is_new = match &result {
             SurveyResult::Located(location) => known != Some(location),
             SurveyResult::Copies(agents) => stack.unlocated.get(&id) != Some(agents),
@@ -135,6 +140,7 @@ fn judge(
         ([], None) => {
             let empty = copies(|finding| finding.exists);
             let external = empty.first().filter(|_| usage == VolumeUse::External);
+            let earlier = earlier.filter(|agent| empty.contains(agent));
             earlier.or(external).map_or(Some(SurveyResult::Copies(Vec::new())), local)
         }
         (_, first_shared) => {
@@ -154,7 +160,7 @@ fn distinct_copies(
     let mut copies =
         Vec::from_iter(findings.iter().filter(|(_, finding)| !finding.is_shared && test(finding)));
     copies.sort_by_key(|(id, _)| {
-        (earlier != Some(*id), !state.agent(id).is_some_and(|agent| agent.is_active()))
+        (earlier != Some(*id), !state.agent(id).is_some_and(|agent| agent.accepts_tasks()))
     });
     let mut identities = BTreeSet::new();
     copies.retain(|(_, finding)| finding.identity.is_empty() || identities.insert(&finding.identity));

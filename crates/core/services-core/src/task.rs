@@ -16,7 +16,7 @@ use mesarch_state::{
     model::stack::{Port, ServiceSpec, Stack, Template, VolumeUse},
 };
 use mesarch_types::{
-    Role, SERVICE_LABEL,
+    CHECK_PORTS_LABEL, Role, SERVICE_LABEL, SLOT_VARIABLE, TASK_INDEX_VARIABLE,
     data::{EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, STACK_LABEL},
 };
 use prost::Message;
@@ -56,6 +56,9 @@ pub(crate) fn overlay(
     let digest = stack.digests.get(&template.image_key);
     let mut labels = data_labels(context, spec, launch);
     labels.extend(is_mapped.then(|| service_label(stack, &launch.service, spec)));
+    if base.health_check.as_ref().is_some_and(|check| check.r#type.is_none()) {
+        labels.push(check_ports_label(&ports, is_mapped));
+    }
     // The quota may be newer than the revision.
     let memory_limit =
         is_memory_limited(context.state, &stack.role).then(|| template.resources.get("mem").to_f64());
@@ -127,12 +130,12 @@ fn environment(context: &Context<'_>, spec: &ServiceSpec, launch: &InstanceLaunc
         ..Variable::default()
     };
     let mut variables = vec![
-        variable("MESARCH_SLOT", launch.slot.number.to_string()),
+        variable(SLOT_VARIABLE, launch.slot.number.to_string()),
         variable("MESARCH_REVISION", launch.revision.to_string()),
         variable("MESARCH_HOST", context.state.host_of(&launch.agent).to_owned()),
     ];
     variables.extend(
-        spec.job.as_ref().map(|_| variable("MESARCH_TASK_INDEX", (launch.slot.number - 1).to_string())),
+        spec.job.as_ref().map(|_| variable(TASK_INDEX_VARIABLE, (launch.slot.number - 1).to_string())),
     );
     variables.extend(
         launch
@@ -144,13 +147,24 @@ fn environment(context: &Context<'_>, spec: &ServiceSpec, launch: &InstanceLaunc
     Environment { variables }
 }
 
+/// The port on which the program listens.
+fn listening_port((port, host): &(Port, u16), is_mapped: bool) -> u16 {
+    port.target.filter(|_| is_mapped).unwrap_or(*host)
+}
+
+fn check_ports_label(ports: &[(Port, u16)], is_mapped: bool) -> v1::Label {
+    let tcp = ports.iter().filter(|(port, _)| !port.is_udp);
+    let numbers = Vec::from_iter(tcp.map(|port| listening_port(port, is_mapped).to_string()));
+    label(CHECK_PORTS_LABEL, numbers.join(" "))
+}
+
 /// Points the check to the port on which the program listens.
 fn health_check(base: &HealthCheck, ports: &[(Port, u16)], is_mapped: bool) -> HealthCheck {
     let actual = |target: u32| {
         let found = ports
             .iter()
             .find(|(port, _)| !port.is_udp && u32::from(port.target.unwrap_or_default()) == target);
-        found.map_or(target, |(port, host)| port.target.filter(|_| is_mapped).unwrap_or(*host).into())
+        found.map_or(target, |port| listening_port(port, is_mapped).into())
     };
     HealthCheck {
         http: base

@@ -33,7 +33,7 @@ pub use administration::{
 };
 pub use agent::{
     AgentSpec, AttachAgent, DetachAgent, Inventory, InventoryExecutor, InventoryTask, Link, MarkUnreachable,
-    RegisterAgent,
+    RegisterAgent, SetSilence,
 };
 pub use allocation::{
     ConvertResources, OfferRules, SetPolicy, SetPriorities, SetQuota, SetWeights, SetWhitelist,
@@ -76,6 +76,9 @@ pub enum Command {
     /// Reports that the link of an agent has ended.
     #[n(5)]
     DetachAgent(#[n(0)] DetachAgent),
+    /// Records that an agent is silent, or that it answers again. An attachment also ends the silence.
+    #[n(49)]
+    SetSilence(#[n(0)] SetSilence),
     /// Marks agents unreachable that were away for too long.
     #[n(6)]
     MarkUnreachable(#[n(0)] MarkUnreachable),

@@ -102,7 +102,7 @@ fn check_agent(agent: &Agent) -> Result<(), Violation> {
     require(is_there, "a shared volume in use exists on the agent", &agent.id)?;
     let withdrawn = agent.offers.is_empty() || !ledger.is_overcommitted();
     require(withdrawn, "an overcommitted agent has no outstanding offers", &agent.id)?;
-    let idle = agent.offers.is_empty() || agent.is_active();
+    let idle = agent.offers.is_empty() || agent.accepts_tasks();
     require(idle, "a detached agent has no outstanding offers", &agent.id)
 }
 
@@ -241,12 +241,15 @@ fn check_stacks(state: &State) -> Result<(), Violation> {
             require(is_kept, "revisions in use are kept", name)?;
             for (id, instance) in &service.instances {
                 let key = (stack.framework.clone(), id.clone());
-                let task = if instance.is_reachable {
-                    state.task(&stack.framework, id)
-                } else {
-                    state.unreachable_task(&key)
-                };
+                let task = state.task(&stack.framework, id).or_else(|| state.unreachable_task(&key));
                 require(task.is_some_and(|task| task.agent == instance.agent), "an instance has a task", id)?;
+                let is_heard = state.agent(&instance.agent).is_some_and(|agent| agent.silence.is_none());
+                let is_reachable = is_heard && state.task(&stack.framework, id).is_some();
+                require(
+                    instance.is_reachable == is_reachable,
+                    "an instance is reachable with its agent",
+                    id,
+                )?;
             }
         }
     }

@@ -204,6 +204,7 @@ impl ApplyContext<'_> {
             Command::RegisterAgent(c) => Ok(self.register_agent(c)),
             Command::AttachAgent(c) => self.attach_agent(c),
             Command::DetachAgent(c) => self.detach_agent(&c),
+            Command::SetSilence(c) => self.set_silence(&c),
             Command::MarkUnreachable(c) => Ok(self.mark_unreachable(c)),
             Command::Subscribe(c) => self.subscribe(c),
             Command::UpdateFramework(c) => self.update_framework(c),

@@ -15,7 +15,7 @@ mod task;
 mod task_history;
 
 pub use agent::{
-    Administration, Agent, Attachment, Converted, Drain, DrainState, ForgettingKey, GoneAgent,
+    Administration, Agent, Attachment, Converted, Drain, DrainState, ForgettingKey, GoneAgent, Silence,
     UnreachableAgent,
 };
 pub use audit::{

@@ -198,6 +198,7 @@ fn kind(command: &Command) -> &'static str {
         Command::AttachAgent(c) if c.inventory.is_some() => "AttachAgent with an inventory",
         Command::AttachAgent(_) => "AttachAgent",
         Command::DetachAgent(_) => "DetachAgent",
+        Command::SetSilence(_) => "SetSilence",
         Command::MarkUnreachable(_) => "MarkUnreachable",
         Command::Subscribe(_) => "Subscribe",
         Command::Disconnect(_) => "Disconnect",
@@ -242,7 +243,7 @@ fn kind(command: &Command) -> &'static str {
     }
 }
 
-const KINDS: [&str; 47] = [
+const KINDS: [&str; 48] = [
     "AcceptOffers",
     "AcknowledgeOperation",
     "AcknowledgeUpdates",
@@ -281,6 +282,7 @@ const KINDS: [&str; 47] = [
     "SetPriorities",
     "SetQuota",
     "SetSchedule",
+    "SetSilence",
     "SetWeights",
     "SetWhitelist",
     "StartMaintenance",

@@ -16,6 +16,7 @@ pub mod attribute;
 pub mod backoff;
 pub mod capability;
 pub mod cbor;
+pub mod condition;
 pub mod constraint;
 pub mod data;
 pub mod digest;
@@ -41,6 +42,7 @@ pub mod view;
 
 pub use attribute::{Attribute, AttributeNumber, AttributeTextError, AttributeValue, parse_attributes};
 pub use capability::{AgentCapabilities, AgentCapability, FrameworkCapabilities, FrameworkCapability};
+pub use condition::{AgentCondition, AgentConditions, ConditionsByAgent};
 pub use constraint::{
     BoundedRegex, Constraint, Constraints, ConstraintsError, PatternCache, PatternError, Predicate, Selector,
 };
@@ -69,13 +71,26 @@ fn hex<S: serde::Serializer>(bytes: &bytes::Bytes, serializer: S) -> Result<S::O
 /// Key of the label with which `mesarch run` marks its frameworks.
 pub const RUN_LABEL: &str = "mesarch.run";
 /// Key of the task label that selects the health checks of stacks: they report only changes, and never kill the task. Its value
-/// is the interval until the check first passes, in milliseconds.
+/// is the interval until the check first passes, in milliseconds. Without a value, the default applies.
 pub const START_INTERVAL_LABEL: &str = "mesarch.start_interval_ms";
+/// Key of the task label with the TCP ports on which the program of an instance may listen, separated by spaces. An instance has it
+/// if its health check has no type. The executor then uses the HEALTHCHECK of the image, or else these ports.
+pub const CHECK_PORTS_LABEL: &str = "mesarch.check_ports";
+/// Key of the status label with the check that the executor has chosen: [`CHECK_OF_IMAGE`] or [`CHECK_OF_PORTS`].
+pub const CHOSEN_CHECK_LABEL: &str = "mesarch.check";
+/// Value of [`CHOSEN_CHECK_LABEL`] for the HEALTHCHECK of the image.
+pub const CHECK_OF_IMAGE: &str = "image";
+/// Value of [`CHOSEN_CHECK_LABEL`] for connections to the ports. Nobody wrote this check, so it never stops an instance.
+pub const CHECK_OF_PORTS: &str = "ports";
 /// Beginning of the key of a task label with the owner and mode of a file, which is a volume with the source SECRET. The
 /// `container_path` follows. The value is `UID:GID:MODE` with an octal mode; each part may be empty.
 pub const FILE_LABEL_PREFIX: &str = "mesarch.file:";
 /// Key of the task label with which the container of an instance is registered at the forwarder. Its value is `STACK/SERVICE`, and
 /// then the host names that the container gets, all separated by spaces.
 pub const SERVICE_LABEL: &str = "mesarch.service";
+/// Environment variable of each instance of a stack, with the number of its slot.
+pub const SLOT_VARIABLE: &str = "MESARCH_SLOT";
+/// Environment variable that only the instances of jobs have, with their index in the run.
+pub const TASK_INDEX_VARIABLE: &str = "MESARCH_TASK_INDEX";
 /// Key of the status label with the digest under which a registry has the task's image, such as `sha256:…`.
 pub const IMAGE_DIGEST_LABEL: &str = "mesarch.image_digest";

@@ -1,4 +1,4 @@
-//! Lists as text for people.
+//! Text for people.
 
 /// Joins the first few items, and says how many more there are.
 pub fn first_few(items: impl IntoIterator<Item = impl ToString>) -> String {
@@ -9,6 +9,14 @@ pub fn first_few(items: impl IntoIterator<Item = impl ToString>) -> String {
         0 => first.join(", "),
         more => format!("{} and {more} more", first.join(", ")),
     }
+}
+
+/// Returns true if a message reports a lack of disk space, in the words of Linux or of an agent. Other programs, such as the
+/// Docker Engine, pass on only the text of such an error.
+pub fn reports_full_disk(message: &str) -> bool {
+    let message = message.to_lowercase();
+    let phrases = ["no space left on device", "disk quota exceeded", "the disk of the agent is full"];
+    phrases.iter().any(|phrase| message.contains(phrase))
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_proto::cluster::{Master, master::State};
+use mesarch_types::ConditionsByAgent;
 use serde::{Deserialize, Serialize};
 
 /// The health of the masters and of the allocation. Followers get it from the leader. Without an answer, they report what
@@ -54,10 +55,8 @@ pub struct AllocationHealth {
 /// The reasons why agents that have a link cannot start tasks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct AgentHealth {
-    /// The agents that refuse launches.
-    pub full: BTreeSet<String>,
-    /// The agents that do not answer pings.
-    pub unresponsive: BTreeSet<String>,
+    /// The agents that have conditions.
+    pub conditions: ConditionsByAgent,
     /// True while the leader lacks disk space or memory. It then offers no agent, and pauses all stacks.
     pub is_leader_full: bool,
 }

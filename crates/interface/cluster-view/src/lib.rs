@@ -14,6 +14,7 @@
 //! - No answer takes more than a few passes over the rows, and every answer has a size limit.
 
 pub mod amounts;
+mod conditions;
 mod events;
 pub mod explanation;
 pub mod format;

@@ -20,8 +20,8 @@ use mesarch_state::{
     },
 };
 use mesarch_types::{
-    AgentCapability, AgentId, FrameworkId, LaunchId, Millis, Quantities, Role, TASK_ID_BYTES, TaskState,
-    WallMillis, acl::Permissions, data::VolumeId,
+    AgentCapability, AgentCondition, AgentId, ConditionsByAgent, FrameworkId, LaunchId, Millis, Quantities,
+    Role, TASK_ID_BYTES, TaskState, WallMillis, acl::Permissions, data::VolumeId,
 };
 
 use crate::{
@@ -45,6 +45,7 @@ pub struct View {
     pub(crate) permissions: Arc<Permissions>,
     /// See [`AgentHealth::is_leader_full`].
     pub(crate) is_leader_full: bool,
+    pub(crate) conditions: ConditionsByAgent,
     prefix: String,
     /// Present agents, then unreachable ones.
     pub agents: Vec<AgentRow>,
@@ -309,6 +310,7 @@ impl View {
             is_restricted,
             permissions: permissions.clone(),
             is_leader_full: agent_health.is_leader_full,
+            conditions: agent_health.conditions.clone(),
             agents: Vec::new(),
             agent_positions: HashMap::default(),
             frameworks: Vec::new(),
@@ -400,9 +402,10 @@ impl View {
         }
         for (agent, absence) in agents {
             let administration = agent.administration;
+            let conditions = agent_health.conditions.get(agent.id.as_str()).copied().unwrap_or_default();
             let drain = agent.administration.drain;
             let has_successor = || newest_at[&(&agent.spec.hostname, agent.spec.port)] > agent.registered;
-            let is_unresponsive = agent_health.unresponsive.contains(agent.id.as_str());
+            let is_unresponsive = agent.silence.is_some();
             let (status, since) = match (absence, drain) {
                 (Some((_, at)), _) if state.is_down(&agent.spec.hostname) => (AgentState::Down, Some(at)),
                 (Some((_, at)), _) if has_successor() => (AgentState::Replaced, Some(at)),
@@ -414,7 +417,7 @@ impl View {
                 _ if is_unresponsive => (AgentState::Unresponsive, None),
                 (None, Some(drain)) => (AgentState::Draining, Some(drain.since)),
                 _ if administration.deactivated => (AgentState::Deactivated, None),
-                _ if agent_health.full.contains(agent.id.as_str()) => (AgentState::Full, None),
+                _ if conditions.contains(AgentCondition::WorkDiskFull) => (AgentState::Full, None),
                 _ => (AgentState::Active, None),
             };
             let whole = self.shows_hidden_load().then(|| unrestricted.agent(&agent.id)).flatten();

@@ -54,6 +54,7 @@ pub(crate) fn read<'a>(
         backoff_max_ms: extension.take("backoff_max").duration_ms(),
         shutdown_delay_ms: extension.take("shutdown_delay").duration_ms(),
         replace_after_ms: extension.take("replace_after").duration_or_never_ms(),
+        replace_unhealthy_after_ms: extension.take("replace_unhealthy_after").duration_or_never_ms(),
         is_ephemeral: extension.take("ephemeral").is_true(),
         labels: deploy.take("labels").labels(),
         ..restarts(fields.take("restart"), &deploy.take("restart_policy"), extension, is_job)

@@ -12,11 +12,32 @@ use crate::service::{program, shell_command};
 
 const PORTS_MAX: usize = 64;
 const PORT_MAX: u32 = 65_535;
-/// Compose's default for the interval and the timeout of a check.
-const CHECK_MS: u64 = 30_000;
-const RETRIES: u32 = 3;
 /// The masters' default for `x-mesarch.deadline`.
 const DEADLINE_MS: u64 = 600_000;
+
+/// Defaults for the timings of a check, in seconds.
+struct Timing {
+    interval: f64,
+    timeout: f64,
+    retries: u32,
+    start_period: f64,
+}
+
+const COMPOSE_TIMING: Timing = Timing { interval: 30.0, timeout: 30.0, retries: 3, start_period: 0.0 };
+/// For `x-mesarch.check` in a service. An instance that hangs is not ready after `retries * (interval + timeout)`, which is 12 s.
+const SERVICE_TIMING: Timing = Timing { interval: 2.0, timeout: 4.0, retries: 2, start_period: 60.0 };
+
+impl Timing {
+    fn fill(&self, given: HealthCheck) -> HealthCheck {
+        HealthCheck {
+            interval_seconds: given.interval_seconds.or(Some(self.interval)),
+            timeout_seconds: given.timeout_seconds.or(Some(self.timeout)),
+            consecutive_failures: given.consecutive_failures.or(Some(self.retries)),
+            grace_period_seconds: given.grace_period_seconds.or(Some(self.start_period)),
+            ..given
+        }
+    }
+}
 
 pub(crate) fn ports(fields: &mut Mapping) -> Vec<Port> {
     for key in ["networks", "expose", "links"] {
@@ -103,17 +124,19 @@ pub(crate) fn health_check(
     service: &mut Service,
 ) -> Option<HealthCheck> {
     let mut fields = healthcheck.mapping();
-    let seconds = |ms: u64| Some(ms as f64 / 1000.0);
-    let start_period_ms = fields.take("start_period").duration_ms().unwrap_or(0);
-    if start_period_ms > service.update.and_then(|update| update.deadline_ms).unwrap_or(DEADLINE_MS) {
+    let seconds = |ms: u64| ms as f64 / 1000.0;
+    let start_period_ms = fields.take("start_period").duration_ms();
+    if start_period_ms.unwrap_or(0)
+        > service.update.and_then(|update| update.deadline_ms).unwrap_or(DEADLINE_MS)
+    {
         healthcheck.warn("`start_period` is longer than `x-mesarch.deadline`, after which a rollout fails");
     }
     let timing = HealthCheck {
         delay_seconds: Some(0.0),
-        interval_seconds: seconds(fields.take("interval").positive_duration_ms().unwrap_or(CHECK_MS)),
-        timeout_seconds: seconds(fields.take("timeout").positive_duration_ms().unwrap_or(CHECK_MS)),
-        consecutive_failures: Some(fields.take("retries").number(1..=u32::MAX).unwrap_or(RETRIES)),
-        grace_period_seconds: seconds(start_period_ms),
+        interval_seconds: fields.take("interval").positive_duration_ms().map(seconds),
+        timeout_seconds: fields.take("timeout").positive_duration_ms().map(seconds),
+        consecutive_failures: fields.take("retries").number(1..=u32::MAX),
+        grace_period_seconds: start_period_ms.map(seconds),
         ..HealthCheck::default()
     };
     service.start_interval_ms = fields.take("start_interval").positive_duration_ms();
@@ -134,14 +157,27 @@ pub(crate) fn health_check(
             }
             _ => return test.fail("expected a text, [CMD, program, …], [CMD-SHELL, text] or [NONE]"),
         };
-        return Some(HealthCheck { r#type: Some(Type::Command.into()), command: Some(command), ..timing });
+        return Some(HealthCheck {
+            r#type: Some(Type::Command.into()),
+            command: Some(command),
+            ..COMPOSE_TIMING.fill(timing)
+        });
     }
     let first_port = service.ports.iter().find(|port| !port.is_udp).map(|port| port.target);
+    let is_job = service.job.is_some();
+    if check.is_set() {
+        let defaults = if is_job { COMPOSE_TIMING } else { SERVICE_TIMING };
+        return port_check(check, first_port, defaults.fill(timing));
+    }
     match first_port {
-        _ if check.is_set() => port_check(check, first_port, timing),
         _ if !healthcheck.is_set() => None,
-        Some(port) => Some(tcp_check(port, timing)),
-        None => healthcheck.fail("needs `test` or a TCP port; the HEALTHCHECK of an image is not used"),
+        Some(port) if is_job => Some(tcp_check(port, COMPOSE_TIMING.fill(timing))),
+        None if is_job => {
+            healthcheck.fail("needs `test` or a TCP port; a job does not use the HEALTHCHECK of its image")
+        }
+        None if runtime == Runtime::Command => healthcheck.fail("needs `test`, an image or a TCP port"),
+        // The executor applies the timings to the HEALTHCHECK of the image, or else to the check of the ports.
+        _ => Some(timing),
     }
 }
 

@@ -183,7 +183,7 @@ fn invalid_fields_of_containers_are_refused() {
         healthcheck: { test: [curl] } => [CMD, program
         healthcheck: { test: x, interval: 0s } => at least 1ms
         healthcheck: { test: x, retries: 0 } => from 1
-        healthcheck: { interval: 1s } => HEALTHCHECK
+        healthcheck: { interval: 1s }, x-mesarch: { schedule: x } => a job does not use
         healthcheck: { test: x }, x-mesarch: { check: { tcp: true } } => conflicts
         healthcheck: { test: [NONE] }, x-mesarch: { check: { tcp: true } } => disabled
         x-mesarch: { check: { tcp: true } } => needs `port`
@@ -348,6 +348,30 @@ fn a_start_period_beyond_the_deadline_causes_a_warning() {
             format!("image: i, healthcheck: {{ test: x, start_period: 11m }}, x-mesarch: {{ {deadline} }}");
         assert_eq!(read_with(&service(&fields), &[]).unwrap().warnings.len(), warnings);
     }
+}
+
+#[test]
+fn the_default_timings_depend_on_the_kind_of_check() {
+    let timing = |fields: &str| {
+        let check = task(&format!("image: i, ports: [80], {fields}"), &[]).health_check.unwrap();
+        let retries = check.consecutive_failures.map(f64::from);
+        [check.interval_seconds, check.timeout_seconds, retries, check.grace_period_seconds]
+    };
+    let of_compose = [30.0, 30.0, 3.0, 0.0].map(Some);
+    assert_eq!(timing("healthcheck: { test: x }"), of_compose);
+    assert_eq!(timing("x-mesarch: { check: { http: / }, schedule: x }"), of_compose);
+    assert_eq!(timing("x-mesarch: { check: { http: / } }"), [2.0, 4.0, 2.0, 60.0].map(Some));
+    assert_eq!(
+        timing("x-mesarch: { check: { http: / } }, healthcheck: { timeout: 9s }"),
+        [2.0, 9.0, 2.0, 60.0].map(Some)
+    );
+    assert_eq!(timing("healthcheck: { timeout: 9s }"), [None, Some(9.0), None, None]);
+}
+
+#[test]
+fn timings_alone_need_an_image_or_a_port() {
+    assert_eq!(task("image: i, healthcheck: { retries: 1 }", &[]).health_check.unwrap().r#type, None);
+    assert_refused(&service("command: x, healthcheck: { retries: 1 }"), &[], "an image or a TCP port");
 }
 
 #[test]

@@ -77,6 +77,7 @@ services:
     healthcheck:
       interval: 5s
       timeout: 20s
+      retries: 3
       start_period: 300s
     deploy:
       replicas: 4
@@ -138,6 +139,7 @@ fn fields_are_converted() {
         ON_BRIDGE, "container": {IMAGE, "portMappings": [{"containerPort": 53, "protocol": "udp,tcp"}, {}]} => - 53 - 0 - "53/udp"
         ON_BRIDGE, "container": {IMAGE}, "healthChecks": [{"port": 81}] => check: http: / port: 81
         "healthChecks": [{"protocol": "COMMAND", "command": {"value": "ping $HOST"}}] => test: export HOST=$$MESARCH_HOST; ping $$HOST
+        "healthChecks": [{"maxConsecutiveFailures": 0}] => replace_unhealthy_after: never
         "healthChecks": [{"gracePeriodSeconds": 900}] => deadline: 1500s
         "portDefinitions": [{"name": "p"}], "readinessChecks": [{"portName": "p", "path": "/r"}] => http: /r
         "constraints": [["rack", "UNLIKE", "(a|b\\.c)"], ["hostname", "LIKE", "n1"]] => - node.labels.rack != a - node.labels.rack != b.c - node.hostname == n1

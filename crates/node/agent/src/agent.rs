@@ -36,6 +36,7 @@ use crate::{
     clock::Clock,
     executors::{
         containerizer::{Containerizer, TaskSettings, socket},
+        engine_probes::EngineProbes,
         environment::ExecutorEnvDefaults,
         executor_address,
         executor_tokens::ExecutorTokens,
@@ -43,7 +44,7 @@ use crate::{
         gpus::Gpus,
         program::ExecutorProgram,
         resource_use::DiskUse,
-        sandbox_cleanup::{CleanupSettings, clean_up},
+        sandbox_cleanup::{CleanupSettings, clean_up, clean_up_images},
         sessions::Sessions,
         streams::Streams,
     },
@@ -64,9 +65,12 @@ use crate::{
         checkpoint::{Checkpoint, CheckpointError},
         disk_thread::without_files,
         origin::{self, WorkDirOrigin},
-        volumes,
+        stored_routes, volumes,
     },
 };
+
+/// Maximum time for which an agent that stops tries to announce its restart.
+const ANNOUNCE_WITHIN: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// An agent that has locked its work directory and bound its address, but does not run yet.
 pub struct Agent {
@@ -300,6 +304,12 @@ impl Agent {
         let secrets = TaskSecrets::new(self.checkpoint.nonce());
         let facts = Arc::new(StartupInfo::new(work_dir.clone(), flags, secrets.clone(), clock.now().wall));
         let rules = rules(&self.options, &self.program.shown, secrets);
+        let probes = EngineProbes::new(
+            self.settings.docker_socket.clone(),
+            work_dir.clone(),
+            rules.conditions.clone(),
+        );
+        tasks.spawn("probes of the Docker Engine", probes.run());
         let progress = LoopProgress::default();
         let own_keys = self.enrollment.as_ref().map(|enrollment| enrollment.identity.clone());
         let connector = LeaderConnector::new(
@@ -311,7 +321,9 @@ impl Agent {
             progress.clone(),
         );
         let forwarder_settings = forwarder_settings(&self.options, &self.identity, self.checkpoint.nonce());
-        let table = watch::Sender::default();
+        let table = watch::Sender::new(stored_routes::load(&work_dir));
+        tasks.spawn("storing the routes", stored_routes::keep(work_dir.clone(), table.subscribe()));
+        let has_leader = watch::Sender::default();
         let faults = watch::Sender::default();
         let live_tasks = watch::Sender::default();
         let supervisor = Supervisor {
@@ -320,11 +332,16 @@ impl Agent {
             settings: forwarder_settings.clone(),
             identity: own_keys.clone(),
             table: table.subscribe(),
+            has_leader: has_leader.subscribe(),
             live_tasks: live_tasks.subscribe(),
             faults,
         };
-        let routes =
-            RouteWatch { table, faults: supervisor.faults.subscribe(), nonce: self.checkpoint.nonce() };
+        let routes = RouteWatch {
+            table,
+            has_leader,
+            faults: supervisor.faults.subscribe(),
+            nonce: self.checkpoint.nonce(),
+        };
         tasks.spawn("forwarder", supervisor.run());
         let tokens = self.tokens;
         if let Some(listener) = self.executor_socket {
@@ -434,6 +451,10 @@ impl Agent {
             self.options.native_executors,
         );
         tasks.spawn(
+            "deletion of images",
+            clean_up_images(cleanup(&self.options), runner.containerizer.clone()),
+        );
+        tasks.spawn(
             "deletion of sandboxes",
             clean_up(
                 self.options.work_dir.clone(),
@@ -453,6 +474,14 @@ impl Agent {
             stop.clone(),
         );
         tokio::pin!(serving);
+        let requests_of_shutdown = runner.request_sender.clone();
+        // The runner ends by itself after this request, unless the leader or the disk does not answer.
+        let shutdown = async {
+            shutdown.await;
+            let request = requests_of_shutdown.send(crate::model::requests::Request::Stop);
+            let _ =
+                tokio::time::timeout(ANNOUNCE_WITHIN, request.then(|_| std::future::pending::<()>())).await;
+        };
         let ended = tokio::select! {
             ended = runner.run() => match ended {
                 Ok(never) => match never {},
@@ -470,6 +499,7 @@ impl Agent {
         }
         tasks.end().await;
         if self.retire.is_cancelled() || matches!(ended, Err(RunError::Gone(_) | RunError::ShutDown(_))) {
+            stored_routes::delete(&work_dir);
             forwarder::stop(&work_dir, forwarder_settings).await;
         }
         ended
@@ -479,7 +509,7 @@ impl Agent {
 impl LoopEnd {
     fn into_result(self) -> Result<(), RunError> {
         Err(match self {
-            Self::Retired => return Ok(()),
+            Self::Retired | Self::Stopped => return Ok(()),
             Self::Checkpoint(error) => RunError::Checkpoint(error),
             Self::ShutDown(shutdown) if shutdown.is_gone => RunError::Gone(shutdown.reason),
             Self::ShutDown(shutdown) => RunError::ShutDown(shutdown.reason),
@@ -566,7 +596,7 @@ fn rules(options: &Options, program: &Path, secrets: TaskSecrets) -> LaunchValid
     let shutdown_grace = Millis(options.executor_shutdown_grace_ms);
     let program = program.display().to_string();
     let work_dir = options.work_dir.clone();
-    LaunchValidator { shutdown_grace, program, work_dir, secrets }
+    LaunchValidator { shutdown_grace, program, work_dir, secrets, conditions: Default::default() }
 }
 
 /// Reads or creates the agent's key. Returns `None` if security is off.

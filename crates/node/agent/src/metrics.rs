@@ -18,8 +18,8 @@ pub const TASKS: &str = "mesarch_agent_tasks";
 pub const ATTACHED: &str = "mesarch_agent_attached";
 /// Gauge: 1 while the main loop waits for the disk of the work directory, so that the agent answers no pings.
 pub const STUCK: &str = "mesarch_agent_stuck";
-/// Gauge: 1 while the agent tells the leader that it lacks the files or descriptors to start tasks.
-pub const REFUSES_LAUNCHES: &str = "mesarch_agent_refuses_launches";
+/// Gauge by `condition`: 1 while the agent has this condition.
+pub const CONDITION: &str = "mesarch_agent_condition";
 /// Counter: links opened to a leader.
 pub const LINKS: &str = "mesarch_agent_links_total";
 /// Histogram: seconds until a master answers a check-in.

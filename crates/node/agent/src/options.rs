@@ -152,7 +152,7 @@ pub struct Options {
     /// Time to keep the sandbox of an ended executor; shorter if the disk fills up
     #[arg(long = "gc-delay", default_value = "7days", value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
     pub gc_delay_ms: u64,
-    /// Time between two searches for sandboxes to delete
+    /// Time between two searches for sandboxes and images to delete
     #[arg(long = "disk-watch-interval", default_value = "1mins", value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
     pub disk_watch_interval_ms: u64,
     /// Time between two measurements of the disk space that sandboxes use

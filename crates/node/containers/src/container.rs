@@ -17,7 +17,7 @@ use rustix::process::Signal;
 use tokio::{sync::mpsc, task::spawn_blocking};
 
 use crate::{
-    Exec, ExecError, ExecMode, RunContainers,
+    Exec, ExecError, ExecMode, ImageCheck, RunContainers,
     cgroup::{Cgroup, TASKS},
     environment::{EXECUTOR_TOKEN, PATH, PRIVATE, Variables, add_variables},
     exec::run_to_end,
@@ -89,6 +89,8 @@ pub struct Running {
     pub image_digest: Option<String>,
     /// The container paths of the anonymous volumes.
     pub anonymous_volumes: Vec<String>,
+    /// The HEALTHCHECK of the image.
+    pub image_check: Option<Box<ImageCheck>>,
 }
 
 /// Exit status of a task's program, and its memory use if that exceeded the limit.
@@ -98,6 +100,8 @@ pub struct Ending {
     pub exit: Option<CommandExit>,
     /// The memory limit and the highest memory use, in megabytes, if the task has exceeded the limit.
     pub exceeded_memory_mb: Option<(u64, u64)>,
+    /// A fault of the runtime that explains the end, as a clause that starts with "because" or "while".
+    pub circumstances: Option<&'static str>,
 }
 
 /// Path of a task's directory in the sandbox of its default executor. Tools rely on it.

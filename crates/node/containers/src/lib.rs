@@ -20,6 +20,7 @@ mod docker;
 mod exec;
 mod fetch_cache;
 mod fetcher;
+mod image_check;
 mod images;
 mod init_shell;
 mod output;
@@ -44,9 +45,13 @@ pub mod users;
 pub mod volume_paths;
 
 pub use container::{Container, ContainerKind, Ending, Running, Signals, Started, task_directory};
+pub use docker::probe;
 pub use exec::{Chunk, Exec, ExecError, ExecMode, ExecStreams, KILLED, OutputStream, Resize};
 pub use fetch_cache::clear_fetch_caches;
 pub use fetcher::refusal as refusal_of_uris;
-pub use runtime::{Properties, Removal, RunContainers, RunEnd, properties, prune_images, resume_removals};
+pub use image_check::ImageCheck;
+pub use runtime::{
+    Properties, Removal, RunContainers, RunEnd, collect_images, properties, prune_images, resume_removals,
+};
 pub use settings::Settings;
 pub use validation::{GPUS, gpu_count, refusal};

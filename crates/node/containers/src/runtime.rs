@@ -71,6 +71,11 @@ pub(crate) trait Runtime: Sync {
     fn prune_images(&self, _settings: &Settings, _kept: &[Image]) -> io::Result<()> {
         Ok(())
     }
+
+    /// See [`collect_images`].
+    async fn collect_images(&self, _settings: &Settings, _headroom: f64) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// The runtime of a container. A task without a container is a plain command.
@@ -112,6 +117,18 @@ pub fn resume_removals(settings: &Settings) -> Vec<Removal> {
 /// Returns [`io::ErrorKind::ResourceBusy`] while a container is being started.
 pub fn prune_images(settings: &Settings, kept: &[Image]) -> io::Result<()> {
     RUNTIMES.iter().try_for_each(|runtime| runtime.prune_images(settings, kept))
+}
+
+/// Deletes pulled images outside the work directory, the least recently used first, before the free part of their disk falls
+/// to `headroom`. Each call also records which images are in use, so the agent calls this periodically.
+///
+/// # Errors
+/// Returns an error if a runtime that has such images does not answer.
+pub async fn collect_images(settings: &Settings, headroom: f64) -> io::Result<()> {
+    for runtime in RUNTIMES {
+        runtime.collect_images(settings, headroom).await?;
+    }
+    Ok(())
 }
 
 /// The containers of one executor run.

@@ -4,7 +4,7 @@
 //! reports its result. Both run inside the network and the container of the task. A check that cannot run, for example
 //! because the Docker Engine restarts, has no result: it says nothing about the task.
 //!
-//! The health checks of stacks have the rules of Compose instead, see [`StackHealth`].
+//! The health checks of stacks have the rules of Compose instead, see [`StackCheck`] and [`StackHealth`].
 
 use std::{
     fs::{File, metadata},
@@ -28,7 +28,10 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout},
 };
 
-use crate::stack_health::StackHealth;
+use crate::{
+    stack_check::{CheckSource, StackCheck},
+    stack_health::StackHealth,
+};
 
 /// Timeout of a check without a timeout.
 const UNLIMITED: Duration = Duration::from_secs(365 * 86_400);
@@ -81,18 +84,13 @@ pub(super) fn start(
     let held_until = (pid.is_some() && process.is_none()).then(|| Instant::now() + ENDS_WITHIN);
     let reports = Reports { task: task.task_id.value.clone(), process, held_until, sender: reports.clone() };
     let target = CheckTarget { pid, runner };
-    if let Some(check) = task.health_check.clone() {
-        let target = target.clone();
-        let reports = reports.clone();
-        match StackHealth::new(task, &check) {
-            None => checks.spawn(watch_health(check, target, reports)),
-            // Clients reach a container at its own address, not at loopback. Only root can enter its network.
-            Some(health) => {
-                let host = running.addresses.first().copied();
-                let target = CheckTarget { pid: pid.filter(|_| users::can_switch()), ..target };
-                checks.spawn(watch_stack_health(check, health, host, target, reports))
-            }
-        };
+    if let Some(chosen) = StackCheck::choose(task, running.image_check.as_deref()) {
+        // Clients reach a container at its own address, not at loopback. Only root can enter its network.
+        let host = running.addresses.first().copied();
+        let target = CheckTarget { pid: pid.filter(|_| users::can_switch()), ..target.clone() };
+        checks.spawn(watch_stack_health(chosen, host, target, reports.clone()));
+    } else if let Some(check) = task.health_check.clone() {
+        checks.spawn(watch_health(check, target.clone(), reports.clone()));
     }
     if let Some(check) = task.check.clone() {
         checks.spawn(watch(check, target, reports));
@@ -137,12 +135,12 @@ struct CheckTarget<R> {
     runner: R,
 }
 
-/// Action of a check: a command, an HTTP request or a TCP connection.
+/// Action of a check: a command, an HTTP request or a TCP connection to any of the addresses.
 #[derive(Clone, Debug)]
 enum Probe {
     Command(CommandInfo),
     Http(String),
-    Tcp(SocketAddr),
+    Tcp(Vec<SocketAddr>),
 }
 
 impl<R: CommandRunner> CheckTarget<R> {
@@ -152,8 +150,8 @@ impl<R: CommandRunner> CheckTarget<R> {
         match probe.clone() {
             Probe::Command(command) => self.runner.run(command, longest).await.map(i32::cast_unsigned),
             Probe::Http(url) => in_network(pid, longest, move || request(&url, longest)).await,
-            Probe::Tcp(address) => {
-                let connect = move || TcpStream::connect_timeout(&address, longest).map(|_| 0);
+            Probe::Tcp(addresses) => {
+                let connect = move || connect_to_any(&addresses, longest).map(|()| 0);
                 in_network(pid, longest, move || connect().map_err(ExecError::Failed)).await
             }
         }
@@ -173,13 +171,14 @@ impl<R: CommandRunner> CheckTarget<R> {
 }
 
 async fn watch_stack_health<R: CommandRunner>(
-    check: HealthCheck,
-    mut health: StackHealth,
+    chosen: StackCheck,
     host: Option<IpAddr>,
     target: CheckTarget<R>,
     reports: Reports,
 ) {
-    let Some(probe) = health_probe(&check, host) else { return };
+    let Some(probe) = stack_probe(&chosen, host) else { return };
+    let check = chosen.check;
+    let mut health = StackHealth::new(&check, chosen.start_interval);
     let began = Instant::now();
     loop {
         match target.failure(&probe, &check).await {
@@ -268,6 +267,17 @@ fn status(kind: check_info::Type, result: Option<Option<u32>>) -> CheckStatusInf
     status
 }
 
+fn stack_probe(chosen: &StackCheck, host: Option<IpAddr>) -> Option<Probe> {
+    match &chosen.source {
+        CheckSource::Task | CheckSource::Image => health_probe(&chosen.check, host),
+        CheckSource::Ports(ports) => {
+            let host = host.unwrap_or(Ipv4Addr::LOCALHOST.into());
+            Some(Probe::Tcp(ports.iter().map(|port| SocketAddr::new(host, *port)).collect()))
+        }
+        CheckSource::Nothing => None,
+    }
+}
+
 /// `host` replaces the loopback address.
 fn health_probe(check: &HealthCheck, host: Option<IpAddr>) -> Option<Probe> {
     let address = |protocol, port| {
@@ -283,7 +293,7 @@ fn health_probe(check: &HealthCheck, host: Option<IpAddr>) -> Option<Probe> {
             Some(Probe::Http(format!("{scheme}://{address}{}", http.path.as_deref().unwrap_or_default())))
         }
         health_check::Type::Tcp => {
-            check.tcp.as_ref().map(|tcp| Probe::Tcp(address(tcp.protocol(), tcp.port)))
+            check.tcp.as_ref().map(|tcp| Probe::Tcp(vec![address(tcp.protocol(), tcp.port)]))
         }
         health_check::Type::Unknown => None,
     }
@@ -298,7 +308,9 @@ fn probe(check: &CheckInfo) -> Option<Probe> {
             let address = address(Protocol::IPv4, http.port);
             Probe::Http(format!("http://{address}{}", http.path.as_deref().unwrap_or_default()))
         }),
-        check_info::Type::Tcp => check.tcp.as_ref().map(|tcp| Probe::Tcp(address(Protocol::IPv4, tcp.port))),
+        check_info::Type::Tcp => {
+            check.tcp.as_ref().map(|tcp| Probe::Tcp(vec![address(Protocol::IPv4, tcp.port)]))
+        }
         check_info::Type::Unknown => None,
     }
 }
@@ -310,6 +322,19 @@ fn address(protocol: Protocol, port: u32) -> SocketAddr {
     };
     // The masters reject larger ports. Nothing listens on port 0.
     SocketAddr::new(ip, u16::try_from(port).unwrap_or(0))
+}
+
+/// Tries the addresses in turn. Each gets an equal part of the time, so a port that drops packets cannot hide the others.
+fn connect_to_any(addresses: &[SocketAddr], longest: Duration) -> io::Result<()> {
+    let part = longest / u32::try_from(addresses.len()).unwrap_or(u32::MAX).max(1);
+    let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);
+    for address in addresses {
+        match TcpStream::connect_timeout(address, part) {
+            Ok(_) => return Ok(()),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
 }
 
 /// Runs a blocking job in the network of another process.
@@ -530,12 +555,22 @@ mod tests {
         let target =
             CheckTarget { pid: Some(std::process::id().cast_signed()), runner: Answers(Default::default()) };
         let within = Duration::from_secs(10);
-        let tcp = Probe::Tcp(address(Protocol::IPv4, port));
+        let tcp = Probe::Tcp(vec![address(Protocol::IPv4, port)]);
         assert_eq!(target.probe(&tcp, within).await.unwrap(), 0);
         let http = Probe::Http(format!("http://127.0.0.1:{port}/x"));
         assert_eq!(target.probe(&http, within).await.unwrap(), 404);
-        let closed = Probe::Tcp(address(Protocol::IPv4, 0));
+        let closed = Probe::Tcp(vec![address(Protocol::IPv4, 0)]);
         assert!(target.probe(&closed, within).await.is_err());
+    }
+
+    #[test]
+    fn one_open_port_is_enough() {
+        let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let open = server.local_addr().unwrap();
+        let closed = address(Protocol::IPv4, 0);
+        let within = Duration::from_secs(30);
+        assert!(connect_to_any(&[closed, open, closed], within).is_ok());
+        assert!(connect_to_any(&[closed, closed], within).is_err());
     }
 
     #[test]

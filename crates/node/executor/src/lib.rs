@@ -14,10 +14,12 @@
 //! | `executor.rs` | the events from the agent, and the rules of groups |
 //! | `task.rs` | one task: how it is killed, and what is reported about it |
 //! | `checks.rs` | health checks and checks |
+//! | `stack_check.rs` | the choice of the check for an instance of a stack |
 
 mod checks;
 mod executor;
 mod limitation;
+mod stack_check;
 mod stack_health;
 mod task;
 pub mod task_info;

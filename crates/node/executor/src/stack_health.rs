@@ -2,13 +2,11 @@
 
 use std::time::Duration;
 
-use mesarch_proto::mesos::v1::{HealthCheck, TaskInfo};
-use mesarch_types::{START_INTERVAL_LABEL, backoff::doubled};
+use mesarch_proto::mesos::v1::HealthCheck;
+use mesarch_types::backoff::doubled;
 
 use crate::checks::seconds;
 
-/// The start interval if the label is not a number, in milliseconds.
-const START_INTERVAL_DEFAULT_MS: u64 = 1_000;
 /// Shortest pause between two probes.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 /// Interval at which an unhealthy task repeats its report, because restored masters take every task for healthy.
@@ -19,7 +17,7 @@ const HOLD_MAX: Duration = Duration::from_secs(30);
 /// Time for which a task must have been healthy, so that a failure is no relapse.
 const HOLD_RESET: Duration = Duration::from_secs(60);
 
-/// Tracks whether a task with [`START_INTERVAL_LABEL`] is healthy.
+/// Tracks whether an instance of a stack is healthy.
 #[derive(Debug, Default)]
 pub(super) struct StackHealth {
     start_interval: Duration,
@@ -38,17 +36,15 @@ pub(super) struct StackHealth {
 }
 
 impl StackHealth {
-    /// Returns `None` for a task without the label.
-    pub(super) fn new(task: &TaskInfo, check: &HealthCheck) -> Option<Self> {
-        let label = task.labels.as_ref()?.labels.iter().find(|label| label.key == START_INTERVAL_LABEL)?;
-        Some(Self {
-            start_interval: Duration::from_millis(label.value().parse().unwrap_or(START_INTERVAL_DEFAULT_MS)),
+    pub(super) fn new(check: &HealthCheck, start_interval: Duration) -> Self {
+        Self {
+            start_interval,
             interval: seconds(check.interval_seconds()),
             retries: check.consecutive_failures(),
             // Docker's first probe comes after one interval.
             counts_from: seconds(check.grace_period_seconds().max(check.interval_seconds())),
             ..Self::default()
-        })
+        }
     }
 
     /// Records the result of a probe at this age of the task. Returns true if the result must be reported.
@@ -88,17 +84,13 @@ impl StackHealth {
 
 #[cfg(test)]
 mod tests {
-    use mesarch_proto::mesos::v1::{Label, Labels};
-
     use super::*;
 
     /// Returns the seconds at which the health is reported.
     fn changes(grace: f64, passes_at: fn(u64) -> bool) -> Vec<u64> {
-        let labels = vec![Label { key: START_INTERVAL_LABEL.into(), value: Some("2000".into()) }];
-        let task = TaskInfo { labels: Some(Labels { labels }), ..Default::default() };
         // The defaults are 3 failures and an interval of 10 s.
         let check = HealthCheck { grace_period_seconds: Some(grace), ..Default::default() };
-        let mut health = StackHealth::new(&task, &check).unwrap();
+        let mut health = StackHealth::new(&check, Duration::from_secs(2));
         let mut age = 0;
         let mut changes = Vec::new();
         while age < 200 {

@@ -11,13 +11,14 @@ use mesarch_proto::mesos::v1::{
     network_info::{IpAddress, Protocol},
     task_status::Reason,
 };
-use mesarch_types::{IMAGE_DIGEST_LABEL, data::ANONYMOUS_VOLUMES_LABEL};
+use mesarch_types::{CHOSEN_CHECK_LABEL, IMAGE_DIGEST_LABEL, data::ANONYMOUS_VOLUMES_LABEL};
 use rustix::process::Signal;
 use tokio::{sync::mpsc, task::JoinSet, time::Instant};
 
 use super::checks::{self, CheckReport};
 use crate::{
     limitation::Limitation,
+    stack_check::{CheckSource, StackCheck},
     task_info::{kill_grace, millis},
 };
 
@@ -39,6 +40,8 @@ pub(super) struct Task {
     /// Deadline from the task's `max_completion_time`.
     ends_at: Option<Instant>,
     healthy: Option<bool>,
+    /// `None` before the start, and unless the task has the health check of a stack.
+    check_source: Option<CheckSource>,
     /// Why the task is killed, if it has failed its health check too often.
     sickness: Option<String>,
     check_status: Option<CheckStatusInfo>,
@@ -71,6 +74,7 @@ impl Task {
             kill: None,
             ends_at: None,
             healthy: None,
+            check_source: None,
             sickness: None,
             check_status: None,
             checks: JoinSet::new(),
@@ -79,6 +83,9 @@ impl Task {
 
     /// Handles the start of the task's program.
     pub(super) fn started(&mut self, running: Running, checks: JoinSet<()>) {
+        let chosen = StackCheck::choose(&self.info, running.image_check.as_deref());
+        self.check_source = chosen.map(|chosen| chosen.source);
+        self.healthy = (self.check_source == Some(CheckSource::Nothing)).then_some(true);
         self.running = running;
         self.checks = checks;
         self.check_status = self.info.check.as_ref().map(checks::unknown);
@@ -165,9 +172,12 @@ impl Task {
         let exceeded = exceeded.map(|(limit, used)| Limitation::Memory { limit, used });
         let mut limitation = None;
         let mut message = match &ending {
-            Ok(_) => {
-                exit.map_or_else(|| "Command ended in an unknown way".to_owned(), |exit| exit.to_string())
-            }
+            Ok(ending) => match (exit, ending.circumstances) {
+                (Some(exit), None) => exit.to_string(),
+                (Some(exit), Some(circumstances)) => format!("{exit} {circumstances}"),
+                (None, Some(circumstances)) => format!("Command ended {circumstances}"),
+                (None, None) => "Command ended in an unknown way".to_owned(),
+            },
             Err(error) => format!("The command cannot be started: {error}"),
         };
         message = message.replacen("Command", properties(self.info.container.as_ref()).noun, 1);
@@ -200,8 +210,12 @@ impl Task {
         let mut paths = self.running.anonymous_volumes.join(", ");
         paths.truncate(paths.floor_char_boundary(ANONYMOUS_VOLUMES_BYTES_MAX));
         let paths = Some(paths).filter(|paths| !paths.is_empty());
-        let values =
-            [(IMAGE_DIGEST_LABEL, self.running.image_digest.clone()), (ANONYMOUS_VOLUMES_LABEL, paths)];
+        let check = self.check_source.as_ref().and_then(CheckSource::label_value).map(str::to_owned);
+        let values = [
+            (IMAGE_DIGEST_LABEL, self.running.image_digest.clone()),
+            (ANONYMOUS_VOLUMES_LABEL, paths),
+            (CHOSEN_CHECK_LABEL, check),
+        ];
         let present = values.into_iter().filter(|(_, value)| value.is_some());
         let labels: Vec<Label> = present.map(|(key, value)| Label { key: key.to_owned(), value }).collect();
         (!labels.is_empty()).then_some(Labels { labels })

@@ -10,7 +10,7 @@ use std::{
 };
 
 use mesarch_proto::forwarder::{ConnectReply, ConnectRequest, Instance, InstanceName, instance::State};
-use mesarch_routes::{Route, Table};
+use mesarch_routes::{Route, Table, gets_connections};
 use mesarch_security::{Fingerprint, MachineRole, Peer, Stream};
 use mesarch_types::backoff::ExponentialDelay;
 use nix::sys::socket::{setsockopt, sockopt::IpBindAddressNoPort};
@@ -27,7 +27,7 @@ use crate::{
     copy::{End, Socket, copy_both},
     peers::{self, PEER_FRAME_BYTES_MAX, PeerError},
     redirect,
-    revocation::revocation,
+    revocation::{peer_failure, replacement, revocation},
     shared::{Config, Shared},
 };
 
@@ -120,11 +120,14 @@ async fn forward(
     request: ConnectRequest,
     host: Option<&str>,
 ) -> Result<(), ForwardError> {
-    let Opened { server, target, agent } = open(shared, request, host).await?;
+    let Opened { server, target, instance } = open(shared, request, host).await?;
     let socket = server.socket.clone();
+    let agent = &instance.agent;
     tokio::select! {
         () = copy_both(client.clone().into(), server) => {}
-        () = revocation(shared, [&client, &socket], Some(&agent), |table| table.instance(&target).is_some()) => {}
+        () = revocation(shared, [&client, &socket], Some(agent), |table| table.instance(&target).is_some()) => {}
+        () = replacement(shared, &target, instance.state()) => {}
+        () = peer_failure(shared, &socket, agent) => {}
     }
     Ok(())
 }
@@ -186,12 +189,13 @@ async fn container_at(shared: &Shared, ip: IpAddr) -> Option<Arc<Registration>> 
 
 /// Serves the forwarder of another agent.
 pub(crate) async fn from_peer(shared: &Shared, stream: TcpStream, source: IpAddr) {
-    let (Some(config), Ok(socket)) = (shared.config(), Socket::new(stream)) else { return };
+    let (Some(config), Ok(socket)) = (shared.config(), Socket::to_peer(stream)) else { return };
     // Among strangers with many addresses, an agent with two handshakes at once would be the busiest source.
     let holder = if shared.peers.has_called_from(source) { "agents" } else { "strangers" };
     let identified = identify(shared, holder, source, read_request(&config, &socket)).await;
     let Some((mut stream, key, request)) = identified else { return };
     shared.peers.record_call(source);
+    shared.staleness.lock().record_report(request.published_digest, Instant::now());
     let key = key.as_ref().map(|key| &key.0[..]);
     let requires_key = config.settings.requires_tls;
     let opened = async {
@@ -205,8 +209,8 @@ pub(crate) async fn from_peer(shared: &Shared, stream: TcpStream, source: IpAddr
             None => table.instance(target).is_some(),
         })
     };
-    let reply =
-        ConnectReply { error: opened.as_ref().err().map(RequestError::to_string).unwrap_or_default() };
+    let error = opened.as_ref().err().map(RequestError::to_string).unwrap_or_default();
+    let reply = ConnectReply { error, published_digest: shared.current_digest() };
     match (write_frame(&mut stream, &reply).await, opened) {
         (Ok(()), Ok((permit, agent, server))) => tokio::select! {
             _ = permit.run(copy_both(End { stream, socket: socket.clone() }, server.clone().into())) => {}
@@ -261,7 +265,7 @@ fn admit<'a>(
 struct Opened {
     server: End,
     target: InstanceName,
-    agent: String,
+    instance: Arc<Instance>,
 }
 
 /// Connects to an instance of the service that the caller knows as `host`, or else to one with the published port.
@@ -289,7 +293,7 @@ async fn open(
             };
             shared.refusals.record(&request, opened.is_ok(), Instant::now());
             match opened {
-                Ok(server) => return Ok(Opened { server, target: name, agent: instance.agent.clone() }),
+                Ok(server) => return Ok(Opened { server, target: name, instance }),
                 Err(failure) if Instant::now() >= deadline => return Err(failure),
                 Err(failure) => error = failure,
             }
@@ -321,11 +325,17 @@ fn candidates(
         routes.into_iter().flat_map(|(service, route)| route.instances.iter().map(move |it| (service, it)));
     let mut usable = Vec::from_iter(all.filter(|(_, (_, instance))| {
         let serves_port = named.is_some() || instance.published.contains_key(&request.port);
-        instance.state() != State::Caller && !table.gone_agents.contains(&instance.agent) && serves_port
+        gets_connections(instance) && !table.gone_agents.contains(&instance.agent) && serves_port
     }));
     let random = RandomState::new();
     usable.sort_by_cached_key(|(_, (task, instance))| {
-        (instance.state() != State::Ready, shared.peers.is_down(&instance.agent), random.hash_one(task))
+        let state = instance.state();
+        (
+            state != State::Ready,
+            shared.peers.is_down(&instance.agent),
+            state == State::Silent,
+            random.hash_one(task),
+        )
     });
     let owned = |(service, (task, instance)): (&Arc<str>, (&Arc<str>, &Arc<Instance>))| {
         (InstanceName { service: service.to_string(), task: task.to_string() }, instance.clone())

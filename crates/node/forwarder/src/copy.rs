@@ -35,6 +35,9 @@ const CLOSED_POLL: Duration = Duration::from_secs(5);
 /// Idle time until the kernel tests a connection, and the interval of further tests. Only a side that has lost
 /// the connection fails them.
 const KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(15));
+/// The same times between forwarders, and the number of failed tests that end the connection: after 30 s in all.
+const PEER_KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(5));
+const PEER_TESTS_MAX: u32 = 4;
 
 /// A TCP connection that is reset unless it was shut down in order, also if this process is killed. The receiver would otherwise
 /// take a truncated stream for a complete one. Clones share the connection.
@@ -44,6 +47,7 @@ pub(crate) struct Socket {
     /// Linux reports a reset only once. If a write gets it, a later read sees an ordinary end of the stream.
     write_error: Arc<OnceLock<io::ErrorKind>>,
     received: Arc<AtomicU64>,
+    unanswered: Arc<AtomicU64>,
     /// See [`Socket::closing_last`].
     closes_last: bool,
 }
@@ -59,8 +63,18 @@ impl Socket {
             stream: Arc::new(stream),
             write_error: Arc::default(),
             received: Arc::default(),
+            unanswered: Arc::default(),
             closes_last: false,
         })
+    }
+
+    /// A connection between two forwarders. It soon fails if it is idle and the other machine is dead.
+    pub(crate) fn to_peer(stream: TcpStream) -> io::Result<Self> {
+        let socket = Self::new(stream)?;
+        sockopt::set_tcp_keepidle(&socket.stream, PEER_KEEP_ALIVE.0)?;
+        sockopt::set_tcp_keepintvl(&socket.stream, PEER_KEEP_ALIVE.1)?;
+        sockopt::set_tcp_keepcnt(&socket.stream, PEER_TESTS_MAX)?;
+        Ok(socket)
     }
 
     /// Sends no FIN before the other side has, because TLS marks the end of the stream. The side that closes first keeps its
@@ -72,6 +86,11 @@ impl Socket {
     /// The number of bytes that were read so far.
     pub(crate) fn received(&self) -> u64 {
         self.received.load(Relaxed)
+    }
+
+    /// The number of bytes that were written since the last read.
+    pub(crate) fn unanswered(&self) -> u64 {
+        self.unanswered.load(Relaxed)
     }
 
     /// Returns true if the other side reads more slowly than data arrives for it.
@@ -117,7 +136,11 @@ impl Socket {
         cx: &mut Context<'_>,
         write: impl FnMut(&TcpStream) -> io::Result<usize>,
     ) -> Poll<io::Result<usize>> {
-        self.poll_io(cx, TcpStream::poll_write_ready, write).map_err(|error| {
+        let count = |length: usize| {
+            self.unanswered.fetch_add(length as u64, Relaxed);
+            length
+        };
+        self.poll_io(cx, TcpStream::poll_write_ready, write).map_ok(count).map_err(|error| {
             // A broken pipe follows an orderly end of the other side's stream.
             if error.kind() != io::ErrorKind::BrokenPipe {
                 self.write_error.get_or_init(|| error.kind());
@@ -138,6 +161,7 @@ impl AsyncRead for Socket {
                 (0, Some(kind)) => Err((*kind).into()),
                 (length, _) => {
                     self.received.fetch_add(length as u64, Relaxed);
+                    self.unanswered.store(0, Relaxed);
                     Ok(())
                 }
             }

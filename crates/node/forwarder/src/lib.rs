@@ -16,6 +16,7 @@
 //! - A connection goes only to an instance in the table, and only if [`mesarch_routes`] allows it. Both forwarders check that.
 //! - Connections whose sender is still unknown have a budget of their own, and so have those to published ports.
 //! - A stream ends in order only if its sender has ended it. Every failure becomes a reset.
+//! - The published ports close for outdated routes only while the agent has no leader, and another agent has one.
 //! - Without routes, the process removes its rule and its socket, and exits.
 
 mod budget;
@@ -30,6 +31,7 @@ mod redirect;
 mod refusals;
 mod revocation;
 mod shared;
+mod staleness;
 
 use std::{
     io,

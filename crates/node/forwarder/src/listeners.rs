@@ -97,8 +97,9 @@ pub(crate) async fn keep_ports(shared: &Arc<Shared>) -> Infallible {
     let mut last_use = BTreeMap::new();
     loop {
         let table = tables.borrow_and_update().clone().unwrap_or_default();
+        let is_stale = shared.staleness.lock().is_stale(Instant::now());
         let (wanted, mut faults) =
-            shared.config().map(|config| wanted_ports(&config, &table)).unwrap_or_default();
+            shared.config().map(|config| wanted_ports(&config, &table, is_stale)).unwrap_or_default();
         for (_, task) in Vec::from_iter(open.extract_if(.., |key, _| !wanted.contains(key))) {
             // The port may be published again at once, and must not look like that of another program.
             AbortOnDropHandle::abort(&task);
@@ -128,11 +129,17 @@ pub(crate) async fn keep_ports(shared: &Arc<Shared>) -> Infallible {
     }
 }
 
-fn wanted_ports(config: &Config, table: &Table) -> (BTreeSet<(SocketAddr, Clients)>, Faults) {
+fn wanted_ports(config: &Config, table: &Table, is_stale: bool) -> (BTreeSet<(SocketAddr, Clients)>, Faults) {
     let mut wanted = BTreeSet::new();
     let mut faults = Faults::default();
     let address = |port: u32| SocketAddr::new(config.ip, port as u16);
     wanted.extend((!table.services.is_empty()).then(|| (address(config.settings.port), Clients::Peers)));
+    if is_stale {
+        let fault =
+            "has closed the published ports, because its agent has no leader and others have newer routes";
+        faults.general.push(fault.to_owned());
+        return (wanted, faults);
+    }
     for port in table.services.values().flat_map(|route| &route.service.published) {
         // The agent may have joined after the deploy.
         if config.settings.offered_ports.iter().any(|(first, last)| (first..=last).contains(&port)) {

@@ -1,6 +1,7 @@
 //! Connections to the forwarders of other agents, and the record of those that do not answer.
 //!
-//! Each peer is probed when it appears in the table, so that operators learn of a firewall before a client does.
+//! Each peer is probed when it appears in the table, so that operators learn of a firewall before a client does. Probes
+//! also show that a peer is dead, and carry the reports of [`crate::staleness`].
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -13,6 +14,7 @@ use std::{
 
 use futures::future::join_all;
 use mesarch_proto::forwarder::{ConnectReply, ConnectRequest, Instance, instance::State};
+use mesarch_routes::has_silent_agent;
 use mesarch_security::{Connector, Fingerprint, MachineRole, SecurityMode, Stream, is_untrusted, resolve};
 use parking_lot::Mutex;
 use tokio::{
@@ -40,6 +42,10 @@ const PROBES_MAX: usize = 16;
 const BACKOFF_MAX: Duration = Duration::from_secs(15);
 /// Time after which a peer that has answered is probed again.
 const ANSWER_LIFETIME: Duration = Duration::from_secs(600);
+/// The same time if either side may have lost the masters.
+const DOUBTFUL_ANSWER_LIFETIME: Duration = Duration::from_secs(8);
+/// Time for which a peer must fail until the connections that wait for it are reset.
+const DEAD_AFTER: Duration = Duration::from_secs(20);
 /// Time for which a peer must fail until it is reported. The leader notices a dead agent earlier.
 const REPORT_AFTER: Duration = Duration::from_secs(15);
 /// Maximum number of remembered addresses of calling agents. With more, all are forgotten.
@@ -67,19 +73,34 @@ struct Contact {
     at: Instant,
     /// The time of the first failure in a row, and the last error.
     failure: Option<(Instant, String)>,
+    /// True if a connection waits for the result of the next probe.
+    is_awaited: bool,
 }
 
 impl Contact {
     /// The time of the next probe. A failing peer gets a pause as long as it has failed so far.
-    fn next_probe(&self) -> Instant {
-        self.at
-            + self.failure.as_ref().map_or(ANSWER_LIFETIME, |(since, _)| (self.at - *since).min(BACKOFF_MAX))
+    fn next_probe(&self, is_doubtful: bool) -> Instant {
+        let pause = match &self.failure {
+            _ if self.is_awaited => Duration::ZERO,
+            Some((since, _)) => (self.at - *since).min(BACKOFF_MAX),
+            None if is_doubtful => DOUBTFUL_ANSWER_LIFETIME,
+            None => ANSWER_LIFETIME,
+        };
+        self.at + pause
     }
 }
 
 impl Peers {
     pub(crate) fn is_down(&self, agent: &str) -> bool {
         self.contacts.lock().get(agent).is_some_and(|contact| contact.failure.is_some())
+    }
+
+    /// Returns true if the peer has failed for [`DEAD_AFTER`]. Asks for a probe, unless the peer has answered since `sent_at`.
+    pub(crate) fn check_dead(&self, agent: &str, sent_at: Instant) -> bool {
+        let mut contacts = self.contacts.lock();
+        let Some(contact) = contacts.get_mut(agent) else { return false };
+        contact.is_awaited |= contact.failure.is_some() || contact.at < sent_at;
+        contact.failure.as_ref().is_some_and(|(since, _)| contact.at - *since >= DEAD_AFTER)
     }
 
     pub(crate) fn has_called_from(&self, address: IpAddr) -> bool {
@@ -108,7 +129,8 @@ impl Peers {
         let at = Instant::now();
         let since =
             contacts.get(agent).and_then(|contact| contact.failure.as_ref()).map_or(at, |(since, _)| *since);
-        contacts.insert(agent.to_owned(), Contact { at, failure: error.map(|error| (since, error)) });
+        let failure = error.map(|error| (since, error));
+        contacts.insert(agent.to_owned(), Contact { at, failure, is_awaited: false });
     }
 }
 
@@ -122,11 +144,13 @@ pub(crate) async fn connect(
     instance: &Instance,
     request: &ConnectRequest,
 ) -> Result<End, PeerError> {
-    let answer = timeout(ANSWER_WITHIN, exchange(shared, instance, request)).await;
+    let request = ConnectRequest { published_digest: shared.current_digest(), ..request.clone() };
+    let answer = timeout(ANSWER_WITHIN, exchange(shared, instance, &request)).await;
     let answer = answer.unwrap_or_else(|_| Err(io::Error::other("no answer")));
     let answer = answer.map_err(|error| PeerError::Unreachable { address: instance.address.clone(), error });
     shared.peers.record(&instance.agent, answer.as_ref().err().map(PeerError::to_string));
     let (stream, reply) = answer?;
+    shared.staleness.lock().record_report(reply.published_digest, Instant::now());
     if reply.error.is_empty() { Ok(stream) } else { Err(PeerError::Refused(reply.error)) }
 }
 
@@ -159,7 +183,7 @@ async fn exchange_with(
     instance: &Instance,
     request: &ConnectRequest,
 ) -> io::Result<(End, ConnectReply)> {
-    let socket = Socket::new(TcpStream::connect(&resolve(&instance.address).await?[..]).await?)?;
+    let socket = Socket::to_peer(TcpStream::connect(&resolve(&instance.address).await?[..]).await?)?;
     let socket = if connector.uses_tls() { socket.closing_last() } else { socket };
     let (mut stream, _) = connector.connect_over(buffered(&socket)).await?;
     write_frame(&mut stream, request).await?;
@@ -167,7 +191,7 @@ async fn exchange_with(
     Ok((End { stream, socket }, reply))
 }
 
-/// Probes the peers that are new or have failed, those with the oldest result first.
+/// Probes the peers that are due, those with the oldest result first.
 pub(crate) async fn probe(shared: &Shared) -> Infallible {
     let request = ConnectRequest::default();
     loop {
@@ -177,11 +201,14 @@ pub(crate) async fn probe(shared: &Shared) -> Infallible {
         let remote =
             instances.filter(|instance| instance.state() != State::Caller && !table.is_local(instance));
         let by_agent: BTreeMap<_, _> = remote.map(|instance| (instance.agent.as_str(), instance)).collect();
+        let has_leader = shared.current_digest().is_some();
         let mut due = {
             let mut contacts = shared.peers.contacts.lock();
             contacts.retain(|agent, _| by_agent.contains_key(agent.as_str()));
-            let is_fresh = |contact: &Contact| contact.next_probe() > Instant::now();
-            let due = by_agent.iter().filter(|(agent, _)| !contacts.get(**agent).is_some_and(is_fresh));
+            let due = by_agent.iter().filter(|(agent, instance)| {
+                let is_doubtful = !has_leader || has_silent_agent(instance);
+                contacts.get(**agent).is_none_or(|contact| contact.next_probe(is_doubtful) <= Instant::now())
+            });
             Vec::from_iter(
                 due.map(|(agent, instance)| (contacts.get(*agent).map(|contact| contact.at), *instance)),
             )
@@ -202,8 +229,33 @@ mod tests {
         let pause_after = |seconds: Option<u64>| {
             let since = Instant::now();
             let at = since + Duration::from_secs(seconds.unwrap_or_default());
-            (Contact { at, failure: seconds.map(|_| (since, String::new())) }.next_probe() - at).as_secs()
+            let contact = Contact { at, failure: seconds.map(|_| (since, String::new())), is_awaited: false };
+            (contact.next_probe(false) - at).as_secs()
         };
         assert_eq!([Some(0), Some(4), Some(3600), None].map(pause_after), [0, 4, 15, 600]);
+    }
+
+    #[test]
+    fn a_waiting_connection_causes_one_probe_of_a_peer_that_answers() {
+        let peers = Peers::default();
+        let is_due = || peers.contacts.lock()["a"].next_probe(false) <= Instant::now();
+        peers.record("a", None);
+        assert!(!peers.check_dead("a", Instant::now() + Duration::from_secs(1)) && is_due());
+        let sent_at = Instant::now();
+        peers.record("a", None);
+        assert!(!peers.check_dead("a", sent_at) && !is_due());
+    }
+
+    #[test]
+    fn a_peer_is_dead_only_after_a_series_of_failures() {
+        let is_dead_after = |seconds| {
+            let peers = Peers::default();
+            let since = Instant::now();
+            let at = since + Duration::from_secs(seconds);
+            let contact = Contact { at, failure: Some((since, String::new())), is_awaited: false };
+            peers.contacts.lock().insert("a".to_owned(), contact);
+            peers.check_dead("a", since)
+        };
+        assert_eq!([0, 19, 20].map(is_dead_after), [false, false, true]);
     }
 }

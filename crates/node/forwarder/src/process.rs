@@ -14,7 +14,7 @@ use tokio::{
     io::AsyncReadExt,
     net::{UnixListener, UnixStream},
     task::{JoinSet, spawn_blocking},
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use crate::{
@@ -129,7 +129,7 @@ async fn accept(shared: &Arc<Shared>, listener: &UnixListener) -> Infallible {
                 Some(Kind::Settings(settings)) => serve_agent(&shared, stream, settings).await,
                 Some(Kind::Prepare(instance)) => prepare(&shared, stream, &instance).await,
                 Some(Kind::Container(container)) => register(&shared, stream, container).await,
-                Some(Kind::Update(_)) | None => Ok(()),
+                Some(Kind::Update(_) | Kind::Heartbeat(_)) | None => Ok(()),
             }
         });
     }
@@ -152,7 +152,10 @@ async fn serve_agent(shared: &Shared, mut stream: UnixStream, settings: Settings
                 Some(Kind::Settings(settings)) => configure(shared, settings).await?,
                 Some(Kind::Update(update)) => {
                     table.apply(update);
-                    shared.table.send_replace(Some(table.clone()));
+                    shared.set_table(table.clone());
+                }
+                Some(Kind::Heartbeat(heartbeat)) => {
+                    shared.staleness.lock().record_heartbeat(heartbeat, Instant::now());
                 }
                 _ => return Ok(()),
             }

@@ -1,12 +1,13 @@
-//! Ends the connections to gone agents, and those whose route has left the table.
+//! Ends the connections to gone agents, to replaced instances and to dead machines, and those whose route has left the table.
 //!
 //! A route leaves when an instance has ended. The socket buffers may then still hold megabytes that the instance has sent, and a
 //! direct connection would deliver them. A connection without a route therefore continues while it carries data.
 
 use std::time::Duration;
 
+use mesarch_proto::forwarder::{InstanceName, instance::State};
 use mesarch_routes::Table;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::{copy::Socket, shared::Shared};
 
@@ -54,6 +55,43 @@ pub(crate) async fn revocation(
             }
         } else {
             delivery = Some(Delivery { elapsed: Duration::ZERO, received });
+        }
+    }
+}
+
+/// Completes when an instance on a silent agent is replaced, or leaves the table. Its machine is probably dead, and will send
+/// neither data nor a reset. `state` is the state with which the instance was chosen.
+pub(crate) async fn replacement(shared: &Shared, target: &InstanceName, state: State) {
+    let mut silent = shared.silent.subscribe();
+    let mut was_silent = state == State::Silent;
+    loop {
+        let state = shared.table().instance(target).map(|(_, instance)| instance.state());
+        if state.map_or(was_silent, |state| state == State::Replaced) {
+            return;
+        }
+        was_silent = state == Some(State::Silent);
+        // The sender lives as long as `shared`.
+        let _ = silent.changed().await;
+    }
+}
+
+/// Completes when the data on a connection to the forwarder of `agent` gets no answer, and that forwarder answers no probes either.
+///
+/// The kernel sends no keep-alives while data is unacknowledged, and repeats the data for 15 minutes. `TCP_USER_TIMEOUT` would
+/// limit that, but it also ends the connection of a receiver that only pauses.
+pub(crate) async fn peer_failure(shared: &Shared, socket: &Socket, agent: &str) {
+    let mut received = socket.received();
+    let mut unanswered = 0;
+    let mut sent_at = Instant::now();
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let has_received = std::mem::replace(&mut received, socket.received()) != received;
+        let has_sent = std::mem::replace(&mut unanswered, socket.unanswered()) != unanswered;
+        if has_received || has_sent {
+            sent_at = Instant::now();
+        }
+        if unanswered > 0 && !has_received && shared.peers.check_dead(agent, sent_at) {
+            return;
         }
     }
 }

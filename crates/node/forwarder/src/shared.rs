@@ -10,14 +10,14 @@ use std::{
     },
 };
 
-use mesarch_proto::forwarder::{Faults, Settings};
-use mesarch_routes::Table;
+use mesarch_proto::forwarder::{Faults, Settings, instance::State};
+use mesarch_routes::{Table, has_silent_agent};
 use mesarch_security::{Identity, MachineRole};
 use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 
-use crate::{budget::Budget, containers::Containers, peers::Peers, refusals::Refusals};
+use crate::{budget::Budget, containers::Containers, peers::Peers, refusals::Refusals, staleness::Staleness};
 
 /// Maximum number of connections to published ports, and of all others.
 const CONNECTIONS_MAX: u64 = 5000;
@@ -80,6 +80,9 @@ pub(crate) struct Shared {
     pub(crate) config: watch::Sender<Option<Arc<Config>>>,
     /// `None` until the agent has sent one.
     pub(crate) table: watch::Sender<Option<Table>>,
+    /// The task ids and states of the instances on silent agents. Connections wait for changes of this list, which are rare.
+    pub(crate) silent: watch::Sender<Vec<(Arc<str>, State)>>,
+    pub(crate) staleness: Mutex<Staleness>,
     pub(crate) containers: watch::Sender<Containers>,
     /// `None` until a container needs names.
     pub(crate) subnet: watch::Sender<Option<NamesSubnet>>,
@@ -109,6 +112,8 @@ impl Shared {
         Self {
             config: Default::default(),
             table: Default::default(),
+            silent: Default::default(),
+            staleness: Default::default(),
             containers: Default::default(),
             subnet: Default::default(),
             names_fault: Default::default(),
@@ -127,6 +132,21 @@ impl Shared {
 
     pub(crate) fn table(&self) -> Table {
         self.table.borrow().clone().unwrap_or_default()
+    }
+
+    pub(crate) fn set_table(&self, table: Table) {
+        let instances = table.services.values().flat_map(|route| &route.instances);
+        let silent = instances.filter(|(_, instance)| has_silent_agent(instance));
+        let silent = Vec::from_iter(silent.map(|(task, instance)| (task.clone(), instance.state())));
+        self.table.send_replace(Some(table));
+        if *self.silent.borrow() != silent {
+            self.silent.send_replace(silent);
+        }
+    }
+
+    /// The digest that this forwarder reports to its peers; `None` without a leader.
+    pub(crate) fn current_digest(&self) -> Option<u64> {
+        self.staleness.lock().current_digest(Instant::now())
     }
 
     pub(crate) fn config(&self) -> Option<Arc<Config>> {

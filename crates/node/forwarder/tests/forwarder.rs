@@ -10,8 +10,8 @@ use std::{
 
 use mesarch_forwarder::control::{self, FRAME_BYTES_MAX, read_frame, send};
 use mesarch_proto::forwarder::{
-    ConnectReply, ConnectRequest, GoneAgents, Instance, InstanceName, Service, ServiceUpdate, Settings,
-    Status, TableUpdate, control::Kind, instance::State,
+    ConnectReply, ConnectRequest, GoneAgents, Heartbeat, Instance, InstanceName, Service, ServiceUpdate,
+    Settings, Status, TableUpdate, control::Kind, instance::State,
 };
 use mesarch_security::{Authority, Certificates, Connector, Identity, MachineRole, SecurityMode, Stream};
 use mesarch_testkit::{free_address, wait_for};
@@ -121,6 +121,10 @@ impl Agent {
         send(&mut self.control, Kind::Update(update)).await.unwrap();
     }
 
+    async fn beat(&mut self, has_leader: bool, published_digest: u64) {
+        send(&mut self.control, Kind::Heartbeat(Heartbeat { has_leader, published_digest })).await.unwrap();
+    }
+
     /// Asks another forwarder for the instance `0` of `shop/db`, as the instance `0` of `shop/web`.
     async fn call(&self, other: &Self, port: u32) -> io::Result<Stream> {
         call(&Connector::of_machine(&self.identity, SecurityMode::Required), other, true, port).await
@@ -135,7 +139,7 @@ async fn call(connector: &Connector, agent: &Agent, has_caller: bool, port: u32)
         caller: has_caller.then(|| name("shop/web")),
         target: Some(name("shop/db")),
         port,
-        client: String::new(),
+        ..ConnectRequest::default()
     };
     stream.write_u32(request.encoded_len() as u32).await?;
     stream.write_all(&request.encode_to_vec()).await?;
@@ -397,6 +401,65 @@ async fn the_busy_connections_to_a_gone_agent_end() {
     keep_busy(&mut client).await;
     let _later = connect(public).await;
     assert!(timeout(Duration::from_secs(1), listener.accept()).await.is_err());
+}
+
+#[tokio::test]
+async fn the_busy_connections_to_an_instance_on_a_silent_agent_end_when_it_is_replaced_or_removed() {
+    for last_state in [Some(State::Replaced), None] {
+        let (listener, address) = server().await;
+        let (public, [mut first, second]) = publish(&[(State::Ready, address)]).await;
+        let service = Service { published: vec![public.port().into()], ..Service::default() };
+        let instance = |state| second.instance(state, address, &service.published);
+        let mut early = (connect(public).await, accept(&listener).await);
+        early.1.write_u8(1).await.unwrap();
+        assert_eq!(early.0.read_u8().await.unwrap(), 1);
+
+        first.route("web", service.clone(), &[instance(State::Silent)]).await;
+        let mut late = (connect(public).await, accept(&listener).await);
+        for (client, server) in [&mut early, &mut late] {
+            server.write_u8(2).await.unwrap();
+            assert_eq!(client.read_u8().await.unwrap(), 2);
+        }
+
+        first.route("web", service.clone(), last_state.map(instance).as_slice()).await;
+        tokio::join!(keep_busy(&mut early.0), keep_busy(&mut late.0));
+        let _later = connect(public).await;
+        assert!(timeout(Duration::from_secs(1), listener.accept()).await.is_err());
+    }
+}
+
+/// Two agents publish a port with one instance. Only the forwarder without the instance sends probes.
+async fn check_ports_of_cut_agent(has_instance: bool) {
+    let authority = Authority::generate().unwrap();
+    let (_listener, address) = server().await;
+    let public = on_agent();
+    let mut cut = Agent::start("a", &authority).await;
+    let mut other = Agent::start("b", &authority).await;
+    let service = Service { published: vec![public.port().into()], ..Service::default() };
+    let host = if has_instance { &cut } else { &other };
+    let old = host.instance(State::Ready, address, &service.published);
+    let new = Instance { state: State::Replaced.into(), ..old.clone() };
+    cut.route("web", service, &[old]).await;
+    other.route("web", Service::default(), &[new]).await;
+    // A connection would be forwarded, and would replace the probes.
+    let listening = format!(" {:08X}:{:04X} 00000000:0000 0A ", u32::from_ne_bytes(AGENT_IP), public.port());
+    let is_open = || std::fs::read_to_string("/proc/net/tcp").unwrap().contains(&listening);
+    for (has_leader, is_expected_open) in [(false, true), (false, false), (true, true)] {
+        let beat_until_it_changes = async {
+            while is_open() != is_expected_open {
+                cut.beat(has_leader, 1).await;
+                other.beat(true, 2).await;
+                tokio::time::sleep(Duration::from_millis(200)).await;
+            }
+        };
+        timeout(WITHIN, beat_until_it_changes).await.unwrap();
+    }
+    drop(connect(public).await);
+}
+
+#[tokio::test]
+async fn a_cut_agent_learns_of_newer_routes_by_probes_in_either_direction_and_closes_its_ports() {
+    tokio::join!(check_ports_of_cut_agent(false), check_ports_of_cut_agent(true));
 }
 
 #[tokio::test]

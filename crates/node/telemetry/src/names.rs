@@ -501,10 +501,10 @@ pub const FURTHER: &[Metric] = &[
         "CPU time of all tasks and executors on this agent's machine.",
     ),
     metric(
-        "mesarch_agent_refuses_launches",
+        "mesarch_agent_condition",
         Kind::Gauge,
         Unit::Count,
-        "1 while this agent cannot start tasks, for example for lack of inodes. Its resources are then not offered.",
+        "1 while this agent has the condition: work_disk_full, no_engine, engine_stopped, engine_hangs, engine_disk_full or packet_rules_missing.",
     ),
     metric("mesarch_raft_commands_open", Kind::Gauge, Unit::Count, "Proposed commands without a result yet."),
     metric("mesarch_raft_entry_commands", Kind::Histogram, Unit::Count, "Commands in a log entry."),

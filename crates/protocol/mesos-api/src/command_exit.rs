@@ -62,7 +62,9 @@ impl FromStr for CommandExit {
     fn from_str(text: &str) -> Result<Self, InvalidCommandExit> {
         // Tasks in Docker containers have the same messages with another first word, as in Mesos.
         let text = text.replacen("Container ", "Command ", 1);
-        if let Some(status) = text.strip_prefix(EXITED) {
+        if let Some(rest) = text.strip_prefix(EXITED) {
+            // The circumstances may follow.
+            let status = rest.split_once(" while ").map_or(rest, |(status, _)| status);
             return status.parse().map(Self::Exited).map_err(|_| InvalidCommandExit);
         }
         let signal = text.strip_prefix(SIGNALLED).ok_or(InvalidCommandExit)?;
@@ -93,6 +95,8 @@ mod tests {
         for (number, name) in SIGNALS {
             assert_eq!(format!("{SIGNALLED}{name}").parse(), Ok(CommandExit::Signalled(number)));
         }
+        let explained = "Container exited with status 3 while the engine was not running";
+        assert_eq!(explained.parse(), Ok(CommandExit::Exited(3)));
         for other in
             ["", "Executor terminated", "Command exited with status x", "Command terminated with signal "]
         {

@@ -5,7 +5,7 @@
 use prost::Message;
 
 use crate::{
-    mesos::v1::KillPolicy,
+    mesos::v1::{KillPolicy, container_info::DockerInfo},
     wire::{self, Records, Value},
 };
 
@@ -105,6 +105,11 @@ impl<'a> TaskInfo<'a> {
     /// `container.docker.image`, or `container.mesos.image.docker.name`.
     pub fn image(self) -> Option<&'a str> {
         text(self.0, &[9, 3, 1]).or_else(|| text(self.0, &[9, 5, 1, 3, 1]))
+    }
+
+    /// `container.docker`
+    pub fn docker(self) -> Option<DockerInfo> {
+        DockerInfo::decode(field(self.0, &[9, 3])?).ok()
     }
 
     /// The keys and values of `labels`.

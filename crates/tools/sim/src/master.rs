@@ -448,7 +448,7 @@ impl World {
     pub(crate) fn ponged(&mut self, conn: ConnId, number: u64) {
         if self.is_through(conn) {
             let link = self.link(conn);
-            self.mind(Input::Pong { link, number, refuses_launches: false });
+            self.mind(Input::Pong { link, number, conditions: Default::default() });
         }
     }
 

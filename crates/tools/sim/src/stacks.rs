@@ -137,6 +137,8 @@ impl Policy {
                 stop_first: self.stop_first,
                 ..Default::default()
             }),
+            disable_check: !self.has_check,
+            replace_unhealthy_after_ms: Some(1000),
             backoff_max_ms: Some(4000),
             shutdown_delay_ms: self.has_check.then_some(500),
             ..Default::default()
@@ -259,8 +261,9 @@ impl World {
         }
         wakes.remove(name);
         let Some(stack) = self.master.state.stack(name).filter(|_| !in_flight.contains(name)) else { return };
-        let full = BTreeSet::new();
-        let inputs = Inputs { now: self.now, wall: self.wall(), full: &full, last_shortage: None };
+        let conditions = BTreeMap::new();
+        let inputs =
+            Inputs { now: self.now, wall: self.wall(), conditions: &conditions, last_shortage: None };
         let mut decision = decide(&self.master.state, stack, inputs);
         self.ask_agents(name, &decision.questions);
         if let Some(step) = decision.step.take() {

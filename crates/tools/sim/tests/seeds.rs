@@ -72,7 +72,7 @@ fn a_scheduler_subscribes_again_after_its_framework_was_removed() {
 #[test]
 fn simulations_cover_failovers_tasks_and_late_messages() {
     let reports: Vec<_> =
-        (0..10).map(|seed| play_with(Options { seed, quick: true, ..Options::default() })).collect();
+        (0..20).map(|seed| play_with(Options { seed, quick: true, ..Options::default() })).collect();
     for report in &reports {
         assert!(report.terms > 1 && report.tasks > 5 && report.entries > 100, "{report:?}");
     }

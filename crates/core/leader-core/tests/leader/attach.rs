@@ -632,5 +632,7 @@ fn an_executor_exit_is_confirmed_after_it_is_applied() {
     scene.cluster.input(Input::FromAgent { link, message });
     assert_eq!(scene.said(), []);
     scene.cluster.pass(1000);
-    assert_eq!(scene.said(), [ToAgent::ExecutorExitNoted { framework, executor, newest }]);
+    let mut said = scene.said();
+    said.retain(|message| !matches!(message, ToAgent::Ping { .. }));
+    assert_eq!(said, [ToAgent::ExecutorExitNoted { framework, executor, newest }]);
 }

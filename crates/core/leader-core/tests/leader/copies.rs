@@ -69,7 +69,7 @@ impl Scene {
             _ => None,
         });
         for number in asked.collect::<Vec<_>>() {
-            self.cluster.input(Input::Pong { link, number, refuses_launches: false });
+            self.cluster.input(Input::Pong { link, number, conditions: Default::default() });
         }
     }
 

@@ -7,7 +7,7 @@ use mesarch_state::{
         DeactivateAgent, DeclineOffers, FrameworkRoles, IssueOffers, ReactivateAgent, Refuse, Subscribe,
     },
 };
-use mesarch_types::{Epoch, FrameworkId, Millis, OfferId};
+use mesarch_types::{AgentCondition, Epoch, FrameworkId, Millis, OfferId};
 
 use crate::cluster::{Cluster, subscription};
 
@@ -54,7 +54,7 @@ fn new_agents_are_offered_immediately_after_the_commit() {
 fn an_agent_that_refuses_launches_is_not_offered() {
     let mut cluster = Cluster::new(Config::default());
     let (agent, link) = cluster.register(1);
-    cluster.input(Input::Pong { link, number: 0, refuses_launches: true });
+    cluster.input(Input::Pong { link, number: 0, conditions: AgentCondition::WorkDiskFull.into() });
     let (framework, _) = cluster.subscribe(subscription("eng", 600));
     cluster.pass(SECOND);
     // Every change of the agent updates the index.
@@ -62,7 +62,8 @@ fn an_agent_that_refuses_launches_is_not_offered() {
     cluster.command(Command::ReactivateAgent(ReactivateAgent { agent }));
     cluster.pass(SECOND);
     assert_eq!(offers(&cluster, &framework), []);
-    cluster.input(Input::Pong { link, number: 0, refuses_launches: false });
+    // Frameworks may have tasks without containers.
+    cluster.input(Input::Pong { link, number: 0, conditions: AgentCondition::EngineHangs.into() });
     cluster.pass(SECOND);
     assert_eq!(offers(&cluster, &framework).len(), 1);
 }
@@ -81,7 +82,7 @@ fn expected_agents_are_offered_after_a_failover_but_not_after_a_restore() {
 
 #[test]
 fn only_one_plan_is_in_flight() {
-    let mut cluster = Cluster::new(Config::default());
+    let mut cluster = Cluster::new(Config { unresponsive_after: Millis::FOREVER, ..Config::default() });
     cluster.subscribe(subscription("eng", 600));
     let link = cluster.link();
     let spec = crate::cluster::agent_spec("h1", "cpus:4");
@@ -155,7 +156,7 @@ fn declined_resources_wait_for_the_interval() {
 #[test]
 fn only_long_offer_filters_survive_a_failover() {
     for (refuse_secs, survives) in [(9, false), (60, true)] {
-        let mut cluster = Cluster::new(Config::default());
+        let mut cluster = Cluster::new(Config { unresponsive_after: Millis::FOREVER, ..Config::default() });
         cluster.register(1);
         let (framework, _) = cluster.subscribe(subscription("eng", 600));
         cluster.pass(1500);

@@ -181,7 +181,7 @@ impl Agent {
             }
             ToAgent::ExecutorExitNoted { .. } => {}
             ToAgent::Ping { number } if self.answers_pings => {
-                cluster.input(Input::Pong { link, number, refuses_launches: false })
+                cluster.input(Input::Pong { link, number, conditions: Default::default() })
             }
             ToAgent::Ping { .. } => {}
         }

@@ -1,9 +1,13 @@
 //! Tests when agents are marked unreachable, and when not.
 
 use mesarch_leader_core::{
-    Attach, CloseReason, Config, Input, LinkHandshake, Output, REMOVAL_GUARD_FLOOR, ToAgent,
+    Attach, CloseReason, Config, FromAgent, Input, LinkHandshake, Output, REMOVAL_GUARD_FLOOR, ToAgent,
 };
-use mesarch_state::{Command, command::Link};
+use mesarch_state::{
+    Command,
+    command::{Link, SetSilence},
+    model::Silence,
+};
 use mesarch_types::{
     AgentId, Millis,
     digest::{DIGEST_FORM, SetHash},
@@ -17,6 +21,15 @@ fn agents(cluster: &Cluster) -> usize {
     cluster.state.agents().count()
 }
 
+fn unresponsive(cluster: &Cluster) -> Vec<AgentId> {
+    cluster.state.agents().filter(|agent| agent.silence.is_some()).map(|agent| agent.id.clone()).collect()
+}
+
+/// Returns `None` if the agent is not silent.
+fn is_excused(cluster: &Cluster, agent: &AgentId) -> Option<bool> {
+    cluster.state.agent(agent).expect("the agent is known").silence.map(|silence| silence.is_excused)
+}
+
 /// Advances the time. Only the agents on the links in `answering` answer their pings.
 fn pass(cluster: &mut Cluster, secs: u64, answering: &[Link]) {
     for _ in 0..secs {
@@ -25,7 +38,7 @@ fn pass(cluster: &mut Cluster, secs: u64, answering: &[Link]) {
             if let Output::Send { link, message: ToAgent::Ping { number } } = output
                 && answering.contains(&link)
             {
-                cluster.input(Input::Pong { link, number, refuses_launches: false });
+                cluster.input(Input::Pong { link, number, conditions: Default::default() });
             }
         }
     }
@@ -54,11 +67,9 @@ fn an_agent_is_not_offered_while_it_answers_no_ping() {
     let (mut cluster, crowd) = crowd(Config::default(), 2);
     let silent = &crowd[0];
     let alive = &crowd[1];
-    let unresponsive =
-        |cluster: &Cluster| Vec::from_iter(cluster.leader.as_ref().unwrap().unresponsive_agents().cloned());
-    pass(&mut cluster, 4, &[alive.1]);
+    pass(&mut cluster, 3, &[alive.1]);
     assert_eq!(unresponsive(&cluster), []);
-    pass(&mut cluster, 6, &[alive.1]);
+    pass(&mut cluster, 2, &[alive.1]);
     assert_eq!(unresponsive(&cluster), std::slice::from_ref(&silent.0));
     cluster.subscribe(crate::cluster::subscription("eng", 600));
     pass(&mut cluster, 1, &[alive.1]);
@@ -71,18 +82,67 @@ fn an_agent_is_not_offered_while_it_answers_no_ping() {
 
 #[test]
 fn agents_of_a_large_cluster_get_fewer_pings() {
-    for (frequent_pings_links_max, expected) in [(1, 12), (0, 4)] {
-        let (mut cluster, crowd) = crowd(Config { frequent_pings_links_max, ..Config::default() }, 1);
-        pass(&mut cluster, 60, &[crowd[0].1]);
-        cluster.pass(15 * SECOND);
+    for (pings_per_second_max, expected) in [(6, 60..=62), (1, 10..=12)] {
+        let (mut cluster, crowd) = crowd(Config { pings_per_second_max, ..Config::default() }, 6);
+        pass(&mut cluster, 60, &Vec::from_iter(crowd.iter().map(|(_, link)| *link)));
+        cluster.pass(11 * SECOND);
         let next = cluster.take_outputs().into_iter().find_map(|output| match output {
             Output::Send { message: ToAgent::Ping { number }, .. } => Some(number),
             _ => None,
         });
-        assert_eq!(next, Some(expected + 1));
-        cluster.pass(5 * SECOND);
-        assert_eq!(cluster.leader.as_ref().unwrap().unresponsive_agents().count(), 1);
+        assert!(expected.contains(&next.unwrap()), "{next:?}");
+        assert_eq!(unresponsive(&cluster).len(), 6);
     }
+}
+
+#[test]
+fn an_agent_without_a_link_is_silent_after_five_seconds_and_excused_if_it_restarts() {
+    for announces in [false, true] {
+        let (mut cluster, crowd) = crowd(Config::default(), 2);
+        let (agent, link) = crowd[0].clone();
+        if announces {
+            cluster.input(Input::FromAgent { link, message: FromAgent::Restart });
+        }
+        cluster.input(Input::LinkClosed { link });
+        pass(&mut cluster, 4, &[crowd[1].1]);
+        assert_eq!(is_excused(&cluster, &agent), None);
+        pass(&mut cluster, 1, &[crowd[1].1]);
+        assert_eq!(is_excused(&cluster, &agent), Some(announces));
+        cluster.fail_over();
+        pass(&mut cluster, 2, &[]);
+        assert_eq!(is_excused(&cluster, &agent), Some(announces), "a new leader changes nothing");
+    }
+}
+
+#[test]
+fn a_silent_majority_is_excused_until_each_agent_returns() {
+    let (mut cluster, crowd) = crowd(Config::default(), 4);
+    let links = Vec::from_iter(crowd.iter().map(|(_, link)| *link));
+    let first = &crowd[0].0;
+    pass(&mut cluster, 7, &links[2..]);
+    assert_eq!(is_excused(&cluster, first), Some(false), "half is no majority");
+    pass(&mut cluster, 7, &links[3..]);
+    assert_eq!(is_excused(&cluster, first), Some(true));
+    pass(&mut cluster, 7, &links[1..]);
+    assert_eq!(unresponsive(&cluster), std::slice::from_ref(first));
+    assert_eq!(is_excused(&cluster, first), Some(true));
+}
+
+#[test]
+fn an_agent_is_excused_while_the_leader_refuses_connections() {
+    let (mut cluster, crowd) = crowd(Config::default(), 2);
+    cluster.input(Input::ClientsRefused { only_frameworks: false });
+    pass(&mut cluster, 7, &[crowd[1].1]);
+    assert_eq!(is_excused(&cluster, &crowd[0].0), Some(true));
+}
+
+#[test]
+fn a_late_record_of_silence_is_corrected() {
+    let (mut cluster, crowd) = crowd(Config::default(), 1);
+    let (agent, link) = crowd[0].clone();
+    let silence = Some(Silence { since: Millis::ZERO, is_excused: false });
+    cluster.command(Command::SetSilence(SetSilence { agent, link, silence }));
+    assert_eq!(unresponsive(&cluster), []);
 }
 
 #[test]
@@ -297,8 +357,8 @@ fn pings_are_numbered_and_spread() {
     let (mut cluster, _) = crowd(Config::default(), 8);
     cluster.take_outputs();
     let mut first = Vec::new();
-    for millis in (0..15 * SECOND).step_by(500) {
-        cluster.pass(500);
+    for millis in (0..SECOND).step_by(50) {
+        cluster.pass(50);
         let pings = cluster.take_outputs().into_iter();
         first.extend(
             pings
@@ -309,7 +369,7 @@ fn pings_are_numbered_and_spread() {
     assert_eq!(first.len(), 8, "each link has had its first ping after one interval");
     first.dedup();
     assert!(first.len() >= 5, "not all at once: {first:?}");
-    assert_eq!(cluster.now, Millis(15 * SECOND));
+    assert_eq!(cluster.now, Millis(SECOND));
 }
 
 fn hello(agent: AgentId, inventory_wanted: bool) -> LinkHandshake {
@@ -354,7 +414,10 @@ fn an_agent_that_waits_for_its_attachment_to_be_committed_is_not_absent() {
             cluster.now.0 += SECOND;
             cluster.step(Input::Wake);
         }
-        let [Command::AttachAgent(_)] = &cluster.proposed[before..] else {
+        // The state rejects a silence that follows the attachment, because it names the old link.
+        let ([Command::AttachAgent(_)] | [Command::AttachAgent(_), Command::SetSilence(_)]) =
+            &cluster.proposed[before..]
+        else {
             panic!("{:?}", &cluster.proposed[before..]);
         };
     }

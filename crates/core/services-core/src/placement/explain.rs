@@ -1,31 +1,70 @@
 //! Explains a [`WaitReason`] with names and numbers. The log has only the reason, because the numbers change all the time.
 
-use std::collections::BTreeSet;
-
 use mesarch_state::{
     State,
     model::{
         Agent,
-        stack::{SlotId, Stack, VolumeUse, WaitReason},
+        stack::{Location, SlotId, Stack, VolumeUse, WaitReason},
     },
 };
 use mesarch_types::{
-    AgentId, Constraint, Millis, Predicate, Quantities, Resources, Scalar, Selector, WallMillis,
-    text::first_few,
+    AgentId, ConditionsByAgent, Constraint, Millis, Predicate, Quantities, Resources, Scalar, Selector,
+    WallMillis, text::first_few,
 };
 
 use super::{
     filter::{self, Planned},
-    supply::{find_port, free_quota, free_resources},
+    supply::{could_fit, find_port, free_quota, free_resources},
 };
-use crate::context::{Context, Inputs, ServiceView, Target};
+use crate::{
+    context::{Context, Inputs, ServiceView, Target},
+    data,
+};
 
 /// Returns the reason why a slot waits, with what it lacks and the way out; `None` if it does not wait. The text may name agents.
-pub fn explain(state: &State, stack: &Stack, service: &str, slot: SlotId) -> Option<String> {
-    let inputs =
-        Inputs { now: Millis::ZERO, wall: WallMillis(0), full: &BTreeSet::new(), last_shortage: None };
+pub fn explain(
+    state: &State,
+    conditions: &ConditionsByAgent,
+    stack: &Stack,
+    service: &str,
+    slot: SlotId,
+) -> Option<String> {
+    with_view(state, conditions, stack, service, |view| explain_wait(view, slot))
+}
+
+/// Returns the agent that has all replicas of a service, if there are several, and if another agent could take some of them.
+pub fn single_point_of_failure(
+    state: &State,
+    conditions: &ConditionsByAgent,
+    stack: &Stack,
+    service: &str,
+) -> Option<AgentId> {
+    let record = stack.services.get(service)?;
+    let mut instances = record.instances.values().filter(|instance| instance.is_ready());
+    let first = instances.next()?;
+    let is_settled = !record.rollout.phase.is_active() && record.ready() >= record.desired().max(2);
+    if !is_settled || first.slot.run > 0 || instances.any(|other| other.agent != first.agent) {
+        return None;
+    }
+    with_view(state, conditions, stack, service, |view| {
+        let target = view.target(*record.slots.keys().next_back()?)?;
+        let agents = filter::eligible(view, target, &Planned::new()).ok()?;
+        let has_other = agents.iter().any(|agent| agent.id != first.agent && could_fit(view, target, agent));
+        has_other.then(|| first.agent.clone())
+    })
+}
+
+/// Looks at a service outside of a decision.
+fn with_view<T>(
+    state: &State,
+    conditions: &ConditionsByAgent,
+    stack: &Stack,
+    service: &str,
+    look: impl FnOnce(&ServiceView<'_>) -> Option<T>,
+) -> Option<T> {
+    let inputs = Inputs { now: Millis::ZERO, wall: WallMillis(0), conditions, last_shortage: None };
     let context = Context::new(state, stack, inputs);
-    explain_wait(&ServiceView::new(&context, service)?, slot)
+    look(&ServiceView::new(&context, service)?)
 }
 
 pub(crate) fn explain_wait(view: &ServiceView<'_>, slot: SlotId) -> Option<String> {
@@ -34,7 +73,8 @@ pub(crate) fn explain_wait(view: &ServiceView<'_>, slot: SlotId) -> Option<Strin
     let agents = || filter::eligible(view, target, &Planned::new()).ok();
     let text = match reason {
         WaitReason::Constraints => constraints(view, target),
-        WaitReason::Unreachable | WaitReason::Volume => absent_data(view, target),
+        WaitReason::Unreachable => absent_data(view, target).or_else(|| silent_agent(view, target)),
+        WaitReason::Volume => absent_data(view, target),
         WaitReason::VolumeMissing | WaitReason::VolumeCopies | WaitReason::VolumesApart => {
             unclear_data(view, target, reason)
         }
@@ -101,12 +141,30 @@ fn absent_data(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
         Some(agent) if !agent.is_present() => {
             "is disconnected; the instance starts when it returns".to_owned()
         }
+        Some(agent) if agent.silence.is_some() => {
+            "does not answer; the instance starts when it returns".to_owned()
+        }
         Some(agent) if filter::is_usable(view, agent) => {
             format!("does not match `deploy.placement`; {other_agent}")
         }
         Some(_) => "offers nothing to the role of the stack".to_owned(),
     };
     Some(format!("its data {id} is on {}, which {problem}", state.host_of(home)))
+}
+
+fn silent_agent(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
+    let instance = view.members(target.id).find(|member| !member.instance.is_reachable)?.instance;
+    let agent = view.context.state.agent(&instance.agent)?;
+    let outlook = if view.spec.is_global {
+        "its slot stays until the agent is unreachable"
+    } else if view.spec.restart.replace_after.is_none() && data::is_only_shared_writer(view, instance) {
+        "the instance is not replaced, because it may still write shared data"
+    } else if agent.silence?.is_excused {
+        "it restarts, or the fault may be at the masters, so nothing is replaced until it is unreachable"
+    } else {
+        "the instance is replaced after `x-mesarch.replace_after`"
+    };
+    Some(format!("{} does not answer; {outlook}", agent.spec.hostname))
 }
 
 fn unclear_data(view: &ServiceView<'_>, target: Target<'_>, reason: WaitReason) -> Option<String> {
@@ -124,6 +182,14 @@ fn unclear_data(view: &ServiceView<'_>, target: Target<'_>, reason: WaitReason) 
         (WaitReason::VolumeMissing, []) if *usage == VolumeUse::External && state.volume(id).is_none() => {
             Some(format!(
                 "no connected agent has the external volume {id}; create it on one, or remove `external`"
+            ))
+        }
+        (WaitReason::VolumeMissing, [])
+            if state.volume(id).is_some_and(|volume| matches!(volume.location, Location::Restored(_))) =>
+        {
+            Some(format!(
+                "no connected agent has its data {id}; connect the one that has it, or start without it by \
+             `mesarch stack volume assign {name} {id} HOST --empty`"
             ))
         }
         (WaitReason::VolumeCopies, copies @ [_, ..]) => Some(format!(

@@ -1,6 +1,6 @@
 //! The third stage: finds the agents that can take an instance.
 //!
-//! The filters apply in this order: data, availability, constraints, launches, and the limit per agent. The first one that leaves no
+//! The filters apply in this order: data, availability, constraints, conditions, and the limit per agent. The first one that leaves no
 //! agent gives the slot its [`WaitReason`]. Resources, ports and quota are last, in `supply.rs`.
 
 use std::{
@@ -13,9 +13,11 @@ use mesarch_state::model::{
     Agent,
     stack::{Instance, Location, Place, ServiceSpec, VolumeUse, WaitReason},
 };
-use mesarch_types::{AgentId, Attribute, AttributeValue, Constraint, Millis, WallMillis, data::VolumeId};
+use mesarch_types::{
+    AgentCondition, AgentId, Attribute, AttributeValue, Constraint, Millis, WallMillis, data::VolumeId,
+};
 
-use super::supply::could_fit;
+use super::{conditions, supply::could_fit};
 use crate::context::{ServiceView, Target};
 
 /// Time before a maintenance window from which instances leave its machines.
@@ -53,7 +55,7 @@ pub(super) fn eligible<'a>(
         let active = narrow(state.agents().collect(), WaitReason::NoAgent, |agent| is_usable(view, agent))?;
         narrow(active, WaitReason::Constraints, matching)?
     };
-    let agents = narrow(agents, WaitReason::Full, |agent| accepts_launches(view, agent))?;
+    let agents = without_obstacles(view, agents, target.spec)?;
     // The first user of a volume chooses the agent for the others too.
     let suits_all = |agent| companions.iter().all(|companion| matches(view, agent, companion));
     Ok(narrow(agents.clone(), WaitReason::Constraints, suits_all).unwrap_or(agents))
@@ -80,7 +82,8 @@ fn agents_with_data<'p>(
             (Some(Location::Restored(agent)), _) if view.context.state.agent(agent).is_none() => {
                 return Err(WaitReason::Volume);
             }
-            (Some(Location::Restored(_)), _) | (None, None) => return Err(WaitReason::Survey),
+            (Some(Location::Restored(_)), Some(_)) => return Err(WaitReason::VolumeMissing),
+            (Some(Location::Restored(_)), None) | (None, None) => return Err(WaitReason::Survey),
             (None, Some(_)) if usage == VolumeUse::External => return Err(WaitReason::VolumeMissing),
             (None, Some(_)) => continue,
         };
@@ -130,7 +133,7 @@ pub(crate) fn is_usable(view: &ServiceView<'_>, agent: &Agent) -> bool {
     let role = &view.context.stack.role;
     let has_cpus =
         agent.total().iter().any(|resource| &*resource.name == "cpus" && resource.is_allocatable_to(role));
-    agent.is_active() && has_cpus && view.context.state.is_whitelisted(agent)
+    agent.accepts_tasks() && has_cpus && view.context.state.is_whitelisted(agent)
 }
 
 /// The constraints in force. An older template keeps its own, because it may not work elsewhere.
@@ -158,13 +161,25 @@ pub(super) fn satisfies(view: &ServiceView<'_>, agent: &Agent, constraints: &[Co
     constraints.iter().all(|constraint| constraint.holds(&agent, patterns))
 }
 
-fn accepts_launches(view: &ServiceView<'_>, agent: &Agent) -> bool {
-    !view.context.inputs.full.contains(agent.id.as_str())
+/// Removes the agents with a condition that concerns this definition.
+fn without_obstacles<'a>(
+    view: &ServiceView<'_>,
+    mut agents: Vec<&'a Agent>,
+    spec: &ServiceSpec,
+) -> Result<Vec<&'a Agent>, WaitReason> {
+    let obstacles = conditions::obstacles(&spec.template);
+    for condition in AgentCondition::ALL.into_iter().filter(|condition| obstacles.contains(*condition)) {
+        let reason = conditions::wait_reason(condition);
+        agents = narrow(agents, reason, |agent| !conditions::of_agent(view, &agent.id).contains(condition))?;
+    }
+    Ok(agents)
 }
 
 /// Applies the filters to one agent, for a slot that has no data.
 pub(super) fn accepts(view: &ServiceView<'_>, target: Target<'_>, agent: &Agent) -> bool {
-    is_usable(view, agent) && matches(view, agent, target.spec) && accepts_launches(view, agent)
+    is_usable(view, agent)
+        && matches(view, agent, target.spec)
+        && !conditions::is_unfit(view, &agent.id, &target.spec.template)
 }
 
 /// The number of instances that an agent may get besides those of the slot that stay there.

@@ -4,6 +4,7 @@
 //! the allocator offers, like any framework. But it sees all agents, so it picks the best one first, and asks for offers of only that
 //! host. If the offer does not come in time, any suitable one is taken.
 
+pub(crate) mod conditions;
 mod explain;
 pub(crate) mod filter;
 mod score;
@@ -20,8 +21,8 @@ use mesarch_state::{
 };
 use mesarch_types::{AgentId, Millis, Resources};
 
-pub use explain::explain;
 pub(crate) use explain::explain_wait;
+pub use explain::{explain, single_point_of_failure};
 use score::Spread;
 pub(crate) use supply::Supply;
 use supply::{Allocation, Held, find_port};
@@ -99,7 +100,7 @@ pub(crate) fn place<'a>(
             }
         };
         choices += 1;
-        note(view, request, agent, &mut chosen, supply);
+        record_choice(view, request, agent, &mut chosen, supply);
         // A slot whose offer is overdue must not keep the others from resolving the image.
         let is_stuck = view.spec.is_global && allocation.is_none() && takes_any_offer(view, request);
         resolving.extend((lacks_digest(view, target.spec) && !is_stuck).then_some(target.revision));
@@ -129,7 +130,7 @@ pub(crate) fn place<'a>(
 }
 
 /// Lets the further choices of this decision see that a slot goes to an agent.
-fn note<'a>(
+fn record_choice<'a>(
     view: &ServiceView<'a>,
     request: Request<'a>,
     agent: &'a Agent,
@@ -159,7 +160,9 @@ fn choose<'a>(
 ) -> Result<Choice<'a>, WaitReason> {
     let target = request.target;
     let template = &target.spec.template;
-    if data::has_other_writer(view, target) {
+    // Two services that exchange their volumes must both be able to stop.
+    let awaits_handover = request.predecessor.is_none() && data::awaits_handover(view, target);
+    if awaits_handover || data::has_unknown_writer(view, target) {
         return Err(WaitReason::Predecessor);
     }
     let mut agents = candidates(view, request, chosen, supply)?;
@@ -225,10 +228,12 @@ fn candidates<'a>(
     };
     // An instance that leaves for maintenance stays until it has a better place.
     let must_leave = request.defect == Some(StopReason::Maintenance);
+    let agents = filter::narrow(agents, WaitReason::NoAgent, |agent| {
+        !(must_leave && filter::is_going_down(view, agent))
+    })?;
     filter::narrow(agents, WaitReason::LimitPerAgent, |agent| {
         let added = chosen.added.get(&agent.id).copied().unwrap_or_default();
         filter::free_positions(view, target, &agent.id, request.predecessor.is_some()) > added
-            && !(must_leave && filter::is_going_down(view, agent))
     })
 }
 
@@ -302,6 +307,7 @@ fn revisions_resolving_image(view: &ServiceView<'_>) -> Vec<u32> {
         !instance.has_run && view.context.state.agent(&instance.agent).is_some_and(Agent::is_present)
     });
     starting
+        .filter(|instance| !conditions::is_stranded(view, instance))
         .map(|instance| instance.revision)
         .filter(|revision| lacks_digest(view, view.spec_in(*revision)))
         .collect()

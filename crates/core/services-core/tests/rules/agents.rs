@@ -6,7 +6,7 @@ use mesarch_state::{
     command::*,
     model::{DrainState, MachineId, stack::*},
 };
-use mesarch_types::{Millis, Quantities, Quota, TaskState, Unavailability};
+use mesarch_types::{AgentCondition, Millis, Quantities, Quota, TaskState, Unavailability};
 use serde_json::json;
 
 use crate::cluster::*;
@@ -625,7 +625,8 @@ fn rule_12_volumes_that_a_service_needs_together_get_one_agent() {
 fn rule_4_nothing_stops_first_on_an_agent_that_is_full() {
     let db = |program| [with_volume(service("db", program, 1))];
     let mut cluster = Cluster::with(&db("v1"));
-    cluster.simulation.full = [cluster.task("db").agent.to_string()].into();
+    let agent = cluster.task("db").agent;
+    cluster.set_condition(&agent, AgentCondition::WorkDiskFull);
     assert_eq!(cluster.deploy(&db("v2")).run(60), [""; 0]);
     assert_eq!(cluster.waits("db"), [WaitReason::Full]);
     assert_eq!(cluster.run(700), [""; 0]);
@@ -651,10 +652,11 @@ fn rule_4_nothing_stops_first_for_a_successor_that_lacks_free_resources_or_quota
 #[test]
 fn global_instances_and_runs_wait_for_an_agent_that_is_full() {
     let mut cluster = Cluster::new(3);
-    cluster.simulation.full = [cluster.agents[0].to_string()].into();
+    let agent = cluster.agents[0].clone();
+    cluster.set_condition(&agent, AgentCondition::WorkDiskFull);
     let services = [global(service("log", "v1", 1)), global(job("clean", "exit", pb::Job::default()))];
     cluster.deploy(&services).run(60);
     assert_eq!([cluster.waits("log"), cluster.waits("clean")], [[WaitReason::Full]; 2]);
-    cluster.simulation.full.clear();
+    cluster.simulation.conditions.clear();
     assert_eq!(cluster.run(60).len(), 2);
 }

@@ -10,7 +10,7 @@ use mesarch_services_core::{Simulation, carry_over, compile, framework_spec};
 use mesarch_state::{
     Command, Outcome, State,
     command::*,
-    model::{Task, stack::*},
+    model::{Silence, Task, stack::*},
     snapshot,
 };
 use mesarch_types::{
@@ -27,7 +27,7 @@ pub(crate) fn time(text: &str) -> WallMillis {
 }
 
 /// A service with a check. `crash` fails at once, `hang` never gets ready, `sick` is unhealthy, `exit` succeeds, and `mute`
-/// reports nothing. Other programs run until they are killed.
+/// reports nothing. Other programs run until they are killed. Unhealthy instances are replaced without a delay.
 pub(crate) fn service(name: &str, program: &str, replicas: u32) -> pb::Service {
     let task = json!({
         "name": "", "task_id": {"value": ""}, "agent_id": {"value": ""}, "command": {"value": program},
@@ -38,6 +38,7 @@ pub(crate) fn service(name: &str, program: &str, replicas: u32) -> pb::Service {
         name: name.into(),
         task: serde_json::from_value(task).unwrap(),
         replicas: Some(replicas),
+        replace_unhealthy_after_ms: Some(0),
         ..Default::default()
     }
 }
@@ -88,7 +89,7 @@ impl Cluster {
     /// Agents have four CPUs. The first is in rack 1, and all others are in rack 2.
     pub(crate) fn new(agents: u8) -> Self {
         let simulation = Simulation {
-            full: Default::default(),
+            conditions: Default::default(),
             survey: Default::default(),
             state: State::new(),
             index: 0,
@@ -178,6 +179,18 @@ impl Cluster {
             agents: vec![(agent.clone(), Link { term: 9, serial: 0 })],
         }));
         inventory
+    }
+
+    /// Records that an agent has not been heard for five seconds.
+    pub(crate) fn silence(&mut self, agent: &AgentId, is_excused: bool) -> &mut Self {
+        let since = self.simulation.now.saturating_sub(Millis::from_secs(5));
+        self.set_silence(agent, Some(Silence { since, is_excused }))
+    }
+
+    pub(crate) fn set_silence(&mut self, agent: &AgentId, silence: Option<Silence>) -> &mut Self {
+        let link = self.state().agent(agent).unwrap().link;
+        self.apply(Command::SetSilence(SetSilence { agent: agent.clone(), link, silence }));
+        self
     }
 
     pub(crate) fn attach(&mut self, agent: &AgentId, inventory: Inventory) {
@@ -374,6 +387,10 @@ impl Cluster {
         self.simulation.index > before
     }
 
+    fn is_heard(&self, task: &Task) -> bool {
+        self.state().agent(&task.agent).is_some_and(|agent| agent.silence.is_none())
+    }
+
     /// Rules 2 and 3.
     fn check_bounds(&self, before: &Stack, step: &StepStack) {
         for launch in step.launches.iter().filter(|launch| launch.slot.run == 0) {
@@ -382,12 +399,12 @@ impl Cluster {
             let known = |prefix: &str| {
                 self.tasks(prefix)
                     .iter()
-                    .filter(|task| self.stack().instance(&task.spec.id).is_some())
+                    .filter(|task| self.stack().instance(&task.spec.id).is_some() && self.is_heard(task))
                     .count()
             };
             let slot = format!("{name}.{}.", launch.slot.number);
             assert!(if spec.is_always_stop_first() {
-                self.tasks(&slot).len() == 1
+                self.tasks(&slot).iter().filter(|task| self.is_heard(task)).count() == 1
             } else {
                 known(&slot) <= 2
             });

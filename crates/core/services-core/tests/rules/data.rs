@@ -101,7 +101,7 @@ fn rule_12_a_mount_has_data_if_a_service_of_the_stack_keeps_some_there() {
         [
             r#"{"/srv/db": Own} true"#,
             r#"{"/srv/db": Own} false"#,
-            "{} false",
+            r#"{"/srv/db": Own} false"#,
             "{} false",
             "{} true",
             r#"{"nfs": Shared} true"#
@@ -282,4 +282,62 @@ fn the_plan_says_where_the_data_is_and_names_silent_agents() {
         notes(&mut cluster),
         ["its data data starts empty on node0; no answer from node1, which may have it"]
     );
+}
+
+#[test]
+fn rule_19_an_agent_that_returns_late_in_the_pause_has_the_copy_that_counts() {
+    let [mut backup, present] = moved_after_backup();
+    backup.simulation.survey.findings.clear();
+    backup.finds("data", 0, files());
+    let mut cluster = restore_without_agents(backup, &present);
+    for agent in [0, 2] {
+        cluster.attach(&present.agents[agent], Default::default());
+    }
+    cluster.lose(&present.agents[1]);
+    cluster.run(600);
+    cluster.finds("data", 1, Finding { is_in_use: true, ..files() });
+    cluster.attach(&present.agents[1], present.inventory(&present.agents[1]));
+    cluster.run(60);
+    cluster.change(StackChange::Resume).run(60);
+    assert_eq!(cluster.host_of("db"), 1);
+}
+
+#[test]
+fn rule_19_data_that_no_agent_has_after_a_restore_is_not_created_again() {
+    let [mut backup, present] = moved_after_backup();
+    backup.simulation.survey.findings.clear();
+    let mut cluster = restore(backup, &present);
+    assert_eq!(cluster.change(StackChange::Resume).run(60), ["0 -db.1 v1"]);
+    assert_eq!(cluster.waits("db"), [WaitReason::VolumeMissing]);
+    assert_eq!(cluster.assign("data", 2).run(60), ["0 +db.1 v1"]);
+}
+
+#[test]
+fn rule_12_a_volume_that_changes_its_service_has_one_writer() {
+    let plain = |name| in_docker(service(name, "v1", 1), json!([]));
+    let writer = |name| with_volume(service(name, "v2", 1));
+    let slow = |service| pb::Service { shutdown_delay_ms: Some(20_000), ..service };
+    let mut cluster = Cluster::with(&[slow(writer("a")), plain("b")]);
+    let log = cluster.deploy(&[slow(plain("a")), writer("b")]).run(120);
+    let position = |line: &str| log.iter().position(|own| own.ends_with(line)).unwrap();
+    assert!(position("-a.1 v2") < position("+b.1 v2"), "{log:?}");
+}
+
+#[test]
+fn the_plan_names_data_that_loses_its_last_user() {
+    let mut cluster = Cluster::with(&[in_docker(db("mute"), json!([]))]);
+    cluster.start_with_image_volume();
+    let before = cluster.stack().clone();
+    cluster.deploy(&[in_docker(service("renamed", "mute", 1), json!([]))]);
+    let notes = plan(Some(&before), cluster.simulation.clone(), SHOP).services.remove(0).notes;
+    assert!(notes[0].ends_with("and no service uses it any more"), "{notes:?}");
+}
+
+#[test]
+fn scaling_down_to_one_says_that_the_remaining_instance_keeps_no_data() {
+    let mut cluster = Cluster::with(&[in_docker(service("db", "mute", 2), json!([]))]);
+    cluster.start_with_image_volume();
+    cluster.start_with_image_volume();
+    cluster.change(StackChange::Scale("db".into(), 1)).run(60);
+    assert!(cluster.stack().events.iter().any(|event| event.message.contains("began as one of several")));
 }

@@ -77,6 +77,8 @@ fn each_error_names_its_field() {
             with_task("health_check", json!({"type": "COMMAND", "interval_seconds": 0})),
             "healthcheck.interval",
         ),
+        (with_task("health_check", json!({"interval_seconds": 5})), "has no type"),
+        (Service { replace_unhealthy_after_ms: Some(1 << 60), ..good() }, "replace_unhealthy_after"),
         (web(&"x".repeat(1 << 20)), "exceed the limit of 1048576"),
     ] {
         let errors = compile(&[crate::cluster::service("db", "v1", 1), service], |_, _| Ok(()))
@@ -194,13 +196,14 @@ fn old_runs_revisions_and_events_are_dropped() {
 }
 
 #[test]
-fn an_instance_gets_its_ports_and_a_check_of_the_first_one() {
+fn an_instance_gets_its_ports_and_its_check_connects_to_the_right_one() {
     let ports = vec![
         Port { target: 3000, ..Port::default() },
         Port { host: 31009, target: 53, is_udp: true, published: 0 },
     ];
     let mut plain = Service { ports, ..service("web", "v1", 1) };
-    plain.task.as_mut().unwrap().health_check = None;
+    let check = json!({"type": "TCP", "tcp": {"port": 3000}});
+    plain.task.as_mut().unwrap().health_check = serde_json::from_value(check).unwrap();
     for (service, is_mapped) in [(plain.clone(), false), (in_docker(plain, json!([])), true)] {
         let (mut cluster, mut seen) = (Cluster::with(&[service]), std::collections::BTreeSet::new());
         for _ in 0..8 {

@@ -107,13 +107,12 @@ fn rule_13_of_missed_times_only_the_newest_runs_and_only_within_the_limit() {
 }
 
 #[test]
-fn rule_13_an_unreachable_run_counts_until_its_timeout() {
-    let mut cluster =
-        Cluster::with(&[job("report", "slow", Job { timeout_ms: Some(90_000), ..scheduled("* * * * *") })]);
+fn rule_13_an_unreachable_run_ends_at_the_next_scheduled_time() {
+    let mut cluster = Cluster::with(&[job("report", "slow", scheduled("* * * * *"))]);
     let agent = cluster.task("report").agent;
     let inventory = cluster.lose(&agent);
-    assert_eq!(cluster.run(120), ["120 +report.1 slow"]);
-    assert_eq!(runs(&cluster), [Failed, Skipped, Running]);
+    assert_eq!(cluster.run(60), ["60 +report.1 slow"]);
+    assert_eq!(runs(&cluster), [Failed, Running]);
     cluster.attach(&agent, inventory);
     assert_eq!(cluster.run(0), ["0 -report.1 slow"]);
 }

@@ -5,11 +5,14 @@
 
 mod agents;
 mod cluster;
+mod conditions;
 mod data;
 mod definitions;
+mod health;
 mod jobs;
 mod network;
 mod places;
 mod properties;
 mod rollouts;
+mod silence;
 mod stale_steps;

@@ -219,6 +219,20 @@ fn routes_end_with_the_last_instance_of_a_stack_that_the_backup_lacks() {
 }
 
 #[test]
+fn an_instance_on_a_lost_agent_keeps_its_connections_until_its_successor_is_ready() {
+    let mut cluster = Cluster::with(&[published(service("web", "run", 2), 80, 3000)]);
+    let lost = cluster.task("web.1");
+    let state_of_lost = |cluster: &Cluster| {
+        table(cluster).route("shop/web").unwrap().instances[lost.spec.id.as_str()].state()
+    };
+    assert_eq!(state_of_lost(&cluster), InstanceState::Ready);
+    cluster.lose(&lost.agent);
+    assert_eq!(state_of_lost(&cluster), InstanceState::Silent, "the ready instance has another slot");
+    cluster.run(60);
+    assert_eq!(state_of_lost(&cluster), InstanceState::Replaced);
+}
+
+#[test]
 fn all_agents_learn_of_the_newest_gone_agents() {
     let (mut cluster, mut router) = (Cluster::new(66), Router::default());
     let gone = Vec::from_iter(cluster.agents[1..].iter().map(ToString::to_string));

@@ -359,6 +359,7 @@ fn rule_21_a_waiting_slot_names_what_it_lacks() {
         cluster.deploy(&[service]).run(60);
         let text = mesarch_services_core::explain(
             cluster.state(),
+            &cluster.simulation.conditions,
             cluster.stack(),
             "web",
             SlotId { run: 0, number: 1 },

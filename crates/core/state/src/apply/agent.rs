@@ -1,4 +1,4 @@
-//! Detachment of agents, and their confirmations of acknowledgements and shutdowns.
+//! Silence and detachment of agents, and their confirmations of acknowledgements and shutdowns.
 
 use mesarch_types::{
     AgentId, FrameworkId, LaunchId, Reason, TaskId, TaskState, UpdateUuid, digest::task_hash,
@@ -8,7 +8,7 @@ use super::task_lifecycle::GeneratedStatus;
 use crate::{
     apply_context::ApplyContext,
     change::Change,
-    command::{AgentForgot, DetachAgent, ExecutorKey},
+    command::{AgentForgot, DetachAgent, ExecutorKey, SetSilence},
     model::{Attachment, Task, TaskKey},
     outcome::{CommandRejection, Outcome},
 };
@@ -53,6 +53,26 @@ impl ApplyContext<'_> {
             agent.version = since;
         }
         self.change(Change::Agent(c.agent.clone()));
+        Ok(Outcome::Done)
+    }
+
+    /// Records the silence of an agent and withdraws its offers, or ends the silence.
+    pub(crate) fn set_silence(&mut self, c: &SetSilence) -> Result<Outcome, CommandRejection> {
+        let known = self.state.agents.get(&c.agent).ok_or(CommandRejection::UnknownAgent)?;
+        if known.link != c.link {
+            return Err(CommandRejection::StaleLink);
+        }
+        if known.silence == c.silence {
+            return Ok(Outcome::Done);
+        }
+        self.withdraw_offers_of_agent(&c.agent);
+        let version = self.epoch();
+        if let Some(agent) = self.agent_mut(&c.agent) {
+            agent.silence = c.silence;
+            agent.version = version;
+        }
+        self.change(Change::Agent(c.agent.clone()));
+        self.follow_silence(&c.agent);
         Ok(Outcome::Done)
     }
 

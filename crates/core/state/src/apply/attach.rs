@@ -56,6 +56,7 @@ impl ApplyContext<'_> {
             return Err(CommandRejection::ReservesForTeam);
         }
         let was_absent = self.state.agent(&c.agent).is_none();
+        let was_silent = self.state.agent(&c.agent).is_some_and(|agent| agent.silence.is_some());
         let mut returned = self.admit(&c)?;
         if let Some(nonce) = c.nonce {
             self.store_nonce(&c.agent, nonce);
@@ -82,6 +83,9 @@ impl ApplyContext<'_> {
         }
         if was_absent {
             self.settle_places_on(&c.agent);
+        }
+        if was_silent {
+            self.follow_silence(&c.agent);
         }
         // If the agent is being drained, kill also the tasks that it has just reported.
         self.kill_all(&c.agent, |kill| kill.is_none());
@@ -207,6 +211,7 @@ impl ApplyContext<'_> {
             forgetting: OrdMap::new(),
             pending_shutdowns: OrdSet::new(),
             owes_inventory: false,
+            silence: None,
         };
         self.state.agents.insert(id.clone(), Arc::new(agent));
         self.count_agent(&id, Direction::In);
@@ -240,7 +245,7 @@ impl ApplyContext<'_> {
         let Some(agent) = self.agent_mut(&c.agent) else {
             return;
         };
-        if spec.is_some() || !agent.is_present() {
+        if spec.is_some() || !agent.is_present() || agent.silence.is_some() {
             agent.version = since;
         }
         let just_added = agent.attachment == Attachment::Attached { since };
@@ -252,6 +257,7 @@ impl ApplyContext<'_> {
         agent.link = c.link;
         agent.incarnation = incarnation;
         agent.attachment = Attachment::Attached { since };
+        agent.silence = None;
         if redraw {
             self.rebuild_uncounted_ledger(&c.agent);
         }

@@ -82,7 +82,7 @@ impl ApplyContext<'_> {
             return Err(OfferRefusal::FrameworkChanged);
         }
         let agent = self.state.agents.get(&item.agent).ok_or(OfferRefusal::AgentChanged)?;
-        if agent.version != item.agent_version || !agent.is_active() {
+        if agent.version != item.agent_version || !agent.accepts_tasks() {
             return Err(OfferRefusal::AgentChanged);
         }
         if wanted.is_empty() || !agent.available().contains(wanted) {

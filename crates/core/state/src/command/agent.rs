@@ -12,6 +12,7 @@ use minicbor::{Decode, Encode};
 use serde::Serialize;
 
 use super::{ExecutorSpec, StoredResources, TaskSpec, json};
+use crate::model::Silence;
 
 /// Description of an agent: the original message, and typed copies of the fields that decisions depend on.
 #[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
@@ -182,6 +183,20 @@ pub struct DetachAgent {
     #[cbor(n(2), default, skip_if = "cbor::is_default")]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_left: bool,
+}
+
+/// See [`Command::SetSilence`](super::Command::SetSilence).
+#[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
+pub struct SetSilence {
+    /// The agent.
+    #[n(0)]
+    pub agent: AgentId,
+    /// The agent's last link. The command is rejected if the agent has a newer one.
+    #[n(1)]
+    pub link: Link,
+    /// `None` if the agent answers again.
+    #[n(2)]
+    pub silence: Option<Silence>,
 }
 
 /// See [`Command::MarkUnreachable`](super::Command::MarkUnreachable).

@@ -12,6 +12,7 @@ use mesarch_types::{
     view::{AgentView, Unavailability},
 };
 use minicbor::{Decode, Encode};
+use serde::Serialize;
 
 use super::{Ledger, OperationKey, Task, TaskKey, stack::SlotKey};
 use crate::command::{AgentSpec, Link};
@@ -108,6 +109,22 @@ pub struct Agent {
     /// Planned outage of the agent's machine, copied from the maintenance schedule.
     #[cbor(skip)]
     pub unavailability: Option<Unavailability>,
+    /// Set while the agent gives no sign of life, with or without a link.
+    #[n(19)]
+    pub silence: Option<Silence>,
+}
+
+/// The first stage of an agent's loss, after a few seconds. The agent gets no offers, and stacks count its instances as unreachable.
+/// Frameworks keep their tasks until the agent is marked unreachable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
+pub struct Silence {
+    /// Cluster time of the last sign of life.
+    #[n(0)]
+    pub since: Millis,
+    /// True if the agent's tasks probably still run: it has announced a restart, most agents are silent too, or the leader has refused
+    /// connections. Stacks then replace nothing until the agent is unreachable.
+    #[n(1)]
+    pub is_excused: bool,
 }
 
 /// Drain and deactivation of one agent by operators.
@@ -237,9 +254,14 @@ impl Agent {
         !matches!(self.attachment, Attachment::Detached { .. })
     }
 
-    /// Returns true if the agent's resources may be offered: it is present, and no operator has deactivated it.
+    /// Returns true if the agent is present, and no operator has deactivated it.
     pub fn is_active(&self) -> bool {
         self.is_present() && !self.administration.deactivated
+    }
+
+    /// Returns true if the agent is active, and not silent.
+    pub fn accepts_tasks(&self) -> bool {
+        self.is_active() && self.silence.is_none()
     }
 
     /// Resources that are neither used nor offered. Empty while the agent is overcommitted.
@@ -291,7 +313,7 @@ impl Agent {
             attributes: self.spec.attributes.clone(),
             total: self.total(),
             capabilities: self.spec.capabilities,
-            active: self.is_active(),
+            active: self.accepts_tasks(),
             region,
             zone,
             unavailability: self.unavailability,

@@ -140,6 +140,13 @@ impl Driver {
         DetachAgent { agent, link, has_left: a % 16 == 15 }
     }
 
+    pub(super) fn set_silence(&self, a: u8, b: u8) -> Command {
+        let DetachAgent { agent, link, .. } = self.detach(a, b);
+        let silence = mesarch_state::model::Silence { since: self.state.now(), is_excused: false };
+        let silence = b.is_multiple_of(2).then_some(silence);
+        Command::SetSilence(mesarch_state::command::SetSilence { agent, link, silence })
+    }
+
     pub(super) fn mark_unreachable(&self, a: u8, b: u8) -> Command {
         let DetachAgent { agent, link, .. } = self.detach(a, b);
         Command::MarkUnreachable(MarkUnreachable { agents: vec![(agent, link)] })

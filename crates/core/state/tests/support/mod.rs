@@ -103,6 +103,7 @@ impl Driver {
             0..=3 => self.attach(a, b, c),
             4 if b < 96 => Command::DetachAgent(self.detach(a, b)),
             5 if b < 64 => self.mark_unreachable(a, b),
+            5 if b < 128 => self.set_silence(a, b),
             6 | 7 => self.subscribe_new(a, b),
             8 => self.subscribe_again(a, b, c),
             9 if b < 96 => self.disconnect(a, b),

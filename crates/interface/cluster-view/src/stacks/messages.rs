@@ -70,7 +70,8 @@ impl StackRow {
                 format!("{} of {}; {failure}", WaitReason::RestartDelay, precise_duration(delay.0))
             }
             (Some(reason), _) if self.shows_instances && reason >= WaitReason::Unreachable => {
-                explain(&view.state, &self.stack, &service.name, id).unwrap_or_else(|| reason.to_string())
+                explain(&view.state, &view.conditions, &self.stack, &service.name, id)
+                    .unwrap_or_else(|| reason.to_string())
             }
             (reason, _) => reason.unwrap_or(WaitReason::Offer).to_string(),
         }
@@ -265,7 +266,7 @@ impl View {
         let text = match record.instances.values().find(|instance| instance.slot == *id) {
             Some(instance) if instance.is_healthy == Some(false) => "its health check fails".to_owned(),
             Some(instance) if slot.wait.is_none() && !instance.is_reachable => {
-                "its agent is unreachable".to_owned()
+                "its agent does not answer".to_owned()
             }
             Some(_) if slot.wait.is_none() => {
                 row.failure_text(slot).unwrap_or_else(|| "does not become ready".to_owned())
@@ -441,18 +442,32 @@ impl View {
 fn check_text(template: &Template) -> String {
     let task = template_task(template);
     let check = task.health_check.unwrap_or_default();
-    let Some(port) = check.tcp.map(|tcp| tcp.port).or(check.http.map(|http| http.port)) else {
-        return "runs, but its health check has not passed".to_owned();
-    };
     let docker = task.container.and_then(|container| container.docker);
-    let index =
-        template.ports.iter().position(|known| !known.is_udp && u32::from(known.target.unwrap_or(0)) == port);
-    let address = match index {
-        _ if docker.is_some_and(|docker| docker.network() != Network::Host) => format!("0.0.0.0:{port}"),
-        Some(index) => format!("$PORT{index}"),
-        None => format!("port {port}"),
+    let is_mapped = docker.is_some_and(|docker| docker.network() != Network::Host);
+    let tcp_ports = || template.ports.iter().enumerate().filter(|(_, port)| !port.is_udp);
+    let address = |index: Option<usize>, target: u32| match index {
+        Some(index) if !is_mapped || target == 0 => format!("$PORT{index}"),
+        _ if is_mapped => format!("0.0.0.0:{target}"),
+        _ => format!("port {target}"),
     };
-    format!("runs, but its check has not passed; it must answer on {address}")
+    if let Some(target) = check.tcp.map(|tcp| tcp.port).or(check.http.map(|http| http.port)) {
+        let known = tcp_ports().find(|(_, port)| u32::from(port.target.unwrap_or(0)) == target);
+        let address = address(known.map(|(index, _)| index), target);
+        return format!("runs, but its check has not passed; it must answer on {address}");
+    }
+    if check.r#type.is_some() {
+        return "runs, but its health check has not passed".to_owned();
+    }
+    let addresses = tcp_ports().map(|(index, port)| address(Some(index), port.target.unwrap_or(0).into()));
+    let addresses = Vec::from_iter(addresses).join(" or ");
+    let demand = if template.image().is_none() {
+        format!("answer on {addresses}")
+    } else if addresses.is_empty() {
+        "pass the HEALTHCHECK of its image".to_owned()
+    } else {
+        format!("pass the HEALTHCHECK of its image or, without one, answer on {addresses}")
+    };
+    format!("runs, but its check has not passed; it must {demand}")
 }
 
 /// Returns true if the reason explains why an instance stays, and not why a new one cannot start.

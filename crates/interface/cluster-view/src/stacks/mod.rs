@@ -11,6 +11,7 @@ use mesarch_proto::{
     cluster::{Kind, stack_service::Rollout},
     fields,
 };
+use mesarch_services_core::single_point_of_failure;
 use mesarch_state::model::stack::{
     Instance, Phase, Run, RunState, Service, ServiceSpec, Slot, SlotId, Stack, WaitReason,
 };
@@ -53,6 +54,8 @@ pub struct ServiceRow {
     ready: usize,
     /// The slots for which [`View::is_missing`] holds.
     missing: Vec<SlotId>,
+    /// True if the service has a [`single_point_of_failure`].
+    lacks_redundancy: bool,
 }
 
 impl StackRow {
@@ -197,6 +200,7 @@ impl View {
             desired: 0,
             ready: 0,
             missing: Vec::new(),
+            lacks_redundancy: false,
         };
         if rollout == Rollout::Removing {
             return row;
@@ -205,6 +209,7 @@ impl View {
         if record.revision.is_none() && !row.is_job() && !row.spec.is_global {
             row.desired = record.replicas as usize;
         }
+        row.lacks_redundancy = single_point_of_failure(&self.state, &self.conditions, stack, name).is_some();
         let by_slot = instances_by_slot(record);
         for (id, slot) in record.slots.iter().filter(|(_, slot)| !slot.is_complete) {
             let instances = by_slot.get(id).map_or(&[][..], Vec::as_slice);
@@ -241,6 +246,7 @@ impl View {
         let is_blocked = slot.wait.is_some_and(|(reason, since)| match reason {
             Unreachable | NoAgent | Constraints | Volume | Full | TeamShare => true,
             VolumeMissing | VolumeCopies | VolumesApart => true,
+            NoEngine | EngineDown | EngineDiskFull | PacketRules => true,
             LimitPerAgent | Resources | Ports | Quota => !slot.is_updating || age_ms(since) > OFFER_WAIT_MS,
             Offer | Survey | RestartDelay => age_ms(since) > OFFER_WAIT_MS,
             OtherSlots | Predecessor | Digest | Availability | DrainOrder => {

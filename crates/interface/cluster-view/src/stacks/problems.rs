@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use mesarch_proto::cluster::{Kind, Problem, problem::Code};
 use mesarch_state::model::stack::{Pause, Phase};
-use mesarch_types::text::first_few;
+use mesarch_types::text::{first_few, reports_full_disk};
 
 use super::{ServiceRow, StackRow};
 use crate::{
@@ -14,8 +14,8 @@ use crate::{
 };
 
 /// The problems that a service or job can have.
-const SERVICE_CODES: [Code; 4] =
-    [Code::InstancesMissing, Code::RolloutFailed, Code::RunFailed, Code::RunMissed];
+const SERVICE_CODES: [Code; 5] =
+    [Code::InstancesMissing, Code::RolloutFailed, Code::RunFailed, Code::RunMissed, Code::RedundancyLost];
 
 impl StackRow {
     /// Returns the codes of the stack's problems.
@@ -43,6 +43,7 @@ impl StackRow {
             Code::InstancesMissing => service.lacks_instances(),
             Code::RolloutFailed => service.failed_rollout().is_some(),
             Code::RunFailed => service.failed_run().is_some(),
+            Code::RedundancyLost => service.lacks_redundancy,
             _ => service.missed_run().is_some(),
         })
     }
@@ -119,6 +120,9 @@ impl View {
                 };
                 let cause = format!("Revision {revision} of {name} failed");
                 let remedy = match service.record.completed {
+                    _ if reports_full_disk(reason) => {
+                        "Free disk space on the agent, and deploy the same file again".to_owned()
+                    }
                     Some(_) => format!(
                         "Deploy a corrected file, or the last good one with `mesarch stack rollback {stack}`"
                     ),
@@ -128,6 +132,7 @@ impl View {
                 };
                 (problem(code, cause, row.with_detail(result, reason), remedy), Some(rollout.since))
             }
+            Code::RedundancyLost => (lost_redundancy(&name, service), None),
             _ => {
                 let (run, verb) = if code == Code::RunFailed {
                     (service.failed_run()?, "failed")
@@ -149,6 +154,20 @@ impl View {
         }
         Some(about(found, Kind::Stack, [stack], since))
     }
+}
+
+fn lost_redundancy(name: &str, service: &ServiceRow) -> Problem {
+    let replicas = service.desired;
+    let cause = format!("All {} of service {name} run on one agent", counted(replicas, "instance"));
+    // An instance that stops first keeps its place in a restart.
+    let remedy = if service.spec.is_always_stop_first() {
+        format!(
+            "`mesarch service scale {name} 1`, and then `mesarch service scale {name} {replicas}`, spreads them"
+        )
+    } else {
+        format!("`mesarch service restart {name}` spreads them")
+    };
+    problem(Code::RedundancyLost, cause, "The service is down if that machine fails", remedy)
 }
 
 fn of_pause(rows: &[StackRow], pause: Pause) -> Option<Problem> {

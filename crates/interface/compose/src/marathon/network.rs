@@ -208,7 +208,7 @@ impl<'a> App<'a, '_> {
                 }
             }
         }
-        // Without this, a program that does not listen on its first port would never be ready.
+        // Without this, a program that listens on none of its ports would never be ready.
         if self.service["healthcheck"].is_null() && self.ports.iter().any(|port| port.is_tcp) {
             self.service["healthcheck"] = json!({ "disable": true });
         }
@@ -225,7 +225,7 @@ impl<'a> App<'a, '_> {
         let mut healthcheck = json!({
             "interval": duration(seconds("intervalSeconds", interval).max(1)),
             "timeout": duration(seconds("timeoutSeconds", timeout).max(1)),
-            "retries": retries.filter(|retries| *retries > 0),
+            "retries": retries.filter(|retries| *retries > 0).unwrap_or(3),
             "start_period": duration(grace),
         });
         let protocols = ["HTTP", "HTTPS", "TCP", "COMMAND", "MESOS_HTTP", "MESOS_HTTPS", "MESOS_TCP"];
@@ -242,9 +242,7 @@ impl<'a> App<'a, '_> {
         }
         if is_readiness || retries == Some(0) {
             check.take("name").omit();
-            check.field.note(
-                "an instance is now replaced after three failures; raise `healthcheck.retries` to avoid that",
-            );
+            self.service["x-mesarch"]["replace_unhealthy_after"] = "never".into();
         }
         self.service["x-mesarch"]["deadline"] =
             (grace > DEADLINE_SECONDS).then(|| duration(grace + DEADLINE_SECONDS)).into();

@@ -4,7 +4,7 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 use maud::{Markup, html};
 use mesarch_cluster_view::QueryError;
-use mesarch_types::{ReservationKind, Resource, Resources, Role, acl::Action};
+use mesarch_types::{AgentCondition, ReservationKind, Resource, Resources, Role, acl::Action};
 
 use super::{maintenance::start_of, tasks::TaskColumns};
 use crate::{
@@ -51,6 +51,7 @@ impl PageContext {
             (object_head(Section::Agents, title, self.agent_buttons(row)))
             (self.agent_facts(row))
             (self.agent_note(row))
+            (self.agent_problems(agent.id.as_str()))
             (section("Resources", capacity_legend(true), resources))
             (self.tasks_of_agent(row))
             div.cols.even {
@@ -102,6 +103,7 @@ impl PageContext {
                 (fact("Address", format!("{}:{}", spec.hostname, spec.port)))
                 @if !row.zone.is_empty() { (fact("Zone", shortened(&row.zone))) }
                 (fact("Joined", self.ago(agent.registered)))
+                @if self.view.conditions_of(row).contains(AgentCondition::NoEngine) { (fact("Docker Engine", "none")) }
                 (fact("API version", shortened(&spec.version)))
                 @if let Some(outage) = outage {
                     (fact("Maintenance", html! { a href=(Section::Maintenance.path()) { (self.start_time(start_of(outage))) } }))

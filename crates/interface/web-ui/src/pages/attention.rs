@@ -13,6 +13,18 @@ use crate::{
 /// Maximum number of problems in the list.
 const PROBLEMS_MAX: usize = 8;
 
+/// Shows a problem with its remedy, on the page of its object.
+pub(super) fn problem_note(problem: &Problem) -> Markup {
+    html! {
+        p.note.warn {
+            b { (problem.cause) } br; (problem.consequence) br;
+            @for (position, part) in problem.remedy.split('`').enumerate() {
+                @if position % 2 == 1 { span.mono { (part) } } @else { (part) }
+            }
+        }
+    }
+}
+
 impl PageContext {
     /// Returns the page with the objects of a problem.
     fn problem_url(&self, problem: &Problem) -> String {
@@ -25,7 +37,8 @@ impl PageContext {
                     Code::AgentsUnresponsive => "unresponsive",
                     Code::AgentsFull => "full",
                     Code::AgentsReplaced => "replaced",
-                    _ => "disconnected",
+                    Code::AgentsDisconnected => "disconnected",
+                    _ => "",
                 },
             )]),
             (Kind::Framework, [id]) => self.view.framework_path(&id.as_str().into()),
@@ -34,6 +47,16 @@ impl PageContext {
             (Kind::Task, _) => Section::Tasks.url(&[("state", "failed")]),
             _ => Section::Masters.path().to_owned(),
         }
+    }
+
+    /// Shows the problems of an agent's Docker Engine and forwarder.
+    pub(super) fn agent_problems(&self, agent: &str) -> Markup {
+        let mut problems = self.view.problems(&self.masters);
+        problems.retain(|problem| {
+            matches!(problem.code(), Code::EngineFault | Code::ForwarderFault)
+                && problem.ids.iter().any(|id| id == agent)
+        });
+        html! { @for problem in &problems { (problem_note(problem)) } }
     }
 
     pub(super) fn attention_list(&self, problems: &[Problem]) -> Markup {

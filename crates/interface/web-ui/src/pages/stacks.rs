@@ -152,12 +152,7 @@ impl PageContext {
             }
             div #problems {
                 @for problem in view.stack_problems(std::slice::from_ref(row)) {
-                    p.note.warn {
-                        b { (problem.cause) } br; (problem.consequence) br;
-                        @for (position, part) in problem.remedy.split('`').enumerate() {
-                            @if position % 2 == 1 { span.mono { (part) } } @else { (part) }
-                        }
-                    }
+                    (super::attention::problem_note(&problem))
                 }
                 @if row.stack.pause == Some(Pause::User) {
                     p.note { "A user has paused this stack. Nothing starts until " span.mono { "mesarch stack resume " (name) } }

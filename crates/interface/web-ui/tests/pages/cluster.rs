@@ -81,6 +81,16 @@ impl Cluster {
         }
     }
 
+    pub(crate) fn silence(&mut self, agent: &AgentId) {
+        let link = self.state.agent(agent).expect("the agent is known").link;
+        let silence = Some(mesarch_state::model::Silence { since: self.at.now, is_excused: false });
+        self.apply(Command::SetSilence(mesarch_state::command::SetSilence {
+            agent: agent.clone(),
+            link,
+            silence,
+        }));
+    }
+
     pub(crate) fn lose(&mut self, agent: &AgentId) {
         let link = self.state.agent(agent).expect("registered").link;
         self.apply(Command::MarkUnreachable(MarkUnreachable { agents: vec![(agent.clone(), link)] }));

@@ -7,7 +7,7 @@ use mesarch_cluster_view::{
 use mesarch_proto::cluster::{EventsRequest, Kind, ListRequest, NameRequest, problem::Code};
 use mesarch_proto::mesos::v1;
 use mesarch_state::{Command, Outcome, Published, command::*};
-use mesarch_types::{Quota, Source, TaskState, UpdateUuid, WallMillis, acl::Permissions};
+use mesarch_types::{AgentCondition, Quota, Source, TaskState, UpdateUuid, WallMillis, acl::Permissions};
 
 use crate::cluster::{Cluster, NOW};
 
@@ -89,10 +89,39 @@ fn a_reinstalled_machine_is_found_and_is_no_problem_but_a_full_or_unresponsive_o
     assert_eq!(view.find_agent("1-S0").unwrap().state, AgentState::Replaced);
     assert!(matches!(view.find_agent("1-S"), Err(QueryError::NotFound(..))));
     assert_eq!(codes(&view, &healthy()), []);
-    let mut health = AgentHealth { full: [new.to_string()].into(), ..AgentHealth::default() };
+    let health = with_condition(&new, AgentCondition::WorkDiskFull);
     assert_eq!(codes(&view_at(&cluster, NOW, &health), &healthy()), [Code::AgentsFull]);
-    health.unresponsive = health.full.clone();
+    cluster.silence(&new);
     assert_eq!(codes(&view_at(&cluster, NOW, &health), &healthy()), [Code::AgentsUnresponsive]);
+}
+
+fn with_condition(agent: &mesarch_types::AgentId, condition: AgentCondition) -> AgentHealth {
+    AgentHealth { conditions: [(agent.to_string(), condition.into())].into(), ..AgentHealth::default() }
+}
+
+#[test]
+fn each_fault_of_an_engine_is_named_but_an_agent_may_have_none() {
+    let mut cluster = Cluster::new();
+    let agent = cluster.agent("sick", "z", "cpus:1");
+    cluster.agent("healthy", "z", "cpus:1");
+    let problems = |cluster: &Cluster, condition| {
+        view_at(cluster, NOW, &with_condition(&agent, condition)).problems(&healthy())
+    };
+    assert_eq!(problems(&cluster, AgentCondition::NoEngine), []);
+    for (condition, end) in [
+        (AgentCondition::EngineStopped, "is stopped"),
+        (AgentCondition::EngineHangs, "does not answer"),
+        (AgentCondition::EngineDiskFull, "is full"),
+        (AgentCondition::PacketRulesMissing, "were deleted"),
+    ] {
+        let found = problems(&cluster, condition);
+        let [problem] = &found[..] else { panic!("{found:?}") };
+        assert!(problem.cause.contains("sick") && problem.cause.ends_with(end), "{problem:?}");
+        assert_eq!(problem.ids, [agent.to_string()]);
+    }
+    cluster.lose(&agent);
+    let found = problems(&cluster, AgentCondition::EngineHangs);
+    assert!(found.iter().all(|problem| problem.code() != Code::EngineFault), "{found:?}");
 }
 
 #[test]
@@ -400,11 +429,8 @@ fn a_name_means_the_new_agent_while_the_link_of_the_old_one_is_open() {
     cluster.at.wall.0 += 1;
     let new = cluster.agent("host", "z", "cpus:1");
     let framework = cluster.framework("f", "u", "r");
-    let view = view_at(
-        &cluster,
-        NOW,
-        &AgentHealth { unresponsive: [old.to_string()].into(), ..AgentHealth::default() },
-    );
+    cluster.silence(&old);
+    let view = view(&cluster);
     assert_eq!(view.find_agent("host").unwrap().agent.id, new);
     assert_eq!(view.present_framework("f").unwrap().id, framework);
 }

@@ -506,13 +506,19 @@ fn a_global_service_without_agents_is_a_problem() {
 #[test]
 fn a_running_instance_names_the_check_that_has_not_passed() {
     use v1::container_info::docker_info::Network::{Bridge, Host};
-    for (port, network, text) in
-        [(None, Host, "health check"), (Some(80), Host, "$PORT0"), (Some(80), Bridge, "0.0.0.0:80")]
-    {
+    use v1::health_check::{TcpCheckInfo, Type};
+    for (kind, network, text) in [
+        (Some(Type::Command), Host, "health check"),
+        (Some(Type::Tcp), Host, "must answer on $PORT0"),
+        (Some(Type::Tcp), Bridge, "must answer on 0.0.0.0:80"),
+        (None, Bridge, "HEALTHCHECK of its image or, without one, answer on 0.0.0.0:80"),
+    ] {
         let mut spec = service(1);
         let mut task = v1::TaskInfo::default();
-        task.health_check.get_or_insert_default().tcp =
-            port.map(|port| v1::health_check::TcpCheckInfo { port, protocol: None });
+        let check = task.health_check.get_or_insert_default();
+        check.r#type = kind.map(i32::from);
+        check.tcp = (kind == Some(Type::Tcp)).then_some(TcpCheckInfo { port: 80, protocol: None });
+        task.container.get_or_insert_default().docker.get_or_insert_default().image = "web:1".into();
         task.container.get_or_insert_default().docker.get_or_insert_default().set_network(network);
         (spec.template.task, spec.template.ports[0].target) = (task.encode_to_vec().into(), Some(80));
         let mut shop = Shop::new(spec, false);
@@ -561,7 +567,7 @@ fn an_unreachable_run_is_a_problem_and_waits_for_no_offer() {
     shop.launch(Some(true));
     shop.cluster.lose(&shop.agent);
     assert_eq!((shop.slots(), shop.problems_after(0)), (vec![SlotState::Unreachable], MISSING.into()));
-    assert_contains(&shop.web().summary, "unreachable");
+    assert_contains(&shop.web().summary, "does not answer");
     assert_contains(&shop.web().slots[0].reason, "mesarch gone");
 }
 

@@ -136,6 +136,8 @@ pub(crate) enum LoopEnd {
     ShutDown(Shutdown),
     #[error("the operator has retired this agent")]
     Retired,
+    #[error("the agent was asked to stop")]
+    Stopped,
     #[error("a background task of the agent ended unexpectedly")]
     Broken,
 }
@@ -169,8 +171,13 @@ impl AgentLoop {
                 () = timer => self.step(Input::Timer),
             }
             self.progress.begin();
+            let stops = batch.iter().any(|request| matches!(request, Request::Stop));
             batch.drain(..).for_each(|request| self.take(request));
             self.flush().await?;
+            if stops {
+                self.announce_restart().await;
+                return Err(LoopEnd::Stopped);
+            }
             if matches!(self.retirement, Retirement::WaitsForLeader) && self.core.attached() {
                 self.retire();
                 self.flush().await?;
@@ -233,6 +240,8 @@ impl AgentLoop {
         // Failed replies are ignored, because the caller has gone away.
         match request {
             Request::Input(input) => self.step(input),
+            // `run` handles it after the rest of the batch.
+            Request::Stop => {}
             Request::Retire => match self.retirement {
                 Retirement::NotRequested => self.retirement = Retirement::WaitsForLeader,
                 Retirement::WaitsForLeader => self.retire(),
@@ -314,6 +323,17 @@ impl AgentLoop {
 
     fn has_retired(&self) -> bool {
         matches!(self.retirement, Retirement::Started { .. })
+    }
+
+    /// Tells the leader that the tasks continue, and waits until it has closed the link. The caller limits the time.
+    async fn announce_restart(&mut self) {
+        if !self.core.attached() {
+            return;
+        }
+        self.send(vec![from_agent::Kind::Restart(mesarch_proto::link::Restart {})]);
+        if let Some(link) = &self.link {
+            link.sender.closed().await;
+        }
     }
 
     fn retire(&mut self) {

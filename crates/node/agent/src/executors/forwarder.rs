@@ -1,9 +1,10 @@
 //! Starts the forwarder when there are routes, passes them on, and collects its faults. The forwarder outlives the agent, like an
-//! executor, and exits by itself when its table is empty.
+//! executor, and exits by itself when its table is empty. The agent kills a forwarder that hangs.
 
 use std::{
     collections::BTreeSet,
     convert::Infallible,
+    fs,
     io::{self, ErrorKind},
     os::fd::OwnedFd,
     path::{Path, PathBuf},
@@ -11,11 +12,13 @@ use std::{
     time::Duration,
 };
 
+use mesarch_containers::process::{ProcessId, ProcessState};
 use mesarch_forwarder::control::{self, FRAME_BYTES_MAX, read_frame, send};
-use mesarch_proto::forwarder::{Faults, Settings, Status, TableUpdate, control::Kind};
+use mesarch_proto::forwarder::{Faults, Heartbeat, Settings, Status, TableUpdate, control::Kind};
 use mesarch_routes::Table;
 use mesarch_security::Identity;
 use mesarch_types::{FrameworkId, TaskId};
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tokio::{
     net::{
         UnixStream,
@@ -29,10 +32,13 @@ use tokio::{
 
 /// The least time between two connections to a forwarder.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between two checks for a new certificate.
-const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(1);
-/// Twice this time without a status means that the forwarder hangs.
-const STATUS_WITHIN: Duration = Duration::from_secs(8);
+/// Interval between two heartbeats, and between two checks for a new certificate.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// A forwarder hangs if it sends no status for this many ticks: 15 s.
+const HANG_TICKS: u32 = 60;
+const TICK: Duration = Duration::from_millis(250);
+/// File in the work directory with the identity of the newest forwarder, for later agent processes.
+const PROCESS_FILE: &str = "meta/forwarder";
 /// Time for which an agent that leaves tries to stop its forwarder.
 const STOP_WITHIN: Duration = Duration::from_secs(2);
 
@@ -47,6 +53,7 @@ pub(crate) struct Supervisor {
     /// `None` if security is off.
     pub(crate) identity: Option<Identity>,
     pub(crate) table: watch::Receiver<Option<Table>>,
+    pub(crate) has_leader: watch::Receiver<bool>,
     pub(crate) live_tasks: watch::Receiver<LiveTasks>,
     pub(crate) faults: watch::Sender<Faults>,
 }
@@ -54,12 +61,19 @@ pub(crate) struct Supervisor {
 impl Supervisor {
     /// Never returns.
     pub(crate) async fn run(mut self) {
+        // Until the main loop has listed its tasks, a stored table would lose all local instances.
+        let _ = self.live_tasks.changed().await;
+        let path = self.work_dir.join(PROCESS_FILE);
+        let mut process = tokio::fs::read_to_string(path).await.ok().and_then(|text| text.parse().ok());
         // Number of forwarders in a row that have ended without a status.
         let mut failed_starts = 0;
         loop {
             let began = Instant::now();
-            match self.connect().await {
-                Ok(stream) => failed_starts = if self.serve(stream).await { 0 } else { failed_starts + 1 },
+            match self.connect(&mut process).await {
+                Ok(stream) => {
+                    let has_worked = self.serve(stream, process.as_ref()).await;
+                    failed_starts = if has_worked { 0 } else { failed_starts + 1 };
+                }
                 Err(error) => self.report_fault(format!("cannot start: {error}")),
             }
             if failed_starts > 2 {
@@ -69,8 +83,8 @@ impl Supervisor {
         }
     }
 
-    /// Connects to the running forwarder, or starts one when it is needed.
-    async fn connect(&mut self) -> io::Result<UnixStream> {
+    /// Connects to the running forwarder, or starts one when it is needed and sets `process`.
+    async fn connect(&mut self, process: &mut Option<ProcessId>) -> io::Result<UnixStream> {
         let has_crashed = match control::connect(&self.work_dir).await {
             Err(error) if error.kind() == ErrorKind::NotFound => false,
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => true,
@@ -93,16 +107,23 @@ impl Supervisor {
         let child = command.stdin(listener).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
         tracing::info!(pid = child.id(), "started the forwarder");
         drop(command);
+        // The id is not reused before the child is dropped.
+        *process = child.id().and_then(|pid| ProcessId::of(pid.cast_signed()).ok());
+        if let Some(text) = process.as_ref().map(ProcessId::to_string) {
+            let path = self.work_dir.join(PROCESS_FILE);
+            // Without the file, the next agent process can only report a hang.
+            let _ = spawn_blocking(|| fs::write(path, text)).await;
+        }
         control::connect(&self.work_dir).await
     }
 
     /// Runs until the forwarder ends. Returns true if it has sent a status, or had no reason to stay.
-    async fn serve(&self, mut stream: UnixStream) -> bool {
+    async fn serve(&self, mut stream: UnixStream, process: Option<&ProcessId>) -> bool {
         let (reader, writer) = stream.split();
         let mut has_answered = false;
         let Err(error) = tokio::select! {
             ended = self.send_routes(writer) => ended,
-            ended = self.read_statuses(reader, &mut has_answered) => ended,
+            ended = self.read_statuses(reader, process, &mut has_answered) => ended,
         };
         let has_routes = self.table.borrow().as_ref().is_some_and(|table| !table.services.is_empty());
         if has_routes {
@@ -122,6 +143,7 @@ impl Supervisor {
                 send(&mut writer, Kind::Settings(self.settings.clone())).await?;
             }
             let table = tables.borrow_and_update().clone();
+            let published_digest = table.as_ref().map(Table::published_digest);
             let live = live_tasks.borrow_and_update().clone();
             // The leader's table may be old, or have an instance whose launch has not arrived yet.
             let runs = |framework: &str, task: &str| {
@@ -132,10 +154,14 @@ impl Supervisor {
                 send(&mut writer, Kind::Update(table.changes_since(&sent_table.unwrap_or_default()))).await?;
                 sent_table = Some(table);
             }
+            if let Some(published_digest) = published_digest {
+                let has_leader = *self.has_leader.borrow();
+                send(&mut writer, Kind::Heartbeat(Heartbeat { has_leader, published_digest })).await?;
+            }
             tokio::select! {
                 Ok(()) = tables.changed() => {}
                 Ok(()) = live_tasks.changed() => {}
-                () = sleep(CERTIFICATE_INTERVAL) => {}
+                () = sleep(HEARTBEAT_INTERVAL) => {}
             }
         }
     }
@@ -143,22 +169,16 @@ impl Supervisor {
     async fn read_statuses(
         &self,
         mut reader: ReadHalf<'_>,
+        process: Option<&ProcessId>,
         has_answered: &mut bool,
     ) -> io::Result<Infallible> {
         loop {
             let mut next = std::pin::pin!(read_frame::<Status>(&mut reader, FRAME_BYTES_MAX));
-            // The second wait lets an agent that was frozen itself read what has arrived.
-            let mut status = timeout(STATUS_WITHIN, &mut next).await;
-            if status.is_err() {
-                status = timeout(STATUS_WITHIN, &mut next).await;
-            }
-            let status = match status {
-                Ok(status) => status?,
-                Err(_) => {
-                    self.report_fault(
-                        "hangs; kill the process mesarch-forward, and the agent starts another one"
-                            .to_owned(),
-                    );
+            let status = tokio::select! {
+                biased;
+                status = &mut next => status?,
+                () = punctual_ticks(HANG_TICKS, TICK) => {
+                    self.end_hanging(process);
                     next.await?
                 }
             };
@@ -169,6 +189,17 @@ impl Supervisor {
                 .for_each(|failure| tracing::info!(failure, "the forwarder has reset a connection"));
             self.report(status.faults.unwrap_or_default());
         }
+    }
+
+    /// The connection ends with the process, and then another forwarder starts.
+    fn end_hanging(&self, process: Option<&ProcessId>) {
+        let killed = process.ok_or_else(|| io::Error::other("its process is unknown")).and_then(kill);
+        self.report_fault(match killed {
+            Ok(()) => "hangs; the agent has sent SIGKILL, and will start another one".to_owned(),
+            Err(error) => {
+                format!("hangs; kill the process mesarch-forward, which the agent cannot do: {error}")
+            }
+        });
     }
 
     fn report_fault(&self, text: String) {
@@ -194,6 +225,27 @@ impl Supervisor {
     }
 }
 
+/// Waits for `count` ticks that end in time. A late tick means that the agent was frozen, or that the machine is too busy to run
+/// either process. A kill would then end connections, and repair nothing.
+async fn punctual_ticks(count: u32, tick: Duration) {
+    let mut punctual = 0;
+    while punctual < count {
+        let began = Instant::now();
+        sleep(tick).await;
+        punctual += u32::from(began.elapsed() < 2 * tick);
+    }
+}
+
+/// Kills a process, but never another one that has got its id.
+fn kill(process: &ProcessId) -> io::Result<()> {
+    let pid = Pid::from_raw(process.pid).ok_or(ErrorKind::InvalidInput)?;
+    let descriptor = pidfd_open(pid, PidfdFlags::empty())?;
+    if process.read_state()? != ProcessState::Runs {
+        return Err(io::Error::other("its process is unknown"));
+    }
+    Ok(pidfd_send_signal(descriptor, Signal::KILL)?)
+}
+
 /// Makes the forwarder exit, because its agent leaves the cluster.
 pub(crate) async fn stop(work_dir: &Path, settings: Settings) {
     let owner = settings.owner;
@@ -213,7 +265,35 @@ pub(crate) async fn stop(work_dir: &Path, settings: Settings) {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::process::ExitStatusExt;
+
     use super::*;
+
+    #[test]
+    fn a_process_with_the_id_of_an_earlier_forwarder_is_not_killed() {
+        for is_forwarder in [false, true] {
+            let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
+            let pid = child.id().cast_signed();
+            let earlier = format!("{pid} 0 {}", mesarch_containers::process::boot().unwrap());
+            let process = if is_forwarder { ProcessId::of(pid).unwrap() } else { earlier.parse().unwrap() };
+            assert_eq!(kill(&process).is_ok(), is_forwarder);
+            mesarch_containers::process::send(pid, Signal::TERM);
+            let expected = if is_forwarder { Signal::KILL } else { Signal::TERM };
+            assert_eq!(child.wait().unwrap().signal(), Some(expected.as_raw()));
+        }
+    }
+
+    #[tokio::test]
+    async fn time_in_which_the_agent_itself_stalls_is_no_hang() {
+        let tick = Duration::from_millis(20);
+        let mut hang = std::pin::pin!(punctual_ticks(2, tick));
+        for _ in 0..5 {
+            assert!(futures::poll!(&mut hang).is_pending());
+            std::thread::sleep(3 * tick);
+            sleep(Duration::from_millis(1)).await;
+        }
+        timeout(Duration::from_secs(60), hang).await.unwrap();
+    }
 
     #[tokio::test]
     async fn an_agent_that_leaves_removes_what_a_crashed_forwarder_has_left() {

@@ -1,6 +1,7 @@
 //! Start, adoption and end of executors, with their event streams, sessions and use of resources.
 
 pub(crate) mod containerizer;
+pub(crate) mod engine_probes;
 pub(crate) mod environment;
 pub(crate) mod executor_address;
 pub(crate) mod executor_tokens;

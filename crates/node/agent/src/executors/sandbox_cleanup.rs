@@ -10,7 +10,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use mesarch_containers::{clear_fetch_caches, files::delete_tree, prune_images};
+use mesarch_containers::{clear_fetch_caches, collect_images, files::delete_tree, prune_images};
 use rustix::fs::{StatVfs, statvfs};
 use tokio::sync::mpsc;
 
@@ -52,6 +52,16 @@ pub(crate) async fn clean_up(
         }
         // Fails only if the main loop has ended.
         let _ = requests.send(Request::SandboxesDeleted).await;
+        tokio::time::sleep(settings.interval).await;
+    }
+}
+
+/// Deletes old images until the task is aborted. This is a task of its own, because a container engine can hang.
+pub(crate) async fn clean_up_images(settings: CleanupSettings, runs: Containerizer) {
+    loop {
+        if let Err(error) = collect_images(runs.settings(), settings.headroom).await {
+            tracing::warn!(%error, "cannot delete old images");
+        }
         tokio::time::sleep(settings.interval).await;
     }
 }

@@ -19,13 +19,13 @@ use mesarch_proto::{
     link,
     mesos::v1::{self, CommandInfo, ExecutorInfo, FrameworkInfo, TaskInfo, executor_info, value},
 };
-use mesarch_types::{FrameworkId, Millis, ReservationKind, Resource, Resources};
+use mesarch_types::{AgentCondition, FrameworkId, Millis, ReservationKind, Resource, Resources};
 use prost::Message;
 use rustix::fs::statvfs;
 use tokio::time::timeout;
 
 use crate::{
-    model::secrets::TaskSecrets,
+    model::{conditions::SharedConditions, secrets::TaskSecrets},
     work_dir::{disk_space::disk_shortage, volumes},
 };
 
@@ -48,6 +48,7 @@ pub(crate) struct LaunchValidator {
     pub(crate) program: String,
     pub(crate) work_dir: PathBuf,
     pub(crate) secrets: TaskSecrets,
+    pub(crate) conditions: SharedConditions,
 }
 
 impl LaunchValidator {
@@ -96,15 +97,19 @@ impl LaunchValidator {
         Ok(RunTaskGroup { tasks: tasks.collect::<Result<_, _>>()?, size })
     }
 
-    /// Reason why nothing can start now, if the agent lacks disk space or file descriptors. Does not return while the disk does not
-    /// answer.
+    /// Probes [`AgentCondition::WorkDiskFull`], and returns the reason why nothing can start now. Does not return while the disk does
+    /// not answer, so that the agent becomes silent for the leader.
     pub(crate) async fn shortage(&self) -> Option<Arc<str>> {
         let work_dir = self.work_dir.clone();
         let mut found = tokio::task::spawn_blocking(move || shortage(&work_dir));
         loop {
             match timeout(WARN_INTERVAL, &mut found).await {
-                // Fails only if the agent is shutting down.
-                Ok(found) => return found.ok().flatten().map(Arc::from),
+                Ok(found) => {
+                    // Fails only if the agent is shutting down.
+                    let reason = found.ok().flatten();
+                    self.conditions.set(AgentCondition::WorkDiskFull, reason.as_deref());
+                    return reason.map(Arc::from);
+                }
                 Err(_) => tracing::error!(
                     work_dir = %self.work_dir.display(),
                     "not answering the leader, because the disk of the work directory does not answer"

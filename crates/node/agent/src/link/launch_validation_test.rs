@@ -22,6 +22,7 @@ fn validator() -> LaunchValidator {
         program: "/bin/mesarch".to_owned(),
         work_dir: std::env::temp_dir(),
         secrets: TaskSecrets::new([1; 16]),
+        conditions: Default::default(),
     }
 }
 

@@ -17,8 +17,10 @@ const FAILOVER_DELAY: Duration = Duration::from_millis(500);
 
 /// The agent's copy of its table. It stays as it is while no master leads.
 pub(crate) struct RouteWatch {
-    /// `None` until a leader has sent a table.
+    /// `None` if no table was stored, until a leader has sent one.
     pub(crate) table: watch::Sender<Option<Table>>,
+    /// True from the first update of a stream until its end.
+    pub(crate) has_leader: watch::Sender<bool>,
     pub(crate) faults: watch::Receiver<Faults>,
     pub(crate) nonce: [u8; 16],
 }
@@ -33,7 +35,7 @@ impl RouteWatch {
         loop {
             let faults = Some(self.faults.borrow_and_update().clone());
             tokio::select! {
-                ended = receive(leader, &self.table, self.nonce, faults) => {
+                ended = receive(leader, &self.table, &self.has_leader, self.nonce, faults) => {
                     tracing::debug!(error = ended.as_ref().err().map(Status::message), "the stream of routes has ended");
                     sleep(backoff.next()).await;
                 }
@@ -43,9 +45,19 @@ impl RouteWatch {
     }
 }
 
+/// Resets [`RouteWatch::has_leader`], also when the stream is cancelled.
+struct StreamGuard<'a>(&'a watch::Sender<bool>);
+
+impl Drop for StreamGuard<'_> {
+    fn drop(&mut self) {
+        self.0.send_replace(false);
+    }
+}
+
 async fn receive(
     leader: &Channel,
     table: &watch::Sender<Option<Table>>,
+    has_leader: &watch::Sender<bool>,
     nonce: [u8; 16],
     faults: Option<Faults>,
 ) -> Result<(), Status> {
@@ -60,8 +72,10 @@ async fn receive(
     };
     let mut client = RoutesClient::new(leader.clone()).max_decoding_message_size(FRAME_BYTES_MAX);
     let mut updates = client.watch(request).await?.into_inner();
+    let _guard = StreamGuard(has_leader);
     while let Some(update) = updates.message().await? {
         table.send_modify(|table| table.get_or_insert_default().apply(update));
+        has_leader.send_replace(true);
     }
     Ok(())
 }

@@ -14,6 +14,7 @@ use mesarch_mesos_api::link::{InvalidField, decode_fence, decode_key};
 use mesarch_proto::link::{
     Attached, FromAgent, Pong, ToAgent, agent_link_client::AgentLinkClient, from_agent, to_agent,
 };
+use mesarch_types::{AgentCondition, AgentConditions};
 use tokio::{
     sync::{mpsc, oneshot},
     time::timeout,
@@ -100,8 +101,8 @@ pub(super) struct Session {
     messages: ByteBudget,
     /// The framework of the newest launch on this link.
     launching: Option<FrameworkSpec>,
-    /// True if the leader was last told that this agent refuses launches.
-    refuses_launches: bool,
+    /// The conditions that the leader has last heard.
+    reported: AgentConditions,
     volume_requests: VolumeRequests,
 }
 
@@ -125,7 +126,7 @@ impl Session {
             first_message_timeout,
             messages,
             launching: None,
-            refuses_launches: false,
+            reported: AgentConditions::default(),
         }
     }
 
@@ -203,11 +204,11 @@ impl Session {
             _ => None,
         };
         if let Kind::Ping(ping) = &kind {
-            return self.pong(pongs, ping.number, unavailable.as_deref());
+            return self.pong(pongs, ping.number);
         }
-        if unavailable.is_some() && !self.refuses_launches {
+        if unavailable.is_some() && !self.reported.contains(AgentCondition::WorkDiskFull) {
             // The leader should hear this before it offers the resources of a refused launch again.
-            self.pong(pongs, 0, unavailable.as_deref())?;
+            self.pong(pongs, 0)?;
         }
         let is_accepted = matches!(kind, Kind::Attached(_));
         self.attached.fetch_or(is_accepted, Ordering::Relaxed);
@@ -227,28 +228,11 @@ impl Session {
         self.submit(Request::Input(Input::Master { link: self.link, fence, message })).await
     }
 
-    /// Answers a ping, or reports with the number 0 that the agent has begun to refuse launches. `unavailable` is the reason why
-    /// nothing can start at the moment.
-    fn pong(
-        &mut self,
-        pongs: &mpsc::WeakSender<FromAgent>,
-        number: u64,
-        unavailable: Option<&str>,
-    ) -> Result<(), LinkEnd> {
-        let refuses_launches = unavailable.is_some();
-        match unavailable {
-            Some(reason) if !self.refuses_launches => {
-                tracing::warn!(
-                    reason,
-                    "the agent starts no tasks, and the masters do not offer its resources"
-                )
-            }
-            None if self.refuses_launches => tracing::info!("the agent starts tasks again"),
-            _ => {}
-        }
-        self.refuses_launches = refuses_launches;
-        metrics::gauge!(crate::metrics::REFUSES_LAUNCHES).set(f64::from(u8::from(refuses_launches)));
-        let pong = FromAgent { kind: Some(from_agent::Kind::Pong(Pong { number, refuses_launches })) };
+    /// Answers a ping, or reports with the number 0 that the agent has begun to refuse launches.
+    fn pong(&mut self, pongs: &mpsc::WeakSender<FromAgent>, number: u64) -> Result<(), LinkEnd> {
+        self.reported = self.rules.conditions.get();
+        let pong =
+            FromAgent { kind: Some(from_agent::Kind::Pong(Pong { number, conditions: self.reported.0 })) };
         let sender = pongs.upgrade().ok_or(LinkEnd::GivenUp)?;
         sender.try_send(pong).map_err(|_| LinkEnd::GivenUp)
     }
@@ -299,6 +283,7 @@ mod tests {
             program: String::new(),
             work_dir,
             secrets: crate::model::secrets::TaskSecrets::new([1; 16]),
+            conditions: Default::default(),
         };
         let progress = LoopProgress::default();
         let mut session =

@@ -35,6 +35,8 @@ pub(crate) enum Request {
     Input(Input),
     /// The operator wants the agent to unregister, end its tasks and exit. A second request ends the wait for a leader.
     Retire,
+    /// The agent should tell the leader that it restarts, and exit. Its tasks continue.
+    Stop,
     /// A link to a master is open. The agent sends the first message.
     LinkOpened {
         /// Number of the link.

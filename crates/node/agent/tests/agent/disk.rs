@@ -14,6 +14,7 @@ use mesarch_proto::{
     link::{Pong, from_agent},
     mesos::v1::{Resource, TaskInfo, TaskState::*, task_status::Reason},
 };
+use mesarch_types::{AgentCondition, AgentConditions};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 use crate::{
@@ -73,8 +74,10 @@ async fn an_agent_with_a_full_disk_kills_the_task_that_has_filled_it() {
         let task = TaskInfo { data: Some(vec![1; 1 << 20].into()), ..shell(&format!("t{launch}"), "true") };
         master.run(&task, launch).await;
         if launch == 2 {
-            let full = from_agent::Kind::Pong(Pong { number: 0, refuses_launches: true });
-            assert_eq!(master.next().await, full, "the leader hears it before the launch ends");
+            let from_agent::Kind::Pong(Pong { number: 0, conditions }) = master.next().await else {
+                panic!("the leader hears it before the launch ends")
+            };
+            assert!(AgentConditions(conditions).contains(AgentCondition::WorkDiskFull));
         }
         let refused = master.goes_through(&[TaskDropped]).await;
         assert_eq!(refused.reason(), Reason::ContainerLaunchFailed);

@@ -1,6 +1,6 @@
 //! Checks the volumes of a task before its start, and creates those that are new.
 
-use std::{fs::File, io, path::Path, sync::Arc};
+use std::{collections::HashMap, fs::File, io, path::Path, sync::Arc};
 
 use mesarch_proto::mesos::v1::{Volume, volume::source::DockerVolume};
 use mesarch_types::data::{EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, STACK_LABEL, VolumeId, VolumeKind};
@@ -53,6 +53,7 @@ pub(crate) async fn prepare(
     check_shared_roots(container).await?;
     let mut watch = DataWatch::new(volumes.marks.clone());
     let mut contents = Vec::new();
+    let mut has_new_volume = false;
     for mount in &mounts {
         if mount.scope != Scope::Shared {
             let lock = volumes.marks.try_lock(&mount.id, File::try_lock_shared).await?;
@@ -64,7 +65,14 @@ pub(crate) async fn prepare(
         if let Some(reason) = refusal(&volumes.settings, &stack, mount, &mark, &content) {
             return Err(io::Error::other(reason));
         }
+        has_new_volume |= !content.has_files && mark.find(&mount.source).is_none();
         contents.push(content);
+    }
+    if let Some(slot) = anonymous::slot(container).filter(|_| has_new_volume) {
+        check_left_behind(&volumes.marks.get(&slot).await?, &mounts, &stack)?;
+    }
+    if store == Store::Docker {
+        check_other_agents(&volumes, container, &mounts).await?;
     }
     create_unguarded(&volumes, container, store, &mounts).await?;
     for (mount, mut content) in mounts.into_iter().zip(contents) {
@@ -133,6 +141,55 @@ async fn check_shared_roots(container: &Container) -> io::Result<()> {
     Ok(())
 }
 
+/// Fails if a task no longer mounts an anonymous volume with files. The caller has found a new, empty volume that may take its role.
+fn check_left_behind(slot: &Mark, mounts: &[DataMount], stack: &str) -> io::Result<()> {
+    let mut needed = slot.sources.iter().filter(|marked| marked.had_files && !marked.is_dispensable);
+    let left = needed.find(|marked| mounts.iter().all(|mount| mount.source != marked.source));
+    let Some(Source::Named(_, name)) = left.map(|marked| &marked.source) else { return Ok(()) };
+    Err(io::Error::other(format!(
+        "it would get an empty volume in place of {}, because the image's VOLUME or a mount has changed; copy the data to a named \
+         volume, or start without it by `mesarch stack volume assign {stack} {} HOST --empty`",
+        shown(name),
+        shown(slot.id.as_str())
+    )))
+}
+
+/// Fails if an instance of another agent on the same Docker Engine writes to local data of the task.
+async fn check_other_agents(
+    volumes: &AgentVolumes,
+    container: &Container,
+    mounts: &[DataMount],
+) -> io::Result<()> {
+    let local = Vec::from_iter(mounts.iter().filter(|mount| mount.scope != Scope::Shared));
+    if local.is_empty() {
+        return Ok(());
+    }
+    let written = volumes.required_docker().await?.written_by_other_agents(container).await?;
+    for mount in local {
+        let source = match &mount.source {
+            Source::Named(_, name) => name.into(),
+            Source::HostPath(path) => path.to_string_lossy(),
+        };
+        if let Some(writer) = written.get(&*source) {
+            return Err(io::Error::other(format!(
+                "a container of another agent on this machine still writes to {}; end it with `docker stop {writer}`",
+                shown(mount.id.as_str())
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Returns true if Docker has the volume with another driver or other options than the task declares. Docker would ignore the
+/// declared ones.
+fn has_other_options(mount: &DataMount, content: &Content) -> bool {
+    let Some(actual) = &content.options else { return false };
+    let declared = mount.declared.driver_options.iter().flat_map(|options| &options.parameter);
+    let declared = HashMap::from_iter(declared.map(|option| (option.key.clone(), option.value.clone())));
+    let is_declared = mount.scope == Scope::Local || needs_docker(&mount.declared);
+    is_declared && (declared != *actual || !matches!(mount.declared.driver(), "" | "local"))
+}
+
 /// The reason why a task must not start with this content, if any.
 fn refusal(
     settings: &Settings,
@@ -145,6 +202,10 @@ fn refusal(
     let argument = if id == mount.id.as_str() { id.as_str() } else { "VOLUME" };
     let assign = format!("mesarch stack volume assign {stack} {argument} HOST");
     match (mount.scope, &mount.source) {
+        _ if has_other_options(mount, content) => Some(format!(
+            "the volume {id} exists with another `driver` or other `driver_opts`, which Docker cannot change; give the volume \
+             a new name, or declare it `external`"
+        )),
         (Scope::Shared, Source::HostPath(_)) => (!content.is_shared).then(|| {
             format!(
                 "{id} is shared data, but this agent has no --shared-path for it; start the agent with one"
@@ -254,7 +315,10 @@ async fn record(
     let change = move |mark: &mut Mark| {
         mark.stack = stack;
         mark.role = role;
+        let is_new = mark.find(&source).is_none();
         let marked = mark.entry(source);
+        marked.began_empty |= is_new && !content.has_files;
+        marked.is_dispensable = false;
         marked.had_files |= content.has_files;
         marked.created_at = content.created_at;
     };
@@ -271,9 +335,30 @@ mod tests {
     use super::{super::mark::MarkedSource, *};
 
     #[test]
+    fn a_volume_must_have_its_declared_options_unless_it_is_external() {
+        let mount = |scope| DataMount {
+            id: "data".into(),
+            scope,
+            source: Source::Named(Store::Docker, "data".into()),
+            declared: DockerVolume::default(),
+        };
+        let plain = Content { options: Some(HashMap::new()), ..Content::opaque() };
+        let tmpfs = Content { options: Some([("type".into(), "tmpfs".into())].into()), ..Content::opaque() };
+        assert!(!has_other_options(&mount(Scope::Local), &plain));
+        assert!(has_other_options(&mount(Scope::Local), &tmpfs));
+        assert!(!has_other_options(&mount(Scope::External), &tmpfs));
+    }
+
+    #[test]
     fn a_volume_that_the_agent_cannot_read_is_recognized_by_its_time() {
         let source = Source::Named(Store::Docker, "data".into());
-        let marked = MarkedSource { source: source.clone(), had_files: true, created_at: Some("1".into()) };
+        let marked = MarkedSource {
+            source: source.clone(),
+            had_files: true,
+            created_at: Some("1".into()),
+            began_empty: true,
+            is_dispensable: false,
+        };
         let mark = Mark { id: "data".into(), stack: "s".into(), role: "r".into(), sources: vec![marked] };
         let created_at = |time: &str| Content { created_at: Some(time.into()), ..Content::opaque() };
         assert!(!is_lost(&mark, &source, &created_at("1")));

@@ -111,6 +111,8 @@ async fn lost_data_prevents_the_start_until_it_is_accepted() {
     assert!(refusal.contains("is missing or empty") && refusal.contains("assign shop"), "{refusal}");
     assert!(!path.exists() && !new_path.exists());
     fs::create_dir_all(path.join("lost+found")).unwrap();
+    fs::create_dir_all(path.join("mount/of/another")).unwrap();
+    fs::write(path.join("server.lock"), "1").unwrap();
     let _socket = UnixListener::bind(path.join("socket")).unwrap();
     assert!(machine.refusal(LOCAL_LABEL, &id).await.is_some());
     machine.volumes.accept(&id).await.unwrap();
@@ -121,7 +123,8 @@ async fn lost_data_prevents_the_start_until_it_is_accepted() {
 async fn accepted_files_must_stay_and_a_long_path_leaves_room_for_the_way_out() {
     let machine = Machine::new();
     let (id, path) = machine.host_path(&"long/".repeat(100));
-    fs::create_dir_all(path.join("rows")).unwrap();
+    fs::create_dir_all(path.join("base")).unwrap();
+    fs::write(path.join("base/rows"), "1").unwrap();
     assert!(machine.delete(&id).await.unwrap_err().contains("no instance has used it"));
     machine.volumes.accept(&id).await.unwrap();
     fs::remove_dir_all(&path).unwrap();
@@ -229,7 +232,25 @@ async fn a_deletion_spares_the_files_of_others() {
     assert!(machine.delete(&link).await.unwrap_err().contains("symbolic link"));
     let (work_dir, work_path) = machine.host_path("work");
     machine.write(&work_dir, &work_path).await;
-    assert!(machine.delete(&work_dir).await.unwrap_err().contains("belongs to the machine"));
+    assert!(machine.delete(&work_dir).await.unwrap_err().contains("had files before"));
+}
+
+#[tokio::test]
+async fn a_volume_at_a_new_path_does_not_replace_the_data_until_that_is_accepted() {
+    let machine = Machine::new();
+    let slot = VolumeId::of_slot("shop", "db", 7);
+    let path = directory::content(&directory::of_volume(&machine.settings, &anonymous::name(&slot, "/data")));
+    machine.write(&slot, &path).await;
+    let container = Arc::new(machine.container(&[(LOCAL_LABEL, &slot)]));
+    let start = async |paths: &[&str]| {
+        let paths = Vec::from_iter(paths.iter().map(ToString::to_string));
+        prepare(&container, Store::WorkDir, &paths).await.map(drop).map_err(|error| error.to_string())
+    };
+    assert_eq!(start(&["/data", "/logs"]).await, Ok(()));
+    assert!(start(&["/new"]).await.unwrap_err().contains("an empty volume in place of shop_db_data-"));
+    machine.volumes.accept(&slot).await.unwrap();
+    assert_eq!(start(&["/new"]).await, Ok(()));
+    assert!(path.join("rows").exists());
 }
 
 #[test]

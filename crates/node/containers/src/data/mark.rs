@@ -36,6 +36,10 @@ pub(super) struct MarkedSource {
     pub(super) had_files: bool,
     /// Reveals a new Docker volume with the same name, if the agent cannot look into it.
     pub(super) created_at: Option<String>,
+    /// True if the source had no files when an instance first used it. Other host paths are never deleted.
+    pub(super) began_empty: bool,
+    /// True if an operator has accepted that the next instance may start without this source.
+    pub(super) is_dispensable: bool,
 }
 
 impl Mark {
@@ -53,7 +57,13 @@ impl Mark {
         let position = self.sources.iter().position(|marked| marked.source == source);
         let position = position.unwrap_or(self.sources.len());
         if position == self.sources.len() {
-            self.sources.push(MarkedSource { source, had_files: false, created_at: None });
+            self.sources.push(MarkedSource {
+                source,
+                had_files: false,
+                created_at: None,
+                began_empty: false,
+                is_dispensable: false,
+            });
         }
         &mut self.sources[position]
     }

@@ -73,6 +73,7 @@ impl AgentVolumes {
                     let marked = mark.entry(source);
                     marked.had_files = content.has_files;
                     marked.created_at = content.created_at;
+                    marked.is_dispensable = true;
                 }
             }
         };
@@ -111,6 +112,12 @@ impl AgentVolumes {
                 Source::Named(Store::WorkDir, name) => {
                     let directory = directory::of_volume(&self.settings, name);
                     while_locked(lock.clone(), move || delete_tree(&directory)).await?;
+                }
+                Source::HostPath(_) if content.has_files && !marked.began_empty => {
+                    return Err(io::Error::other(
+                        "it had files before an instance used it; if nothing needs them, delete them on the machine, and repeat \
+                         this command",
+                    ));
                 }
                 Source::HostPath(path) if content.exists => {
                     self.delete_host_path(id, path.clone(), content.has_files, lock.clone()).await?;

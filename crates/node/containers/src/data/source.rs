@@ -1,6 +1,7 @@
 //! The sources that hold the content of volumes, and a look at this content.
 
 use std::{
+    collections::HashMap,
     fs,
     io::{self, ErrorKind},
     os::unix::fs::MetadataExt,
@@ -17,6 +18,9 @@ use crate::{Settings, docker::volumes::DockerVolumes};
 
 /// A directory that every new ext4 file system has.
 pub(super) const LOST_AND_FOUND: &str = "lost+found";
+
+/// Number of directories without files from which a source counts as having data.
+const DIRECTORIES_READ_MAX: usize = 1000;
 
 /// The storage of a runtime's named volumes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,6 +49,8 @@ pub(super) struct Content {
     pub(super) identity: String,
     /// The time at which Docker has created the volume.
     pub(super) created_at: Option<String>,
+    /// The options of a Docker volume with the local driver.
+    pub(super) options: Option<HashMap<String, String>>,
 }
 
 impl Content {
@@ -75,16 +81,26 @@ impl Content {
     }
 }
 
-/// Returns true if a directory has a regular file or a directory. Sockets and pipes are no data.
+/// Returns true if there is a regular file below a directory. Sockets, lock files and empty directories are no data: programs delete
+/// the former when they stop, and runtimes create the latter for other mounts.
 fn has_files(directory: &Path) -> io::Result<bool> {
-    for entry in fs::read_dir(directory)? {
-        let entry = entry?;
-        let kind = entry.file_type()?;
-        if kind.is_file() || (kind.is_dir() && entry.file_name() != LOST_AND_FOUND) {
-            return Ok(true);
+    let mut unread = vec![directory.to_owned()];
+    for _ in 0..DIRECTORIES_READ_MAX {
+        let Some(directory) = unread.pop() else { return Ok(false) };
+        for entry in fs::read_dir(directory)? {
+            let entry = entry?;
+            let kind = entry.file_type()?;
+            let is_lock =
+                entry.path().extension().is_some_and(|extension| extension == "lock" || extension == "pid");
+            if (kind.is_file() && !is_lock) || unread.len() > DIRECTORIES_READ_MAX {
+                return Ok(true);
+            }
+            if kind.is_dir() && entry.file_name() != LOST_AND_FOUND {
+                unread.push(entry.path());
+            }
         }
     }
-    Ok(false)
+    Ok(true)
 }
 
 /// Access to the volumes of this agent, for one start or one request.
@@ -150,6 +166,7 @@ impl AgentVolumes {
             has_files: content.has_files && volume.storage != Storage::Memory,
             is_shared: volume.storage == Storage::Shared,
             created_at: volume.created_at,
+            options: volume.options,
             ..content
         })
     }

@@ -1,26 +1,31 @@
 //! A container from its creation to its removal.
 
+use std::{pin::pin, time::Duration};
+
 use bollard::{
     Docker,
     errors::Error,
     models::{ContainerCreateBody, ContainerInspectResponse},
     query_parameters::{
         CreateContainerOptionsBuilder, KillContainerOptionsBuilder, RemoveContainerOptionsBuilder,
-        WaitContainerOptions,
     },
 };
-use futures::{FutureExt, StreamExt};
+use futures::FutureExt;
 use mesarch_types::backoff::ExponentialDelay;
 use rustix::process::{Pid, Signal, test_kill_process};
-use tokio::{sync::mpsc, time::timeout};
-use tokio_util::sync::CancellationToken;
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep_until, timeout},
+};
 
 use super::{
-    ANSWER_WITHIN, PAUSE, PAUSE_MAX, describe, ending, facts, is_missing, is_running, output::Attached,
+    ANSWER_WITHIN, PAUSE, PAUSE_MAX, describe,
+    end::{ContainerEnd, ENGINE_SILENT},
+    facts, is_missing, is_running, log_limit,
+    output::Attached,
     parse_signal,
 };
 use crate::{
-    Ending,
     cgroup::{Cgroup, DOCKER_SLICE},
     init_shell::InitShell,
     output::OutputFile,
@@ -29,6 +34,9 @@ use crate::{
 
 /// Number of further attempts to remove a container that has ended. Then the end of its task is reported anyway.
 const REMOVE_TRIES: u32 = 10;
+/// Pause before a container is inspected again. It is short and does not grow: the log of a restarted daemon can rotate until the
+/// executor has connected to the output again.
+const INSPECT_PAUSE: Duration = Duration::from_millis(250);
 /// Signal that asks a container to end, if its image names no other one.
 const STOP_SIGNAL: &str = "SIGTERM";
 
@@ -41,6 +49,20 @@ pub(super) struct DockerContainer {
 impl DockerContainer {
     /// Creates the container. Returns its output.
     pub(super) async fn create(&self, mut request: ContainerCreateBody) -> Result<Attached, Error> {
+        self.create_in_group(&mut request).await?;
+        // The daemon shows its default options for logs only in a container, and cannot change them there.
+        let found = self.docker.inspect_container(&self.name, None).await?;
+        if let Some(log) = found.host_config.and_then(|host| host.log_config).and_then(log_limit::add) {
+            let options = RemoveContainerOptionsBuilder::new().v(true).build();
+            self.docker.remove_container(&self.name, Some(options)).await?;
+            request.host_config.get_or_insert_default().log_config = Some(log);
+            self.create_in_group(&mut request).await?;
+        }
+        self.attach().await
+    }
+
+    /// Creates the container. Changes the control group in the request if the daemon demands that.
+    async fn create_in_group(&self, request: &mut ContainerCreateBody) -> Result<(), Error> {
         let options = CreateContainerOptionsBuilder::new().name(&self.name).build();
         let created = self.docker.create_container(Some(options.clone()), request.clone()).await;
         let is_slice_wanted = matches!(
@@ -50,11 +72,11 @@ impl DockerContainer {
         if is_slice_wanted {
             // This daemon lets systemd create the control groups.
             request.host_config.get_or_insert_default().cgroup_parent = Some(DOCKER_SLICE.to_owned());
-            self.docker.create_container(Some(options), request).await?;
+            self.docker.create_container(Some(options), request.clone()).await?;
         } else {
             created?;
         }
-        self.attach().await
+        Ok(())
     }
 
     /// Starts the created container. Returns its state.
@@ -72,80 +94,65 @@ impl DockerContainer {
         Ok(found)
     }
 
-    /// Copies the output of a started container, and passes on signals, until the container has ended. Returns `None` if the
-    /// container was killed and the daemon does not answer.
+    /// Copies the output of a started container, and passes on signals, until the container has ended. `status_within` is the
+    /// result of [`super::end::status_within`].
     pub(super) async fn finish(
         &self,
         found: &ContainerInspectResponse,
         attached: Attached,
         outputs: [OutputFile; 2],
         signals: &mut mpsc::Receiver<Signal>,
-    ) -> Option<Ending> {
-        let stop = found.config.as_ref().and_then(|config| config.stop_signal.as_deref());
-        let first = self.first_process(found);
-        let silent = CancellationToken::new();
-        let watch = async {
-            let ending = self.watch(signals, stop.unwrap_or(STOP_SIGNAL), first.as_ref()).await;
-            if ending.is_none() {
-                silent.cancel();
+        status_within: Duration,
+    ) -> ContainerEnd {
+        let mut copy = pin!(self.copy_output(attached, outputs));
+        let mut watch = pin!(self.watch(found, signals, status_within));
+        tokio::select! {
+            () = &mut copy => watch.await,
+            end = &mut watch => {
+                if matches!(end, ContainerEnd::Lost(_)) {
+                    // No more output will come, but the connection may still have some.
+                    let _ = timeout(PAUSE, copy).await;
+                } else {
+                    copy.await;
+                }
+                end
             }
-            ending
-        };
-        let copy = silent.run_until_cancelled(self.copy_output(attached, outputs));
-        let (ending, _) = tokio::join!(watch, copy);
-        ending
+        }
     }
 
-    /// Passes on signals until the container has ended. `stop` is the signal that asks the container to end. Returns `None` like
-    /// [`DockerContainer::finish`].
+    /// Passes on signals until the daemon reports the end of the container, or until its first process has ended and the daemon
+    /// stays silent. A silent daemon alone is no end.
     async fn watch(
         &self,
+        found: &ContainerInspectResponse,
         signals: &mut mpsc::Receiver<Signal>,
-        stop: &str,
-        first: Option<&ProcessId>,
-    ) -> Option<Ending> {
-        let mut end = std::pin::pin!(self.ended());
-        let mut is_killed = false;
+        mut status_within: Duration,
+    ) -> ContainerEnd {
+        let stop = found.config.as_ref().and_then(|config| config.stop_signal.as_deref());
+        let first = first_process(found);
+        let signalled = first.clone().filter(may_signal);
+        let mut end = pin!(self.ended(found));
+        let mut ended_at: Option<Instant> = None;
         let mut sending = None;
         loop {
+            let deadline = ended_at.map(|ended_at| ended_at + status_within);
             tokio::select! {
-                found = &mut end => return Some(ending(found.as_ref())),
+                end = &mut end => return end,
                 Some(signal) = signals.recv() => {
-                    is_killed = true;
-                    let name = if signal == Signal::KILL { "SIGKILL" } else { stop };
+                    status_within = status_within.min(ANSWER_WITHIN);
+                    let name = if signal == Signal::KILL { "SIGKILL" } else { stop.unwrap_or(STOP_SIGNAL) };
                     // An earlier signal may still wait for the daemon.
-                    sending = Some(self.signal(name, first).boxed());
+                    sending = Some(self.signal(name, signalled.as_ref()).boxed());
                 }
                 () = async { if let Some(sending) = &mut sending { sending.await } }, if sending.is_some() => {
                     sending = None;
                 }
-                () = process_ended(first), if is_killed => {
-                    let found = timeout(ANSWER_WITHIN, end).await.ok()?;
-                    return Some(ending(found.as_ref()));
+                () = process_ended(first.as_ref()), if ended_at.is_none() => ended_at = Some(Instant::now()),
+                () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
+                    return ContainerEnd::Lost(ENGINE_SILENT);
                 }
             }
         }
-    }
-
-    /// Waits until the container has ended. Returns its last state, if it still exists.
-    async fn ended(&self) -> Option<ContainerInspectResponse> {
-        loop {
-            // Also returns if the connection breaks. The state of the container is what counts.
-            self.docker.wait_container(&self.name, None::<WaitContainerOptions>).next().await;
-            match self.inspect().await {
-                Some(found) if is_running(&found) => {}
-                found => return found,
-            }
-        }
-    }
-
-    /// The first process of the container. `None` if it runs on another machine, or if the agent runs in a container itself and
-    /// does not see it, or may not send it signals.
-    pub(super) fn first_process(&self, found: &ContainerInspectResponse) -> Option<ProcessId> {
-        let pid = facts(found).pid?;
-        let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
-        let is_here = groups.contains(found.id.as_deref()?) && test_kill_process(Pid::from_raw(pid)?).is_ok();
-        if is_here { ProcessId::of(pid).ok() } else { None }
     }
 
     /// Sends a signal to the container. Docker delivers it only to the first process. If that process does not handle the
@@ -189,13 +196,16 @@ impl DockerContainer {
         let _ = self.docker.unpause_container(&self.name).await;
     }
 
-    /// The container, if it exists.
+    /// The container, if it exists. Waits for the daemon.
     pub(super) async fn inspect(&self) -> Option<ContainerInspectResponse> {
+        let mut has_warned = false;
         loop {
-            match persist(|| self.docker.inspect_container(&self.name, None)).await {
+            match self.docker.inspect_container(&self.name, None).await {
                 Err(error) if !is_missing(&error) => {
-                    tracing::warn!(container = %self.name, %error, "cannot inspect a Docker container; trying again");
-                    tokio::time::sleep(PAUSE).await;
+                    if !std::mem::replace(&mut has_warned, true) {
+                        tracing::warn!(container = %self.name, %error, "cannot inspect a Docker container; trying again");
+                    }
+                    tokio::time::sleep(INSPECT_PAUSE).await;
                 }
                 found => return found.ok(),
             }
@@ -248,6 +258,20 @@ where
             answer => return answer,
         }
     }
+}
+
+/// The first process of a container. `None` if it runs on another machine, or if the agent runs in a container itself and does
+/// not see it. There, the daemon's number belongs to another process, whose control group does not have the container's id.
+pub(super) fn first_process(found: &ContainerInspectResponse) -> Option<ProcessId> {
+    // The identity is read first. If the number is reused after that, the control group does not match.
+    let process = ProcessId::of(facts(found).pid?).ok()?;
+    let groups = std::fs::read_to_string(format!("/proc/{}/cgroup", process.pid)).ok()?;
+    groups.contains(found.id.as_deref()?).then_some(process)
+}
+
+/// Returns true if this process has the permission to send signals to another one.
+pub(super) fn may_signal(process: &ProcessId) -> bool {
+    Pid::from_raw(process.pid).is_some_and(|pid| test_kill_process(pid).is_ok())
 }
 
 /// Waits until the process has ended. Without a process, this never happens.

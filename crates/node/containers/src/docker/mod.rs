@@ -4,15 +4,21 @@
 //! for its end. The container has the name `mesos-CONTAINER`, so the agent can remove it if the executor has ended.
 //!
 //! The daemon can restart at any time. Containers either survive that, or they end. Therefore, each step is repeated until
-//! the daemon answers, and the state of the container decides what happens next.
+//! the daemon answers, and the state of the container decides what happens next. The executor also watches the first
+//! process of the container, so that it notices an end that no daemon reports.
 
 mod confinement;
 mod container;
 mod credentials;
+mod disk;
+mod end;
 mod exec;
+mod images;
+mod log_limit;
 mod names;
 mod output;
 mod parameters;
+pub mod probe;
 mod removal;
 mod request;
 pub(crate) mod volumes;
@@ -25,25 +31,26 @@ use std::{
 };
 
 use async_trait::async_trait;
-use bollard::{
-    Docker, auth::DockerCredentials, errors::Error, models::ContainerInspectResponse,
-    query_parameters::CreateImageOptionsBuilder,
-};
-use futures::{StreamExt, future::OptionFuture};
+use bollard::{Docker, errors::Error, models::ContainerInspectResponse};
+use futures::future::OptionFuture;
 use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo, TaskInfo, container_info};
 use rustix::process::Signal;
 use tokio::time::timeout;
 
-use self::container::{DockerContainer, RemovalResult};
-use mesarch_mesos_api::command_exit::CommandExit;
+use self::{
+    container::{DockerContainer, RemovalResult, first_process, may_signal},
+    end::ContainerEnd,
+    images::{DockerImages, ImageLock},
+};
 
 use crate::{
-    Container, Ending, Exec, ExecError, ExecMode, Properties, Removal, RunContainers, RunEnd, Running,
-    Settings, Signals, Started,
+    Container, Exec, ExecError, ExecMode, Properties, Removal, RunContainers, RunEnd, Running, Settings,
+    Signals, Started,
     cgroup::Cgroup,
     container::unless_killed,
     data::{self, Store},
     environment::NVIDIA_DEVICES,
+    image_check::{Arguments, ImageCheck},
     images::repository,
     output::OutputFile,
     runtime::Runtime,
@@ -63,8 +70,6 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 /// Maximum time for the daemon to remove an ended container. Then the agent removes it later.
 const REMOVE_WITHIN: Duration = Duration::from_secs(15);
-/// Maximum time without progress while an image is pulled. Layers also wait for those of other images.
-const PROGRESS_WITHIN: Duration = Duration::from_secs(15 * 60);
 /// Variable with the name of the container, as in Mesos.
 const CONTAINER_NAME: &str = "MESOS_CONTAINER_NAME";
 /// File of a run with the process id of its container.
@@ -73,7 +78,6 @@ const PID: &str = "container";
 const FIRST_PROCESS: &str = "container-process";
 /// File of a run that exists while its container may exist but has not started, or has ended.
 const UNUSED: &str = "unused-container";
-const MB: u64 = 1_048_576;
 
 /// The runtime for `DOCKER` containers.
 pub(crate) struct DockerRuntime;
@@ -172,6 +176,10 @@ impl Runtime for DockerRuntime {
     fn resume_removals(&self, settings: &Settings) -> Vec<Removal> {
         removal::resume(settings)
     }
+
+    async fn collect_images(&self, settings: &Settings, headroom: f64) -> io::Result<()> {
+        images::collect(settings, headroom).await
+    }
 }
 
 /// Name and paths of a task's container on this machine.
@@ -248,16 +256,18 @@ async fn start(
     outputs: [OutputFile; 2],
     mut signals: Signals,
 ) -> io::Result<Started> {
-    let socket = &description.run.settings.docker_socket;
+    let settings = &description.run.settings;
     let task = &description.task;
     let mut request = request::create(task, &options).map_err(io::Error::other)?;
     let failed = |error: Error| io::Error::other(describe(&error));
     let pull = task.container.as_ref().and_then(|container| container.docker.as_ref());
     let pull = pull.is_some_and(|docker| docker.force_pull_image());
     let image = request.image.clone().unwrap_or_default();
-    let docker = unless_killed(&mut signals, with_image(socket, &image, pull, &options)).await?;
+    let (docker, image_lock) =
+        unless_killed(&mut signals, with_image(settings, &image, pull, &options)).await?;
     let inspected =
         unless_killed(&mut signals, async { Ok(docker.inspect_image(&image).await.ok()) }).await?;
+    volumes::add_agent_label(&mut request, description);
     let anonymous_volumes = volumes::add_anonymous(&mut request, description, inspected.as_ref())?;
     let watch =
         unless_killed(&mut signals, data::prepare(description, Store::Docker, &anonymous_volumes)).await?;
@@ -269,6 +279,8 @@ async fn start(
         discard(&container, &options, &mut signals).await;
     }
     let attached = created.map_err(failed)?;
+    // From here on, the container protects its image.
+    drop(image_lock);
     let started = unless_killed(&mut signals, async { container.start().await.map_err(failed) }).await;
     let found = match started {
         Ok(found) => found,
@@ -278,7 +290,7 @@ async fn start(
             return Err(error);
         }
     };
-    if let Some(first) = container.first_process(&found) {
+    if let Some(first) = first_process(&found).filter(may_signal) {
         // Without the file, the agent needs the daemon to end the container of a lost executor.
         let _ = fs::write(&options.first_process, first.to_string());
     }
@@ -287,14 +299,15 @@ async fn start(
     let digests = inspected.filter(|image| image.id == found.image).and_then(|image| image.repo_digests);
     let image_digest = digest(&image, &digests.unwrap_or_default());
     let running = Running { image_digest, anonymous_volumes, ..facts(&found) };
+    let status_within = end::status_within(task);
     let wait = Box::pin(async move {
-        let ending = container.finish(&found, attached, outputs, &mut signals).await;
-        if ending.is_none() || timeout(REMOVE_WITHIN, container.remove()).await.is_err() {
+        let end = container.finish(&found, attached, outputs, &mut signals, status_within).await;
+        if matches!(end, ContainerEnd::Lost(_)) || timeout(REMOVE_WITHIN, container.remove()).await.is_err() {
             options.record_unused().unwrap_or_else(|error| {
             tracing::error!(container = %options.name, %error, "an ended Docker container is not removed");
         });
         }
-        Ok(ending.unwrap_or_default())
+        Ok(end.into())
     });
     Ok(watch.attach(Started { running, wait }))
 }
@@ -314,11 +327,12 @@ async fn discard(container: &DockerContainer, options: &ContainerOptions, signal
 
 /// Connects to the daemon, and pulls an image if it is missing or if `pull` is set.
 async fn with_image(
-    socket: &Path,
+    settings: &Settings,
     image: &str,
     pull: bool,
     options: &ContainerOptions,
-) -> io::Result<Docker> {
+) -> io::Result<(Docker, ImageLock)> {
+    let socket = &settings.docker_socket;
     let unreachable = |error| {
         io::Error::other(format!(
             "cannot reach the Docker Engine of this agent at {}: {error}",
@@ -326,43 +340,30 @@ async fn with_image(
         ))
     };
     let docker = connect(socket).map_err(unreachable)?.negotiate_version().await.map_err(unreachable)?;
-    // The answer to an invalid name is not that the image is missing. Pulling it fails with an error that contains the name.
-    let is_refused = |error| matches!(error, Error::DockerResponseServerError { .. });
-    if pull || docker.inspect_image(image).await.is_err_and(is_refused) {
-        let login = credentials::find(image, &options.sandbox, options.credentials.as_deref());
-        pull_image(&docker, image, login).await.map_err(|error| {
-            io::Error::other(format!("cannot pull the image {image}: {}", describe(&error)))
-        })?;
+    let images = DockerImages::new(docker.clone(), settings);
+    if !pull && let Some(lock) = images.lock(image).await {
+        return Ok((docker, lock));
     }
-    Ok(docker)
-}
-
-async fn pull_image(docker: &Docker, image: &str, login: Option<DockerCredentials>) -> Result<(), Error> {
-    // Without a tag, the daemon would pull all of them.
-    let is_exact = image.contains('@') || image.rsplit('/').next().is_some_and(|last| last.contains(':'));
-    let image = if is_exact { image.to_owned() } else { format!("{image}:latest") };
-    let options = CreateImageOptionsBuilder::new().from_image(&image).build();
-    let mut progress = docker.create_image(Some(options), None, login);
-    while let Some(step) = timeout(PROGRESS_WITHIN, progress.next()).await.transpose() {
-        let silent = |_| Error::DockerStreamError {
-            error: format!("no progress for {} minutes", PROGRESS_WITHIN.as_secs() / 60),
-        };
-        step.map_err(silent)??;
-    }
-    Ok(())
+    let login = credentials::find(image, &options.sandbox, options.credentials.as_deref());
+    let lock = images.pull(image, login).await?;
+    Ok((docker, lock))
 }
 
 /// Returns the digest in the name of an image, or else the one for its repository. `known` has items `REPOSITORY@DIGEST`.
 fn digest(image: &str, known: &[String]) -> Option<String> {
-    // The daemon shortens the names of Docker Hub.
-    let short = |name| {
-        let prefixes = ["index.docker.io/", "docker.io/", "library/"];
-        prefixes.iter().fold(repository(name), |name, prefix| name.strip_prefix(prefix).unwrap_or(name))
-    };
     let names = [image].into_iter().chain(known.iter().map(String::as_str));
     let (_, digest) =
-        names.filter(|name| short(name) == short(image)).find_map(|name| name.split_once('@'))?;
+        names.filter(|name| is_same_repository(name, image)).find_map(|name| name.split_once('@'))?;
     Some(digest.to_owned())
+}
+
+fn is_same_repository(one: &str, other: &str) -> bool {
+    // The daemon shortens the names of Docker Hub.
+    fn short(name: &str) -> &str {
+        let prefixes = ["index.docker.io/", "docker.io/", "library/"];
+        prefixes.iter().fold(repository(name), |name, prefix| name.strip_prefix(prefix).unwrap_or(name))
+    }
+    short(one) == short(other)
 }
 
 /// Parses the stop signal of an image: a number or a name, with or without `SIG`. Returns `None` for real-time signals.
@@ -398,25 +399,14 @@ fn facts(found: &ContainerInspectResponse) -> Running {
     let addresses =
         addresses.flat_map(|network| [network.ip_address.clone(), network.global_ipv6_address.clone()]);
     let addresses = addresses.flatten().filter_map(|address| address.parse().ok()).collect();
+    // The daemon has copied it from the image.
+    let check = found.config.as_ref().and_then(|config| config.healthcheck.as_ref());
+    let image_check = check.and_then(|check| ImageCheck::new(check, Arguments::AfterProgram)).map(Box::new);
     // The details reach the log and the framework, and variables may contain secrets.
     let mut found = found.clone();
     found.config.iter_mut().for_each(|config| config.env = None);
     let details = serde_json::to_vec(&[found]).ok().map(Into::into);
-    Running { pid, addresses, details, ..Running::default() }
-}
-
-/// The exit status of a container. `found` is `None` if it does not exist any more.
-fn ending(found: Option<&ContainerInspectResponse>) -> Ending {
-    let state = found.and_then(|found| found.state.as_ref());
-    let exit = state.and_then(|state| state.exit_code).and_then(|status| i32::try_from(status).ok());
-    // Docker also sets this if the program has continued without the process that was killed.
-    let was_killed = exit != Some(0) && state.and_then(|state| state.oom_killed).unwrap_or(false);
-    let limit = found.and_then(|found| found.host_config.as_ref()?.memory);
-    let limit = limit.and_then(|bytes| u64::try_from(bytes).ok()).map(|bytes| bytes / MB);
-    Ending {
-        exit: exit.map(CommandExit::Exited),
-        exceeded_memory_mb: limit.filter(|_| was_killed).map(|limit| (limit, limit)),
-    }
+    Running { pid, addresses, details, image_check, ..Running::default() }
 }
 
 #[cfg(test)]

@@ -2,8 +2,8 @@
 //!
 //! The connection for the output exists before the container starts, and the container cannot write faster than the files.
 //! If the daemon ends before the container, the next daemon continues. What the container has written before the new
-//! connection is in the log of the daemon. That log may have a maximum size, and then it has lost its beginning. If the
-//! container ends before the next daemon has started, Docker loses the rest.
+//! connection is in the log of the daemon. That log usually rotates and has lost its beginning, so the end of the copied
+//! output is searched in it. If the container ends before the next daemon has started, Docker loses the rest.
 //!
 //! Docker can also follow a log. But it then skips or repeats lines of fast programs when the log rotates, and it can miss the
 //! last line.
@@ -16,20 +16,25 @@ use std::{
 use bollard::{
     container::LogOutput,
     errors::Error,
-    query_parameters::{AttachContainerOptionsBuilder, LogsOptionsBuilder, WaitContainerOptions},
+    query_parameters::{AttachContainerOptionsBuilder, LogsOptionsBuilder},
 };
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use prost_types::Timestamp;
 use tokio::time::timeout;
 
-use super::{DockerContainer, PAUSE, describe, is_running};
+use super::{DockerContainer, PAUSE, describe, end::WaitResult, is_running};
 use crate::output::{OutputFile, OutputWriter, REST_WITHIN};
 
 /// Maximum number of chunks that are written together. A chunk has at most 32 KB.
 const CHUNKS_MAX: usize = 256;
 /// Maximum time until a new connection has repeated what is also in the log.
 const REPEATED_WITHIN: Duration = Duration::from_millis(500);
+/// Number of copied bytes by which the end of the copied output is recognized in a log.
+const TAIL_BYTES: usize = 1024;
+/// Minimum number of bytes of a log in which that end is searched. A broken connection loses at most the daemon's buffer of 1 MB
+/// and that of the socket.
+const SEARCHED_BYTES: usize = 2 << 20;
 
 /// Output of a container.
 pub(super) type Attached = Pin<Box<dyn Stream<Item = Result<LogOutput, Error>> + Send>>;
@@ -72,15 +77,7 @@ impl DockerContainer {
 
     /// Waits for the end of the container. If the daemon ends first, returns the time.
     async fn daemon_lost_at(&self) -> Option<SystemTime> {
-        let answer = self.docker.wait_container(&self.name, None::<WaitContainerOptions>).next().await;
-        let has_ended = match &answer {
-            // A daemon that is shutting down may answer with an error.
-            Some(Ok(status)) => status.error.is_none(),
-            Some(Err(Error::DockerContainerWaitError { error, .. })) => error.is_empty(),
-            Some(Err(Error::DockerResponseServerError { .. })) => true,
-            Some(Err(_)) | None => false,
-        };
-        (!has_ended).then(SystemTime::now)
+        (self.wait().await == WaitResult::Interrupted).then(SystemTime::now)
     }
 
     /// Waits for the next daemon, and copies what is missing from its log. Returns the output that follows, unless the
@@ -101,7 +98,7 @@ impl DockerContainer {
                     }
                     Err(error @ Error::DockerResponseServerError { .. }) => {
                         let text = "output is missing, because the Docker Engine has restarted and cannot read its log";
-                        outputs.stderr.write(format!("{text}: {}\n", describe(&error)).into_bytes()).await;
+                        outputs.report(&format!("{text}: {}", describe(&error))).await;
                         return attached;
                     }
                     // The daemon has ended again.
@@ -123,6 +120,8 @@ struct Output {
     writer: OutputWriter,
     /// Number of bytes that were copied.
     copied: u64,
+    /// The last [`TAIL_BYTES`] of them.
+    tail: Vec<u8>,
     /// Time until which the daemon's output is copied, except for data in a broken connection.
     known_until: SystemTime,
     /// Set while the source is a log.
@@ -133,6 +132,10 @@ struct Output {
 struct LogPosition {
     /// Number of copied bytes that the log has not repeated yet.
     repeated: u64,
+    /// The end of the text that was skipped as repeated.
+    skipped: Vec<u8>,
+    /// The first entry is new, so the log may have dropped entries that were never copied.
+    starts_late: Option<bool>,
     /// Entries after this time are new.
     known_until: SystemTime,
     /// Text of the entries since this time.
@@ -173,11 +176,33 @@ impl Outputs {
         for output in [&mut self.stdout, &mut self.stderr] {
             let repeated = output.copied;
             let known_until = output.known_until;
-            output.log = Some(LogPosition { repeated, known_until, recent: Vec::new(), recent_from });
+            output.log = Some(LogPosition {
+                repeated,
+                skipped: Vec::new(),
+                starts_late: None,
+                known_until,
+                recent: Vec::new(),
+                recent_from,
+            });
         }
         let copied = self.copy(log).await;
-        let recent = [&mut self.stdout, &mut self.stderr].map(|output| output.log.take());
-        copied.map(|()| recent.map(|log| log.map(|log| log.recent).unwrap_or_default()))
+        for output in [&mut self.stdout, &mut self.stderr] {
+            let unsent = output.log.as_mut().map(|log| log.take_unsent(&output.tail));
+            output.write(unsent.unwrap_or_default()).await;
+        }
+        let logs = [&mut self.stdout, &mut self.stderr].map(|output| output.log.take());
+        let has_copied = logs.iter().flatten().any(|log| log.repeated > 0);
+        let starts_late = logs.iter().flatten().filter_map(|log| log.starts_late).min() == Some(true);
+        if has_copied && starts_late {
+            self.report("output may be missing, because the Docker Engine has restarted and rotated its log")
+                .await;
+        }
+        copied.map(|()| logs.map(|log| log.map(|log| log.recent).unwrap_or_default()))
+    }
+
+    /// Writes a line that is not from the container, and therefore does not count as copied.
+    async fn report(&mut self, text: &str) {
+        self.stderr.writer.write(format!("{text}\n").into_bytes()).await;
     }
 
     /// Copies the beginning of a new connection without what was also in the log. `recent` is the end of the log.
@@ -205,11 +230,13 @@ impl Output {
     fn new(file: OutputFile) -> Self {
         let writer = OutputWriter::new(file);
         let known_until = SystemTime::UNIX_EPOCH;
-        Self { writer, copied: 0, known_until, log: None }
+        Self { writer, copied: 0, tail: Vec::new(), known_until, log: None }
     }
 
     async fn write(&mut self, bytes: Vec<u8>) {
         self.copied += bytes.len() as u64;
+        self.tail.extend_from_slice(last(&bytes, TAIL_BYTES));
+        self.tail = last(&self.tail, TAIL_BYTES).to_vec();
         if !bytes.is_empty() {
             self.writer.write(bytes).await;
         }
@@ -222,16 +249,48 @@ impl Output {
         if time.is_some_and(|time| time >= log.recent_from) {
             log.recent.extend_from_slice(&text);
         }
-        if let Some(time) = time.filter(|time| *time > log.known_until) {
+        let new_time = time.filter(|time| *time > log.known_until);
+        log.starts_late.get_or_insert(new_time.is_some());
+        if let Some(time) = new_time {
             self.known_until = self.known_until.max(time);
+        } else {
+            // Unless the log has lost its beginning, it repeats exactly what was copied.
+            let known = usize::try_from(log.repeated).map_or(text.len(), |repeated| repeated.min(text.len()));
+            log.repeated -= known as u64;
+            log.skip(&text.split_to(known));
+        }
+        if text.is_empty() || log.skipped.is_empty() {
             return text;
         }
-        // Unless the log has lost its beginning, it repeats exactly what was copied.
-        let known = usize::try_from(log.repeated).map_or(text.len(), |repeated| repeated.min(text.len()));
-        log.repeated -= known as u64;
-        text.advance(known);
-        text
+        let mut missing = log.take_unsent(&self.tail);
+        missing.extend_from_slice(&text);
+        missing.into()
     }
+}
+
+impl LogPosition {
+    fn skip(&mut self, text: &[u8]) {
+        self.skipped.extend_from_slice(text);
+        if self.skipped.len() > 2 * SEARCHED_BYTES {
+            self.skipped = last(&self.skipped, SEARCHED_BYTES).to_vec();
+        }
+    }
+
+    /// Returns the skipped text that follows `tail`, the end of the copied output. A log that has lost its beginning is shorter
+    /// than the count of copied bytes, so the count alone would also skip what the broken connection has not delivered.
+    fn take_unsent(&mut self, tail: &[u8]) -> Vec<u8> {
+        let skipped = std::mem::take(&mut self.skipped);
+        if tail.is_empty() {
+            return Vec::new();
+        }
+        let start = skipped.windows(tail.len()).rposition(|window| window == tail);
+        start.and_then(|start| skipped.get(start + tail.len()..)).unwrap_or_default().to_vec()
+    }
+}
+
+/// Returns at most `count` bytes from the end.
+fn last(bytes: &[u8], count: usize) -> &[u8] {
+    bytes.get(bytes.len().saturating_sub(count)..).unwrap_or_default()
 }
 
 /// Splits an entry of a log into its time and its text.
@@ -269,6 +328,29 @@ mod tests {
         chunks(&entries.iter().map(String::as_str).collect::<Vec<_>>())
     }
 
+    fn outputs_in(dir: &std::path::Path) -> Outputs {
+        let [stdout, stderr] =
+            ["stdout", "stderr"].map(|name| Output::new(OutputFile::open(dir, name, None, 1 << 20).unwrap()));
+        Outputs { stdout, stderr }
+    }
+
+    #[tokio::test]
+    async fn a_rotated_log_supplies_what_the_broken_connection_has_lost() {
+        let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+        let lines: Vec<String> = (0..3000).map(|number| format!("{number}\n")).collect();
+        // The connection has delivered 2000 lines. The old daemon has logged 2500, and the log begins with line 1000.
+        for end in [2500, 3000] {
+            let dir = tempfile::tempdir().unwrap();
+            let mut outputs = outputs_in(dir.path());
+            outputs.copy(iter(chunks(&[lines[..2000].concat().as_str()]))).await.unwrap();
+            outputs.stdout.known_until = at(5);
+            let entry = |number: usize| (if number < 2500 { 1 } else { 7 }, lines[number].as_str());
+            let entries: Vec<_> = (1000..end).map(entry).collect();
+            outputs.copy_log(iter(log(&entries)), at(8)).await.unwrap();
+            assert_eq!(std::fs::read_to_string(dir.path().join("stdout")).unwrap(), lines[..end].concat());
+        }
+    }
+
     #[tokio::test]
     async fn output_continues_after_a_restart_of_the_daemon() {
         let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
@@ -277,9 +359,7 @@ mod tests {
         for (lost, expected) in [(0, "a\nbc\nd\ne\nf\ng\nh"), (3, "a\nbc\ne\nf\ng\nh"), (4, "a\nbc\nf\ng\nh")]
         {
             let dir = tempfile::tempdir().unwrap();
-            let [stdout, stderr] = ["stdout", "stderr"]
-                .map(|name| Output::new(OutputFile::open(dir.path(), name, None, 1 << 20).unwrap()));
-            let mut outputs = Outputs { stdout, stderr };
+            let mut outputs = outputs_in(dir.path());
             outputs.copy(iter(chunks(&["a\nb", "c\n"]))).await.unwrap();
             outputs.stdout.known_until = at(5);
             // The daemon restarts again while the log is read.
@@ -290,6 +370,8 @@ mod tests {
             outputs.skip_repeated(&mut attached, recent).await;
             outputs.copy(attached).await.unwrap();
             assert_eq!(std::fs::read_to_string(dir.path().join("stdout")).unwrap(), expected);
+            let errors = std::fs::read_to_string(dir.path().join("stderr")).unwrap();
+            assert_eq!(errors.contains("output may be missing"), lost > 0, "{lost}");
         }
     }
 }

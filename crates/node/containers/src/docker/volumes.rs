@@ -11,7 +11,7 @@ use bollard::{
     ClientVersion, Docker,
     errors::Error,
     models::{ContainerCreateBody, ImageInspect, Mount, MountType, Volume, VolumeCreateRequest},
-    query_parameters::{ListVolumesOptionsBuilder, RemoveVolumeOptions},
+    query_parameters::{ListContainersOptionsBuilder, ListVolumesOptionsBuilder, RemoveVolumeOptions},
 };
 use mesarch_proto::mesos::v1::volume::source::DockerVolume;
 use mesarch_types::data::{Storage, VolumeId, is_volume_name};
@@ -22,6 +22,8 @@ use crate::{Container, data::anonymous};
 
 /// Key of the Docker label with the [`VolumeId`]. It identifies the volumes of a slot even without the work directory.
 const ID_LABEL: &str = "mesarch.data.volume";
+/// Key of the Docker label with the id of the agent, on the containers that have data of a stack.
+const AGENT_LABEL: &str = "mesarch.data.agent";
 /// The API of Docker 23. Older daemons report the last change of a volume as the time of its creation.
 const STABLE_TIMES_SINCE: ClientVersion = ClientVersion { major_version: 1, minor_version: 42 };
 /// Maximum time for the daemon to delete a volume.
@@ -39,6 +41,8 @@ pub(crate) struct VolumeDetails {
     /// The directory on the daemon's machine that has the content even while no container uses it.
     pub(crate) directory: Option<PathBuf>,
     pub(crate) created_at: Option<String>,
+    /// `None` for a plugin, which need not report its options.
+    pub(crate) options: Option<HashMap<String, String>>,
 }
 
 impl DockerVolumes {
@@ -62,6 +66,7 @@ impl DockerVolumes {
                 mountpoint: String::new(),
                 directory: None,
                 created_at: None,
+                options: None,
             })),
             Err(error) => Err(failed(error)),
         }
@@ -73,6 +78,29 @@ impl DockerVolumes {
         let options = ListVolumesOptionsBuilder::new().filters(&filters).build();
         let listed = self.0.list_volumes(Some(options)).await.map_err(failed)?;
         Ok(listed.volumes.into_iter().flatten().map(|volume| volume.name).collect())
+    }
+
+    /// The volumes and host paths to which running instances of other agents write, each with the name of the container. An agent
+    /// that has lost its work directory leaves such containers behind.
+    pub(crate) async fn written_by_other_agents(
+        &self,
+        container: &Container,
+    ) -> io::Result<HashMap<String, String>> {
+        let filters = HashMap::from([("label", vec![AGENT_LABEL])]);
+        let options = ListContainersOptionsBuilder::new().filters(&filters).build();
+        let own = agent_of(container);
+        let mut written = HashMap::new();
+        for other in self.0.list_containers(Some(options)).await.map_err(failed)? {
+            if other.labels.unwrap_or_default().get(AGENT_LABEL) == Some(&own) {
+                continue;
+            }
+            let name = other.names.into_iter().flatten().next().unwrap_or_default();
+            for mount in other.mounts.into_iter().flatten().filter(|mount| mount.rw == Some(true)) {
+                let source = mount.name.or(mount.source).unwrap_or_default();
+                written.insert(source, name.trim_start_matches('/').to_owned());
+            }
+        }
+        Ok(written)
     }
 
     /// Creates a volume. An existing one keeps its driver and its options.
@@ -127,6 +155,19 @@ fn details(volume: Volume, has_stable_time: bool) -> VolumeDetails {
         mountpoint: volume.mountpoint,
         directory: directory.filter(|_| is_local),
         created_at: volume.created_at.filter(|_| is_local && has_stable_time),
+        options: (volume.driver == "local").then_some(volume.options),
+    }
+}
+
+fn agent_of(container: &Container) -> String {
+    let id = container.executor_variables.get("MESOS_SLAVE_ID");
+    id.map(|id| id.to_string_lossy().into_owned()).unwrap_or_default()
+}
+
+/// Labels a container that has data of a stack, so that other agents of this engine recognize it.
+pub(super) fn add_agent_label(request: &mut ContainerCreateBody, container: &Container) {
+    if crate::data::volumes_of(&container.task).next().is_some() {
+        request.labels.get_or_insert_default().insert(AGENT_LABEL.to_owned(), agent_of(container));
     }
 }
 

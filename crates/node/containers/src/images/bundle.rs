@@ -76,6 +76,15 @@ pub(super) fn target(volume: &Volume) -> String {
     if path.starts_with('/') { path.clone() } else { format!("{SANDBOX}/{path}") }
 }
 
+/// Disables the device nodes in a mount. A volume gets the files of the image, and other processes of the same user reach them
+/// through `/proc`, without the limits of the container.
+pub(super) fn without_devices(mut mount: Value) -> Value {
+    if let Some(options) = mount["options"].as_array_mut() {
+        options.push("nodev".into());
+    }
+    mount
+}
+
 pub(super) fn bind(source: &Path, destination: &str, read_only: bool) -> Value {
     let mode = if read_only { "ro" } else { "rw" };
     json!({ "destination": destination, "type": "bind", "source": source, "options": ["rbind", mode] })

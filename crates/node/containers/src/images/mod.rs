@@ -99,6 +99,7 @@ impl Runtime for ImageRuntime {
         let image = of(container.task.container.as_ref()).ok_or(io::ErrorKind::InvalidInput)?;
         let image = unless_killed(&mut signals, store(&container.run.settings).pull(image)).await?;
         let image_digest = image.digest.clone();
+        let image_check = image.check.clone().map(Box::new);
         let anonymous_volumes = anonymous_paths(&container, &image.config.volumes);
         let watch =
             unless_killed(&mut signals, data::prepare(&container, Store::WorkDir, &anonymous_volumes))
@@ -140,8 +141,13 @@ impl Runtime for ImageRuntime {
         });
         match pid {
             Ok(pid) => {
-                let running =
-                    Running { pid: Some(pid), image_digest, anonymous_volumes, ..Running::default() };
+                let running = Running {
+                    pid: Some(pid),
+                    image_digest,
+                    anonymous_volumes,
+                    image_check,
+                    ..Running::default()
+                };
                 Ok(watch.attach(Started { running, wait }))
             }
             Err(error) => wait.await.and(Err(error)),

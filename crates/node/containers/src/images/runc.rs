@@ -106,7 +106,8 @@ impl RuncContainer {
         {
             if let Some(named) = named_volume(volume) {
                 let directory = directory::of_volume(&self.settings, &named.name);
-                volumes.push(bundle::volume(volume, &directory::content(&directory)));
+                volumes
+                    .push(bundle::without_devices(bundle::volume(volume, &directory::content(&directory))));
                 program.volume_inits.push(init(directory, bundle::target(volume)));
                 continue;
             }
@@ -123,7 +124,11 @@ impl RuncContainer {
             volumes.push(bundle::volume(volume, &source));
         }
         for (target, directory) in self.anonymous_directories(container, anonymous)? {
-            volumes.push(bundle::bind(&directory::content(&directory), &target, false));
+            volumes.push(bundle::without_devices(bundle::bind(
+                &directory::content(&directory),
+                &target,
+                false,
+            )));
             program.volume_inits.push(init(directory, target));
         }
         let open_files = self.settings.open_files.map(inherited::open_files_range);

@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use bollard::models::HealthConfig;
 use mesarch_proto::mesos::v1::Image;
 use rustix::{
     fs::{FlockOperation, flock, syncfs},
@@ -28,13 +29,20 @@ use super::{
     registry::{Address, finish_unless_stalled, repository},
     text,
 };
-use crate::{downloads::DownloadSettings, environment::PATH, files::delete_tree};
+use crate::{
+    downloads::DownloadSettings,
+    environment::PATH,
+    files::delete_tree,
+    image_check::{Arguments, ImageCheck},
+};
 
 /// Suffix of lock files, and pause before the next attempt to get a lock.
 const LOCK: &str = "lock";
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
 /// File of an image with its digest in the registry. The copy has another digest, because `skopeo` converts the manifest.
 const DIGEST: &str = "digest";
+/// File of an image with its original configuration. The conversion drops the HEALTHCHECK, which OCI does not define.
+const ORIGINAL_CONFIG: &str = "config";
 
 /// The images of an agent.
 #[derive(Clone, Debug, Default)]
@@ -57,6 +65,7 @@ pub(crate) struct UnpackedImage {
     pub(super) layers: Vec<PathBuf>,
     /// The content of [`DIGEST`]. An image from an archive has none.
     pub(super) digest: Option<String>,
+    pub(super) check: Option<ImageCheck>,
     /// Lock that keeps the layers until a container uses them.
     _in_use: Arc<File>,
 }
@@ -74,6 +83,7 @@ pub(crate) struct ImageConfig {
     pub(super) working_dir: Option<String>,
     #[serde(deserialize_with = "keys")]
     pub(super) volumes: Vec<String>,
+    pub(super) healthcheck: Option<HealthConfig>,
 }
 
 /// Reads the keys of an object that may be null.
@@ -183,6 +193,7 @@ impl ImageStore {
             config: config.config.unwrap_or_default(),
             layers,
             digest: self.digest(name),
+            check: image_check(&place),
             _in_use: in_use,
         })
     }
@@ -228,8 +239,12 @@ impl ImageStore {
             let link = with_suffix(place, "tar");
             remove_if_present(fs::remove_file(&link))?;
             symlink(archive, &link)?;
-            skopeo.arg(format!("docker-archive:{}", link.display())).arg(to);
+            let source = format!("docker-archive:{}", link.display());
+            skopeo.arg(&source).arg(to);
             finish(skopeo).await?;
+            let mut inspect = program("skopeo");
+            inspect.args(["inspect", "--raw", "--config", &source]);
+            fs::write(fresh.join(ORIGINAL_CONFIG), finish(inspect).await?)?;
         } else {
             let DownloadSettings { stall_timeout, insecure_registries, variables } = &self.downloads;
             let address = Address::new(name, self.registry.as_deref(), insecure_registries);
@@ -240,8 +255,11 @@ impl ImageStore {
             }
             // The tag can move at any time, so the copy names the digest.
             let digest = self.resolve(&address, &fresh).await?;
-            skopeo.arg(format!("{}@{digest}", repository(&address.url))).arg(to).envs(variables);
+            let source = format!("{}@{digest}", repository(&address.url));
+            skopeo.arg(&source).arg(to).envs(variables);
             finish_unless_stalled(skopeo, &fresh, *stall_timeout).await?;
+            let config = self.inspect(&address, &["--config", &source], &fresh).await?;
+            fs::write(fresh.join(ORIGINAL_CONFIG), config)?;
             fs::write(fresh.join(DIGEST), digest)?;
         }
         delete_tree(place)?;
@@ -254,20 +272,25 @@ impl ImageStore {
         if let Some((_, digest)) = address.url.split_once('@') {
             return Ok(digest.to_owned());
         }
-        // Without `--raw`, `skopeo` would also list all tags.
-        let mut inspect = program("skopeo");
-        inspect.args(["inspect", "--raw"]).args(address.is_insecure.then_some("--tls-verify=false"));
-        if let Some(file) = &self.credentials {
-            inspect.arg("--authfile").arg(file);
-        }
-        inspect.arg(&address.url).envs(&self.downloads.variables);
-        let manifest = finish_unless_stalled(inspect, fresh, self.downloads.stall_timeout).await?;
+        let manifest = self.inspect(address, &[&address.url], fresh).await?;
         let file = fresh.join("manifest");
         fs::create_dir(fresh)?;
         fs::write(&file, manifest)?;
         let mut hash = program("skopeo");
         hash.arg("manifest-digest").arg(file);
         Ok(text(&finish(hash).await?))
+    }
+
+    /// Returns a manifest or a configuration as the registry has it.
+    async fn inspect(&self, address: &Address, arguments: &[&str], fresh: &Path) -> io::Result<Vec<u8>> {
+        // Without `--raw`, `skopeo` would also list all tags.
+        let mut inspect = program("skopeo");
+        inspect.args(["inspect", "--raw"]).args(address.is_insecure.then_some("--tls-verify=false"));
+        if let Some(file) = &self.credentials {
+            inspect.arg("--authfile").arg(file);
+        }
+        inspect.args(arguments).envs(&self.downloads.variables);
+        finish_unless_stalled(inspect, fresh, self.downloads.stall_timeout).await
     }
 
     /// Unpacks a layer, unless another image has unpacked it. Returns its directory.
@@ -291,6 +314,12 @@ impl ImageStore {
         };
         Locks([in_use.clone(), Arc::new(lock)]).hold_during(finish).await
     }
+}
+
+/// Reads the HEALTHCHECK of the image in this directory. Images of Docker's oldest format have no configuration file.
+fn image_check(place: &Path) -> Option<ImageCheck> {
+    let original: ConfigFile = read(&place.join(ORIGINAL_CONFIG)).ok()?;
+    ImageCheck::new(&original.config?.healthcheck?, Arguments::WithProgram)
 }
 
 /// The shared lock of the store, and the exclusive lock of one image or layer.

@@ -223,7 +223,8 @@ impl Driver {
         let allocation = self.leader.allocation.load_full();
         let decided = spawn_blocking(move || {
             let began = Instant::now();
-            let inputs = Inputs { now, wall: wall_now(), full: &allocation.agents.full, last_shortage };
+            let inputs =
+                Inputs { now, wall: wall_now(), conditions: &allocation.agents.conditions, last_shortage };
             (next(&published.state, &stack, inputs), began.elapsed())
         });
         // This fails only while the runtime shuts down.
@@ -307,7 +308,7 @@ mod tests {
         let mut cluster = Simulation {
             state: State::new(),
             index: 0,
-            full: Default::default(),
+            conditions: Default::default(),
             now,
             wall,
             survey: Survey::default(),
@@ -339,9 +340,10 @@ mod tests {
     fn during_a_shortage_a_stack_waits_but_can_be_removed() {
         let mut cluster = with_new_stack();
         let now = Millis(5000);
-        let full = BTreeSet::new();
+        let conditions = BTreeMap::new();
         let decide = |state: &State, shortage| {
-            let inputs = Inputs { now, wall: WallMillis(0), full: &full, last_shortage: Some(shortage) };
+            let inputs =
+                Inputs { now, wall: WallMillis(0), conditions: &conditions, last_shortage: Some(shortage) };
             next(state, state.stack("shop").unwrap(), inputs).0
         };
         assert!(matches!(decide(&cluster.state, now), Next::Sleep(Some(_))));
@@ -367,11 +369,16 @@ mod tests {
         let decide_with_missing_revision = |state: &State| {
             let mut stack = Stack::clone(state.stack("shop").unwrap());
             Arc::make_mut(stack.services.get_mut("web").unwrap()).next = Some(99);
-            let full = BTreeSet::new();
+            let conditions = BTreeMap::new();
             next(
                 state,
                 &stack,
-                Inputs { now: Millis::ZERO, wall: WallMillis(0), full: &full, last_shortage: None },
+                Inputs {
+                    now: Millis::ZERO,
+                    wall: WallMillis(0),
+                    conditions: &conditions,
+                    last_shortage: None,
+                },
             )
             .0
         };

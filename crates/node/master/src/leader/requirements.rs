@@ -62,6 +62,7 @@ pub(crate) fn requirements(command: &Command) -> Requirements {
         | Command::SetLevel(_)
         | Command::EventsDelivered(_)
         | Command::DetachAgent(_)
+        | Command::SetSilence(_)
         | Command::MarkUnreachable(_)
         | Command::Disconnect(_)
         | Command::ExpireFailover(_)

@@ -14,7 +14,7 @@ use mesarch_cluster_view::{AgentHealth, AllocationHealth};
 use mesarch_consensus::ProposalError;
 use mesarch_leader_core::{Input, Leader, Output, PlanInFlight, ProposalFailure, ProposalId};
 use mesarch_state::{Change, Command, State, model::Attachment};
-use mesarch_types::text::first_few;
+use mesarch_types::{AgentCondition, AgentConditions, ConditionsByAgent};
 use tokio::{
     sync::mpsc,
     task::{JoinError, JoinHandle},
@@ -266,19 +266,10 @@ impl Term {
             metrics::unanswered_offers(new, self.core.hoarding_frameworks());
             self.publish_held_removals();
             let starving = starving.iter().map(|(framework, role)| (framework.to_string(), role.to_string()));
-            let before = self.leader.allocation.swap(Arc::new(AllocationHealth {
+            self.leader.allocation.store(Arc::new(AllocationHealth {
                 starving: starving.take(REPORTED_MAX).collect(),
                 hoarding: self.core.hoarding_ids().take(REPORTED_MAX).map(ToString::to_string).collect(),
-                agents: AgentHealth {
-                    full: self.core.full_agents().take(REPORTED_MAX).map(ToString::to_string).collect(),
-                    unresponsive: self
-                        .core
-                        .unresponsive_agents()
-                        .take(REPORTED_MAX)
-                        .map(ToString::to_string)
-                        .collect(),
-                    ..AgentHealth::default()
-                },
+                agents: AgentHealth { conditions: self.reported_conditions(), ..AgentHealth::default() },
                 removals_held: self.removals_held,
                 failover_ends: self
                     .core
@@ -287,8 +278,15 @@ impl Term {
                     .map(|(id, at)| (id.to_string(), at.0))
                     .collect(),
             }));
-            log_responsiveness(&before.agents, &self.leader.allocation.load().agents);
         }
+    }
+
+    /// In a large cluster without Docker, the agents that only lack an engine must not displace those with a fault.
+    fn reported_conditions(&self) -> ConditionsByAgent {
+        let harmless = AgentConditions::from(AgentCondition::NoEngine);
+        let faulty = self.core.agent_conditions().filter(|(_, conditions)| *conditions != harmless);
+        let others = self.core.agent_conditions().filter(|(_, conditions)| *conditions == harmless);
+        faulty.chain(others).take(REPORTED_MAX).map(|(id, conditions)| (id.to_string(), conditions)).collect()
     }
 
     fn publish_held_removals(&mut self) {
@@ -396,6 +394,7 @@ impl Term {
         let Some((id, command)) = self.proposals.pop_front() else {
             return;
         };
+        log_silence(&command);
         let leader = self.leader.clone();
         self.proposing = Some(async move { (id, leader.propose_own(&command).await) }.boxed());
     }
@@ -403,6 +402,20 @@ impl Term {
     fn wake(&self) -> Instant {
         let latest = self.figures + FIGURES_EVERY;
         self.core.next_wake().map_or(latest, |at| self.clock.instant_of(at).min(latest))
+    }
+}
+
+/// Logs the agents that have stopped to answer, and those that answer again.
+fn log_silence(command: &mesarch_state::Command) {
+    let mesarch_state::Command::SetSilence(command) = command else { return };
+    let agent = &command.agent;
+    match command.silence {
+        Some(silence) => tracing::warn!(
+            %agent,
+            is_excused = silence.is_excused,
+            "an agent does not answer; its resources are not offered, and its instances are not ready"
+        ),
+        None => tracing::info!(%agent, "a silent agent answers again"),
     }
 }
 
@@ -425,17 +438,5 @@ async fn ready<T>(future: &mut Option<BoxFuture<'static, T>>) -> T {
     match future {
         Some(future) => future.await,
         None => std::future::pending().await,
-    }
-}
-
-/// Logs the agents that have stopped to answer pings, and those that are not unresponsive any more.
-fn log_responsiveness(before: &AgentHealth, now: &AgentHealth) {
-    let agents = first_few(now.unresponsive.difference(&before.unresponsive));
-    if !agents.is_empty() {
-        tracing::warn!(agents, "agents do not answer pings; their resources are not offered");
-    }
-    let agents = first_few(before.unresponsive.difference(&now.unresponsive));
-    if !agents.is_empty() {
-        tracing::info!(agents, "unresponsive agents answer again, or have lost their links");
     }
 }

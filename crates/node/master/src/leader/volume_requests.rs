@@ -166,17 +166,13 @@ impl<'a> VolumeClient<'a> {
         loop {
             let (attachment, link) = {
                 let published = self.leader.handles.newest();
-                let agent = published.state.agent(id)?;
+                let agent = published.state.agent(id).filter(|agent| agent.silence.is_none())?;
                 (published.state.attachment(agent), agent.link)
             };
             match attachment {
                 Attachment::Expected => sleep(ATTACH_POLL).await,
                 Attachment::Detached { .. } => return None,
-                Attachment::Attached { .. } => {
-                    let is_unresponsive =
-                        self.leader.allocation.load().agents.unresponsive.contains(id.as_str());
-                    return (!is_unresponsive).then_some(link);
-                }
+                Attachment::Attached { .. } => return Some(link),
             }
         }
     }

@@ -276,7 +276,7 @@ mod tests {
         let mut cluster = Simulation {
             state: State::new(),
             index: 0,
-            full: Default::default(),
+            conditions: Default::default(),
             now,
             wall,
             survey: Default::default(),

@@ -233,7 +233,7 @@ impl FakeAgent {
             assert!(message.fence.is_some_and(|fence| fence.cluster.len() == 16 && fence.term > 0));
             match message.kind.expect("a kind") {
                 to_agent::Kind::Ping(ping) => {
-                    let pong = mesarch_proto::link::Pong { number: ping.number, refuses_launches: false };
+                    let pong = mesarch_proto::link::Pong { number: ping.number, conditions: 0 };
                     self.send(from_agent::Kind::Pong(pong)).await;
                 }
                 to_agent::Kind::VolumeRequest(request) => {

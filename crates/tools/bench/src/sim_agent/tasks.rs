@@ -156,7 +156,7 @@ impl Tasks {
                 self.acknowledged(ack.key.context("Acknowledged without a key")?, ack.uuid)
             }
             Hear::KillTask(kill) => self.kill(&kill.key.context("KillTask without a key")?),
-            Hear::Ping(ping) => vec![Say::Pong(link::Pong { number: ping.number, refuses_launches: false })],
+            Hear::Ping(ping) => vec![Say::Pong(link::Pong { number: ping.number, conditions: 0 })],
             Hear::InventoryRequest(_) => vec![self.inventory()],
             Hear::VolumeRequest(request) => {
                 vec![Say::VolumeReply(link::VolumeReply { number: request.number, ..Default::default() })]

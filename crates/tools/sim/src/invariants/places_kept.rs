@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use mesarch_state::{
     Command, Outcome, State,
     command::ServiceAction,
-    model::{Agent, Task},
+    model::{Agent, Task, stack::StopReason},
 };
 use mesarch_types::{AgentId, CommandStamp, Quantities, TaskId, TaskState};
 
@@ -62,10 +62,14 @@ impl Places {
             self.0.insert(key_of(&task.spec.id), place);
         }
         for (_, action) in &step.actions {
-            if let ServiceAction::Retire(task, _) = action
-                && let Some(place) = self.0.get_mut(&key_of(task))
-            {
-                place.is_retired |= place.task == *task;
+            let ServiceAction::Retire(task, reason) = action else { continue };
+            let Some(place) = self.0.get_mut(&key_of(task)).filter(|place| place.task == *task) else {
+                continue;
+            };
+            place.is_retired = true;
+            // An earlier instance has returned with the data, so the slot belongs to its agent.
+            if *reason == StopReason::Misplaced {
+                self.0.remove(&key_of(task));
             }
         }
         // A release is no excuse.
@@ -126,7 +130,8 @@ impl Place {
             self.has_local_data |= is_local && has_run;
         }
         let returns_to_other = has_other && (self.is_vacant || self.is_retired);
-        !returns_to_other && (self.has_local_data || state.agent(&self.agent).is_some_and(Agent::is_active))
+        !returns_to_other
+            && (self.has_local_data || state.agent(&self.agent).is_some_and(Agent::accepts_tasks))
     }
 }
 

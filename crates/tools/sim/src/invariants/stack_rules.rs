@@ -10,10 +10,7 @@ use mesarch_proto::fields;
 use mesarch_state::{
     Command, Outcome, State,
     command::{InstanceLaunch, ServiceAction, StackChange, StepStack},
-    model::{
-        Task,
-        stack::{Overlap, StopReason},
-    },
+    model::{Task, stack::StopReason},
 };
 use mesarch_types::{CommandStamp, Millis, TaskId, TaskState, WallMillis};
 
@@ -48,9 +45,7 @@ pub(crate) struct StackRules {
     scheduled: WallMillis,
     launched_for: BTreeMap<TaskId, WallMillis>,
     executed: BTreeSet<WallMillis>,
-    /// True if a new run stops the active one. It does not wait for an unreachable agent.
-    replaces_runs: bool,
-    /// The job's tasks that have been unreachable.
+    /// The job's tasks that have been unreachable. They do not block later runs.
     were_unreachable: BTreeSet<TaskId>,
 }
 
@@ -72,7 +67,16 @@ pub(super) fn policy(service: &str) -> &'static Policy {
     SERVICES.iter().find(|policy| policy.name == service).expect("the user deploys no other")
 }
 
-/// The reachable tasks of a service that have not ended.
+/// The tasks of a service that have not ended, on agents that are not silent.
+fn reachable<'a>(state: &'a State, service: &'a str) -> impl Iterator<Item = &'a Task> {
+    live(state, service).filter(|task| !is_silent(state, task))
+}
+
+fn is_silent(state: &State, task: &Task) -> bool {
+    state.agent(&task.agent).is_some_and(|agent| agent.silence.is_some())
+}
+
+/// The tasks of a service that have not ended, and are not marked unreachable.
 pub(super) fn live<'a>(state: &'a State, service: &'a str) -> impl Iterator<Item = &'a Task> {
     state.tasks().filter(move |task| slot_of(&task.spec.id).0 == service && !task.state.is_terminal())
 }
@@ -88,10 +92,6 @@ impl StackRules {
     ) -> Result<(), Violation> {
         match (command, outcome) {
             (Command::ChangeStack(c), Outcome::StackChanged(_)) if c.stack == SHOP => self.changed(&c.change),
-            (Command::ChangeStack(c), Outcome::StackChanged(_)) if c.stack == JOB => {
-                let job = c.change.revision().and_then(|revision| revision.services[JOB].job.as_ref());
-                self.replaces_runs = job.is_some_and(|job| job.overlap == Overlap::Replace);
-            }
             (Command::MarkUnreachable(_), _) => {
                 let job = state.framework(&JOB.into());
                 self.were_unreachable.extend(job.into_iter().flat_map(|job| job.unreachable.keys().cloned()));
@@ -182,13 +182,14 @@ impl StackRules {
         let must_stop =
             drain.is_some_and(|drain| drain.deadline <= at.now || policy.data.is_some() || policy.is_global);
         let replicas = self.replicas.get(service).copied();
-        if must_stop || replicas.is_some_and(|replicas| slot > replicas) || !self.is_ready(task) {
+        let is_ready = self.is_ready(task) && !is_silent(state, task);
+        if must_stop || replicas.is_some_and(|replicas| slot > replicas) || !is_ready {
             return Ok(());
         }
         self.replaced += 1;
         // A global service needs one instance on this agent.
         let counts = |other: &&Task| self.is_ready(other) && (!policy.is_global || other.agent == task.agent);
-        let staying = live(state, service).filter(counts).count() - 1;
+        let staying = reachable(state, service).filter(counts).count() - 1;
         let may_lack =
             if policy.stop_first || policy.data.is_some() { policy.parallelism as usize } else { 0 };
         require(
@@ -200,7 +201,7 @@ impl StackRules {
 
     fn check_launch(&self, state: &State, launch: &InstanceLaunch) -> Result<(), Violation> {
         let policy = policy(&launch.service);
-        let ids: Vec<_> = live(state, policy.name).map(|task| &task.spec.id).collect();
+        let ids: Vec<_> = reachable(state, policy.name).map(|task| &task.spec.id).collect();
         let in_slot = ids.iter().filter(|id| slot_of(id).1 == launch.slot.number as usize).count();
         // `data_kept` checks the services with data.
         let in_slot_max = if policy.stop_first { 1 } else { 2 };
@@ -225,11 +226,8 @@ impl StackRules {
         for task in live(state, JOB) {
             self.launched_for.entry(task.spec.id.clone()).or_insert(self.scheduled);
         }
-        let away = state.unreachable_agents().flat_map(|away| away.tasks.values()).map(|task| &**task);
-        let away = away.filter(|task| task.framework.as_str() == JOB && !task.state.is_terminal());
-        let ids = live(state, JOB).chain(away).map(|task| &task.spec.id);
-        let ids =
-            Vec::from_iter(ids.filter(|id| !(self.replaces_runs && self.were_unreachable.contains(*id))));
+        let ids = live(state, JOB).map(|task| &task.spec.id);
+        let ids = Vec::from_iter(ids.filter(|id| !self.were_unreachable.contains(*id)));
         require(ids.len() <= 1, "a run does not start beside its predecessor", &ids)
     }
 

@@ -344,10 +344,10 @@ impl State {
                 // A slot of a run may have had its attempts since the backup.
                 service.slots_mut().for_each(|slot| slot.attempts = u32::MAX);
                 // The changes of health since the backup are lost. Executors repeat only that a task is unhealthy.
-                service
-                    .instances
-                    .values_mut()
-                    .for_each(|instance| Arc::make_mut(instance).is_healthy = Some(true));
+                for instance in service.instances.values_mut().map(Arc::make_mut) {
+                    instance.is_healthy = Some(true);
+                    instance.unhealthy_since = None;
+                }
             }
         }
     }

@@ -5,7 +5,8 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use mesarch_proto::fields;
 use mesarch_types::{
-    CommandStamp, FrameworkId, IMAGE_DIGEST_LABEL, Millis, Reason, TaskState, data::ANONYMOUS_VOLUMES_LABEL,
+    AgentId, CHECK_OF_IMAGE, CHECK_OF_PORTS, CHOSEN_CHECK_LABEL, CommandStamp, FrameworkId,
+    IMAGE_DIGEST_LABEL, Millis, Reason, TaskState, data::ANONYMOUS_VOLUMES_LABEL,
 };
 
 use crate::{
@@ -25,6 +26,8 @@ const BACKOFF_RESET: Millis = Millis::from_secs(600);
 const FREE_STARTS: u32 = 2;
 /// Maximum length of an agent's message in an event, in bytes.
 const MESSAGE_BYTES_MAX: usize = 500;
+const IMAGE_CHECK_NEWS: &str =
+    "uses the HEALTHCHECK of its image; `healthcheck: { disable: true }` turns it off";
 
 impl ApplyContext<'_> {
     /// Updates the instances of the tasks that the command has changed, and reports the stacks whose scheduler has work.
@@ -61,6 +64,15 @@ impl ApplyContext<'_> {
         slots.into_iter().for_each(|key| self.settle_place(key));
     }
 
+    /// Updates the instances on an agent that has become silent, or answers again.
+    pub(crate) fn follow_silence(&mut self, agent: &AgentId) {
+        for key in self.task_ids_on(agent) {
+            if self.state.stack_of(&key.0).is_some() {
+                self.follow_task(&key);
+            }
+        }
+    }
+
     /// Makes an instance prove again that it is stable. It may have failed while its agent was disconnected.
     pub(crate) fn restart_monitor(&mut self, (framework, task): &TaskKey) -> Option<()> {
         let at = self.at;
@@ -79,13 +91,14 @@ impl ApplyContext<'_> {
 
     pub(super) fn follow_task(&mut self, key: &TaskKey) {
         let (framework, task_id) = key;
-        let is_reachable = self.state.tasks.contains_key(key);
         let Some(task) =
             self.state.task(framework, task_id).or_else(|| self.state.unreachable_task(key)).cloned()
         else {
             return;
         };
         let at = self.at;
+        let is_heard = self.state.agent(&task.agent).is_some_and(|agent| agent.silence.is_none());
+        let is_reachable = is_heard && self.state.tasks.contains_key(key);
         let host = self.state.host_of(&task.agent).to_owned();
         self.record_start(&task);
         if let Some(stack) = self.stack_mut_of(&task.framework) {
@@ -108,6 +121,8 @@ impl ApplyContext<'_> {
         self.confirm_volumes(&stack, name, instance);
         let news =
             paths.as_ref().and_then(|paths| self.record_anonymous_volumes(&stack, name, instance, paths));
+        let announces_check = status.label(CHOSEN_CHECK_LABEL) == Some(CHECK_OF_IMAGE)
+            && stack.services.get(name)?.is_first_start(instance);
         let image = stack.spec(name, instance.revision)?.template.image_key;
         // Otherwise the change would copy the stack.
         drop(stack);
@@ -117,8 +132,12 @@ impl ApplyContext<'_> {
         let digest = status.label(IMAGE_DIGEST_LABEL).filter(|digest| is_digest(digest));
         stack.digests.entry(image).or_insert_with(|| digest.map(str::to_owned));
         news.inspect(|news| stack.record_progress(at, name, news));
+        if announces_check {
+            stack.record_progress(at, name, IMAGE_CHECK_NEWS);
+        }
         let instance = Arc::make_mut(stack.service_mut(name)?.instances.get_mut(&task.spec.id)?);
         instance.has_run = true;
+        instance.has_anonymous_volumes = paths.is_some();
         instance.keeps_anonymous_volumes &= paths.is_some();
         Some(())
     }
@@ -128,7 +147,8 @@ impl ApplyContext<'_> {
         let Some(stack) = self.state.stack_of(&task.framework).cloned() else { return };
         if let Some((service, instance)) = stack.instance(&task.spec.id) {
             // After other ends, the program may have run without a report.
-            if is_failed_start(task) || matches!(task.state, TaskState::Dropped | TaskState::Error) {
+            if is_failed_start(instance, task) || matches!(task.state, TaskState::Dropped | TaskState::Error)
+            {
                 self.unplan_volumes(&stack, service, instance);
             } else {
                 self.confirm_volumes(&stack, service, instance);
@@ -159,15 +179,29 @@ impl Stack {
         let (name, before) = self.instance(id).map(|(name, instance)| (name, instance.clone()))?;
         let report = task.reported_by_agent();
         let status = fields::TaskStatus(report.map_or(&[][..], |report| &report.status));
-        let is_healthy = status.healthy().filter(|_| task.pending().is_some()).or(before.is_healthy);
-        let is_ready = task.state == TaskState::Running && is_healthy == Some(true);
+        let result = status.healthy().filter(|_| task.pending().is_some());
+        let is_healthy = result.or(before.is_healthy);
+        let unhealthy_since = match result {
+            None => before.unhealthy_since,
+            Some(false) if status.label(CHOSEN_CHECK_LABEL) != Some(CHECK_OF_PORTS) => {
+                before.unhealthy_since.or(Some(at.now))
+            }
+            Some(_) => None,
+        };
+        let is_ready = is_reachable && task.state == TaskState::Running && is_healthy == Some(true);
 
         let service = self.service_mut(name)?;
         service.reset_backoff(at, &before);
         let ready_since = is_ready.then(|| before.ready_since.unwrap_or(at.now));
         service.instances.insert(
             id.clone(),
-            Arc::new(Instance { is_reachable, is_healthy, ready_since, ..Instance::clone(&before) }),
+            Arc::new(Instance {
+                is_reachable,
+                is_healthy,
+                unhealthy_since,
+                ready_since,
+                ..Instance::clone(&before)
+            }),
         );
 
         if is_ready && before.ready_since.is_none() && before.retirement.is_none() {
@@ -179,7 +213,7 @@ impl Stack {
                 if before.slot.run == 0 { "ready" } else { "running" },
             );
         } else if before.is_reachable && !is_reachable {
-            self.record_instance(at, EventKind::Progress, id, host, "its agent is unreachable");
+            self.record_instance(at, EventKind::Progress, id, host, "its agent does not answer");
         } else if is_healthy == Some(false) && before.is_healthy != is_healthy {
             self.record_instance(
                 at,
@@ -252,7 +286,7 @@ impl Service {
         }
         slot.failures = slot.failures.saturating_add(1);
         let is_free = state == TaskState::Dropped
-            || (is_failed_start(task) && !instance.has_run && slot.failures <= FREE_STARTS);
+            || (is_failed_start(instance, task) && !instance.has_run && slot.failures <= FREE_STARTS);
         slot.attempts = slot.attempts.saturating_add((!is_free).into());
         let times = if slot.failures > 1 { format!(" {} times", slot.failures) } else { String::new() };
         // A lost agent or a kill by a user says nothing about the revision.
@@ -265,6 +299,18 @@ impl Service {
         Some((EventKind::Failed, format!("failed{times}: {message}")))
     }
 
+    /// Returns true if an instance that has not run yet is the first of its rollout to start.
+    fn is_first_start(&self, instance: &Instance) -> bool {
+        let slot = self.slots.get(&instance.slot);
+        let is_first_attempt =
+            slot.is_some_and(|slot| (slot.is_updating || slot.revision.is_none()) && slot.failures == 0);
+        is_first_attempt
+            && !self
+                .instances
+                .values()
+                .any(|other| other.has_run && other.fingerprint == instance.fingerprint)
+    }
+
     fn reset_backoff(&mut self, at: CommandStamp, instance: &Instance) {
         if instance.ready_since.is_some_and(|since| at.now.saturating_sub(since) >= BACKOFF_RESET)
             && let Some(slot) = self.slot_mut(instance.slot)
@@ -274,8 +320,9 @@ impl Service {
     }
 }
 
-fn is_failed_start(task: &Task) -> bool {
-    task.forwarded().is_some_and(|last| last.reason == Some(Reason::ContainerLaunchFailed))
+fn is_failed_start(instance: &Instance, task: &Task) -> bool {
+    let was_stranded = !instance.has_run && matches!(instance.retirement, Some((StopReason::Stranded, _)));
+    was_stranded || task.forwarded().is_some_and(|last| last.reason == Some(Reason::ContainerLaunchFailed))
 }
 
 /// The slots whose tasks may use more or less of their places after a change.

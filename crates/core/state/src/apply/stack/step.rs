@@ -137,6 +137,7 @@ impl ApplyContext<'_> {
     /// Takes an instance out of service. An instance that has ended meanwhile is ignored.
     fn retire(&self, stack: &mut Stack, task: &TaskId, reason: StopReason) -> Result<(), CommandRejection> {
         let Some((name, instance)) = stack.instance(task) else { return Ok(()) };
+        let instance = &instance.clone();
         let was_ready = instance.is_ready();
         let host = self.state.host_of(&instance.agent).to_owned();
         let is_overdue = reason == StopReason::DrainDeadline;
@@ -154,6 +155,9 @@ impl ApplyContext<'_> {
         )?;
         let delay =
             stack.current_spec(name).filter(|_| was_ready && !is_overdue).map(|spec| spec.shutdown_delay);
+        if reason == StopReason::ScaledDown && instance.slot.number == 2 {
+            stack.warn_of_ephemeral_survivor(self.at, name);
+        }
         let kill_at = self.at.now.saturating_add(delay.unwrap_or_default());
         let service = stack.service_mut(name).ok_or(UNKNOWN)?;
         Arc::make_mut(service.instances.get_mut(task).ok_or(UNKNOWN)?).retirement = Some((reason, kill_at));
@@ -178,7 +182,7 @@ impl ApplyContext<'_> {
             Some(Some((_, kill_at))) if kill_at > self.at.now => return Ok(()),
             Some(Some(_)) => {}
             None => {
-                let text = format!("stopping, because {}", StopReason::Removed);
+                let text = format!("stopping, because {}", StopReason::Unknown);
                 stack.record_instance(
                     self.at,
                     EventKind::Stopping,
@@ -266,7 +270,10 @@ impl ApplyContext<'_> {
             overlay,
             keeps_anonymous_volumes,
         } = launch;
-        require(self.state.agent(&agent).is_some_and(|agent| agent.is_active()), "an agent is not active")?;
+        require(
+            self.state.agent(&agent).is_some_and(|agent| agent.accepts_tasks()),
+            "an agent is not active",
+        )?;
         let spec = stack.spec(&name, revision).ok_or(UNKNOWN)?.clone();
         let policy = stack.current_spec(&name).ok_or(UNKNOWN)?.clone();
         let service = stack.service_mut(&name).ok_or(UNKNOWN)?;
@@ -307,7 +314,9 @@ impl ApplyContext<'_> {
             retirement: None,
             launched_at: self.at.now,
             keeps_anonymous_volumes,
+            has_anonymous_volumes: false,
             has_run: false,
+            unhealthy_since: None,
         };
         let service = stack.service_mut(&name).ok_or(UNKNOWN)?;
         let slot = service.slot_mut(slot).ok_or(UNKNOWN)?;

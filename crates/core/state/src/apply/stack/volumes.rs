@@ -1,6 +1,6 @@
 //! Records where the volumes of stacks are.
 
-use mesarch_types::{AgentId, data::VolumeId};
+use mesarch_types::{AgentId, CommandStamp, data::VolumeId};
 
 use crate::{
     apply_context::ApplyContext,
@@ -143,6 +143,24 @@ impl ApplyContext<'_> {
                 "with several replicas, {paths} ends with each instance; mount a named volume to keep this data"
             )),
             _ => None,
+        }
+    }
+}
+
+impl Stack {
+    /// Adds an event if the instance that remains after scaling down has anonymous volumes that it does not keep.
+    pub(super) fn warn_of_ephemeral_survivor(&mut self, at: CommandStamp, name: &str) {
+        let Some((service, spec)) = self.services.get(name).zip(self.current_spec(name)) else { return };
+        let loses_data = service.instances.values().any(|instance| {
+            instance.slot.number == 1 && instance.has_anonymous_volumes && !instance.keeps_anonymous_volumes
+        });
+        if loses_data && service.replicas == 1 && spec.template.may_keep_anonymous_volumes {
+            let text = format!(
+                "the remaining instance began as one of several, so its anonymous volumes end with it; \
+                 `mesarch service restart {}/{name}` starts one that keeps them",
+                self.name
+            );
+            self.record_progress(at, name, &text);
         }
     }
 }

@@ -263,6 +263,9 @@ pub struct RestartPolicy {
     /// shared data.
     #[n(3)]
     pub replace_after: Option<Millis>,
+    /// Time for which an instance must have been unhealthy before it is replaced.
+    #[n(4)]
+    pub replace_unhealthy_after: Millis,
 }
 
 /// Rules for the runs of a job.

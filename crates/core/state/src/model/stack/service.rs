@@ -166,7 +166,7 @@ pub struct Instance {
     /// The ports on the agent, in the order of the template.
     #[n(4)]
     pub ports: Vec<u16>,
-    /// False while the agent is unreachable.
+    /// False while the agent is silent or unreachable.
     #[n(5)]
     pub is_reachable: bool,
     /// The result of the check; `None` before the first one. True without a check.
@@ -184,9 +184,15 @@ pub struct Instance {
     /// True if its anonymous volumes outlast it. It becomes false when the instance reports that it has none.
     #[n(10)]
     pub keeps_anonymous_volumes: bool,
+    /// True if it has reported anonymous volumes.
+    #[n(20)]
+    pub has_anonymous_volumes: bool,
     /// True if the agent has reported TASK_RUNNING.
     #[n(11)]
     pub has_run: bool,
+    /// Cluster time since which a check that somebody wrote has called the instance unhealthy. The check of ports never sets it.
+    #[n(12)]
+    pub unhealthy_since: Option<Millis>,
 }
 
 impl Instance {
@@ -351,6 +357,12 @@ pub enum StopReason {
     #[error("its program has not started within the deadline; a download or the pull of its image may hang")]
     #[n(10)]
     StartDeadline,
+    #[error("it is newer than the restored backup, or its service was removed")]
+    #[n(11)]
+    Unknown,
+    #[error("it has not started, and its agent has a bad condition; `mesarch status` names it")]
+    #[n(12)]
+    Stranded,
 }
 
 /// Reason why a slot gets no new instance, or keeps an old one. It has no numbers, because each change is a log entry. Later
@@ -374,7 +386,7 @@ pub enum WaitReason {
     #[error("waits until the first instance has resolved the image")]
     #[n(4)]
     Digest,
-    #[error("waits for its unreachable agent; `mesarch gone` gives up the agent")]
+    #[error("waits for its agent, which does not answer; `mesarch gone` gives up the agent")]
     #[n(5)]
     Unreachable,
     #[error("too few instances would stay ready")]
@@ -395,10 +407,22 @@ pub enum WaitReason {
     #[error("the agent with its data is not active, or does not match the placement")]
     #[n(11)]
     Volume,
+    #[error("no matching agent has a Docker Engine; install one, or check the agents' --docker-socket")]
+    #[n(21)]
+    NoEngine,
     #[error("its agents refuse launches; `mesarch status` names them and the cause")]
     #[n(12)]
     Full,
-    #[error("no agent has its external volume")]
+    #[error("the Docker Engine of its agents is stopped or hangs; `mesarch status` names them")]
+    #[n(22)]
+    EngineDown,
+    #[error("the disk of the Docker Engine of its agents is full; `mesarch status` names them")]
+    #[n(23)]
+    EngineDiskFull,
+    #[error("Docker's packet rules on its agents were deleted; `mesarch status` names them")]
+    #[n(24)]
+    PacketRules,
+    #[error("no agent has its data")]
     #[n(13)]
     VolumeMissing,
     #[error("several agents have its data; `mesarch stack volume assign` chooses one")]

@@ -63,8 +63,11 @@ impl Inner {
         }
         // The task of an ended executor may still run.
         end_run(session, self.group(&run)).await;
-        self.report(&run, memory, end, Input::ExecutorExited { run: run.clone(), status: UNKNOWN_STATUS })
-            .await;
+        let input = match end {
+            RunEnd::Rebooted => Input::ExecutorEndedByReboot { run: run.clone() },
+            _ => Input::ExecutorExited { run: run.clone(), status: UNKNOWN_STATUS },
+        };
+        self.report(&run, memory, end, input).await;
     }
 
     /// Identifies the executor of a run by the file that it has written, or else by its control group. Without control groups,

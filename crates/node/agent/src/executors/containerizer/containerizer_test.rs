@@ -110,7 +110,8 @@ async fn a_docker_task_ends_after_a_reboot_without_docker_and_its_container_is_r
     let (containerizer, mut requests) = without_groups(dir.path(), &tasks);
     let container = ContainerInfo { r#type: container_info::Type::Docker as i32, ..Default::default() };
     containerizer.adopt(&"S".into(), run(), &executor(Some(container)), true);
-    exited(&mut requests).await;
+    let request = timeout(DEADLINE, requests.recv()).await.expect("in time");
+    assert!(matches!(request, Some(Request::Input(Input::ExecutorEndedByReboot { .. }))), "{request:?}");
     tasks.end().await;
 
     let docker = UnixListener::bind(dir.path().join("docker")).unwrap();

@@ -1,7 +1,8 @@
 //! Runs executors as plain processes, each in its own session and, if possible, its own control group.
 //!
-//! Each run results in exactly one report to the main loop: `LaunchFailed`, `ExecutorNeverStarted` or `ExecutorExited`. This
-//! includes runs that a previous agent process may have started. The report is sent when no process of the run is left.
+//! Each run results in exactly one report to the main loop: `LaunchFailed`, `ExecutorNeverStarted`, `ExecutorEndedByReboot` or
+//! `ExecutorExited`. This includes runs that a previous agent process may have started. The report is sent when no process of the run
+//! is left.
 
 mod adopt;
 mod end;

@@ -94,11 +94,11 @@ impl Operator<'_> {
         let name = change.stack.clone();
         let (Translator { published, now, wall, .. }, prepared) = self.prepare(change).await?;
 
-        let full = self.leader.allocation.load().agents.full.clone();
+        let conditions = self.leader.allocation.load().agents.conditions.clone();
         let mut simulation = Simulation {
             state: published.state.clone(),
             index: published.index,
-            full,
+            conditions,
             now,
             wall,
             survey: Survey::default(),

@@ -39,7 +39,7 @@ struct Cluster(Simulation);
 impl Cluster {
     fn new() -> Self {
         let mut cluster = Self(Simulation {
-            full: Default::default(),
+            conditions: Default::default(),
             state: State::new(),
             index: 0,
             now: Default::default(),

@@ -109,6 +109,8 @@ pub(crate) fn validate_template(template: &v1::TaskInfo, context: &Context) -> R
     if context.is_memory_limited {
         info.limits.remove("mem");
     }
+    // The executor chooses the type of such a check.
+    info.health_check.take_if(|check| check.r#type.is_none());
     validate(&info, context)?;
     secrets::validate(&info, &context.security.stored)
 }

@@ -26,7 +26,7 @@ use mesarch_state::{
     model::{Agent, AgentKey},
     outcome::SecurityError,
 };
-use mesarch_types::{AgentId, valid_text_id};
+use mesarch_types::{AgentConditions, AgentId, valid_text_id};
 use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tonic::{Code, Request, Response, Status};
@@ -356,10 +356,14 @@ impl Reader {
                 self.unregister().await;
                 return Err(End::Closed("the agent has unregistered".to_owned()));
             }
+            let is_restart = matches!(kind, Kind::Restart(_));
             if let Some(input) = self.take(kind)?
                 && !self.send(input).await
             {
                 return Err(End::not_leading());
+            }
+            if is_restart {
+                return Err(End::Closed("the agent restarts".to_owned()));
             }
         }
     }
@@ -398,7 +402,7 @@ impl Reader {
                 return Ok(Some(Input::Pong {
                     link,
                     number: pong.number,
-                    refuses_launches: pong.refuses_launches,
+                    conditions: AgentConditions(pong.conditions),
                 }));
             }
             Kind::Message(message) => {
@@ -410,6 +414,7 @@ impl Reader {
                 return Ok(None);
             }
             Kind::Unregister(_) => return Ok(None),
+            Kind::Restart(_) => mesarch_leader_core::FromAgent::Restart,
             Kind::Updates(updates) => agent_link_codec::updates(updates),
             Kind::Forgot(forgot) => agent_link_codec::forgot(forgot)?,
             Kind::ResourcesStored(stored) => agent_link_codec::resources_stored(stored)?,

@@ -1,0 +1,105 @@
+//! Agents with bad conditions.
+
+use mesarch_proto::{mesos::v1::container_info::docker_info::Network, stack as pb};
+use mesarch_state::model::stack::*;
+use mesarch_types::{AgentCondition, AgentCondition::*, AgentId, TaskState};
+use serde_json::json;
+
+use crate::cluster::*;
+
+fn container(name: &str, program: &str, replicas: u32) -> pb::Service {
+    in_docker(service(name, program, replicas), json!([]))
+}
+
+impl Cluster {
+    pub(crate) fn set_condition(&mut self, agent: &AgentId, condition: AgentCondition) -> &mut Self {
+        self.simulation.conditions.insert(agent.to_string(), condition.into());
+        self
+    }
+}
+
+#[test]
+fn a_condition_keeps_away_only_the_instances_that_it_concerns() {
+    let mut on_host = container("host", "v1", 1);
+    let docker = on_host.task.as_mut().unwrap().container.as_mut().unwrap().docker.as_mut().unwrap();
+    docker.set_network(Network::Host);
+    let services = [service("plain", "v1", 1), on_host, container("bridged", "v1", 1)];
+    for (condition, reason, waiting) in [
+        (WorkDiskFull, WaitReason::Full, [true, true, true]),
+        (NoEngine, WaitReason::NoEngine, [false, true, true]),
+        (EngineStopped, WaitReason::EngineDown, [false, true, true]),
+        (EngineHangs, WaitReason::EngineDown, [false, true, true]),
+        (EngineDiskFull, WaitReason::EngineDiskFull, [false, true, true]),
+        (PacketRulesMissing, WaitReason::PacketRules, [false, false, true]),
+    ] {
+        let mut cluster = Cluster::new(1);
+        let agent = cluster.agents[0].clone();
+        cluster.set_condition(&agent, condition).deploy(&services).run(60);
+        let names = ["plain", "host", "bridged"];
+        assert_eq!(names.map(|name| cluster.waits(name) == [reason]), waiting, "{condition:?}");
+        assert_eq!(names.map(|name| cluster.tasks(name).is_empty()), waiting, "{condition:?}");
+        cluster.simulation.conditions.clear();
+        cluster.run(60);
+        assert_eq!(cluster.tasks("").len(), 3);
+    }
+}
+
+#[test]
+fn the_reason_names_the_broken_engine_and_not_the_agent_without_one() {
+    let mut cluster = Cluster::new(2);
+    let agents = cluster.agents.clone();
+    cluster.set_condition(&agents[0], EngineHangs).set_condition(&agents[1], NoEngine);
+    cluster.deploy(&[container("web", "v1", 1)]).run(60);
+    assert_eq!(cluster.waits("web"), [WaitReason::EngineDown]);
+}
+
+#[test]
+fn a_condition_stops_no_instance_that_has_started_but_its_successor_starts_elsewhere() {
+    let mut cluster = Cluster::with(&[container("web", "v1", 3)]);
+    let sick = cluster.task("web.1").agent;
+    assert_eq!(cluster.set_condition(&sick, EngineHangs).run(700), [""; 0]);
+    cluster.crash("web.1").run(60);
+    assert_ne!(cluster.task("web.1").agent, sick);
+}
+
+#[test]
+fn an_instance_that_has_not_started_moves_even_with_a_new_volume() {
+    for service in [container("web", "mute", 3), with_volume(service("web", "mute", 1))] {
+        let mut cluster = Cluster::new(3);
+        assert_eq!(cluster.deploy(&[service]).run(5), ["0 +web.1 mute"]);
+        let sick = cluster.task("web").agent;
+        cluster.set_condition(&sick, EngineHangs).run(5);
+        assert_ne!(cluster.task("web").agent, sick);
+        assert!(cluster.stack().services["web"].slots.values().all(|slot| slot.failures == 0));
+    }
+}
+
+#[test]
+fn a_run_that_has_not_started_moves_without_using_an_attempt() {
+    let once = pb::Job { max_attempts: Some(1), ..pb::Job::default() };
+    let mut cluster = Cluster::new(2);
+    cluster.deploy(&[in_docker(job("once", "mute", once), json!([]))]).run(5);
+    let sick = cluster.task("once").agent;
+    cluster.set_condition(&sick, EngineHangs).run(60);
+    assert_ne!(cluster.task("once").agent, sick);
+}
+
+#[test]
+fn an_instance_that_has_not_started_stays_with_its_data() {
+    let mut cluster = Cluster::new(2);
+    cluster.deploy(&[with_volume(service("db", "mute", 1))]).run(5);
+    let first = cluster.task("db");
+    cluster.report(&first, TaskState::Running, Some(true)).run(60);
+    cluster.crash("db").run(60);
+    assert_eq!(cluster.task("db").state, TaskState::Staging);
+    assert_eq!(cluster.set_condition(&first.agent, EngineHangs).run(60), [""; 0]);
+}
+
+#[test]
+fn a_global_instance_that_cannot_start_does_not_keep_the_others_waiting_for_its_digest() {
+    let mut cluster = Cluster::new(3);
+    assert_eq!(cluster.deploy(&[global(container("log", "mute", 1))]).run(5).len(), 1);
+    let sick = cluster.task("log").agent;
+    let changes = cluster.set_condition(&sick, EngineHangs).run(5);
+    assert!(changes.len() == 1 && changes[0].contains('+'), "{changes:?}");
+}

@@ -1,0 +1,119 @@
+//! The choice of a check, and its two thresholds: not ready, and replaced.
+
+use mesarch_proto::{
+    fields,
+    mesos::v1::{Label, Labels, TaskStatus},
+    stack as pb,
+};
+use mesarch_types::{CHECK_OF_IMAGE, CHECK_OF_PORTS, CHECK_PORTS_LABEL, CHOSEN_CHECK_LABEL, TaskState};
+use serde_json::json;
+
+use crate::cluster::*;
+
+fn with_delay(replace_unhealthy_after_ms: Option<u64>) -> Cluster {
+    Cluster::with(&[pb::Service { replace_unhealthy_after_ms, ..web("v1") }])
+}
+
+fn without_check(mut service: pb::Service) -> pb::Service {
+    service.task.as_mut().unwrap().health_check = None;
+    service
+}
+
+/// Reports TASK_RUNNING from an executor that has chosen this check.
+fn report(cluster: &mut Cluster, prefix: &str, check: &str, healthy: Option<bool>) {
+    let labels = vec![Label { key: CHOSEN_CHECK_LABEL.into(), value: Some(check.into()) }];
+    let status = TaskStatus { healthy, labels: Some(Labels { labels }), ..TaskStatus::default() };
+    let task = cluster.task(prefix);
+    cluster.simulation.report(&task, TaskState::Running, status);
+}
+
+fn set_health(cluster: &mut Cluster, is_healthy: bool) -> &mut Cluster {
+    cluster.report(&cluster.task("web.1"), TaskState::Running, Some(is_healthy))
+}
+
+fn ready(cluster: &Cluster) -> usize {
+    cluster.stack().services["web"].ready()
+}
+
+#[test]
+fn rule_10_an_unhealthy_instance_is_not_ready_at_once_and_is_replaced_after_two_minutes() {
+    let mut cluster = with_delay(None);
+    assert_eq!(ready(set_health(&mut cluster, false)), 2);
+    assert!(cluster.run(60).is_empty());
+    // The executor repeats its report.
+    assert_eq!(set_health(&mut cluster, false).run(600), ["60 -web.1 v1", "61 +web.1 v1"]);
+}
+
+#[test]
+fn rule_10_the_delay_begins_again_after_a_recovery_and_after_a_failover() {
+    let mut cluster = with_delay(None);
+    assert!(set_health(&mut cluster, false).run(100).is_empty());
+    assert_eq!(ready(set_health(&mut cluster, true)), 3);
+    assert!(set_health(&mut cluster, false).run(100).is_empty());
+    cluster.begin_term(1);
+    for agent in cluster.agents.clone() {
+        cluster.attach(&agent, cluster.inventory(&agent));
+    }
+    assert_eq!(cluster.run(600), ["120 -web.1 v1", "121 +web.1 v1"]);
+}
+
+#[test]
+fn rule_10_the_delay_can_be_never() {
+    assert!(set_health(&mut with_delay(Some(u64::MAX)), false).run(3600).is_empty());
+}
+
+#[test]
+fn rule_10_the_check_of_an_image_stops_an_instance_and_that_of_the_ports_does_not() {
+    for (check, changes) in [(CHECK_OF_IMAGE, 2), (CHECK_OF_PORTS, 0)] {
+        let mut cluster = Cluster::with(&[in_docker(without_check(web("v1")), json!([]))]);
+        report(&mut cluster, "web.1", check, Some(false));
+        assert_eq!(ready(&cluster), 2);
+        assert_eq!(cluster.run(3600).len(), changes, "{check}");
+    }
+}
+
+#[test]
+fn an_instance_waits_for_the_check_of_its_image_and_the_first_one_announces_it() {
+    let mut cluster = Cluster::with(&[in_docker(without_check(web("mute")), json!([]))]);
+    for slot in ["web.1", "web.2", "web.3"] {
+        report(&mut cluster, slot, CHECK_OF_IMAGE, None);
+        cluster.run(10);
+    }
+    assert_eq!(ready(&cluster), 0);
+    report(&mut cluster, "web.2", CHECK_OF_IMAGE, Some(true));
+    assert_eq!(ready(&cluster), 1);
+    let events = cluster.stack().events.iter();
+    assert_eq!(events.filter(|event| event.message.starts_with("web: uses the HEALTHCHECK")).count(), 1);
+}
+
+#[test]
+fn only_services_with_an_image_or_a_tcp_port_get_a_check() {
+    let plain = without_check(web("v1"));
+    let with_port =
+        |is_udp| pb::Service { ports: vec![pb::Port { is_udp, ..Default::default() }], ..plain.clone() };
+    let with_image = in_docker(plain.clone(), json!([]));
+    for (service, has_check) in [
+        (plain.clone(), false),
+        (with_port(true), false),
+        (with_port(false), true),
+        (with_image.clone(), true),
+        (pb::Service { disable_check: true, ..with_image.clone() }, false),
+        (pb::Service { job: Some(pb::Job::default()), ..with_image }, false),
+    ] {
+        let cluster = Cluster::with(std::slice::from_ref(&service));
+        assert_eq!(info(&cluster.task("web")).health_check.is_some(), has_check, "{service:?}");
+    }
+}
+
+#[test]
+fn the_executor_learns_all_tcp_ports_on_which_the_program_may_listen() {
+    let port = |target, host, is_udp| pb::Port { target, host, is_udp, published: 0 };
+    let ports = vec![port(81, 31001, false), port(53, 31002, true), port(82, 31003, false)];
+    let plain = pb::Service { ports, ..without_check(web("v1")) };
+    for (service, expected) in [(plain.clone(), "31001 31003"), (in_docker(plain, json!([])), "81 82")] {
+        let task = Cluster::with(&[service]).task("web");
+        assert!(
+            fields::TaskInfo(&task.spec.info).labels().any(|label| label == (CHECK_PORTS_LABEL, expected))
+        );
+    }
+}

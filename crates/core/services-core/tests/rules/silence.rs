@@ -1,0 +1,135 @@
+//! Instances on agents that are silent, but not yet unreachable for frameworks.
+
+use mesarch_proto::stack as pb;
+use mesarch_services_core::{explain, ready_instances, single_point_of_failure};
+use mesarch_state::{
+    Command,
+    command::ReactivateAgent,
+    model::stack::{SlotId, WaitReason},
+};
+
+use crate::cluster::*;
+
+fn ready(cluster: &Cluster, service: &str) -> usize {
+    cluster.stack().services[service].ready()
+}
+
+fn reason(cluster: &Cluster, service: &str) -> String {
+    explain(
+        cluster.state(),
+        &cluster.simulation.conditions,
+        cluster.stack(),
+        service,
+        SlotId { run: 0, number: 1 },
+    )
+    .unwrap()
+}
+
+#[test]
+fn rule_11_an_instance_is_not_ready_after_5_seconds_and_replaced_after_10() {
+    let mut cluster = Cluster::with(&[web("v1")]);
+    let old = cluster.task("web.1");
+    cluster.silence(&old.agent, false);
+    assert_eq!(ready(&cluster, "web"), 2);
+    assert!(cluster.run(0).is_empty());
+    assert!(reason(&cluster, "web").contains("does not answer; the instance is replaced after"));
+    assert_eq!(cluster.run(60), ["5 +web.1 v1"]);
+    assert_eq!(ready(&cluster, "web"), 3);
+
+    assert_eq!(cluster.set_silence(&old.agent, None).run(60).len(), 1, "the surplus is retired");
+    assert!(cluster.tasks("web").iter().all(|task| task.spec.id != old.spec.id));
+    assert_eq!(ready(&cluster, "web"), 3);
+}
+
+#[test]
+fn rule_11_a_short_silence_starts_and_stops_nothing() {
+    for attaches in [false, true] {
+        let mut cluster = Cluster::with(&[web("v1"), global(service("log", "v1", 1))]);
+        let agent = cluster.task("web.1").agent;
+        assert!(cluster.silence(&agent, false).run(4).is_empty());
+        if attaches {
+            cluster.attach(&agent, cluster.inventory(&agent));
+        } else {
+            cluster.set_silence(&agent, None);
+        }
+        assert!(cluster.run(60).is_empty());
+        assert_eq!([ready(&cluster, "web"), ready(&cluster, "log")], [3, 3]);
+    }
+}
+
+#[test]
+fn rule_11_an_excused_agent_keeps_its_instances_until_it_is_unreachable() {
+    let mut cluster = Cluster::with(&[web("v1")]);
+    let agent = cluster.task("web.1").agent;
+    assert!(cluster.silence(&agent, true).run(70).is_empty());
+    cluster.lose(&agent);
+    assert_eq!(cluster.run(0), ["0 +web.1 v1"]);
+}
+
+#[test]
+fn rule_11_a_new_leader_gives_silent_agents_time_to_find_it() {
+    let mut cluster = Cluster::with(&[web("v1")]);
+    let agent = cluster.task("web.1").agent;
+    cluster.silence(&agent, false).begin_term(1);
+    assert_eq!(cluster.run(60), ["15 +web.1 v1"]);
+}
+
+#[test]
+fn rule_11_replace_after_counts_from_the_last_sign_of_life() {
+    let mut cluster = Cluster::with(&[pb::Service { replace_after_ms: Some(100_000), ..web("v1") }]);
+    let agent = cluster.task("web.1").agent;
+    assert!(cluster.silence(&agent, false).run(70).is_empty());
+    cluster.lose(&agent);
+    assert_eq!(cluster.run(60), ["25 +web.1 v1"]);
+}
+
+#[test]
+fn rule_11_data_global_slots_and_runs_wait_for_a_silent_agent() {
+    let mut cluster = Cluster::new(1);
+    let report = job("report", "slow", pb::Job { schedule: "* * * * *".into(), ..Default::default() });
+    cluster.deploy(&[with_volume(service("db", "v1", 1)), global(service("log", "v1", 1)), report]).run(60);
+    let agent = cluster.agents[0].clone();
+    cluster.add_agent();
+    cluster.run(1);
+    assert!(cluster.silence(&agent, false).run(70).is_empty());
+    assert_eq!(cluster.waits("db"), [WaitReason::Unreachable]);
+    assert!(reason(&cluster, "db").contains("which does not answer"));
+    assert_eq!(cluster.stack().services["log"].desired(), 2);
+    assert_eq!(ready(&cluster, "log"), 1);
+}
+
+#[test]
+fn a_failed_instance_does_not_restart_on_a_silent_agent() {
+    let mut cluster = Cluster::with(&[web("v1")]);
+    let agent = cluster.task("web.1").agent;
+    cluster.crash("web.1").silence(&agent, true).run(60);
+    assert_ne!(cluster.task("web.1").agent, agent);
+}
+
+#[test]
+fn discovery_lists_instances_on_silent_agents_only_if_no_other_is_left() {
+    let ports = vec![pb::Port::default()];
+    let mut cluster = Cluster::with(&[pb::Service { ports, ..service("web", "v1", 2) }]);
+    let listed = |cluster: &Cluster| ready_instances(cluster.state(), cluster.stack(), "web").count();
+    cluster.silence(&cluster.task("web.1").agent, true);
+    assert_eq!(listed(&cluster), 1);
+    cluster.silence(&cluster.task("web.2").agent, true);
+    assert_eq!(listed(&cluster), 2);
+}
+
+#[test]
+fn replicas_on_one_agent_are_reported_if_a_rollout_can_spread_them() {
+    let mut cluster = Cluster::new(2);
+    cluster.deploy(&[service("web", "v1", 2)]).run(60);
+    let only_agent = |cluster: &Cluster| {
+        single_point_of_failure(cluster.state(), &cluster.simulation.conditions, cluster.stack(), "web")
+    };
+    assert_eq!(only_agent(&cluster), None);
+    let agent = cluster.agents[0].clone();
+    cluster.drain(&agent).run(60);
+    assert_eq!(only_agent(&cluster), None, "no other agent is active");
+    cluster.apply(Command::ReactivateAgent(ReactivateAgent { agent }));
+    assert_eq!(only_agent(&cluster), Some(cluster.agents[1].clone()));
+    cluster.deploy(&[service("web", "v2", 2)]).run(120);
+    assert_eq!(only_agent(&cluster), None);
+}

@@ -1,0 +1,92 @@
+//! The conditions of an agent: the parts of its machine that do not work at the moment.
+//!
+//! An agent probes these parts, and reports the result with each answer to a ping. The leader keeps it only in memory, because a new
+//! leader hears it again.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// A reason why an agent cannot start some or all tasks. The numbers are bits in `Pong.conditions`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AgentCondition {
+    /// No Docker Engine has ever answered the agent. This is no fault.
+    NoEngine = 0,
+    /// The disk of the work directory is full, or the agent lacks file descriptors. No task can start.
+    WorkDiskFull = 1,
+    /// The Docker Engine has answered earlier, and now accepts no connections.
+    EngineStopped = 2,
+    /// The Docker Engine accepts connections, and does not answer.
+    EngineHangs = 3,
+    /// The disk with the images and containers is full.
+    EngineDiskFull = 4,
+    /// Docker's rules in the packet filter were deleted, so containers reach no other machine.
+    PacketRulesMissing = 5,
+}
+
+impl AgentCondition {
+    /// All conditions, in the order in which the placement applies them.
+    pub const ALL: [Self; 6] = [
+        Self::NoEngine,
+        Self::WorkDiskFull,
+        Self::EngineStopped,
+        Self::EngineHangs,
+        Self::EngineDiskFull,
+        Self::PacketRulesMissing,
+    ];
+
+    /// The name in metrics and logs.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::NoEngine => "no_engine",
+            Self::WorkDiskFull => "work_disk_full",
+            Self::EngineStopped => "engine_stopped",
+            Self::EngineHangs => "engine_hangs",
+            Self::EngineDiskFull => "engine_disk_full",
+            Self::PacketRulesMissing => "packet_rules_missing",
+        }
+    }
+
+    fn bit(self) -> u32 {
+        1 << (self as u32)
+    }
+}
+
+/// A set of [`AgentCondition`]s, one bit each. Unknown bits have no effect.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct AgentConditions(pub u32);
+
+/// The agents that have conditions, by id.
+pub type ConditionsByAgent = BTreeMap<String, AgentConditions>;
+
+impl AgentConditions {
+    /// Returns true if the set has this condition.
+    pub fn contains(self, condition: AgentCondition) -> bool {
+        self.0 & condition.bit() != 0
+    }
+
+    /// Returns true if the set has no condition.
+    pub fn is_empty(self) -> bool {
+        self.0 == 0
+    }
+
+    /// Returns true if both sets have a common condition.
+    pub fn intersects(self, other: Self) -> bool {
+        self.0 & other.0 != 0
+    }
+
+    /// Adds or removes a condition.
+    pub fn set(&mut self, condition: AgentCondition, applies: bool) {
+        if applies {
+            self.0 |= condition.bit();
+        } else {
+            self.0 &= !condition.bit();
+        }
+    }
+}
+
+impl From<AgentCondition> for AgentConditions {
+    fn from(condition: AgentCondition) -> Self {
+        Self(condition.bit())
+    }
+}

@@ -1,0 +1,68 @@
+//! The problems of agents whose Docker Engine does not work.
+
+use mesarch_proto::cluster::{Kind, Problem, problem::Code};
+use mesarch_types::{AgentCondition, AgentConditions, text::first_few};
+
+use crate::{
+    AgentRow, AgentState, View,
+    problems::{about, problem},
+};
+
+impl View {
+    /// Returns the conditions that an agent has last reported.
+    pub fn conditions_of(&self, row: &AgentRow) -> AgentConditions {
+        self.conditions.get(row.agent.id.as_str()).copied().unwrap_or_default()
+    }
+
+    /// Returns one problem for all agents with the same condition.
+    pub(crate) fn engine_problems(&self) -> impl Iterator<Item = Problem> {
+        AgentCondition::ALL.into_iter().filter_map(|condition| self.engine_problem(condition))
+    }
+
+    fn engine_problem(&self, condition: AgentCondition) -> Option<Problem> {
+        // The report of an absent agent is out of date, and an operator may be at work on a drained one.
+        let is_in_service = |row: &&AgentRow| {
+            matches!(
+                row.state,
+                AgentState::Active | AgentState::Full | AgentState::Deactivated | AgentState::Draining
+            )
+        };
+        let in_service = self.agents.iter().filter(is_in_service);
+        let rows = Vec::from_iter(in_service.filter(|row| self.conditions_of(row).contains(condition)));
+        if rows.is_empty() {
+            return None;
+        }
+        let agents = first_few(rows.iter().map(|row| self.agent_label(row)));
+        let found = describe(condition, &agents)?;
+        Some(about(found, Kind::Agent, rows.iter().map(|row| &row.agent.id), None))
+    }
+}
+
+fn describe(condition: AgentCondition, agents: &str) -> Option<Problem> {
+    const NO_STARTS: &str = "No Docker container starts there, so stacks use other agents";
+    let (cause, consequence, remedy) = match condition {
+        // The first is no fault, and the second is the state `full`.
+        AgentCondition::NoEngine | AgentCondition::WorkDiskFull => return None,
+        AgentCondition::EngineStopped => (
+            format!("The Docker Engine of {agents} is stopped"),
+            NO_STARTS,
+            "Run `systemctl start docker` there. If the machine no longer has Docker, delete `meta/docker-engine` in the agent's work directory",
+        ),
+        AgentCondition::EngineHangs => (
+            format!("The Docker Engine of {agents} does not answer"),
+            NO_STARTS,
+            "Check its disk, and run `systemctl restart containerd docker` there. That may restart its containers",
+        ),
+        AgentCondition::EngineDiskFull => (
+            format!("The disk of the Docker Engine of {agents} is full"),
+            NO_STARTS,
+            "Free or enlarge that disk. `docker system df` there shows what uses it",
+        ),
+        AgentCondition::PacketRulesMissing => (
+            format!("Docker's packet rules on {agents} were deleted"),
+            "Containers there reach no other machine, so stacks start new ones on other agents",
+            "Run `systemctl restart docker` there, which may restart its containers. Remove `flush ruleset` from the firewall's rules",
+        ),
+    };
+    Some(problem(Code::EngineFault, cause, consequence, remedy))
+}

@@ -1,0 +1,121 @@
+//! Determines the end of a container from the answers of the daemon.
+
+use std::time::Duration;
+
+use bollard::{errors::Error, models::ContainerInspectResponse, query_parameters::WaitContainerOptions};
+use futures::StreamExt;
+use mesarch_mesos_api::command_exit::CommandExit;
+use mesarch_proto::mesos::v1::TaskInfo;
+use mesarch_types::{SLOT_VARIABLE, TASK_INDEX_VARIABLE};
+
+use super::{DockerContainer, is_running};
+use crate::Ending;
+
+/// Maximum time for the daemon to report the exit status after the end of the first process. An instance of a service counts as
+/// ready meanwhile.
+const SERVICE_STATUS_WITHIN: Duration = Duration::from_secs(5);
+/// The same limit for other tasks. Their exit status is their result, so they wait for a daemon that restarts.
+const RESULT_WITHIN: Duration = Duration::from_secs(60);
+const MB: u64 = 1_048_576;
+
+/// Values of [`Ending::circumstances`].
+pub(super) const ENGINE_SILENT: &str = "while the Docker Engine of its agent was stopped or did not answer";
+const ENGINE_STOPPED: &str = "because the Docker Engine of its agent was stopped";
+const ENGINE_ABSENT: &str = "while the Docker Engine of its agent was not running";
+const RESTARTED: &str = "because it was restarted in the Docker Engine";
+
+/// The end of a container.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum ContainerEnd {
+    /// The daemon has described the ended container, or does not have it any more.
+    Reported(Ending),
+    /// The program has ended in these circumstances, and has no exit status of its own. The agent must remove the container.
+    Lost(&'static str),
+}
+
+impl From<ContainerEnd> for Ending {
+    fn from(end: ContainerEnd) -> Self {
+        match end {
+            ContainerEnd::Reported(ending) => ending,
+            ContainerEnd::Lost(circumstances) => {
+                Self { circumstances: Some(circumstances), ..Self::default() }
+            }
+        }
+    }
+}
+
+/// The result of a request that waits for the end of a container.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum WaitResult {
+    Exited,
+    /// The daemon has refused the request, usually because the container does not exist.
+    Refused,
+    /// The daemon has ended first. The container may still run.
+    Interrupted,
+}
+
+impl DockerContainer {
+    /// Waits for the end of the container or of the daemon.
+    pub(super) async fn wait(&self) -> WaitResult {
+        match self.docker.wait_container(&self.name, None::<WaitContainerOptions>).next().await {
+            // A daemon that is shutting down may answer with an error.
+            Some(Ok(status)) if status.error.is_none() => WaitResult::Exited,
+            Some(Err(Error::DockerContainerWaitError { error, .. })) if error.is_empty() => {
+                WaitResult::Exited
+            }
+            Some(Err(Error::DockerResponseServerError { .. })) => WaitResult::Refused,
+            _ => WaitResult::Interrupted,
+        }
+    }
+
+    /// Waits until the daemon reports the end of the container. `started` is its state after the start.
+    pub(super) async fn ended(&self, started: &ContainerInspectResponse) -> ContainerEnd {
+        let start_time = |found: &ContainerInspectResponse| found.state.as_ref()?.started_at.clone();
+        loop {
+            let result = self.wait().await;
+            let found = match self.docker.inspect_container(&self.name, None).await {
+                Ok(found) => Some(found),
+                Err(Error::DockerResponseServerError { .. } | Error::RequestTimeoutError) => {
+                    self.inspect().await
+                }
+                // A daemon that shuts down closes its socket, and then stops the containers. A program that obeys with the
+                // status 0 has not finished its work.
+                Err(_) if result == WaitResult::Exited => return ContainerEnd::Lost(ENGINE_STOPPED),
+                Err(_) => self.inspect().await,
+            };
+            match &found {
+                Some(found) if start_time(found) != start_time(started) => {
+                    return ContainerEnd::Lost(RESTARTED);
+                }
+                Some(found) if is_running(found) => {}
+                _ => {
+                    let circumstances = (result == WaitResult::Interrupted).then_some(ENGINE_ABSENT);
+                    return ContainerEnd::Reported(Ending { circumstances, ..ending(found.as_ref()) });
+                }
+            }
+        }
+    }
+}
+
+/// Returns the maximum time for the daemon to report the exit status of a task whose first process has ended.
+pub(super) fn status_within(task: &TaskInfo) -> Duration {
+    let environment = task.command.as_ref().and_then(|command| command.environment.as_ref());
+    let variables = environment.map(|environment| environment.variables.as_slice()).unwrap_or_default();
+    let has = |name: &str| variables.iter().any(|variable| variable.name == name);
+    if has(SLOT_VARIABLE) && !has(TASK_INDEX_VARIABLE) { SERVICE_STATUS_WITHIN } else { RESULT_WITHIN }
+}
+
+/// The exit status of a container. `found` is `None` if it does not exist any more.
+fn ending(found: Option<&ContainerInspectResponse>) -> Ending {
+    let state = found.and_then(|found| found.state.as_ref());
+    let exit = state.and_then(|state| state.exit_code).and_then(|status| i32::try_from(status).ok());
+    // Docker also sets this if the program has continued without the process that was killed.
+    let was_killed = exit != Some(0) && state.and_then(|state| state.oom_killed).unwrap_or(false);
+    let limit = found.and_then(|found| found.host_config.as_ref()?.memory);
+    let limit = limit.and_then(|bytes| u64::try_from(bytes).ok()).map(|bytes| bytes / MB);
+    Ending {
+        exit: exit.map(CommandExit::Exited),
+        exceeded_memory_mb: limit.filter(|_| was_killed).map(|limit| (limit, limit)),
+        circumstances: None,
+    }
+}

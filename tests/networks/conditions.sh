@@ -1,0 +1,131 @@
+#!/usr/bin/env bash
+# Makes the Docker Engine of node1 hang, stops it, and deletes its packet rules. node2 stays healthy, and node3 has no engine.
+#
+#   conditions.sh PROGRAMS
+#
+# PROGRAMS has `mesarch`.
+set -euo pipefail
+
+# The kernel ends all processes of these namespaces when the first process ends.
+if [[ $$ != 1 ]]; then
+  work=$(mktemp --directory)
+  export work
+  trap 'rm -rf "$work"' EXIT
+  unshare --net --mount --pid --fork --kill-child --mount-proc bash "$0" "$@"
+  exit
+fi
+
+repository=$(realpath "$(dirname "$0")/../..")
+export PATH=$1:/usr/bin:/usr/sbin:/bin HOME=$work
+unset "${!MESARCH_@}" "${!XDG_@}" http_proxy https_proxy HTTP_PROXY HTTPS_PROXY
+chmod 755 "$work"
+cd "$work"
+diagnose() {
+  { set +x; } 9>/dev/null
+  ((BASH_SUBSHELL == 0)) || return 0
+  tail --lines=8 ./*.log | cut -c 1-300
+  timeout 10 mesarch status || true
+  timeout 10 mesarch get tasks --all || true
+  echo "failed in line $1, in the step: $step"
+}
+step=start
+trap 'diagnose $LINENO' ERR
+PS4='+ $SECONDS s, $LINENO: '
+exec 9>&2
+BASH_XTRACEFD=9
+set -Ex
+source "$repository/tests/networks/functions.sh"
+
+declare -A engines
+at() { nsenter "--net=/run/netns/a$1" "${@:2}"; }
+docker() { DOCKER_HOST=unix://$work/docker$1.sock command docker "${@:2}"; }
+# Each engine has its own /run.
+start_engine() {
+  nsenter "--net=/run/netns/a$1" unshare --mount sh -ec 'mount -t tmpfs run /run; exec dockerd "$@"' engine \
+    "--data-root=$work/docker$1" "--host=unix://$work/docker$1.sock" >>"docker$1.log" 2>&1 &
+  engines[$1]=$!
+}
+stop_engine() { kill "${engines[$1]}" && wait "${engines[$1]}"; }
+# Deploys a stack with this name and one service with these fields.
+deploy() {
+  echo "{ name: $1, x-mesarch: { user: root }, services: { main: { $2 } } }" >"$1.yml"
+  mesarch stack deploy "$1.yml" --yes "${@:3}"
+}
+container='image: box, init: true, command: [/bin/busybox, sleep, "600"]'
+quickly='update_config: { monitor: 0s }'
+on_node1='placement: { constraints: [node.hostname == node1] }'
+# Prints the state and the host of each slot of a stack.
+slots() {
+  mesarch stack status "$1" -o json | python3 -c 'import json, sys
+for slot in json.load(sys.stdin)["services"][0]["slots"]: print(slot["state"], slot["host"])'
+}
+is_ready_only_on() { [[ $(slots "$2" | sort --unique) == "ready $1" ]]; }
+# Replicas that share node2 are a problem of their own.
+has_no_engine_fault() { prints '"problems"' mesarch status -o json && ! prints engine_fault mesarch status -o json; }
+# Without the condition, the two instances would run on different agents.
+containers_avoid_node1() {
+  deploy "$step" "$container, deploy: { replicas: 2, $quickly }" --timeout=1m
+  is_ready_only_on node2 "$step"
+}
+
+mount -t tmpfs run /run
+ip link set lo up
+ip link add lan up type bridge
+ip address add 10.0.0.1/24 dev lan
+mesarch master --node-id=1 --listen=10.0.0.1:5050 --data-dir=m1 --bootstrap --bootstrap-wait=0s 2>>master.log &
+export MESARCH_CONFIG=$work/m1/security/admin.toml
+eventually test -e m1/security/ca.pem
+for node in 1 2 3; do
+  machine "a$node" "10.0.0.1$node/24"
+  ip link set "to-a$node" master lan
+  ((node == 3)) || start_engine $node
+  at $node mesarch agent --listen="10.0.0.1$node:5051" --hostname="node$node" --work-dir="a$node" --no-limits \
+    --resources='cpus:4;mem:4096' --docker-socket="$work/docker$node.sock" --join="$(mesarch token create agent)" 2>>"a$node.log" &
+done
+mkdir -p image/bin
+cp /usr/bin/busybox image/bin
+for node in 1 2; do
+  eventually docker $node version >/dev/null
+  tar -c -C image . | docker $node import - box >/dev/null
+  eventually test -s "a$node/meta/docker-packet-rules"
+done
+for node in 1 2 3; do eventually prints "node$node .*active" mesarch get agents; done
+eventually prints 'No problems' mesarch status
+
+step=hang
+deploy old "$container, deploy: { $on_node1, $quickly }"
+before=$(docker 1 ps --quiet --no-trunc)
+mesarch deactivate node2
+kill -STOP "${engines[1]}"
+: The first instance lands on node1 before the agent notices anything, and the second one waits for its digest.
+deploy hang "$container, deploy: { replicas: 2, $quickly }" --detach
+eventually prints node1 slots hang
+mesarch reactivate node2
+eventually prints 'Docker Engine of node1.* does not answer' mesarch status
+eventually is_ready_only_on node2 hang
+deploy plain "command: sleep 600, deploy: { $on_node1, $quickly }"
+kill -CONT "${engines[1]}"
+eventually has_no_engine_fault
+[[ $(docker 1 ps --quiet --no-trunc) == "$before" ]]
+is_ready_only_on node1 old
+
+step=flush
+at 1 nft flush ruleset
+eventually prints 'packet rules on node1.* were deleted' mesarch status
+prints 'systemctl restart docker' mesarch status
+containers_avoid_node1
+
+step=stop
+stop_engine 1
+eventually prints 'Docker Engine of node1.* is stopped' mesarch status
+containers_avoid_node1
+deploy pinned "$container, deploy: { $on_node1, $quickly }" --detach
+eventually prints 'Docker Engine .* is stopped or hangs' mesarch stack status pinned
+
+step=repair
+start_engine 1
+eventually is_ready_only_on node1 pinned
+eventually is_ready_only_on node1 old
+eventually has_no_engine_fault
+docker 1 run --rm box /bin/busybox nc 10.0.0.1 5050 -e /bin/busybox true
+is_ready_only_on node1 plain
