@@ -35,8 +35,9 @@ const CLOSED_POLL: Duration = Duration::from_secs(5);
 /// Idle time until the kernel tests a connection, and the interval of further tests. Only a side that has lost
 /// the connection fails them.
 const KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(15));
-/// The same times between forwarders, and the number of failed tests that end the connection: after 30 s in all.
+/// Idle time until the kernel tests a connection between forwarders, and the interval of further tests.
 const PEER_KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(5));
+/// Number of failed tests that end a connection between forwarders, after 30 s in all.
 const PEER_TESTS_MAX: u32 = 4;
 
 /// A TCP connection that is reset unless it was shut down in order, also if this process is killed. The receiver would otherwise

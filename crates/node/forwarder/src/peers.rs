@@ -42,7 +42,7 @@ const PROBES_MAX: usize = 16;
 const BACKOFF_MAX: Duration = Duration::from_secs(15);
 /// Time after which a peer that has answered is probed again.
 const ANSWER_LIFETIME: Duration = Duration::from_secs(600);
-/// The same time if either side may have lost the masters.
+/// Time after which a peer that has answered is probed again, if either side may have lost the masters.
 const DOUBTFUL_ANSWER_LIFETIME: Duration = Duration::from_secs(8);
 /// Time for which a peer must fail until the connections that wait for it are reset.
 const DEAD_AFTER: Duration = Duration::from_secs(20);

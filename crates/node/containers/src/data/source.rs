@@ -81,8 +81,8 @@ impl Content {
     }
 }
 
-/// Returns true if there is a regular file below a directory. Sockets, lock files and empty directories are no data: programs delete
-/// the former when they stop, and runtimes create the latter for other mounts.
+/// Returns true if there is a regular file below a directory. Sockets and lock files are no data, because programs delete them
+/// when they stop. Neither are empty directories, because runtimes create them for other mounts.
 fn has_files(directory: &Path) -> io::Result<bool> {
     let mut unread = vec![directory.to_owned()];
     for _ in 0..DIRECTORIES_READ_MAX {

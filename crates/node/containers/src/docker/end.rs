@@ -14,7 +14,8 @@ use crate::Ending;
 /// Maximum time for the daemon to report the exit status after the end of the first process. An instance of a service counts as
 /// ready meanwhile.
 const SERVICE_STATUS_WITHIN: Duration = Duration::from_secs(5);
-/// The same limit for other tasks. Their exit status is their result, so they wait for a daemon that restarts.
+/// Maximum time for the daemon to report the exit status of any other task. That status is the task's result, so the task waits
+/// for a daemon that restarts.
 const RESULT_WITHIN: Duration = Duration::from_secs(60);
 const MB: u64 = 1_048_576;
 
