@@ -108,7 +108,16 @@ fn a_stop_for_a_drain_is_refused_if_the_drain_has_ended() {
     let agent = cluster.task("db").agent;
     let step = cluster.drain(&agent).next_step().unwrap();
     cluster.apply(Command::ReactivateAgent(ReactivateAgent { agent }));
-    assert_refused(&cluster, step, "an agent is no longer being drained");
+    assert_refused(&cluster, step, "the drain of an agent has ended");
+}
+
+#[test]
+fn a_stop_at_the_deadline_of_an_earlier_drain_is_refused() {
+    let mut cluster = Cluster::with(&[service("web", "v1", 1)]);
+    let task = cluster.task("web");
+    cluster.drain(&task.agent);
+    let step = step_with(&cluster, "web", ServiceAction::Retire(task.spec.id, StopReason::DrainDeadline));
+    assert_refused(&cluster, step, "the drain of an agent has ended");
 }
 
 #[test]

@@ -141,14 +141,14 @@ impl ApplyContext<'_> {
         let was_ready = instance.is_ready();
         let host = self.state.host_of(&instance.agent).to_owned();
         let is_overdue = reason == StopReason::DrainDeadline;
-        let is_draining = self
-            .state
-            .remembered_agent(&instance.agent)
-            .is_some_and(|agent| agent.administration.drain.is_some());
-        require(
-            is_draining || !(is_overdue || reason == StopReason::Drain),
-            "an agent is no longer being drained",
-        )?;
+        let drain = self.state.remembered_agent(&instance.agent).and_then(|agent| agent.administration.drain);
+        let is_current = match reason {
+            StopReason::Drain => drain.is_some(),
+            // A new drain has a later deadline.
+            StopReason::DrainDeadline => drain.is_some_and(|drain| drain.deadline <= self.at.now),
+            _ => true,
+        };
+        require(is_current, "the drain of an agent has ended")?;
         require(
             !was_ready || is_overdue || stack.may_retire(name, instance, reason),
             "too few instances would stay ready",
