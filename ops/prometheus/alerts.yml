@@ -343,6 +343,14 @@ groups:
           summary: 'A job of the stack {{ $labels.stack }} did not start at its scheduled time'
           runbook: ops/docs/reference/alerts.md#mesarchrunmissed
 
+      - alert: MesarchRedundancyLost
+        expr: max by (job, stack, role) (max_over_time(mesarch_cluster_stack_problem{code="redundancy_lost"}[1m]))
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: 'All replicas of a service of the stack {{ $labels.stack }} run on one agent'
+          runbook: ops/docs/reference/alerts.md#mesarchredundancylost
+
       - alert: MesarchForwarderFault
         expr: max by (job) (max_over_time(mesarch_cluster_problems{code="forwarder_fault"}[1m])) > 0
         for: 5m
