@@ -87,13 +87,7 @@ async fn daily_work() -> Result<()> {
         teams.allowed(alice, &["logs", "till"]).await.ok().filter(|out| out.contains("swordfish"))
     })
     .await?;
-    let inside = teams
-        .allowed(alice, &["exec", "till", "sh", "-c", "id -u; grep NoNewPrivs /proc/self/status"])
-        .await?;
-    // Only an agent that runs as root switches to the Unix user of the team.
-    if rustix::process::geteuid().is_root() {
-        ensure!(inside.contains(&format!("{}\nNoNewPrivs:\t1", shop_user())), "{inside}");
-    }
+    teams.allowed(alice, &["exec", "till", "sh", "-c", "id -u"]).await?;
     wait_for("the record of the command", async || {
         let audit = administer(&teams.cluster, &["audit", "exec"]).await.ok()?;
         (audit.contains("alice") && audit.contains("sh -c id -u")).then_some(())
@@ -293,6 +287,15 @@ async fn change_of_team() -> Result<()> {
     teams.refused(alice, &["teardown", id, "--yes"], "teardown_frameworks").await
 }
 
+async fn user_of_exec() -> Result<()> {
+    let teams = Teams::start().await?;
+    teams.start_till().await?;
+    let exec = ["exec", "till", "sh", "-c", "id -u; grep NoNewPrivs /proc/self/status"];
+    let inside = wait_for("the task", async || teams.allowed(&teams.alice, &exec).await.ok()).await?;
+    ensure!(inside.contains(&format!("{}\nNoNewPrivs:\t1", shop_user())), "{inside}");
+    Ok(())
+}
+
 async fn forgotten_sandbox() -> Result<()> {
     let teams = Teams::start().await?;
     let id = shop_user().parse()?;
@@ -387,4 +390,10 @@ async fn a_read_only_user_changes_nothing_and_acls_that_defeat_teams_are_reporte
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn streams_end_with_their_token_and_with_their_role() {
     revocation().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system: needs root"]
+async fn a_command_in_a_task_runs_as_the_user_of_the_team() {
+    user_of_exec().await.unwrap();
 }
