@@ -5,23 +5,9 @@
 #
 # PROGRAMS has `mesarch`. POSTGRES is from setup.sh in tests/clients. All databases begin on node1. The idle node2 has a Docker Engine,
 # the image and an empty /srv/db of its own, so an instance would start there without its rows.
-set -euo pipefail
+source "$(dirname "$0")/isolate.sh"
 
-# The kernel ends all processes of these namespaces when the first process ends.
-if [[ $$ != 1 ]]; then
-  work=$(mktemp --directory)
-  export work
-  trap 'rm -rf "$work"' EXIT
-  unshare --net --mount --pid --fork --kill-child --mount-proc bash "$0" "$@"
-  exit
-fi
-
-repository=$(realpath "$(dirname "$0")/../..")
 postgres=$2
-export PATH=$1:/usr/bin:/usr/sbin:/bin HOME=$work
-unset "${!MESARCH_@}" "${!XDG_@}" http_proxy https_proxy HTTP_PROXY HTTPS_PROXY
-chmod 755 "$work"
-cd "$work"
 diagnose() {
   { set +x; } 9>/dev/null
   ((BASH_SUBSHELL == 0)) || return 0
@@ -34,11 +20,6 @@ diagnose() {
 services=(image named path runc)
 step=start
 trap 'diagnose $LINENO' ERR
-PS4='+ $SECONDS s, $LINENO: '
-exec 9>&2
-BASH_XTRACEFD=9
-set -Ex
-source "$repository/tests/networks/functions.sh"
 
 cat >shop.yml <<'END'
 name: shop

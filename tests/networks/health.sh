@@ -4,22 +4,9 @@
 #   health.sh PROGRAMS
 #
 # PROGRAMS has `mesarch`.
-set -euo pipefail
+source "$(dirname "$0")/isolate.sh"
 
-# The kernel ends all processes of these namespaces when the first process ends.
-if [[ $$ != 1 ]]; then
-  work=$(mktemp --directory)
-  export work
-  trap 'rm -rf "$work"' EXIT
-  unshare --net --mount --pid --fork --kill-child --mount-proc bash "$0" "$@"
-  exit
-fi
-
-repository=$(realpath "$(dirname "$0")/../..")
-export PATH=$1:/usr/bin:/usr/sbin:/bin HOME=$work DOCKER_HOST=unix://$work/docker.sock
-unset "${!MESARCH_@}" "${!XDG_@}" http_proxy https_proxy HTTP_PROXY HTTPS_PROXY
-chmod 755 "$work"
-cd "$work"
+export DOCKER_HOST=unix://$work/docker.sock
 diagnose() {
   { set +x; } 9>/dev/null
   ((BASH_SUBSHELL == 0)) || return 0
@@ -28,11 +15,6 @@ diagnose() {
   echo "failed in line $1"
 }
 trap 'diagnose $LINENO' ERR
-PS4='+ $SECONDS s, $LINENO: '
-exec 9>&2
-BASH_XTRACEFD=9
-set -Ex
-source "$repository/tests/networks/functions.sh"
 
 # Only the image `checked` has a HEALTHCHECK. Both serve on the port 8080.
 cat >shop.yml <<'END'

@@ -3,29 +3,12 @@
 # The settings of HAProxy and nginx are those of ops/docs/how-to/networks.md.
 #
 #   proxy.sh PROGRAMS MODULES     PROGRAMS has `mesarch`; MODULES is from tests/clients/web-ui/setup.sh
-set -euo pipefail
+source "$(dirname "$0")/isolate.sh"
 
-# The kernel ends all processes of these namespaces when the first process ends.
-if [[ $$ != 1 ]]; then
-  work=$(mktemp --directory)
-  export work
-  trap 'rm -rf "$work"' EXIT
-  unshare --net --mount --pid --fork --kill-child --mount-proc bash "$0" "$@"
-  exit
-fi
-
-repository=$(realpath "$(dirname "$0")/../..")
 modules=$2
-export PATH=$1:$PATH:/usr/sbin HOME=$work
-unset "${!MESARCH_@}" "${!XDG_@}" http_proxy https_proxy HTTP_PROXY HTTPS_PROXY
-chmod 755 "$work"
-cd "$work"
+# For Node.js.
+PATH=$PATH:$callers_path
 trap 'tail --lines=12 ./*.log' ERR
-PS4='+ $LINENO: '
-exec 9>&2
-BASH_XTRACEFD=9
-set -Ex
-source "$repository/tests/networks/functions.sh"
 
 # This namespace is the proxy's machine. It does not forward, so the workstation's packets for the cluster get no answer.
 mount -t tmpfs run /run

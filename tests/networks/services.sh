@@ -6,33 +6,15 @@
 #   services.sh PROGRAMS power_loss                      a worker dies with open connections, and reboots
 #   services.sh PROGRAMS lost_forwarder                  forwarders are killed and frozen while the masters are down
 #   services.sh PROGRAMS cut_agent                       an agent reaches its peers, but no master
+#   services.sh PROGRAMS stopped_agent                   an agent stops for an upgrade, and then with its machine
 #   services.sh PROGRAMS benchmark                       two forwarders against two HAProxies; needs wrk and nginx
 #
 # PROGRAMS has `mesarch`. TRAEFIK and POSTGRES are from setup.sh in tests/clients.
-set -euo pipefail
+source "$(dirname "$0")/isolate.sh"
 
-# The kernel ends all processes of these namespaces when the first process ends.
-if [[ $$ != 1 ]]; then
-  work=$(mktemp --directory)
-  export work
-  trap 'rm -rf "$work"' EXIT
-  unshare --net --mount --pid --fork --kill-child --mount-proc bash "$0" "$@"
-  exit
-fi
-
-repository=$(realpath "$(dirname "$0")/../..")
 scenario=$2 traefik=${3:-}/bin/traefik postgres=${4:-}
-export PATH=$1:/usr/bin:/usr/sbin:/bin HOME=$work
-unset "${!MESARCH_@}" "${!XDG_@}" http_proxy https_proxy HTTP_PROXY HTTPS_PROXY
-chmod 755 "$work"
-cd "$work"
 cp -r "$repository/ops/examples" .
 trap 'tail --lines=6 ./*.log | cut -c 1-300; grep -s failed requests.load | head' ERR
-PS4='+ $SECONDS s, $LINENO: '
-exec 9>&2
-BASH_XTRACEFD=9
-set -Ex
-source "$repository/tests/networks/functions.sh"
 
 # This namespace has the masters and the proxies.
 mount -t tmpfs run /run
@@ -281,6 +263,26 @@ cut_agent() {
     for node in 1 2 3; do serves $node 8080; done
     sleep 1
   done
+}
+
+stopped_agent() {
+  deploy_echo web 8080
+  local node
+  node=$(agents_of web echo)
+  kill -TERM "${pids[a$node]}" && wait "${pids[a$node]}"
+  sleep 25
+  mkdir shutdown
+  printf '#!/bin/sh\necho stopping\nexit 1\n' >shutdown/systemctl
+  chmod +x shutdown/systemctl
+  PATH=$work/shutdown:$PATH start_agent "$node"
+  eventually prints "^$node$" agents_of web echo
+  [[ $(mesarch get tasks --all -o name | wc -l) = 1 ]]
+
+  : Systemd says that the machine shuts down. The deadline of this wait ends before that of the frameworks.
+  kill -TERM "${pids[a$node]}" && wait "${pids[a$node]}"
+  fault=$EPOCHREALTIME
+  eventually prints "^[^$node]$" agents_of web echo
+  measured 'the replacement is ready'
 }
 
 docker() { DOCKER_HOST=unix://$work/docker$1.sock command docker "${@:2}"; }

@@ -78,6 +78,12 @@ mod long {
 
     #[tokio::test]
     #[ignore = "long"]
+    async fn an_upgrade_of_an_agent_replaces_nothing_and_a_shutdown_of_its_machine_does() {
+        run("services.sh", &["stopped_agent".into()]).await.unwrap();
+    }
+
+    #[tokio::test]
+    #[ignore = "long"]
     async fn a_workstation_works_through_one_proxy_before_and_after_the_masters_move() {
         run("proxy.sh", &[installed("web-ui", "1").await.unwrap()]).await.unwrap();
     }

@@ -1,28 +1,28 @@
 //! The public entry point of the agent: created from [`Options`], runs until shutdown.
 
 use std::{
-    io,
     net::{SocketAddr, TcpListener},
-    path::{Path, PathBuf},
+    path::Path,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use futures::future::{BoxFuture, FutureExt};
-use mesarch_agent_core::{self as core, Config, Record};
-use mesarch_client::join::JoinRefused;
+use mesarch_agent_core::{self as core, Record};
 use mesarch_containers::{
     Settings,
     cgroup::RunGroups,
-    downloads::{self, DownloadSettings},
     files::{delete_tree, fetch_caches},
     inherited, users,
 };
 use mesarch_http_server::Admission;
 use mesarch_mesos_api::convert::resources_from_v1;
-use mesarch_security::{FileError, Identity, MachineRole, SecurityMode};
-use mesarch_types::{AgentCapability, Millis, Resources};
-use tokio::sync::{mpsc, watch};
+use mesarch_security::{Identity, MachineRole, SecurityMode};
+use mesarch_types::AgentCapability;
+use tokio::{
+    process::Command,
+    sync::{mpsc, watch},
+};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -34,23 +34,22 @@ use crate::{
     },
     background_tasks::Tasks,
     clock::Clock,
+    errors::{RunError, StartError},
     executors::{
         containerizer::{Containerizer, TaskSettings, socket},
         engine_probes::EngineProbes,
-        environment::ExecutorEnvDefaults,
         executor_address,
         executor_tokens::ExecutorTokens,
         forwarder::{self, Supervisor},
         gpus::Gpus,
         program::ExecutorProgram,
         resource_use::DiskUse,
-        sandbox_cleanup::{CleanupSettings, clean_up, clean_up_images},
+        sandbox_cleanup::{clean_up, clean_up_images},
         sessions::Sessions,
         streams::Streams,
     },
     link::{
         enrollment::Enrollment,
-        launch_validation::LaunchValidator,
         leader_connection::{LeaderConnector, Refusal},
         link_codec::{LinkEncoder, Process},
         routes::RouteWatch,
@@ -59,10 +58,11 @@ use crate::{
         executor_call_counts::Calls, history::History, loop_progress::LoopProgress, requests::REQUESTS_MAX,
         secrets::TaskSecrets, snapshot::StartupInfo, task_status::StatusBuilder,
     },
-    options::{InvalidOptions, Options},
+    options::Options,
+    settings,
     transport::{libprocess::Drivers, server::serve},
     work_dir::{
-        checkpoint::{Checkpoint, CheckpointError},
+        checkpoint::Checkpoint,
         disk_thread::without_files,
         origin::{self, WorkDirOrigin},
         stored_routes, volumes,
@@ -70,7 +70,9 @@ use crate::{
 };
 
 /// Maximum time for which an agent that stops tries to announce its restart.
-const ANNOUNCE_WITHIN: std::time::Duration = std::time::Duration::from_secs(1);
+const ANNOUNCE_WITHIN: Duration = Duration::from_secs(1);
+/// Maximum time for the answer of systemd.
+const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An agent that has locked its work directory and bound its address, but does not run yet.
 pub struct Agent {
@@ -91,113 +93,6 @@ pub struct Agent {
     metrics: Option<RenderMetrics>,
 }
 
-/// Reason why an agent cannot start. The text names the option or the path.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// An option is invalid.
-    #[error(transparent)]
-    Options(#[from] InvalidOptions),
-    /// The work directory cannot be used.
-    #[error(transparent)]
-    WorkDir(#[from] CheckpointError),
-    /// A key or certificate cannot be used.
-    #[error(transparent)]
-    Keys(#[from] FileError),
-    /// The agent has no certificate and no way to get one.
-    #[error(
-        "this agent has not joined a cluster yet: start it with --join and a token from `mesarch token create agent`, or with \
-         --insecure if the masters run without security"
-    )]
-    NoToken,
-    /// The address cannot be bound.
-    #[error("cannot listen on {address}")]
-    Listen {
-        /// The requested address.
-        address: SocketAddr,
-        /// The cause.
-        #[source]
-        source: io::Error,
-    },
-    /// The agent offers fewer resources than its reservations and volumes need.
-    #[error(
-        "resources: {brought} do not contain {taken}, which are reserved or used for volumes; add these resources again, or \
-         remove the reservations first"
-    )]
-    Shrunk {
-        /// Resources from the options and the machine.
-        brought: Resources,
-        /// Resources that operations have converted to reservations or volumes.
-        taken: Resources,
-    },
-    /// Running executors know this agent only at an earlier address.
-    #[error(
-        "the address of this agent cannot change from {earlier} to {address} while tasks run: {executors} executors know only the \
-         earlier one. Start the agent there and drain it first. Without an agent, these executors end after the time in \
-         --recovery-timeout"
-    )]
-    Moved {
-        /// The address that one of the executors knows.
-        earlier: SocketAddr,
-        /// The requested address.
-        address: SocketAddr,
-        /// Number of the executors.
-        executors: usize,
-    },
-    /// The path of this program is unknown, and [`Options::executor_program`] is not set.
-    #[error("cannot determine the path of this program; set executor_program")]
-    Program(#[source] io::Error),
-}
-
-/// Reason why a running agent has ended. Executors of checkpointing frameworks continue to run.
-#[derive(Debug, thiserror::Error)]
-pub enum RunError {
-    /// The checkpoint cannot be written. The agent stops, because it cannot guarantee anything that it does not store.
-    #[error("cannot write the checkpoint")]
-    Checkpoint(#[source] CheckpointError),
-    /// The masters at the configured addresses belong to another cluster than the work directory.
-    #[error(
-        "{work_dir} belongs to an agent of another cluster than the one at {masters}; use the masters of its own \
-         cluster, or an empty work directory to join this cluster as a new agent"
-    )]
-    OtherCluster {
-        /// The work directory of this agent.
-        work_dir: PathBuf,
-        /// The configured addresses of the masters.
-        masters: String,
-    },
-    /// Another process runs as the same agent, because the work directory was copied.
-    #[error(
-        "{leader}, and this is {own}, whose work directory {work_dir} holds the same agent: one of them is a copy. Stop the \
-         copy; to have its machine join as a new agent, start it with an empty work directory"
-    )]
-    Copied {
-        /// The work directory of this process, which is either the copy or the original.
-        work_dir: PathBuf,
-        /// Host name and port of this agent.
-        own: String,
-        /// The leader's description of the other process.
-        leader: String,
-    },
-    /// The masters do not admit this agent.
-    #[error(transparent)]
-    NotAdmitted(JoinRefused),
-    /// The masters have shut this agent down, and all its executors have ended.
-    #[error("the masters shut this agent down: {0}")]
-    ShutDown(Arc<str>),
-    /// Same as [`RunError::ShutDown`], and the masters never accept this agent again.
-    #[error(
-        "the masters shut this agent down: {0}. To have this machine join as a new agent, choose another work directory and give it a new \
-         token"
-    )]
-    Gone(Arc<str>),
-    /// The HTTP server failed.
-    #[error("the HTTP server failed")]
-    Http(#[source] io::Error),
-    /// A task of the agent panicked.
-    #[error("a background task of the agent ended unexpectedly")]
-    Broken,
-}
-
 impl Agent {
     /// Validates the options, locks and reads the work directory, and binds the address.
     ///
@@ -207,7 +102,7 @@ impl Agent {
         options.validate()?;
         let program =
             ExecutorProgram::find(options.executor_program.as_deref()).map_err(StartError::Program)?;
-        let settings = settings(&options, &program);
+        let settings = settings::containers(&options, &program);
         // Each task needs several files, and its user must be able to enter the agent's new directories.
         mesarch_http_server::raise_open_files();
         inherited::set_umask();
@@ -303,7 +198,7 @@ impl Agent {
         let flags = self.options.flags();
         let secrets = TaskSecrets::new(self.checkpoint.nonce());
         let facts = Arc::new(StartupInfo::new(work_dir.clone(), flags, secrets.clone(), clock.now().wall));
-        let rules = rules(&self.options, &self.program.shown, secrets);
+        let rules = settings::launch_validator(&self.options, &self.program.shown, secrets);
         let probes = EngineProbes::new(
             self.settings.docker_socket.clone(),
             work_dir.clone(),
@@ -320,7 +215,7 @@ impl Agent {
             &tasks,
             progress.clone(),
         );
-        let forwarder_settings = forwarder_settings(&self.options, &self.identity, self.checkpoint.nonce());
+        let forwarder_settings = settings::forwarder(&self.options, &self.identity, self.checkpoint.nonce());
         let table = watch::Sender::new(stored_routes::load(&work_dir));
         tasks.spawn("storing the routes", stored_routes::keep(work_dir.clone(), table.subscribe()));
         let has_leader = watch::Sender::default();
@@ -355,7 +250,7 @@ impl Agent {
             connector.watched(),
             tasks.clone(),
         );
-        let common = common(&self.options, &self.identity, tokens.clone());
+        let common = settings::executor_defaults(&self.options, &self.identity, tokens.clone());
         let masters = self.options.masters.join(",");
         tracing::info!(address = %self.identity.address, work_dir = %work_dir.display(), %masters, "the agent is ready");
         let own = format!("{}, port {}", self.identity.info.hostname, self.identity.address.port());
@@ -405,7 +300,8 @@ impl Agent {
         let enforce = self.options.enforce_container_disk_quota;
         tasks.spawn("disk use of sandboxes", disk_use.clone().measure(interval, enforce, sender.clone()));
         let history = History::of(&self.records);
-        let (core, outputs) = core::Agent::recover(config(&self.options), clock.now(), self.records);
+        let (core, outputs) =
+            core::Agent::recover(settings::agent_core(&self.options), clock.now(), self.records);
         facts.set_id(core.id().cloned());
         let renderer = StatusBuilder { agent: core.id().cloned(), ip: self.identity.address.ip() };
         let gpus = Gpus::load(&self.options.work_dir, &self.identity.info.resources);
@@ -452,13 +348,13 @@ impl Agent {
         );
         tasks.spawn(
             "deletion of images",
-            clean_up_images(cleanup(&self.options), runner.containerizer.clone()),
+            clean_up_images(settings::cleanup(&self.options), runner.containerizer.clone()),
         );
         tasks.spawn(
             "deletion of sandboxes",
             clean_up(
                 self.options.work_dir.clone(),
-                cleanup(&self.options),
+                settings::cleanup(&self.options),
                 runner.containerizer.clone(),
                 runner.request_sender.clone(),
             ),
@@ -478,6 +374,10 @@ impl Agent {
         // The runner ends by itself after this request, unless the leader or the disk does not answer.
         let shutdown = async {
             shutdown.await;
+            // The tasks end with the machine, so the masters should not wait for this agent.
+            if is_machine_stopping().await {
+                return;
+            }
             let request = requests_of_shutdown.send(crate::model::requests::Request::Stop);
             let _ =
                 tokio::time::timeout(ANNOUNCE_WITHIN, request.then(|_| std::future::pending::<()>())).await;
@@ -531,72 +431,6 @@ fn check_total(identity: &AgentIdentity, records: &[Record]) -> Result<(), Start
         true => Ok(()),
         false => Err(StartError::Shrunk { brought, taken: stored.taken.clone() }),
     }
-}
-
-fn config(options: &Options) -> Config {
-    Config {
-        registration_timeout: Millis(options.executor_registration_timeout_ms),
-        repeat_first: Millis(options.update_repeat_ms),
-        ..Config::default()
-    }
-}
-
-fn settings(options: &Options, program: &ExecutorProgram) -> Settings {
-    Settings {
-        work_dir: options.work_dir.clone(),
-        program: vec![program.path.clone()],
-        // Executors have another current directory.
-        docker_socket: absolute(&options.docker_socket),
-        docker_config: options.docker_config.as_deref().map(absolute),
-        docker_registry: options.docker_registry.clone(),
-        shared_paths: options.shared_paths.clone(),
-        fetch_cache_bytes_max: options.fetch_cache_mb.saturating_mul(1 << 20),
-        downloads: DownloadSettings {
-            stall_timeout: Duration::from_millis(options.fetcher_stall_timeout_ms),
-            insecure_registries: options.insecure_registries.clone(),
-            variables: downloads::variables(|name| std::env::var(name).ok()),
-        },
-        output_bytes_max: options.output_mb_max.saturating_mul(1 << 20),
-        open_files: inherited::open_files(),
-    }
-}
-
-fn forwarder_settings(
-    options: &Options,
-    identity: &AgentIdentity,
-    nonce: [u8; 16],
-) -> mesarch_proto::forwarder::Settings {
-    let security_dir = options.work_dir.join(crate::SECURITY_FOLDER).to_string_lossy().into_owned();
-    let ports = identity.info.resources.iter().filter(|resource| resource.name == "ports");
-    let ranges = ports.flat_map(|resource| &resource.ranges).flat_map(|ranges| &ranges.range);
-    let number = |port: u64| u32::try_from(port).unwrap_or(u32::MAX);
-    // Copies of a work directory have one nonce, and agents in containers have one path.
-    let owner = mesarch_security::sha256(&[&nonce, security_dir.as_bytes()].concat());
-    mesarch_proto::forwarder::Settings {
-        ip: options.listen.ip().to_string(),
-        advertised_ip: identity.address.ip().to_string(),
-        port: options.forwarder_port.into(),
-        security_dir: if options.security == SecurityMode::Off { String::new() } else { security_dir },
-        requires_tls: options.security == SecurityMode::Required,
-        owner: u64::from_le_bytes(std::array::from_fn(|index| owner[index])),
-        recovery_timeout_ms: options.recovery_timeout_ms,
-        offered_ports: ranges.map(|range| (number(range.begin), number(range.end))).collect(),
-    }
-}
-
-fn cleanup(options: &Options) -> CleanupSettings {
-    CleanupSettings {
-        delay: Duration::from_millis(options.gc_delay_ms),
-        headroom: options.gc_disk_headroom,
-        interval: Duration::from_millis(options.disk_watch_interval_ms),
-    }
-}
-
-fn rules(options: &Options, program: &Path, secrets: TaskSecrets) -> LaunchValidator {
-    let shutdown_grace = Millis(options.executor_shutdown_grace_ms);
-    let program = program.display().to_string();
-    let work_dir = options.work_dir.clone();
-    LaunchValidator { shutdown_grace, program, work_dir, secrets, conditions: Default::default() }
 }
 
 /// Reads or creates the agent's key. Returns `None` if security is off.
@@ -659,18 +493,9 @@ fn can_switch_user(work_dir: &Path) -> bool {
     true
 }
 
-/// Makes a path independent of the current directory. Only an empty path stays as it is.
-fn absolute(path: &Path) -> PathBuf {
-    std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
-}
-
-fn common(options: &Options, identity: &AgentIdentity, tokens: ExecutorTokens) -> ExecutorEnvDefaults {
-    ExecutorEnvDefaults {
-        address: identity.address,
-        pid: identity.pid(),
-        recovery_timeout: Millis(options.recovery_timeout_ms),
-        backoff_max: Millis(options.executor_reregistration_timeout_ms),
-        tokens,
-        native_executors: options.native_executors,
-    }
+/// Returns true if systemd is shutting down or rebooting this machine.
+async fn is_machine_stopping() -> bool {
+    let answer = Command::new("systemctl").arg("is-system-running").kill_on_drop(true).output();
+    let answer = tokio::time::timeout(SYSTEMD_TIMEOUT, answer).await;
+    matches!(answer, Ok(Ok(output)) if output.stdout.trim_ascii() == b"stopping")
 }
