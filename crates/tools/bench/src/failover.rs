@@ -3,7 +3,6 @@
 //! For each loss, three times are measured: until a command that was sent after the loss succeeds, until a framework
 //! receives its next offer, and until all agents are attached to the new leader. Then the lost master returns.
 
-mod network;
 mod offers;
 pub(crate) mod probe;
 
@@ -20,6 +19,7 @@ use tokio::time::sleep;
 
 use crate::{
     cluster::{Logs, cpu_used, memory_kb},
+    network,
     populate::{self, Shape},
     report::Report,
     scale::admin,

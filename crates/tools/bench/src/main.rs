@@ -1,7 +1,7 @@
 //! `mesarch-bench`: benchmarks for clusters of real masters and for the allocator. Results are printed as a table or as
 //! one JSON object.
 //!
-//! Start reading at `report.rs`, then at the benchmark of interest, which has its own file. Except in `agent` and a part of `stacks`, the agents are
+//! Start reading at `report.rs`, then at the benchmark of interest, which has its own file. Except in `agent`, `worker-loss` and a part of `stacks`, the agents are
 //! simulated (`sim_agent.rs`): they use the real protocol over TCP but run no processes. In `failover` and `scale` they follow
 //! the leader as real agents do. `allocate` (without `--masters`) and `delay-scheduling` need no cluster, because they
 //! call the allocator directly.
@@ -28,6 +28,7 @@ mod http1;
 mod idle;
 mod launch;
 mod metrics;
+mod network;
 mod populate;
 mod read;
 mod report;
@@ -35,6 +36,7 @@ mod scale;
 mod security;
 mod sim_agent;
 mod stacks;
+mod worker_loss;
 
 use std::process::ExitCode;
 
@@ -80,6 +82,9 @@ enum Bench {
     Failover(failover::Args),
     /// Same as `failover`, but reports the time until all agents have returned with their tasks.
     Reattach(failover::Args),
+    /// Measures power losses of a real agent: the time until the counts of a service are true, and until the replacement
+    /// serves. Needs root rights and /bin/busybox.
+    WorkerLoss(worker_loss::Args),
     /// Measures memory and disk use of a full cluster, and the restart of one master, a new master and all masters.
     Scale(scale::Args),
     /// Measures whether memory and disk use stay constant while the tasks of a whole day run within minutes.
@@ -106,8 +111,10 @@ enum Bench {
 
 fn main() -> anyhow::Result<ExitCode> {
     let cli = Cli::parse();
-    if let Bench::Failover(args) | Bench::Reattach(args) = &cli.bench {
-        args.settle_in()?;
+    match &cli.bench {
+        Bench::Failover(args) | Bench::Reattach(args) => args.settle_in()?,
+        Bench::WorkerLoss(_) => network::enter(worker_loss::NODES)?,
+        _ => {}
     }
     run(cli)
 }
@@ -147,6 +154,7 @@ impl Bench {
             Self::Lifecycle(args) => launch::run("lifecycle", args, logs).await,
             Self::Failover(args) => failover::run("failover", args, logs).await,
             Self::Reattach(args) => failover::run("reattach", args, logs).await,
+            Self::WorkerLoss(args) => worker_loss::run(args, logs).await,
             Self::Scale(args) => scale::run(args, logs).await,
             Self::Churn(args) => churn::run(args, logs).await,
             Self::Idle(args) => idle::run(args, logs).await,
