@@ -78,6 +78,13 @@ pub(crate) enum Promise {
     StaysReady,
     /// Each scheduled time of a job starts exactly one run.
     OneRunPerTime,
+    /// Requests to a service fail only shortly after a fault of a worker, or at the port of this worker. An agent that is cut
+    /// from the masters closes its port.
+    ServesClients,
+    /// After a fault of a worker, all replicas of a service serve again in time.
+    RepairsService,
+    /// No instance is replaced unless a fault has made it unusable.
+    KeepsInstances,
 }
 
 /// Returns all anomalies of tasks and resource accounts in a history, in no particular order.
@@ -144,6 +151,9 @@ pub(crate) fn check(entries: &[Entry], marks: &Marks) -> Vec<Anomaly> {
             | Event::Member { .. }
             | Event::Roster { .. }
             | Event::Stack { .. }
+            | Event::Reply { .. }
+            | Event::WorkerFails(_)
+            | Event::WorkerBack
             | Event::Stuck { .. }
             | Event::StaleRead { .. } => {}
         }

@@ -13,6 +13,8 @@ use crate::{
 
 /// Maximum time from the start of a fault until `status` names it.
 const NAMED_WITHIN: Duration = Duration::from_secs(15);
+/// The same for a fault of a worker, whose probes take up to 15 s by themselves.
+const CULPRIT_WITHIN: Duration = Duration::from_secs(40);
 /// Maximum time from the end of a fault until `status` names nothing. Frequent elections are named for 15 s.
 const CLEARED_WITHIN: Duration = Duration::from_secs(40);
 /// Pause between two runs of the command.
@@ -27,11 +29,17 @@ pub(crate) enum Diagnosis {
     Healthy,
     /// A problem whose code contains `code`, about one of these objects. Without ids, any object will do.
     Problem { code: &'static str, ids: Vec<String> },
+    /// A problem whose code contains `code`, and whose cause names this host or service.
+    Culprit { code: &'static str, name: String },
 }
 
 impl Diagnosis {
     fn within(&self) -> Duration {
-        if *self == Self::Healthy { CLEARED_WITHIN } else { NAMED_WITHIN }
+        match self {
+            Self::Healthy => CLEARED_WITHIN,
+            Self::Problem { .. } => NAMED_WITHIN,
+            Self::Culprit { .. } => CULPRIT_WITHIN,
+        }
     }
 
     /// Returns true if the output of `status -o json` has this diagnosis.
@@ -44,6 +52,10 @@ impl Diagnosis {
                 let mut named = problem["ids"].as_array().into_iter().flatten();
                 code_of(problem).contains(code)
                     && (ids.is_empty() || named.any(|id| ids.iter().any(|sick| id == sick)))
+            }),
+            Self::Culprit { code, name } => problems.iter().any(|problem| {
+                let cause = problem["cause"].as_str().unwrap_or_default();
+                code_of(problem).contains(code) && cause.contains(name.as_str())
             }),
         }
     }
@@ -95,6 +107,17 @@ mod tests {
         assert_eq!(shown(json!([{ "code": "agent_failing", "ids": ["2"] }])), [false, true]);
         assert_eq!(shown(json!([])), [false, true]);
         assert_eq!(shown(Value::Null), [false, false]);
+    }
+
+    #[test]
+    fn a_culprit_needs_the_right_problem_with_its_name() {
+        let culprit = Diagnosis::Culprit { code: "engine_fault", name: "node1".to_owned() };
+        let shown = |code: &str, cause: &str| {
+            culprit.is_in(&json!({ "problems": [{ "code": code, "cause": cause }] }))
+        };
+        assert!(shown("engine_fault", "The Docker Engine of node1 is stopped"));
+        assert!(!shown("engine_fault", "The Docker Engine of node2 is stopped"));
+        assert!(!shown("agent_failing", "Tasks fail on node1"));
     }
 
     #[test]

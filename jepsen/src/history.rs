@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     fmt::Write,
+    net::IpAddr,
     path::Path,
     sync::Arc,
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
@@ -11,7 +12,11 @@ use std::{
 use mesarch_client::v1::{TaskState, TaskStatus, task_status::Reason};
 use parking_lot::Mutex;
 
-use crate::{diagnosis::Diagnosis, liveness::Phase};
+use crate::{
+    diagnosis::Diagnosis,
+    liveness::Phase,
+    service_check::{Reply, WorkerFault},
+};
 
 /// Outcome of an operation. The README says what a checker may conclude from each one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,6 +90,12 @@ pub(crate) enum Event {
     Roster { members: Option<BTreeMap<u64, bool>> },
     /// Change of a stack, from the request to the end of its rollout.
     Stack { what: String },
+    /// A client's request to the published port of the agent `through` has ended.
+    Reply { sent: Duration, through: IpAddr, reply: Reply },
+    /// A fault of a worker is about to begin.
+    WorkerFails(WorkerFault),
+    /// The fault of the worker has ended, and the service works through every agent again.
+    WorkerBack,
     /// An operator's request that did not succeed in time.
     Stuck { what: String },
     /// Read of all weights from one master's local copy; `shown` is `None` without an answer.
@@ -348,6 +359,11 @@ fn describe(event: &Event) -> (&'static str, String) {
             ("roster", format!("{{{}}}", members.trim_end()))
         }
         Event::Stack { what } => ("stack", format!("{what:?}")),
+        Event::Reply { sent, through, reply } => {
+            ("reply", format!("[{} \"{through}\" {:?}]", sent.as_nanos(), format!("{reply:?}")))
+        }
+        Event::WorkerFails(fault) => ("worker-fails", format!("{:?}", format!("{fault:?}"))),
+        Event::WorkerBack => ("worker-back", "nil".to_owned()),
         Event::Stuck { what } => ("stuck", format!("{what:?}")),
         Event::StaleRead { master, shown: None } => ("stale-read", format!("[{master:?} nil]")),
         Event::StaleRead { master, shown: Some(Shown { index, values }) } => {

@@ -27,6 +27,7 @@ mod diagnosis;
 mod disk;
 mod disk_audit;
 mod dns;
+mod engines;
 mod faults;
 mod faulty_hosts;
 mod firewall;
@@ -44,6 +45,8 @@ mod registers;
 mod registers_check;
 mod report;
 mod run;
+mod service;
+mod service_check;
 mod sickness;
 mod stacks;
 mod stacks_check;
@@ -60,6 +63,8 @@ use workload::TaskVariant;
 
 /// Exit status for invalid arguments.
 const STATUS_USAGE: u8 = 64;
+/// With fewer agents, the loss of one would leave all replicas on the other, which `mesarch status` reports.
+const SERVICE_AGENTS_MIN: u16 = 3;
 
 /// Injects faults into a cluster of real processes under load, and checks the recorded history
 #[derive(Parser)]
@@ -86,9 +91,9 @@ struct Arguments {
     /// Number of masters [default: 3, or 1 for pause-single-master]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=9))]
     masters: Option<u16>,
-    /// Number of agents
-    #[arg(long, default_value_t = 2, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=20))]
-    agents: u16,
+    /// Number of agents [default: 2, or 3 for the workload service]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=20))]
+    agents: Option<u16>,
     /// Network in which the nodes run
     #[arg(long, default_value = "auto")]
     network: NetworkKind,
@@ -126,6 +131,15 @@ enum Workload {
     Membership,
     /// A user deploys and scales a stack with services and jobs.
     Stacks,
+    /// Clients use a service through the published port of every agent.
+    Service,
+}
+
+impl Workload {
+    /// Number of agents, unless the user chooses another number.
+    fn agents_usual(self) -> u16 {
+        if self == Self::Service { SERVICE_AGENTS_MIN } else { 2 }
+    }
 }
 
 impl clap::ValueEnum for Workload {
@@ -140,6 +154,7 @@ impl clap::ValueEnum for Workload {
             Self::StaleReads,
             Self::Membership,
             Self::Stacks,
+            Self::Service,
         ]
     }
 
@@ -168,6 +183,7 @@ impl clap::ValueEnum for Workload {
                 ("stale-reads", "Operators write weights while the local copy of every master is read")
             }
             Self::Stacks => ("stacks", "A user deploys and scales a stack with services and jobs"),
+            Self::Service => ("service", "Clients use a service through the published port of every agent"),
             Self::Membership => {
                 ("membership", "Masters join and leave while the list of members is read from every master")
             }
@@ -199,15 +215,15 @@ enum NetworkKind {
 /// Moves the run into a private network if that is requested and available, and prints the result. Returns true for a
 /// private network.
 #[expect(clippy::print_stdout, reason = "part of the result")]
-fn settle_in(asked: NetworkKind, nemesis: Nemesis) -> anyhow::Result<bool> {
+fn settle_in(asked: NetworkKind, is_needed: bool) -> anyhow::Result<bool> {
     let private = match asked {
         NetworkKind::Loopback => Err(anyhow::anyhow!("--network loopback")),
         NetworkKind::Auto | NetworkKind::Private => network::enter(),
     };
     match private {
         Ok(()) => println!("network: a namespace for each node, clients on the bridge between them"),
-        Err(why) if asked == NetworkKind::Private || nemesis.is_private() => {
-            return Err(why.context("there is no private network, which partitions and disk faults need"));
+        Err(why) if asked == NetworkKind::Private || is_needed => {
+            return Err(why.context("there is no private network, which this workload or fault needs"));
         }
         Err(why) => {
             println!("network: loopback, without network faults: {why:#}");
@@ -222,7 +238,8 @@ fn main() -> ExitCode {
         Ok(arguments) => arguments,
         Err(error) => return refuse(&error),
     };
-    let is_private = match settle_in(arguments.network, arguments.nemesis) {
+    let needs_network = arguments.nemesis.is_private() || arguments.workload == Workload::Service;
+    let is_private = match settle_in(arguments.network, needs_network) {
         Ok(is_private) => is_private,
         Err(error) => return end(&Verdict::of_harness(error)),
     };
@@ -237,7 +254,7 @@ fn main() -> ExitCode {
         min_faults: arguments.min_faults,
         time: Duration::from_secs(arguments.time),
         masters: arguments.masters.unwrap_or(arguments.nemesis.masters_usual()).into(),
-        agents: arguments.agents.into(),
+        agents: arguments.agents.unwrap_or(arguments.workload.agents_usual()).into(),
         binary: arguments.binary,
         faults: arguments.faults,
         history: arguments.history,
@@ -270,6 +287,7 @@ fn possible(arguments: Arguments) -> Result<Arguments, clap::Error> {
     let nemesis = arguments.nemesis;
     let masters = arguments.masters.unwrap_or(nemesis.masters_usual());
     let least = nemesis.masters_min();
+    let is_service = arguments.workload == Workload::Service;
     let text = if masters < least {
         format!("--masters {masters}: this fault needs at least {least}\n")
     } else if nemesis == Nemesis::PauseSingleMaster
@@ -277,8 +295,14 @@ fn possible(arguments: Arguments) -> Result<Arguments, clap::Error> {
     {
         format!("--masters {masters}: this fault needs a single master, and no other one may join\n")
     } else if arguments.workload == Workload::Stacks && !stacks::allows(nemesis) {
-        "--workload: stacks allows only signals, transfers, partitions and power losses of masters\n"
+        "--workload: stacks allows only signals, transfers, partitions, distance and power losses of masters\n"
             .to_owned()
+    } else if is_service && !service::allows(nemesis) {
+        "--workload: service allows only faults of workers, losses of the leader or the quorum, and distance\n".to_owned()
+    } else if !is_service && nemesis.needs_service() {
+        "--workload: this fault needs the workload service\n".to_owned()
+    } else if is_service && arguments.agents.is_some_and(|agents| agents < SERVICE_AGENTS_MIN) {
+        format!("--agents: the workload service needs at least {SERVICE_AGENTS_MIN}\n")
     } else if nemesis == Nemesis::None && arguments.min_faults > 0 {
         "--min-faults: this needs a --nemesis\n".to_owned()
     } else if nemesis.takes_back() && !matches!(arguments.workload, Workload::Tasks(_)) {

@@ -137,14 +137,32 @@ pub(crate) enum Nemesis {
     PauseAgent,
     /// A dead agent, which must be marked unreachable although the leader changes every eight seconds
     DeadAgent,
+    /// Power loss of an agent's machine, which is silent until it boots again
+    AgentPowerLoss,
+    /// Partition between an agent and all masters; the other agents still reach it
+    CutAgent,
+    /// SIGTERM of an agent, which restarts after 35 s
+    TermAgent,
+    /// SIGSTOP of an agent's forwarder
+    PauseForwarder,
+    /// SIGSTOP of the instances on an agent, whose ports stay open
+    PauseInstances,
+    /// SIGTERM of an agent's Docker Engine, which ends its containers
+    StopEngine,
+    /// SIGSTOP of an agent's Docker Engine
+    PauseEngine,
+    /// Deletion of all packet rules on an agent with a Docker Engine, as by the reload of a firewall
+    FlushRules,
+    /// SIGKILL of all followers, which restart after a minute
+    LoseQuorum,
     /// A random fault of a cluster with TLS and credentials each time, chosen by the seed
     Security,
     /// A random disk fault each time, chosen by the seed
     Disks,
     /// A random partition or packet loss each time, chosen by the seed
     Cuts,
-    /// A random fault each time, chosen by the seed from all others except `disorder` and those of disks, security and
-    /// sick parts; on loopback only faults that need no private network
+    /// A random fault each time, chosen by the seed from all others except `disorder` and those of disks, security,
+    /// workers and sick parts; on loopback only faults that need no private network
     Mix,
 }
 
@@ -223,7 +241,27 @@ const OF_SICK_PARTS: [Nemesis; 13] = [
 /// Faults that need file systems of the run in the agents' work directories.
 const OF_AGENT_DISKS: [Nemesis; 2] = [Nemesis::AgentDiskFull, Nemesis::HungVolume];
 
+/// Faults that only the workload `service` can judge, besides those of engines.
+const OF_SERVICE: [Nemesis; 6] = [
+    Nemesis::AgentPowerLoss,
+    Nemesis::CutAgent,
+    Nemesis::TermAgent,
+    Nemesis::PauseForwarder,
+    Nemesis::PauseInstances,
+    Nemesis::LoseQuorum,
+];
+
 impl Nemesis {
+    /// Returns true if the fault needs a Docker Engine for each agent.
+    pub(crate) fn needs_engines(self) -> bool {
+        matches!(self, Nemesis::StopEngine | Nemesis::PauseEngine | Nemesis::FlushRules)
+    }
+
+    /// Returns true if the fault needs the workload `service`.
+    pub(crate) fn needs_service(self) -> bool {
+        OF_SERVICE.contains(&self) || self.needs_engines()
+    }
+
     /// Returns true if the fault needs disks that only this run has mounted.
     pub(crate) fn breaks_disks(self) -> bool {
         matches!(self, Nemesis::Disks | Nemesis::HungDisk | Nemesis::Sick) || OF_DISKS.contains(&self)
@@ -256,7 +294,7 @@ impl Nemesis {
 
     /// Returns true if the fault needs a simulated machine for each agent, which can reboot.
     pub(crate) fn reboots(self) -> bool {
-        matches!(self, Nemesis::RebootAgent | Nemesis::Mix)
+        matches!(self, Nemesis::RebootAgent | Nemesis::AgentPowerLoss | Nemesis::Mix)
     }
 
     /// Returns true if the fault needs a private network and its own mounts.
@@ -298,9 +336,21 @@ impl Nemesis {
             | Nemesis::CopyAgent
             | Nemesis::AgentsOnly
             | Nemesis::RebootAgent
+            | Nemesis::AgentPowerLoss
+            | Nemesis::CutAgent
+            | Nemesis::TermAgent
+            | Nemesis::PauseForwarder
+            | Nemesis::PauseInstances
+            | Nemesis::StopEngine
+            | Nemesis::PauseEngine
+            | Nemesis::FlushRules
             | Nemesis::Disorder
             | Nemesis::Loss => 1,
-            Nemesis::KillFollower | Nemesis::TermFollower | Nemesis::Transfer | Nemesis::DeadAgent => 2,
+            Nemesis::KillFollower
+            | Nemesis::TermFollower
+            | Nemesis::Transfer
+            | Nemesis::DeadAgent
+            | Nemesis::LoseQuorum => 2,
             Nemesis::KillLeader
             | Nemesis::PauseLeader
             | Nemesis::PauseFollower
@@ -474,6 +524,15 @@ impl Nemesis {
             Nemesis::MastersLowOnDisk => context.lack_space(agent, random).await,
             Nemesis::PauseAgent => context.pause_agent(agent).await,
             Nemesis::DeadAgent => context.lose_agent(random.random()).await,
+            Nemesis::AgentPowerLoss
+            | Nemesis::CutAgent
+            | Nemesis::TermAgent
+            | Nemesis::PauseForwarder
+            | Nemesis::PauseInstances
+            | Nemesis::StopEngine
+            | Nemesis::PauseEngine
+            | Nemesis::FlushRules => context.harm_worker(self, random).await,
+            Nemesis::LoseQuorum => context.lose_quorum(leader).await,
             Nemesis::SlowDisk
             | Nemesis::HungDisk
             | Nemesis::SlowDns

@@ -18,6 +18,7 @@ use std::{
 
 use anyhow::{Context, ensure};
 use mesarch_testkit::Host;
+use rustix::process::Pid;
 
 use crate::packet_proxy::{End, PacketProxy};
 
@@ -30,8 +31,8 @@ const PROBE: &str = "mount -t tmpfs none /run && ip link add br0 type bridge && 
     && ip link add v0 type veth peer name eth0 netns probe && nft add table bridge cut";
 /// Shell command that mounts a private `/run` and then becomes the program of the run.
 const BECOME: &str = "mount -t tmpfs none /run && exec \"$0\" \"$@\"";
-/// Prefix of all addresses, from the range that is reserved for network tests.
-const NET: [u8; 3] = [198, 18, 0];
+/// Prefix of all addresses, from the range that is reserved for network tests. Forwarders use its other half, 198.18.0.0/16.
+const NET: [u8; 3] = [198, 19, 0];
 /// Address of the clients, on the bridge or on the clients' TUN device.
 pub(crate) const CLIENTS: Ipv4Addr = Ipv4Addr::new(NET[0], NET[1], NET[2], 254);
 
@@ -190,8 +191,14 @@ fn link(nodes: usize, clients: &str, wire: impl Fn(usize) -> String) -> anyhow::
 }
 
 /// Name of a node's namespace.
-fn name(node: usize) -> String {
+pub(crate) fn name(node: usize) -> String {
     format!("n{node}")
+}
+
+/// Returns the processes in a node's namespace.
+pub(crate) fn processes(node: usize) -> anyhow::Result<Vec<Pid>> {
+    let listed = feed(&["ip", "netns", "pids", &name(node)], "")?;
+    Ok(listed.lines().filter_map(|line| Pid::from_raw(line.parse().ok()?)).collect())
 }
 
 /// Runs a command in a node's namespace, see [`feed`].
@@ -241,7 +248,7 @@ mod tests {
     fn a_partition_drops_packets_in_both_directions() {
         assert_eq!(Rule::between(&[0], &[2]), [Rule::OneWay(0, 2), Rule::OneWay(2, 0)]);
         assert_eq!(Rule::between(&[0, 1], &[2, 3]).len(), 8);
-        assert_eq!(Rule::OneWay(0, 2).rule(), "ip saddr 198.18.0.1 ip daddr 198.18.0.3 counter drop");
+        assert_eq!(Rule::OneWay(0, 2).rule(), "ip saddr 198.19.0.1 ip daddr 198.19.0.3 counter drop");
     }
 
     #[test]

@@ -11,6 +11,7 @@ use crate::{
     leak_check::PeakUsage,
     liveness,
     nemesis::Nemesis,
+    service_check::ServiceCounts,
     stacks_check::StackCounts,
     workload::TaskVariant,
 };
@@ -30,6 +31,8 @@ pub(crate) enum CheckedProperties {
     Members,
     /// Checkers for stacks.
     Stacks(StackCounts),
+    /// Checkers for the clients of a service.
+    Service(ServiceCounts),
 }
 
 /// Result of a run.
@@ -178,6 +181,9 @@ impl Counts {
             CheckedProperties::Stacks(counts) => {
                 (counts.starts == 0).then(|| "no instance started".to_owned())
             }
+            CheckedProperties::Service(counts) => {
+                (counts.served == 0).then(|| "no request was served".to_owned())
+            }
             CheckedProperties::Tasks(_)
             | CheckedProperties::Registers { .. }
             | CheckedProperties::StaleReads
@@ -207,6 +213,7 @@ impl Counts {
                 format!("instances {}", counts.starts),
                 format!("scheduled runs {}", counts.scheduled_runs),
             ],
+            CheckedProperties::Service(counts) => counts.periods.clone(),
             CheckedProperties::Members => vec![
                 format!("masters that left {}", self.left),
                 three("steps", self.changes),

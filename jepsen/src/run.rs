@@ -27,6 +27,7 @@ use crate::{
     disk::{AgentDisks, Disks},
     disk_audit,
     dns::Dns,
+    engines::Engines,
     faults::{FaultContext, RunError},
     faulty_hosts::FaultyHosts,
     history::{self, Entry, Event, Kind, Marks, Recorder},
@@ -39,6 +40,7 @@ use crate::{
     registers::Load,
     registers_check,
     report::{CheckedProperties, Verdict},
+    service, service_check,
     sickness::Choices,
     stacks, stacks_check, stale_reads, value_name,
     workload::{Framework, FrameworkCommand},
@@ -128,12 +130,18 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
         needs_faulty_hosts.then(|| FaultyHosts::build(plan.masters, plan.agents)).transpose()?;
     let dns =
         if plan.nemesis.needs_names() { Some(Dns::start(&mut hosts[..plan.masters]).await?) } else { None };
-    let settings = Settings {
+    let mut engines = if plan.nemesis.needs_engines() {
+        Some(Engines::start(plan.masters, plan.agents).await?)
+    } else {
+        None
+    };
+    let mut settings = Settings {
         node_environment: faulty_hosts.as_ref().map(FaultyHosts::environment).unwrap_or_default(),
         master_dirs: disks.as_ref().map(Disks::folders).unwrap_or_default(),
         agent_dirs: agent_disks.as_ref().map(AgentDisks::folders).unwrap_or_default(),
         ..settings(&plan, hosts)
     };
+    settings.node_flags.extend(engines.iter().flat_map(Engines::flags));
     let mut cluster =
         Cluster::start(plan.masters, plan.agents, settings).await.context("cannot start the cluster")?;
     let admin = Admin::of(&cluster)?;
@@ -163,7 +171,12 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
             };
             load = Some(Load::registers(&cluster, plan.seed, &recorder, &begun, query));
         }
-        Workload::Stacks => load = Some(stacks::load(&cluster, plan.seed, marks.clone(), &recorder, &begun)),
+        Workload::Stacks => {
+            load = Some(stacks::load(&cluster, plan.nemesis, plan.seed, marks.clone(), &recorder, &begun))
+        }
+        Workload::Service => {
+            load = Some(service::load(&cluster, &admin, engines.is_some(), &recorder).await?)
+        }
         Workload::StaleReads => load = Some(Load::stale_reads(&cluster, &recorder, &begun)),
         Workload::Membership => {
             load = Some(membership::load(&cluster, &admin, &spare_hosts, &recorder, &begun)?)
@@ -183,6 +196,7 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
         commit_probe: &commit_probe,
         phase: Phase::default(),
         boots: boots.as_ref(),
+        engines: engines.as_mut(),
         recorder: &recorder,
         rotations: 0,
     };
@@ -285,6 +299,11 @@ fn run_checkers(plan: &Plan, entries: &[Entry], marks: &Path) -> (Vec<Anomaly>, 
                 stacks_check::check(entries, &std::fs::read_to_string(marks).unwrap_or_default());
             anomalies.extend(found);
             CheckedProperties::Stacks(counts)
+        }
+        Workload::Service => {
+            let (found, counts) = service_check::check(entries);
+            anomalies.extend(found);
+            CheckedProperties::Service(counts)
         }
         Workload::StaleReads => {
             anomalies.extend(stale_reads::check(entries));

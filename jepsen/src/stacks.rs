@@ -37,6 +37,8 @@ const DONE_WITHIN: Duration = Duration::from_secs(120);
 const POLL_EVERY: Duration = Duration::from_millis(50);
 /// A fault waits for a scheduled time that is nearer than this, in ms. The fault would otherwise last beyond it.
 const AIM_WITHIN_MS: u64 = 7000;
+/// The `replace_after` of runs whose faults silence agents. A busy machine can prolong a short fault beyond the default of 10 s.
+const PATIENT_REPLACE_AFTER_MS: u64 = 60_000;
 /// A program that is ready after its first mark, and runs until SIGTERM.
 const SERVE: &str =
     r#"trap 'trap "" TERM; mark stop; exit' TERM; mark start; : > ready; while :; do sleep 600 & wait; done"#;
@@ -64,6 +66,7 @@ pub(crate) fn allows(nemesis: Nemesis) -> bool {
                 | KillAgentAndLeader
                 | PowerLoss
                 | PowerLossAll
+                | Distant
         )
 }
 
@@ -80,13 +83,18 @@ pub(crate) async fn aim_at_schedule(begun: &Notify) {
 /// Starts the user. At the end of the load, the user removes the stack.
 pub(crate) fn load(
     cluster: &Cluster,
+    nemesis: Nemesis,
     seed: u64,
     marks: PathBuf,
     recorder: &Recorder,
     begun: &Arc<Notify>,
 ) -> Load {
     let operator = cluster.operator().with_leader_timeout(DONE_WITHIN);
-    let user = User { operator, marks, recorder: recorder.of_process(1), begun: begun.clone() };
+    let silences_agents =
+        nemesis.cuts() || matches!(nemesis, Nemesis::KillAgent | Nemesis::KillAgentAndLeader);
+    let replace_after_ms = silences_agents.then_some(PATIENT_REPLACE_AFTER_MS);
+    let user =
+        User { operator, replace_after_ms, marks, recorder: recorder.of_process(1), begun: begun.clone() };
     Load::new(|stopped| {
         // The futures of `Operator` are not `Send`.
         let runtime = tokio::runtime::Handle::current();
@@ -101,6 +109,7 @@ pub(crate) fn load(
 
 struct User {
     operator: Operator,
+    replace_after_ms: Option<u64>,
     marks: PathBuf,
     recorder: Recorder,
     begun: Arc<Notify>,
@@ -184,6 +193,7 @@ impl User {
             replicas: Some(replicas),
             start_interval_ms: Some(100),
             restart_delay_ms: Some(100),
+            replace_after_ms: self.replace_after_ms,
             update: Some(pb::Update { monitor_ms: Some(MONITOR_MS), stop_first, ..Default::default() }),
             ..Default::default()
         };

@@ -92,6 +92,20 @@ mod long {
         #[test] fn stacks_pause_leader_often() { "stacks", "pause-leader --min-faults 20", 91, 90 }
         #[test] fn stacks_kill_agent_and_leader() { "stacks", "kill-agent-and-leader", 92, 30 }
         #[test] fn stacks_cuts() { "stacks", "cuts", 93, 30 }
+        #[test] fn stacks_most_distant() { "stacks", "distant --target all --delay 300 --then nothing --lasts 40", 94, 4 }
+        #[test] fn service_agent_power_loss() { "service", "agent-power-loss --min-faults 2", 100, 4 }
+        #[test] fn service_cut_agent() { "service", "cut-agent", 101, 4 }
+        #[test] fn service_pause_forwarder() { "service", "pause-forwarder", 102, 4 }
+        #[test] fn service_pause_instances() { "service", "pause-instances", 103, 4 }
+        #[test] fn service_stop_engine() { "service", "stop-engine", 104, 4 }
+        #[test] fn service_pause_engine() { "service", "pause-engine", 105, 4 }
+        #[test] fn service_flush_rules() { "service", "flush-rules", 106, 4 }
+        // These faults must replace no instance.
+        #[test] fn service_kill_leader() { "service", "kill-leader", 107, 15 }
+        #[test] fn service_pause_leader() { "service", "pause-leader", 108, 15 }
+        #[test] fn service_lose_quorum() { "service", "lose-quorum", 109, 4 }
+        #[test] fn service_term_agent() { "service", "term-agent", 110, 4 }
+        #[test] fn service_most_distant() { "service", "distant --target all --delay 300 --then kill-leader --lasts 40", 111, 4 }
     }
 
     pub(crate) mod gray_failures {

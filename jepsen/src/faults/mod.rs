@@ -1,7 +1,7 @@
 //! The actions that inject faults into a cluster, and the checks that the cluster has recovered.
 //!
 //! [`FaultContext`] has one method for each fault. Methods for partitions, disks, clocks, members,
-//! security and sick parts are in the submodules.
+//! security, sick parts and workers are in the submodules.
 
 mod agents;
 mod bit_flips;
@@ -15,6 +15,7 @@ mod security;
 mod sickness;
 mod silent_frameworks;
 mod single_master;
+mod workers;
 
 use std::time::Duration;
 
@@ -31,6 +32,7 @@ use crate::{
     commit_probe::CommitProbe,
     disk::{AgentDisks, Disks},
     dns::Dns,
+    engines::Engines,
     faulty_hosts::FaultyHosts,
     history::{Event, Kind, Recorder},
     liveness::{COMMIT_WITHIN, Phase},
@@ -69,6 +71,8 @@ pub(crate) struct FaultContext<'a> {
     pub(crate) dns: Option<&'a Dns>,
     /// The simulated boot ids; `None` if the agents' machines cannot reboot.
     pub(crate) boots: Option<&'a BootIds>,
+    /// The Docker Engines; `None` if the agents have none of their own.
+    pub(crate) engines: Option<&'a mut Engines>,
     pub(crate) admin: &'a Admin,
     pub(crate) recorder: &'a Recorder,
     pub(crate) commit_probe: &'a CommitProbe,

@@ -16,7 +16,7 @@ use crate::{
     partition::{Partition, lasts},
 };
 
-/// Maximum time until a partition drops a packet. Agents are pinged every 15 seconds.
+/// Maximum time until a partition drops a packet. Agents are pinged every second.
 const FELT_WITHIN: Duration = Duration::from_secs(30);
 /// Number of short partitions in one `flapping` fault.
 const FLAPS: usize = 6;
@@ -112,7 +112,7 @@ impl FaultContext<'_> {
         wait_for_within(FELT_WITHIN, "a packet to drop", felt).await.map(drop).map_err(RunError::Harness)
     }
 
-    fn heal(&self) -> Result<u64, RunError> {
+    pub(super) fn heal(&self) -> Result<u64, RunError> {
         match self.network()?.heal().map_err(RunError::Harness)? {
             0 => Err(nothing_dropped()),
             dropped => Ok(dropped),
