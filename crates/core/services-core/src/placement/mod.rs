@@ -19,7 +19,7 @@ use mesarch_state::{
         stack::{Location, Place, ServiceSpec, StopReason, VolumeUse, WaitReason},
     },
 };
-use mesarch_types::{AgentId, Millis, Resources};
+use mesarch_types::{AgentId, Millis, Quantities, Resources};
 
 pub(crate) use explain::explain_wait;
 pub use explain::{explain, single_point_of_failure};
@@ -29,7 +29,7 @@ use supply::{Allocation, Held, find_port};
 
 use crate::{
     budget::{Orders, Request},
-    context::ServiceView,
+    context::{ServiceView, Target},
     data,
     decision::ACTIONS_MAX,
     task,
@@ -51,13 +51,40 @@ struct Choice<'a> {
     allocation: Option<Allocation>,
 }
 
+/// The best agent on which an instance fits.
+struct Fit<'a> {
+    agent: &'a Agent,
+    /// The resources that the slot does not hold there yet.
+    lacking: Resources,
+    /// True if the slot tries to leave its agent and its dynamic ports.
+    moves: bool,
+}
+
 /// The results of a service's earlier requests in this decision.
 struct Chosen<'a> {
+    count: usize,
     spread: Spread<'a>,
     /// The number of instances that each agent gets besides those that it has a place for.
     added: BTreeMap<&'a AgentId, usize>,
     /// The eligible agents of slots without data, by revision.
     eligible: BTreeMap<u32, Result<Vec<&'a Agent>, WaitReason>>,
+    /// The reason why all further slots of a revision wait, if they are [interchangeable](is_interchangeable).
+    blocked: BTreeMap<u32, WaitReason>,
+    /// The revisions whose first instance is about to report the digest of its image.
+    resolving: Vec<u32>,
+}
+
+impl<'a> Chosen<'a> {
+    fn new(view: &ServiceView<'a>, requests: &[Request<'a>]) -> Self {
+        Self {
+            count: 0,
+            spread: Spread::new(view, requests),
+            added: BTreeMap::new(),
+            eligible: BTreeMap::new(),
+            blocked: BTreeMap::new(),
+            resolving: revisions_resolving_image(view),
+        }
+    }
 }
 
 /// Carries out the requests of a service, or records why that is not possible yet.
@@ -74,70 +101,83 @@ pub(crate) fn place<'a>(
         return;
     }
     requests.sort_by_key(|request| request.target.slot.place.is_none());
-    let mut chosen =
-        Chosen { spread: Spread::new(view, &requests), added: BTreeMap::new(), eligible: BTreeMap::new() };
-    let mut resolving = revisions_resolving_image(view);
-    // A reason that holds for all further slots of a revision that have neither a place nor an agent of their own.
-    let mut blocked = BTreeMap::new();
-    let mut choices = 0;
+    let mut chosen = Chosen::new(view, &requests);
     for request in requests {
         let target = request.target;
-        let is_like_others = target.slot.place.is_none()
-            && target.slot.agent.is_none()
-            && !view.keeps_anonymous_volumes(target);
-        let result = match blocked.get(&target.revision).filter(|_| is_like_others) {
-            Some(reason) => Err(*reason),
-            None if resolving.contains(&target.revision) => Err(WaitReason::Digest),
-            None if choices >= CHOICES_MAX => Err(WaitReason::OtherSlots),
-            None => choose(view, request, &mut chosen, supply, step.launches.len() < LAUNCHES_MAX),
-        };
-        let Choice { agent, allocation } = match result {
-            Ok(choice) => choice,
+        let may_launch = step.launches.len() < LAUNCHES_MAX;
+        let result = check_turn(view, target, &chosen)
+            .and_then(|()| choose(view, request, &mut chosen, supply, may_launch));
+        match result {
+            Ok(choice) => {
+                record_choice(view, request, &choice, &mut chosen, supply);
+                carry_out(view, request, choice, orders, step);
+            }
             Err(reason) => {
-                blocked.extend(is_like_others.then_some((target.revision, reason)));
+                chosen.blocked.extend(is_interchangeable(view, target).then_some((target.revision, reason)));
                 orders.waits.insert(target.id, reason);
-                continue;
-            }
-        };
-        choices += 1;
-        record_choice(view, request, agent, &mut chosen, supply);
-        // A slot whose offer is overdue must not keep the others from resolving the image.
-        let is_stuck = view.spec.is_global && allocation.is_none() && takes_any_offer(view, request);
-        resolving.extend((lacks_digest(view, target.spec) && !is_stuck).then_some(target.revision));
-        match (allocation, request.predecessor) {
-            (None, _) => drop(orders.waits.insert(target.id, WaitReason::Offer)),
-            (Some(allocation), None) => {
-                step.launches.push(launch(view, request, agent, allocation, step.launches.len()))
-            }
-            (Some(allocation), Some(predecessor)) => {
-                let resources =
-                    held(view, request, agent, false).resources.saturating_add(&allocation.lacking);
-                let place = Place {
-                    agent: agent.id.clone(),
-                    resources: resources.allocated_to(&view.context.stack.role),
-                };
-                let service = view.name.to_owned();
-                step.places.push(PlaceChange {
-                    service,
-                    slot: target.id,
-                    place: Some(place),
-                    successor: Some(target.revision),
-                });
-                orders.actions.push(predecessor.action());
             }
         }
     }
+}
+
+/// Returns true if a slot has no place, agent or data of its own.
+fn is_interchangeable(view: &ServiceView<'_>, target: Target<'_>) -> bool {
+    target.slot.place.is_none() && target.slot.agent.is_none() && !view.keeps_anonymous_volumes(target)
+}
+
+/// Fails if the results of earlier requests make a slot wait.
+fn check_turn(view: &ServiceView<'_>, target: Target<'_>, chosen: &Chosen<'_>) -> Result<(), WaitReason> {
+    match chosen.blocked.get(&target.revision).filter(|_| is_interchangeable(view, target)) {
+        Some(reason) => Err(*reason),
+        None if chosen.resolving.contains(&target.revision) => Err(WaitReason::Digest),
+        None if chosen.count >= CHOICES_MAX => Err(WaitReason::OtherSlots),
+        None => Ok(()),
+    }
+}
+
+/// Launches the instance. If a predecessor must stop first, takes the place of the instance and retires that predecessor.
+fn carry_out(
+    view: &ServiceView<'_>,
+    request: Request<'_>,
+    Choice { agent, allocation }: Choice<'_>,
+    orders: &mut Orders<'_>,
+    step: &mut StepStack,
+) {
+    let target = request.target;
+    let Some(allocation) = allocation else {
+        orders.waits.insert(target.id, WaitReason::Offer);
+        return;
+    };
+    let Some(predecessor) = request.predecessor else {
+        step.launches.push(launch(view, request, agent, allocation, step.launches.len()));
+        return;
+    };
+    let resources = held(view, request, agent, false).resources.saturating_add(&allocation.lacking);
+    let place =
+        Place { agent: agent.id.clone(), resources: resources.allocated_to(&view.context.stack.role) };
+    step.places.push(PlaceChange {
+        service: view.name.to_owned(),
+        slot: target.id,
+        place: Some(place),
+        successor: Some(target.revision),
+    });
+    orders.actions.push(predecessor.action());
 }
 
 /// Lets the further choices of this decision see that a slot goes to an agent.
 fn record_choice<'a>(
     view: &ServiceView<'a>,
     request: Request<'a>,
-    agent: &'a Agent,
+    choice: &Choice<'a>,
     chosen: &mut Chosen<'a>,
     supply: &mut Supply<'a>,
 ) {
     let target = request.target;
+    let agent = choice.agent;
+    chosen.count += 1;
+    // A slot whose offer is overdue must not keep the others from resolving the image.
+    let is_stuck = view.spec.is_global && choice.allocation.is_none() && takes_any_offer(view, request);
+    chosen.resolving.extend((lacks_digest(view, target.spec) && !is_stuck).then_some(target.revision));
     chosen.spread.add(agent);
     let positions = view.slots_on(&agent.id).iter().filter(|slot| **slot == target.id).count();
     let staying = view
@@ -160,56 +200,85 @@ fn choose<'a>(
 ) -> Result<Choice<'a>, WaitReason> {
     let target = request.target;
     let template = &target.spec.template;
-    // Two services that exchange their volumes must both be able to stop.
-    let awaits_handover = request.predecessor.is_none() && data::awaits_handover(view, target);
-    if awaits_handover || data::has_unknown_writer(view, target) {
-        return Err(WaitReason::Predecessor);
-    }
+    check_other_writers(view, request)?;
     let mut agents = candidates(view, request, chosen, supply)?;
-    supply.free_task_bytes = supply
-        .free_task_bytes
-        .checked_sub(template.task.len() + TASK_OVERHEAD_BYTES)
-        .ok_or(WaitReason::TeamShare)?;
+    let task_bytes = template.task.len() + TASK_OVERHEAD_BYTES;
+    supply.free_task_bytes = supply.free_task_bytes.checked_sub(task_bytes).ok_or(WaitReason::TeamShare)?;
     let takes_any = takes_any_offer(view, request);
-    let mut search = |moves: bool| {
-        let is_avoided = |agent: &Agent| is_own(view, request, agent) == moves;
-        score::rank(view, target.slot, &chosen.spread, &mut agents, is_avoided, |agent| {
-            supply.has_offer(agent)
-        });
-        let mut nearest = WaitReason::Resources;
-        for agent in &agents {
-            match supply.fit(agent, template, &held(view, request, agent, moves)) {
-                Ok(allocation) => return Ok((*agent, allocation.lacking, moves)),
-                Err(reason) => nearest = nearest.max(reason),
-            }
-        }
-        Err(nearest)
-    };
-    let moves = score::should_move(target.slot) && !takes_any;
-    let found = if moves { search(true).or_else(|_| search(false)) } else { search(false) };
+    let mut search = |moves| best_fit(view, request, &chosen.spread, supply, &mut agents, moves);
+    let should_move = score::should_move(target.slot) && !takes_any;
+    let found = if should_move { search(true).or_else(|_| search(false)) } else { search(false) };
     // The stack asks for offers even if nothing is free, so that it gets its share of what becomes free.
-    let (best, lacking, moves) = found.inspect_err(|_| {
-        let own = agents.iter().map(|agent| held(view, request, agent, false).resources.quantities());
-        let size = own
-            .fold(template.resources.clone(), |size, own| size.min(&template.resources.saturating_sub(&own)));
-        supply.ask(view.name, target, size, &agents, false)
+    let best = found.inspect_err(|_| {
+        supply.ask(view.name, target, least_lacking(view, request, &agents), &agents, false);
     })?;
     // Machines that go down soon are only the last resort.
-    agents.retain(|agent| {
-        agent.id == best.id
-            || takes_any && (filter::is_going_down(view, best) || !filter::is_going_down(view, agent))
-    });
-    let mut acceptable = agents.iter().filter(|_| may_launch);
-    if let Some((agent, allocation)) = acceptable
-        .find_map(|agent| Some((*agent, supply.take(agent, template, &held(view, request, agent, moves))?)))
-    {
-        return Ok(Choice { agent, allocation: Some(allocation) });
+    let is_as_good =
+        |agent: &Agent| filter::is_going_down(view, best.agent) || !filter::is_going_down(view, agent);
+    agents.retain(|agent| agent.id == best.agent.id || takes_any && is_as_good(agent));
+    if may_launch && let Some(choice) = take_offered(view, request, supply, &agents, best.moves) {
+        return Ok(choice);
     }
-    if !lacking.is_empty() {
-        supply.ask(view.name, target, lacking.scalars_only().quantities(), &agents, true);
-        supply.expect(best, lacking);
+    if !best.lacking.is_empty() {
+        supply.ask(view.name, target, best.lacking.scalars_only().quantities(), &agents, true);
+        supply.expect(best.agent, best.lacking);
     }
-    Ok(Choice { agent: best, allocation: None })
+    Ok(Choice { agent: best.agent, allocation: None })
+}
+
+/// Fails if a task outside of a slot may still write its data.
+fn check_other_writers(view: &ServiceView<'_>, request: Request<'_>) -> Result<(), WaitReason> {
+    // Two services that exchange their volumes must both be able to stop.
+    let awaits_handover = request.predecessor.is_none() && data::awaits_handover(view, request.target);
+    if awaits_handover || data::has_unknown_writer(view, request.target) {
+        return Err(WaitReason::Predecessor);
+    }
+    Ok(())
+}
+
+/// Sorts the agents by their scores, and returns the first on which the instance fits. Fails with the reason that is nearest to a
+/// start.
+fn best_fit<'a>(
+    view: &ServiceView<'a>,
+    request: Request<'a>,
+    spread: &Spread<'a>,
+    supply: &mut Supply<'a>,
+    agents: &mut [&'a Agent],
+    moves: bool,
+) -> Result<Fit<'a>, WaitReason> {
+    let target = request.target;
+    let is_avoided = |agent: &Agent| is_own(view, request, agent) == moves;
+    score::rank(view, target.slot, spread, agents, is_avoided, |agent| supply.has_offer(agent));
+    let mut nearest = WaitReason::Resources;
+    for agent in agents.iter().copied() {
+        match supply.fit(agent, &target.spec.template, &held(view, request, agent, moves)) {
+            Ok(allocation) => return Ok(Fit { agent, lacking: allocation.lacking, moves }),
+            Err(reason) => nearest = nearest.max(reason),
+        }
+    }
+    Err(nearest)
+}
+
+/// The least amount of each resource that a slot lacks on any of these agents.
+fn least_lacking(view: &ServiceView<'_>, request: Request<'_>, agents: &[&Agent]) -> Quantities {
+    let needed = &request.target.spec.template.resources;
+    let own = agents.iter().map(|agent| held(view, request, agent, false).resources.quantities());
+    own.fold(needed.clone(), |least, own| least.min(&needed.saturating_sub(&own)))
+}
+
+/// Takes the resources of an instance from the first agent on which the slot's place and the offers are enough.
+fn take_offered<'a>(
+    view: &ServiceView<'a>,
+    request: Request<'a>,
+    supply: &mut Supply<'a>,
+    agents: &[&'a Agent],
+    moves: bool,
+) -> Option<Choice<'a>> {
+    let template = &request.target.spec.template;
+    agents.iter().copied().find_map(|agent| {
+        let allocation = supply.take(agent, template, &held(view, request, agent, moves))?;
+        Some(Choice { agent, allocation: Some(allocation) })
+    })
 }
 
 /// Applies all filters. Returns at least one agent.
