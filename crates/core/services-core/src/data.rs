@@ -1,14 +1,19 @@
 //! The volumes of slots and instances, and the agents to which they bind them.
 
+use std::collections::BTreeSet;
+
 use mesarch_proto::fields;
 use mesarch_state::{
     State,
     model::{
-        Task,
+        Agent, Task,
         stack::{Instance, Location, ServiceSpec, Stack, VolumeUse},
     },
 };
-use mesarch_types::data::{STACK_LABEL, VolumeId};
+use mesarch_types::{
+    AgentId, Millis,
+    data::{STACK_LABEL, VolumeId},
+};
 
 use crate::context::{ServiceView, Target};
 
@@ -92,11 +97,39 @@ pub(crate) fn has_moved(view: &ServiceView<'_>, instance: &Instance) -> bool {
 
 /// Returns true if the instance writes shared data, and its service is not made for several writers.
 pub(crate) fn is_only_shared_writer(view: &ServiceView<'_>, instance: &Instance) -> bool {
-    let template = &view.spec_in(instance.revision).template;
-    let locations = locations(view.context.state, view.context.stack, view.name, instance);
-    let is_shared = template.volumes.values().any(|usage| *usage == VolumeUse::Shared)
-        || locations.iter().any(|location| location.agent().is_none());
-    is_shared && template.writes_data && !view.spec.is_global && view.service.replicas <= 1
+    writes_shared_data_alone(view, view.spec_in(instance.revision))
+}
+
+fn writes_shared_data_alone(view: &ServiceView<'_>, spec: &ServiceSpec) -> bool {
+    let is_single = !view.spec.is_global && view.service.replicas <= 1;
+    is_single && spec.template.writes_data && reaches_shared_data(view, spec, |_| true)
+}
+
+/// Returns true if a definition has shared data that every agent can mount, or whose agents pass a test.
+fn reaches_shared_data(
+    view: &ServiceView<'_>,
+    spec: &ServiceSpec,
+    test: impl Fn(&BTreeSet<AgentId>) -> bool,
+) -> bool {
+    view.context.stack.mounted_volumes(spec).any(|(id, usage)| {
+        let location = view.context.state.volume(&id).map(|volume| &volume.location);
+        usage == VolumeUse::Shared || matches!(location, Some(Location::Shared(agents)) if test(agents))
+    })
+}
+
+/// Returns an unreachable agent to which the only writer of shared data may have moved after a restored backup was made. Runs do not
+/// wait for unreachable agents.
+pub(crate) fn unheard_writer<'a>(view: &ServiceView<'a>, target: Target<'_>) -> Option<&'a Agent> {
+    let state = view.context.state;
+    let may_wait =
+        target.id.run == 0 && view.spec.restart.replace_after.is_none_or(|delay| delay == Millis::FOREVER);
+    if !may_wait || !writes_shared_data_alone(view, target.spec) {
+        return None;
+    }
+    let unreachable = state.unreachable_agents().map(|away| &*away.agent);
+    unreachable
+        .filter(|agent| state.is_unheard(agent))
+        .find(|agent| reaches_shared_data(view, target.spec, |agents| agents.contains(&agent.id)))
 }
 
 /// Returns true if an instance that has not reported its start has no data on its agent. A Docker Engine that hangs may still start its

@@ -73,7 +73,9 @@ pub(crate) fn explain_wait(view: &ServiceView<'_>, slot: SlotId) -> Option<Strin
     let agents = || filter::eligible(view, target, &Planned::new()).ok();
     let text = match reason {
         WaitReason::Constraints => constraints(view, target),
-        WaitReason::Unreachable => absent_data(view, target).or_else(|| silent_agent(view, target)),
+        WaitReason::Unreachable => unheard_agent(view, target)
+            .or_else(|| absent_data(view, target))
+            .or_else(|| silent_agent(view, target)),
         WaitReason::Volume => absent_data(view, target),
         WaitReason::VolumeMissing | WaitReason::VolumeCopies | WaitReason::VolumesApart => {
             unclear_data(view, target, reason)
@@ -150,6 +152,14 @@ fn absent_data(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
         Some(_) => "offers nothing to the role of the stack".to_owned(),
     };
     Some(format!("its data {id} is on {}, which {problem}", state.host_of(home)))
+}
+
+fn unheard_agent(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
+    let host = &data::unheard_writer(view, target)?.spec.hostname;
+    Some(format!(
+        "{host} has not answered since the restore, and an instance there may write the shared data; if that machine is off, \
+         run `mesarch gone {host}`, or set `x-mesarch.replace_after`"
+    ))
 }
 
 fn silent_agent(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {

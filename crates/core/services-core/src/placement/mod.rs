@@ -233,6 +233,10 @@ fn check_other_writers(view: &ServiceView<'_>, request: Request<'_>) -> Result<(
     if awaits_handover || data::has_unknown_writer(view, request.target) {
         return Err(WaitReason::Predecessor);
     }
+    if data::unheard_writer(view, request.target).is_some() {
+        view.context.poll_agents();
+        return Err(WaitReason::Unreachable);
+    }
     Ok(())
 }
 

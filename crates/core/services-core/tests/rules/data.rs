@@ -4,10 +4,10 @@ use mesarch_proto::{
     mesos::v1::{Label, Labels, TaskStatus},
     stack as pb,
 };
-use mesarch_services_core::{Finding, compile, plan};
+use mesarch_services_core::{Finding, compile, explain, plan};
 use mesarch_state::{
     Command,
-    command::{DeactivateAgent, ForgetVolume, StackChange},
+    command::{DeactivateAgent, ForgetVolume, Inventory, StackChange},
     model::stack::{Location, WaitReason},
 };
 use mesarch_types::{
@@ -66,6 +66,12 @@ impl Cluster {
             );
         }
         self.run(60)
+    }
+
+    /// The reason why the first slot of `db` waits.
+    fn reason(&self) -> String {
+        let slot = *self.stack().services["db"].slots.keys().next().unwrap();
+        explain(self.state(), &self.simulation.conditions, self.stack(), "db", slot).unwrap_or_default()
     }
 
     fn data_labels(&self, prefix: &str) -> Vec<String> {
@@ -340,4 +346,31 @@ fn scaling_down_to_one_says_that_the_remaining_instance_keeps_no_data() {
     cluster.start_with_image_volume();
     cluster.change(StackChange::Scale("db".into(), 1)).run(60);
     assert!(cluster.stack().events.iter().any(|event| event.message.contains("began as one of several")));
+}
+
+#[test]
+fn rule_19_the_only_writer_of_shared_data_waits_for_the_agents_that_may_run_it() {
+    // Only the agents 0 and 1 reach the data.
+    for (lost, replace_after_ms, waits) in [(1, None, true), (2, None, false), (1, Some(30_000), false)] {
+        let mut present = Cluster::new(3);
+        present.finds(PATH, 0, shared()).finds(PATH, 1, shared());
+        present.deploy(&[pb::Service { replace_after_ms, ..with_path("RW", "/srv/db", db("v1")) }]).run(60);
+        // The instance of the backup has ended.
+        let ended = || Inventory { newest: present.task("db").launch, ..Inventory::default() };
+        let mut cluster = restore_without_agents(present.clone(), &present);
+        let host = present.host_of("db");
+        let lost = if lost == 1 { 1 - host } else { lost };
+        for agent in (0..3).filter(|agent| *agent != lost) {
+            cluster.attach(&present.agents[agent], ended());
+        }
+        cluster.lose(&present.agents[lost]);
+        cluster.run(60);
+        let log = cluster.change(StackChange::Resume).run(600);
+        assert_eq!(log.is_empty(), waits, "without agent {lost}: {log:?}, {}", cluster.reason());
+        if waits {
+            assert!(cluster.reason().contains(&format!("`mesarch gone node{lost}`")), "{}", cluster.reason());
+            cluster.attach(&present.agents[lost], ended());
+            assert_eq!(cluster.run(60), ["0 +db.1 v1"]);
+        }
+    }
 }
