@@ -17,7 +17,7 @@ use mesarch_state::{
 };
 use mesarch_types::{
     CHECK_PORTS_LABEL, Role, SERVICE_LABEL, SLOT_VARIABLE, TASK_INDEX_VARIABLE,
-    data::{EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, STACK_LABEL},
+    data::{EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, STACK_LABEL, USED_LABEL},
 };
 use prost::Message;
 
@@ -117,6 +117,9 @@ fn data_labels(context: &Context<'_>, spec: &ServiceSpec, launch: &InstanceLaunc
     labels.extend(
         launch.keeps_anonymous_volumes.then(|| label(LOCAL_LABEL, stack.slot_volume(&launch.service))),
     );
+    let ids = stack.mounted_volumes(spec).map(|(id, _)| id);
+    let used = ids.filter(|id| context.state.volume(id).is_some_and(|volume| volume.must_exist));
+    labels.extend(used.map(|id| label(USED_LABEL, id)));
     if !labels.is_empty() {
         labels.push(label(STACK_LABEL, &stack.name));
     }

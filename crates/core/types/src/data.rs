@@ -19,6 +19,8 @@ pub const LOCAL_LABEL: &str = "mesarch.data.local";
 pub const EXTERNAL_LABEL: &str = "mesarch.data.external";
 /// Key of the task labels with the ids of volumes that several agents reach.
 pub const SHARED_LABEL: &str = "mesarch.data.shared";
+/// Key of the task labels with the ids of shared volumes that an instance has used, perhaps on another agent.
+pub const USED_LABEL: &str = "mesarch.data.used";
 /// Key of the task labels with the container paths of anonymous volumes. Each works like a VOLUME of the image.
 pub const ANONYMOUS_VOLUME_LABEL: &str = "mesarch.anonymous_volume";
 /// Key of the label of TASK_RUNNING with the container paths of the task's anonymous volumes, separated by `, `. These are the

@@ -374,3 +374,18 @@ fn rule_19_the_only_writer_of_shared_data_waits_for_the_agents_that_may_run_it()
         }
     }
 }
+
+#[test]
+fn rule_12_shared_data_must_exist_from_its_first_use_until_it_is_assigned() {
+    let mut cluster = Cluster::new(2);
+    cluster.finds(PATH, 0, shared()).finds(PATH, 1, shared());
+    let must_exist = |cluster: &Cluster| cluster.data_labels("db").contains(&format!("used {PATH}"));
+    cluster.deploy(&[with_path("RW", "/srv/db", db("v1"))]).run(60);
+    assert!(!must_exist(&cluster));
+    let first = cluster.task("db").agent;
+    cluster.drain(&first).run(60);
+    assert!(cluster.task("db").agent != first && must_exist(&cluster));
+    let everywhere = Location::Shared(cluster.agents.iter().cloned().collect());
+    cluster.change(StackChange::AssignVolume(PATH.into(), everywhere)).crash("db").run(60);
+    assert!(!must_exist(&cluster));
+}

@@ -3,7 +3,9 @@
 use std::{collections::HashMap, fs::File, io, path::Path, sync::Arc};
 
 use mesarch_proto::mesos::v1::{Volume, volume::source::DockerVolume};
-use mesarch_types::data::{EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, STACK_LABEL, VolumeId, VolumeKind};
+use mesarch_types::data::{
+    EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, STACK_LABEL, USED_LABEL, VolumeId, VolumeKind,
+};
 
 use super::{
     anonymous, blocking_at, directory, host_path, labels,
@@ -35,6 +37,8 @@ struct DataMount {
     source: Source,
     /// The name, driver and options of a named volume.
     declared: DockerVolume,
+    /// True if the masters know that an instance has used this shared data.
+    was_used: bool,
 }
 
 /// Checks the volumes of a task, creates the missing ones, and marks them. `store` has the named volumes of the task's runtime, and
@@ -115,8 +119,9 @@ fn data_mounts(container: &Container, store: Store, anonymous: &[String]) -> io:
                 }
                 VolumeKind::Slot => anonymous.iter().map(|path| named(anonymous::name(&id, path))).collect(),
             };
+            let was_used = labels(container, USED_LABEL).contains(&id.as_str());
             for (source, declared) in sources {
-                mounts.push(DataMount { id: id.clone(), scope, source, declared });
+                mounts.push(DataMount { id: id.clone(), scope, source, declared, was_used });
             }
         }
     }
@@ -206,9 +211,12 @@ fn refusal(
             "the volume {id} exists with another `driver` or other `driver_opts`, which Docker cannot change; give the volume \
              a new name, or declare it `external`"
         )),
-        (Scope::Shared, Source::HostPath(_)) => (!content.is_shared).then(|| {
+        (Scope::Shared, Source::HostPath(_)) if !content.is_shared => Some(format!(
+            "{id} is shared data, but this agent has no --shared-path for it; start the agent with one"
+        )),
+        (Scope::Shared, Source::HostPath(_)) => (mount.was_used && !content.exists).then(|| {
             format!(
-                "{id} is shared data, but this agent has no --shared-path for it; start the agent with one"
+                "the shared data {id} is missing; mount or restore it, or accept an empty one with `{assign} --empty`"
             )
         }),
         (Scope::Shared, Source::Named(..)) => (!content.exists && !needs_docker(&mount.declared))
@@ -341,6 +349,7 @@ mod tests {
             scope,
             source: Source::Named(Store::Docker, "data".into()),
             declared: DockerVolume::default(),
+            was_used: false,
         };
         let plain = Content { options: Some(HashMap::new()), ..Content::opaque() };
         let tmpfs = Content { options: Some([("type".into(), "tmpfs".into())].into()), ..Content::opaque() };

@@ -12,7 +12,8 @@ use std::{
 use mesarch_mesos_api::command_exit::CommandExit;
 use mesarch_proto::mesos::v1::{ContainerInfo, Label, Labels, TaskInfo, Volume};
 use mesarch_types::data::{
-    ANONYMOUS_VOLUME_LABEL, EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, STACK_LABEL, VolumeId, VolumeKind,
+    ANONYMOUS_VOLUME_LABEL, EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, STACK_LABEL, USED_LABEL, VolumeId,
+    VolumeKind,
 };
 
 use super::{AgentVolumes, Store, anonymous, directory, prepare, source::Source, watch::DataWatch};
@@ -184,6 +185,19 @@ async fn a_shared_path_must_be_configured_and_mounted() {
     assert_eq!(machine.refusal(SHARED_LABEL, &id).await, None);
     machine.write(&id, &path).await;
     assert!(machine.delete(&id).await.unwrap_err().contains("shared"));
+}
+
+#[tokio::test]
+async fn a_shared_path_is_created_only_at_its_first_use() {
+    let machine = Machine::new();
+    let (id, path) = machine.host_path("nfs/db");
+    fs::create_dir_all(machine.root.join("nfs/other")).unwrap();
+    let used = [(SHARED_LABEL, &id), (USED_LABEL, &id)];
+    let refusal = machine.start(&used).await.err().unwrap();
+    assert!(refusal.contains("is missing") && refusal.contains("--empty"), "{refusal}");
+    assert!(!path.exists());
+    assert_eq!(machine.refusal(SHARED_LABEL, &id).await, None);
+    assert_eq!(machine.start(&used).await.err(), None);
 }
 
 #[tokio::test]

@@ -8,6 +8,12 @@
 //! A start fails if these files are gone, until an operator accepts the present content. Executors write the marks, because they
 //! continue while the agent is down, and because a volume must have its mark before a power failure.
 //!
+//! The rule is about files, and not about the identity of a directory. An inode stays the same after `rm -rf dir/*`, and it changes when
+//! an operator restores a good copy. Only files that outlast their program count, because a clean stop removes sockets and lock files.
+//!
+//! Shared data has no marks, because its next user may start on an agent that has never seen it. The masters tell the agent that
+//! it was used, and it must then exist.
+//!
 //! One volume has several *sources* if it stands for the anonymous volumes of a slot, or if its service has changed its runtime.
 //!
 //! | file | content |

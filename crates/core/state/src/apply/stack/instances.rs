@@ -118,7 +118,7 @@ impl ApplyContext<'_> {
         let (name, instance) = stack.instance(&task.spec.id).filter(|(_, instance)| !instance.has_run)?;
         let status = fields::TaskStatus(&report.status);
         let paths = status.label(ANONYMOUS_VOLUMES_LABEL).map(short_line);
-        self.confirm_volumes(&stack, name, instance);
+        self.record_use(&stack, name, instance);
         let news =
             paths.as_ref().and_then(|paths| self.record_anonymous_volumes(&stack, name, instance, paths));
         let announces_check = status.label(CHOSEN_CHECK_LABEL) == Some(CHECK_OF_IMAGE)

@@ -15,7 +15,13 @@ impl ApplyContext<'_> {
         let since = self.epoch();
         let volume = match self.state.volumes.remove(&id) {
             Some(known) => Volume { location, since, ..known },
-            None => Volume { location, stack: stack.name.to_string(), role: stack.role.clone(), since },
+            None => Volume {
+                location,
+                stack: stack.name.to_string(),
+                role: stack.role.clone(),
+                since,
+                must_exist: false,
+            },
         };
         self.state.volumes.insert(id, volume);
     }
@@ -42,6 +48,9 @@ impl ApplyContext<'_> {
         let host = location.agent().map_or("the agents that share it", |agent| self.state.host_of(agent));
         stack.record_progress(self.at, "", &format!("volume {id} assigned to {host}"));
         stack.unlocated.remove(&id);
+        if let Some(volume) = self.state.volumes.get_mut(&id) {
+            volume.must_exist = false;
+        }
         self.set_location(stack, id, location);
         // Other stacks may use the volume too.
         self.changes.extend(self.state.stacks.keys().cloned().map(Change::Stack));
@@ -95,6 +104,17 @@ impl ApplyContext<'_> {
     pub(super) fn confirm_volumes(&mut self, stack: &Stack, service: &str, instance: &Instance) {
         for id in self.planned_volumes(stack, service, instance) {
             self.set_location(stack, id, Location::Local(instance.agent.clone()));
+        }
+    }
+
+    /// Records that an instance runs with its volumes.
+    pub(super) fn record_use(&mut self, stack: &Stack, service: &str, instance: &Instance) {
+        self.confirm_volumes(stack, service, instance);
+        let Some(spec) = stack.spec(service, instance.revision) else { return };
+        for (id, _) in stack.mounted_volumes(spec) {
+            if let Some(volume) = self.state.volumes.get_mut(&id) {
+                volume.must_exist = volume.location.agent().is_none();
+            }
         }
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use mesarch_fault_injection::{Fault, on};
-use mesarch_types::{AgentId, Epoch, Role, data::VolumeId};
+use mesarch_types::{AgentId, Epoch, Role, cbor, data::VolumeId};
 use minicbor::{Decode, Encode};
 use serde::Serialize;
 
@@ -24,6 +24,9 @@ pub struct Volume {
     /// Log position of the last change of the location.
     #[n(3)]
     pub since: Epoch,
+    /// True for shared data with which an instance has run since its last assignment. No agent may create it again.
+    #[cbor(n(4), default, skip_if = "cbor::is_default")]
+    pub must_exist: bool,
 }
 
 /// The agents that reach the data of a volume.
