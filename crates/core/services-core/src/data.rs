@@ -25,8 +25,9 @@ pub(crate) enum Binding {
     Global,
 }
 
-/// The volumes with a location that an instance of this definition uses. Global services have none.
+/// The volumes whose locations matter to an instance of this definition. Global services have none.
 pub(crate) fn located_volumes(
+    state: &State,
     stack: &Stack,
     service: &str,
     spec: &ServiceSpec,
@@ -35,7 +36,11 @@ pub(crate) fn located_volumes(
     if spec.is_global {
         return Vec::new();
     }
-    let mounted = stack.mounted_volumes(spec).filter(|(_, usage)| *usage != VolumeUse::Shared);
+    let mounted = stack.mounted_volumes(spec).filter(|(id, usage)| match usage {
+        VolumeUse::Own | VolumeUse::External => true,
+        VolumeUse::Shared => false,
+        VolumeUse::Ephemeral => state.volume(id).is_none_or(|volume| volume.location.agent().is_none()),
+    });
     mounted.chain(keeps_anonymous.then(|| (stack.slot_volume(service), VolumeUse::Own))).collect()
 }
 
@@ -65,13 +70,20 @@ impl ServiceView<'_> {
 
     /// The volumes with a location that the next instance of a slot uses.
     pub(crate) fn volumes(&self, target: Target<'_>) -> Vec<(VolumeId, VolumeUse)> {
-        located_volumes(self.context.stack, self.name, target.spec, self.keeps_anonymous_volumes(target))
+        located_volumes(
+            self.context.state,
+            self.context.stack,
+            self.name,
+            target.spec,
+            self.keeps_anonymous_volumes(target),
+        )
     }
 }
 
 fn locations<'a>(state: &'a State, stack: &Stack, service: &str, instance: &Instance) -> Vec<&'a Location> {
     let spec = stack.spec(service, instance.revision);
-    let volumes = spec.map(|spec| located_volumes(stack, service, spec, instance.keeps_anonymous_volumes));
+    let volumes =
+        spec.map(|spec| located_volumes(state, stack, service, spec, instance.keeps_anonymous_volumes));
     volumes.iter().flatten().filter_map(|(id, _)| Some(&state.volume(id)?.location)).collect()
 }
 

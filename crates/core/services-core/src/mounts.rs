@@ -97,6 +97,9 @@ impl StackData {
             volumes.extend(below.filter(|_| !service.is_global).map(|source| (source.clone(), mount.usage)));
             if mount.usage != VolumeUse::Own {
                 volumes.insert(mount.source, mount.usage);
+            } else if mount.is_writable {
+                // Only the mounts of ephemeral services are still missing.
+                volumes.entry(mount.source).or_insert(VolumeUse::Ephemeral);
             }
         }
         volumes

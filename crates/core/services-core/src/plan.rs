@@ -7,7 +7,7 @@ use mesarch_proto::cluster::{ServicePlan, StackPlan, service_plan::Change};
 use mesarch_state::{
     State,
     command::{ServiceAction, StepStack},
-    model::stack::{Location, RunState, ServiceSpec, SlotId, Stack, StopReason},
+    model::stack::{Location, RunState, ServiceSpec, SlotId, Stack, StopReason, VolumeUse},
 };
 
 use mesarch_types::{
@@ -251,7 +251,7 @@ fn data_notes(start: &Simulation, end: &State, stack: &Stack, name: &str, spec: 
     let keeps_anonymous = data::keeps_anonymous_volumes(end, stack, name, spec, 1);
     let silent = first_few(start.survey.silent.iter().map(|agent| start.state.host_of(agent)));
     let mut notes = Vec::new();
-    for (id, _) in data::located_volumes(stack, name, spec, keeps_anonymous) {
+    for (id, usage) in data::located_volumes(end, stack, name, spec, keeps_anonymous) {
         let before = start.state.volume(&id).map(|volume| &volume.location);
         let mut findings = start.survey.findings.get(&id).into_iter().flat_map(BTreeMap::values);
         let is_new = before.is_none() && !findings.any(|finding| finding.has_data);
@@ -260,7 +260,7 @@ fn data_notes(start: &Simulation, end: &State, stack: &Stack, name: &str, spec: 
             Some(Some(host)) if is_new => format!("its data {id} starts empty on {host}"),
             Some(Some(host)) => format!("its data {id} is on {host}"),
             Some(None) => format!("its data {id} is shared"),
-            None if id.kind() == VolumeKind::Slot => continue,
+            None if id.kind() == VolumeKind::Slot || usage == VolumeUse::Ephemeral => continue,
             None => format!("its data {id} has no agent yet"),
         };
         let is_certain =

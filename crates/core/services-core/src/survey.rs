@@ -52,12 +52,13 @@ fn unlocated(state: &State, stack: &Stack) -> BTreeMap<VolumeId, VolumeUse> {
             .into_iter()
             .filter_map(|revision| stack.spec(name, revision))
         {
-            volumes.extend(located_volumes(
-                stack,
-                name,
-                spec,
-                keeps_anonymous_volumes(state, stack, name, spec, 1),
-            ));
+            let keeps_anonymous = keeps_anonymous_volumes(state, stack, name, spec, 1);
+            for (id, usage) in located_volumes(state, stack, name, spec, keeps_anonymous) {
+                // A rollout may return to a definition that needs the local data.
+                if usage != VolumeUse::Ephemeral || !volumes.contains_key(&id) {
+                    volumes.insert(id, usage);
+                }
+            }
         }
     }
     volumes.retain(|id, _| !matches!(location(state, id), Some(Location::Planned(_) | Location::Local(_))));
@@ -122,6 +123,14 @@ fn judge(
     if let Some(Location::Shared(earlier)) = known {
         shared.extend(earlier.iter().filter(|agent| is_silent(agent)).cloned());
         return Some(SurveyResult::Located(Location::Shared(shared)));
+    }
+    if usage == VolumeUse::Ephemeral {
+        let is_local = shared.is_empty();
+        return Some(if is_local {
+            SurveyResult::Copies(Vec::new())
+        } else {
+            SurveyResult::Located(Location::Shared(shared))
+        });
     }
     let earlier = known.and_then(Location::agent);
     let copies = |test: fn(&Finding) -> bool| distinct_copies(state, findings, earlier, test);

@@ -108,12 +108,13 @@ fn data_labels(context: &Context<'_>, spec: &ServiceSpec, launch: &InstanceLaunc
         let is_shared = !spec.is_global
             && context.state.volume(&id).is_some_and(|volume| volume.location.agent().is_none());
         match usage {
-            VolumeUse::Own if !is_shared => label(LOCAL_LABEL, id),
-            VolumeUse::External if !is_shared => label(EXTERNAL_LABEL, id),
-            _ => label(SHARED_LABEL, id),
+            VolumeUse::Own if !is_shared => Some(label(LOCAL_LABEL, id)),
+            VolumeUse::External if !is_shared => Some(label(EXTERNAL_LABEL, id)),
+            VolumeUse::Ephemeral if !is_shared => None,
+            _ => Some(label(SHARED_LABEL, id)),
         }
     };
-    let mut labels = Vec::from_iter(stack.mounted_volumes(spec).map(of_mount));
+    let mut labels = Vec::from_iter(stack.mounted_volumes(spec).filter_map(of_mount));
     labels.extend(
         launch.keeps_anonymous_volumes.then(|| label(LOCAL_LABEL, stack.slot_volume(&launch.service))),
     );

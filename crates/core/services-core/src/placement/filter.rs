@@ -78,6 +78,7 @@ fn agents_with_data<'p>(
         let mut agents = match (location(view, &id, planned), stack.unlocated.get(&id)) {
             (Some(Location::Planned(agent) | Location::Local(agent)), _) => BTreeSet::from([agent]),
             (Some(Location::Shared(agents)), _) => agents.iter().collect(),
+            (None, Some(_)) if usage == VolumeUse::Ephemeral => continue,
             (_, Some(copies)) if !copies.is_empty() => return Err(WaitReason::VolumeCopies),
             (Some(Location::Restored(agent)), _) if view.context.state.agent(agent).is_none() => {
                 return Err(WaitReason::Volume);
@@ -96,7 +97,8 @@ fn agents_with_data<'p>(
         allowed = Some(agents);
     }
     let mut of_companions = companions.iter().flat_map(|companion| stack.mounted_volumes(companion));
-    let followed = of_companions.find_map(|(id, _)| location(view, &id, planned)?.agent());
+    let followed =
+        of_companions.find_map(|(id, usage)| location(view, &id, planned)?.agent().filter(|_| usage.binds()));
     let followed = followed.filter(|agent| allowed.as_ref().is_none_or(|allowed| allowed.contains(agent)));
     Ok(followed.map(|agent| BTreeSet::from([agent])).or(allowed))
 }
@@ -106,8 +108,7 @@ fn agents_with_data<'p>(
 fn companions<'a>(view: &ServiceView<'a>, target: Target<'a>, planned: &Planned) -> Vec<&'a ServiceSpec> {
     let stack = view.context.stack;
     let local = |spec: &ServiceSpec| {
-        let own =
-            stack.mounted_volumes(spec).filter(|(_, usage)| !spec.is_global && *usage != VolumeUse::Shared);
+        let own = stack.mounted_volumes(spec).filter(|(_, usage)| !spec.is_global && usage.binds());
         let is_local =
             |id: &VolumeId| location(view, id, planned).is_none_or(|location| location.agent().is_some());
         BTreeSet::from_iter(own.map(|(id, _)| id).filter(is_local))

@@ -109,7 +109,7 @@ fn rule_12_a_mount_has_data_if_a_service_of_the_stack_keeps_some_there() {
             r#"{"/srv/db": Own} false"#,
             r#"{"/srv/db": Own} false"#,
             "{} false",
-            "{} true",
+            r#"{"data": Ephemeral} true"#,
             r#"{"nfs": Shared} true"#
         ]
     );
@@ -388,4 +388,32 @@ fn rule_12_shared_data_must_exist_from_its_first_use_until_it_is_assigned() {
     let everywhere = Location::Shared(cluster.agents.iter().cloned().collect());
     cluster.change(StackChange::AssignVolume(PATH.into(), everywhere)).crash("db").run(60);
     assert!(!must_exist(&cluster));
+}
+
+#[test]
+fn rule_11_an_ephemeral_service_leaves_local_data_but_is_the_only_writer_of_shared_data() {
+    for (finding, expected) in [(files(), &["0 +db.1 v1"][..]), (shared(), &[])] {
+        let mut cluster = Cluster::new(3);
+        cluster.finds(PATH, 1, finding.clone()).finds(PATH, 2, finding);
+        cluster.deploy(&[pb::Service { is_ephemeral: true, ..with_path("RW", "/srv/db", db("v1")) }]).run(60);
+        cluster.lose(&cluster.task("db").agent);
+        assert_eq!(cluster.run(600), expected);
+    }
+}
+
+#[test]
+fn rule_12_data_that_was_ephemeral_does_not_return_to_its_old_copy_by_itself() {
+    let durable = [with_volume(db("v1"))];
+    let mut cluster = Cluster::new(2);
+    cluster.finds("data", 0, files()).deploy(&durable).run(60);
+    cluster.deploy(&[pb::Service { is_ephemeral: true, ..durable[0].clone() }]).run(60);
+    let first = cluster.agents[0].clone();
+    cluster.drain(&first).run(60);
+    assert_eq!(cluster.host_of("db"), 1);
+    assert!(cluster.data_labels("db").is_empty());
+
+    assert!(cluster.finds("data", 1, files()).deploy(&durable).run(60).is_empty());
+    assert_eq!(cluster.waits("db"), [WaitReason::VolumeCopies]);
+    assert_eq!(cluster.assign("data", 1).run(60), ["0 -db.1 v1", "0 +db.1 v1"]);
+    assert_eq!(cluster.host_of("db"), 1);
 }

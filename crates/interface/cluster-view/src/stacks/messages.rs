@@ -12,13 +12,9 @@ use mesarch_proto::{
 };
 use mesarch_services_core::{explain, next_run, restart_time, template_task};
 use mesarch_state::model::stack::{
-    Event, EventKind, Instance, Revision, Run, RunState, Slot, SlotId, Template, WaitReason,
+    Event, EventKind, Instance, Revision, Run, RunState, Slot, SlotId, Template, VolumeUse, WaitReason,
 };
-use mesarch_types::{
-    AgentId, TaskId, TaskState, WallMillis,
-    data::{VolumeId, VolumeKind},
-    text::first_few,
-};
+use mesarch_types::{AgentId, TaskId, TaskState, WallMillis, data::VolumeId, text::first_few};
 
 use super::{ServiceRow, StackRow, instances_by_slot};
 use crate::{
@@ -424,8 +420,12 @@ impl View {
     fn volume_messages(&self, row: &StackRow) -> Vec<StackVolume> {
         let mut users = BTreeMap::<VolumeId, Vec<String>>::new();
         for service in row.services.iter().filter(|service| !service.spec.is_global) {
-            let exists = |id: &VolumeId| id.kind() != VolumeKind::Slot || self.state.volume(id).is_some();
-            for id in row.stack.volumes_of(&service.name, &service.spec).filter(exists) {
+            let mounted = BTreeMap::from_iter(row.stack.mounted_volumes(&service.spec));
+            let has_data = |id: &VolumeId| {
+                mounted.get(id).is_some_and(|usage| *usage != VolumeUse::Ephemeral)
+                    || self.state.volume(id).is_some()
+            };
+            for id in row.stack.volumes_of(&service.name, &service.spec).filter(has_data) {
                 users.entry(id).or_default().push(service.name.clone());
             }
         }

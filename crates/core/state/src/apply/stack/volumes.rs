@@ -78,8 +78,7 @@ impl ApplyContext<'_> {
 
     /// Gives the new volumes of a definition to an agent. Returns false if the agent does not reach all its data.
     pub(super) fn plan_volumes(&mut self, stack: &Stack, spec: &ServiceSpec, agent: &AgentId) -> bool {
-        let mut located =
-            stack.mounted_volumes(spec).filter(|(_, usage)| !spec.is_global && *usage != VolumeUse::Shared);
+        let mut located = stack.mounted_volumes(spec).filter(|(_, usage)| !spec.is_global && usage.binds());
         located.all(|(id, _)| {
             if self.location(&id).is_none() {
                 self.set_location(stack, id.clone(), Location::Planned(agent.clone()));
@@ -107,13 +106,18 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Records that an instance runs with its volumes.
+    /// Records that an instance runs with its volumes. A volume that has become ephemeral loses its agent, because the next instance
+    /// may write a newer copy elsewhere.
     pub(super) fn record_use(&mut self, stack: &Stack, service: &str, instance: &Instance) {
         self.confirm_volumes(stack, service, instance);
         let Some(spec) = stack.spec(service, instance.revision) else { return };
-        for (id, _) in stack.mounted_volumes(spec) {
-            if let Some(volume) = self.state.volumes.get_mut(&id) {
-                volume.must_exist = volume.location.agent().is_none();
+        for (id, usage) in stack.mounted_volumes(spec) {
+            let Some(volume) = self.state.volumes.get_mut(&id) else { continue };
+            if volume.location.agent().is_none() {
+                volume.must_exist = true;
+            } else if usage == VolumeUse::Ephemeral && *volume.stack == *stack.name && !stack.is_bound_by(&id)
+            {
+                self.state.volumes.remove(&id);
             }
         }
     }
@@ -168,6 +172,12 @@ impl ApplyContext<'_> {
 }
 
 impl Stack {
+    /// Returns true if a definition in force needs the local data of a volume.
+    fn is_bound_by(&self, id: &VolumeId) -> bool {
+        let specs = self.services.keys().filter_map(|name| self.current_spec(name));
+        specs.flat_map(|spec| self.mounted_volumes(spec)).any(|(own, usage)| own == *id && usage.binds())
+    }
+
     /// Adds an event if the instance that remains after scaling down has anonymous volumes that it does not keep.
     pub(super) fn warn_of_ephemeral_survivor(&mut self, at: CommandStamp, name: &str) {
         let Some((service, spec)) = self.services.get(name).zip(self.current_spec(name)) else { return };

@@ -130,6 +130,16 @@ pub enum VolumeUse {
     /// A named volume that every agent can mount.
     #[n(2)]
     Shared,
+    /// Like [`Self::Own`], but it counts only if the agents report that it is shared. Local data may be lost.
+    #[n(3)]
+    Ephemeral,
+}
+
+impl VolumeUse {
+    /// Returns true if a local copy keeps its users on one agent.
+    pub fn binds(self) -> bool {
+        matches!(self, Self::Own | Self::External)
+    }
 }
 
 /// A service of another stack.

@@ -131,7 +131,8 @@ fn known_copies<'a>(
     let recorded = state.volumes().filter_map(|(id, volume)| Some((id, Some(volume.location.agent()?))));
     let mut copies: BTreeSet<_> = reported.chain(recorded).collect();
     let located: BTreeSet<&VolumeId> = copies.iter().map(|(id, _)| *id).collect();
-    let mounted = users.iter().filter(|(_, users)| users.iter().any(|user| user.usage.is_some()));
+    let has_data = |user: &VolumeUser<'_>| user.usage.is_some_and(|usage| usage != VolumeUse::Ephemeral);
+    let mounted = users.iter().filter(|(_, users)| users.iter().any(has_data));
     let all = mounted.map(|(id, _)| id).chain(state.volumes().map(|(id, _)| id));
     copies.extend(all.filter(|id| !located.contains(id)).map(|id| (id, None)));
     copies
