@@ -7,7 +7,7 @@ use std::{
 
 use mesarch_proto::{mesos::v1, stack as pb};
 use mesarch_state::model::stack::VolumeUse;
-use mesarch_types::data::{Storage, is_system_path, is_volume_name};
+use mesarch_types::data::{Storage, bound_directory, is_system_path, is_volume_name};
 
 /// Maximum number of named volumes and host paths of a service.
 const MOUNTS_MAX: usize = 64;
@@ -25,25 +25,36 @@ struct Mount {
 fn mounts(service: &pb::Service) -> impl Iterator<Item = Mount> {
     let volumes =
         service.task.iter().flat_map(|task| &task.container).flat_map(|container| &container.volumes);
-    volumes.filter_map(|volume| {
-        let is_writable = volume.mode() == v1::volume::Mode::Rw;
-        let source = volume.source.as_ref();
-        let Some(named) = source.and_then(|source| source.docker_volume.as_ref()) else {
-            let path = volume.host_path.as_ref().or_else(|| Some(&source?.host_path.as_ref()?.path))?;
-            let source = PathBuf::from_iter(Path::new(path).components()).display().to_string();
-            let has_data = path.starts_with('/') && (has_parent(path) || !is_system_path(path));
-            return has_data.then_some(Mount { source, usage: VolumeUse::Own, is_writable });
-        };
+    volumes.filter_map(|volume| mount(volume, &service.external_volumes))
+}
+
+/// A named volume that binds a directory counts as that host path, because the files are there with or without the volume.
+fn mount(volume: &v1::Volume, external: &[String]) -> Option<Mount> {
+    let is_writable = volume.mode() == v1::volume::Mode::Rw;
+    let source = volume.source.as_ref();
+    let Some(named) = source.and_then(|source| source.docker_volume.as_ref()) else {
+        let path = volume.host_path.as_ref().or_else(|| Some(&source?.host_path.as_ref()?.path))?;
+        return host_path(path, is_writable);
+    };
+    let option = |key: &str| {
         let mut options = named.driver_options.iter().flat_map(|options| &options.parameter);
-        let file_system = options.find(|option| option.key == "type").map(|option| option.value.as_str());
-        let usage = match Storage::of(named.driver.as_deref(), file_system) {
-            Storage::Memory => return None,
-            Storage::Shared => VolumeUse::Shared,
-            Storage::Local if service.external_volumes.contains(&named.name) => VolumeUse::External,
-            Storage::Local => VolumeUse::Own,
-        };
-        Some(Mount { source: named.name.clone(), usage, is_writable })
-    })
+        options.find(|option| option.key == key).map(|option| option.value.as_str())
+    };
+    let usage = match Storage::of(named.driver.as_deref(), option("type")) {
+        Storage::Memory => return None,
+        Storage::Shared => VolumeUse::Shared,
+        Storage::Local if external.contains(&named.name) => VolumeUse::External,
+        Storage::Local => VolumeUse::Own,
+    };
+    let directory = bound_directory(option).filter(|_| usage == VolumeUse::Own);
+    let bound = directory.and_then(|path| host_path(path, is_writable));
+    bound.or_else(|| Some(Mount { source: named.name.clone(), usage, is_writable }))
+}
+
+fn host_path(path: &str, is_writable: bool) -> Option<Mount> {
+    let source = PathBuf::from_iter(Path::new(path).components()).display().to_string();
+    let has_data = path.starts_with('/') && (has_parent(path) || !is_system_path(path));
+    has_data.then_some(Mount { source, usage: VolumeUse::Own, is_writable })
 }
 
 fn has_parent(path: &str) -> bool {

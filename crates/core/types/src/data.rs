@@ -57,6 +57,12 @@ pub fn is_volume_name(name: &str) -> bool {
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
 }
 
+/// The host directory that a volume of Docker's local driver binds, if any. `option` looks up the options of the volume.
+pub fn bound_directory<'a>(option: impl Fn(&str) -> Option<&'a str>) -> Option<&'a str> {
+    let is_bind = option("o")?.split(',').any(|flag| matches!(flag, "bind" | "rbind"));
+    option("device").filter(|_| is_bind)
+}
+
 /// The storage of a named volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Storage {

@@ -417,3 +417,18 @@ fn rule_12_data_that_was_ephemeral_does_not_return_to_its_old_copy_by_itself() {
     assert_eq!(cluster.assign("data", 1).run(60), ["0 -db.1 v1", "0 +db.1 v1"]);
     assert_eq!(cluster.host_of("db"), 1);
 }
+
+#[test]
+fn rule_12_a_named_volume_that_binds_a_directory_goes_to_the_agent_with_its_files() {
+    let options = [("type", "none"), ("o", "bind"), ("device", "/srv/db/")];
+    let options = options.map(|(key, value)| json!({"key": key, "value": value}));
+    let source = json!({"docker_volume": {"name": "data", "driver_options": {"parameter": options}}});
+    let services =
+        [in_docker(db("v1"), json!([{"mode": "RW", "container_path": "/data", "source": source}]))];
+    for host in 0..3 {
+        let mut cluster = Cluster::new(3);
+        cluster.finds(PATH, host, files()).deploy(&services).run(60);
+        assert_eq!(cluster.host_of("db"), host);
+        assert_eq!(cluster.data_labels("db"), ["local shop:/srv/db", "stack shop"]);
+    }
+}

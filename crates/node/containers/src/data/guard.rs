@@ -4,7 +4,7 @@ use std::{collections::HashMap, fs::File, io, path::Path, sync::Arc};
 
 use mesarch_proto::mesos::v1::{Volume, volume::source::DockerVolume};
 use mesarch_types::data::{
-    EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, STACK_LABEL, USED_LABEL, VolumeId, VolumeKind,
+    EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, STACK_LABEL, USED_LABEL, VolumeId, VolumeKind, bound_directory,
 };
 
 use super::{
@@ -110,7 +110,14 @@ fn data_mounts(container: &Container, store: Store, anonymous: &[String]) -> io:
         for id in labels(container, key).into_iter().map(VolumeId::from) {
             let sources = match id.kind() {
                 VolumeKind::Named(name) => vec![named(name.to_owned())],
-                VolumeKind::Path(path) => vec![(Source::HostPath(path.into()), DockerVolume::default())],
+                VolumeKind::Path(path) => {
+                    let mut sources = vec![(Source::HostPath(path.into()), DockerVolume::default())];
+                    let all = task_volumes(container).iter().filter_map(named_volume);
+                    sources.extend(
+                        all.filter(|volume| binds(volume, path)).map(|volume| named(volume.name.clone())),
+                    );
+                    sources
+                }
                 VolumeKind::Slot if anonymous.len() > ANONYMOUS_VOLUMES_MAX => {
                     let count = anonymous.len();
                     return Err(io::Error::other(format!(
@@ -126,6 +133,15 @@ fn data_mounts(container: &Container, store: Store, anonymous: &[String]) -> io:
         }
     }
     Ok(mounts)
+}
+
+/// Returns true if a named volume is another name for a host path.
+fn binds(volume: &DockerVolume, path: &str) -> bool {
+    let option = |key: &str| {
+        let mut options = volume.driver_options.iter().flat_map(|options| &options.parameter);
+        options.find(|option| option.key == key).map(|option| option.value.as_str())
+    };
+    bound_directory(option).is_some_and(|directory| Path::new(directory) == Path::new(path))
 }
 
 /// Fails if the task mounts a path of a shared file system that is not mounted. This holds for all tasks, because a directory that

@@ -14,7 +14,8 @@
 //! Shared data has no marks, because its next user may start on an agent that has never seen it. The masters tell the agent that
 //! it was used, and it must then exist.
 //!
-//! One volume has several *sources* if it stands for the anonymous volumes of a slot, or if its service has changed its runtime.
+//! One volume has several *sources* if it stands for the anonymous volumes of a slot, if a named volume binds its host path, or
+//! if its service has changed its runtime.
 //!
 //! | file | content |
 //! |---|---|

@@ -237,8 +237,9 @@ async fn describe_with_size(mark: Mark, contents: Vec<Content>, deadline: Instan
 /// The size of sources on the disk, if it can be measured in time. Blocking.
 fn bytes(contents: &[Content], deadline: Instant) -> Option<u64> {
     let mut sum = 0;
-    for content in contents.iter().filter(|content| content.exists) {
-        let path = content.path.as_ref()?;
+    let existing = contents.iter().filter(|content| content.exists);
+    for path in BTreeSet::from_iter(existing.map(|content| content.path.as_ref())) {
+        let path = path?;
         let metadata = fs::metadata(path).ok()?;
         sum += if metadata.is_dir() { bytes_below(path, Some(deadline))? } else { metadata.len() };
     }

@@ -14,7 +14,7 @@ use bollard::{
     query_parameters::{ListContainersOptionsBuilder, ListVolumesOptionsBuilder, RemoveVolumeOptions},
 };
 use mesarch_proto::mesos::v1::volume::source::DockerVolume;
-use mesarch_types::data::{Storage, VolumeId, is_volume_name};
+use mesarch_types::data::{Storage, VolumeId, bound_directory, is_volume_name};
 use rustix::fs::{Access, access};
 
 use super::{connect, describe, is_missing};
@@ -143,10 +143,9 @@ fn failed(error: Error) -> io::Error {
 fn details(volume: Volume, has_stable_time: bool) -> VolumeDetails {
     let option = |key: &str| volume.options.get(key).map(String::as_str);
     let storage = Storage::of(Some(volume.driver.as_str()), option("type"));
-    let is_bind = option("o").unwrap_or_default().split(',').any(|flag| matches!(flag, "bind" | "rbind"));
     // The daemon mounts a device only while a container uses it.
     let directory = match option("device") {
-        Some(device) => is_bind.then(|| PathBuf::from(device)),
+        Some(_) => bound_directory(option).map(PathBuf::from),
         None => Some(PathBuf::from(&volume.mountpoint)),
     };
     let is_local = storage == Storage::Local;
