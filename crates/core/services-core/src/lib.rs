@@ -56,6 +56,7 @@ mod simulation;
 mod survey;
 mod task;
 pub mod traefik;
+mod users;
 
 pub use classify::restart_time;
 pub use context::Inputs;
@@ -69,3 +70,4 @@ pub use schedule::next_run;
 pub use simulation::Simulation;
 pub use survey::{Finding, Survey, locate, unlocated_volumes};
 pub use task::{is_memory_limited, template_task};
+pub use users::{future_users, running_users};

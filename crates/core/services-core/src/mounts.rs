@@ -6,8 +6,10 @@ use std::{
 };
 
 use mesarch_proto::{mesos::v1, stack as pb};
-use mesarch_state::model::stack::VolumeUse;
+use mesarch_state::model::stack::{Template, VolumeUse};
 use mesarch_types::data::{Storage, bound_directory, is_system_path, is_volume_name};
+
+use crate::task::template_task;
 
 /// Maximum number of named volumes and host paths of a service.
 const MOUNTS_MAX: usize = 64;
@@ -115,6 +117,12 @@ impl StackData {
         }
         volumes
     }
+}
+
+/// The named volumes and host paths that a template mounts, with or without data.
+pub(crate) fn sources(template: &Template) -> Vec<String> {
+    let volumes = template_task(template).container.unwrap_or_default().volumes;
+    volumes.iter().filter_map(|volume| mount(volume, &[])).map(|mount| mount.source).collect()
 }
 
 /// Returns true if a service writes to a named volume or a host path.

@@ -4,7 +4,7 @@ use mesarch_proto::{
     mesos::v1::{Label, Labels, TaskStatus},
     stack as pb,
 };
-use mesarch_services_core::{Finding, compile, explain, plan};
+use mesarch_services_core::{Finding, compile, explain, future_users, plan, running_users};
 use mesarch_state::{
     Command,
     command::{DeactivateAgent, ForgetVolume, Inventory, StackChange},
@@ -12,7 +12,7 @@ use mesarch_state::{
 };
 use mesarch_types::{
     AgentId, TaskState,
-    data::{ANONYMOUS_VOLUMES_LABEL, DATA_LABEL_PREFIX},
+    data::{ANONYMOUS_VOLUMES_LABEL, DATA_LABEL_PREFIX, VolumeId},
 };
 use serde_json::json;
 
@@ -430,5 +430,25 @@ fn rule_12_a_named_volume_that_binds_a_directory_goes_to_the_agent_with_its_file
         cluster.finds(PATH, host, files()).deploy(&services).run(60);
         assert_eq!(cluster.host_of("db"), host);
         assert_eq!(cluster.data_labels("db"), ["local shop:/srv/db", "stack shop"]);
+    }
+}
+
+#[test]
+fn the_users_of_a_path_include_readers_of_other_stacks_and_services_without_instances() {
+    let reader = |replicas| Cluster::with(&[with_path("RO", "/srv/db/wal", service("db", "v1", replicas))]);
+    let of_other_stack = VolumeId::from("other:/srv/db");
+    let running = reader(1);
+    let host = running.task("db").agent;
+    assert_eq!(Vec::from_iter(running_users(running.state(), &of_other_stack, &host)), [SHOP]);
+    assert!(running_users(running.state(), &"other:/srv/d".into(), &host).is_empty());
+    let stopped = reader(0);
+    assert!(running_users(stopped.state(), &of_other_stack, &host).is_empty());
+    assert_eq!(Vec::from_iter(future_users(stopped.state(), &of_other_stack, &host)), [SHOP]);
+
+    // A writer needs only the copy on its own agent.
+    let writer = Cluster::with(&[with_path("RW", "/srv/db", db("v1"))]);
+    for agent in &writer.agents {
+        let is_user = !future_users(writer.state(), &of_other_stack, agent).is_empty();
+        assert_eq!(is_user, *agent == writer.task("db").agent);
     }
 }

@@ -9,6 +9,7 @@ use mesarch_proto::{
     link::volume_request::Action,
     stack::{ListVolumesRequest, RemoveVolumeReply, RemoveVolumeRequest},
 };
+use mesarch_services_core::{future_users, running_users};
 use mesarch_state::{
     Command, State,
     command::{AuditSubject, ForgetVolume},
@@ -127,17 +128,11 @@ impl Operator<'_> {
         let permissions = &self.context.caller.permissions;
         let is_recorded = state.volume(&id).is_some_and(|volume| volume.location.agent() == Some(&agent));
         let owner = owner_of(state, &id, info.as_ref()).filter(|_| is_recorded || info.is_some());
-        let Some((_, role)) = owner.filter(|(_, role)| sees_volumes(permissions, role)) else {
+        let Some((owner, role)) = owner.filter(|(_, role)| sees_volumes(permissions, role)) else {
             return Err(ApiError::NotFound(format!("there is no volume {id} on {host}")));
         };
         self.report_refusal(check_may_delete(permissions, &id, &role)).await?;
-        let mounting = mounting_stacks(state, &id, &agent);
-        if !mounting.is_empty() {
-            return Err(ApiError::Conflict(format!(
-                "{id} is in use on {host}; remove its services from the stack {} first, or scale them to 0",
-                first_few(mounting)
-            )));
-        }
+        check_unused(state, &id, &agent, &owner)?;
         check_not_revoked(&self.context.caller)?;
         if info.is_some() {
             self.delete_copy(&id, &agent, host).await?;
@@ -161,17 +156,23 @@ impl Operator<'_> {
     }
 }
 
-/// Returns the names of the stacks with an instance that mounts a volume on an agent.
-fn mounting_stacks<'a>(state: &'a State, id: &VolumeId, agent: &AgentId) -> BTreeSet<&'a str> {
-    let tasks = state.agent(agent).into_iter().flat_map(|agent| agent.tasks.iter());
-    let mounting = tasks.filter_map(|(framework, task)| {
-        state.task(framework, task).filter(|task| !task.state.is_terminal())?;
-        let stack = state.stack_of(framework)?;
-        let (service, instance) = stack.instance(task)?;
-        let spec = stack.spec(service, instance.revision)?;
-        let is_mounted = stack.mounted_volumes(spec).any(|(mounted, _)| mounted == *id)
-            || instance.keeps_anonymous_volumes && stack.slot_volume(service) == *id;
-        is_mounted.then_some(&*stack.name)
-    });
-    mounting.collect()
+/// Fails if an instance mounts a copy, or if a stack other than its owner would start without it.
+fn check_unused(state: &State, id: &VolumeId, agent: &AgentId, owner: &str) -> Result<(), ApiError> {
+    let host = state.host_of(agent);
+    let running = running_users(state, id, agent);
+    if !running.is_empty() {
+        return Err(ApiError::Conflict(format!(
+            "{id} is in use on {host}; remove its services from the stack {} first, or scale them to 0",
+            first_few(running)
+        )));
+    }
+    let mut others = future_users(state, id, agent);
+    others.remove(owner);
+    if !others.is_empty() {
+        return Err(ApiError::Conflict(format!(
+            "{id} on {host} is also a mount of the stack {}; remove it there first",
+            first_few(others)
+        )));
+    }
+    Ok(())
 }
