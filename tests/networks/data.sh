@@ -190,7 +190,13 @@ mesarch service scale shop/named 1 --detach
 eventually prints 'shop_docker-data.*--empty' mesarch stack status shop
 [[ $(slots) != *'named ready'* && $(docker 1 volume ls) != *shop_docker-data* && -z $(docker 2 volume ls --quiet) ]]
 if mesarch stack volume assign shop shop_docker-data node2 --yes; then false; fi
+# An agent that has lost its work directory leaves such a container behind.
+docker 1 run --detach --interactive --rm --name=earlier --network=none --label=mesarch.data.agent=earlier \
+  --volume=shop_docker-data:/var/lib/postgresql/data postgres:17 /bin/sh
 mesarch stack volume assign shop shop_docker-data node1 --empty --yes
+eventually prints 'docker stop earlier' mesarch stack status shop
+[[ $(slots) != *'named ready'* ]]
+docker 1 kill earlier
 eventually prints 'named ready node1' slots
 prints 'relation "steps" does not exist' sql named 'TABLE steps'
 

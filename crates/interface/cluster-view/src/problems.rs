@@ -150,7 +150,8 @@ impl View {
                 Code::AgentsReplaced,
                 cause,
                 affected,
-                "If the machine was reinstalled, `mesarch gone` with the old id ends them",
+                "Start the agent with its earlier work directory. If that is lost, reboot the machine to end the old tasks, and run \
+                 `mesarch gone` with the old id",
             ),
             _ => problem(
                 Code::AgentsFull,

@@ -135,6 +135,11 @@ fn absent_data(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
         format!("`mesarch stack volume assign {stack} {id} HOST` names another agent, but moves no data");
     // The advice to choose another agent would lose the data of an agent that can return.
     let problem = match state.agent(home) {
+        _ if is_replaced(state, home) => format!(
+            "has a new agent; start the agent with its earlier work directory, or end the old instances on that machine and run \
+             `mesarch stack volume assign {stack} {id} {}`",
+            state.host_of(home)
+        ),
         None if state.remembered_agent(home).is_none() => format!("is gone; {other_agent}"),
         None => "is unreachable; the instance starts when it returns".to_owned(),
         Some(agent) if agent.administration.deactivated => {
@@ -152,6 +157,15 @@ fn absent_data(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
         Some(_) => "offers nothing to the role of the stack".to_owned(),
     };
     Some(format!("its data {id} is on {}, which {problem}", state.host_of(home)))
+}
+
+/// Returns true if an agent does not answer, and a later one has its address.
+fn is_replaced(state: &State, id: &AgentId) -> bool {
+    let is_away = state.agent(id).is_none_or(|agent| !agent.is_present() || agent.silence.is_some());
+    let Some(old) = state.remembered_agent(id).filter(|_| is_away) else { return false };
+    let has_same_address =
+        |new: &Agent| new.spec.hostname == old.spec.hostname && new.spec.port == old.spec.port;
+    state.agents().any(|new| has_same_address(new) && new.registered > old.registered)
 }
 
 fn unheard_agent(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {

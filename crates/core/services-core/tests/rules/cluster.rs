@@ -131,10 +131,14 @@ impl Cluster {
     }
 
     pub(crate) fn add_agent_with(&mut self, resources: &str) {
+        self.add_agent_at(&format!("node{}", self.agents.len()), resources);
+    }
+
+    pub(crate) fn add_agent_at(&mut self, hostname: &str, resources: &str) {
         let number = self.agents.len() as u8;
         let spec = AgentSpec {
             info: Default::default(),
-            hostname: format!("node{number}").into(),
+            hostname: hostname.into(),
             port: 5051,
             total: parse_resources(resources, &Role::any()).unwrap(),
             attributes: parse_attributes(&format!("rack:{}", 1 + number.min(1))).unwrap().into(),

@@ -452,3 +452,20 @@ fn the_users_of_a_path_include_readers_of_other_stacks_and_services_without_inst
         assert_eq!(is_user, *agent == writer.task("db").agent);
     }
 }
+
+#[test]
+fn rule_21_the_data_of_a_replaced_agent_waits_for_its_assignment_to_the_new_one() {
+    let mut cluster = Cluster::new(1);
+    cluster.deploy(&[with_volume(db("v1"))]).run(60);
+    cluster.lose(&cluster.agents[0].clone());
+    cluster.run(60);
+    assert!(cluster.reason().ends_with("starts when it returns"), "{}", cluster.reason());
+    cluster.add_agent_at("node0", "cpus:4;mem:4096");
+    assert!(cluster.run(60).is_empty());
+    assert!(
+        cluster.reason().ends_with("`mesarch stack volume assign shop data node0`"),
+        "{}",
+        cluster.reason()
+    );
+    assert_eq!(cluster.assign("data", 1).run(60), ["0 +db.1 v1"]);
+}
