@@ -158,8 +158,19 @@ async fn shown(cluster: &Cluster, master: usize, healthy: f64) -> Result<()> {
     .await
 }
 
-/// Starts a master with another client port than the one that the cluster knows, and kills it when it has logged that.
-async fn restart_on_wrong_port(master: &mut Node) -> Result<()> {
+/// Repeats a command until its output has this text.
+async fn prints(masters: &str, command: &str, text: &str) -> Result<()> {
+    let mut last = String::new();
+    let found = wait_for(&format!("`{command}` to print {text:?}"), async || {
+        last = run(masters, &[command]).await.ok()?.out;
+        last.contains(text).then_some(())
+    })
+    .await;
+    found.context(last)
+}
+
+/// Starts a master with another client port than the one that the cluster knows, and kills it when its log and `status` say so.
+async fn restart_on_wrong_port(master: &mut Node, masters: &str) -> Result<()> {
     let known = master.address;
     let free = std::net::TcpListener::bind((known.ip(), 0))?.local_addr()?;
     master.forget_flag("--listen");
@@ -167,6 +178,7 @@ async fn restart_on_wrong_port(master: &mut Node) -> Result<()> {
     master.start()?;
     let told = format!("client address {free}, but the cluster reaches it at {known}");
     wait_for("the wrong port in its log", async || master.log().contains(&told).then_some(())).await?;
+    prints(masters, "status", &format!("({known}) runs at another address")).await?;
     master.kill()?;
     master.forget_flag("--listen");
     master.add_flag(&format!("--listen={known}"));
@@ -195,7 +207,8 @@ async fn one_is_away() -> Result<()> {
     let silent = gauge(&cluster, away, "silent_seconds").await?;
     ensure!(stable < silent, "its gauges of time: {stable} and {silent} s");
 
-    restart_on_wrong_port(&mut cluster.masters[away]).await?;
+    let masters = cluster.addresses().join(",");
+    restart_on_wrong_port(&mut cluster.masters[away], &masters).await?;
     cluster.masters[away].start()?;
     let roster = tolerating(&cluster, 1).await?;
     ensure!(roster["members"][away]["healthy"] == true, "{roster}");
@@ -205,4 +218,23 @@ async fn one_is_away() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unavailable_master_is_reported_with_silence_and_lag() {
     one_is_away().await.unwrap();
+}
+
+async fn elect_twice() -> Result<()> {
+    let mut cluster = Cluster::start(3, 0, Settings::default()).await?;
+    let masters = cluster.addresses().join(",");
+    tolerating(&cluster, 1).await?;
+    let first = cluster.wait_for_leader().await?;
+    let second = (first + 1) % 3;
+    let [first_id, second_id] = [first, second].map(|master| cluster.node_id(master).to_string());
+    good(&masters, &["members", "transfer", "--to", &second_id]).await?;
+    let handover = format!("{second_id}  elected  after master {first_id}: it handed over on request");
+    prints(&masters, "events", &handover).await?;
+    cluster.masters[second].kill()?;
+    prints(&masters, "events", &format!("elected  after master {second_id}: it refused connections")).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn events_say_who_was_elected_after_whom_and_why() {
+    elect_twice().await.unwrap();
 }

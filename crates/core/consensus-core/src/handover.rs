@@ -66,6 +66,9 @@ pub struct Vitals {
     pub agents: AgentContacts,
     /// True if this master has recently handed over because of a trouble that only a leader can notice.
     pub is_on_probation: bool,
+    /// True if agents and clients look for this master at another address. Such a master is always on probation, so it is no
+    /// successor for another one.
+    pub is_misplaced: bool,
 }
 
 /// Numbers of the agents that reach a master. In a large cluster, all masters count the same sample of the agents.
@@ -95,10 +98,19 @@ impl Vitals {
         self.delay <= DELAY_MAX && self.stall <= DELAY_MAX
     }
 
+    /// Returns the number of agents that reach `other`, but not this master. There may be more.
+    pub fn missing_agents(&self, other: &Self) -> u32 {
+        other.agents.steady.saturating_sub(self.agents.recent)
+    }
+
     /// Returns true if most of the agents that reach `other` do not reach this master.
-    pub fn misses_agents_of(&self, other: &Self) -> bool {
-        let missing = other.agents.steady.saturating_sub(self.agents.recent);
-        missing >= MISSING_AGENTS_MIN && missing > self.agents.recent
+    pub fn is_cut_off(&self, other: &Self) -> bool {
+        self.missing_agents(other) > self.agents.recent
+    }
+
+    /// Returns true if this master is cut off from enough agents to move the leadership.
+    fn misses_agents_of(&self, other: &Self) -> bool {
+        self.is_cut_off(other) && self.missing_agents(other) >= MISSING_AGENTS_MIN
     }
 }
 
@@ -120,13 +132,19 @@ pub enum Trouble {
     /// See [`Vitals::lacks_resources`].
     #[error("this node lacks resources")]
     LacksResources,
-    /// See [`LeaderView::is_misplaced`].
+    /// See [`Vitals::is_misplaced`].
     #[error("this node runs at another address than the one in the membership")]
     Misplaced,
 }
 
 impl Trouble {
-    /// Returns the label of the trouble in metrics.
+    /// Returns the trouble with this [`label`](Self::label).
+    pub fn from_label(label: &str) -> Option<Self> {
+        let all = [Self::Slow, Self::Stalled, Self::CutOff, Self::LacksResources, Self::Misplaced];
+        all.into_iter().find(|trouble| trouble.label() == label)
+    }
+
+    /// Returns the label of the trouble in metrics and heartbeats.
     pub fn label(self) -> &'static str {
         match self {
             Self::Slow => "slow",
@@ -155,9 +173,6 @@ pub struct LeaderView<'a> {
     pub others: &'a [(NodeId, Vitals)],
     /// Expected time to replicate an entry to a quorum: one round trip and one sync.
     pub round: Duration,
-    /// True if agents and clients look for the leader at another address. Such a master is always on probation, so it is no
-    /// successor for another one.
-    pub is_misplaced: bool,
 }
 
 /// Decision of the [`HandoverRule`].
@@ -242,7 +257,7 @@ impl LeaderView<'_> {
             (Trouble::Stalled, self.own.stall > STALL_MAX + STALL_ROUNDS * round),
             (Trouble::CutOff, misses_agents && self.term_age > AGENTS_GRACE),
             (Trouble::LacksResources, self.own.lacks_resources),
-            (Trouble::Misplaced, self.is_misplaced),
+            (Trouble::Misplaced, self.own.is_misplaced),
         ];
         all.into_iter().filter_map(|(trouble, is_present)| is_present.then_some(trouble)).collect()
     }

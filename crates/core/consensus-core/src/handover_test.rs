@@ -28,7 +28,7 @@ fn stalled(stall_ms: u64) -> Vitals {
 }
 
 fn view(own: Vitals, others: &[(NodeId, Vitals)]) -> LeaderView<'_> {
-    LeaderView { term_age: ms(60_000), own, others, round: Duration::ZERO, is_misplaced: false }
+    LeaderView { term_age: ms(60_000), own, others, round: Duration::ZERO }
 }
 
 /// Returns the decision after the view has stayed the same for a second.
@@ -102,6 +102,7 @@ fn a_leader_that_most_agents_miss_hands_over_to_a_master_that_they_reach() {
     assert_eq!(decision(reached_by(0), &[reached_by(2)]), HandOver(Trouble::CutOff, NodeId(2)));
     assert_eq!(decision(reached_by(5), &[well(), well()]), Lead, "half is not most");
     assert_eq!(decision(reached_by(0), &[reached_by(1), reached_by(1)]), Lead, "one agent");
+    assert!(reached_by(0).is_cut_off(&reached_by(1)), "operators still learn of the only agent");
     assert_eq!(decision(reached_by(0), &[reached_by(0), reached_by(0)]), Lead, "all masters are cut off");
     let arriving = Vitals { agents: AgentContacts { recent: 10, steady: 0 }, ..well() };
     assert_eq!(decision(reached_by(0), &[arriving, arriving]), Lead, "the agents have just started");
@@ -111,7 +112,7 @@ fn a_leader_that_most_agents_miss_hands_over_to_a_master_that_they_reach() {
 
 #[test]
 fn a_misplaced_leader_hands_over_to_a_master_that_has_a_quorum_without_it() {
-    let decide = |other| confirmed(&LeaderView { is_misplaced: true, ..view(well(), &[(NodeId(2), other)]) });
+    let decide = |other| confirmed(&view(Vitals { is_misplaced: true, ..well() }, &[(NodeId(2), other)]));
     assert_eq!(decide(well()), HandOver(Trouble::Misplaced, NodeId(2)));
     for other in
         [Vitals { quorum_delay: Duration::MAX, ..well() }, Vitals { is_on_probation: true, ..well() }]

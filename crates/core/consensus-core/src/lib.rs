@@ -1,6 +1,8 @@
 //! The decisions that masters make beside Raft. Real masters and the simulator run the same code.
 //!
 //! - [`handover`]: decides when a sick leader gives up its leadership
+//! - [`reachability`]: decides how many voters may fail, and finds the blocked paths between them
+//! - [`election_cause`]: says why a leader was replaced
 //! - [`digest_comparison`]: decides which replica stops if the states differ
 //!
 //! # Invariants
@@ -9,4 +11,6 @@
 //! - Nothing here knows what the state or a command means.
 
 pub mod digest_comparison;
+pub mod election_cause;
 pub mod handover;
+pub mod reachability;

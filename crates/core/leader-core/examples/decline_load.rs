@@ -141,6 +141,7 @@ fn begin() -> Load {
         incarnation: 1,
         level: FEATURE_LEVEL_MAX,
         policy: None,
+        election: None,
     }));
     load.leader = Some(Leader::begin(Config::default(), &load.state, load.index, load.now).0);
     load

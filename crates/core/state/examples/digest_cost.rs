@@ -128,7 +128,7 @@ fn main() {
     let at = CommandStamp { index: 0, position: 0, term: 1, now: Millis(1), wall: WallMillis(1) };
     let mut builder = Builder { state: State::new(), at };
     let cluster = ClusterId([1; 16]);
-    let begin = BeginTerm { cluster, incarnation: 1, level: FEATURE_LEVEL_MAX, policy: None };
+    let begin = BeginTerm { cluster, incarnation: 1, level: FEATURE_LEVEL_MAX, policy: None, election: None };
     builder.apply(Command::BeginTerm(begin));
     let framework = builder.framework();
     for number in 0..agents {

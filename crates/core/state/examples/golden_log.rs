@@ -22,8 +22,13 @@ fn main() -> io::Result<()> {
     let mut log = Vec::new();
     let mut digests = String::new();
     let cluster = driver.state.cluster().expect("begun");
-    let begin =
-        mesarch_state::command::BeginTerm { cluster, incarnation: 1, level: FEATURE_LEVEL_MAX, policy: None };
+    let begin = mesarch_state::command::BeginTerm {
+        cluster,
+        incarnation: 1,
+        level: FEATURE_LEVEL_MAX,
+        policy: None,
+        election: None,
+    };
     let mut entries = vec![(driver.at, Command::BeginTerm(begin))];
     let mut seed = 0x9e37_79b9_7f4a_7c15_u64;
     while entries.len() < COMMANDS {

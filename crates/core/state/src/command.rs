@@ -238,6 +238,9 @@ pub struct BeginTerm {
     /// Initial allocation policy of a new cluster; `None` selects the default. Ignored in an existing cluster.
     #[cbor(n(3), with = "cbor")]
     pub policy: Option<Arc<str>>,
+    /// The election that the proposer has won. `None` if it has begun this term before.
+    #[n(4)]
+    pub election: Option<crate::model::Election>,
 }
 
 /// See [`Command::SetLevel`]. The leader proposes this command only after every member has reported that it supports

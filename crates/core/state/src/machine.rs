@@ -19,7 +19,7 @@ use crate::{
     filters::Filters,
     model::{
         Agent, AuditRecord, Executor, Framework, GoneAgent, Maintenance, Offer, Operation, OperationKey,
-        RemovedFramework, Security, Task, TaskGroup, TaskKey, UnreachableAgent,
+        RemovedFramework, Security, Task, TaskGroup, TaskKey, TermStart, UnreachableAgent,
         stack::{SlotKey, Stack, Vacancy, Volume},
     },
     outcome::{CommandRejection, Outcome},
@@ -133,9 +133,12 @@ pub(crate) struct Meta {
     /// Cluster time of the first term after the last restore.
     #[n(12)]
     pub(crate) restored_at: Option<Millis>,
-    /// The times of day at which the last [`TERM_STARTS_MAX`] terms began, oldest first.
+    /// The starts of the last [`TERM_STARTS_MAX`] terms, oldest first.
     #[n(13)]
-    pub(crate) term_starts: Vec<WallMillis>,
+    pub(crate) term_starts: Vec<TermStart>,
+    /// Node id of the winner of the last election.
+    #[n(14)]
+    pub(crate) leader: Option<u64>,
 }
 
 /// The result of applying one command.

@@ -13,6 +13,7 @@ mod security;
 pub mod stack;
 mod task;
 mod task_history;
+mod term;
 
 pub use agent::{
     Administration, Agent, Attachment, Converted, Drain, DrainState, ForgettingKey, GoneAgent, Silence,
@@ -38,6 +39,7 @@ pub use security::{
 };
 pub(crate) use task::Undelivered;
 pub use task::{Executor, Kill, Offer, Report, STATUSES_PER_TASK_MAX, Task, TaskGroup};
+pub use term::{Election, TermStart};
 
 /// Key of a task: its framework and its id.
 pub type TaskKey = (mesarch_types::FrameworkId, mesarch_types::TaskId);

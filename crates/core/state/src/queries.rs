@@ -15,7 +15,7 @@ use crate::{
     machine::State,
     model::{
         Agent, Attachment, Executor, Framework, GoneAgent, InverseAnswer, InverseOffer, Machine, MachineId,
-        MachineMode, Offer, Operation, RemovedFramework, Task, TaskKey, UnreachableAgent,
+        MachineMode, Offer, Operation, RemovedFramework, Task, TaskKey, TermStart, UnreachableAgent,
     },
     outcome::CommandRejection,
     snapshot,
@@ -87,8 +87,8 @@ impl State {
         self.meta.term_began
     }
 
-    /// The times of day at which the last terms began, oldest first.
-    pub fn term_starts(&self) -> &[WallMillis] {
+    /// The starts of the last terms, oldest first.
+    pub fn term_starts(&self) -> &[TermStart] {
         &self.meta.term_starts
     }
 

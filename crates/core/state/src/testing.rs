@@ -80,7 +80,7 @@ pub(crate) fn subscribe() -> Subscribe {
 }
 
 pub(crate) fn begin_term() -> BeginTerm {
-    BeginTerm { cluster: cluster(), incarnation: 1, level: FEATURE_LEVEL_MAX, policy: None }
+    BeginTerm { cluster: cluster(), incarnation: 1, level: FEATURE_LEVEL_MAX, policy: None, election: None }
 }
 
 pub(crate) fn task(id: &str, cpus_mem: &str) -> TaskSpec {

@@ -49,6 +49,7 @@ fn effects_of_a_new_leader(driver: &Driver) -> Vec<Effect> {
             incarnation: 1,
             level: FEATURE_LEVEL_MAX,
             policy: None,
+            election: None,
         }))
         .effects;
     for agent in attached {

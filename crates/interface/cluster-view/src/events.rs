@@ -1,7 +1,7 @@
 //! Events. The state has no event log, so they are derived from the times in it, and from the audit trail.
 
 use mesarch_proto::cluster::{Event, Events, EventsRequest, Kind};
-use mesarch_state::model::{AuditRecord, Connection};
+use mesarch_state::model::{AuditRecord, Connection, TermStart};
 use mesarch_types::{CommandStamp, WallMillis};
 
 use crate::{
@@ -38,6 +38,16 @@ fn of_audit(record: &AuditRecord) -> Event {
         detail: format!("by {author} from {}: {before} -> {after}", origin.address),
         ..event(Kind::Unspecified, "", object.clone(), *at, action)
     }
+}
+
+fn of_election(start: &TermStart) -> Option<Event> {
+    let election = start.election.as_ref()?;
+    let detail = match start.predecessor {
+        Some(predecessor) => format!("after master {predecessor}: {}", election.cause),
+        None => "as the first leader".to_owned(),
+    };
+    let node = election.leader.to_string();
+    Some(Event { detail, ..event(Kind::Master, &node, node.clone(), start.at, "elected") })
 }
 
 /// Returns true if the object of a record has this word. Objects have forms such as `ID (NAME)` and `ONE, OTHER`.
@@ -135,9 +145,7 @@ impl View {
                 );
             }
             Kind::Unspecified | Kind::Master | Kind::Offer => {
-                let elections = self.state.term_starts().iter();
-                events
-                    .extend(elections.map(|at| event(Kind::Master, "", "leader".to_owned(), *at, "elected")));
+                events.extend(self.state.term_starts().iter().filter_map(of_election));
                 events.extend(self.agents.iter().flat_map(|row| self.agent_events(row)));
                 let gone = self.state.gone_agents().filter(|(_, gone)| gone.wall.0 >= since);
                 events.extend(gone.map(|(id, gone)| {

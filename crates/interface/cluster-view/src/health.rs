@@ -20,10 +20,23 @@ pub struct Health {
     pub failures_tolerated: Option<u32>,
     /// The members, by node id.
     pub members: Vec<Member>,
+    /// The directions between running voters that do not work.
+    pub blocked_paths: Vec<BlockedPath>,
     /// Empty if the leader has not answered.
     pub allocation: AllocationHealth,
     /// Empty if the leader has not answered. The list may be incomplete in a large cluster.
     pub forwarders: Vec<ForwarderFault>,
+}
+
+/// A direction between two running voters that does not work.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct BlockedPath {
+    /// Node id of the master that opens the connections.
+    pub from: u64,
+    /// Node id of the master that does not answer on them.
+    pub to: u64,
+    /// True if heartbeats pass.
+    pub loses_only_large_packets: bool,
 }
 
 /// A fault that an agent reports about its forwarder.
@@ -80,7 +93,7 @@ pub struct Member {
     pub silent_ms: Option<u64>,
     /// Number of log entries that the master lacks.
     pub lag_entries: Option<u64>,
-    /// The master's own measurements. `None` if it does not answer heartbeats.
+    /// The master's own measurements. `None` if neither its heartbeats nor its answers arrive.
     pub vitals: Option<MemberVitals>,
 }
 
@@ -95,6 +108,10 @@ pub struct MemberVitals {
     pub lacks_resources: bool,
     /// True if most agents reach another master, but not this one.
     pub is_cut_off: bool,
+    /// Number of agents that reach another master, but not this one. In a large cluster, only a sample is counted.
+    pub missing_agents: u32,
+    /// True if the master runs at other addresses than those in the membership.
+    pub is_misplaced: bool,
 }
 
 impl Health {
@@ -113,6 +130,17 @@ impl Health {
         self.members.iter().filter(|member| member.is_healthy == Some(false))
     }
 
+    /// Returns the member with this node id.
+    pub(crate) fn member(&self, node: u64) -> Option<&Member> {
+        self.members.iter().find(|member| member.node == node)
+    }
+
+    /// Returns true if the member runs, but the leader does not reach it. Without a leader, any other master counts.
+    pub(crate) fn is_blocked(&self, member: &Member) -> bool {
+        let mut paths = self.blocked_paths.iter();
+        paths.any(|path| path.to == member.node && self.leader.is_none_or(|leader| leader == path.from))
+    }
+
     /// Returns the state of a member. Only a master that the leader knows to be up to date is a follower, so that a rolling
     /// restart can wait for it.
     pub fn state_of(&self, member: &Member) -> State {
@@ -122,6 +150,7 @@ impl Health {
             Some(true) => State::Learner,
             _ if member.vitals.is_none() => State::Unreachable,
             _ if self.leader.is_none() => State::NoLeader,
+            Some(false) if self.is_blocked(member) => State::Unreachable,
             Some(false) => State::CatchingUp,
             None => State::Unknown,
         }

@@ -29,7 +29,7 @@ mod summary;
 mod view;
 mod volumes;
 
-pub use health::{AgentHealth, AllocationHealth, ForwarderFault, Health, Member, MemberVitals};
+pub use health::{AgentHealth, AllocationHealth, BlockedPath, ForwarderFault, Health, Member, MemberVitals};
 pub use lookup::QueryError;
 pub use mesarch_proto::cluster::{
     agent::State as AgentState, framework::State as FrameworkState, stack::State as StackState,

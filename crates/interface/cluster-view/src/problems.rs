@@ -10,7 +10,7 @@ use mesarch_state::model::stack::Fingerprint;
 use mesarch_types::{Millis, Reason, Source, TaskState, WallMillis, text::first_few};
 
 use crate::{
-    AgentRow, AgentState, FrameworkRow, FrameworkState, Health, Member, TaskRow, View,
+    AgentRow, AgentState, BlockedPath, FrameworkRow, FrameworkState, Health, Member, TaskRow, View,
     format::{MINUTE_MS, agreeing, count, counted, duration, percent, precise_duration, share, shortened},
     messages::seconds,
     reports,
@@ -70,6 +70,8 @@ impl View {
     pub fn problems(&self, health: &Health) -> Vec<Problem> {
         let mut problems = Vec::from_iter(leadership(health));
         problems.extend(health.members.iter().filter_map(|member| of_master(health, member)));
+        let paths = health.blocked_paths.iter().filter_map(|path| of_blocked_path(health, path));
+        problems.extend(paths.take(SAME_CODE_MAX));
         problems.extend(self.frequent_elections(health.now_ms));
         problems.extend(held_removals(health));
         problems.extend(self.forwarder_problems(&health.forwarders));
@@ -78,6 +80,7 @@ impl View {
             let rows = self.frameworks.iter().filter(|row| row.problem(health) == Some(code));
             problems.extend(rows.take(SAME_CODE_MAX).map(|row| self.of_framework(row, code, health)));
         }
+        point_to_path_to_leader(health, &mut problems);
         problems.sort_by_key(|problem| problem.code);
         problems
     }
@@ -85,15 +88,15 @@ impl View {
     fn frequent_elections(&self, now_ms: u64) -> Option<Problem> {
         let (terms_min, within_ms) = FREQUENT_ELECTIONS;
         let starts = self.state.term_starts();
-        let last = starts.last().filter(|last| last.0 + within_ms / 2 > now_ms)?;
-        let recent: Vec<_> = starts.iter().filter(|start| start.0 + within_ms > last.0).collect();
+        let last = starts.last().filter(|last| last.at.0 + within_ms / 2 > now_ms)?;
+        let recent: Vec<_> = starts.iter().filter(|start| start.at.0 + within_ms > last.at.0).collect();
         let found = problem(
             Code::FrequentElections,
             format!("A leader was elected {} times within {}", recent.len(), duration(within_ms)),
             "Agents and frameworks must connect again each time",
-            "Unless you restart masters, search their logs for `transferred the leadership`",
+            "`mesarch events elected` has the cause of each election",
         );
-        (recent.len() >= terms_min).then(|| about(found, Kind::Master, [""; 0], Some(*recent[0])))
+        (recent.len() >= terms_min).then(|| about(found, Kind::Master, [""; 0], Some(recent[0].at)))
     }
 
     fn of_rows(&self) -> Vec<Problem> {
@@ -396,7 +399,14 @@ pub(crate) fn of_master(health: &Health, member: &Member) -> Option<Problem> {
         Some(0) => "If another master fails, the cluster accepts no changes".to_owned(),
         None => "It does not count for the quorum".to_owned(),
     };
-    let found = if state == master::State::Unreachable {
+    // A blocked path is a problem of its own, and explains why a master is silent or behind.
+    let is_blocked = health.is_blocked(member);
+    let found = if vitals.is_misplaced {
+        let cause = format!("{name} runs at another address than the one in the membership");
+        let remedy =
+            "Its log has both addresses. Restart it with the old one, or run `mesarch members update`";
+        problem(Code::MasterMisplaced, cause, "It cannot work as the leader", remedy)
+    } else if state == master::State::Unreachable && !is_blocked {
         let remedy = "Check its process and the network. The runbook says how to replace a lost machine";
         problem(Code::MasterUnreachable, format!("{name} is unreachable"), consequence, remedy)
     } else if vitals.lacks_resources {
@@ -422,7 +432,9 @@ pub(crate) fn of_master(health: &Health, member: &Member) -> Option<Problem> {
             "It cannot work as the leader",
             "Check the firewalls before its client port",
         )
-    } else if member.is_healthy == Some(false) || vitals.stall_ms.is_some() && health.leader.is_some() {
+    } else if member.is_healthy == Some(false) && !is_blocked
+        || vitals.stall_ms.is_some() && health.leader.is_some()
+    {
         let remedy = "`mesarch members list` shows whether it catches up";
         problem(Code::MasterBehind, format!("{name} is behind the leader"), consequence, remedy)
     } else {
@@ -432,6 +444,51 @@ pub(crate) fn of_master(health: &Health, member: &Member) -> Option<Problem> {
     let is_critical = found.is_critical || is_unhealthy && member.is_voter;
     let since = member.health_changed_ms.filter(|_| is_unhealthy).map(WallMillis);
     Some(about(Problem { is_critical, ..found }, Kind::Master, [member.node], since))
+}
+
+fn of_blocked_path(health: &Health, path: &BlockedPath) -> Option<Problem> {
+    let from = format!("{} ({})", path.from, health.member(path.from)?.raft);
+    let to = format!("{} ({})", path.to, health.member(path.to)?.raft);
+    let consequence = match health.failures_tolerated {
+        Some(more @ 1..) => format!("{} may still fail", counted(more as usize, "master")),
+        Some(0) => "If a master fails, the others may elect no leader".to_owned(),
+        None => "Elections can fail".to_owned(),
+    };
+    let found = if path.loses_only_large_packets {
+        let cause = format!("Large packets from master {from} do not reach master {to}");
+        problem(
+            Code::MasterPathBlocked,
+            cause,
+            consequence,
+            "Check the MTU of both machines and of the network between them",
+        )
+    } else {
+        let cause = format!("Master {from} does not reach master {to}, although both run");
+        problem(
+            Code::MasterPathBlocked,
+            cause,
+            consequence,
+            "Check the firewalls, routes and DNS names in this direction",
+        )
+    };
+    let is_critical = health.failures_tolerated.unwrap_or(0) == 0;
+    Some(about(Problem { is_critical, ..found }, Kind::Master, [path.from, path.to], None))
+}
+
+/// Changes the remedy for absent agents if some agents still reach another master. Their machines then work.
+fn point_to_path_to_leader(health: &Health, problems: &mut [Problem]) {
+    let Some(leader) = health.leader.and_then(|node| health.member(node)) else { return };
+    let missing = leader.vitals.unwrap_or_default().missing_agents as usize;
+    let absences = [Code::AgentsUnreachable, Code::AgentsDisconnected, Code::AgentsUnresponsive];
+    for problem in problems.iter_mut().filter(|problem| missing > 0 && absences.contains(&problem.code())) {
+        problem.remedy = format!(
+            "{} {} another master, but not the leader, master {} ({}). Check the firewalls and routes to it",
+            counted(missing, "agent"),
+            agreeing(missing, "reaches", "reach"),
+            leader.node,
+            leader.client
+        );
+    }
 }
 
 fn held_removals(health: &Health) -> Option<Problem> {

@@ -305,7 +305,7 @@ impl RaftControl {
 
     pub(crate) fn remove(&self, node: NodeId) -> BoxFuture<'_, Result<(), MembershipError>> {
         Box::pin(async move {
-            self.comply(|members, health| may_remove(members, health, node)).await?;
+            self.comply(|members, health| may_remove(members, health, &self.blocked_paths(), node)).await?;
             if NodeId(self.metrics().id) == node {
                 let handed_over = self.transfer(None).await;
                 handed_over.map_err(|error| MembershipError::Refused(error.to_string()))?;

@@ -8,6 +8,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use mesarch_consensus_core::election_cause::ElectionCause;
+use mesarch_consensus_core::reachability::BlockedPath;
 use mesarch_storage::{Fatal, NodeInfo, SnapshotFile};
 use mesarch_types::{ClusterId, NodeId};
 use tokio::sync::{oneshot, watch};
@@ -259,9 +261,20 @@ impl<O: Send + 'static> Handle<O> {
         self.shared.control.health_tracker.health(&self.shared.control.status())
     }
 
-    /// Returns the vitals of this node and of the members that answer its heartbeats.
+    /// Returns the vitals of this node and of the members whose heartbeats or answers it gets.
     pub fn vitals(&self) -> BTreeMap<NodeId, mesarch_consensus_core::handover::Vitals> {
         self.shared.control.vitals()
+    }
+
+    /// Returns the blocked paths between running voters. A path appears after about 3 s, or 5 s if only large packets are lost.
+    pub fn blocked_paths(&self) -> Vec<BlockedPath> {
+        self.shared.control.blocked_paths()
+    }
+
+    /// Returns the id of this node, and the reason why it last ran for election.
+    pub fn last_candidacy(&self) -> (NodeId, ElectionCause) {
+        let control = &self.shared.control;
+        (NodeId(*control.raft.node_id()), control.election.borrow().election_cause)
     }
 
     /// Returns true while a membership change is in progress (joint consensus). If this leader fails, the next leader

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesarch_consensus_core::reachability::{BlockedPath, failures_tolerated};
 use mesarch_storage::NodeInfo;
 use mesarch_types::NodeId;
 use parking_lot::Mutex;
@@ -129,6 +130,18 @@ pub enum MembershipRefusal {
         voters: usize,
         /// Size of a majority after the removal.
         needed: usize,
+    },
+    /// The remaining voters might not elect a leader.
+    #[error(
+        "rule \"quorum\": without node {node}, an election could fail, because node {from} does not reach node {to}; repair this path first"
+    )]
+    BlockedPath {
+        /// The node to remove.
+        node: NodeId,
+        /// The voter that opens the connections.
+        from: NodeId,
+        /// The voter that does not answer on them.
+        to: NodeId,
     },
 }
 
@@ -276,6 +289,7 @@ pub(crate) fn may_promote(
 pub(crate) fn may_remove(
     members: &Members,
     health: &BTreeMap<NodeId, Health>,
+    blocked: &[BlockedPath],
     node: NodeId,
 ) -> Result<(), MembershipRefusal> {
     if members.learners.contains_key(&node) {
@@ -288,10 +302,19 @@ pub(crate) fn may_remove(
     if left.is_empty() {
         return Err(MembershipRefusal::LastVoter(node));
     }
-    let healthy = left.iter().filter(|voter| health.get(voter).is_some_and(|it| it.healthy)).count();
     let voters = left.len();
-    let needed = left.len() / 2 + 1;
-    if healthy < needed { Err(MembershipRefusal::Quorum { node, healthy, voters, needed }) } else { Ok(()) }
+    let healthy: BTreeSet<NodeId> =
+        left.into_iter().filter(|voter| health.get(voter).is_some_and(|it| it.healthy)).collect();
+    if failures_tolerated(voters, &healthy, blocked).is_some() {
+        return Ok(());
+    }
+    let needed = voters / 2 + 1;
+    Err(match blocked.iter().find(|path| healthy.contains(&path.from) && healthy.contains(&path.to)) {
+        Some(path) if healthy.len() >= needed => {
+            MembershipRefusal::BlockedPath { node, from: path.from, to: path.to }
+        }
+        _ => MembershipRefusal::Quorum { node, healthy: healthy.len(), voters, needed },
+    })
 }
 
 /// Updates the gauges of the members and of the open proposals until `stop`. Completes membership changes that an earlier leader left unfinished.

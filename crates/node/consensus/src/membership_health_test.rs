@@ -56,7 +56,7 @@ fn a_voter_can_be_removed_only_with_a_healthy_majority_left() {
         let others = voters.iter().filter(|voter| **voter != 1);
         let others = others.map(|voter| (*voter, 5_000, if away.contains(voter) { 60_000 } else { 10 }));
         let status = status(members(voters, &[7]), &others.collect::<Vec<_>>());
-        let found = may_remove(&status.members, &health_tracker().health(&status), NodeId(*node));
+        let found = may_remove(&status.members, &health_tracker().health(&status), &[], NodeId(*node));
         assert_eq!(&found, expect, "{voters:?} without {node}, away: {away:?}");
     }
 }

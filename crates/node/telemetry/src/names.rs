@@ -321,7 +321,7 @@ pub const METRICS: &[Metric] = &[
         "mesarch_raft_failures_tolerated",
         Kind::Gauge,
         Unit::Count,
-        "Healthy voters that may still fail without the loss of the quorum; NaN on masters that are not the leader.",
+        "Voters that may still fail, so that the others elect a leader; NaN on masters that are not the leader.",
     ),
     metric(
         "mesarch_task_failures_total",

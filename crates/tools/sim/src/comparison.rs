@@ -254,6 +254,7 @@ mod tests {
             incarnation: 1,
             level: mesarch_state::FEATURE_LEVEL_MAX,
             policy: None,
+            election: None,
         };
         let weight = |index: u64| {
             let weights = vec![(Role::from("eng"), Weight::from_thousandths(index).expect("above zero"))];

@@ -153,7 +153,6 @@ impl Play {
         let others = (0..voters).filter(|master| *master != leader);
         let others: Vec<_> = others.map(|master| (NodeId(master as u64), self.reports[0][master])).collect();
         let view = LeaderView {
-            is_misplaced: false,
             term_age: self.now - self.elected,
             own: self.vitals(leader),
             others: &others,

@@ -211,7 +211,13 @@ impl World {
             self.restore();
         }
         self.master.term += 1;
-        let begin = BeginTerm { cluster: CLUSTER, incarnation: 1, level: FEATURE_LEVEL_MAX, policy: None };
+        let begin = BeginTerm {
+            cluster: CLUSTER,
+            incarnation: 1,
+            level: FEATURE_LEVEL_MAX,
+            policy: None,
+            election: None,
+        };
         self.apply(vec![Command::BeginTerm(begin)]);
         let index = self.master.index;
         let (leader, outputs) = Leader::begin(self.config(), &self.master.state, index, self.now);

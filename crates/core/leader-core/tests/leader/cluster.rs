@@ -81,6 +81,7 @@ impl Cluster {
             incarnation,
             level: FEATURE_LEVEL_MAX,
             policy: None,
+            election: None,
         }));
         let (leader, outputs) = Leader::begin(self.config.clone(), &self.state, self.index, self.now);
         self.leader = Some(leader);

@@ -123,6 +123,7 @@ impl Cluster {
             incarnation,
             level: 1,
             policy: None,
+            election: None,
         }));
     }
 

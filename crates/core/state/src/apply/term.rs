@@ -7,7 +7,7 @@ use crate::{
     change::Change,
     command::{BeginTerm, EventsDelivered, SetLevel},
     machine::TERM_STARTS_MAX,
-    model::Connection,
+    model::{Connection, TermStart},
     outcome::{CommandRejection, Outcome},
 };
 
@@ -36,7 +36,9 @@ impl ApplyContext<'_> {
         if meta.term_starts.len() == TERM_STARTS_MAX {
             meta.term_starts.remove(0);
         }
-        meta.term_starts.push(at.wall);
+        let predecessor = meta.leader;
+        meta.leader = c.election.as_ref().map(|election| election.leader).or(predecessor);
+        meta.term_starts.push(TermStart { at: at.wall, election: c.election, predecessor });
         // Agents need no change here. See `State::attachment`.
         self.expect_frameworks();
         self.change(Change::TermBegan);

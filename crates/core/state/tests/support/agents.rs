@@ -8,7 +8,13 @@ impl Driver {
         self.at.position = 0;
         self.at.index += 1;
         let cluster = ClusterId([7; 16]);
-        Command::BeginTerm(BeginTerm { cluster, incarnation: 1, level: FEATURE_LEVEL_MAX, policy: None })
+        Command::BeginTerm(BeginTerm {
+            cluster,
+            incarnation: 1,
+            level: FEATURE_LEVEL_MAX,
+            policy: None,
+            election: None,
+        })
     }
 
     pub(super) fn link(&mut self) -> Link {

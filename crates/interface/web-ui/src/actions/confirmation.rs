@@ -461,7 +461,7 @@ impl PageContext {
             ),
         };
         let quorum = html! {
-            "The cluster will have " b { (counted(voters, "voter")) } ", of which " (voters.saturating_sub(1) / 2) " may fail"
+            "The cluster will have " b { (counted(voters, "voter")) } ", of which at most " (voters.saturating_sub(1) / 2) " may fail"
         };
         let own = (action.kind == ActionKind::RemoveMaster && node == self.own_node).then(
             || html! { "This master serves the page, and stops. Open another master to see the result" },

@@ -36,6 +36,9 @@ impl PageContext {
             _ if all == 1 => {
                 "It is the only master, so the cluster accepts no changes while it is down.".to_owned()
             }
+            (_, Some(0)) if !masters.blocked_paths.is_empty() => {
+                "Not all masters reach each other. If one fails, the others may elect no leader.".to_owned()
+            }
             (_, Some(0)) => format!("{healthy}. If another voter fails, the cluster accepts no changes."),
             (_, Some(1)) => format!("{healthy}, and the cluster survives the loss of one."),
             (_, Some(more)) => format!("{healthy}, and the cluster survives the loss of {more}."),

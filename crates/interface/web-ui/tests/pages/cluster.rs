@@ -39,6 +39,7 @@ impl Cluster {
             incarnation: 1,
             level: FEATURE_LEVEL_MAX,
             policy: None,
+            election: None,
         };
         cluster.apply(Command::BeginTerm(begin));
         cluster
@@ -229,6 +230,7 @@ impl Cluster {
                 leader: Some(1),
                 failures_tolerated: Some(1),
                 members,
+                blocked_paths: Vec::new(),
                 allocation: Default::default(),
                 forwarders: Vec::new(),
             }),

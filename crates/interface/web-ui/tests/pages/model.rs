@@ -2,11 +2,11 @@
 
 use mesarch_allocator::{Reason, Why};
 use mesarch_cluster_view::{
-    AgentHealth, AgentState, Health, Member, MemberVitals, QueryError, View, explanation,
+    AgentHealth, AgentState, BlockedPath, Health, Member, MemberVitals, QueryError, View, explanation,
 };
 use mesarch_proto::cluster::{EventsRequest, Kind, ListRequest, NameRequest, problem::Code};
 use mesarch_proto::mesos::v1;
-use mesarch_state::{Command, Outcome, Published, command::*};
+use mesarch_state::{Command, Outcome, Published, command::*, model::Election};
 use mesarch_types::{AgentCondition, Quota, Source, TaskState, UpdateUuid, WallMillis, acl::Permissions};
 
 use crate::cluster::{Cluster, NOW};
@@ -135,6 +135,7 @@ fn each_sickness_of_a_master_is_named() {
         (true, Some(MemberVitals { slow_write_ms: Some(600), ..fine }), Some(Code::MasterSlow)),
         (true, Some(MemberVitals { lacks_resources: true, ..fine }), Some(Code::MasterFull)),
         (true, Some(MemberVitals { is_cut_off: true, ..fine }), Some(Code::MasterCutOff)),
+        (true, Some(MemberVitals { is_misplaced: true, ..fine }), Some(Code::MasterMisplaced)),
     ] {
         let member = Member { node: 2, is_healthy: Some(is_healthy), vitals, ..Member::default() };
         assert_eq!(
@@ -156,10 +157,80 @@ fn each_sickness_of_a_master_is_named() {
         let id = cluster.state.cluster().unwrap();
         let level = cluster.state.level();
         cluster.at.term += 1;
-        cluster.apply(Command::BeginTerm(BeginTerm { cluster: id, incarnation: 1, level, policy: None }));
+        cluster.apply(Command::BeginTerm(BeginTerm {
+            cluster: id,
+            incarnation: 1,
+            level,
+            policy: None,
+            election: None,
+        }));
         assert_eq!(codes(&view(&cluster), &healthy()), Vec::from_iter(expect));
     }
     assert_eq!(codes(&view(&cluster), &Health { now_ms: NOW.0 + 15_000, ..healthy() }), []);
+}
+
+fn running_master(node: u64) -> Member {
+    let raft = format!("m{node}:5052");
+    Member {
+        node,
+        raft,
+        is_voter: true,
+        is_healthy: Some(true),
+        vitals: Some(MemberVitals::default()),
+        ..Member::default()
+    }
+}
+
+#[test]
+fn a_blocked_path_is_named_with_both_ends_instead_of_an_unreachable_master() {
+    let cluster = Cluster::new();
+    let path = BlockedPath { from: 1, to: 2, loses_only_large_packets: false };
+    for vitals in [None, Some(MemberVitals::default())] {
+        let members =
+            vec![running_master(1), Member { is_healthy: Some(false), vitals, ..running_master(2) }];
+        let health = Health { members, blocked_paths: vec![path], failures_tolerated: Some(0), ..healthy() };
+        assert_eq!(codes(&view(&cluster), &health), [Code::MasterPathBlocked]);
+        let problem = view(&cluster).problems(&health).remove(0);
+        assert_eq!(problem.cause, "Master 1 (m1:5052) does not reach master 2 (m2:5052), although both run");
+        assert_eq!(problem.ids, ["1", "2"]);
+        assert!(problem.is_critical);
+    }
+}
+
+#[test]
+fn an_absent_agent_that_reaches_another_master_is_not_blamed() {
+    let mut cluster = Cluster::new();
+    let agent = cluster.agent("host", "z", "cpus:1;mem:64");
+    cluster.lose(&agent);
+    let names_leader = |missing_agents: u32| {
+        let vitals = Some(MemberVitals { missing_agents, ..MemberVitals::default() });
+        let health = Health { members: vec![Member { vitals, ..running_master(1) }], ..healthy() };
+        let problem = view(&cluster).problems(&health).remove(0);
+        problem.remedy.starts_with("1 agent reaches another master, but not the leader, master 1")
+    };
+    assert_eq!([0, 1].map(names_leader), [false, true]);
+}
+
+#[test]
+fn an_election_is_an_event_with_both_leaders_and_its_cause() {
+    let mut cluster = Cluster::new();
+    let id = cluster.state.cluster().unwrap();
+    let level = cluster.state.level();
+    for leader in [Some(1), None, Some(3)] {
+        let election = leader.map(|leader| Election { leader, cause: "it crashed".to_owned() });
+        cluster.at.term += u64::from(election.is_some());
+        cluster.apply(Command::BeginTerm(BeginTerm {
+            cluster: id,
+            incarnation: 1,
+            level,
+            policy: None,
+            election,
+        }));
+    }
+    let request = EventsRequest { search: "elected".to_owned(), ..EventsRequest::default() };
+    let events = view(&cluster).events(&request, true).unwrap().events;
+    let lines: Vec<_> = events.iter().map(|event| format!("{} {}", event.object, event.detail)).collect();
+    assert_eq!(lines, ["1 as the first leader", "3 after master 1: it crashed"]);
 }
 
 #[test]

@@ -12,6 +12,7 @@ use futures::future::{BoxFuture, FutureExt, OptionFuture};
 use mesarch_consensus_core::handover::{
     AgentContacts, DELAY_MAX, HandoverDecision, HandoverRule, LeaderView, Trouble, Vitals,
 };
+use mesarch_consensus_core::reachability::{self, BlockedPath};
 use mesarch_fault_injection::{Fault, on};
 use mesarch_storage::Types;
 use mesarch_types::NodeId;
@@ -143,14 +144,24 @@ impl RaftControl {
             .ok_or(TransferError::NoTarget)
     }
 
-    /// Returns the vitals of this node and of the members that respond.
+    /// Returns the vitals of this node and of the members that it hears.
     pub(crate) fn vitals(&self) -> BTreeMap<NodeId, Vitals> {
         let members = self.members();
         let now = Instant::now();
         let state = self.election.borrow();
-        let others =
-            members.all().filter_map(|(node, _)| Some((*node, state.responsive(node.0, now)?.vitals)));
-        others.chain([(NodeId(*self.raft.node_id()), state.vitals)]).collect()
+        members.all().filter_map(|(node, _)| Some((*node, state.report_of(node.0, now)?.vitals))).collect()
+    }
+
+    /// Returns the blocked paths between the voters, as far as this node hears of them.
+    pub(crate) fn blocked_paths(&self) -> Vec<BlockedPath> {
+        let voters = self.members().voters;
+        let now = Instant::now();
+        let state = self.election.borrow();
+        let reports = voters.keys().filter_map(|node| Some((*node, state.report_of(node.0, now)?.unreached)));
+        let mut paths = reachability::blocked_paths(&reports.collect());
+        // A report can be older than a change of the members.
+        paths.retain(|path| voters.contains_key(&path.to));
+        paths
     }
 
     /// Returns the other voters that respond, the one with the longest log first.
@@ -252,6 +263,7 @@ impl Supervisor {
                 lacks_resources: self.full.borrow().is_some(),
                 agents: (self.count_agents)(),
                 is_on_probation: is_misplaced || rule.is_on_probation(now - began),
+                is_misplaced,
             };
             self.control.election.send_modify(|state| state.vitals = vitals);
             if vitals.delay != last_delay {
@@ -296,18 +308,20 @@ impl Supervisor {
     }
 
     fn decide(&self, rule: &mut HandoverRule, uptime: Duration, own: Vitals) -> HandoverDecision {
-        let (term_age, round, is_misplaced) = {
+        let (term_age, round) = {
             let state = self.control.election.borrow();
             let now = Instant::now();
-            (state.term_age(now), state.round(now), state.is_misplaced)
+            (state.term_age(now), state.round(now))
         };
         let Some(term_age) = term_age else { return rule.decide(uptime, None) };
         let others = self.control.other_voters();
-        rule.decide(uptime, Some(&LeaderView { term_age, own, others: &others, round, is_misplaced }))
+        rule.decide(uptime, Some(&LeaderView { term_age, own, others: &others, round }))
     }
 
     async fn hand_over(&self, trouble: Trouble, to: NodeId) {
+        self.control.election.send_modify(|state| state.trouble = Some(trouble));
         let transferred = self.control.transfer(Some(to)).await;
+        self.control.election.send_modify(|state| state.trouble = None);
         // The new leader does not reach a misplaced node, which learns only that its own term has ended.
         let has_ended = trouble == Trouble::Misplaced && !self.control.leadership.borrow().is_self;
         match if has_ended { Ok(()) } else { transferred } {

@@ -21,6 +21,9 @@ use crate::status::Members;
 const UNANSWERED_MAX: usize = 256;
 /// Pause before a stream is opened again.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// Pause after a large request that was answered, and after one that was not.
+const PROBE_PAUSE: Duration = Duration::from_secs(2);
+const PROBE_RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// Time without a connection to a member until a warning is logged. There is one warning for each outage.
 const WARN_AFTER: Duration = Duration::from_secs(5);
 
@@ -92,27 +95,42 @@ impl Heartbeats {
                     .send_modify(|state| state.peers.answered(node.0, &answer, sent, Instant::now()));
             }
         };
-        // Open the connection for log entries now, so that a new leader need not wait for it.
-        let prepare = self.dialer.open_replication(node, info).then(|()| future::pending());
         tokio::select! {
             ended = receive => ended,
-            never = prepare => never,
+            never = self.probe(node, info) => match never {},
         }
     }
 
-    /// Returns this node's heartbeats: one after each interval, and one at once when its term or claim changes.
+    /// Keeps the connection for log entries open, so that a new leader need not wait for it, and checks that it carries large
+    /// packets. Heartbeats are too small to show that, and only a leader sends entries.
+    async fn probe(&self, node: NodeId, info: &NodeInfo) -> Infallible {
+        loop {
+            self.election.send_modify(|state| state.peers.probe_sent(node.0, Instant::now()));
+            if self.dialer.probe_replication(node, info).await {
+                self.election.send_modify(|state| state.peers.probe_answered(node.0));
+                sleep(PROBE_PAUSE).await;
+            } else {
+                sleep(PROBE_RETRY_PAUSE).await;
+            }
+        }
+    }
+
+    /// Returns this node's heartbeats: one after each interval, and one at once when its term, its claim or the
+    /// voters that it reaches change.
     fn heartbeats(&self) -> impl futures::Stream<Item = Heartbeat> + Send + use<> {
         let interval = self.interval;
         let next = move |(mut election, last): (watch::Receiver<ElectionState>, Option<Heartbeat>)| async move {
             if let Some(last) = last {
-                let is_news = |now: Heartbeat| (now.term, now.claim) != (last.term, last.claim);
+                let is_news = |now: Heartbeat| {
+                    (now.term, now.claim, &now.unreached) != (last.term, last.claim, &last.unreached)
+                };
                 let news = election.wait_for(|state| is_news(state.heartbeat(Instant::now())));
                 if matches!(timeout(interval, news).await, Ok(Err(_))) {
                     return None;
                 }
             }
             let heartbeat = election.borrow().heartbeat(Instant::now());
-            Some((heartbeat, (election, Some(heartbeat))))
+            Some((heartbeat.clone(), (election, Some(heartbeat))))
         };
         stream::unfold((self.election.subscribe(), None), next)
     }

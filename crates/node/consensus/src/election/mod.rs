@@ -6,7 +6,7 @@
 //!
 //! | part | task |
 //! |---|---|
-//! | [`heartbeats`] | Every member sends heartbeats to every other one, on a connection that stays open. They never wait for a disk. They measure the round trip, and carry the sender's [`Vitals`](mesarch_consensus_core::handover::Vitals) and its claim to lead |
+//! | [`heartbeats`] | Every member sends heartbeats to every other one, on a connection that stays open. They never wait for a disk. They measure the round trip, and carry the sender's [`Vitals`](mesarch_consensus_core::handover::Vitals), its claim to lead, and the voters that it does not [reach](mesarch_consensus_core::reachability) |
 //! | [`crash_detector`] | Notices within milliseconds that the process of a member has ended |
 //! | [`state`] | The rules, without I/O: when this node votes, when it runs for election, and which lease it promises |
 //! | [`campaign`] | Runs for election: first a pre-vote, then Raft's vote |

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mesarch_consensus_core::handover::Vitals;
+use mesarch_consensus_core::reachability::Blockage;
 use mesarch_fault_injection::{Fault, on};
 use tokio::time::Instant;
 
@@ -14,6 +15,8 @@ const LATE_HEARTBEAT_MAX: Duration = Duration::from_millis(500);
 /// The estimate of a round trip rises by at most this time plus a quarter for each answer, and falls at once. Answers that
 /// were held up together therefore change it little.
 const ROUND_TRIP_STEP: Duration = Duration::from_millis(10);
+/// Number of round trips for a new connection and its first request.
+const CONNECT_ROUND_TRIPS: u32 = 4;
 
 /// Sets of voters. There are two during a membership change, and a quorum needs a majority of each.
 pub(crate) type Voters = Vec<BTreeSet<u64>>;
@@ -45,11 +48,13 @@ pub(crate) struct Answer {
     pub(crate) vitals: Vitals,
 }
 
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Peer {
     answer: Option<Answer>,
-    /// Arrival of the member's newest heartbeat.
-    heard_at: Option<Instant>,
+    /// The member's newest heartbeat or answer, and the time of its arrival.
+    newest: Option<(Instant, Heartbeat)>,
+    /// Time of the first large request since the last one that the member has answered.
+    probed_since: Option<Instant>,
     /// Time since which the member's port refuses connections.
     refused_since: Option<Instant>,
 }
@@ -70,12 +75,36 @@ impl Peers {
         let highest = peer.answer.map_or(Duration::MAX, |last| last.round_trip * 5 / 4 + ROUND_TRIP_STEP);
         let round_trip = now.duration_since(sent).min(highest);
         peer.answer = Some(Answer { at: now, round_trip, term: heartbeat.term, vitals: heartbeat.vitals });
+        self.heard(node, heartbeat, now);
     }
 
-    pub(super) fn heard(&mut self, node: u64, now: Instant) {
+    pub(super) fn heard(&mut self, node: u64, heartbeat: &Heartbeat, now: Instant) {
         if let Some(peer) = self.0.get_mut(&node) {
-            peer.heard_at = Some(now);
+            peer.newest = Some((now, heartbeat.clone()));
         }
+    }
+
+    pub(super) fn probe_sent(&mut self, node: u64, now: Instant) {
+        self.0.entry(node).or_default().probed_since.get_or_insert(now);
+    }
+
+    pub(super) fn probe_answered(&mut self, node: u64) {
+        self.0.entry(node).or_default().probed_since = None;
+    }
+
+    /// Returns the messages of this node that the member has not answered for `silence_max` and some round trips.
+    pub(super) fn blockage(&self, node: u64, silence_max: Duration, now: Instant) -> Option<Blockage> {
+        let is_overdue =
+            |since: Instant| now > since + silence_max + CONNECT_ROUND_TRIPS * self.round_trip(node);
+        if self.answer(node).is_none_or(|answer| is_overdue(answer.at)) {
+            return Some(Blockage::All);
+        }
+        self.0.get(&node)?.probed_since.is_some_and(is_overdue).then_some(Blockage::LargePackets)
+    }
+
+    /// Returns the member's newest heartbeat or answer, and the time of its arrival.
+    pub(super) fn newest(&self, node: u64) -> Option<&(Instant, Heartbeat)> {
+        self.0.get(&node)?.newest.as_ref()
     }
 
     /// Records that the member's port has refused a connection.
@@ -93,8 +122,7 @@ impl Peers {
     pub(crate) fn dead_since(&self, node: u64) -> Option<Instant> {
         let peer = self.0.get(&node)?;
         let since = peer.refused_since?;
-        let runs = |at: Instant| at > since + LATE_HEARTBEAT_MAX;
-        let is_alive = peer.heard_at.is_some_and(runs) || peer.answer.is_some_and(|answer| runs(answer.at));
+        let is_alive = peer.newest.as_ref().is_some_and(|(at, _)| *at > since + LATE_HEARTBEAT_MAX);
         (!is_alive || on(Fault::RefusalTrusted)).then_some(since)
     }
 

@@ -9,9 +9,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mesarch_consensus_core::handover::Vitals;
+use mesarch_consensus_core::election_cause::ElectionCause;
+use mesarch_consensus_core::handover::{Trouble, Vitals};
+use mesarch_consensus_core::reachability::Unreached;
 use mesarch_fault_injection::{Fault, on};
 use mesarch_storage::types::LogId;
+use mesarch_types::NodeId;
 use tokio::time::Instant;
 
 use super::peers::{Answer, Peers, Voters, is_quorum, lowest_of_quorum};
@@ -43,6 +46,9 @@ const ELECTION_ROUNDS: u32 = 4;
 pub(crate) const ELECTION_TIME_MAX: Duration = Duration::from_secs(15);
 /// Minimum time without an answer after which a member does not count as responsive.
 const RESPONSIVE_MIN: Duration = Duration::from_secs(1);
+/// Minimum time without an answer after which this node reports a voter as unreached. A voter that is down counts as unhealthy
+/// before that.
+const UNREACHED_MIN: Duration = Duration::from_secs(3);
 
 /// The position of a heartbeat's sender on the leadership of its term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -56,11 +62,14 @@ pub(crate) enum Claim {
 }
 
 /// A heartbeat, or the answer to one.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Heartbeat {
     pub(crate) term: u64,
     pub(crate) claim: Claim,
     pub(crate) vitals: Vitals,
+    pub(crate) unreached: Unreached,
+    /// See [`ElectionState::trouble`].
+    pub(crate) trouble: Option<Trouble>,
 }
 
 /// The part of Raft's state that elections depend on.
@@ -82,6 +91,8 @@ struct Leader {
     lease_ends: Instant,
     /// The successor of a leader that has resigned at `lease_ends`.
     successor: Option<u64>,
+    /// The trouble because of which it has resigned.
+    trouble: Option<Trouble>,
 }
 
 /// Progress of this node's own candidacy.
@@ -113,6 +124,10 @@ pub(crate) struct ElectionState {
     /// True if this process runs at other addresses than those in the membership, so that agents and clients would not find it.
     /// It still runs for election as the last resort, because only a leader can change the addresses.
     pub(crate) is_misplaced: bool,
+    /// The trouble because of which this node is handing over.
+    pub(crate) trouble: Option<Trouble>,
+    /// Reason for this node's last candidacy.
+    pub(crate) election_cause: ElectionCause,
     /// True if this process leads, or has done so.
     has_led: bool,
     /// True if this node has won its last pre-vote, and no leader has appeared since.
@@ -160,12 +175,20 @@ impl ElectionState {
             peers: Peers::default(),
             vitals: Vitals::default(),
             is_misplaced: false,
+            trouble: None,
+            election_cause: ElectionCause::default(),
             has_led: false,
             has_won_pre_vote: false,
             candidates: BTreeMap::new(),
             raft: RaftView::default(),
             changed_at: now,
-            leader: leader.map(|(term, node)| Leader { term, node, lease_ends, successor: None }),
+            leader: leader.map(|(term, node)| Leader {
+                term,
+                node,
+                lease_ends,
+                successor: None,
+                trouble: None,
+            }),
             newest_claim: None,
             handover: None,
             leases_from: 0,
@@ -213,7 +236,7 @@ impl ElectionState {
 
     /// Handles a heartbeat of `node`.
     pub(crate) fn heard(&mut self, node: u64, heartbeat: &Heartbeat, now: Instant) {
-        self.peers.heard(node, now);
+        self.peers.heard(node, heartbeat, now);
         let term = heartbeat.term;
         if term < self.raft.term || self.newest_claim.is_some_and(|(newest, _)| term < newest) {
             return;
@@ -227,6 +250,7 @@ impl ElectionState {
                 if leader.term == term && leader.successor != Some(successor) =>
             {
                 (leader.lease_ends, leader.successor) = (now, Some(successor));
+                leader.trouble = heartbeat.trouble;
             }
             _ => {}
         }
@@ -235,7 +259,7 @@ impl ElectionState {
     fn follow(&mut self, term: u64, node: u64, now: Instant) {
         let promised = self.leader.filter(|known| known.term == term).map_or(now, |known| known.lease_ends);
         let lease_ends = promised.max(now + self.timing.election_max);
-        self.leader = Some(Leader { term, node, lease_ends, successor: None });
+        self.leader = Some(Leader { term, node, lease_ends, successor: None, trouble: None });
         self.end_election();
     }
 
@@ -252,12 +276,21 @@ impl ElectionState {
 
     /// Returns the heartbeat that this node sends now.
     pub(crate) fn heartbeat(&self, now: Instant) -> Heartbeat {
-        let claim = match self.handover {
+        Heartbeat {
+            term: self.raft.term,
+            claim: self.claim(now),
+            vitals: self.vitals,
+            unreached: self.unreached(now),
+            trouble: self.trouble,
+        }
+    }
+
+    fn claim(&self, now: Instant) -> Claim {
+        match self.handover {
             Some(Handover::Resigned(successor)) => Claim::Resigns(successor),
             _ if self.has_quorum(now) => Claim::Leads,
             _ => Claim::None,
-        };
-        Heartbeat { term: self.raft.term, claim, vitals: self.vitals }
+        }
     }
 
     // The leader.
@@ -322,7 +355,7 @@ impl ElectionState {
     pub(crate) fn has_leader(&self, now: Instant) -> bool {
         match self.leader {
             Some(leader) => now < leader.lease_ends && self.crashed_at(leader).is_none(),
-            None => self.heartbeat(now).claim == Claim::Leads,
+            None => self.claim(now) == Claim::Leads,
         }
     }
 
@@ -436,7 +469,20 @@ impl ElectionState {
             && self.admit_vote(self.raft.term + 1, now);
         self.candidacy = if stands { Candidacy::Vote } else { Candidacy::None };
         self.retry_at = now + if yields { MISPLACED_WAIT } else { RETRY_PAUSE } + self.jitter(RETRY_PAUSE);
+        if stands {
+            self.election_cause = self.cause_of_vacancy();
+        }
         stands
+    }
+
+    fn cause_of_vacancy(&self) -> ElectionCause {
+        match self.leader {
+            None if self.has_led => ElectionCause::NoSuccessor,
+            Some(leader) if leader.successor.is_some() => ElectionCause::Handover(leader.trouble),
+            Some(leader) if self.crashed_at(leader).is_some() => ElectionCause::Crash,
+            Some(_) if self.newest_claim.is_some() => ElectionCause::Silence,
+            _ => ElectionCause::Start,
+        }
     }
 
     /// Returns the term of the last leader, if its process has ended.
@@ -485,9 +531,30 @@ impl ElectionState {
 
     /// Returns the newest answer of a member that runs and responds.
     pub(crate) fn responsive(&self, node: u64, now: Instant) -> Option<Answer> {
+        self.peers.answer(node).filter(|answer| self.is_current(node, answer.at, now))
+    }
+
+    /// Returns the newest heartbeat of this node, or of a member that runs. One direction between the two is enough.
+    pub(crate) fn report_of(&self, node: u64, now: Instant) -> Option<Heartbeat> {
+        if node == self.me {
+            return Some(self.heartbeat(now));
+        }
+        let (at, heartbeat) = self.peers.newest(node)?;
+        self.is_current(node, *at, now).then(|| heartbeat.clone())
+    }
+
+    /// Returns true if a message that arrived at the time `at` shows that the member still runs.
+    fn is_current(&self, node: u64, at: Instant, now: Instant) -> bool {
         let silence_max = RESPONSIVE_MIN.max(4 * self.timing.heartbeat);
-        let is_recent = |answer: &Answer| now < answer.at + silence_max + 2 * answer.round_trip;
-        self.peers.answer(node).filter(|answer| is_recent(answer) && self.peers.dead_since(node).is_none())
+        now < at + silence_max + 2 * self.peers.round_trip(node) && self.peers.dead_since(node).is_none()
+    }
+
+    fn unreached(&self, now: Instant) -> Unreached {
+        let silence_max = UNREACHED_MIN.max(6 * self.timing.heartbeat);
+        let others = self.raft.voters.iter().flatten().filter(|node| **node != self.me);
+        others
+            .filter_map(|node| Some((NodeId(*node), self.peers.blockage(*node, silence_max, now)?)))
+            .collect()
     }
 
     /// Returns the other voters that run and respond.

@@ -1,5 +1,6 @@
 use std::collections::BTreeSet;
 
+use mesarch_consensus_core::reachability::Blockage;
 use mesarch_storage::types::log_id;
 
 use super::*;
@@ -45,12 +46,12 @@ impl Node {
 
     fn answer(&mut self, node: u64, time: u64, delay: Duration) {
         let heartbeat =
-            Heartbeat { term: 1, claim: Claim::None, vitals: Vitals { delay, ..Vitals::default() } };
+            Heartbeat { term: 1, vitals: Vitals { delay, ..Vitals::default() }, ..Heartbeat::default() };
         self.state.peers.answered(node, &heartbeat, self.at(time), self.at(time));
     }
 
     fn hear(&mut self, claim: Claim, time: u64) {
-        self.state.heard(1, &Heartbeat { term: 1, claim, vitals: Vitals::default() }, self.at(time));
+        self.state.heard(1, &Heartbeat { term: 1, claim, ..Heartbeat::default() }, self.at(time));
     }
 
     fn campaigns_at(&self, time: u64) -> u128 {
@@ -241,4 +242,21 @@ fn a_misplaced_node_runs_only_if_no_other_one_has_won_for_seconds() {
     assert!(!stands(&mut node, 3100, false));
     assert!(!stands(&mut node, 6200, true));
     assert!(stands(&mut node, 9300, true));
+}
+
+#[test]
+fn a_node_reports_the_voters_that_do_not_answer_it() {
+    let mut node = Node::new(3, Timing::default());
+    let unreached = |node: &Node, time| Vec::from_iter(node.state.heartbeat(node.at(time)).unreached);
+    node.state.peers.probe_sent(2, node.at(0));
+    assert_eq!(unreached(&node, 2900), []);
+    node.hear(Claim::Leads, 3000);
+    node.answer(2, 3000, Duration::ZERO);
+    node.state.peers.probe_sent(2, node.at(3000));
+    assert_eq!(unreached(&node, 3100), [(NodeId(1), Blockage::All), (NodeId(2), Blockage::LargePackets)]);
+    let runs = |time| node.state.report_of(1, node.at(time)).is_some();
+    assert_eq!([3100, 4100].map(runs), [true, false], "its own heartbeats show that node 1 runs");
+    node.answer(1, 3100, Duration::ZERO);
+    node.state.peers.probe_answered(2);
+    assert_eq!(unreached(&node, 3100), []);
 }

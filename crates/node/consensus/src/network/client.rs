@@ -6,6 +6,7 @@ use std::future::Future;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 use mesarch_consensus_core::digest_comparison::Checkpoint;
 use mesarch_proto::raft as pb;
@@ -56,6 +57,9 @@ const FAILED_STREAM_PAUSE: Duration = Duration::from_millis(50);
 /// Timeout for requests that are not part of the Raft protocol. It leaves time for a new connection to a distant master, and
 /// for a slow sync there.
 const ASK_DEADLINE: Duration = Duration::from_secs(5);
+
+/// Makes a request larger than an Ethernet packet of 1,500 bytes.
+const PADDING: &[u8] = &[0; 2048];
 
 /// Error of a call to another master. openraft treats every variant as "unreachable, try again later".
 #[derive(Debug, thiserror::Error)]
@@ -168,9 +172,9 @@ impl Dialer {
         self.peer_on(node, info, |link| link.control)
     }
 
-    /// Opens the connection for log entries to a member, if it is not open. After a failure, its next use opens it.
-    pub(crate) async fn open_replication(&self, node: NodeId, info: &NodeInfo) {
-        drop(self.peer_on(node, info, |link| link.replication).known_level().await);
+    /// Sends a large request on the connection for log entries, which it opens if necessary. Returns true if the member answers.
+    pub(crate) async fn probe_replication(&self, node: NodeId, info: &NodeInfo) -> bool {
+        self.peer_on(node, info, |link| link.replication).ask_level(PADDING).await.is_ok()
     }
 
     fn peer_on(&self, node: NodeId, info: &NodeInfo, channel: impl FnOnce(Link) -> Channel) -> Peer {
@@ -343,8 +347,13 @@ impl Peer {
 
     /// Asks the peer for the highest feature level that it supports.
     pub(crate) async fn known_level(&self) -> Result<u32, CallError> {
+        self.ask_level(&[]).await
+    }
+
+    async fn ask_level(&self, padding: &'static [u8]) -> Result<u32, CallError> {
         let mut client = self.client();
-        let message = self.verifier.request(self.id, pb::KnownLevelRequest {})?;
+        let message =
+            self.verifier.request(self.id, pb::KnownLevelRequest { padding: Bytes::from_static(padding) })?;
         Ok(level_of(self.answer(ASK_DEADLINE, client.known_level(message)).await?)?)
     }
 

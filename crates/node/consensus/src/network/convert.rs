@@ -6,11 +6,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mesarch_consensus_core::digest_comparison::{CHECKPOINTS_KEPT, Checkpoint};
-use mesarch_consensus_core::handover::{AgentContacts, Vitals};
+use mesarch_consensus_core::handover::{AgentContacts, Trouble, Vitals};
+use mesarch_consensus_core::reachability::Blockage;
 use mesarch_proto::raft as pb;
 use mesarch_storage::DiskId;
 use mesarch_storage::codec::{CodecError, EntryKind, entry_of, payload_parts};
 use mesarch_storage::types::{Entry, LogId, Types, Vote, log_id, vote};
+use mesarch_types::NodeId;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult, VoteRequest,
     VoteResponse,
@@ -171,7 +173,12 @@ pub(crate) fn ms_of(ms: u32) -> Duration {
     Duration::from_millis(ms.into())
 }
 
-pub(crate) fn to_heartbeat(Heartbeat { term, claim, vitals }: Heartbeat) -> pb::Heartbeat {
+pub(crate) fn to_heartbeat(
+    Heartbeat { term, claim, vitals, unreached, trouble }: Heartbeat,
+) -> pb::Heartbeat {
+    let nodes_with = |wanted: Blockage| -> Vec<u64> {
+        unreached.iter().filter(|(_, blockage)| **blockage == wanted).map(|(node, _)| node.0).collect()
+    };
     let claim = match claim {
         Claim::None => None,
         Claim::Leads => Some(pb::heartbeat::Claim::Leads(true)),
@@ -187,6 +194,10 @@ pub(crate) fn to_heartbeat(Heartbeat { term, claim, vitals }: Heartbeat) -> pb::
         recent_agents: vitals.agents.recent,
         steady_agents: vitals.agents.steady,
         is_on_probation: vitals.is_on_probation,
+        is_misplaced: vitals.is_misplaced,
+        unreached: nodes_with(Blockage::All),
+        unreached_by_large_packets: nodes_with(Blockage::LargePackets),
+        trouble: trouble.map(Trouble::label).unwrap_or_default().to_owned(),
     }
 }
 
@@ -203,8 +214,13 @@ pub(crate) fn heartbeat_of(message: pb::Heartbeat) -> Heartbeat {
         lacks_resources: message.lacks_resources,
         agents: AgentContacts { recent: message.recent_agents, steady: message.steady_agents },
         is_on_probation: message.is_on_probation,
+        is_misplaced: message.is_misplaced,
     };
-    Heartbeat { term: message.term, claim, vitals }
+    let by_all = message.unreached.iter().map(|node| (NodeId(*node), Blockage::All));
+    let by_large =
+        message.unreached_by_large_packets.iter().map(|node| (NodeId(*node), Blockage::LargePackets));
+    let unreached = by_all.chain(by_large).collect();
+    Heartbeat { term: message.term, claim, vitals, unreached, trouble: Trouble::from_label(&message.trouble) }
 }
 
 pub(crate) fn to_digests(checkpoints: &[Checkpoint]) -> pb::Digests {
@@ -307,10 +323,12 @@ mod tests {
             lacks_resources: true,
             agents,
             is_on_probation: false,
+            is_misplaced: true,
         };
         for claim in [Claim::None, Claim::Leads, Claim::Resigns(2)] {
-            let heartbeat = Heartbeat { term: 7, claim, vitals };
-            assert_eq!(heartbeat_of(to_heartbeat(heartbeat)), heartbeat);
+            let unreached = [(NodeId(2), Blockage::All), (NodeId(3), Blockage::LargePackets)].into();
+            let heartbeat = Heartbeat { term: 7, claim, vitals, unreached, trouble: Some(Trouble::Stalled) };
+            assert_eq!(heartbeat_of(to_heartbeat(heartbeat.clone())), heartbeat);
         }
     }
 

@@ -3,7 +3,10 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use mesarch_consensus::{NodeId, Options, Role, Timing, TransferError};
+use mesarch_consensus::{MembershipRefusal, NodeId, Options, Role, Timing, TransferError};
+use mesarch_consensus_core::election_cause::ElectionCause;
+use mesarch_consensus_core::handover::Trouble;
+use mesarch_consensus_core::reachability::{Blockage, BlockedPath};
 use tokio::time::sleep;
 
 use crate::support::disk::Fault;
@@ -219,7 +222,7 @@ async fn the_leader_stays_if_all_disks_hang() {
 async fn a_leader_whose_entries_do_not_arrive_hands_over_despite_its_heartbeats() {
     let mut cluster = Cluster::plan(3, slow_timers).await.boot_over(Some(Speed::FAST)).await;
     let (old, term) = settled(&cluster).await;
-    cluster.lose_large_packets(old);
+    cluster.lose_large_packets(old, true);
     let _stuck = cluster.handle(old).propose(term, long_command(1, 8 << 10)).await.unwrap();
     cluster.commit_but(Some(old), 2).await;
     cluster.halt_all().await;
@@ -232,6 +235,45 @@ async fn the_leadership_moves_to_a_node_that_the_agents_reach() {
     let [_, reached] = others(old);
     cluster.nodes[&reached].agents.store(2, Ordering::Relaxed);
     assert_eq!(cluster.leader_but(Some(old)).await, (reached, term + 1));
+    let cause = ElectionCause::Handover(Some(Trouble::CutOff));
+    assert_eq!(cluster.handle(reached).last_candidacy(), (NodeId(reached), cause));
     cluster.commit(1).await;
+    cluster.halt_all().await;
+}
+
+/// Waits until `observer` knows of exactly these paths from one node.
+async fn knows_blocked(cluster: &Cluster, observer: u64, from: u64, to: &[u64], blockage: Blockage) {
+    let paths = to.iter().map(|to| BlockedPath { from: NodeId(from), to: NodeId(*to), blockage });
+    let mut expected: Vec<BlockedPath> = paths.collect();
+    expected.sort_by_key(|path| path.to);
+    until(|| (cluster.handle(observer).blocked_paths() == expected).then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_one_way_firewall_is_known_with_and_without_a_leader() {
+    let mut cluster = Cluster::start_wired(3, slow_timers).await;
+    let (leader, _) = settled(&cluster).await;
+    let [refused, other] = others(leader);
+    cluster.refuse_from(refused, leader).await;
+    cluster.refuse_from(refused, other).await;
+    knows_blocked(&cluster, leader, refused, &[leader, other], Blockage::All).await;
+    let refusal =
+        MembershipRefusal::BlockedPath { node: NodeId(other), from: NodeId(refused), to: NodeId(leader) };
+    assert_eq!(cluster.handle(leader).remove(NodeId(other)).await, Err(refusal.into()));
+    cluster.halt(leader).await;
+    knows_blocked(&cluster, refused, refused, &[other], Blockage::All).await;
+    until(|| cluster.handle(refused).vitals().remove(&NodeId(other))).await;
+    cluster.halt_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_that_loses_large_packets_is_known_until_they_arrive_again() {
+    let mut cluster = Cluster::plan(3, slow_timers).await.boot_over(Some(Speed::FAST)).await;
+    let (leader, _) = settled(&cluster).await;
+    let [sick, other] = others(leader);
+    cluster.lose_large_packets(sick, true);
+    knows_blocked(&cluster, leader, sick, &[leader, other], Blockage::LargePackets).await;
+    cluster.lose_large_packets(sick, false);
+    until(|| cluster.handle(leader).blocked_paths().is_empty().then_some(())).await;
     cluster.halt_all().await;
 }

@@ -318,6 +318,7 @@ mod tests {
             incarnation: 1,
             level: 1,
             policy: None,
+            election: None,
         }));
         let revision =
             Revision { services: [("web".to_owned(), Arc::default())].into(), ..Revision::default() };

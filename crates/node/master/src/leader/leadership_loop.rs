@@ -7,7 +7,7 @@ use std::{
 
 use mesarch_consensus::{Handle, RaftLeadership};
 use mesarch_leader_core::Config;
-use mesarch_state::{Command, command::BeginTerm};
+use mesarch_state::{Command, command::BeginTerm, model::Election};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -118,7 +118,7 @@ async fn lead(
     let over = term_over(raft, term);
     tokio::pin!(over);
     let begun = tokio::select! {
-        begun = begin(deps, &leader, &mut entries) => begun,
+        begun = begin(deps, term, &leader, &mut entries) => begun,
         () = &mut over => None,
         () = stop.cancelled() => None,
     };
@@ -179,6 +179,7 @@ async fn term_over(raft: &mut watch::Receiver<RaftLeadership>, term: u64) {
 /// begin.
 async fn begin(
     deps: &Deps,
+    term: u64,
     leader: &Arc<LeaderHandle>,
     entries: &mut mpsc::Receiver<AppliedEntry>,
 ) -> Option<AppliedEntry> {
@@ -190,7 +191,11 @@ async fn begin(
         return None;
     };
     let policy = Some(deps.initial_policy.clone());
-    let command = Command::BeginTerm(BeginTerm { cluster, incarnation, level: deps.feature_level, policy });
+    let (node, cause) = deps.consensus.last_candidacy();
+    let is_repeated = state.term() == term && state.incarnation() == incarnation;
+    let election = (!is_repeated).then(|| Election { leader: node.0, cause: cause.to_string() });
+    let command =
+        Command::BeginTerm(BeginTerm { cluster, incarnation, level: deps.feature_level, policy, election });
     let proposed = loop {
         match leader.propose_own(&command).await {
             Ok(proposed) => break proposed,

@@ -76,7 +76,10 @@ mod tests {
         };
         let cluster = ClusterId([7; 16]);
         let level = FEATURE_LEVEL_MAX;
-        apply(1, Command::BeginTerm(BeginTerm { cluster, incarnation: 1, level, policy: None }));
+        apply(
+            1,
+            Command::BeginTerm(BeginTerm { cluster, incarnation: 1, level, policy: None, election: None }),
+        );
         let info = FrameworkInfo { failover_timeout: Some(30.0), ..Default::default() };
         let subscribe = Subscribe {
             framework: None,

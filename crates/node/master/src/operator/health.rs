@@ -7,9 +7,10 @@ use std::{
 };
 
 use http::HeaderMap;
-use mesarch_cluster_view::{Health, Member, MemberVitals};
+use mesarch_cluster_view::{BlockedPath, Health, Member, MemberVitals};
 use mesarch_consensus::SLOW_WRITE;
 use mesarch_consensus_core::handover::{DELAY_MAX, Vitals};
+use mesarch_consensus_core::reachability::Blockage;
 use mesarch_security::MachineRole;
 use mesarch_types::NodeId;
 use mesarch_web_ui::Route;
@@ -72,8 +73,15 @@ pub(crate) fn local(server: &ServerContext) -> Health {
         slow_write_ms: milliseconds_above(own.delay, SLOW_WRITE),
         stall_ms: milliseconds_above(own.stall, DELAY_MAX),
         lacks_resources: own.lacks_resources,
-        is_cut_off: vitals.values().any(|other| own.misses_agents_of(other)),
+        is_cut_off: vitals.values().any(|other| own.is_cut_off(other)),
+        missing_agents: vitals.values().map(|other| own.missing_agents(other)).max().unwrap_or(0),
+        is_misplaced: own.is_misplaced,
     };
+    let blocked_paths = server.consensus.blocked_paths().into_iter().map(|path| BlockedPath {
+        from: path.from.0,
+        to: path.to.0,
+        loses_only_large_packets: path.blockage == Blockage::LargePackets,
+    });
     let is_leading = allocation.is_some();
     let members = report.members.into_iter().map(|member| Member {
         node: member.node,
@@ -95,6 +103,7 @@ pub(crate) fn local(server: &ServerContext) -> Health {
         leader,
         failures_tolerated: report.failures_tolerated.filter(|_| is_leading),
         members: members.collect(),
+        blocked_paths: blocked_paths.collect(),
         allocation,
         forwarders,
     }

@@ -1,6 +1,7 @@
 //! Reports the members of the cluster and their health to operators.
 
 use mesarch_consensus::{Handle, Health, Members};
+use mesarch_consensus_core::reachability::{self, BlockedPath};
 use mesarch_types::NodeId;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -16,7 +17,7 @@ pub(crate) struct MembershipReport {
     pub(crate) leader: Option<u64>,
     /// True while a change of the members is in progress.
     pub(crate) changing: bool,
-    /// Number of healthy voters that can fail without losing the quorum. `None` unless this master leads.
+    /// Number of voters that may fail, so that the others still elect a leader. `None` unless this master leads.
     pub(crate) failures_tolerated: Option<u32>,
     /// The members, sorted by node id.
     pub(crate) members: Vec<MemberView>,
@@ -69,7 +70,8 @@ impl MembershipReport {
         let status = consensus.status();
         let health = consensus.health();
         let leader = status.leader;
-        let failures_tolerated = (!health.is_empty()).then(|| tolerated(&status.members, &health));
+        let failures_tolerated =
+            (!health.is_empty()).then(|| tolerated(&status.members, &health, &consensus.blocked_paths()));
         let mut members: Vec<MemberView> = status
             .members
             .all()
@@ -103,33 +105,7 @@ impl MembershipReport {
     }
 }
 
-/// Returns the number of healthy voters beyond a majority.
-fn tolerated(members: &Members, health: &BTreeMap<NodeId, Health>) -> u32 {
-    let healthy = members.voters.keys().filter(|node| health.get(node).is_some_and(|it| it.healthy)).count();
-    let majority = members.voters.len() / 2 + 1;
-    u32::try_from(healthy.saturating_sub(majority)).unwrap_or(u32::MAX)
-}
-
-#[cfg(test)]
-mod tests {
-    use mesarch_consensus::NodeInfo;
-
-    use super::*;
-
-    #[test]
-    fn only_healthy_voters_beyond_a_majority_may_fail() {
-        for (voters, healthy, expect) in
-            [(1, 1, 0), (2, 2, 0), (3, 3, 1), (3, 2, 0), (4, 4, 1), (5, 5, 2), (5, 4, 1), (5, 2, 0)]
-        {
-            let nodes = (1..=voters).map(NodeId);
-            let all = nodes.clone().map(|node| (node, NodeInfo::default())).collect();
-            let members = Members { voters: all, ..Members::default() };
-            let health = |node: NodeId| {
-                let healthy = node.0 <= healthy;
-                Health { healthy, for_ms: 0, silent_ms: None, lag: None, snapshot: None }
-            };
-            let health = nodes.map(|node| (node, health(node))).collect();
-            assert_eq!(tolerated(&members, &health), expect, "{healthy} of {voters}");
-        }
-    }
+fn tolerated(members: &Members, health: &BTreeMap<NodeId, Health>, blocked: &[BlockedPath]) -> u32 {
+    let healthy = members.voters.keys().filter(|node| health.get(node).is_some_and(|it| it.healthy));
+    reachability::failures_tolerated(members.voters.len(), &healthy.copied().collect(), blocked).unwrap_or(0)
 }

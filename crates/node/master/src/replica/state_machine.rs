@@ -266,7 +266,13 @@ mod tests {
     }
 
     fn begin_at(level: u32) -> Command {
-        Command::BeginTerm(BeginTerm { cluster: ClusterId([1; 16]), incarnation: 1, level, policy: None })
+        Command::BeginTerm(BeginTerm {
+            cluster: ClusterId([1; 16]),
+            incarnation: 1,
+            level,
+            policy: None,
+            election: None,
+        })
     }
 
     #[tokio::test]

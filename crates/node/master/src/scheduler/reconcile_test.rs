@@ -46,6 +46,7 @@ impl World {
             incarnation,
             level: mesarch_state::FEATURE_LEVEL_MAX,
             policy: None,
+            election: None,
         };
         assert_eq!(self.apply(Command::BeginTerm(begin)), Outcome::TermBegun);
     }

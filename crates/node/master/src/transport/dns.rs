@@ -287,6 +287,7 @@ mod tests {
             incarnation: 1,
             level: 1,
             policy: None,
+            election: None,
         }));
         let (info, attributes, version) = Default::default();
         let spec = AgentSpec {

@@ -428,8 +428,8 @@ impl Cluster {
         self.cables.as_ref().expect("the cluster is wired")[&(from, to)].refuse().await;
     }
 
-    /// Lets the large packets of a node disappear, as on a path with a wrong MTU.
-    pub(crate) fn lose_large_packets(&self, id: u64) {
+    /// Lets the large packets of a node disappear, as on a path with a wrong MTU, or ends this.
+    pub(crate) fn lose_large_packets(&self, id: u64, loses: bool) {
         for (_, cable) in self.cables.iter().flatten().filter(|((from, _), _)| *from == id) {
             cable
                 .lanes
@@ -437,7 +437,7 @@ impl Cluster {
                 .expect("the proxies have a speed")
                 .0
                 .loses_large
-                .store(true, Ordering::Relaxed);
+                .store(loses, Ordering::Relaxed);
         }
     }
 

@@ -51,6 +51,7 @@ impl Cluster {
             incarnation: 1,
             level: 1,
             policy: None,
+            election: None,
         }));
         let (info, attributes, capabilities, version) = Default::default();
         let spec = AgentSpec {
@@ -417,6 +418,7 @@ fn a_stack_that_is_newer_than_the_backup_never_runs_twice() {
         incarnation: 2,
         level: 1,
         policy: None,
+        election: None,
     }));
     cluster.expect(&alice, "b", file(), "just restored");
     cluster.0.now.0 += 15_000;
