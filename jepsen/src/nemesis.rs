@@ -83,6 +83,8 @@ pub(crate) enum Nemesis {
     Loss,
     /// Reset of the leader's connections to other nodes, as by a firewall that rejects; the leader keeps running
     RefuseLeader,
+    /// Firewalls that block single directions between masters; each master is then killed if `status` says that one may fail
+    OneWayFirewalls,
     /// Late, duplicated and reordered packets between nodes
     Disorder,
     /// Reboot of an agent's machine, which ends all processes on it
@@ -161,8 +163,8 @@ pub(crate) enum Nemesis {
     Disks,
     /// A random partition or packet loss each time, chosen by the seed
     Cuts,
-    /// A random fault each time, chosen by the seed from all others except `disorder` and those of disks, security,
-    /// workers and sick parts; on loopback only faults that need no private network
+    /// A random fault each time, chosen by the seed from all others except `disorder`, `one-way-firewalls` and those of
+    /// disks, security, workers and sick parts; on loopback only faults that need no private network
     Mix,
 }
 
@@ -304,6 +306,7 @@ impl Nemesis {
         self.cuts()
             || self.is_sickness() && !needs_only_loopback
             || self.breaks_disks()
+            || self == Nemesis::OneWayFirewalls
             || PRIVATE.contains(&self)
             || OF_AGENT_DISKS.contains(&self)
             || self.is_carried()
@@ -366,6 +369,7 @@ impl Nemesis {
             | Nemesis::OneWay
             | Nemesis::Flapping
             | Nemesis::RefuseLeader
+            | Nemesis::OneWayFirewalls
             | Nemesis::PowerLoss
             | Nemesis::DiskFull
             | Nemesis::DiskFails
@@ -507,6 +511,7 @@ impl Nemesis {
             }
             Nemesis::Flapping => context.flap(leader, random).await,
             Nemesis::RefuseLeader => context.refuse(leader, random).await,
+            Nemesis::OneWayFirewalls => context.block_one_way(leader, follower, random).await,
             Nemesis::Disorder => context.disorder(random).await,
             Nemesis::RebootAgent => context.reboot_agent(agent).await,
             Nemesis::PowerLoss => {

@@ -31,6 +31,7 @@ runs! {
     #[test] fn membership_kill_leader() { "membership", "kill-leader", 9, 8 }
     #[test] fn stacks_kill_leader() { "stacks", "kill-leader --min-faults 3", 90, 4 }
     #[test] fn register_isolate_leader() { "register", "isolate-leader", 12, 8 }
+    #[test] fn register_one_way_firewalls() { "register", "one-way-firewalls", 74, 4 }
     #[test] fn register_power_loss_all() { "register", "power-loss-all", 19, 8 }
     #[test] fn stale_reads_disk_fails_then_reboot() { "stale-reads", "disk-fails-then-reboot", 20, 8 }
     #[test] fn register_hung_disk_of_leader() { "register", "hung-disk --target leader", 59, 4 }
@@ -128,6 +129,7 @@ mod long {
             #[test] fn register_block_incoming() { "register", "block-incoming --target leader --firewall drop", 65, 4 }
             #[test] fn stale_reads_block_link() { "stale-reads", "block-link --target follower --firewall reject", 66, 4 }
             #[test] fn register_block_pair() { "register", "block-pair --target leader --firewall reject", 67, 4 }
+            #[test] fn register_one_way_firewalls_of_five() { "register", "one-way-firewalls --masters 5", 75, 60 }
             #[test] fn register_drop_large() { "register", "drop-large --target leader", 68, 4 }
             #[test] fn register_drop_syn() { "register", "drop-syn --target leader", 69, 4 }
             #[test] fn register_silent_framework() { "register", "silent-frameworks --target leader", 70, 4 }

@@ -8,6 +8,7 @@ mod bit_flips;
 mod clocks;
 mod disks;
 mod members;
+mod one_way_firewalls;
 mod partitions;
 mod probe;
 mod restore;
