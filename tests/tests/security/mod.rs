@@ -9,6 +9,7 @@ mod matrix;
 mod permissions;
 mod repetition;
 mod secrets;
+mod strangers;
 mod teams;
 mod users;
 

@@ -188,7 +188,7 @@ impl Admission {
                 };
             }
             EndpointAccess::Open | EndpointAccess::Message => {
-                let bodies = service.bodies().only_small();
+                let bodies = service.bodies().for_strangers();
                 return Ok(Admitted { bodies, is_stranger: true, ..unlimited(Caller::unknown()) });
             }
             EndpointAccess::Realm(realm) | EndpointAccess::Administration(realm) => realm,

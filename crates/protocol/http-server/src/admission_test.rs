@@ -160,3 +160,12 @@ async fn only_administrators_send_large_bodies_for_administration() {
     assert!(accepts_large_body(Case { access, credential: Some("admin"), ..VALID }).await);
     assert!(!accepts_large_body(Case { access, ..VALID }).await);
 }
+
+#[tokio::test]
+async fn strangers_cannot_send_compressed_bodies() {
+    let headers = HeaderMap::from_iter([(http::header::CONTENT_ENCODING, HeaderValue::from_static("gzip"))]);
+    for (credential, is_accepted) in [(None, false), (Some("executor"), true)] {
+        let admitted = admit(Case { access: EndpointAccess::Open, credential, ..VALID }).await.unwrap();
+        assert_eq!(admitted.bodies.read(&headers, Body::empty()).await.is_ok(), is_accepted);
+    }
+}

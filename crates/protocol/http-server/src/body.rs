@@ -90,7 +90,9 @@ pub enum BodyError {
     #[error("the body is not valid gzip, which the header Content-Encoding announces")]
     Corrupt,
     /// The body is compressed with an unsupported method (status 415).
-    #[error("the content encoding of the body is not supported; send gzip or an uncompressed body")]
+    #[error(
+        "the content encoding of the body is not supported; send an uncompressed body, or gzip with a credential"
+    )]
     UnknownEncoding,
     /// The memory limit for all bodies is reached (status 503). The request was not processed.
     #[error("all request bodies together exceed the limit of {max} bytes of memory; try again")]
@@ -139,6 +141,7 @@ pub struct BodyReader {
     share: Option<Arc<AtomicUsize>>,
     /// True if a body waits at the memory limit, for at most [`BodyLimits::wait_max`].
     waits_for_memory: bool,
+    accepts_gzip: bool,
 }
 
 /// A complete body. Its memory counts against the limit until this value is dropped, so keep it as long as the bytes
@@ -160,7 +163,13 @@ struct MemoryPermit {
 impl BodyReader {
     /// Creates a reader with its own memory limit.
     pub fn new(limits: BodyLimits) -> Self {
-        Self { limits: Arc::new(limits), in_flight: Arc::default(), share: None, waits_for_memory: false }
+        Self {
+            limits: Arc::new(limits),
+            in_flight: Arc::default(),
+            share: None,
+            waits_for_memory: false,
+            accepts_gzip: true,
+        }
     }
 
     /// Returns a reader for one principal, which may use a quarter of the memory limit.
@@ -177,6 +186,11 @@ impl BodyReader {
     /// Returns a reader that accepts only bodies which do not count against the memory limit.
     pub(crate) fn only_small(&self) -> Self {
         Self::new(BodyLimits { bytes_max: self.limits.small_bytes, ..*self.limits })
+    }
+
+    /// Returns a reader for small bodies that are not compressed. A stranger is charged only for the bytes that it sends.
+    pub(crate) fn for_strangers(&self) -> Self {
+        Self { accepts_gzip: false, ..self.only_small() }
     }
 
     /// The limits of this reader.
@@ -253,6 +267,9 @@ impl BodyReader {
         B: Body<Data = Bytes> + Unpin,
     {
         let encoding = ContentEncoding::of(headers)?;
+        if encoding == ContentEncoding::Gzip && !self.accepts_gzip {
+            return Err(BodyError::UnknownEncoding);
+        }
         let mut whole = self.receive(body, max).await?;
         if encoding == ContentEncoding::Gzip && !whole.bytes.is_empty() {
             let received = whole.bytes.len();

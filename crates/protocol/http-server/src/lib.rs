@@ -34,6 +34,7 @@ mod connection_timeouts;
 mod content_encoding;
 mod cross_origin;
 pub mod grpc;
+mod input_cost;
 mod limits;
 mod message_stream;
 mod metrics;
@@ -45,6 +46,7 @@ mod request_stream;
 mod server;
 #[cfg(test)]
 mod server_test;
+mod stranger_budget;
 mod strangers;
 mod subscriptions;
 mod unread_responses;

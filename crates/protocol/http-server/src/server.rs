@@ -38,10 +38,12 @@ use crate::{
     admission::Admitted,
     connection_timeouts::{ConnectionTimeouts, RequestGuard, TimeoutReason},
     grpc::{self, Services},
+    input_cost::InputCost,
     message_stream::{MessageStream, NewestRequest},
     metrics::{self, RejectReason},
     request_id::{REQUEST_ID, RequestId},
-    strangers::{CountedSocket, Stranger, Strangers},
+    stranger_budget::ChargedStream,
+    strangers::{Stranger, Strangers},
     subscriptions::{OpenStream, SubscriptionId, Subscriptions},
     unread_responses::UnreadResponses,
 };
@@ -339,7 +341,7 @@ async fn connection<S: ConnectionService>(
     let accepted = tokio::select! {
         biased;
         // Boxed, so that the connection does not keep the memory of the handshake.
-        accepted = Box::pin(accept(CountedSocket { socket: stream, stranger: stranger.clone() }, &port.admission)) => accepted,
+        accepted = Box::pin(accept(stream, stranger.as_deref(), &port.admission)) => accepted,
         _ = &mut must_close => Err(io::ErrorKind::TimedOut.into()),
         () = stop.cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),
         () = evicted.cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),
@@ -386,12 +388,16 @@ async fn member_revoked(service: impl ConnectionService, client: &Client) {
     tokio::time::sleep(SHUTDOWN_WAIT).await;
 }
 
-async fn accept(stream: CountedSocket, admission: &Admission) -> io::Result<(Stream, Peer)> {
+async fn accept(
+    socket: TcpStream,
+    stranger: Option<&Stranger>,
+    admission: &Admission,
+) -> io::Result<(Stream, Peer)> {
+    let local = socket.local_addr()?.ip().to_canonical();
+    let account = stranger.map(|stranger| stranger.received.clone());
+    let stream = ChargedStream::new(socket, account, InputCost::Received);
     match &admission.identity {
-        Some(identity) => {
-            let local = stream.socket.local_addr()?.ip().to_canonical();
-            identity.accept(stream, Some(local)).await
-        }
+        Some(identity) => identity.accept(stream, Some(local)).await,
         None => Ok((Box::new(stream), Peer::default())),
     }
 }
@@ -405,6 +411,8 @@ async fn serve_requests<S: ConnectionService>(
 ) {
     let builder = builder(&handler.port, Spawner(handler.service.clone()));
     let newest = Arc::<NewestRequest>::default();
+    let account = handler.stranger.as_ref().map(|stranger| stranger.decoded.clone());
+    let stream = ChargedStream::new(stream, account, InputCost::HTTP);
     let stream = MessageStream { stream: TrafficChannel::Api.meter(stream), newest: newest.clone() };
     let service = service_fn(move |request: Request<Incoming>| {
         let is_message = request.version() < Version::HTTP_2
