@@ -1,5 +1,6 @@
 //! Schedulers over libprocess, with a driver of our own. `clients/native_driver.rs` has the real ones.
 
+mod certificate;
 mod driver;
 mod security;
 

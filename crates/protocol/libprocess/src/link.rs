@@ -2,7 +2,7 @@
 
 use std::{io, net::SocketAddr, time::Duration};
 
-use mesarch_security::{Identity, Stream};
+use mesarch_security::{DriverConnector, Stream};
 use rustix::net::sockopt;
 use tokio::{
     io::{AsyncWriteExt, WriteHalf},
@@ -28,7 +28,7 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(60);
 pub struct Link {
     from: Pid,
     address: SocketAddr,
-    tls: Option<Identity>,
+    tls: Option<DriverConnector>,
     connection: Mutex<Option<Connection>>,
     resets: watch::Sender<()>,
 }
@@ -41,8 +41,8 @@ struct Connection {
 }
 
 impl Link {
-    /// Creates a link on which `from` sends to `address`. It uses TLS if it has an identity.
-    pub fn new(from: Pid, address: SocketAddr, tls: Option<Identity>) -> Self {
+    /// Creates a link on which `from` sends to `address`. It uses TLS if it has a connector.
+    pub fn new(from: Pid, address: SocketAddr, tls: Option<DriverConnector>) -> Self {
         Self { from, address, tls, connection: Mutex::default(), resets: watch::Sender::default() }
     }
 
@@ -123,7 +123,7 @@ impl Link {
         sockopt::set_tcp_keepidle(&socket, KEEP_ALIVE_INTERVAL)?;
         sockopt::set_socket_keepalive(&socket, true)?;
         match &self.tls {
-            Some(identity) => identity.connect_to_driver(socket, self.address.ip()).await,
+            Some(connector) => connector.connect(socket, self.address.ip()).await,
             None => Ok(Box::new(socket)),
         }
     }

@@ -85,6 +85,20 @@ impl Authority {
         let certificate = machine_parameters(role, names).signed_by(key, &self.issuer);
         Ok(certificate.map_err(CertificateError::of)?.pem())
     }
+
+    /// Issues a certificate in PEM format that is valid only for a client, and has the name of no role.
+    pub(crate) fn issue_without_role(
+        &self,
+        key: &KeyPair,
+        names: &[String],
+    ) -> Result<String, CertificateError> {
+        let mut parameters = parameters("Mesarch master for native drivers");
+        parameters.is_ca = IsCa::ExplicitNoCa;
+        parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        parameters.subject_alt_names = names.iter().filter_map(|name| host(name)).collect();
+        Ok(parameters.signed_by(key, &self.issuer).map_err(CertificateError::of)?.pem())
+    }
 }
 
 impl std::fmt::Debug for Authority {

@@ -21,7 +21,7 @@ use tokio::{
     io::{AsyncBufReadExt, BufReader},
     sync::watch,
 };
-use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
+use tokio_rustls::LazyConfigAcceptor;
 
 use crate::{
     CertificateError, Certificates, FileError, Fingerprint, HttpsCertificate, Io, MachineRole, Stream, Trust,
@@ -29,7 +29,7 @@ use crate::{
     files::{read_optional, write_private},
     https_certificate::has_name,
     key::{PublicKey, certificates, generate_key},
-    verifier::{AnyClient, FixedTime, driver_client_config, provider},
+    verifier::{AnyClient, FixedTime, provider},
 };
 
 const KEY_FILE: &str = "key.pem";
@@ -287,16 +287,6 @@ impl Identity {
         }
     }
 
-    /// Begins TLS on a connection to the native driver of a scheduler at `address`. The driver proves no identity. The caller must
-    /// set a deadline.
-    ///
-    /// # Errors
-    /// Fails if the connection breaks or the handshake fails.
-    pub async fn connect_to_driver(&self, stream: impl Io + 'static, address: IpAddr) -> io::Result<Stream> {
-        let config = driver_client_config(self.0.configs.load().own.clone());
-        Ok(Box::new(TlsConnector::from(config).connect(address.into(), stream).await?))
-    }
-
     /// Waits for the first bytes of an accepted connection, and performs the TLS handshake if the client begins one. The
     /// caller must set a deadline, and decide whether it accepts a connection without TLS.
     ///
@@ -341,7 +331,7 @@ pub(crate) fn server_name(role: MachineRole) -> ServerName<'static> {
     ServerName::try_from(role.dns_name()).expect("the name of a role is a valid DNS name")
 }
 
-fn certified(
+pub(crate) fn certified(
     key: &KeyPair,
     chain: Vec<CertificateDer<'static>>,
 ) -> Result<Arc<CertifiedKey>, CertificateError> {

@@ -19,6 +19,7 @@
 mod authority;
 mod connector;
 mod credential;
+mod driver_connector;
 mod failed_logins;
 mod files;
 mod https_certificate;
@@ -40,6 +41,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 pub use authority::{Authority, Certificates};
 pub use connector::{Connector, is_untrusted};
 pub use credential::{Authorization, Credential, SandboxUser, UserToken};
+pub use driver_connector::DriverConnector;
 pub use failed_logins::FailedLogins;
 pub use files::{FileError, write_private};
 pub use https_certificate::HttpsCertificate;

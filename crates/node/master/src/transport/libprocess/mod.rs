@@ -31,8 +31,12 @@ use ipnet::IpNet;
 use mesarch_http_server::node_api::endpoints::empty;
 use mesarch_http_server::{BodyError, Caller, Client, ConnectionTimeouts, RequestContext, refusal};
 use mesarch_libprocess::{Envelope, InvalidEnvelope, Link, Pid};
+use mesarch_security::DriverConnector;
 
-use crate::context::ServerContext;
+use crate::{
+    context::ServerContext,
+    security::{SecurityError, own_names},
+};
 use connection::Mailbox;
 
 /// Start of the paths of all messages for a master.
@@ -58,6 +62,10 @@ enum Refusal {
     Body(#[from] BodyError),
     #[error("the connection is being closed")]
     Closed,
+    #[error("this master does not know the CA of its cluster yet")]
+    NoAuthority,
+    #[error(transparent)]
+    Certificate(#[from] SecurityError),
 }
 
 /// Handles one request below [`PATH_PREFIX`]. The response only says that the message is queued.
@@ -75,6 +83,9 @@ pub(crate) async fn answer(
         Refusal::Off => (StatusCode::NOT_IMPLEMENTED, "refused a native driver"),
         Refusal::ForeignAddress(_) => (StatusCode::FORBIDDEN, "refused the address of a native driver"),
         Refusal::Body(error) => (error.status(), "cannot read a message of a native driver"),
+        Refusal::NoAuthority | Refusal::Certificate(_) => {
+            (StatusCode::SERVICE_UNAVAILABLE, "cannot connect to a native driver")
+        }
         _ => (StatusCode::BAD_REQUEST, "refused a message of a native driver"),
     };
     warn(server, warning, address, &error);
@@ -98,13 +109,7 @@ async fn receive(
     if !may_connect(address.ip(), client.address, &server.options.native_scheduler_networks) {
         return Err(Refusal::ForeignAddress(address));
     }
-    let open = || {
-        let local = client.local.unwrap_or(server.local_address);
-        let tls = server.keys.identity.clone().filter(|_| client.peer.is_encrypted);
-        let link = Link::new(own_pid(server.identity.address(), local), address, tls);
-        Mailbox::open(server.clone(), client, timeouts, link)
-    };
-    let mailbox = client.extensions.lock().get_or_insert_with(open).clone();
+    let mailbox = mailbox_of(server, client, timeouts, address)?;
     if mailbox.address() != address {
         return Err(Refusal::SecondAddress);
     }
@@ -112,6 +117,30 @@ async fn receive(
     let body =
         context.bodies.read(&head.headers, body).await.inspect_err(|error| mailbox.record_failure(error))?;
     mailbox.deliver(envelope, context.caller, body).await.ok_or(Refusal::Closed)
+}
+
+/// Returns the mailbox of a connection. Its first message opens it, for the drivers at `address`.
+fn mailbox_of(
+    server: &Arc<ServerContext>,
+    client: &Client,
+    timeouts: Arc<ConnectionTimeouts>,
+    address: SocketAddr,
+) -> Result<Mailbox, Refusal> {
+    let mut extensions = client.extensions.lock();
+    if let Some(mailbox) = extensions.get::<Mailbox>() {
+        return Ok(mailbox.clone());
+    }
+    let local = client.local.unwrap_or(server.local_address);
+    let tls = client.peer.is_encrypted.then(|| driver_connector(server)).transpose()?;
+    let link = Link::new(own_pid(server.identity.address(), local), address, tls);
+    Ok(extensions.get_or_insert(Mailbox::open(server.clone(), client, timeouts, link)).clone())
+}
+
+fn driver_connector(server: &ServerContext) -> Result<DriverConnector, Refusal> {
+    let stored = server.handles.security.borrow().authority.clone().ok_or(Refusal::NoAuthority)?;
+    let authority = server.keys.authority(&stored)?;
+    let names = own_names(&server.options, server.identity.address());
+    Ok(DriverConnector::new(&authority, &stored.cross.concat(), &names).map_err(SecurityError::from)?)
 }
 
 /// Returns the credential that the sender of a message has proved on its connection.
