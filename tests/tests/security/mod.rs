@@ -7,6 +7,7 @@ mod joining;
 mod machines;
 mod matrix;
 mod permissions;
+mod relay;
 mod repetition;
 mod secrets;
 mod strangers;

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use super::{connect, secure};
 
-/// The budget for the decoded input of strangers. Without it, each flood takes about twice as much.
+/// The budget for the decoded input of strangers. Without it, each flood takes about 200 MiB.
 const GROWTH_MIB_MAX: u64 = 128;
 /// Timeout for a whole flood, on a busy machine.
 const FLOOD_WITHIN: Duration = Duration::from_secs(180);

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use mesarch_security::Peer;
+use mesarch_security::{LoginSource, Peer};
 use mesarch_types::{ContainerId, acl::Permissions};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -31,6 +31,11 @@ impl Client {
     /// Creates a client without a connection to this server.
     pub fn new(address: IpAddr, peer: Peer) -> Self {
         Self { address, peer, local: None, extensions: Arc::default(), stranger: Weak::new() }
+    }
+
+    /// Returns the party for which the client's failed logins count.
+    pub fn login_source(&self) -> LoginSource {
+        self.peer.relayed_for.clone().map_or(LoginSource::Address(self.address), LoginSource::Relay)
     }
 
     /// Returns a copy that does not keep the extensions alive.

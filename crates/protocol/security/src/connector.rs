@@ -14,6 +14,7 @@ use http::Uri;
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use tokio::{
+    io::AsyncWriteExt,
     net::{TcpSocket, TcpStream},
     task::JoinSet,
     time::timeout,
@@ -21,7 +22,9 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 
 use crate::{
-    Fingerprint, Identity, MachineRole, Peer, SecurityMode, Stream, Trust, identity::server_name, resolve,
+    Fingerprint, Identity, MachineRole, Peer, SecurityMode, Stream, Trust,
+    identity::{RELAY_PROTOCOL, server_name},
+    resolve,
 };
 
 /// Default timeout for a TCP connection to one address.
@@ -135,6 +138,24 @@ impl Connector {
             Some(config) => self.handshake(stream, config).await,
             None => Ok((stream, Peer::default())),
         }
+    }
+
+    /// Opens a connection that carries a connection of `user`. The server learns that name, and gives the bytes inside none of this
+    /// master's rights. Without TLS, it is a plain connection.
+    ///
+    /// # Errors
+    /// See [`Connector::connect`].
+    pub async fn relay(&self, address: &str, user: &str) -> io::Result<Stream> {
+        let Some(config) = self.config()? else { return Ok(self.connect(address).await?.0) };
+        let mut config = ClientConfig::clone(&config);
+        // A server without this protocol ends the handshake.
+        config.alpn_protocols = vec![RELAY_PROTOCOL.to_vec()];
+        let connector = Self { tls: Tls::Client(Arc::new(config)), ..self.clone() };
+        let (mut stream, _) = connector.connect(address).await?;
+        let length = u16::try_from(user.len()).map_err(io::Error::other)?;
+        stream.write_all(&[&length.to_be_bytes()[..], user.as_bytes()].concat()).await?;
+        stream.flush().await?;
+        Ok(stream)
     }
 
     /// Returns `None` for connections without TLS.

@@ -7,10 +7,13 @@
 use std::{
     collections::{HashMap, VecDeque},
     net::{IpAddr, Ipv6Addr},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
+
+use crate::Fingerprint;
 
 /// The limit for most counters: the number of failures that are allowed at once, and the time until one more is allowed.
 const LIMIT: (u32, Duration) = (20, Duration::from_secs(3));
@@ -21,10 +24,22 @@ const WRONG_PASSWORDS_MAX: usize = 8;
 /// Maximum number of counters. At this limit, expired counters are removed, and all of them if that frees too few.
 const COUNTERS_MAX: usize = 100_000;
 
-/// Counts failed logins by client address, or by address and user.
+/// The party for which a failed login counts. A server that passes logins on shares its address with frameworks, so that address
+/// must not count.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum LoginSource {
+    /// A client that connects from this address.
+    Address(IpAddr),
+    /// The user for whom a master relays the connection.
+    Relay(Arc<str>),
+    /// The agent with this key, which asks for one of its clients.
+    Agent(Fingerprint),
+}
+
+/// Counts failed logins by source, or by source and user.
 #[derive(Debug, Default)]
 pub struct FailedLogins {
-    counters: Mutex<HashMap<(IpAddr, Option<String>), Counter>>,
+    counters: Mutex<HashMap<(LoginSource, Option<String>), Counter>>,
 }
 
 #[derive(Debug)]
@@ -44,9 +59,9 @@ impl Counter {
 
 impl FailedLogins {
     /// Returns the time until the next attempt is allowed, or `None` if it is allowed now.
-    pub fn wait(&self, address: IpAddr, user: Option<&str>, now: Instant) -> Option<Duration> {
+    pub fn wait(&self, source: &LoginSource, user: Option<&str>, now: Instant) -> Option<Duration> {
         let counters = self.counters.lock();
-        let counter = counters.get(&key(address, user))?;
+        let counter = counters.get(&key(source, user))?;
         let (burst, interval) = counter.limit();
         counter
             .expiry
@@ -56,35 +71,35 @@ impl FailedLogins {
     }
 
     /// Counts a failure. Attempts above the limit do not prolong the wait.
-    pub fn record(&self, address: IpAddr, user: Option<&str>, now: Instant) {
-        self.edit(address, user, now, |counter| {
+    pub fn record(&self, source: &LoginSource, user: Option<&str>, now: Instant) {
+        self.edit(source, user, now, |counter| {
             let (burst, interval) = counter.limit();
             counter.expiry = (now.max(counter.expiry) + interval).min(now + interval * burst);
         });
     }
 
-    /// Notes that the user has sent the right password from this address.
-    pub fn record_success(&self, address: IpAddr, user: &str, now: Instant) {
-        self.edit(address, Some(user), now, |counter| counter.has_succeeded = true);
+    /// Notes that the user has sent the right password from this source.
+    pub fn record_success(&self, source: &LoginSource, user: &str, now: Instant) {
+        self.edit(source, Some(user), now, |counter| counter.has_succeeded = true);
     }
 
     /// Remembers the hash of a wrong password for [`Self::is_repeated`].
-    pub fn remember_wrong(&self, address: IpAddr, user: &str, password: [u8; 32], now: Instant) {
-        self.edit(address, Some(user), now, |counter| {
+    pub fn remember_wrong(&self, source: &LoginSource, user: &str, password: [u8; 32], now: Instant) {
+        self.edit(source, Some(user), now, |counter| {
             counter.wrong_passwords.push_front(password);
             counter.wrong_passwords.truncate(WRONG_PASSWORDS_MAX);
         });
     }
 
-    /// Returns true if this address has recently sent the same wrong password. It is then no new guess.
-    pub fn is_repeated(&self, address: IpAddr, user: &str, password: &[u8; 32]) -> bool {
+    /// Returns true if this source has recently sent the same wrong password. It is then no new guess.
+    pub fn is_repeated(&self, source: &LoginSource, user: &str, password: &[u8; 32]) -> bool {
         let counters = self.counters.lock();
         counters
-            .get(&key(address, Some(user)))
+            .get(&key(source, Some(user)))
             .is_some_and(|counter| counter.wrong_passwords.contains(password))
     }
 
-    fn edit(&self, address: IpAddr, user: Option<&str>, now: Instant, edit: impl FnOnce(&mut Counter)) {
+    fn edit(&self, source: &LoginSource, user: Option<&str>, now: Instant, edit: impl FnOnce(&mut Counter)) {
         let mut all = self.counters.lock();
         if all.len() >= COUNTERS_MAX {
             all.retain(|_, counter| counter.has_succeeded || counter.expiry > now);
@@ -93,17 +108,20 @@ impl FailedLogins {
             }
         }
         let new = || Counter { expiry: now, has_succeeded: false, wrong_passwords: VecDeque::new() };
-        edit(all.entry(key(address, user)).or_insert_with(new));
+        edit(all.entry(key(source, user)).or_insert_with(new));
     }
 }
 
 /// A host usually has a whole IPv6 network with a prefix of 64 bits.
-fn key(address: IpAddr, user: Option<&str>) -> (IpAddr, Option<String>) {
-    let network = match address.to_canonical() {
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-        address => address,
+fn key(source: &LoginSource, user: Option<&str>) -> (LoginSource, Option<String>) {
+    let source = match source {
+        LoginSource::Address(address) => LoginSource::Address(match address.to_canonical() {
+            IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+            address => address,
+        }),
+        LoginSource::Relay(_) | LoginSource::Agent(_) => source.clone(),
     };
-    (network, user.map(str::to_owned))
+    (source, user.map(str::to_owned))
 }
 
 #[cfg(test)]
@@ -113,11 +131,15 @@ mod tests {
     const BURST: u32 = LIMIT.0;
     const INTERVAL: Duration = LIMIT.1;
 
+    fn source(address: &str) -> LoginSource {
+        LoginSource::Address(address.parse().unwrap())
+    }
+
     #[test]
     fn an_address_with_a_success_has_a_higher_limit() {
         let failures = FailedLogins::default();
         let now = Instant::now();
-        let address = IpAddr::from([10, 0, 0, 1]);
+        let address = &LoginSource::Address([10, 0, 0, 1].into());
         failures.record_success(address, "ann", now);
         for _ in 0..LIMIT_AFTER_SUCCESS.0 {
             assert_eq!(failures.wait(address, Some("ann"), now), None);
@@ -130,8 +152,7 @@ mod tests {
     fn a_burst_is_allowed_and_then_one_failure_per_interval() {
         let failures = FailedLogins::default();
         let now = Instant::now();
-        let [address, neighbor, other] =
-            ["2001:db8::1", "2001:db8::2", "10.0.0.1"].map(|it| it.parse().unwrap());
+        let [address, neighbor, other] = &["2001:db8::1", "2001:db8::2", "10.0.0.1"].map(source);
         for _ in 0..BURST {
             assert_eq!(failures.wait(address, None, now), None);
             failures.record(address, None, now);
@@ -140,6 +161,6 @@ mod tests {
         assert_eq!(failures.wait(neighbor, None, now), Some(INTERVAL));
         assert_eq!((failures.wait(other, None, now), failures.wait(address, Some("bob"), now)), (None, None));
         assert_eq!(failures.wait(address, None, now + INTERVAL), None);
-        assert_eq!(failures.wait("2001:db8:0:1::1".parse().unwrap(), None, now), None);
+        assert_eq!(failures.wait(&source("2001:db8:0:1::1"), None, now), None);
     }
 }

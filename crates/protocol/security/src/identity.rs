@@ -18,7 +18,7 @@ use rustls::{
     sign::{CertifiedKey, SingleCertAndKey},
 };
 use tokio::{
-    io::{AsyncBufReadExt, BufReader},
+    io::{AsyncBufReadExt, AsyncReadExt, BufReader},
     sync::watch,
 };
 use tokio_rustls::LazyConfigAcceptor;
@@ -39,12 +39,17 @@ const ROOTS_FILE: &str = "ca.pem";
 const GENERATION_PREFIX: &str = "# generation ";
 /// First byte of a TLS connection. No HTTP request begins with it.
 const HANDSHAKE_RECORD: u8 = 0x16;
+/// Application protocol (ALPN) of a connection that a master relays. Its content is the length of a user's name in two bytes, the name,
+/// and then the bytes of that user's connection.
+pub(crate) const RELAY_PROTOCOL: &[u8] = b"mesarch-relay";
 
 /// The TLS identity of the other side of a connection.
 #[derive(Clone, Debug, Default)]
 pub struct Peer {
     /// True if the connection uses TLS.
     pub is_encrypted: bool,
+    /// The user for whom a master relays the connection. It grants no rights.
+    pub relayed_for: Option<Arc<str>>,
     pub(crate) key: Option<PublicKey>,
     chain: Arc<[CertificateDer<'static>]>,
     /// For each role, the last result of [`Identity::has_certified`] and the CAs for which it holds. Each request of a connection
@@ -292,6 +297,8 @@ impl Identity {
     ///
     /// A client that connects to an IP address names no server, so the `local` address of the connection selects the certificate.
     ///
+    /// If a master [relays](crate::Connector::relay) the connection, the result is the connection and the peer inside of it.
+    ///
     /// # Errors
     /// Fails if the connection breaks or the handshake fails.
     pub async fn accept(
@@ -299,10 +306,26 @@ impl Identity {
         stream: impl Io + 'static,
         local: Option<IpAddr>,
     ) -> io::Result<(Stream, Peer)> {
+        let (mut stream, peer, is_relay) = self.handshake(Box::new(stream), local).await?;
+        if !is_relay {
+            return Ok((stream, peer));
+        }
+        if !self.has_certified(&peer, MachineRole::Master) {
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, "only masters relay connections"));
+        }
+        let mut user = vec![0; stream.read_u16().await?.into()];
+        stream.read_exact(&mut user).await?;
+        let relayed_for = Some(Arc::from(String::from_utf8_lossy(&user)));
+        let (stream, peer, _) = self.handshake(stream, local).await?;
+        Ok((stream, Peer { relayed_for, ..peer }))
+    }
+
+    /// Performs the handshake if the client begins one. The last value is true if the client has chosen [`RELAY_PROTOCOL`].
+    async fn handshake(&self, stream: Stream, local: Option<IpAddr>) -> io::Result<(Stream, Peer, bool)> {
         // Later reads are larger than this buffer and bypass it.
         let mut stream = BufReader::with_capacity(1, stream);
         if stream.fill_buf().await?.first() != Some(&HANDSHAKE_RECORD) {
-            return Ok((Box::new(stream), Peer::default()));
+            return Ok((Box::new(stream), Peer::default(), false));
         }
         let start = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
         let configs = self.0.configs.load_full();
@@ -317,7 +340,8 @@ impl Identity {
         let stream = start.into_stream(config).await?;
         let (_, connection) = stream.get_ref();
         let peer = Peer::with_chain(connection.peer_certificates().unwrap_or_default());
-        Ok((Box::new(stream), peer))
+        let is_relay = connection.alpn_protocol() == Some(RELAY_PROTOCOL);
+        Ok((Box::new(stream), peer, is_relay))
     }
 }
 
@@ -348,7 +372,8 @@ fn server_config(own: Arc<CertifiedKey>, requests_certificate: bool) -> Arc<Serv
         .with_client_cert_verifier(clients)
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
     // Clients that offer both expect the behavior of Mesos, such as the case of header names. gRPC offers only `h2`.
-    config.alpn_protocols = vec![b"http/1.1".to_vec(), b"h2".to_vec(), b"http/1.0".to_vec()];
+    config.alpn_protocols =
+        vec![b"http/1.1".to_vec(), b"h2".to_vec(), b"http/1.0".to_vec(), RELAY_PROTOCOL.to_vec()];
     // A resumed session would outlive a rotation of the CA.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;

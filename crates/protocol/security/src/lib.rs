@@ -42,7 +42,7 @@ pub use authority::{Authority, Certificates};
 pub use connector::{Connector, is_untrusted};
 pub use credential::{Authorization, Credential, SandboxUser, UserToken};
 pub use driver_connector::DriverConnector;
-pub use failed_logins::FailedLogins;
+pub use failed_logins::{FailedLogins, LoginSource};
 pub use files::{FileError, write_private};
 pub use https_certificate::HttpsCertificate;
 pub use identity::{Identity, Peer};

@@ -8,7 +8,7 @@ use std::{
 
 use mesarch_security::{
     Authority, Authorization, Certificates, Connector, Credential, FailedLogins, Fingerprint, Identity,
-    JoinToken,
+    JoinToken, LoginSource,
     MachineRole::{self, Agent, Master},
     Peer, SandboxUser, SecurityMode, Trust, UserToken, is_untrusted, password,
 };
@@ -71,6 +71,33 @@ async fn connect(client: &Connector, server: &Identity) -> io::Result<Peer> {
 
 fn machine(identity: &Identity) -> Connector {
     Connector::of_machine(identity, SecurityMode::Required)
+}
+
+/// Returns the client as the server sees it through a relay for the user `eve`.
+async fn connect_through(relay: &Identity, client: &Connector, server: &Identity) -> io::Result<Peer> {
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let address = listener.local_addr()?.to_string();
+    let accept = async { server.accept(listener.accept().await?.0, None).await };
+    let connect = async {
+        let (mut stream, _) = client.connect_over(machine(relay).relay(&address, "eve").await?).await?;
+        stream.write_all(b"GET").await?;
+        stream.flush().await.map(|()| stream)
+    };
+    let (accepted, _connected) = tokio::join!(accept, connect);
+    accepted.map(|(_, peer)| peer)
+}
+
+#[tokio::test]
+async fn only_a_master_names_the_user_of_a_relay_and_it_lends_no_key() {
+    let ca = Ca::new();
+    let server = ca.machine(Master);
+    for client in [ca.client(), Connector::default()] {
+        let peer = connect_through(&ca.machine(Master), &client, &server).await.unwrap();
+        assert_eq!(peer.relayed_for.as_deref(), Some("eve"));
+        assert_eq!((peer.is_encrypted, peer.fingerprint()), (client.uses_tls(), None));
+    }
+    let refusal = connect_through(&ca.machine(Agent), &ca.client(), &server).await.unwrap_err();
+    assert_eq!(refusal.kind(), io::ErrorKind::PermissionDenied);
 }
 
 #[tokio::test]
@@ -314,7 +341,7 @@ proptest! {
 #[test]
 fn only_the_same_wrong_password_is_no_new_guess() {
     let failures = FailedLogins::default();
-    let address = [10, 0, 0, 1].into();
+    let address = &LoginSource::Address([10, 0, 0, 1].into());
     failures.remember_wrong(address, "ann", [1; 32], std::time::Instant::now());
     let attempts = [("ann", 1), ("ann", 2), ("bob", 1)];
     assert_eq!(

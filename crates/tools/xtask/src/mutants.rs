@@ -42,7 +42,7 @@ const TARGETS: &[Target] = &[
             ("connector.rs", "of_machine connect"),
             ("credential.rs", "parse hash proof_key header proves_token"),
             ("failed_logins.rs", "wait limit is_repeated key"),
-            ("identity.rs", "install has_certified distrusts client_config"),
+            ("identity.rs", "install has_certified distrusts client_config accept"),
             ("password.rs", "hash verify"),
             ("sealing_key.rs", "read_all sign open"),
             ("secret.rs", "has_hash is_equal sha256 mac"),

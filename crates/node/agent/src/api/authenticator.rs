@@ -116,9 +116,9 @@ impl Authenticator {
         // Before the cache, which would otherwise confirm guessed passwords without a limit.
         let user = user_of_password(header);
         let hash = hash_of(&request);
-        let address = client.address;
+        let source = &client.login_source();
         if let Some(wait) =
-            user.as_deref().and_then(|user| self.failures.wait(address, Some(user), Instant::now()))
+            user.as_deref().and_then(|user| self.failures.wait(source, Some(user), Instant::now()))
         {
             return Err(AuthenticationError::TooManyFailures(wait));
         }
@@ -128,11 +128,11 @@ impl Authenticator {
         let answer = self.ask_masters(&request).await;
         match (&user, &answer) {
             (None, _) | (_, Err(AuthenticationError::Unavailable(_))) => {}
-            (Some(user), Ok(_)) => self.failures.record_success(address, user, Instant::now()),
-            (Some(user), Err(_)) if self.failures.is_repeated(address, user, &hash) => {}
+            (Some(user), Ok(_)) => self.failures.record_success(source, user, Instant::now()),
+            (Some(user), Err(_)) if self.failures.is_repeated(source, user, &hash) => {}
             (Some(user), Err(_)) => {
-                self.failures.record(address, Some(user), Instant::now());
-                self.failures.remember_wrong(address, user, hash, Instant::now());
+                self.failures.record(source, Some(user), Instant::now());
+                self.failures.remember_wrong(source, user, hash, Instant::now());
             }
         }
         answer.inspect(|caller| self.remember(request, caller))

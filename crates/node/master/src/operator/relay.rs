@@ -1,13 +1,13 @@
 //! Connects a client to a master or agent that it cannot reach itself.
 //!
-//! The master copies bytes and lends no rights: the client proves its identity to the server inside its own TLS connection.
+//! The master copies bytes and lends no rights: the client proves its identity to the server inside its own TLS connection. The
+//! master names the user of the relay, so that wrong passwords count for that user and not for the master's address.
 
-use std::{io, net::SocketAddr, time::Duration};
+use std::{io, time::Duration};
 
-use futures::future::select_ok;
 use mesarch_http_server::RequestContext;
-use mesarch_security::{Connector, MachineRole, SecurityMode, resolve};
-use tokio::{net::TcpStream, time::timeout};
+use mesarch_security::{Connector, MachineRole, SecurityMode, Stream};
+use tokio::time::timeout;
 
 use super::ApiError;
 use crate::context::ServerContext;
@@ -20,9 +20,10 @@ pub(crate) async fn connect(
     server: &ServerContext,
     context: &RequestContext,
     address: &str,
-) -> Result<TcpStream, ApiError> {
+) -> Result<Stream, ApiError> {
     let (role, destination) = find(server, address).await?;
-    let connected = timeout(CONNECT_WITHIN, connect_to_role(server, role, &destination))
+    let connector = connector(server).to(role);
+    let connected = timeout(CONNECT_WITHIN, connector.relay(&destination, context.caller.name()))
         .await
         .map_err(io::Error::from)
         .flatten();
@@ -56,22 +57,10 @@ async fn find(server: &ServerContext, address: &str) -> Result<(MachineRole, Str
     server.view_pool.run(search).await?.then(|| (MachineRole::Agent, address.to_owned())).ok_or_else(unknown)
 }
 
-/// Connects to an address only after it has proved its role. An agent can register with any address, and must not open a way to
-/// other services that this master reaches.
-async fn connect_to_role(server: &ServerContext, role: MachineRole, address: &str) -> io::Result<TcpStream> {
+/// Returns a connector that requires the server to prove its role. An agent can register with any address, and must not open a way
+/// to other services that this master reaches.
+fn connector(server: &ServerContext) -> Connector {
     let identity = server.keys.identity.as_ref().filter(|_| server.keys.mode == SecurityMode::Required);
-    let connector = identity.map(|identity| Connector::of_machine(identity, server.keys.mode).to(role));
-    let connect = async |remote: SocketAddr| {
-        if let Some(connector) = &connector {
-            connector.connect(&remote.to_string()).await?;
-        }
-        let stream = TcpStream::connect(remote).await?;
-        stream.set_nodelay(true).map(|()| stream)
-    };
-    let remotes = resolve(address).await?;
-    if remotes.is_empty() {
-        return Err(io::ErrorKind::AddrNotAvailable.into());
-    }
-    let (stream, _) = select_ok(remotes.into_iter().map(|remote| Box::pin(connect(remote)))).await?;
-    Ok(stream)
+    let connector = identity.map(|identity| Connector::of_machine(identity, server.keys.mode));
+    connector.unwrap_or_default().connect_timeout(CONNECT_WITHIN)
 }

@@ -2,7 +2,6 @@
 
 use std::{
     collections::HashMap,
-    net::IpAddr,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -13,8 +12,8 @@ use std::{
 use mesarch_consensus::Members;
 use mesarch_http_server::{AuthenticationError, Caller, CallerKind, Client};
 use mesarch_security::{
-    Authorization, FailedLogins, Fingerprint, MachineRole, Peer, Secret, SecurityMode, UserToken, is_equal,
-    mac, password, random_bytes,
+    Authorization, FailedLogins, Fingerprint, LoginSource, MachineRole, Peer, Secret, SecurityMode,
+    UserToken, is_equal, mac, password, random_bytes,
 };
 use mesarch_state::model::{Credential, Security, User, Verifier};
 use mesarch_types::team::Team;
@@ -104,7 +103,7 @@ impl Authenticator {
         header: Option<&[u8]>,
     ) -> Result<Arc<Caller>, AuthenticationError> {
         if let Some(header) = header {
-            return self.verify(header, client.address, None).await;
+            return self.verify(header, &client.login_source(), None).await;
         }
         match client.peer.fingerprint().filter(|_| self.keys.has_certified(&client.peer, MachineRole::Master))
         {
@@ -142,7 +141,7 @@ impl Authenticator {
     pub(crate) async fn verify(
         &self,
         header: &[u8],
-        address: IpAddr,
+        source: &LoginSource,
         agent: Option<Fingerprint>,
     ) -> Result<Arc<Caller>, AuthenticationError> {
         let authorization = Authorization::parse(header);
@@ -151,7 +150,7 @@ impl Authenticator {
             // Frameworks that still send their credentials of Mesos must work before these are imported.
             return self
                 .anonymous(AuthenticationError::Invalid)
-                .map_err(|error| self.failed(address, None, error));
+                .map_err(|error| self.failed(source, None, error));
         };
         for KnownCredential { stored, caller, last_use } in &*known.credentials {
             let is_valid = match (&stored.verifier, &given) {
@@ -160,7 +159,7 @@ impl Authenticator {
                 (Verifier::Password(hash), Authorization::Secret { user, secret })
                     if UserToken::parse(secret.expose()).is_none() =>
                 {
-                    self.verify_password(&known, user, secret, hash, address).await?
+                    self.verify_password(&known, user, secret, hash, source).await?
                 }
                 (Verifier::Password(_), _) => false,
             };
@@ -169,7 +168,7 @@ impl Authenticator {
                 return Ok(caller.clone());
             }
         }
-        Err(self.failed(address, Some(given.user()), AuthenticationError::Invalid))
+        Err(self.failed(source, Some(given.user()), AuthenticationError::Invalid))
     }
 
     /// Returns a user's caller with its present permissions, or `None` if its credential has ended. Failed logins of others do not
@@ -195,7 +194,7 @@ impl Authenticator {
 
     /// Counts a refused request. Returns false if the caller has had too many to write this one to the log and the audit trail.
     pub(crate) fn may_report_refusal(&self, caller: &Caller) -> bool {
-        let anywhere = IpAddr::from([0; 4]);
+        let anywhere = &LoginSource::Address([0; 4].into());
         let user = Some(caller.name());
         let now = Instant::now();
         let may_report = self.refusals.wait(anywhere, user, now).is_none();
@@ -208,21 +207,26 @@ impl Authenticator {
     /// Counts a wrong credential. A right token is accepted regardless of this count: it cannot be guessed, and a task
     /// must not be able to lock out a framework on its machine. `user` is `None` unless the user exists, because an unknown
     /// name may be a mistyped password.
-    fn failed(&self, address: IpAddr, user: Option<&str>, error: AuthenticationError) -> AuthenticationError {
+    fn failed(
+        &self,
+        source: &LoginSource,
+        user: Option<&str>,
+        error: AuthenticationError,
+    ) -> AuthenticationError {
         if error != AuthenticationError::Invalid {
             return error;
         }
-        let limited = self.check_failures(address, None);
-        self.failures.record(address, None, Instant::now());
+        let limited = self.check_failures(source, None);
+        self.failures.record(source, None, Instant::now());
         if limited.is_ok() {
-            tracing::info!(%address, user, "rejected a wrong credential");
+            tracing::info!(?source, user, "rejected a wrong credential");
         }
         limited.err().unwrap_or(error)
     }
 
-    fn check_failures(&self, address: IpAddr, user: Option<&str>) -> Result<(), AuthenticationError> {
+    fn check_failures(&self, source: &LoginSource, user: Option<&str>) -> Result<(), AuthenticationError> {
         self.failures
-            .wait(address, user, Instant::now())
+            .wait(source, user, Instant::now())
             .map_or(Ok(()), |wait| Err(AuthenticationError::TooManyFailures(wait)))
     }
 
@@ -232,32 +236,32 @@ impl Authenticator {
         name: &str,
         password: &Secret,
         hash: &str,
-        address: IpAddr,
+        source: &LoginSource,
     ) -> Result<bool, AuthenticationError> {
         let given = mac(&self.password_key, &[hash.as_bytes(), password.expose().as_bytes()]);
-        if self.failures.is_repeated(address, name, &given) {
+        if self.failures.is_repeated(source, name, &given) {
             return Ok(false);
         }
         let remember = |is_valid| {
             if is_valid {
-                self.failures.record_success(address, name, Instant::now());
+                self.failures.record_success(source, name, Instant::now());
             } else {
-                self.failures.remember_wrong(address, name, given, Instant::now());
+                self.failures.remember_wrong(source, name, given, Instant::now());
             }
             is_valid
         };
         let compare = |verified: [u8; 32]| {
-            self.check_failures(address, Some(name))?;
+            self.check_failures(source, Some(name))?;
             let is_valid = is_equal(&verified, &given);
             if !is_valid {
-                self.failures.record(address, Some(name), Instant::now());
+                self.failures.record(source, Some(name), Instant::now());
             }
             Ok(remember(is_valid))
         };
         if let Some(verified) = known.password {
             return compare(verified);
         }
-        self.check_failures(address, Some(name))?;
+        self.check_failures(source, Some(name))?;
         let busy = || AuthenticationError::Unavailable("too many passwords wait to be checked".to_owned());
         let permit = tokio::time::timeout(HASH_WAIT, self.hashes.clone().acquire_owned()).await;
         let permit = permit.ok().and_then(Result::ok).ok_or_else(busy)?;
@@ -267,8 +271,8 @@ impl Authenticator {
             return compare(verified);
         }
         // Count the attempt before the hash, because a client that disconnects does not wait for the result.
-        self.check_failures(address, Some(name))?;
-        self.failures.record(address, Some(name), Instant::now());
+        self.check_failures(source, Some(name))?;
+        self.failures.record(source, Some(name), Instant::now());
         let password = password.clone();
         let hash = hash.to_owned();
         let verify = move || (password::verify(&password, &hash), permit);

@@ -8,7 +8,7 @@ use mesarch_http_server::{
     Caller, CallerKind, Client,
 };
 use mesarch_security::{
-    Credential, Fingerprint, Identity,
+    Credential, Fingerprint, Identity, LoginSource,
     MachineRole::{self, Agent, Master},
     Peer, SealingKey, SecurityMode, UserToken, password,
 };
@@ -161,7 +161,11 @@ async fn a_proof_needs_the_token_of_its_user_and_its_agent() {
     let agent = Some(Fingerprint([1; 32]));
     master.with_password("bob", "s1");
     let refusal = async |credential: &Credential, at| {
-        master.authenticator.verify(credential.header(agent).as_bytes(), ADDRESS, at).await.err()
+        master
+            .authenticator
+            .verify(credential.header(agent).as_bytes(), &LoginSource::Address(ADDRESS), at)
+            .await
+            .err()
     };
     assert_eq!(refusal(&ann, agent).await, None);
     assert_eq!(refusal(&ann, Some(Fingerprint([2; 32]))).await, Some(Invalid));
@@ -208,7 +212,7 @@ async fn a_password_that_is_replaced_during_its_check_is_refused_and_not_cached(
     master.set_user("ann", false, replacement);
     // A proof adds the new user to the cache, and needs no hash.
     let proof = Credential::Token(UserToken::generate("ann")).header(Some(Fingerprint([1; 32])));
-    master.authenticator.verify(proof.as_bytes(), ADDRESS, None).await.unwrap_err();
+    master.authenticator.verify(proof.as_bytes(), &LoginSource::Address(ADDRESS), None).await.unwrap_err();
     assert_eq!(login.await.err(), Some(Invalid));
     assert_eq!(master.login(&old).await.err(), Some(Invalid));
     assert_eq!(master.login(&new).await.err(), None);

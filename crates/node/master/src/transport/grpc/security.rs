@@ -9,7 +9,7 @@ use mesarch_proto::security::{
     ListSecretsReply, ListTokensReply, ListUsersReply, Name, SetSecretRequest, Token, User, join_request,
     list_secrets_reply, list_tokens_reply, machines_server::Machines, security_server::Security,
 };
-use mesarch_security::{Fingerprint, MachineRole, UserToken};
+use mesarch_security::{Fingerprint, LoginSource, MachineRole, UserToken};
 use mesarch_state::{
     model::{AuditRecord, Verifier},
     outcome::{OperatorError, SecurityError},
@@ -399,7 +399,7 @@ impl Machines for Service {
         let caller = self
             .server
             .authenticator
-            .verify(&request.get_ref().authorization, client.address, Some(agent))
+            .verify(&request.get_ref().authorization, &LoginSource::Agent(agent), Some(agent))
             .await;
         let caller =
             caller.map_err(|error| self.server.unless_cut_off(error)).map_err(|error| match error {

@@ -1,6 +1,6 @@
 //! `POST /v1/relay`: the bodies of the request and of the response are the two directions of a connection to another server.
 
-use std::{io, time::Duration};
+use std::{future::ready, io, time::Duration};
 
 use axum::body::Body;
 use futures::{StreamExt, TryStreamExt};
@@ -46,7 +46,7 @@ pub(super) async fn answer(
         );
     };
     let (from_server, mut to_server) = match relay::connect(server, context, address).await {
-        Ok(stream) => stream.into_split(),
+        Ok(stream) => tokio::io::split(stream),
         Err(error) => return error_response::of(&error),
     };
     let mut from_client = StreamReader::new(request.into_body().into_data_stream().map_err(io::Error::other));
@@ -55,13 +55,16 @@ pub(super) async fn answer(
         let _permit = permit;
         tokio::select! {
             // If the server has closed the connection, its last bytes must still reach the client.
-            copied = tokio::io::copy_buf(&mut from_client, &mut to_server) => if copied.is_err() {
+            copied = tokio::io::copy(&mut from_client, &mut to_server) => if copied.is_err() {
                 tokio::time::sleep(REVOKED_WAIT).await;
             },
             () = async { revoked.cancelled().await; tokio::time::sleep(REVOKED_WAIT).await } => {}
         }
     }));
-    let download = ReaderStream::with_capacity(from_server, BUFFER_BYTES).take_until(upload);
+    // A server can close without ending TLS. An error in the response would discard the bytes before it.
+    let download =
+        ReaderStream::with_capacity(from_server, BUFFER_BYTES).take_while(|read| ready(read.is_ok()));
+    let download = download.take_until(upload);
     let mut response = Response::new(Body::from_stream(download));
     response.extensions_mut().insert(OutlastsCredential);
     response

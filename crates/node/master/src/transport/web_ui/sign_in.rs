@@ -105,9 +105,9 @@ impl UiRequest<'_> {
         let token = || Credential::new(None, secret.trim());
         let given = token().or_else(|| Credential::new(Some(user).filter(|user| !user.is_empty()), secret));
         let server = self.server;
-        let address = self.context.client.address;
+        let source = self.context.client.login_source();
         let credential = given.ok_or(AuthenticationError::Missing)?.header(None);
-        let caller = server.authenticator.verify(credential.as_bytes(), address, None).await?;
+        let caller = server.authenticator.verify(credential.as_bytes(), &source, None).await?;
         let security = server.handles.security.borrow().clone();
         let sign_outs = caller.principal().and_then(|user| sign_outs(&security, user));
         let sign_outs = sign_outs.ok_or(AuthenticationError::Invalid)?;
