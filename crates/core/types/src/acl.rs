@@ -120,9 +120,9 @@ impl Action {
         matches!(kind, "roles" | "users" | "paths" | "secrets" | "names") || kind.ends_with("_principals")
     }
 
-    /// Returns true if the action only shows something.
-    fn is_read(self) -> bool {
-        ["view_", "get_", "access_"].iter().any(|verb| self.list().starts_with(verb))
+    /// Returns true if the action only shows the state of the cluster, and no files.
+    fn is_diagnosis(self) -> bool {
+        ["view_", "get_"].iter().any(|verb| self.list().starts_with(verb))
     }
 
     /// Returns true if the value `a/%` in a rule stands for everything below `a`.
@@ -210,7 +210,7 @@ impl Acls {
             permissive: self.permissive,
             lists: lists.filter(|(_, list)| differs(list)).collect(),
             rights,
-            is_only_reads: false,
+            is_only_diagnosis: false,
         }
     }
 
@@ -282,9 +282,9 @@ pub struct Permissions {
     lists: BTreeMap<String, Decisions>,
     #[n(2)]
     rights: Rights,
-    /// True after [`Permissions::only_reads`].
+    /// True after [`Permissions::only_diagnosis`].
     #[n(3)]
-    is_only_reads: bool,
+    is_only_diagnosis: bool,
 }
 
 /// One list as it applies to one caller.
@@ -430,15 +430,23 @@ impl Permissions {
         permissions
     }
 
-    /// Returns true for the result of [`Permissions::only_reads`].
-    pub fn is_only_reads(&self) -> bool {
-        self.is_only_reads
+    /// Returns true if these permissions differ from `earlier` at most by further teams.
+    pub fn extends(&self, earlier: &Self) -> bool {
+        self.permissive == earlier.permissive
+            && self.lists == earlier.lists
+            && self.rights.read_access == earlier.rights.read_access
+            && earlier.rights.teams.iter().all(|team| self.rights.teams.contains(team))
     }
 
-    /// Returns the permissions without all actions that change or start something.
-    pub fn only_reads(mut self) -> Self {
-        self.is_only_reads = true;
-        for action in Action::ALL.iter().filter(|action| !action.is_read()) {
+    /// Returns true for the result of [`Permissions::only_diagnosis`].
+    pub fn is_only_diagnosis(&self) -> bool {
+        self.is_only_diagnosis
+    }
+
+    /// Returns the permissions without all actions that change or start something, or that read files.
+    pub fn only_diagnosis(mut self) -> Self {
+        self.is_only_diagnosis = true;
+        for action in Action::ALL.iter().filter(|action| !action.is_diagnosis()) {
             self.lists.insert(
                 action.list().to_owned(),
                 Decisions { exceptions: Vec::new(), otherwise: Some(false) },

@@ -107,15 +107,28 @@ fn read_access_changes_nothing_and_opens_no_sandbox() {
 }
 
 #[test]
-fn only_reads_remain_for_diagnosis() {
+fn diagnosis_shows_tasks_but_neither_enters_them_nor_reads_their_files() {
     for permissions in [member_of(&["shop"]), Permissions::clone(&Permissions::all())] {
-        let left = allowed(&permissions.only_reads(), "u-shop", "shop");
-        assert!(
-            left.contains(&AccessSandbox)
-                && !left.contains(&LaunchSessionAsUser)
-                && !left.contains(&KillNested)
-        );
+        let left = allowed(&permissions.only_diagnosis(), "u-shop", "shop");
+        assert!(left.contains(&ViewTask));
+        for action in [AccessSandbox, AttachOutput, LaunchSessionAsUser, KillNested] {
+            assert!(!left.contains(&action), "{action:?}");
+        }
     }
+}
+
+#[test]
+fn only_a_further_team_extends_permissions() {
+    let member = member_of(&["shop"]);
+    assert!(member.extends(&member) && member_of(&["blog", "shop"]).extends(&member));
+    assert!(!member_of(&["blog"]).extends(&member));
+    assert!(!member.clone().only_diagnosis().extends(&member));
+    let without_team = |permissive, read_access| {
+        let rights = Rights { teams: Vec::new(), read_access };
+        Acls { permissive, lists: Default::default() }.permissions_with(None, rights)
+    };
+    assert!(!without_team(false, None).extends(&without_team(true, None)));
+    assert!(!without_team(false, None).extends(&without_team(false, Some(ReadAccess::Metrics))));
 }
 
 #[test]

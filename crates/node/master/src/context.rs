@@ -48,6 +48,8 @@ const HOLD_MAX: Duration = Duration::from_millis(500);
 /// Maximum number of requests that wait for a leader. Further requests are rejected at once.
 const HELD_MAX: usize = 4096;
 
+/// Time without news from a quorum after which a master assumes that it has none. A longer `--election-max` extends it.
+const QUORUM_SILENCE_MAX: Duration = Duration::from_secs(3);
 /// Time without a quorum after which a master no longer relies on the users that it knows.
 const CUT_OFF_AFTER: Duration = Duration::from_secs(60);
 
@@ -155,16 +157,22 @@ impl ServerContext {
         self.handles.newest()
     }
 
+    /// Returns true if this master has recently heard from a quorum, directly or through the leader.
+    pub(crate) fn has_quorum(&self) -> bool {
+        let silence_max = QUORUM_SILENCE_MAX.max(Duration::from_millis(self.options.election_max_ms));
+        self.consensus.staleness().is_some_and(|age| age <= silence_max)
+    }
+
     /// Returns true if this master may have missed the removal of a user long ago. It then serves users only for diagnosis.
     pub(crate) fn is_cut_off(&self) -> bool {
         self.consensus.staleness().unwrap_or_else(|| self.uptime.elapsed()) > CUT_OFF_AFTER
     }
 
-    /// Replaces the refusal of a credential while this master is cut off: the credential may be newer than its state.
+    /// Replaces the refusal of a credential while this master has no quorum: the credential may be newer than its state.
     pub(crate) fn unless_cut_off(&self, error: AuthenticationError) -> AuthenticationError {
         // A client that repeats its request soon reaches the limit of failed logins.
         if matches!(error, AuthenticationError::Invalid | AuthenticationError::TooManyFailures(_))
-            && self.is_cut_off()
+            && !self.has_quorum()
         {
             return AuthenticationError::Unavailable(
                 "this master has no quorum, and does not know new users".to_owned(),

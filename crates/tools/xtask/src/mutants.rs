@@ -62,8 +62,8 @@ const TARGETS: &[Target] = &[
         functions: &[
             (
                 "acl.rs",
-                "is_hierarchical is_read permissions_with is_about of contains all by_rule allows allows_in allows_all check check_in \
-             hides_variables at_agent only_reads effective_user",
+                "is_hierarchical is_diagnosis permissions_with is_about of contains all by_rule allows allows_in allows_all check check_in \
+             hides_variables at_agent extends only_diagnosis effective_user",
             ),
             ("team.rs", "is_team_name team_user_id team_of_secret has_role allows"),
         ],

@@ -27,6 +27,9 @@ use crate::{
 
 /// Time for which a verified credential and its permissions are used without asking again.
 const CACHE_FOR: Duration = Duration::from_secs(10);
+/// Time after which the open requests of a caller end if no master confirms its credential. A master without a quorum trusts
+/// its users as long.
+const UNCONFIRMED_MAX: Duration = Duration::from_secs(60);
 /// Maximum number of cached credentials. At this limit, all are forgotten.
 const CACHED_MAX: usize = 1000;
 /// Maximum length of a name in the counters of failed logins, in characters. No user has a longer one.
@@ -52,6 +55,33 @@ fn only_sandboxes_of(SandboxUser(user): SandboxUser) -> Permissions {
     let rule = Rule { principals: Entity::Any, objects: Entity::Some([user].into()) };
     let lists = [(Action::AccessSandbox.list().to_owned(), vec![rule])].into();
     Acls { permissive: false, lists }.permissions_of(None)
+}
+
+/// Returns the permissions that apply after this reply. A master that is cut off may have missed the removal of the caller.
+fn limit_to_reply(permissions: Permissions, reply: &AuthenticateReply) -> Arc<Permissions> {
+    Arc::new(if reply.is_cut_off { permissions.only_diagnosis() } else { permissions })
+}
+
+/// Returns the caller for the key of a member. `header` is empty, or names the Unix user whose sandboxes the master reads.
+fn master_caller(header: &[u8], reply: &AuthenticateReply) -> Arc<Caller> {
+    let user = SandboxUser::parse(header);
+    let is_admin = user.is_none();
+    let permissions = user.map_or_else(|| Permissions::clone(&Permissions::all()), only_sandboxes_of);
+    Arc::new(Caller { is_admin, ..Caller::new(CallerKind::Master, limit_to_reply(permissions, reply)) })
+}
+
+/// Returns true if requests that began with the permissions `before` must end after this answer of the masters. `unconfirmed`
+/// is the time since a master has last accepted the credential.
+fn has_lost_rights(
+    before: &Permissions,
+    answer: &Result<Arc<Caller>, AuthenticationError>,
+    unconfirmed: Duration,
+) -> bool {
+    match answer {
+        Ok(now) => !now.permissions.extends(before),
+        Err(AuthenticationError::Invalid | AuthenticationError::NoMember) => true,
+        Err(_) => unconfirmed > UNCONFIRMED_MAX,
+    }
 }
 
 /// Returns the key under which the answer to a request is cached.
@@ -93,15 +123,9 @@ impl Authenticator {
     ) -> Result<Arc<Caller>, AuthenticationError> {
         let identity = self.identity.as_ref().filter(|identity| identity.generation() > 0);
         let is_master = identity.is_some_and(|own| own.has_certified(&client.peer, MachineRole::Master));
-        if let Some(key) = client.peer.fingerprint().filter(|_| is_master) {
-            match header.map(SandboxUser::parse) {
-                None => return self.master(key).await,
-                Some(Some(user)) => {
-                    self.master(key).await?;
-                    return Ok(Arc::new(Caller::new(CallerKind::Master, Arc::new(only_sandboxes_of(user)))));
-                }
-                Some(None) => {}
-            }
+        let has_no_credential = header.is_none_or(|header| SandboxUser::parse(header).is_some());
+        if let Some(key) = client.peer.fingerprint().filter(|_| is_master && has_no_credential) {
+            return self.master(key, header.unwrap_or_default()).await;
         }
         if let Some(container) = header.and_then(|header| self.tokens.verify(header)) {
             return Ok(Arc::new(Caller::new(CallerKind::Executor(container), Arc::default())));
@@ -139,8 +163,13 @@ impl Authenticator {
     }
 
     /// Checks that a key with the certificate of a master belongs to a member.
-    async fn master(self: &Arc<Self>, key: Fingerprint) -> Result<Arc<Caller>, AuthenticationError> {
-        let request = AuthenticateRequest { master_key: key.0.to_vec().into(), ..Default::default() };
+    async fn master(
+        self: &Arc<Self>,
+        key: Fingerprint,
+        header: &[u8],
+    ) -> Result<Arc<Caller>, AuthenticationError> {
+        let request =
+            AuthenticateRequest { authorization: header.to_vec().into(), master_key: key.0.to_vec().into() };
         if let Some(caller) = self.cache.lock().get(&hash_of(&request)) {
             return Ok(caller.clone());
         }
@@ -160,20 +189,19 @@ impl Authenticator {
     }
 
     /// Removes a credential from the cache when its time is over. Then checks it again and again while a request uses it, so
-    /// that the sessions of a user end who is removed or leaves a team.
+    /// that sessions end with the rights of their caller.
     async fn recheck(self: Arc<Self>, request: AuthenticateRequest, caller: Weak<Caller>) {
+        let mut confirmed = Instant::now();
         tokio::time::sleep(CACHE_FOR).await;
         self.cache.lock().remove(&hash_of(&request));
         while let Some((revoked, before)) =
             caller.upgrade().map(|caller| (caller.revoked.clone(), caller.permissions.clone()))
         {
-            let is_revoked = match self.ask_masters(&request).await {
-                Ok(now) => {
-                    before.rights().teams.iter().any(|team| !now.permissions.rights().teams.contains(team))
-                }
-                Err(error) => matches!(error, AuthenticationError::Invalid | AuthenticationError::NoMember),
-            };
-            if is_revoked {
+            let answer = self.ask_masters(&request).await;
+            if answer.is_ok() {
+                confirmed = Instant::now();
+            }
+            if has_lost_rights(&before, &answer, confirmed.elapsed()) {
                 return revoked.cancel();
             }
             tokio::time::sleep(CACHE_FOR).await;
@@ -215,7 +243,9 @@ impl Authenticator {
         for mut client in self.clients() {
             let reply = tokio::time::timeout(ANSWER_WITHIN, client.authenticate(request.clone())).await;
             match reply.unwrap_or_else(|_| Err(Status::unavailable("no master answers in time"))) {
-                Ok(_) if is_for_master => return Ok(Arc::new(Caller::admin(CallerKind::Master))),
+                Ok(reply) if is_for_master => {
+                    return Ok(master_caller(&request.authorization, reply.get_ref()));
+                }
                 Ok(reply) => return self.caller(reply.into_inner()),
                 Err(status) if status.code() == Code::Unauthenticated => {
                     return Err(if is_for_master {
@@ -240,7 +270,8 @@ impl Authenticator {
         let permissions = Permissions::from_bytes(&reply.permissions);
         let permissions = permissions
             .ok_or_else(|| AuthenticationError::Unavailable("cannot read the master's answer".to_owned()))?;
-        Ok(Arc::new(Caller::new(CallerKind::User(reply.principal.into()), Arc::new(permissions))))
+        let permissions = limit_to_reply(permissions, &reply);
+        Ok(Arc::new(Caller::new(CallerKind::User(reply.principal.into()), permissions)))
     }
 }
 
@@ -302,15 +333,54 @@ mod tests {
             }
             // A master whose own security is optional reports a stranger as a caller without a principal.
             let permissions = cbor::to_vec(&*Permissions::all()).into();
-            let reply = AuthenticateReply { principal: String::new(), permissions };
+            let reply = AuthenticateReply { principal: String::new(), permissions, is_cut_off: false };
             assert_eq!(authenticator.caller(reply).is_ok(), is_served, "{mode:?}");
+        }
+    }
+
+    #[test]
+    fn a_master_that_is_cut_off_admits_users_and_masters_only_for_diagnosis() {
+        for is_cut_off in [false, true] {
+            let permissions = cbor::to_vec(&*Permissions::all()).into();
+            let reply = AuthenticateReply { principal: "ann".to_owned(), permissions, is_cut_off };
+            let master = master_caller(b"", &reply);
+            let web_ui = master_caller(SandboxUser("web".to_owned()).header().as_bytes(), &reply);
+            let user = authenticator(SecurityMode::Required).caller(reply).unwrap();
+            assert!(user.permissions.allows_all(Action::ViewTask) && master.is_admin && !web_ui.is_admin);
+            for caller in [user, master, web_ui] {
+                assert_eq!(
+                    caller.permissions.allows(Action::AccessSandbox, Some("web")),
+                    !is_cut_off,
+                    "{caller:?}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn open_requests_end_with_a_refusal_with_fewer_rights_or_without_a_confirmation() {
+        let with = |permissions| Ok(Arc::new(Caller::new(CallerKind::User("ann".into()), permissions)));
+        let silence = || Err(AuthenticationError::Unavailable(String::new()));
+        for (answer, unconfirmed, expected) in [
+            (with(Permissions::all()), Duration::ZERO, false),
+            (with(Arc::default()), Duration::ZERO, true),
+            (Err(AuthenticationError::Invalid), Duration::ZERO, true),
+            (Err(AuthenticationError::NoMember), Duration::ZERO, true),
+            (silence(), UNCONFIRMED_MAX, false),
+            (silence(), UNCONFIRMED_MAX + CACHE_FOR, true),
+        ] {
+            assert_eq!(has_lost_rights(&Permissions::all(), &answer, unconfirmed), expected, "{answer:?}");
         }
     }
 
     #[test]
     fn unreadable_permissions_admit_nobody() {
         let caller = |permissions: Vec<u8>| {
-            let reply = AuthenticateReply { principal: "ann".to_owned(), permissions: permissions.into() };
+            let reply = AuthenticateReply {
+                principal: "ann".to_owned(),
+                permissions: permissions.into(),
+                is_cut_off: false,
+            };
             authenticator(SecurityMode::Required).caller(reply)
         };
         assert_eq!(caller(cbor::to_vec(&Permissions::default())).unwrap().permissions, Arc::default());

@@ -24,7 +24,7 @@ pub(crate) enum Forbidden {
     #[error("Not authorized: the container is unknown, and the ACL '{}' does not allow all users", .0.list())]
     UnknownContainer(Action),
     #[error(
-        "Not authorized: the masters that this agent reaches have had no quorum for a minute, so they allow only reads"
+        "Not authorized: the masters that this agent reaches have had no quorum for a minute, so it shows only its state"
     )]
     NoQuorum,
 }
@@ -130,8 +130,14 @@ pub(crate) fn is_own_container(caller: &Caller, action: Action, root: &str) -> R
     Ok(own.as_str() == root)
 }
 
+/// Names the cause if the caller may only diagnose. The ACLs would refuse the request too.
+fn check_quorum(caller: &Caller) -> Result<(), Forbidden> {
+    if caller.permissions.is_only_diagnosis() { Err(Forbidden::NoQuorum) } else { Ok(()) }
+}
+
 /// Checks an action for the owners of all runs that a request means. Fails if there is no such run.
 pub(crate) fn check_owners(caller: &Caller, action: Action, owners: &[Owner]) -> Result<(), Forbidden> {
+    check_quorum(caller)?;
     if owners.is_empty() {
         return Err(Forbidden::UnknownContainer(action));
     }
@@ -154,9 +160,7 @@ pub(crate) fn check_launch<'a>(
         let is_allowed = own == target.container && user == executor && task == executor;
         return if is_allowed { Ok(user) } else { Err(Forbidden::ExecutorLaunch) };
     }
-    if caller.permissions.is_only_reads() {
-        return Err(Forbidden::NoQuorum);
-    }
+    check_quorum(caller)?;
     caller.permissions.check_in(under_parent, Some(executor), target.roles)?;
     caller.permissions.check_in(under_parent, Some(task), target.roles)?;
     caller.permissions.check_in(as_user, Some(user), target.roles)?;
@@ -167,7 +171,7 @@ pub(crate) fn check_launch<'a>(
 mod tests {
     use std::sync::Arc;
 
-    use mesarch_types::acl::{Acls, Entity, Rule};
+    use mesarch_types::acl::{Acls, Entity, Permissions, Rule};
 
     use super::{Forbidden::*, *};
 
@@ -268,12 +272,11 @@ mod tests {
     }
 
     #[test]
-    fn a_launch_without_a_quorum_names_this_cause() {
-        let permissions =
-            mesarch_types::acl::Permissions::clone(&mesarch_types::acl::Permissions::all()).only_reads();
-        assert_eq!(
-            launch(&Caller::new(CallerKind::User("ann".into()), Arc::new(permissions)), ["web"; 3]),
-            Err(NoQuorum)
-        );
+    fn a_launch_or_a_read_of_files_without_a_quorum_names_this_cause() {
+        let permissions = Permissions::clone(&Permissions::all()).only_diagnosis();
+        let caller = Caller::new(CallerKind::User("ann".into()), Arc::new(permissions));
+        let owners = [Owner { user: "web".to_owned(), roles: Vec::new() }];
+        assert_eq!(launch(&caller, ["web"; 3]), Err(NoQuorum));
+        assert_eq!(check_owners(&caller, Action::AccessSandbox, &owners), Err(NoQuorum));
     }
 }

@@ -207,6 +207,8 @@ impl Authenticator {
     /// Counts a wrong credential. A right token is accepted regardless of this count: it cannot be guessed, and a task
     /// must not be able to lock out a framework on its machine. `user` is `None` unless the user exists, because an unknown
     /// name may be a mistyped password.
+    ///
+    /// An agent is told that the credential is wrong even above the limit, because it then ends the sessions of the user.
     fn failed(
         &self,
         source: &LoginSource,
@@ -221,7 +223,7 @@ impl Authenticator {
         if limited.is_ok() {
             tracing::info!(?source, user, "rejected a wrong credential");
         }
-        limited.err().unwrap_or(error)
+        limited.err().filter(|_| !matches!(source, LoginSource::Agent(_))).unwrap_or(error)
     }
 
     fn check_failures(&self, source: &LoginSource, user: Option<&str>) -> Result<(), AuthenticationError> {

@@ -390,11 +390,12 @@ impl Machines for Service {
         let agent = client.peer.fingerprint().filter(|key| valid_agent_key(&security, *key).is_some());
         let agent = agent
             .ok_or_else(|| Status::permission_denied("the master does not know the key of this agent"))?;
+        let is_cut_off = self.server.is_cut_off();
         if let Ok(key) = request.get_ref().master_key[..].try_into() {
             if !self.server.authenticator.is_key_of_member(Fingerprint(key)) {
                 return Err(Status::unauthenticated(AuthenticationError::NoMember.to_string()));
             }
-            return Ok(Response::new(AuthenticateReply::default()));
+            return Ok(Response::new(AuthenticateReply { is_cut_off, ..Default::default() }));
         }
         let caller = self
             .server
@@ -409,11 +410,9 @@ impl Machines for Service {
                 AuthenticationError::TooManyFailures(_) => Status::resource_exhausted(error.to_string()),
                 AuthenticationError::Unavailable(reason) => Status::unavailable(reason),
             })?;
-        let permissions = caller.permissions.at_agent();
-        let permissions = if self.server.is_cut_off() { permissions.only_reads() } else { permissions };
         let principal = caller.name().to_owned();
-        let permissions = cbor::to_vec(&permissions).into();
-        Ok(Response::new(AuthenticateReply { principal, permissions }))
+        let permissions = cbor::to_vec(&caller.permissions.at_agent()).into();
+        Ok(Response::new(AuthenticateReply { principal, permissions, is_cut_off }))
     }
 }
 

@@ -221,6 +221,13 @@ impl UiRequest<'_> {
         };
         let limits = &self.ui.agent_requests;
         let agent = sandbox.agent(permissions, action)?;
+        // The agent may reach other masters, and would then trust this one.
+        let is_user = self.context.caller.principal().is_some();
+        if action == Action::AccessSandbox && is_user && self.server.is_cut_off() {
+            let reason =
+                "This master has had no quorum for a minute, so it shows no files; use another master";
+            return Err(Problem::new(ProblemKind::Unavailable, reason));
+        }
         let address = mesarch_mesos_api::url::authority(agent.host(), agent.port);
         let user = self.context.caller.name();
         let permits = match purpose {

@@ -20,8 +20,6 @@ use tokio::{
 use super::protocol::Tree;
 use crate::context::ServerContext;
 
-/// Time without news from a quorum after which this master stops naming a leader. A longer `--election-max` extends it.
-const STALENESS_MAX: Duration = Duration::from_secs(3);
 const STALENESS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum time for a lookup. It allows for one name server that does not answer.
 const LOOKUP_WITHIN: Duration = Duration::from_secs(10);
@@ -43,7 +41,6 @@ enum ResolveError {
 /// The tree changes with each BeginTerm, because that ends all subscriptions. A leader can begin again without an election.
 /// The last tree stays during an election, because clients take a missing leader for one more failover.
 pub(super) async fn publish(server: &ServerContext, trees: watch::Sender<Option<Arc<Tree>>>) {
-    let staleness_max = STALENESS_MAX.max(Duration::from_millis(server.options.election_max_ms));
     let mut leadership = server.consensus.leadership();
     let mut states = server.handles.published.clone();
     let mut published_index = None;
@@ -53,7 +50,7 @@ pub(super) async fn publish(server: &ServerContext, trees: watch::Sender<Option<
         let index = state.state.term_index();
         let has_begun = state.state.term() == term;
         drop(state);
-        if server.consensus.staleness().is_none_or(|age| age > staleness_max) {
+        if !server.has_quorum() {
             published_index = None;
             withdraw(&trees);
         } else if let Some((node, addresses)) = leader.filter(|_| has_begun && published_index < Some(index))
