@@ -2,7 +2,7 @@
 
 mod certificate;
 mod driver;
-mod security;
+pub(crate) mod security;
 
 use std::time::Duration;
 

@@ -1,10 +1,14 @@
 //! Native drivers on a cluster with TLS and credentials.
 
+use std::net::SocketAddr;
+
 use anyhow::{Result, ensure};
+use futures::{FutureExt, future::LocalBoxFuture};
 use mesarch_client::MachineRole;
 use mesarch_libprocess::scheduler::call_of;
 use mesarch_proto::mesos::internal::*;
 use mesarch_proto::mesos::v1::{TaskState, scheduler::call::Type};
+use mesarch_security::Connector;
 use mesarch_testkit::{Cluster, RawHttp, Settings};
 
 use super::driver::{Driver, message_of, request};
@@ -32,6 +36,25 @@ async fn with_tls(cluster: &Cluster) -> Result<Driver> {
 async fn sign_in(driver: &mut Driver, token: &str) -> Result<()> {
     ensure!(driver.authenticate("PLAIN", "alice", token).await? == ["PLAIN"]);
     driver.receive::<AuthenticationCompletedMessage>().await.map(drop)
+}
+
+/// Subscribes as a member of the team `shop`. The returned future completes when the master ends the subscription.
+pub(crate) async fn subscribe_member(
+    connector: &Connector,
+    master: SocketAddr,
+    user: &str,
+    secret: &str,
+) -> Result<LocalBoxFuture<'static, Result<()>>> {
+    let mut driver = of_shop(Driver::connect_with(connector, master).await?);
+    driver.authenticate("PLAIN", user, secret).await?;
+    driver.receive::<AuthenticationCompletedMessage>().await?;
+    driver.subscribe(false).await?;
+    let end = async move {
+        // Each attempt has a timeout.
+        while driver.error().await.is_err() {}
+        Ok(())
+    };
+    Ok(end.boxed_local())
 }
 
 async fn refusals() -> Result<()> {
@@ -87,16 +110,11 @@ async fn bound_to_connection() -> Result<()> {
     driver.begin_authentication().await?;
     driver.receive::<AuthenticationMechanismsMessage>().await?;
     driver.connection = genuine;
-    driver.check_subscribed().await?;
-
-    administer(&cluster, &["user", "remove", "alice"]).await?;
-    driver.error().await?;
-    ensure!(driver.send_as(&driver.pid.clone(), driver.heartbeat()).await? == 401);
-    Ok(())
+    driver.check_subscribed().await
 }
 
 #[tokio::test]
-async fn a_subscription_belongs_to_its_connection_and_ends_with_its_credential() {
+async fn a_subscription_belongs_to_its_connection() {
     bound_to_connection().await.unwrap();
 }
 

@@ -31,7 +31,7 @@ use super::{administer, administer_with, secure};
 
 const NONCE: [u8; 16] = [1; 16];
 
-fn join_request(machine: Machine) -> JoinRequest {
+pub(super) fn join_request(machine: Machine) -> JoinRequest {
     JoinRequest { names: vec!["127.0.0.1".to_owned()], machine: Some(machine), ..JoinRequest::default() }
 }
 

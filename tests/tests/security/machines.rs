@@ -17,7 +17,7 @@ use mesarch_proto::security::{JoinRequest, join_request::Machine};
 use mesarch_security::{Connector, Identity, SecurityMode};
 use mesarch_testkit::faulty_host::FaultyHost;
 use mesarch_testkit::secure::{admin_config, create_token};
-use mesarch_testkit::{Cluster, Node, RawHttp, Settings, wait_for};
+use mesarch_testkit::{Cluster, DEADLINE, Node, RawHttp, Settings, wait_for, wait_for_within};
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -30,7 +30,7 @@ use crate::support::long_running_task::LongRunningTask;
 
 const TEN_YEARS_S: i64 = 10 * 365 * 86_400;
 
-fn connector_of(dir: &Path, role: MachineRole) -> Result<Connector> {
+pub(super) fn connector_of(dir: &Path, role: MachineRole) -> Result<Connector> {
     let identity = Identity::open(&dir.join("security"), role)?;
     Ok(Connector::of_machine(&identity, SecurityMode::Required).to(MachineRole::Master))
 }
@@ -267,46 +267,31 @@ async fn status_with_keys(dir: &Path, role: MachineRole, node: &Node) -> Result<
         .status)
 }
 
-async fn removed_master() -> Result<()> {
-    let mut cluster = Cluster::start(3, 1, secure()).await?;
-    let leader = cluster.wait_for_leader().await?;
-    let removed = (leader + 1) % 3;
-    let follower = (leader + 2) % 3;
-    let stolen = steal_keys(&cluster, removed)?;
+/// Removes one of three masters. Checks that its keys then open neither the Raft port nor the calls between masters.
+pub(super) async fn remove_master(cluster: &mut Cluster, leader: usize, removed: usize) -> Result<()> {
+    let follower = 3 - leader - removed;
+    let stolen = steal_keys(cluster, removed)?;
     let thief = || connector_of(&stolen, MachineRole::Master);
     ensure!(status_with_keys(&stolen, MachineRole::Master, &cluster.masters[follower]).await? == 200);
-    ensure!(raft_request_as(&cluster, removed, leader, thief()?).await == Ok(()));
-    let refusal = raft_request_as(&cluster, follower, leader, thief()?).await;
+    ensure!(raft_request_as(cluster, removed, leader, thief()?).await == Ok(()));
+    let refusal = raft_request_as(cluster, follower, leader, thief()?).await;
     ensure!(refusal.as_ref().is_err_and(|text| text.contains("does not have the key")), "{refusal:?}");
 
-    let address = cluster.masters[leader].address.to_string();
-    let channel = mesarch_client::dial(&thief()?, &address).await?;
-    let subscribe = mesarch_client::v1::master::Call {
-        r#type: Some(mesarch_client::v1::master::call::Type::Subscribe as i32),
-        ..Default::default()
-    };
-    let mut operator = mesarch_proto::api::operator_client::OperatorClient::new(channel);
-    let mut events = operator.subscribe(subscribe).await?.into_inner();
     let (heartbeats, stream) = futures::channel::mpsc::unbounded();
-    let (mut client, request) = raft_call_as(&cluster, (removed, leader), thief()?, stream).await?;
+    let (mut client, request) = raft_call_as(cluster, (removed, leader), thief()?, stream).await?;
     let mut answers = client.heartbeats(request).await?.into_inner();
     heartbeats.unbounded_send(Default::default())?;
     answers.message().await?.context("an answer")?;
 
-    administer(&cluster, &["members", "remove", &(removed + 1).to_string()]).await?;
+    administer(cluster, &["members", "remove", &(removed + 1).to_string()]).await?;
     wait_for("the removed master to stop", async || cluster.masters[removed].newly_ended()).await?;
-    for (role, node) in [
-        (MachineRole::Master, &cluster.masters[leader]),
-        (MachineRole::Master, &cluster.masters[follower]),
-        (MachineRole::Agent, &cluster.agents[0]),
-    ] {
-        ensure!(status_with_keys(&stolen, role, node).await? == 401, "{role}");
-        ensure!(status_with_keys(&cluster.data_dir(leader), role, node).await? == 200, "{role}");
-    }
-    let refusal = raft_request_as(&cluster, removed, leader, thief()?).await;
+    wait_for("the follower to refuse the keys", async || {
+        let status = status_with_keys(&stolen, MachineRole::Master, &cluster.masters[follower]).await;
+        status.ok().filter(|status| *status == 401)
+    })
+    .await?;
+    let refusal = raft_request_as(cluster, removed, leader, thief()?).await;
     ensure!(refusal.as_ref().is_err_and(|text| text.contains("not a member")), "{refusal:?}");
-    let read_all = async { while let Ok(Some(_)) = events.message().await {} };
-    tokio::time::timeout(Duration::from_secs(10), read_all).await.context("the event stream continues")?;
     heartbeats.unbounded_send(Default::default())?;
     let answer = answers.message().await;
     ensure!(answer.as_ref().is_err_and(|status| status.message().contains("not a member")), "{answer:?}");
@@ -371,9 +356,9 @@ async fn new_cluster_key() -> Result<()> {
     cluster.wait_for_leader().await.map(drop)
 }
 
-/// A master misses the removal of an administrator and the addition of a user, and then loses the other masters.
+/// A master misses the removal of an administrator, and then loses the other masters.
 async fn cut_off_master() -> Result<()> {
-    let mut cluster = Cluster::start(3, 0, secure()).await?;
+    let mut cluster = Cluster::start(3, 1, secure()).await?;
     let removed = administer(&cluster, &["user", "add", "former", "--admin"]).await?;
     let alone = cluster.addresses()[0].clone();
     let backup = cluster.dir().join("backup").display().to_string();
@@ -391,14 +376,20 @@ async fn cut_off_master() -> Result<()> {
     cluster.masters[0].terminate().await?;
     cluster.wait_for_leader().await?;
     administer(&cluster, &["user", "remove", "former"]).await?;
-    let new = super::access_with(&cluster, Some(&administer(&cluster, &["user", "add", "new"]).await?))?;
     cluster.masters[1..].iter_mut().try_for_each(Node::kill)?;
     cluster.masters[0].start()?;
-    tokio::time::sleep(Duration::from_secs(45)).await;
-    wait_for("status 503", async || {
-        new.get(MachineRole::Master, &alone, "/flags").await.ok().filter(|it| it.status == 503)
-    })
-    .await?;
+
+    let agent = cluster.agents[0].address.to_string();
+    let former = super::access_with(&cluster, Some(&removed))?;
+    for access in [&former, &Access::of_master(&keys)?] {
+        wait_for_within(2 * DEADLINE, "the agent to refuse files", async || {
+            let reply = access.get(MachineRole::Agent, &agent, "/files/read?path=/file").await.ok()?;
+            (reply.status == 403 && memmem::find(&reply.body, b"no quorum").is_some()).then_some(())
+        })
+        .await?;
+        let state = access.get(MachineRole::Agent, &agent, "/state").await?;
+        ensure!(state.status == 200, "{state:?}");
+    }
     std::fs::remove_file(&backup)?;
     let refused = save("MESARCH_SECRET", removed.as_ref()).await?;
     ensure!(refused.status == 1 && refused.err.contains("MESARCH_MASTER_KEYS"), "{refused:?}");
@@ -448,9 +439,7 @@ async fn greedy_agent() -> Result<()> {
         }
     };
     ensure!(refusal.code() == tonic::Code::ResourceExhausted, "{refusal}");
-    administer(&cluster, &["gone", &agent_id(&cluster, 0).await?, "--yes"]).await?;
-    let ended = async { while let Ok(Some(_)) = streams[0].message().await {} };
-    tokio::time::timeout(mesarch_testkit::DEADLINE, ended).await.context("a revoked key keeps its connection")
+    Ok(())
 }
 
 async fn ended_executors() -> Result<()> {
@@ -602,17 +591,12 @@ async fn a_restored_master_refuses_the_certificates_of_a_later_ca() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_keys_of_a_removed_master_open_no_port() {
-    removed_master().await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_cluster_key_keeps_old_secrets_and_locks_later_backups() {
     new_cluster_key().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_agent_has_a_share_of_the_requests_until_its_key_is_revoked() {
+async fn an_agent_has_a_share_of_the_requests() {
     greedy_agent().await.unwrap();
 }
 

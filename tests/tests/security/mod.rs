@@ -9,6 +9,7 @@ mod matrix;
 mod permissions;
 mod relay;
 mod repetition;
+mod revocation;
 mod secrets;
 mod strangers;
 mod teams;
