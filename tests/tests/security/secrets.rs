@@ -51,6 +51,33 @@ async fn run_task(cluster: &Cluster) -> Result<()> {
     }
 }
 
+/// Only the leader can seal a secret, so an agent refuses those in its own calls.
+async fn check_calls_of_agent(cluster: &Cluster) -> Result<()> {
+    let secret = json!({"type": "VALUE", "value": {"data": INLINE[1]}});
+    let variable = json!({"name": "A", "type": "SECRET", "secret": secret});
+    let file = json!({"mode": "RO", "container_path": "a", "source": {"type": "SECRET", "secret": secret}});
+    for name in ["launch_nested_container", "launch_nested_container_session"] {
+        for (field, value, reason) in [
+            ("command", json!({"value": "true", "environment": {"variables": [variable]}}), "of type SECRET"),
+            ("container", json!({"type": "MESOS", "volumes": [file]}), "only tty_info"),
+        ] {
+            let id = json!({"value": "a", "parent": {"value": "b"}});
+            let mut call = json!({"type": name.to_uppercase()});
+            call[name] = json!({"container_id": id, "command": {"value": "true"}});
+            call[name][field] = value;
+            let reply = cluster
+                .access()
+                .call(MachineRole::Agent, &cluster.agents[0].address.to_string(), &call)
+                .await?;
+            ensure!(
+                reply.status == 400 && memmem::find(&reply.body, reason.as_bytes()).is_some(),
+                "{reply:?}"
+            );
+        }
+    }
+    Ok(())
+}
+
 async fn secrets() -> Result<()> {
     let mut settings = secure();
     for flags in [&mut settings.master_flags, &mut settings.agent_flags] {
@@ -59,6 +86,7 @@ async fn secrets() -> Result<()> {
     let cluster = Cluster::start(1, 1, settings).await?;
     administer_with(&cluster, &["secret", "set", "db"], STORED[0]).await?;
     timeout(DEADLINE, run_task(&cluster)).await??;
+    check_calls_of_agent(&cluster).await?;
     administer(&cluster, &["snapshot", "save", &cluster.dir().join("backup").display().to_string()]).await?;
 
     let mut places = vec![("audit".to_owned(), administer(&cluster, &["audit"]).await?.into_bytes())];

@@ -1,7 +1,10 @@
 //! Finds the commands and the secrets in the description of a task.
+//!
+//! Masters seal the fields that [`secrets`] returns, and refuse a secret in any other field.
 
 use mesarch_proto::mesos::v1::{
-    CommandInfo, ContainerInfo, Secret, TaskInfo, Volume, environment::Variable, volume::source,
+    CommandInfo, ContainerInfo, Image, Resource, Secret, TaskInfo, Volume, environment::Variable, offer,
+    volume::source,
 };
 
 /// Returns all commands of a task: its own, its executor's, and those of its checks.
@@ -23,6 +26,46 @@ pub fn secrets_mut(task: &mut TaskInfo) -> impl Iterator<Item = &mut Secret> {
     variables
         .filter_map(|variable| variable.secret.as_mut())
         .chain(container.into_iter().flat_map(file_secrets_mut))
+}
+
+/// Returns true if a container of the task has a secret that is not one of its [`files`].
+pub fn has_unsupported_secret(task: &TaskInfo) -> bool {
+    containers(task).map(count_secrets).sum::<usize>() > files(task).count()
+}
+
+fn count_secrets(container: &ContainerInfo) -> usize {
+    let has_config = |image: &&Image| image.docker.as_ref().is_some_and(|docker| docker.config.is_some());
+    let own_image = container.mesos.as_ref().and_then(|mesos| mesos.image.as_ref());
+    let images = container.volumes.iter().filter_map(|volume| volume.image.as_ref()).chain(own_image);
+    let sources = container.volumes.iter().filter_map(|volume| volume.source.as_ref());
+    let csi = sources.clone().filter_map(|source| source.csi_volume.as_ref()?.static_provisioning.as_ref());
+    images.filter(has_config).count()
+        + sources.filter(|source| source.secret.is_some()).count()
+        + csi.map(|csi| csi.node_stage_secrets.len() + csi.node_publish_secrets.len()).sum::<usize>()
+}
+
+/// Returns an operation on resources without the fields that can contain secrets. No valid one uses them, but masters also
+/// store the others.
+pub fn without_secrets(mut operation: offer::Operation) -> offer::Operation {
+    operation.launch = None;
+    operation.launch_group = None;
+    let mut resources: Vec<&mut Resource> = Vec::new();
+    if let Some(reserve) = &mut operation.reserve {
+        resources.extend(reserve.source.iter_mut().chain(&mut reserve.resources));
+    }
+    resources.extend(operation.unreserve.iter_mut().flat_map(|unreserve| &mut unreserve.resources));
+    resources.extend(operation.create.iter_mut().flat_map(|create| &mut create.volumes));
+    resources.extend(operation.destroy.iter_mut().flat_map(|destroy| &mut destroy.volumes));
+    resources
+        .extend(operation.grow_volume.iter_mut().flat_map(|grow| [&mut grow.volume, &mut grow.addition]));
+    resources.extend(operation.shrink_volume.iter_mut().map(|shrink| &mut shrink.volume));
+    resources.extend(operation.create_disk.iter_mut().map(|create| &mut create.source));
+    resources.extend(operation.destroy_disk.iter_mut().map(|destroy| &mut destroy.source));
+    for volume in resources.into_iter().filter_map(|resource| resource.disk.as_mut()?.volume.as_mut()) {
+        volume.image = None;
+        volume.source = None;
+    }
+    operation
 }
 
 /// Returns true if a volume is a file: its only source is a secret.

@@ -180,13 +180,63 @@ fn launches(operation: offer::Operation, context: &Context) -> Vec<Launch> {
 mod tests {
     use mesarch_proto::mesos::v1::TaskInfo;
     use mesarch_state::command::ValidatedTask;
+    use mesarch_types::cbor;
     use offer::operation::Launch as LaunchOperation;
 
     use super::*;
+    use crate::security::secret_fields_test::{contains_secret, examples};
 
     fn operation(kind: Type, tasks: usize) -> offer::Operation {
         let launch = LaunchOperation { task_infos: vec![TaskInfo::default(); tasks] };
         offer::Operation { r#type: Some(kind as i32), launch: Some(launch), ..Default::default() }
+    }
+
+    fn requester() -> RequesterInfo {
+        RequesterInfo {
+            permissions: mesarch_types::acl::Permissions::all(),
+            role: Role::any(),
+            limits: Default::default(),
+            principal: None,
+            capabilities: Default::default(),
+            agent_resources: Default::default(),
+        }
+    }
+
+    /// Returns the reason if the operation is refused. Fails if the log would contain its secret.
+    fn refusal(path: &str, operation: offer::Operation) -> Option<String> {
+        let (launches, operations) = validate_all(vec![operation], &Context::of("f", "*"), &mut requester());
+        let stored = [cbor::to_vec(&launches), cbor::to_vec(&operations)].concat();
+        assert!(!contains_secret(&stored), "the log has the secret of {path}");
+        match launches.first().map(|launch| &launch.task) {
+            Some(ValidatedTask::Valid(_)) => None,
+            Some(rejected) => Some(format!("{rejected:?}")),
+            None => operations[0].validated.as_ref().err().map(ToString::to_string),
+        }
+    }
+
+    #[test]
+    fn each_secret_of_an_operation_is_sealed_or_refused() {
+        // Any other reason would mean that the example has not reached the checks of secrets.
+        const REASONS: [&str; 5] = [
+            "Secrets are supported only",
+            "neither image nor source",
+            "differs from the group",
+            "is only allowed for operators",
+            "has no resource providers",
+        ];
+        let mut sealed = 0;
+        for (path, example) in examples("mesos.v1.Offer.Operation") {
+            let operation: offer::Operation = serde_json::from_value(example).expect(&path);
+            assert!(contains_secret(&operation.encode_to_vec()), "{path}");
+            // A client can also set the fields of other types.
+            refusal(&path, offer::Operation { r#type: Some(Type::Unreserve as i32), ..operation.clone() });
+            match refusal(&path, operation) {
+                Some(reason) => assert!(REASONS.iter().any(|part| reason.contains(part)), "{path}: {reason}"),
+                None => sealed += 1,
+            }
+        }
+        // The variables of four commands, and the files; for single tasks and for groups.
+        assert_eq!(sealed, 10);
     }
 
     #[test]
@@ -210,16 +260,7 @@ mod tests {
             operation(Type::Launch, 1),
             operation(Type::Destroy, 0),
         ];
-        let context = Context::of("f", "*");
-        let mut requester = RequesterInfo {
-            permissions: mesarch_types::acl::Permissions::all(),
-            role: Role::any(),
-            limits: Default::default(),
-            principal: None,
-            capabilities: Default::default(),
-            agent_resources: Default::default(),
-        };
-        let (launches, operations) = validate_all(list, &context, &mut requester);
+        let (launches, operations) = validate_all(list, &Context::of("f", "*"), &mut requester());
         let positions: Vec<u32> = operations.iter().map(|operation| operation.before).collect();
         assert_eq!((launches.len(), positions), (3, vec![0, 2, 3]));
     }

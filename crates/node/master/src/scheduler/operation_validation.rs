@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use mesarch_mesos_api::convert::requested_resources_from_v1;
+use mesarch_mesos_api::{convert::requested_resources_from_v1, secrets::without_secrets};
 use mesarch_proto::mesos::v1::{
     self,
     offer::{self, operation::Type},
@@ -53,7 +53,7 @@ pub(crate) fn validate_operation(
         // Drop an invalid id, because no status update could refer to it.
         id: id.filter(|id| valid_text_id(id)).map(OperationId::from),
         uuid: UpdateUuid(uuid::Uuid::new_v4().into_bytes()),
-        info: operation.encode_to_vec().into(),
+        info: without_secrets(operation.clone()).encode_to_vec().into(),
         validated: match id {
             Some(id) if !valid_text_id(id) => Err("'Operation.id' is invalid".into()),
             _ => convert(operation, requester).map_err(Arc::from),

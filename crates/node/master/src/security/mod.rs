@@ -25,6 +25,8 @@ mod cluster_keys;
 pub(crate) mod connection;
 pub(crate) mod joining;
 pub(crate) mod machines;
+#[cfg(test)]
+pub(crate) mod secret_fields_test;
 pub(crate) mod secrets;
 pub(crate) mod stacks;
 

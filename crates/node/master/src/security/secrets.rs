@@ -4,7 +4,7 @@
 //! adds the plain values to the message that launches the task.
 
 use bytes::Bytes;
-use mesarch_mesos_api::secrets::{files, secret_variables_mut, secrets, variable_secrets};
+use mesarch_mesos_api::secrets::{files, has_unsupported_secret, secrets, secrets_mut, variable_secrets};
 use mesarch_proto::{
     link::{RunTask, SecretValue, ToAgent, secret_value::Value, to_agent::Kind},
     mesos::v1::{Secret, TaskInfo},
@@ -36,8 +36,13 @@ fn inline_purpose(framework: &str) -> String {
     format!("variable of {framework}")
 }
 
-/// Checks that the secrets of a task exist and are within the limits. Their values must not be sealed yet.
+/// Checks that the secrets of a task are supported, exist and are within the limits. Their values must not be sealed yet.
 pub(crate) fn validate(task: &TaskInfo, security: &Security) -> Result<(), String> {
+    if has_unsupported_secret(task) {
+        return Err("Secrets are supported only in variables and in a task's volumes of type SECRET; remove those of \
+                    images, of CSI volumes and of the executor's volumes"
+            .to_owned());
+    }
     if secrets(task).nth(TASK_SECRETS_MAX).is_some() {
         return Err(format!("Task has more than {TASK_SECRETS_MAX} files and variables of type SECRET"));
     }
@@ -85,16 +90,7 @@ pub(crate) fn seal(task: &mut TaskInfo, framework: &str, ring: &KeyRing, running
         });
         value.data = earlier.unwrap_or_else(|| with(ring.current())).into();
     };
-    secret_variables_mut(task).filter_map(|variable| variable.secret.as_mut()).for_each(seal);
-    // Of these secrets, agents support only the task's files. The log must not contain the others either.
-    let of_executor = task.executor.as_mut().and_then(|executor| executor.container.as_mut());
-    for container in task.container.iter_mut().chain(of_executor) {
-        let image =
-            container.mesos.as_mut().and_then(|mesos| mesos.image.as_mut()?.docker.as_mut()?.config.as_mut());
-        let volumes =
-            container.volumes.iter_mut().filter_map(|volume| volume.source.as_mut()?.secret.as_mut());
-        volumes.chain(image).for_each(seal);
-    }
+    secrets_mut(task).for_each(seal);
 }
 
 /// Adds the values of their secrets to the launches in a message.
@@ -190,7 +186,7 @@ mod tests {
         let mut task = serde_json::from_value(task).unwrap();
         let values =
             variables.iter().map(|size| vec![b'a'; *size]).chain(files.iter().map(|size| vec![255; *size]));
-        for (secret, value) in mesarch_mesos_api::secrets::secrets_mut(&mut task).zip(values) {
+        for (secret, value) in secrets_mut(&mut task).zip(values) {
             secret.value.as_mut().unwrap().data = value.into();
         }
         task

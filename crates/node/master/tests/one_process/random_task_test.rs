@@ -82,6 +82,9 @@ fn put_command_right(command: &mut v1::CommandInfo) {
 fn put_right(container: &mut v1::ContainerInfo) {
     container.r#type = v1::container_info::Type::Mesos as i32;
     container.volumes.clear();
+    if let Some(docker) = container.mesos.as_mut().and_then(|mesos| mesos.image.as_mut()?.docker.as_mut()) {
+        docker.config = None;
+    }
     container.linux_info.iter_mut().for_each(|linux| linux.share_cgroups = None);
 }
 

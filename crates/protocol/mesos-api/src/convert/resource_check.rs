@@ -104,6 +104,10 @@ fn check_disk(resource: &v1::Resource) -> Result<(), InvalidResource> {
     if resource.shared.is_some() && disk.persistence.is_none() {
         return fail("only a persistent volume can be shared");
     }
+    // Both can contain secrets, and every offer repeats the resource.
+    if disk.volume.as_ref().is_some_and(|volume| volume.image.is_some() || volume.source.is_some()) {
+        return fail("the volume of a disk has neither image nor source");
+    }
     let Some(source) = &disk.source else { return Ok(()) };
     match Type::try_from(source.r#type) {
         Ok(Type::Raw | Type::Block) if source.mount.is_some() || source.path.is_some() => {

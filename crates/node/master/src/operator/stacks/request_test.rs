@@ -29,6 +29,7 @@ use super::{
 };
 use crate::security::{
     KeyRing,
+    secret_fields_test::{contains_secret, examples},
     secrets::stored_purpose,
     stacks::{check_may_delete, check_may_manage, check_stack_change, may_discover},
 };
@@ -343,6 +344,21 @@ fn the_list_of_volumes_trusts_an_agent_only_without_a_record() {
     let of_shop = [CopyState::OldCopy, CopyState::NoAnswer].map(|state| (state, "data".to_owned()));
     assert_eq!(list(&alice), BTreeMap::from(of_shop));
     assert_eq!(list(&bob), BTreeMap::from([(CopyState::Unused, "b_logs".to_owned())]));
+}
+
+#[test]
+fn each_secret_of_a_service_is_sealed_or_refused() {
+    let mut sealed = Vec::new();
+    for (path, task) in examples("mesos.v1.TaskInfo") {
+        let mut cluster = Cluster::new();
+        let error = cluster.change(&Permissions::all(), "a", deploy("", task));
+        assert!(!contains_secret(error.as_bytes()), "{path}: {error}");
+        if let Some(stack) = cluster.0.state.stack("a") {
+            assert!(!contains_secret(&stack.spec("web", 1).unwrap().template.task), "{path}");
+            sealed.push(path);
+        }
+    }
+    assert!(sealed.iter().any(|path| path == "command.environment.variables.secret"), "{sealed:?}");
 }
 
 #[test]
