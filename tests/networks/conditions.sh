@@ -41,6 +41,7 @@ slots() {
 for slot in json.load(sys.stdin)["services"][0]["slots"]: print(slot["state"], slot["host"])'
 }
 is_ready_only_on() { [[ $(slots "$2" | sort --unique) == "ready $1" ]]; }
+runs_only() { [[ $(docker 1 ps --quiet --no-trunc) == "$1" ]]; }
 # Replicas that share node2 are a problem of their own.
 has_no_engine_fault() { prints '"problems"' mesarch status -o json && ! prints engine_fault mesarch status -o json; }
 # Without the condition, the two instances would run on different agents.
@@ -76,18 +77,24 @@ eventually prints 'No problems' mesarch status
 step=hang
 deploy old "$container, deploy: { $on_node1, $quickly }"
 before=$(docker 1 ps --quiet --no-trunc)
+trapping='cd /mnt/mesos/sandbox; trap \": >got-term; exit\" TERM; : >has-trap; while :; do /bin/busybox sleep 0.1; done'
+deploy db "image: box, command: [/bin/busybox, sh, -c, \"$trapping\"], stop_grace_period: 8s, deploy: { $on_node1, $quickly }"
+eventually prints has-trap find a1 -name has-trap
 mesarch deactivate node2
 kill -STOP "${engines[1]}"
 : The first instance lands on node1 before the agent notices anything, and the second one waits for its digest.
 deploy hang "$container, deploy: { replicas: 2, $quickly }" --detach
 eventually prints node1 slots hang
+mesarch service scale db/main 0 --detach
 mesarch reactivate node2
 eventually prints 'Docker Engine of node1.* does not answer' mesarch status
 eventually is_ready_only_on node2 hang
 deploy plain "command: sleep 600, deploy: { $on_node1, $quickly }"
+: The instance of db gets SIGTERM without the engine.
+eventually prints got-term find a1 -name got-term
 kill -CONT "${engines[1]}"
 eventually has_no_engine_fault
-[[ $(docker 1 ps --quiet --no-trunc) == "$before" ]]
+eventually runs_only "$before"
 is_ready_only_on node1 old
 
 step=flush

@@ -155,42 +155,34 @@ impl DockerContainer {
         }
     }
 
-    /// Sends a signal to the container. Docker delivers it only to the first process. If that process does not handle the
-    /// signal, all others get it. If the daemon does not answer, the processes get the signal directly, as far as this machine
-    /// runs them.
+    /// Sends a signal to the container. `first` is its first process, if this process may send signals to it. The daemon is then
+    /// not involved, because the grace period would pass while it hangs.
     async fn signal(&self, name: &str, first: Option<&ProcessId>) {
+        let Some((first, signal)) = first.cloned().zip(parse_signal(name)) else {
+            return self.signal_through_daemon(name).await;
+        };
+        let deliver = async move {
+            if let Some(shell) = InitShell::find(&first, signal) {
+                return shell.terminate(signal).await;
+            }
+            // Fails only if the thread panics.
+            let _ = tokio::task::spawn_blocking(move || signal_processes(&first, signal)).await;
+        };
+        tokio::join!(deliver, self.unpause());
+    }
+
+    /// The daemon delivers the signal only to the first process.
+    async fn signal_through_daemon(&self, name: &str) {
         let options = KillContainerOptionsBuilder::new().signal(name).build();
         let send = || async {
             self.unpause().await;
             self.docker.kill_container(&self.name, Some(options.clone())).await
         };
-        let signal = parse_signal(name);
-        let Some(first) = first.cloned() else {
-            // Fails if the container has ended.
-            let _ = persist(send).await;
-            return;
-        };
-        let sent = match signal {
-            // No process can delay this signal, so the daemon does not have to know about it.
-            Some(Signal::KILL) => false,
-            _ => match timeout(ANSWER_WITHIN, send()).await {
-                Ok(Err(Error::DockerResponseServerError { .. })) => return,
-                answer => answer.is_ok_and(|sent| sent.is_ok()),
-            },
-        };
-        if let Some(signal) = signal {
-            if let Some(shell) = InitShell::find(&first, signal) {
-                return shell.terminate(signal).await;
-            }
-            // Fails only if the thread panics.
-            let _ = tokio::task::spawn_blocking(move || signal_processes(&first, signal, sent)).await;
-        }
-        if signal == Some(Signal::KILL) {
-            self.unpause().await;
-        }
+        // Fails if the container has ended.
+        let _ = persist(send).await;
     }
 
-    /// Lets the processes continue, because frozen ones get no signals.
+    /// Lets the processes continue, because frozen ones do not act on signals.
     async fn unpause(&self) {
         // Fails unless an operator has paused the container.
         let _ = self.docker.unpause_container(&self.name).await;
@@ -282,16 +274,16 @@ async fn process_ended(process: Option<&ProcessId>) {
     }
 }
 
-/// Sends a signal to the processes of a container. `sent` means that the first one already got it. If that process does not
-/// handle the signal, the kernel does not deliver it, and all others get it. Blocking.
-pub(super) fn signal_processes(first: &ProcessId, signal: Signal, sent: bool) {
+/// Sends a signal to the first process of a container. If that process does not handle the signal, the kernel does not deliver it,
+/// and all others get it. Blocking.
+pub(super) fn signal_processes(first: &ProcessId, signal: Signal) {
     if !first.read_state().is_ok_and(|read_state| read_state == ProcessState::Runs) {
         return;
     }
     let Ok(is_handled) = handles(first.pid, signal) else { return };
-    match is_handled && signal != Signal::KILL {
-        true if sent => {}
-        true => send(first.pid, signal),
-        false => signal_tree(Some(first.pid), TaskProcesses::Group(first.pid), signal),
+    if is_handled && signal != Signal::KILL {
+        send(first.pid, signal);
+    } else {
+        signal_tree(Some(first.pid), TaskProcesses::Group(first.pid), signal);
     }
 }

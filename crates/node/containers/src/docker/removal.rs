@@ -41,7 +41,7 @@ pub(super) async fn remove(run: &RunContainers, end: RunEnd) -> Option<Removal> 
 async fn kill_without_daemon(run: &RunContainers) {
     tokio::time::sleep(PAUSE).await;
     let file = run.meta().join(FIRST_PROCESS);
-    let kill = move || ProcessId::noted(&file).inspect(|first| signal_processes(first, Signal::KILL, false));
+    let kill = move || ProcessId::noted(&file).inspect(|first| signal_processes(first, Signal::KILL));
     match tokio::task::spawn_blocking(kill).await {
         Ok(Some(first)) => first.ended_at_last().await,
         _ => std::future::pending().await,
