@@ -86,6 +86,15 @@ declare -A tasks
 for slot in web.1 web.2 runc.1 http.1 proxy.1; do tasks[$slot]=$(field shop $slot task_id); done
 eventually all_answer
 
+# The engine refuses commands in a paused container. A check that is frozen with it would delay the result by 30 s.
+paused=$(mesarch exec --no-stdin shop_web.2 sh -c 'echo $MESOS_CONTAINER_NAME')
+read -r < <(timeout 30 docker events --filter "container=$paused" --filter event=exec_die)
+docker pause "$paused"
+eventually is shop web.2 unhealthy
+eventually prints 'is paused' field shop web.2 reason
+docker unpause "$paused"
+eventually is shop web.2 ready
+
 for slot in http.1 web.1 runc.1; do signal_server $slot STOP; done
 signal_server proxy.1 KILL
 for slot in proxy.1 web.1 runc.1 http.1; do eventually is shop $slot unhealthy; done

@@ -28,7 +28,7 @@ pub enum ExecMode {
 /// Reason why a command or another check has no result.
 #[derive(Debug, thiserror::Error)]
 pub enum ExecError {
-    /// The cause is in the container: the program does not exist, or has not answered in time.
+    /// The cause is in the container: it is paused, or the program does not exist or has not answered in time.
     #[error("{0}")]
     Failed(#[source] io::Error),
     /// The cause is outside of the container, and says nothing about its health.

@@ -41,6 +41,9 @@ const TIMEOUT_MIN: Duration = Duration::from_millis(2);
 const ENDS_WITHIN: Duration = Duration::from_secs(30);
 /// Status codes of healthy services.
 const HEALTHY_STATUS: std::ops::Range<u32> = 200..400;
+/// Exit statuses with which shells and the Docker Engine report that a program has not started.
+const NOT_EXECUTABLE: u32 = 126;
+const NOT_FOUND: u32 = 127;
 
 /// A new result that the framework must learn.
 #[derive(Clone, Debug, PartialEq)]
@@ -163,6 +166,10 @@ impl<R: CommandRunner> CheckTarget<R> {
             (Probe::Http(_), Ok(code)) if HEALTHY_STATUS.contains(&code) => None,
             (Probe::Http(_), Ok(code)) => Some(format!("HTTP status {code}")),
             (_, Ok(0)) => None,
+            // The output is not reported, because it may contain secrets.
+            (_, Ok(status @ (NOT_EXECUTABLE | NOT_FOUND))) => {
+                Some(format!("exit status {status}: a program is missing or not executable"))
+            }
             (_, Ok(status)) => Some(format!("exit status {status}")),
             (_, Err(ExecError::Failed(error))) => Some(error.to_string()),
             (_, Err(ExecError::NotRun(error))) => return Err(error),
@@ -483,6 +490,12 @@ mod tests {
             CheckReport::Health { failure, kill }
         };
         assert_eq!(reports(health(0.0), &[1, 1], 2).await, [report(false, false), report(false, true)]);
+    }
+
+    #[tokio::test]
+    async fn a_check_without_its_program_says_so() {
+        let failure = Some("exit status 126: a program is missing or not executable".to_owned());
+        assert_eq!(reports(health(0.0), &[126], 1).await, [CheckReport::Health { failure, kill: false }]);
     }
 
     #[tokio::test]

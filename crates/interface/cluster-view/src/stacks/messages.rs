@@ -21,6 +21,7 @@ use crate::{
     StackState, View,
     format::{MINUTE_MS, agreeing, counted, duration, precise_duration, shortened, utc},
     messages::seconds,
+    reports,
 };
 
 /// The state does not have this pause, because the leader could not store it.
@@ -361,6 +362,7 @@ impl View {
             (None, _) if state == SlotState::Starting && is_checked => check.to_owned(),
             (Some((reason, _)), _) => reason.to_string(),
             (None, Some((reason, _))) if keeps_instance(reason) => reason.to_string(),
+            _ if state == SlotState::Unhealthy => row.detail(task.map(reports::last_message)),
             _ if task.is_some_and(|task| matches!(task.state, TaskState::Staging | TaskState::Starting)) => {
                 "its program has not started; its agent may download files or pull the image".to_owned()
             }

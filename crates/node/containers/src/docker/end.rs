@@ -20,7 +20,8 @@ const RESULT_WITHIN: Duration = Duration::from_secs(60);
 const MB: u64 = 1_048_576;
 
 /// Values of [`Ending::circumstances`].
-pub(super) const ENGINE_SILENT: &str = "while the Docker Engine of its agent was stopped or did not answer";
+pub(super) const ENGINE_SILENT: &str =
+    "while the Docker Engine of its agent was stopped or did not answer, so its exit status is unknown";
 const ENGINE_STOPPED: &str = "because the Docker Engine of its agent was stopped";
 const ENGINE_ABSENT: &str = "while the Docker Engine of its agent was not running";
 const RESTARTED: &str = "because it was restarted in the Docker Engine";

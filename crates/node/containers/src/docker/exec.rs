@@ -62,7 +62,7 @@ pub(super) async fn create(
         ..Default::default()
     };
     let docker = connect(&run.settings.docker_socket).map_err(failed)?;
-    let id = docker.create_exec(&name(run), options).await.map_err(failed)?.id;
+    let id = docker.create_exec(&name(run), options).await.map_err(not_created)?.id;
     Ok(Box::new(DockerExec { docker, id, mode, output_ended: CancellationToken::new() }))
 }
 
@@ -72,6 +72,14 @@ fn exit_status(code: i64) -> Option<ExitStatus> {
 
 fn failed(error: Error) -> io::Error {
     io::Error::other(describe(&error))
+}
+
+/// The daemon answers with a conflict if the container is paused or does not run.
+fn not_created(error: Error) -> ExecError {
+    match error {
+        Error::DockerResponseServerError { status_code: 409, .. } => ExecError::Failed(failed(error)),
+        _ => ExecError::NotRun(failed(error)),
+    }
 }
 
 #[async_trait]
