@@ -8,7 +8,7 @@ use mesarch_mesos_api::command_exit::CommandExit;
 use mesarch_proto::mesos::v1::TaskInfo;
 use mesarch_types::{SLOT_VARIABLE, TASK_INDEX_VARIABLE};
 
-use super::{DockerContainer, is_running};
+use super::{DockerContainer, has_variable, is_running};
 use crate::Ending;
 
 /// Maximum time for the daemon to report the exit status after the end of the first process. An instance of a service counts as
@@ -101,10 +101,8 @@ impl DockerContainer {
 
 /// Returns the maximum time for the daemon to report the exit status of a task whose first process has ended.
 pub(super) fn status_within(task: &TaskInfo) -> Duration {
-    let environment = task.command.as_ref().and_then(|command| command.environment.as_ref());
-    let variables = environment.map(|environment| environment.variables.as_slice()).unwrap_or_default();
-    let has = |name: &str| variables.iter().any(|variable| variable.name == name);
-    if has(SLOT_VARIABLE) && !has(TASK_INDEX_VARIABLE) { SERVICE_STATUS_WITHIN } else { RESULT_WITHIN }
+    let is_service = has_variable(task, SLOT_VARIABLE) && !has_variable(task, TASK_INDEX_VARIABLE);
+    if is_service { SERVICE_STATUS_WITHIN } else { RESULT_WITHIN }
 }
 
 /// The exit status of a container. `found` is `None` if it does not exist any more.

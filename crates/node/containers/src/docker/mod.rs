@@ -266,9 +266,9 @@ async fn start(
     let (docker, image_lock) =
         unless_killed(&mut signals, with_image(settings, &image, pull, &options)).await?;
     let inspected =
-        unless_killed(&mut signals, async { Ok(docker.inspect_image(&image).await.ok()) }).await?;
+        unless_killed(&mut signals, async { docker.inspect_image(&image).await.map_err(failed) }).await?;
     volumes::add_agent_label(&mut request, description);
-    let anonymous_volumes = volumes::add_anonymous(&mut request, description, inspected.as_ref())?;
+    let anonymous_volumes = volumes::add_anonymous(&mut request, description, &inspected);
     let watch =
         unless_killed(&mut signals, data::prepare(description, Store::Docker, &anonymous_volumes)).await?;
     let container = DockerContainer { docker, name: options.name.clone() };
@@ -296,9 +296,11 @@ async fn start(
     }
     options.forget_unused();
     // Another pull may have moved the tag meanwhile.
-    let digests = inspected.filter(|image| image.id == found.image).and_then(|image| image.repo_digests);
+    let digests = inspected.repo_digests.filter(|_| inspected.id == found.image);
     let image_digest = digest(&image, &digests.unwrap_or_default());
-    let running = Running { image_digest, anonymous_volumes, ..facts(&found) };
+    let check = inspected.config.and_then(|config| config.healthcheck);
+    let image_check = check.and_then(|check| ImageCheck::new(&check, Arguments::AfterProgram)).map(Box::new);
+    let running = Running { image_digest, anonymous_volumes, image_check, ..facts(&found) };
     let status_within = end::status_within(task);
     let wait = Box::pin(async move {
         let end = container.finish(&found, attached, outputs, &mut signals, status_within).await;
@@ -374,6 +376,11 @@ fn parse_signal(text: &str) -> Option<Signal> {
     Signal::from_named_raw(name.parse().ok().or_else(named)?)
 }
 
+fn has_variable(task: &TaskInfo, name: &str) -> bool {
+    let environment = task.command.as_ref().and_then(|command| command.environment.as_ref());
+    environment.is_some_and(|environment| environment.variables.iter().any(|variable| variable.name == name))
+}
+
 fn is_missing(error: &Error) -> bool {
     matches!(error, Error::DockerResponseServerError { status_code: 404, .. })
 }
@@ -399,14 +406,11 @@ fn facts(found: &ContainerInspectResponse) -> Running {
     let addresses =
         addresses.flat_map(|network| [network.ip_address.clone(), network.global_ipv6_address.clone()]);
     let addresses = addresses.flatten().filter_map(|address| address.parse().ok()).collect();
-    // The daemon has copied it from the image.
-    let check = found.config.as_ref().and_then(|config| config.healthcheck.as_ref());
-    let image_check = check.and_then(|check| ImageCheck::new(check, Arguments::AfterProgram)).map(Box::new);
     // The details reach the log and the framework, and variables may contain secrets.
     let mut found = found.clone();
     found.config.iter_mut().for_each(|config| config.env = None);
     let details = serde_json::to_vec(&[found]).ok().map(Into::into);
-    Running { pid, addresses, details, image_check, ..Running::default() }
+    Running { pid, addresses, details, ..Running::default() }
 }
 
 #[cfg(test)]

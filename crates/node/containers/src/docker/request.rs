@@ -3,14 +3,16 @@
 use std::collections::HashMap;
 
 use bollard::models::{
-    ContainerCreateBody, DeviceRequest, HostConfig, Mount, MountBindOptions, MountType, PortBinding,
+    ContainerCreateBody, DeviceRequest, HealthConfig, HostConfig, Mount, MountBindOptions, MountType,
+    PortBinding,
 };
 use mesarch_mesos_api::secrets::is_file;
 use mesarch_proto::mesos::v1::{
     CommandInfo, ContainerInfo, TaskInfo, Volume, container_info::docker_info::Network, volume,
 };
+use mesarch_types::SLOT_VARIABLE;
 
-use super::{CONTAINER_NAME, ContainerOptions, parameters};
+use super::{CONTAINER_NAME, ContainerOptions, has_variable, parameters};
 use crate::{
     cgroup::{Cgroup, Limits, PIDS_MAX},
     environment::NVIDIA_DEVICES,
@@ -77,12 +79,15 @@ pub(super) fn create(task: &TaskInfo, options: &ContainerOptions) -> Result<Cont
         ..Default::default()
     };
     let (entrypoint, arguments) = arguments(&command)?;
+    // The executor runs the checks of stacks. The daemon would run the HEALTHCHECK of the image a second time.
+    let no_check = HealthConfig { test: Some(vec!["NONE".to_owned()]), ..Default::default() };
     let mut request = ContainerCreateBody {
         image: Some(docker.image.clone()),
         user: options.team_ids.map(|(user, group)| format!("{user}:{group}")),
         hostname: container.hostname.clone(),
         env: Some(environment(task, &command, &options.name)),
         exposed_ports: Some(exposed),
+        healthcheck: has_variable(task, SLOT_VARIABLE).then_some(no_check),
         entrypoint,
         cmd: Some(arguments).filter(|arguments| !arguments.is_empty()),
         host_config: Some(host),

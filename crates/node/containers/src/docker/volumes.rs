@@ -171,21 +171,13 @@ pub(super) fn add_agent_label(request: &mut ContainerCreateBody, container: &Con
 }
 
 /// Adds the mounts of a task's anonymous volumes to the request for its container, and returns their paths.
-///
-/// # Errors
-/// Returns an error if a slot keeps the volumes and the image is unknown. Its VOLUMEs would otherwise end with the task.
 pub(super) fn add_anonymous(
     request: &mut ContainerCreateBody,
     container: &Container,
-    image: Option<&ImageInspect>,
-) -> io::Result<Vec<String>> {
+    image: &ImageInspect,
+) -> Vec<String> {
     let slot = anonymous::slot(container);
-    if slot.is_some() && image.is_none() {
-        return Err(io::Error::other(
-            "the Docker Engine does not describe the image, so its volumes are unknown",
-        ));
-    }
-    let of_image = image.and_then(|image| image.config.as_ref()?.volumes.clone()).unwrap_or_default();
+    let of_image = image.config.as_ref().and_then(|config| config.volumes.clone()).unwrap_or_default();
     let host = request.host_config.get_or_insert_default();
     let mut mounted: Vec<String> =
         host.mounts.iter().flatten().filter_map(|mount| mount.target.clone()).collect();
@@ -202,7 +194,7 @@ pub(super) fn add_anonymous(
             ..Default::default()
         });
     }
-    Ok(paths)
+    paths
 }
 
 #[cfg(test)]
