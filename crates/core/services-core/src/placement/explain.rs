@@ -72,7 +72,7 @@ pub(crate) fn explain_wait(view: &ServiceView<'_>, slot: SlotId) -> Option<Strin
     let (reason, _) = target.slot.wait?;
     let agents = || filter::eligible(view, target, &Planned::new()).ok();
     let text = match reason {
-        WaitReason::Constraints => constraints(view, target),
+        WaitReason::Constraints => absent_match(view, target).or_else(|| constraints(view, target)),
         WaitReason::Unreachable => unheard_agent(view, target)
             .or_else(|| absent_data(view, target))
             .or_else(|| silent_agent(view, target)),
@@ -91,6 +91,37 @@ pub(crate) fn explain_wait(view: &ServiceView<'_>, slot: SlotId) -> Option<Strin
 
 fn counted(agents: &[&Agent]) -> String {
     format!("{} agent{}", agents.len(), if agents.len() == 1 { "" } else { "s" })
+}
+
+/// Names an agent that the placement allows, but that takes no instances now.
+fn absent_match(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
+    let state = view.context.state;
+    let known = state.agents().chain(state.unreachable_agents().map(|away| &*away.agent));
+    known
+        .filter(|agent| target.slot.agent.as_ref().is_none_or(|own| *own == agent.id))
+        .filter(|agent| filter::matches(view, agent, target.spec))
+        .find_map(|agent| {
+            Some(format!(
+                "its placement matches {}, which {}",
+                agent.spec.hostname,
+                absence(state, &agent.id)?
+            ))
+        })
+}
+
+/// Describes why a known agent takes no tasks, and what ends the wait.
+fn absence(state: &State, id: &AgentId) -> Option<String> {
+    let problem = match state.agent(id) {
+        None => "is unreachable",
+        Some(agent) if agent.administration.deactivated => {
+            let host = &agent.spec.hostname;
+            return Some(format!("is drained or deactivated; `mesarch reactivate {host}` ends the wait"));
+        }
+        Some(agent) if !agent.is_present() => "is disconnected",
+        Some(agent) if agent.silence.is_some() => "does not answer",
+        Some(_) => return None,
+    };
+    Some(format!("{problem}; the instance starts when it returns"))
 }
 
 fn constraints(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
@@ -141,20 +172,10 @@ fn absent_data(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
             state.host_of(home)
         ),
         None if state.remembered_agent(home).is_none() => format!("is gone; {other_agent}"),
-        None => "is unreachable; the instance starts when it returns".to_owned(),
-        Some(agent) if agent.administration.deactivated => {
-            format!("is drained or deactivated; `mesarch reactivate {}` ends the wait", agent.spec.hostname)
-        }
-        Some(agent) if !agent.is_present() => {
-            "is disconnected; the instance starts when it returns".to_owned()
-        }
-        Some(agent) if agent.silence.is_some() => {
-            "does not answer; the instance starts when it returns".to_owned()
-        }
         Some(agent) if filter::is_usable(view, agent) => {
             format!("does not match `deploy.placement`; {other_agent}")
         }
-        Some(_) => "offers nothing to the role of the stack".to_owned(),
+        _ => absence(state, home).unwrap_or_else(|| "offers nothing to the role of the stack".to_owned()),
     };
     Some(format!("its data {id} is on {}, which {problem}", state.host_of(home)))
 }

@@ -8,7 +8,7 @@ use mesarch_state::{
     model::stack::{SlotId, WaitReason},
 };
 
-use crate::cluster::*;
+use crate::{agents::in_rack, cluster::*};
 
 fn ready(cluster: &Cluster, service: &str) -> usize {
     cluster.stack().services[service].ready()
@@ -96,6 +96,19 @@ fn rule_11_data_global_slots_and_runs_wait_for_a_silent_agent() {
     assert!(reason(&cluster, "db").contains("which does not answer"));
     assert_eq!(cluster.stack().services["log"].desired(), 2);
     assert_eq!(ready(&cluster, "log"), 1);
+}
+
+#[test]
+fn rule_21_a_slot_names_the_absent_agent_that_its_placement_matches() {
+    let mut cluster = Cluster::with(&[in_rack("1", service("web", "v1", 1))]);
+    let agent = cluster.agents[0].clone();
+    cluster.silence(&agent, false).run(60);
+    let text = reason(&cluster, "web");
+    assert!(text.starts_with("its placement matches node0, which does not answer"), "{text}");
+    cluster.lose(&agent);
+    cluster.run(60);
+    let text = reason(&cluster, "web");
+    assert!(text.starts_with("its placement matches node0, which is unreachable"), "{text}");
 }
 
 #[test]
