@@ -77,7 +77,8 @@ impl Impact {
             Nemesis::PauseForwarder => (10, OwnPort::Recovers, false, 60),
             Nemesis::PauseInstances => (40, OwnPort::Serves, true, 200),
             Nemesis::StopEngine => (10, OwnPort::Serves, true, 45),
-            Nemesis::PauseEngine | Nemesis::FlushRules => (0, OwnPort::Serves, false, 40),
+            Nemesis::PauseEngine => (0, OwnPort::Serves, false, 40),
+            Nemesis::FlushRules => (0, OwnPort::Serves, true, 45),
             _ => return Self::default(),
         };
         let fails_for = Duration::from_secs(fails_for_s);

@@ -98,10 +98,17 @@ eventually runs_only "$before"
 is_ready_only_on node1 old
 
 step=flush
+mesarch deactivate node2
+deploy movable "$container, deploy: { $quickly }"
+mesarch reactivate node2
+is_ready_only_on node1 movable
 at 1 nft flush ruleset
 eventually prints 'packet rules on node1.* were deleted' mesarch status
 prints 'systemctl restart docker' mesarch status
 containers_avoid_node1
+: An instance that can move leaves, and one that cannot move stays.
+eventually is_ready_only_on node2 movable
+is_ready_only_on node1 old
 
 step=stop
 stop_engine 1

@@ -1,7 +1,7 @@
 //! The second stage: grants the starts and stops that keep a service available.
 //!
 //! With N slots and the parallelism P, a service has at most N + P instances. A ready instance is retired only if N stay ready, or
-//! N − P if it stops first.
+//! N − P if it stops first. A [deferred](is_deferred) slot need not have a ready instance.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,6 +13,7 @@ use mesarch_state::{
 use crate::{
     classify::{Diagnosis, Need, Retirement, stops_first},
     context::{ServiceView, Target},
+    rollout::is_deferred,
 };
 
 /// The things that the slots of a service do in this step.
@@ -42,9 +43,11 @@ impl Retirement<'_> {
     }
 }
 
-pub(crate) fn budget<'a>(view: &ServiceView<'a>, diagnoses: Vec<Diagnosis<'a>>) -> Orders<'a> {
+pub(crate) fn budget<'a>(view: &ServiceView<'a>, mut diagnoses: Vec<Diagnosis<'a>>) -> Orders<'a> {
     let parallelism = view.spec.update.parallelism as usize;
-    let desired = view.service.desired();
+    let desired = needed_instances(view);
+    // A deferred slot cannot use its grant, so it must not take that of another slot.
+    diagnoses.sort_by_key(|diagnosis| is_deferred(view, diagnosis.target.slot));
     let mut ready = view.service.ready();
     let mut may_stop = |old: &Retirement<'_>, may_lack: usize| {
         let is_ready = old.member.instance.is_ready();
@@ -84,6 +87,13 @@ pub(crate) fn budget<'a>(view: &ServiceView<'a>, diagnoses: Vec<Diagnosis<'a>>) 
     }
     limit_surge(view, starts, &mut orders);
     orders
+}
+
+/// The number of slots that have a ready instance or could get one.
+fn needed_instances(view: &ServiceView<'_>) -> usize {
+    let is_served = |id: SlotId| view.members(id).any(|member| member.instance.is_ready());
+    let open = view.service.slots.iter().filter(|(_, slot)| !slot.is_complete);
+    open.filter(|(id, slot)| !is_deferred(view, slot) || is_served(**id)).count()
 }
 
 /// Returns true if the second instance of a slot may occupy the only agent on which an empty slot could start.

@@ -91,7 +91,7 @@ fn defect(view: &ServiceView<'_>, target: Target<'_>, instance: &Instance) -> Op
     } else if view.context.is_draining(&instance.agent) {
         Some(StopReason::Drain)
     } else {
-        filter::can_avoid_maintenance(view, target, instance).then_some(StopReason::Maintenance)
+        filter::avoidable_drawback(view, target, instance)
     }
 }
 
@@ -127,8 +127,8 @@ pub(crate) fn stops_first(view: &ServiceView<'_>, instance: &Instance) -> bool {
 
 fn need_of_defect<'a>(view: &ServiceView<'a>, target: Target<'a>, old: Retirement<'a>) -> Need<'a> {
     let instance = old.member.instance;
-    // Without room elsewhere, the successor of an instance that leaves for maintenance would start on the same machine.
-    let is_useless = !instance.is_ready() && old.reason != StopReason::Maintenance;
+    // Without room elsewhere, the successor of an instance that leaves because of a drawback would start on the same machine.
+    let is_useless = !instance.is_ready() && !old.reason.is_drawback();
     if is_useless || must_leave(view, target.slot, instance) {
         Need::Stop(old)
     } else if stops_first(view, instance)

@@ -17,7 +17,7 @@ use crate::{
     context::{Member, ServiceView},
     data,
     diff::duration,
-    placement::explain_wait,
+    placement::{conditions, explain_wait},
 };
 
 /// Number of failed new instances after which an update fails.
@@ -146,12 +146,12 @@ fn result(view: &ServiceView<'_>) -> Option<ServiceAction> {
     Some(if rolls_back { ServiceAction::RollBack(reason) } else { ServiceAction::FailRollout(reason) })
 }
 
-/// Returns true for a global slot whose agent is deactivated. Its instance is replaced after the reactivation.
-fn is_deferred(view: &ServiceView<'_>, slot: &Slot) -> bool {
-    slot.agent
-        .as_ref()
-        .and_then(|agent| view.context.state.agent(agent))
-        .is_some_and(|agent| agent.administration.deactivated)
+/// Returns true for a global slot whose agent cannot start an instance now. A rollout leaves it out, and its instance is replaced later.
+pub(crate) fn is_deferred(view: &ServiceView<'_>, slot: &Slot) -> bool {
+    let agent = slot.agent.as_ref().and_then(|agent| view.context.state.agent(agent));
+    agent.is_some_and(|agent| {
+        !agent.accepts_tasks() || conditions::is_unfit(view, &agent.id, &view.spec.template)
+    })
 }
 
 fn is_rolled_out(view: &ServiceView<'_>) -> bool {

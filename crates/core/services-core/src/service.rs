@@ -140,7 +140,7 @@ fn remove(view: &ServiceView<'_>) -> Vec<ServiceAction> {
     Vec::from_iter((!has_tasks && awaited(view).next().is_none()).then_some(ServiceAction::Remove))
 }
 
-/// Retires the instances that cannot start because of a condition of their agent, if another agent may take them.
+/// Retires the instances that wait for an engine that does not answer, unless they are bound to its agent.
 fn retire_stranded(view: &ServiceView<'_>) -> Vec<ServiceAction> {
     retire_where(view, |Member { instance, .. }| {
         let moves = conditions::is_stranded(view, instance) && data::may_start_elsewhere(view, instance);

@@ -25,7 +25,7 @@ pub enum AgentCondition {
 }
 
 impl AgentCondition {
-    /// All conditions, in the order in which the placement applies them.
+    /// All conditions.
     pub const ALL: [Self; 6] = [
         Self::NoEngine,
         Self::WorkDiskFull,
@@ -68,11 +68,6 @@ impl AgentConditions {
     /// Returns true if the set has no condition.
     pub fn is_empty(self) -> bool {
         self.0 == 0
-    }
-
-    /// Returns true if both sets have a common condition.
-    pub fn intersects(self, other: Self) -> bool {
-        self.0 & other.0 != 0
     }
 
     /// Adds or removes a condition.

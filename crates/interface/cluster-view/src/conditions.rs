@@ -60,7 +60,7 @@ fn describe(condition: AgentCondition, agents: &str) -> Option<Problem> {
         ),
         AgentCondition::PacketRulesMissing => (
             format!("Docker's packet rules on {agents} were deleted"),
-            "Containers there reach no other machine, so stacks start new ones on other agents",
+            "Containers there reach no other machine, so stacks move them to other agents where possible",
             "Run `systemctl restart docker` there, which may restart its containers. Remove `flush ruleset` from the firewall's rules",
         ),
     };

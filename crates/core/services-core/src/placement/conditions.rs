@@ -1,4 +1,4 @@
-//! The conditions of agents that keep an instance from starting.
+//! The effects of the conditions of agents on instances.
 
 use mesarch_proto::{fields, mesos::v1::container_info::docker_info::Network};
 use mesarch_state::model::stack::{Instance, Template, WaitReason};
@@ -6,49 +6,49 @@ use mesarch_types::{AgentCondition, AgentConditions, AgentId};
 
 use crate::context::ServiceView;
 
-/// The conditions under which an instance of this template cannot start or work.
-pub(super) fn obstacles(template: &Template) -> AgentConditions {
-    let network = fields::TaskInfo(&template.task).docker().map(|docker| docker.network());
-    let mut obstacles = AgentConditions::default();
-    for condition in AgentCondition::ALL {
-        let is_obstacle = match condition {
-            AgentCondition::WorkDiskFull => true,
-            AgentCondition::PacketRulesMissing => matches!(network, Some(Network::Bridge | Network::User)),
-            AgentCondition::NoEngine
-            | AgentCondition::EngineStopped
-            | AgentCondition::EngineHangs
-            | AgentCondition::EngineDiskFull => network.is_some(),
-        };
-        obstacles.set(condition, is_obstacle);
-    }
-    obstacles
+/// The conditions under which an instance of this template cannot start, in the order of the filters.
+pub(super) fn obstacles(template: &Template) -> &'static [(AgentCondition, WaitReason)] {
+    const OF_ALL: &[(AgentCondition, WaitReason)] = &[(AgentCondition::WorkDiskFull, WaitReason::Full)];
+    const OF_DOCKER: &[(AgentCondition, WaitReason)] = &[
+        (AgentCondition::NoEngine, WaitReason::NoEngine),
+        (AgentCondition::WorkDiskFull, WaitReason::Full),
+        (AgentCondition::EngineStopped, WaitReason::EngineDown),
+        (AgentCondition::EngineHangs, WaitReason::EngineDown),
+        (AgentCondition::EngineDiskFull, WaitReason::EngineDiskFull),
+    ];
+    if docker_network(template).is_some() { OF_DOCKER } else { OF_ALL }
 }
 
-pub(super) fn wait_reason(condition: AgentCondition) -> WaitReason {
-    match condition {
-        AgentCondition::NoEngine => WaitReason::NoEngine,
-        AgentCondition::WorkDiskFull => WaitReason::Full,
-        AgentCondition::EngineStopped | AgentCondition::EngineHangs => WaitReason::EngineDown,
-        AgentCondition::EngineDiskFull => WaitReason::EngineDiskFull,
-        AgentCondition::PacketRulesMissing => WaitReason::PacketRules,
-    }
+fn docker_network(template: &Template) -> Option<Network> {
+    fields::TaskInfo(&template.task).docker().map(|docker| docker.network())
 }
 
 pub(super) fn of_agent(view: &ServiceView<'_>, agent: &AgentId) -> AgentConditions {
     view.context.inputs.conditions.get(agent.as_str()).copied().unwrap_or_default()
 }
 
-/// Returns true if an agent has a condition that concerns this template.
-pub(super) fn is_unfit(view: &ServiceView<'_>, agent: &AgentId, template: &Template) -> bool {
+/// Returns true if an instance of this template cannot start on an agent.
+pub(crate) fn is_unfit(view: &ServiceView<'_>, agent: &AgentId, template: &Template) -> bool {
     let conditions = of_agent(view, agent);
-    !conditions.is_empty() && conditions.intersects(obstacles(template))
+    !conditions.is_empty() && obstacles(template).iter().any(|(condition, _)| conditions.contains(*condition))
 }
 
-/// Returns true if an instance has not started yet, and a condition of its agent concerns it.
+/// Returns true if an instance of this template reaches no other machine from an agent. It still serves through the forwarder.
+pub(super) fn lacks_packet_rules(view: &ServiceView<'_>, agent: &AgentId, template: &Template) -> bool {
+    of_agent(view, agent).contains(AgentCondition::PacketRulesMissing)
+        && matches!(docker_network(template), Some(Network::Bridge | Network::User))
+}
+
+/// Returns true if an instance has not started yet, and waits for an engine that does not answer.
+///
+/// A full disk strands nothing. The start itself may have filled it, and then deletes old images or fails with the true cause.
 pub(crate) fn is_stranded(view: &ServiceView<'_>, instance: &Instance) -> bool {
     if instance.has_run {
         return false;
     }
     view.context.poll_agents();
-    is_unfit(view, &instance.agent, &view.spec_in(instance.revision).template)
+    let conditions = of_agent(view, &instance.agent);
+    obstacles(&view.spec_in(instance.revision).template)
+        .iter()
+        .any(|(condition, reason)| *reason == WaitReason::EngineDown && conditions.contains(*condition))
 }

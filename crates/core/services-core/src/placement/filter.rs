@@ -11,11 +11,9 @@ use std::{
 use mesarch_fault_injection::{Fault, on};
 use mesarch_state::model::{
     Agent,
-    stack::{Instance, Location, Place, ServiceSpec, VolumeUse, WaitReason},
+    stack::{Instance, Location, Place, ServiceSpec, StopReason, VolumeUse, WaitReason},
 };
-use mesarch_types::{
-    AgentCondition, AgentId, Attribute, AttributeValue, Constraint, Millis, WallMillis, data::VolumeId,
-};
+use mesarch_types::{AgentId, Attribute, AttributeValue, Constraint, Millis, WallMillis, data::VolumeId};
 
 use super::{conditions, supply::could_fit};
 use crate::context::{ServiceView, Target};
@@ -168,9 +166,7 @@ fn without_obstacles<'a>(
     mut agents: Vec<&'a Agent>,
     spec: &ServiceSpec,
 ) -> Result<Vec<&'a Agent>, WaitReason> {
-    let obstacles = conditions::obstacles(&spec.template);
-    for condition in AgentCondition::ALL.into_iter().filter(|condition| obstacles.contains(*condition)) {
-        let reason = conditions::wait_reason(condition);
+    for &(condition, reason) in conditions::obstacles(&spec.template) {
         agents = narrow(agents, reason, |agent| !conditions::of_agent(view, &agent.id).contains(condition))?;
     }
     Ok(agents)
@@ -230,24 +226,30 @@ fn leaving_time(agent: &Agent) -> Option<Range<WallMillis>> {
     Some(WallMillis(millis(window.start_ns).saturating_sub(MAINTENANCE_LEAD.0))..WallMillis(end))
 }
 
-pub(super) fn is_going_down(view: &ServiceView<'_>, agent: &Agent) -> bool {
-    leaving_time(agent).is_some_and(|time| time.contains(&view.context.inputs.wall))
+/// Returns the reason why an agent is only the last resort for a slot.
+pub(super) fn drawback(view: &ServiceView<'_>, target: Target<'_>, agent: &Agent) -> Option<StopReason> {
+    if leaving_time(agent).is_some_and(|time| time.contains(&view.context.inputs.wall)) {
+        return Some(StopReason::Maintenance);
+    }
+    conditions::lacks_packet_rules(view, &agent.id, &target.spec.template).then_some(StopReason::PacketRules)
 }
 
-/// Returns true if the instance's machine goes down soon, and a suitable one does not.
-pub(crate) fn can_avoid_maintenance<'a>(
+/// Returns the drawback of the instance's agent, if a suitable agent has none.
+pub(crate) fn avoidable_drawback<'a>(
     view: &ServiceView<'a>,
     target: Target<'a>,
     instance: &Instance,
-) -> bool {
+) -> Option<StopReason> {
     let context = view.context;
-    let Some(time) = context.state.agent(&instance.agent).and_then(leaving_time) else { return false };
-    if context.inputs.wall < time.start {
+    let own = context.state.agent(&instance.agent)?;
+    if let Some(time) = leaving_time(own).filter(|time| context.inputs.wall < time.start) {
         context.poll_at(time.start);
     }
-    let is_refuge = |agent: &&Agent| !is_going_down(view, agent) && could_fit(view, target, agent);
+    let reason = drawback(view, target, own)?;
+    let is_refuge =
+        |agent: &&Agent| drawback(view, target, agent).is_none() && could_fit(view, target, agent);
     // The slot asks for its data only when it needs a successor.
-    time.contains(&context.inputs.wall)
-        && eligible(view, target, &Planned::new())
-            .map_or_else(|reason| reason == WaitReason::Survey, |agents| agents.iter().any(is_refuge))
+    eligible(view, target, &Planned::new())
+        .map_or_else(|wait| wait == WaitReason::Survey, |agents| agents.iter().any(is_refuge))
+        .then_some(reason)
 }

@@ -212,9 +212,8 @@ fn choose<'a>(
     let best = found.inspect_err(|_| {
         supply.ask(view.name, target, least_lacking(view, request, &agents), &agents, false);
     })?;
-    // Machines that go down soon are only the last resort.
-    let is_as_good =
-        |agent: &Agent| filter::is_going_down(view, best.agent) || !filter::is_going_down(view, agent);
+    let has_drawback = |agent: &Agent| filter::drawback(view, target, agent).is_some();
+    let is_as_good = |agent: &Agent| has_drawback(best.agent) || !has_drawback(agent);
     agents.retain(|agent| agent.id == best.agent.id || takes_any && is_as_good(agent));
     if may_launch && let Some(choice) = take_offered(view, request, supply, &agents, best.moves) {
         return Ok(choice);
@@ -252,7 +251,7 @@ fn best_fit<'a>(
 ) -> Result<Fit<'a>, WaitReason> {
     let target = request.target;
     let is_avoided = |agent: &Agent| is_own(view, request, agent) == moves;
-    score::rank(view, target.slot, spread, agents, is_avoided, |agent| supply.has_offer(agent));
+    score::rank(view, target, spread, agents, is_avoided, |agent| supply.has_offer(agent));
     let mut nearest = WaitReason::Resources;
     for agent in agents.iter().copied() {
         match supply.fit(agent, &target.spec.template, &held(view, request, agent, moves)) {
@@ -299,10 +298,10 @@ fn candidates<'a>(
     } else {
         eligible()?
     };
-    // An instance that leaves for maintenance stays until it has a better place.
-    let must_leave = request.defect == Some(StopReason::Maintenance);
+    // An instance that leaves because of a drawback stays until it has a better place.
+    let must_leave = request.defect.is_some_and(StopReason::is_drawback);
     let agents = filter::narrow(agents, WaitReason::NoAgent, |agent| {
-        !(must_leave && filter::is_going_down(view, agent))
+        !(must_leave && filter::drawback(view, target, agent).is_some())
     })?;
     filter::narrow(agents, WaitReason::LimitPerAgent, |agent| {
         let added = chosen.added.get(&agent.id).copied().unwrap_or_default();

@@ -6,8 +6,11 @@ use mesarch_state::model::{Agent, stack::Slot};
 use mesarch_types::{AgentId, AttributeValue};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::filter::is_going_down;
-use crate::{budget::Request, context::ServiceView};
+use super::filter::drawback;
+use crate::{
+    budget::Request,
+    context::{ServiceView, Target},
+};
 
 /// Number of failures in a row after which a slot may leave its place.
 const FAILURES_IN_PLACE: u32 = 3;
@@ -15,7 +18,7 @@ const FAILURES_IN_PLACE: u32 = 3;
 /// The properties of an agent in the order of their weight. The lowest score wins.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Score {
-    is_going_down: bool,
+    has_drawback: bool,
     /// True for the agent of a slot that should leave it, and for all other agents of a slot that should stay.
     is_avoided: bool,
     /// Agents that cannot run the service are the emptiest ones, so every second move goes anywhere.
@@ -85,13 +88,14 @@ pub(super) fn should_move(slot: &Slot) -> bool {
 /// Sorts agents, the best first. `is_avoided` and `has_offer` describe an agent.
 pub(super) fn rank<'a>(
     view: &ServiceView<'a>,
-    slot: &Slot,
+    target: Target<'_>,
     spread: &Spread<'a>,
     agents: &mut [&'a Agent],
     is_avoided: impl Fn(&Agent) -> bool,
     has_offer: impl Fn(&Agent) -> bool,
 ) {
     let stack = view.context.stack;
+    let slot = target.slot;
     let seed = xxh3_64_with_seed(view.name.as_bytes(), xxh3_64(stack.name.as_bytes()));
     let ignores_spread = should_move(slot) && slot.failures.is_multiple_of(2);
     agents.sort_by_cached_key(|agent| {
@@ -101,7 +105,7 @@ pub(super) fn rank<'a>(
                 resource.reserved_role().is_some() && resource.is_allocatable_to(&stack.role)
             });
         Score {
-            is_going_down: is_going_down(view, agent),
+            has_drawback: drawback(view, target, agent).is_some(),
             is_avoided: is_avoided(agent),
             shuffled: ignores_spread.then(|| hash(seed ^ u64::from(slot.failures))),
             sharing_attributes: spread

@@ -396,6 +396,11 @@ impl Cluster {
         self.state().agent(&task.agent).is_some_and(|agent| agent.silence.is_none())
     }
 
+    fn is_out_of_service(&self, agent: &AgentId) -> bool {
+        self.simulation.conditions.contains_key(agent.as_str())
+            || self.state().agent(agent).is_some_and(|agent| !agent.accepts_tasks())
+    }
+
     /// Rules 2 and 3.
     fn check_bounds(&self, before: &Stack, step: &StepStack) {
         for launch in step.launches.iter().filter(|launch| launch.slot.run == 0) {
@@ -420,7 +425,10 @@ impl Cluster {
         }
         let mut retired = BTreeMap::<_, usize>::new();
         for (name, action) in &step.actions {
-            if let ServiceAction::Retire(task, StopReason::Outdated | StopReason::Maintenance) = action
+            if let ServiceAction::Retire(
+                task,
+                StopReason::Outdated | StopReason::Maintenance | StopReason::PacketRules,
+            ) = action
                 && !before.services[name].instances[task].keeps_anonymous_volumes
             {
                 *retired.entry(name).or_default() +=
@@ -434,7 +442,9 @@ impl Cluster {
             } else {
                 0
             };
-            assert!(service.ready() - count + may_lack as usize >= service.desired(), "{step:?}");
+            let agents = service.slots.values().filter_map(|slot| slot.agent.as_ref());
+            let deferred = agents.filter(|agent| self.is_out_of_service(agent)).count();
+            assert!(service.ready() - count + may_lack as usize + deferred >= service.desired(), "{step:?}");
         }
     }
 

@@ -18,11 +18,15 @@ impl Cluster {
     }
 }
 
+fn on_host_network(mut service: pb::Service) -> pb::Service {
+    let docker = service.task.as_mut().unwrap().container.as_mut().unwrap().docker.as_mut().unwrap();
+    docker.set_network(Network::Host);
+    service
+}
+
 #[test]
 fn a_condition_keeps_away_only_the_instances_that_it_concerns() {
-    let mut on_host = container("host", "v1", 1);
-    let docker = on_host.task.as_mut().unwrap().container.as_mut().unwrap().docker.as_mut().unwrap();
-    docker.set_network(Network::Host);
+    let on_host = on_host_network(container("host", "v1", 1));
     let services = [service("plain", "v1", 1), on_host, container("bridged", "v1", 1)];
     for (condition, reason, waiting) in [
         (WorkDiskFull, WaitReason::Full, [true, true, true]),
@@ -30,7 +34,6 @@ fn a_condition_keeps_away_only_the_instances_that_it_concerns() {
         (EngineStopped, WaitReason::EngineDown, [false, true, true]),
         (EngineHangs, WaitReason::EngineDown, [false, true, true]),
         (EngineDiskFull, WaitReason::EngineDiskFull, [false, true, true]),
-        (PacketRulesMissing, WaitReason::PacketRules, [false, false, true]),
     ] {
         let mut cluster = Cluster::new(1);
         let agent = cluster.agents[0].clone();
@@ -54,7 +57,7 @@ fn the_reason_names_the_broken_engine_and_not_the_agent_without_one() {
 }
 
 #[test]
-fn a_condition_stops_no_instance_that_has_started_but_its_successor_starts_elsewhere() {
+fn a_hanging_engine_stops_no_instance_that_has_started_but_its_successor_starts_elsewhere() {
     let mut cluster = Cluster::with(&[container("web", "v1", 3)]);
     let sick = cluster.task("web.1").agent;
     assert_eq!(cluster.set_condition(&sick, EngineHangs).run(700), [""; 0]);
@@ -102,4 +105,67 @@ fn a_global_instance_that_cannot_start_does_not_keep_the_others_waiting_for_its_
     let sick = cluster.task("log").agent;
     let changes = cluster.set_condition(&sick, EngineHangs).run(5);
     assert!(changes.len() == 1 && changes[0].contains('+'), "{changes:?}");
+}
+
+#[test]
+fn a_full_disk_does_not_cancel_the_start_that_may_have_filled_it() {
+    for condition in [EngineDiskFull, WorkDiskFull] {
+        let mut cluster = Cluster::new(2);
+        cluster.deploy(&[container("web", "mute", 1)]).run(5);
+        let agent = cluster.task("web").agent;
+        assert_eq!(cluster.set_condition(&agent, condition).run(60), [""; 0], "{condition:?}");
+    }
+}
+
+#[test]
+fn rule_16_only_containers_with_their_own_network_leave_an_agent_without_packet_rules() {
+    let on_host = on_host_network(container("host", "v1", 1));
+    let mut cluster = Cluster::new(1);
+    cluster.deploy(&[service("plain", "v1", 1), on_host, container("web", "v1", 1)]).run(60);
+    let sick = cluster.agents[0].clone();
+    assert_eq!(cluster.set_condition(&sick, PacketRulesMissing).run(60), [""; 0], "no agent is better");
+    cluster.add_agent();
+    assert_eq!(cluster.run(60), ["0 +web.1 v1", "10 -web.1 v1"]);
+    cluster.deploy(&[container("web", "v1", 3)]).run(60);
+    assert_eq!(cluster.tasks("web").iter().filter(|task| task.agent != sick).count(), 3);
+}
+
+#[test]
+fn an_instance_without_a_better_agent_restarts_without_packet_rules() {
+    for (service, sick_agents) in [(with_volume(service("db", "v1", 1)), 1), (container("db", "v1", 1), 2)] {
+        let mut cluster = Cluster::new(1);
+        cluster.deploy(&[service]).run(60);
+        cluster.add_agent();
+        for agent in cluster.agents.clone().iter().take(sick_agents) {
+            cluster.set_condition(agent, PacketRulesMissing);
+        }
+        assert_eq!(cluster.run(60), [""; 0]);
+        assert_eq!(cluster.crash("db").run(60).len(), 1);
+        assert_eq!(cluster.task("db").agent, cluster.agents[0]);
+    }
+}
+
+#[test]
+fn rule_8_a_global_rollout_leaves_out_a_sick_agent_until_it_recovers() {
+    for stop_first in [false, true] {
+        for fault in ["stopped", "hangs", "silent"] {
+            let update = || Some(pb::Update { stop_first, ..Default::default() });
+            let log = |program| [pb::Service { update: update(), ..global(container("log", program, 1)) }];
+            let mut cluster = Cluster::with(&log("v1"));
+            let sick = cluster.task("log.1").agent;
+            match fault {
+                "stopped" => cluster.set_condition(&sick, EngineStopped).crash("log.1"),
+                "hangs" => cluster.set_condition(&sick, EngineHangs),
+                _ => cluster.silence(&sick, false),
+            };
+            for program in ["v2", "v3"] {
+                let changes = cluster.deploy(&log(program)).run(60);
+                let result = (changes.len(), cluster.phase("log"));
+                assert_eq!(result, (4, Phase::Done), "{fault}, stop-first {stop_first}: {changes:?}");
+            }
+            cluster.simulation.conditions.clear();
+            cluster.set_silence(&sick, None).run(60);
+            assert_eq!(cluster.programs("log"), ["v3"; 3], "{fault}, stop-first {stop_first}");
+        }
+    }
 }

@@ -17,10 +17,14 @@ impl ChangedStacks {
     pub(super) fn add(&self, changes: &[Change]) {
         for change in changes {
             if let Change::Stack(name) = change {
-                self.names.lock().insert(name.clone());
-                self.added.notify_one();
+                self.insert(name.clone());
             }
         }
+    }
+
+    pub(super) fn insert(&self, name: Arc<str>) {
+        self.names.lock().insert(name);
+        self.added.notify_one();
     }
 
     /// Waits for changes.

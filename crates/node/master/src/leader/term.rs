@@ -266,10 +266,12 @@ impl Term {
             metrics::unanswered_offers(new, self.core.hoarding_frameworks());
             self.publish_held_removals();
             let starving = starving.iter().map(|(framework, role)| (framework.to_string(), role.to_string()));
+            let conditions = self.reported_conditions();
+            let have_changed = conditions != self.leader.allocation.load().agents.conditions;
             self.leader.allocation.store(Arc::new(AllocationHealth {
                 starving: starving.take(REPORTED_MAX).collect(),
                 hoarding: self.core.hoarding_ids().take(REPORTED_MAX).map(ToString::to_string).collect(),
-                agents: AgentHealth { conditions: self.reported_conditions(), ..AgentHealth::default() },
+                agents: AgentHealth { conditions, ..AgentHealth::default() },
                 removals_held: self.removals_held,
                 failover_ends: self
                     .core
@@ -278,6 +280,12 @@ impl Term {
                     .map(|(id, at)| (id.to_string(), at.0))
                     .collect(),
             }));
+            // Conditions are not in the log, so no entry wakes a stack whose instances must move.
+            if have_changed {
+                for stack in self.handles.newest().state.stacks() {
+                    self.leader.changed_stacks.insert(stack.name.clone());
+                }
+            }
         }
     }
 

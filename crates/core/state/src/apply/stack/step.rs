@@ -365,8 +365,9 @@ impl Stack {
         let may_lack = if may_stop_first { spec.update.parallelism as usize } else { 0 };
         let ready_in_slot = service.instances.values().filter(|it| it.slot == instance.slot && it.is_ready());
         let keeps_slot = may_stop_first || ready_in_slot.count() > 1;
-        let keeps_enough_ready = || keeps_slot && service.ready() + may_lack > service.desired();
-        is_unwanted || cannot_move || keeps_enough_ready()
+        // Only the leader knows the conditions of agents, and thus the global slots that count.
+        let keeps_enough_ready = || spec.is_global || service.ready() + may_lack > service.desired();
+        is_unwanted || cannot_move || (keeps_slot && keeps_enough_ready())
     }
 
     fn begin_rollout(&mut self, at: CommandStamp, name: &str) -> Option<()> {

@@ -360,9 +360,19 @@ pub enum StopReason {
     #[error("it is newer than the restored backup, or its service was removed")]
     #[n(11)]
     Unknown,
-    #[error("it has not started, and its agent has a bad condition; `mesarch status` names it")]
+    #[error("it has not started, and the Docker Engine of its agent is stopped or hangs")]
     #[n(12)]
     Stranded,
+    #[error("Docker's packet rules on its agent were deleted")]
+    #[n(13)]
+    PacketRules,
+}
+
+impl StopReason {
+    /// Returns true if the agent is only worse than others. The instance stays until a better agent has room.
+    pub fn is_drawback(self) -> bool {
+        matches!(self, Self::Maintenance | Self::PacketRules)
+    }
 }
 
 /// Reason why a slot gets no new instance, or keeps an old one. It has no numbers, because each change is a log entry. Later
@@ -419,9 +429,6 @@ pub enum WaitReason {
     #[error("the disk of the Docker Engine of its agents is full; `mesarch status` names them")]
     #[n(23)]
     EngineDiskFull,
-    #[error("Docker's packet rules on its agents were deleted; `mesarch status` names them")]
-    #[n(24)]
-    PacketRules,
     #[error("no agent has its data")]
     #[n(13)]
     VolumeMissing,
