@@ -269,8 +269,14 @@ stopped_agent() {
   deploy_echo web 8080
   local node
   node=$(agents_of web echo)
+  eventually serves "$node" 8080
   kill -TERM "${pids[a$node]}" && wait "${pids[a$node]}"
-  sleep 25
+
+  : No instance has moved, so the published port stays open.
+  for _ in {1..30}; do
+    sleep 1
+    for other in 1 2 3; do serves $other 8080; done
+  done
   mkdir shutdown
   printf '#!/bin/sh\necho stopping\nexit 1\n' >shutdown/systemctl
   chmod +x shutdown/systemctl

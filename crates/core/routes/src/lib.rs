@@ -112,10 +112,12 @@ impl Table {
         self.services.iter().map(|(name, route)| (name.to_string(), route.service.digest)).collect()
     }
 
-    /// The digest of the published services. The leader sends the same ones to all agents.
+    /// The digest of the published services and of where their instances run. The leader sends the same ones to all agents.
+    ///
+    /// Readiness does not count: the absence of an agent changes that of its own instances, while its routes stay right.
     pub fn published_digest(&self) -> u64 {
         let published = self.services.values().filter(|route| !route.service.published.is_empty());
-        published.fold(0, |sum, route| sum.wrapping_add(route.service.digest))
+        published.fold(0, |sum, route| sum.wrapping_add(route.service.location_digest))
     }
 
     /// Returns the update for a table of which only the [digests](Self::digests) are known.

@@ -103,9 +103,10 @@ fn a_forwarder_has_the_local_instances_that_run_and_all_others() {
 
 #[test]
 fn only_published_services_count_for_the_digest_that_agents_compare() {
-    let digest = |published: Vec<u32>, digest| {
-        let table =
-            changed("shop/web", |route| route.service = Service { published, digest, ..Service::default() });
+    let digest = |published: Vec<u32>, location_digest| {
+        let table = changed("shop/web", |route| {
+            route.service = Service { published, location_digest, ..Service::default() }
+        });
         table.published_digest()
     };
     assert_eq!(digest(vec![], 1), digest(vec![], 2));

@@ -90,6 +90,7 @@ fn route(state: &State, stack: &Stack, name: &str, old: Option<&Arc<Route>>) -> 
         published: published.into_iter().map(|port| u32::from(*port)).collect(),
         is_caller: all().any(|spec| !host_names(stack, name, spec).is_empty()),
         digest: 0,
+        location_digest: 0,
     };
     if current.job.is_some() && !service.is_caller {
         return None;
@@ -97,6 +98,7 @@ fn route(state: &State, stack: &Stack, name: &str, old: Option<&Arc<Route>>) -> 
     let mut instances = old.map(|old| old.instances.clone()).unwrap_or_default();
     let mut ended = BTreeSet::from_iter(instances.keys().cloned());
     service.digest = xxh3_64(&service.encode_to_vec());
+    service.location_digest = service.digest;
     let ready = record.instances.values().filter(|instance| instance.is_reachable && instance.is_ready());
     let ready_slots = BTreeSet::from_iter(ready.map(|instance| instance.slot));
     for (id, record) in &record.instances {
@@ -105,12 +107,12 @@ fn route(state: &State, stack: &Stack, name: &str, old: Option<&Arc<Route>>) -> 
         // An agent that has only lost the masters still runs its instances.
         let may_run = state.task(&stack.framework, id).is_none_or(|task| task.state == TaskState::Running);
         let may_serve = may_run && spec.job.is_none();
-        let instance = pb::Instance {
-            state: instance_state(record, may_serve, ready_slots.contains(&record.slot)).into(),
-            has_own_network: *has_own_network,
-            ..instance
-        };
-        let hash = xxh3_64_with_seed(&instance.encode_to_vec(), xxh3_64(id.as_str().as_bytes()));
+        let mut instance = pb::Instance { has_own_network: *has_own_network, ..instance };
+        let seed = xxh3_64_with_seed(id.as_str().as_bytes(), u64::from(may_serve));
+        let location = xxh3_64_with_seed(&instance.encode_to_vec(), seed);
+        service.location_digest = service.location_digest.wrapping_add(location);
+        instance.set_state(instance_state(record, may_serve, ready_slots.contains(&record.slot)));
+        let hash = xxh3_64_with_seed(&instance.state.to_le_bytes(), location);
         service.digest = service.digest.wrapping_add(hash);
         ended.remove(id.as_str());
         if instances.get(id.as_str()).is_none_or(|known| **known != instance) {

@@ -233,6 +233,18 @@ fn an_instance_on_a_lost_agent_keeps_its_connections_until_its_successor_is_read
 }
 
 #[test]
+fn the_routes_of_a_silent_agent_are_outdated_only_when_an_instance_has_moved() {
+    let mut cluster = Cluster::with(&[published(service("web", "run", 1), 80, 3000)]);
+    let before = table(&cluster);
+    let agent = cluster.task("web.1").agent;
+    cluster.silence(&agent, false);
+    assert_ne!(table(&cluster).digests(), before.digests(), "the others learn of the silence");
+    assert_eq!(table(&cluster).published_digest(), before.published_digest());
+    cluster.run(60);
+    assert_ne!(table(&cluster).published_digest(), before.published_digest());
+}
+
+#[test]
 fn all_agents_learn_of_the_newest_gone_agents() {
     let (mut cluster, mut router) = (Cluster::new(66), Router::default());
     let gone = Vec::from_iter(cluster.agents[1..].iter().map(ToString::to_string));
