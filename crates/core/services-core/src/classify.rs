@@ -61,9 +61,11 @@ pub(crate) fn classify<'a>(view: &ServiceView<'a>, target: Target<'a>) -> Diagno
         return Diagnosis { target, surplus: Vec::new(), need: need_of_empty_slot(view, target) };
     };
     // Two instances that write to one volume must not run together longer than necessary.
-    let is_surplus =
-        |other: &Instance| !other.is_ready() || stops_first(view, other) || view.is_stable(best.instance);
-    let surplus = others.iter().filter(|(_, other)| is_surplus(other.instance));
+    // A good instance that still starts stays until the best one is stable, because the agent of that one may fail again.
+    let is_surplus = |other: &Instance, has_defect: bool| {
+        (has_defect && !other.is_ready()) || stops_first(view, other) || view.is_stable(best.instance)
+    };
+    let surplus = others.iter().filter(|(defect, other)| is_surplus(other.instance, defect.is_some()));
     let surplus = surplus.map(|(defect, member)| Retirement {
         member: *member,
         reason: defect.unwrap_or(StopReason::Surplus),

@@ -7,6 +7,7 @@ use mesarch_state::{
     command::ReactivateAgent,
     model::stack::{SlotId, WaitReason},
 };
+use mesarch_types::TaskState;
 
 use crate::{agents::in_rack, cluster::*};
 
@@ -55,6 +56,21 @@ fn rule_11_a_short_silence_starts_and_stops_nothing() {
         assert!(cluster.run(60).is_empty());
         assert_eq!([ready(&cluster, "web"), ready(&cluster, "log")], [3, 3]);
     }
+}
+
+#[test]
+fn rule_11_a_starting_replacement_stays_until_the_returned_instance_is_stable() {
+    let mut cluster = Cluster::with(&[web("hang")]);
+    for task in cluster.tasks("web") {
+        cluster.report(&task, TaskState::Running, Some(true));
+    }
+    cluster.run(60);
+    let old = cluster.task("web.1");
+    assert_eq!(cluster.silence(&old.agent, false).run(12), ["5 +web.1 hang"]);
+    assert!(cluster.set_silence(&old.agent, None).run(2).is_empty());
+    assert!(cluster.silence(&old.agent, false).run(12).is_empty());
+    assert_eq!(cluster.set_silence(&old.agent, None).run(60), ["10 -web.1 hang"]);
+    assert_eq!(cluster.task("web.1").spec.id, old.spec.id);
 }
 
 #[test]
