@@ -3,11 +3,11 @@
 use mesarch_allocator::Why;
 use mesarch_state::{
     Change, Command, Effect, Outcome, State,
-    command::{ExecutorKey, RescindOffers},
+    command::{ExecutorKey, RecordConditions, RescindOffers},
     model::Attachment,
     open_work_of_framework,
 };
-use mesarch_types::{AgentConditions, AgentId, CommandStamp, FrameworkId, Millis, Role};
+use mesarch_types::{AgentCondition, AgentConditions, AgentId, CommandStamp, FrameworkId, Millis, Role};
 
 use crate::{
     ack_batcher::AckBatcher,
@@ -222,6 +222,7 @@ impl Components {
                 if let Some(agent) = self.links.agent_of(link).cloned() {
                     self.index.set_conditions(context.state, &agent, conditions);
                     self.rescind_if_unfit(context, &agent);
+                    record_conditions(context, agent, conditions);
                 }
             }
             Input::StreamOpened { framework, epoch } => self.frameworks.stream_opened(framework, epoch),
@@ -477,6 +478,15 @@ fn is_sent_later(state: &State, index: u64, effect: &Effect) -> bool {
 
 fn is_connected(state: &State, framework: &FrameworkId) -> bool {
     state.framework(framework).is_some_and(|framework| framework.is_connected())
+}
+
+/// Proposes an event if an agent reports other faults than the state has. The next pong repeats a lost proposal.
+fn record_conditions(context: &mut StepContext<'_>, agent: AgentId, mut conditions: AgentConditions) {
+    conditions.set(AgentCondition::NoEngine, false);
+    if context.state.agent(&agent).is_some_and(|known| known.recorded_conditions != conditions.0) {
+        let command = RecordConditions { agent, conditions: conditions.0 };
+        context.proposals.propose(ProposalKind::Once, Command::RecordConditions(command));
+    }
 }
 
 #[cfg(test)]

@@ -174,7 +174,12 @@ pub(crate) fn must_return(view: &ServiceView<'_>, instance: &Instance) -> bool {
         let may_be_replaced = !silence.is_excused && binding == Binding::Free;
         return !(may_be_replaced && context.is_due(replace_at.max(context.agents_back_at())));
     }
-    let Some((delay, away)) = delay.zip(context.state.unreachable_agent(&instance.agent)) else {
+    let away = context.state.unreachable_agent(&instance.agent);
+    let is_excused = away.and_then(|away| away.agent.silence).is_some_and(|silence| silence.is_excused);
+    if is_excused && context.awaits_excused_agents() {
+        return true;
+    }
+    let Some((delay, away)) = delay.zip(away) else {
         return may_still_write;
     };
     let since = away.agent.silence.map_or(away.since, |silence| silence.since);

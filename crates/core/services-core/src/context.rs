@@ -85,6 +85,11 @@ impl<'a> Context<'a> {
         self.state.term_began().saturating_add(RETURN_TIME)
     }
 
+    /// Returns true shortly after the return of an excused agent. Other excused agents may have had the same cause, and follow.
+    pub(crate) fn awaits_excused_agents(&self) -> bool {
+        self.state.last_excused_return().is_some_and(|at| !self.is_due(at.saturating_add(RETURN_TIME)))
+    }
+
     /// Asks for another decision soon, because this one depends on agents whose changes do not wake the stack.
     pub(crate) fn poll_agents(&self) {
         const AGENTS_POLL: Millis = Millis(500);

@@ -33,7 +33,7 @@ pub use administration::{
 };
 pub use agent::{
     AgentSpec, AttachAgent, DetachAgent, Inventory, InventoryExecutor, InventoryTask, Link, MarkUnreachable,
-    RegisterAgent, SetSilence,
+    RecordConditions, RegisterAgent, SetSilence,
 };
 pub use allocation::{
     ConvertResources, OfferRules, SetPolicy, SetPriorities, SetQuota, SetWeights, SetWhitelist,
@@ -79,6 +79,9 @@ pub enum Command {
     /// Records that an agent is silent, or that it answers again. An attachment also ends the silence.
     #[n(49)]
     SetSilence(#[n(0)] SetSilence),
+    /// Records a change of an agent's conditions as an event.
+    #[n(50)]
+    RecordConditions(#[n(0)] RecordConditions),
     /// Marks agents unreachable that were away for too long.
     #[n(6)]
     MarkUnreachable(#[n(0)] MarkUnreachable),

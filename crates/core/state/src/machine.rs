@@ -139,6 +139,9 @@ pub(crate) struct Meta {
     /// Node id of the winner of the last election.
     #[n(14)]
     pub(crate) leader: Option<u64>,
+    /// See [`State::last_excused_return`].
+    #[n(15)]
+    pub(crate) last_excused_return: Option<Millis>,
 }
 
 /// The result of applying one command.
@@ -208,6 +211,7 @@ impl ApplyContext<'_> {
             Command::AttachAgent(c) => self.attach_agent(c),
             Command::DetachAgent(c) => self.detach_agent(&c),
             Command::SetSilence(c) => self.set_silence(&c),
+            Command::RecordConditions(c) => self.record_conditions(&c),
             Command::MarkUnreachable(c) => Ok(self.mark_unreachable(c)),
             Command::Subscribe(c) => self.subscribe(c),
             Command::UpdateFramework(c) => self.update_framework(c),

@@ -16,8 +16,8 @@ mod task_history;
 mod term;
 
 pub use agent::{
-    Administration, Agent, Attachment, Converted, Drain, DrainState, ForgettingKey, GoneAgent, Silence,
-    UnreachableAgent,
+    Administration, Agent, AgentEvent, AgentEventKind, Attachment, Converted, Drain, DrainState,
+    ForgettingKey, GoneAgent, Silence, UnreachableAgent,
 };
 pub use audit::{
     AUDIT_RECORDS_MAX, AUDIT_RECORDS_OF_USERS_MAX, AUDIT_RECORDS_PER_USER_MAX, AuditRecord, EXEC_ACTION,

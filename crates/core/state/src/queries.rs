@@ -87,6 +87,11 @@ impl State {
         self.meta.term_began
     }
 
+    /// Cluster time at which the last agent with an excused [silence](crate::model::Silence) has returned.
+    pub fn last_excused_return(&self) -> Option<Millis> {
+        self.meta.last_excused_return
+    }
+
     /// The starts of the last terms, oldest first.
     pub fn term_starts(&self) -> &[TermStart] {
         &self.meta.term_starts

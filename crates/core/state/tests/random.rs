@@ -200,6 +200,7 @@ fn kind(command: &Command) -> &'static str {
         Command::AttachAgent(_) => "AttachAgent",
         Command::DetachAgent(_) => "DetachAgent",
         Command::SetSilence(_) => "SetSilence",
+        Command::RecordConditions(_) => "RecordConditions",
         Command::MarkUnreachable(_) => "MarkUnreachable",
         Command::Subscribe(_) => "Subscribe",
         Command::Disconnect(_) => "Disconnect",
@@ -244,7 +245,7 @@ fn kind(command: &Command) -> &'static str {
     }
 }
 
-const KINDS: [&str; 48] = [
+const KINDS: [&str; 49] = [
     "AcceptOffers",
     "AcknowledgeOperation",
     "AcknowledgeUpdates",
@@ -271,6 +272,7 @@ const KINDS: [&str; 48] = [
     "MarkAgentGone",
     "MarkUnreachable",
     "ReactivateAgent",
+    "RecordConditions",
     "RecordUpdates",
     "RegisterAgent",
     "RequestKill",

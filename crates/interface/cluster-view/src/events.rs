@@ -1,8 +1,8 @@
-//! Events. The state has no event log, so they are derived from the times in it, and from the audit trail.
+//! Events. The state has no common event log, so they are derived from the times and short histories in it, and from the audit trail.
 
 use mesarch_proto::cluster::{Event, Events, EventsRequest, Kind};
-use mesarch_state::model::{AuditRecord, Connection, TermStart};
-use mesarch_types::{CommandStamp, WallMillis};
+use mesarch_state::model::{AgentEventKind, AuditRecord, Connection, TermStart};
+use mesarch_types::{AgentCondition, AgentConditions, CommandStamp, WallMillis};
 
 use crate::{
     AgentRow, AgentState, FrameworkRow, FrameworkState, QueryError, TaskRow, View,
@@ -48,6 +48,12 @@ fn of_election(start: &TermStart) -> Option<Event> {
     };
     let node = election.leader.to_string();
     Some(Event { detail, ..event(Kind::Master, &node, node.clone(), start.at, "elected") })
+}
+
+fn condition_names(conditions: AgentConditions) -> String {
+    let present = AgentCondition::ALL.into_iter().filter(|condition| conditions.contains(*condition));
+    let names = Vec::from_iter(present.map(AgentCondition::name));
+    if names.is_empty() { "none".to_owned() } else { names.join(", ") }
 }
 
 /// Returns true if the object of a record has this word. Objects have forms such as `ID (NAME)` and `ONE, OTHER`.
@@ -170,19 +176,30 @@ impl View {
     fn agent_events(&self, row: &AgentRow) -> impl Iterator<Item = Event> {
         let agent = &row.agent;
         let new = move |at, name| event(Kind::Agent, agent.id.as_str(), self.agent_label(row), at, name);
-        let absence = row.absence.map(|(state, at)| match state {
-            // This time is computed from the cluster time, and varies between two states.
-            AgentState::Disconnected => {
-                Event { key: format!("{} {:?}", agent.id, agent.link), ..new(at, "disconnected") }
+        // This time is computed from the cluster time, and varies between two states.
+        let disconnection =
+            row.absence.filter(|(state, _)| *state == AgentState::Disconnected).map(|(_, at)| Event {
+                key: format!("{} {:?}", agent.id, agent.link),
+                ..new(at, "disconnected")
+            });
+        let recorded = agent.events.iter().map(move |record| match record.kind {
+            AgentEventKind::Silent => new(record.at, "silent"),
+            AgentEventKind::Unreachable => new(record.at, "unreachable"),
+            AgentEventKind::Returned => new(record.at, "returned"),
+            AgentEventKind::Conditions(bits) => {
+                Event { detail: condition_names(AgentConditions(bits)), ..new(record.at, "conditions") }
             }
-            _ => new(at, "unreachable"),
         });
         let times = [
             (Some(agent.registered), "registered"),
             (agent.reregistered, "reregistered"),
             (agent.administration.drain.map(|drain| drain.since), "draining"),
         ];
-        times.into_iter().filter_map(move |(at, name)| Some(new(at?, name))).chain(absence)
+        times
+            .into_iter()
+            .filter_map(move |(at, name)| Some(new(at?, name)))
+            .chain(disconnection)
+            .chain(recorded)
     }
 
     fn framework_events(&self, row: &FrameworkRow) -> impl Iterator<Item = Event> {

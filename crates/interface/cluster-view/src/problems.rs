@@ -140,7 +140,7 @@ impl View {
             affected += &format!(". The data of {volumes} is there, and its users start nowhere else");
             check += ". Then copy its volumes from a backup to another agent, and run `mesarch stack volume assign`";
         }
-        let found = match state {
+        let mut found = match state {
             AgentState::Unreachable => problem(Code::AgentsUnreachable, cause, affected, check),
             AgentState::Disconnected => problem(Code::AgentsDisconnected, cause, affected, check),
             AgentState::Unresponsive => problem(
@@ -163,6 +163,12 @@ impl View {
                 "Free the disk of the work directory. The log of the agent has the figures",
             ),
         };
+        let missing = self.agents.iter().filter(|row| is_missing(row.state)).count();
+        if is_missing(state) && missing > 1 && 2 * missing > self.agents.len() {
+            found
+                .remedy
+                .insert_str(0, "Most agents are missing, so check the network of the masters first. ");
+        }
         let since = rows.iter().filter_map(|row| row.since).max();
         Some(about(found, Kind::Agent, rows.iter().map(|row| &row.agent.id), since))
     }
@@ -473,6 +479,10 @@ fn of_blocked_path(health: &Health, path: &BlockedPath) -> Option<Problem> {
     };
     let is_critical = health.failures_tolerated.unwrap_or(0) == 0;
     Some(about(Problem { is_critical, ..found }, Kind::Master, [path.from, path.to], None))
+}
+
+fn is_missing(state: AgentState) -> bool {
+    matches!(state, AgentState::Unreachable | AgentState::Disconnected | AgentState::Unresponsive)
 }
 
 /// Changes the remedy for absent agents if some agents still reach another master. Their machines then work.

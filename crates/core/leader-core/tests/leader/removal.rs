@@ -6,10 +6,10 @@ use mesarch_leader_core::{
 use mesarch_state::{
     Command,
     command::{Link, SetSilence},
-    model::Silence,
+    model::{AgentEventKind, Silence},
 };
 use mesarch_types::{
-    AgentId, Millis,
+    AgentCondition, AgentConditions, AgentId, Millis,
     digest::{DIGEST_FORM, SetHash},
 };
 
@@ -134,6 +134,19 @@ fn an_agent_is_excused_while_the_leader_refuses_connections() {
     cluster.input(Input::ClientsRefused { only_frameworks: false });
     pass(&mut cluster, 7, &[crowd[1].1]);
     assert_eq!(is_excused(&cluster, &crowd[0].0), Some(true));
+}
+
+#[test]
+fn each_change_of_faults_is_one_event() {
+    let (mut cluster, crowd) = crowd(Config::default(), 1);
+    let (agent, link) = crowd[0].clone();
+    let hangs = AgentConditions::from(AgentCondition::EngineHangs);
+    for conditions in [AgentCondition::NoEngine.into(), hangs, hangs, AgentConditions::default()] {
+        cluster.input(Input::Pong { link, number: 0, conditions });
+    }
+    let events = &cluster.state.agent(&agent).expect("the agent is known").events;
+    let kinds = Vec::from_iter(events.iter().map(|event| event.kind));
+    assert_eq!(kinds, [hangs.0, 0].map(AgentEventKind::Conditions));
 }
 
 #[test]

@@ -83,6 +83,22 @@ fn rule_11_an_excused_agent_keeps_its_instances_until_it_is_unreachable() {
 }
 
 #[test]
+fn rule_11_the_first_agent_that_returns_from_a_common_outage_waits_for_the_others() {
+    let mut cluster = Cluster::with(&[web("v1")]);
+    let agents = ["web.1", "web.2", "web.3"].map(|slot| cluster.task(slot).agent);
+    for agent in &agents {
+        cluster.silence(agent, true);
+    }
+    cluster.run(70);
+    let [first, second, _] = agents.each_ref().map(|agent| cluster.lose(agent));
+    cluster.run(10);
+    cluster.attach(&agents[0], first);
+    assert!(cluster.run(12).is_empty());
+    cluster.attach(&agents[1], second);
+    assert_eq!(cluster.run(60), ["15 +web.3 v1"]);
+}
+
+#[test]
 fn rule_11_a_new_leader_gives_silent_agents_time_to_find_it() {
     let mut cluster = Cluster::with(&[web("v1")]);
     let agent = cluster.task("web.1").agent;

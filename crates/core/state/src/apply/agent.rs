@@ -8,8 +8,8 @@ use super::task_lifecycle::GeneratedStatus;
 use crate::{
     apply_context::ApplyContext,
     change::Change,
-    command::{AgentForgot, DetachAgent, ExecutorKey, SetSilence},
-    model::{Attachment, Task, TaskKey},
+    command::{AgentForgot, DetachAgent, ExecutorKey, RecordConditions, SetSilence},
+    model::{AgentEventKind, Attachment, Silence, Task, TaskKey},
     outcome::{CommandRejection, Outcome},
 };
 
@@ -62,9 +62,11 @@ impl ApplyContext<'_> {
         if known.link != c.link {
             return Err(CommandRejection::StaleLink);
         }
-        if known.silence == c.silence {
+        let before = known.silence;
+        if before == c.silence {
             return Ok(Outcome::Done);
         }
+        self.record_silence(&c.agent, before, c.silence);
         self.withdraw_offers_of_agent(&c.agent);
         let version = self.epoch();
         if let Some(agent) = self.agent_mut(&c.agent) {
@@ -73,6 +75,39 @@ impl ApplyContext<'_> {
         }
         self.change(Change::Agent(c.agent.clone()));
         self.follow_silence(&c.agent);
+        Ok(Outcome::Done)
+    }
+
+    /// Records the time at which the silence of an agent begins or ends.
+    pub(super) fn record_silence(&mut self, id: &AgentId, before: Option<Silence>, after: Option<Silence>) {
+        let at = self.at;
+        let kind = match (before, after) {
+            (None, Some(_)) => AgentEventKind::Silent,
+            (Some(silence), None) => {
+                if silence.is_excused {
+                    self.state.meta.last_excused_return = Some(at.now);
+                }
+                AgentEventKind::Returned
+            }
+            _ => return,
+        };
+        if let Some(agent) = self.agent_mut(id) {
+            agent.record_event(at.wall, kind);
+        }
+    }
+
+    /// Records an event if the conditions of an agent have changed.
+    pub(crate) fn record_conditions(&mut self, c: &RecordConditions) -> Result<Outcome, CommandRejection> {
+        let known = self.state.agents.get(&c.agent).ok_or(CommandRejection::UnknownAgent)?;
+        if known.recorded_conditions == c.conditions {
+            return Ok(Outcome::Done);
+        }
+        let wall = self.at.wall;
+        if let Some(agent) = self.agent_mut(&c.agent) {
+            agent.recorded_conditions = c.conditions;
+            agent.record_event(wall, AgentEventKind::Conditions(c.conditions));
+        }
+        self.change(Change::Agent(c.agent.clone()));
         Ok(Outcome::Done)
     }
 

@@ -57,7 +57,9 @@ impl ApplyContext<'_> {
         }
         let was_absent = self.state.agent(&c.agent).is_none();
         let was_silent = self.state.agent(&c.agent).is_some_and(|agent| agent.silence.is_some());
+        let silence = self.state.remembered_agent(&c.agent).and_then(|agent| agent.silence);
         let mut returned = self.admit(&c)?;
+        self.record_silence(&c.agent, silence, None);
         if let Some(nonce) = c.nonce {
             self.store_nonce(&c.agent, nonce);
         }
@@ -212,6 +214,8 @@ impl ApplyContext<'_> {
             pending_shutdowns: OrdSet::new(),
             owes_inventory: false,
             silence: None,
+            events: Vec::new(),
+            recorded_conditions: 0,
         };
         self.state.agents.insert(id.clone(), Arc::new(agent));
         self.count_agent(&id, Direction::In);

@@ -15,7 +15,7 @@ use crate::{
     apply_context::ApplyContext,
     change::Change,
     command::{ExecutorKey, MarkUnreachable},
-    model::{Agent, Attachment, Ledger, OutboxItem, Task, TaskKey, UnreachableAgent},
+    model::{Agent, AgentEventKind, Attachment, Ledger, OutboxItem, Task, TaskKey, UnreachableAgent},
     outcome::Outcome,
 };
 
@@ -62,6 +62,7 @@ impl ApplyContext<'_> {
         // An unreachable agent must send an inventory anyway.
         record.owes_inventory = false;
         record.unavailability = None;
+        record.record_event(self.at.wall, AgentEventKind::Unreachable);
         let epoch = self.epoch();
         let since = self.at.now;
         let wall = self.at.wall;

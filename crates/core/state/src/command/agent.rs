@@ -199,6 +199,17 @@ pub struct SetSilence {
     pub silence: Option<Silence>,
 }
 
+/// See [`Command::RecordConditions`](super::Command::RecordConditions).
+#[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
+pub struct RecordConditions {
+    /// The agent.
+    #[n(0)]
+    pub agent: AgentId,
+    /// The bits of its [`AgentConditions`](mesarch_types::AgentConditions) that are faults.
+    #[n(1)]
+    pub conditions: u32,
+}
+
 /// See [`Command::MarkUnreachable`](super::Command::MarkUnreachable).
 #[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
 pub struct MarkUnreachable {

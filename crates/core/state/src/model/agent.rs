@@ -112,6 +112,43 @@ pub struct Agent {
     /// Set while the agent gives no sign of life, with or without a link.
     #[n(19)]
     pub silence: Option<Silence>,
+    /// The last changes of the agent's health, oldest first, for display.
+    #[n(20)]
+    pub events: Vec<AgentEvent>,
+    /// The bits of the conditions that were recorded last. Decisions use the leader's newer knowledge.
+    #[n(21)]
+    pub recorded_conditions: u32,
+}
+
+/// Number of events that an agent keeps. A further one replaces the oldest.
+const AGENT_EVENTS_MAX: usize = 16;
+
+/// A change of an agent's health.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct AgentEvent {
+    /// Time of day.
+    #[n(0)]
+    pub at: WallMillis,
+    /// The change.
+    #[n(1)]
+    pub kind: AgentEventKind,
+}
+
+/// The kinds of [`AgentEvent`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum AgentEventKind {
+    /// A [`Silence`] has begun.
+    #[n(0)]
+    Silent,
+    /// The agent was marked unreachable.
+    #[n(1)]
+    Unreachable,
+    /// A [`Silence`] has ended.
+    #[n(2)]
+    Returned,
+    /// The agent has reported other conditions, with these bits.
+    #[n(3)]
+    Conditions(#[n(0)] u32),
 }
 
 /// The first stage of an agent's loss, after a few seconds. The agent gets no offers, and stacks count its instances as unreachable.
@@ -243,6 +280,13 @@ pub enum Attachment {
 }
 
 impl Agent {
+    pub(crate) fn record_event(&mut self, at: WallMillis, kind: AgentEventKind) {
+        if self.events.len() >= AGENT_EVENTS_MAX {
+            self.events.remove(0);
+        }
+        self.events.push(AgentEvent { at, kind });
+    }
+
     /// Total resources, with reservations and volumes.
     pub fn total(&self) -> Resources {
         let converted = self.converted.as_ref().and_then(|converted| converted.of(&self.spec.total));

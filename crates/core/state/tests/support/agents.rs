@@ -153,6 +153,14 @@ impl Driver {
         Command::SetSilence(mesarch_state::command::SetSilence { agent, link, silence })
     }
 
+    pub(super) fn record_conditions(&self, a: u8, b: u8) -> Command {
+        let conditions = u32::from(b & 6);
+        Command::RecordConditions(mesarch_state::command::RecordConditions {
+            agent: self.agent(a),
+            conditions,
+        })
+    }
+
     pub(super) fn mark_unreachable(&self, a: u8, b: u8) -> Command {
         let DetachAgent { agent, link, .. } = self.detach(a, b);
         Command::MarkUnreachable(MarkUnreachable { agents: vec![(agent, link)] })

@@ -234,6 +234,46 @@ fn an_election_is_an_event_with_both_leaders_and_its_cause() {
 }
 
 #[test]
+fn the_events_of_an_agent_outlast_its_faults() {
+    let mut cluster = Cluster::new();
+    let agent = cluster.agent("host", "z", "cpus:1");
+    for conditions in [mesarch_types::AgentConditions::from(AgentCondition::EngineHangs).0, 0] {
+        cluster.apply(Command::RecordConditions(RecordConditions { agent: agent.clone(), conditions }));
+    }
+    cluster.silence(&agent);
+    cluster.lose(&agent);
+    cluster.apply(Command::AttachAgent(AttachAgent {
+        agent: agent.clone(),
+        link: Link { term: 2, serial: 0 },
+        spec: None,
+        inventory: Some(Inventory::default()),
+        stored: Default::default(),
+        nonce: None,
+    }));
+    let request = EventsRequest { kind: Kind::Agent.into(), id: agent.to_string(), ..Default::default() };
+    let events = view(&cluster).events(&request, false).unwrap().events;
+    let of_health = events.iter().filter(|event| !event.event.ends_with("registered"));
+    let lines = Vec::from_iter(of_health.map(|event| format!("{}:{}", event.event, event.detail)));
+    assert_eq!(lines, ["conditions:engine_hangs", "conditions:none", "silent:", "unreachable:", "returned:"]);
+}
+
+#[test]
+fn a_missing_majority_of_agents_points_to_the_network_of_the_masters() {
+    let mut cluster = Cluster::new();
+    let agents = ["one", "two", "three"].map(|host| cluster.agent(host, "z", "cpus:1"));
+    let names_masters = |cluster: &Cluster| {
+        view(cluster)
+            .problems(&healthy())
+            .iter()
+            .any(|problem| problem.remedy.contains("network of the masters"))
+    };
+    cluster.lose(&agents[0]);
+    assert!(!names_masters(&cluster));
+    cluster.silence(&agents[1]);
+    assert!(names_masters(&cluster));
+}
+
+#[test]
 fn a_drain_that_waits_for_a_framework_is_a_problem_and_can_be_taken_back() {
     let mut cluster = Cluster::new();
     let agent = cluster.agent("host", "z", "cpus:1;mem:64");

@@ -63,6 +63,7 @@ pub(crate) fn requirements(command: &Command) -> Requirements {
         | Command::EventsDelivered(_)
         | Command::DetachAgent(_)
         | Command::SetSilence(_)
+        | Command::RecordConditions(_)
         | Command::MarkUnreachable(_)
         | Command::Disconnect(_)
         | Command::ExpireFailover(_)
