@@ -333,7 +333,9 @@ impl View {
         instance: &Instance,
         check: &str,
     ) -> StackSlot {
+        let task = self.state.task(&row.stack.framework, id);
         let state = match instance {
+            Instance { is_reachable: false, .. } if task.is_some() => SlotState::Silent,
             Instance { is_reachable: false, .. } => SlotState::Unreachable,
             Instance { retirement: Some(_), .. } => SlotState::Stopping,
             Instance { ready_since: Some(_), .. } => SlotState::Ready,
@@ -341,7 +343,6 @@ impl View {
             _ => SlotState::Starting,
         };
         let slot = service.record.slots.get(&instance.slot);
-        let task = self.state.task(&row.stack.framework, id);
         let host = self.state.host_of(&instance.agent);
         let is_checked = instance.fingerprint == service.spec.template.fingerprint
             && task.is_some_and(|task| task.state == TaskState::Running);
@@ -350,7 +351,10 @@ impl View {
             _ => service.is_job() && slot.is_some(),
         };
         let reason = match (instance.retirement, slot.and_then(|slot| slot.wait)) {
-            _ if !instance.is_reachable && is_awaited() => {
+            _ if state == SlotState::Silent && is_awaited() => {
+                format!("may still run on {host}, which does not answer")
+            }
+            _ if state == SlotState::Unreachable && is_awaited() => {
                 format!("may still run on the unreachable agent {host}; `mesarch gone` ends the wait")
             }
             (Some((reason, _)), _) if task.is_some_and(|task| task.kill.is_some()) => {

@@ -48,7 +48,7 @@ fn slot_status(state: SlotState) -> Markup {
     let tone = match state {
         SlotState::Ready => Tone::Run,
         SlotState::Starting => Tone::Wait,
-        SlotState::Waiting => Tone::Warn,
+        SlotState::Waiting | SlotState::Silent => Tone::Warn,
         SlotState::Unhealthy | SlotState::Failed => Tone::Bad,
         SlotState::Unreachable => Tone::Lost,
         SlotState::Succeeded => Tone::Done,

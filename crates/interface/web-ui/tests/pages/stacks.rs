@@ -565,6 +565,9 @@ fn an_unreachable_run_is_a_problem_and_waits_for_no_offer() {
     let mut shop = Shop::new(job(None), false);
     shop.act([StartRun(None)]);
     shop.launch(Some(true));
+    shop.cluster.silence(&shop.agent);
+    assert_eq!(shop.slots(), [SlotState::Silent]);
+    assert_eq!(shop.web().slots[0].reason, "may still run on node1, which does not answer");
     shop.cluster.lose(&shop.agent);
     assert_eq!((shop.slots(), shop.problems_after(0)), (vec![SlotState::Unreachable], MISSING.into()));
     assert_contains(&shop.web().summary, "does not answer");

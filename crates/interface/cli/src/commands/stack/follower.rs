@@ -284,12 +284,16 @@ fn rollout_result(stack: &Stack, services: &[StackService], own_revision: u32) -
 }
 
 fn scaling_result(service: &StackService, replicas: u32) -> Option<String> {
-    use stack_slot::State::{Ready, Succeeded, Unreachable};
+    use stack_slot::State::{Ready, Silent, Succeeded, Unreachable};
     if service.is_job {
         return Some(format!("{}: scaled to {replicas}", service.name));
     }
-    let reachable: Vec<_> =
-        service.slots.iter().map(|slot| slot.state()).filter(|state| *state != Unreachable).collect();
+    let reachable: Vec<_> = service
+        .slots
+        .iter()
+        .map(|slot| slot.state())
+        .filter(|state| !matches!(state, Silent | Unreachable))
+        .collect();
     let is_done = reachable.len() == replicas as usize
         && reachable.iter().all(|state| matches!(state, Ready | Succeeded));
     // A caller who may not see tasks gets no slots.
@@ -339,6 +343,7 @@ mod tests {
         for (second, replicas, is_done) in [
             (Ready, 2, true),
             (Succeeded, 2, true),
+            (Silent, 1, true),
             (Unreachable, 1, true),
             (Starting, 2, false),
             (Ready, 1, false),

@@ -121,7 +121,7 @@ impl Reasons {
         let mut groups = BTreeMap::<String, (String, &str, Duration, usize)>::new();
         let of_slots = service.slots.iter().filter_map(|slot| {
             let after = match slot.state() {
-                State::Waiting | State::Unreachable => REASON_AFTER,
+                State::Waiting | State::Silent | State::Unreachable => REASON_AFTER,
                 State::Starting => SLOW_START,
                 State::Stopping => SLOW_STOP,
                 _ => return None,
