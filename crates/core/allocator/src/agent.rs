@@ -338,7 +338,7 @@ impl Allocator {
     pub(crate) fn drop_agent(&mut self, id: &AgentId) {
         let Some(slot) = self.agents.find(id) else { return };
         self.offers.remove_agent(slot);
-        self.rounds.by_agent.remove(&slot);
+        self.reclaimed.remove(&slot);
         for holder in self.agents.slots[slot].holders.clone() {
             self.release(holder.client, slot, &holder.held);
             self.release_if_idle(holder.client);

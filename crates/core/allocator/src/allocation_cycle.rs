@@ -110,8 +110,8 @@ impl Allocator {
             self.sequence += 1;
             self.refresh_order();
             self.find_exhausted(&mut run);
-            if self.quotas.has_unmet_guarantee() {
-                self.run_both_stages(&mut run);
+            if self.quotas.has_unmet_guarantee() || self.may_defer() {
+                self.run_all_stages(&mut run);
             } else {
                 self.run_one_stage(&mut run);
             }
@@ -121,7 +121,7 @@ impl Allocator {
         run.plans
     }
 
-    /// Plans without unmet guarantees: visits each agent once.
+    /// Plans without unmet guarantees and deferred clients: visits each agent once.
     fn run_one_stage(&mut self, run: &mut AllocationCycle) {
         let order = self.dirty_in_order(run);
         run.expect(order.len());
@@ -134,13 +134,14 @@ impl Allocator {
             }
             self.agents.dirty.clear(slot.0);
             if let Some(mut remainder) = self.remainder(*slot) {
-                self.serve_all(&mut remainder, run);
+                self.serve_all(&mut remainder, None, run);
             }
         }
     }
 
-    /// Plans with unmet guarantees: serves them on all agents before the second stage starts.
-    fn run_both_stages(&mut self, run: &mut AllocationCycle) {
+    /// Serves unmet guarantees, then all roles, then deferred clients. Each stage ends on all agents before the next one
+    /// starts, because quota applies to the whole cluster.
+    fn run_all_stages(&mut self, run: &mut AllocationCycle) {
         run.guaranteed = self.guaranteed_roles();
         let order = self.dirty_in_order(run);
         let mut remainders = Vec::with_capacity(order.len());
@@ -151,31 +152,30 @@ impl Allocator {
             match self.remainder(slot) {
                 None => self.agents.dirty.clear(slot.0),
                 Some(mut remainder) => {
-                    let groups = self.groups(slot, &remainder.stock, run.now);
-                    self.serve_guarantees(&mut remainder, groups.as_ref().and_then(|all| all.first()), run);
+                    let preferred = self.preferred(slot);
+                    self.serve_guarantees(&mut remainder, preferred.as_ref(), run);
                     remainders.push(remainder);
                 }
             }
         }
-        for mut remainder in remainders {
+        for remainder in &mut remainders {
             if run.plans.len() >= run.offers_max {
-                return;
+                break;
             }
             self.agents.dirty.clear(remainder.slot.0);
-            self.serve_all(&mut remainder, run);
-            self.serve_later_guarantees(&mut remainder, run);
+            let preferred = self.preferred(remainder.slot);
+            self.serve_all(remainder, preferred.as_ref(), run);
         }
-    }
-
-    /// Serves the guarantees of clients that had to wait for the second stage because they do not answer. The headroom has
-    /// kept the guaranteed amounts for them.
-    fn serve_later_guarantees(&mut self, remainder: &mut AgentRemainder, run: &mut AllocationCycle) {
-        let Some(groups) = self.groups(remainder.slot, &remainder.stock, run.now) else { return };
-        for group in &groups {
-            self.serve_guarantees(remainder, Some(group), run);
-        }
-        if run.plans.len() >= run.offers_max && !remainder.stock.resources.is_empty() {
-            self.agents.dirty.set(remainder.slot.0);
+        for remainder in remainders.iter_mut().filter(|remainder| !remainder.stock.resources.is_empty()) {
+            // The headroom has kept the guaranteed amounts for these clients.
+            for client in self.deferred(remainder.slot) {
+                let only = BitSet::only(client.0);
+                self.serve_guarantees(remainder, Some(&only), run);
+                self.serve_all(remainder, Some(&only), run);
+                if remainder.stock.resources.is_empty() {
+                    break;
+                }
+            }
         }
     }
 
@@ -211,7 +211,7 @@ impl Allocator {
         }
         wanted.intersect(&self.clients.wanting);
         if !wanted.is_empty() {
-            self.note_renewals(&wanted);
+            self.check_all_offers_soon();
             let idle = &self.agents.idle;
             let dirty = &mut self.agents.dirty;
             dirty.unite(idle);
@@ -270,14 +270,20 @@ impl Allocator {
         }
     }
 
-    /// Second stage for one agent: serves all roles, as far as limits and unmet guarantees allow.
-    fn serve_all(&mut self, remainder: &mut AgentRemainder, run: &mut AllocationCycle) {
+    /// Second stage for one agent: serves all roles, as far as limits and unmet guarantees allow. With a `group`, only its
+    /// clients are served.
+    fn serve_all(
+        &mut self,
+        remainder: &mut AgentRemainder,
+        group: Option<&BitSet>,
+        run: &mut AllocationCycle,
+    ) {
         while !remainder.stock.resources.is_empty() {
             if run.plans.len() >= run.offers_max {
                 self.agents.dirty.set(remainder.slot.0);
                 return;
             }
-            let Some((client, chunk)) = self.pick(remainder, run) else {
+            let Some((client, chunk)) = self.pick(remainder, group, run) else {
                 return;
             };
             if chunk.withheld {

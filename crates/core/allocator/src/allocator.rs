@@ -18,7 +18,6 @@ use crate::{
     offer_expiry::OutstandingOffers,
     quota::Quotas,
     resource_kinds::{Amount, ResourceKinds},
-    responsiveness::Rounds,
     role_tree::{Tree, WeightAndPriority},
     settings::Whitelist,
 };
@@ -47,7 +46,8 @@ pub struct Allocator {
     pub(crate) filters: Filters,
     pub(crate) inverse: Inverse,
     pub(crate) offers: OutstandingOffers,
-    pub(crate) rounds: Rounds,
+    /// Agents on which an offer has expired, with the time until which they prefer frameworks that answer.
+    pub(crate) reclaimed: BTreeMap<AgentIx, Millis>,
     /// Compiled patterns of offer constraints. A pattern is compiled at its first use.
     pub(crate) patterns: RefCell<PatternCache>,
     /// Rate limit for planned offers.
@@ -121,7 +121,7 @@ impl Allocator {
             filters: Filters::default(),
             inverse: Inverse::default(),
             offers: OutstandingOffers::default(),
-            rounds: Rounds::default(),
+            reclaimed: BTreeMap::new(),
             now: Millis::ZERO,
             patterns: RefCell::default(),
             sequence: 0,
@@ -191,7 +191,14 @@ impl Allocator {
         }
         self.agents.idle.set(slot.0);
         match why {
-            GiveBack::Freed => self.agents.dirty.set(slot.0),
+            GiveBack::Freed => {
+                self.agents.dirty.set(slot.0);
+                if self.clients.hoarding.has(client.0) {
+                    // If other agents waited for the next tick, the client would take the released quota again.
+                    let Agents { dirty, held_back, .. } = &mut self.agents;
+                    dirty.unite(held_back);
+                }
+            }
             GiveBack::Declined { now } => {
                 self.advance_interval(now);
                 let life = self.clients.get(client).life;
@@ -199,7 +206,7 @@ impl Allocator {
                 self.agents.slots[slot].note_declined(client, life, &given, interval);
                 self.agents.waiting.set(slot.0);
                 self.note_decline(client);
-                self.note_decline_in_round(client, slot);
+                self.clients.note_answer(client);
                 if self.may_offer_declined(client, now) {
                     self.agents.dirty.set(slot.0);
                 }
@@ -212,9 +219,9 @@ impl Allocator {
     /// Records that a framework launched a task on an agent, with resources of a role.
     pub fn launched(&mut self, framework: &FrameworkId, role: &Role, agent: &AgentId, now: Millis) {
         self.advance_interval(now);
-        if let Some((client, slot)) = self.pair(framework, role, agent) {
+        if let Some((client, _)) = self.pair(framework, role, agent) {
             self.note_use(client);
-            self.note_use_in_round(client, slot);
+            self.clients.note_answer(client);
         }
     }
 
@@ -235,7 +242,7 @@ impl Allocator {
             if !given.is_empty() {
                 self.hold(client, slot, &to.without_allocation(), false);
                 self.note_use(client);
-                self.note_use_in_round(client, slot);
+                self.clients.note_answer(client);
             }
         }
     }
@@ -314,10 +321,8 @@ impl Allocator {
         let next_tick = self.config.tick(self.round.saturating_add(1));
         let loosened = self.quotas.loosened && !self.agents.held_back.is_empty();
         let waits = !self.agents.waiting.is_empty() || loosened;
-        let pause = &self.rounds.quota;
-        let ends =
-            self.filters.first_end().into_iter().chain((!pause.paused.is_empty()).then_some(pause.until));
-        let ticks = ends.map(|until| self.config.tick_from(until).max(next_tick));
+        let ticks =
+            self.filters.first_end().into_iter().map(|until| self.config.tick_from(until).max(next_tick));
         ticks.chain(waits.then_some(next_tick)).min().map(|wake| wake.max(now))
     }
 
@@ -339,7 +344,7 @@ impl Allocator {
         }
         if std::mem::take(&mut self.interval_ended) {
             self.end_old_filters(now);
-            self.end_quota_pause(now);
+            self.reclaimed.retain(|_, until| *until > now);
             self.inverse.advance_interval(now);
         }
     }

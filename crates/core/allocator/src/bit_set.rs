@@ -11,6 +11,12 @@ fn word_of(number: u32) -> (usize, u64) {
 }
 
 impl BitSet {
+    pub(crate) fn only(number: u32) -> Self {
+        let mut set = Self::default();
+        set.set(number);
+        set
+    }
+
     pub(crate) fn set(&mut self, number: u32) {
         let (word, bit) = word_of(number);
         if word >= self.0.len() {

@@ -1,6 +1,9 @@
 //! Frameworks and *clients*. A client is one framework in one of its roles.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, VecDeque},
+};
 
 use mesarch_types::{FrameworkCapability, FrameworkId, FrameworkView, Role};
 
@@ -8,7 +11,7 @@ use crate::{
     allocator::Allocator,
     bit_set::BitSet,
     index::{ClientIx, FrameworkIx, Index, NodeIx, QuotaIx, Slab},
-    responsiveness::{Activity, Responsiveness},
+    responsiveness::Responsiveness,
     role_tree::WeightAndPriority,
 };
 
@@ -17,7 +20,7 @@ pub(crate) struct Framework {
     pub(crate) id: FrameworkId,
     /// `None` if the framework is unknown but still holds resources.
     pub(crate) view: Option<FrameworkView>,
-    pub(crate) activity: Activity,
+    pub(crate) responsiveness: Responsiveness,
     clients: BTreeMap<Role, ClientIx>,
 }
 
@@ -50,6 +53,7 @@ pub(crate) struct Clients {
     by_id: Index<FrameworkId, FrameworkIx>,
     slots: Slab<ClientIx, Client>,
     lives: u32,
+    sequence: u64,
     /// Clients that want offers.
     pub(crate) wanting: BitSet,
     /// Clients that accept revocable resources.
@@ -61,8 +65,6 @@ pub(crate) struct Clients {
     /// Clients whose framework has neither answered an offer nor let one expire.
     pub(crate) untested: BitSet,
     /// Clients whose framework has let an offer expire since its last answer.
-    pub(crate) silent: BitSet,
-    /// Silent clients whose expired offers other frameworks have used.
     pub(crate) hoarding: BitSet,
     /// Clients that changed in a way that requires visiting all agents again.
     pub(crate) renewed: BitSet,
@@ -142,12 +144,18 @@ impl Clients {
         Some(self.renewals.range(position.min(self.renewals.len())..).copied())
     }
 
+    /// Returns a number that is greater than all earlier ones.
+    pub(crate) fn next_sequence(&mut self) -> u64 {
+        self.sequence += 1;
+        self.sequence
+    }
+
     fn framework_or_new(&mut self, id: &FrameworkId) -> FrameworkIx {
         self.by_id.get(id).unwrap_or_else(|| {
             let framework = Framework {
                 id: id.clone(),
                 view: None,
-                activity: Activity::default(),
+                responsiveness: Responsiveness::Untested(Reverse(self.next_sequence())),
                 clients: BTreeMap::new(),
             };
             let slot = self.frameworks.insert(framework);
@@ -180,7 +188,7 @@ impl Allocator {
             busy_until: 0,
         });
         self.clients.idle.clear(client.0);
-        self.clients.index_responsiveness(client, self.clients.frameworks[slot].activity.responsiveness);
+        self.clients.index_responsiveness(client, self.clients.frameworks[slot].responsiveness);
         if let Some(quota) = quota {
             self.quotas.add_client(quota, client);
         }
@@ -283,7 +291,6 @@ impl Allocator {
         self.clients.slots.remove(client);
         self.clients.renewed.clear(client.0);
         self.clients.index_responsiveness(client, Responsiveness::Answers);
-        self.rounds.forget(client);
         self.release_framework(slot);
     }
 

@@ -8,7 +8,6 @@ use serde::{Serialize, Serializer};
 use crate::{
     allocation_cycle::{AgentRemainder, AllocationCycle},
     allocator::Allocator,
-    bit_set::BitSet,
     eligibility::{Ineligible, Refusal},
     hash::mix,
     index::{AgentIx, ClientIx},
@@ -59,11 +58,8 @@ pub enum Reason {
     NothingFree,
     /// Another framework has an unanswered offer of resources or quota that this framework could get. The offer will expire.
     OfferedToOther { framework: String },
-    /// The framework has let an offer expire, and another framework has used the resources. It comes last until it answers an
-    /// offer.
+    /// The framework has let an offer expire. It comes last until it answers an offer.
     Hoards,
-    /// The framework has let an offer expire, and other frameworks get its quota until this time.
-    Paused { until_ms: u64 },
     /// The framework suppresses offers for this role.
     Suppressed,
     /// The agent has GPUs and the framework lacks the capability GPU_RESOURCES.
@@ -127,11 +123,7 @@ impl fmt::Display for Reason {
                 "framework {framework} has an unanswered offer, which is rescinded when its timeout ends"
             ),
             Self::Hoards => f.write_str(
-                "the framework did not answer offers that others then used; it comes last until it answers one",
-            ),
-            Self::Paused { until_ms } => write!(
-                f,
-                "the framework did not answer an offer; others get its quota until {until_ms} ms"
+                "the framework has let an offer expire; it comes last until it answers one",
             ),
             Self::Suppressed => f.write_str("the framework suppressed its offers"),
             Self::NeedsGpuCapability => {
@@ -230,8 +222,9 @@ impl Allocator {
         if !view.roles.is_empty() {
             oversized.extend(self.explain_agents(&view, slots, now));
         }
-        let activity = self.clients.framework(framework).map(|slot| self.clients.frameworks[slot].activity);
-        if activity.is_some_and(|activity| activity.responsiveness == Responsiveness::Hoards) {
+        let responsiveness =
+            self.clients.framework(framework).map(|slot| self.clients.frameworks[slot].responsiveness);
+        if matches!(responsiveness, Some(Responsiveness::Hoards(_))) {
             oversized.push(Why { role: None, agent: None, agents: 0, reason: Reason::Hoards });
         }
         oversized
@@ -336,9 +329,6 @@ impl Allocator {
         let Some(client) = self.clients.by_names(&view.id, role) else {
             return Reason::FrameworkUnknown;
         };
-        if self.rounds.quota.paused.has(client.0) {
-            return Reason::Paused { until_ms: self.rounds.quota.until.0 };
-        }
         let next_tick = self.config.tick(self.config.round(now) + 1);
         match self.case(slot, now).chunk(client, stock) {
             Ok(_) => self.explain_order(client, slot, stock, now, next_tick),
@@ -387,18 +377,18 @@ impl Allocator {
         let draw = mix(self.config.seed ^ mix(self.sequence));
         let run = AllocationCycle::for_explanation(now, draw, self.guaranteed_roles());
         let remainder = AgentRemainder { slot, stock: stock.clone(), whole: false, given: Vec::new() };
-        let groups = self.groups(slot, stock, now).unwrap_or_else(|| vec![self.clients.wanting.clone()]);
+        let preferred = self.preferred(slot).unwrap_or_else(|| self.clients.wanting.clone());
+        if let Some((client, _)) = self.pick_guaranteed(&remainder, Some(&preferred), &run) {
+            return Some(client);
+        }
         let case = self.case(slot, now);
         let ranking = self.ranking_of(slot, run.draw);
-        let first_of = |group: &BitSet| {
-            let guaranteed = self.pick_guaranteed(&remainder, Some(group), &run).map(|(client, _)| client);
-            guaranteed.or_else(|| {
-                self.tree.first(self.tree.root(), &ranking, &mut |client: ClientIx| {
-                    (group.has(client.0) && case.chunk(client, stock).is_ok()).then_some(client)
-                })
-            })
-        };
-        groups.iter().find_map(first_of)
+        let first = self.tree.first(self.tree.root(), &ranking, &mut |client: ClientIx| {
+            (preferred.has(client.0) && case.chunk(client, stock).is_ok()).then_some(client)
+        });
+        first.or_else(|| {
+            self.deferred(slot).into_iter().find(|client| case.in_any_stage(*client, stock).is_ok())
+        })
     }
 }
 

@@ -30,7 +30,7 @@
 //! the first stage offers what the guarantees lack, on all agents. The second stage offers the remaining resources of
 //! each agent to the first framework in order, as far as limits and the headroom for unmet guarantees allow. All
 //! resources of one agent for one framework in one role form one offer. Shares, limits and headroom are updated after
-//! each offer of the plan.
+//! each offer of the plan. Clients that are deferred because of an expired offer go through both stages afterwards.
 //!
 //! The *consumption* of a role with quota is the sum of two parts: everything reserved for the role or its descendants,
 //! held or not, and the unreserved, non-revocable resources that they hold. *Headroom* protects unmet guarantees: of
@@ -57,8 +57,8 @@
 //!   waits for the next tick. With as many idle frameworks as ticks in their offer filters, each tick then goes to one
 //!   of them, and a framework that runs tasks gets nothing. Resources that were withheld because of quota are considered
 //!   again at the first tick after a change that may release them.
-//! - **An unanswered offer expires only if another framework could get its resources**, and that framework then comes
-//!   first (see `offer_expiry.rs` and `responsiveness.rs`). Mesos has no timeout by default. With one, it gives the
+//! - **An unanswered offer expires only if another framework could get its resources**, and its holder then comes
+//!   last (see `offer_expiry.rs` and `responsiveness.rs`). Mesos has no timeout by default. With one, it gives the
 //!   resources back to the silent framework, whose share is the lowest.
 //! - **Ties** between equal shares are broken by the number of allocations, as in Mesos. If both stages contribute to
 //!   one offer, it counts as one allocation, not two.

@@ -63,7 +63,7 @@ impl Allocator {
         self.kinds.usage(&held).dominant_share()
     }
 
-    /// Returns the number of frameworks that come last, because others have used the resources of their expired offers.
+    /// Returns the number of frameworks that come last, because they have answered no offer since one expired.
     pub fn hoarding_frameworks(&self) -> usize {
         let hoarding =
             self.clients.hoarding.ones().map(|client| self.clients.get(ClientIx(client)).framework);

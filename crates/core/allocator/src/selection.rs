@@ -61,22 +61,19 @@ impl Allocator {
         self.quotas.unmet().filter_map(wanting).collect()
     }
 
-    /// Returns the first client in order that can get resources, with these resources.
+    /// Returns the first client in order that can get resources, with these resources. With a `group`, only its clients
+    /// count.
     pub(crate) fn pick(
         &mut self,
         remainder: &AgentRemainder,
+        group: Option<&BitSet>,
         run: &mut AllocationCycle,
     ) -> Option<(ClientIx, OfferableResources)> {
         self.find_candidates(remainder.slot, &remainder.stock.facts, run);
-        let Some(groups) = self.groups(remainder.slot, &remainder.stock, run.now) else {
-            return self.pick_busy_first(remainder, run);
-        };
-        let candidates = run.candidates.clone();
-        groups.into_iter().find_map(|group| {
-            run.candidates = group;
-            run.candidates.intersect(&candidates);
-            self.pick_busy_first(remainder, run)
-        })
+        if let Some(group) = group {
+            run.candidates.intersect(group);
+        }
+        self.pick_busy_first(remainder, run)
     }
 
     /// Like [`Self::pick_candidate`]. If a client has declined resources of the agent in this interval, idle clients come

@@ -104,10 +104,10 @@ impl AllocatorIndex {
         }
     }
 
-    /// Starts the timeout of an offer. `is_inherited` is true if an earlier leader issued it.
-    pub(crate) fn offer_issued(&mut self, offer: &Offer, is_inherited: bool, now: Millis) {
+    /// Starts the timeout of an offer.
+    pub(crate) fn offer_issued(&mut self, offer: &Offer, now: Millis) {
         let Offer { id, framework, role, agent, resources, .. } = offer;
-        self.allocator.offer_issued(IssuedOffer { id, framework, role, agent, resources, is_inherited }, now);
+        self.allocator.offer_issued(IssuedOffer { id, framework, role, agent, resources }, now);
     }
 
     /// Applies one change to the index.
@@ -160,12 +160,11 @@ impl AllocatorIndex {
             }
             Change::OfferAdded(id) => {
                 if let Some(offer) = state.offer(id) {
-                    self.offer_issued(offer, false, now);
+                    self.offer_issued(offer, now);
                 }
             }
             Change::OfferRemoved { offer, .. } => self.allocator.offer_ended(offer),
-            Change::AnsweredLate(framework) => self.allocator.answered_late(framework, now),
-            Change::OffersAbandoned(framework) => self.allocator.offers_abandoned(framework, now),
+            Change::AnsweredLate(framework) => self.allocator.answered_late(framework),
             Change::TermBegan
             | Change::Audited(_)
             | Change::Stack(_)

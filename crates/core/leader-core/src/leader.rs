@@ -131,7 +131,7 @@ impl Leader {
         clients.map(|(framework, role)| (framework.clone(), role.clone())).collect()
     }
 
-    /// Returns the number of frameworks that come last, because others have used the resources of their expired offers.
+    /// Returns the number of frameworks that come last, because they have answered no offer since one expired.
     pub fn hoarding_frameworks(&self) -> usize {
         self.parts.index.allocator.hoarding_frameworks()
     }
@@ -204,7 +204,7 @@ impl Components {
             open.into_iter().flatten().for_each(|effect| context.proposals.perform(effect));
         }
         for offer in state.offers() {
-            self.index.offer_issued(offer, true, context.now);
+            self.index.offer_issued(offer, context.now);
         }
     }
 
@@ -326,7 +326,6 @@ impl Components {
             | Change::OfferAdded(_)
             | Change::OfferRemoved { .. }
             | Change::AnsweredLate(_)
-            | Change::OffersAbandoned(_)
             | Change::InverseOfferAdded { .. }
             | Change::InverseOfferRemoved { .. }
             | Change::Revived { .. }

@@ -255,9 +255,6 @@ impl<'a> ApplyContext<'a> {
             return;
         };
         let offers = known.offers.clone();
-        if !offers.is_empty() {
-            self.change(Change::OffersAbandoned(framework.clone()));
-        }
         for offer in offers {
             self.withdraw_offer(&offer, Rescind::Silent);
         }

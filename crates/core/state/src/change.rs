@@ -57,8 +57,6 @@ pub enum Change {
     },
     /// A framework accepted or declined an offer that no longer exists.
     AnsweredLate(FrameworkId),
-    /// A framework's stream ended or was replaced while it had offers. The offers are removed next.
-    OffersAbandoned(FrameworkId),
     /// An inverse offer was issued.
     InverseOfferAdded {
         /// Recipient of the inverse offer.

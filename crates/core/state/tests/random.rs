@@ -145,7 +145,6 @@ impl Fold {
             | Change::TaskOutcome { .. }
             | Change::TermBegan
             | Change::AnsweredLate(_)
-            | Change::OffersAbandoned(_)
             | Change::Revived { .. }
             | Change::Audited(_)
             | Change::Stack(_)

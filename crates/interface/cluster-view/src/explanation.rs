@@ -84,9 +84,6 @@ pub fn sentence(state: &State, why: &Why) -> String {
         Reason::Behind { framework, role } => {
             Reason::Behind { framework: name(framework), role: role.clone() }.to_string()
         }
-        Reason::Paused { until_ms } => {
-            format!("the framework did not answer an offer; others get its quota until {}", clock(until_ms))
-        }
         Reason::Refused { until_ms } | Reason::JustDeclined { until_ms } => {
             format!("the framework has declined these resources until {}", clock(until_ms))
         }

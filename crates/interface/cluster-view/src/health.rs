@@ -55,7 +55,7 @@ pub struct ForwarderFault {
 pub struct AllocationHealth {
     /// Ids and roles of the frameworks that want offers, hold nothing, and have got nothing for ten allocation intervals.
     pub starving: BTreeSet<(String, String)>,
-    /// Ids of the frameworks that have let offers expire whose resources others then used.
+    /// Ids of the frameworks that have let an offer expire, and have answered none since.
     pub hoarding: BTreeSet<String>,
     /// The agents that have a link, but cannot start tasks.
     pub agents: AgentHealth,

@@ -45,7 +45,7 @@ pub const MESSAGES_DROPPED: &str = "mesarch_master_messages_dropped_total";
 pub const STARVING: &str = "mesarch_allocator_starving";
 /// Counter: unanswered offers that were rescinded for other frameworks.
 pub const OFFERS_EXPIRED: &str = "mesarch_allocator_offers_expired_total";
-/// Gauge: frameworks that come last, because others have used the resources of their expired offers.
+/// Gauge: frameworks that come last, because they have answered no offer since one expired.
 pub const HOARDING: &str = "mesarch_allocator_hoarding_frameworks";
 /// Histogram in seconds, on the leader: time from the start of an offer plan until its last offer is applied or
 /// rejected. Plans run one at a time.

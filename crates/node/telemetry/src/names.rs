@@ -647,7 +647,7 @@ pub const FURTHER: &[Metric] = &[
         "mesarch_allocator_hoarding_frameworks",
         Kind::Gauge,
         Unit::Count,
-        "Frameworks that come last until they answer an offer, because others have used the resources of their unanswered offers.",
+        "Frameworks that come last until they answer an offer, because they have let one expire.",
     ),
     metric(
         "mesarch_allocator_starving",

@@ -159,7 +159,7 @@ pub fn run(options: Options) -> Report {
         scheduler.wants = 0;
         scheduler.offers_seen = 0;
     }
-    // Without REVIVE, a silent scheduler may keep its offers for longer than the rest of the run.
+    // REVIVE removes the filters, so that each scheduler can get an offer in the rest of the run.
     (0..options.schedulers).for_each(|scheduler| world.revive(scheduler));
     world.play(Millis(options.chaos_ms + options.heal_ms));
     world.finish()

@@ -7,7 +7,7 @@ use mesarch_state::{
     Command,
     command::{
         AcceptOffers, DeclineOffers, FrameworkRoles, Launch, Refuse, SetQuota, SetWhitelist, Subscribe,
-        TaskSpec, Teardown, ValidatedTask,
+        TaskSpec, ValidatedTask,
     },
 };
 use mesarch_types::{Constraint, Constraints, FrameworkId, Millis, OfferId, Predicate, Quota, Selector};
@@ -188,43 +188,27 @@ fn an_offer_of_reserved_resources_is_kept_from_other_roles() {
 }
 
 #[test]
-fn declined_resources_return_at_once_and_the_timeout_doubles() {
+fn resources_that_all_others_decline_return_at_once() {
     let mut cluster = cluster();
     let holder = subscribe(&mut cluster, "holder");
-    let others = ["a", "b"].map(|role| subscribe(&mut cluster, role));
-    let round = |cluster: &mut Cluster| {
-        let before = offers(cluster, &holder);
-        let time = time_until(cluster, |cluster| offers(cluster, &holder) != before);
-        for _ in &others {
-            let asked = others.iter().find(|other| !offers(cluster, other).is_empty()).expect("a turn");
-            decline_all(cluster, asked, 0);
-        }
-        assert_eq!(offered(cluster, &holder), "cpus:4;mem:4096");
-        assert_eq!(leader(cluster).hoarding_frameworks(), 0);
-        (time + SECOND / 2) / SECOND
-    };
-    assert_eq!([(); 6].map(|()| round(&mut cluster)), [10, 20, 40, 80, 120, 120]);
-    revive(&mut cluster, &others[0]);
-    assert_eq!([(); 2].map(|()| round(&mut cluster)), [10, 20]);
-    let new = subscribe(&mut cluster, "new");
-    time_until(&mut cluster, |cluster| offers(cluster, &holder).is_empty());
-    others.iter().cycle().take(4).for_each(|other| decline_all(&mut cluster, other, 0));
-    assert_eq!(seconds_until_offer(&mut cluster, &new), 0);
-    assert!(cluster.now.0 < 431 * SECOND, "a new framework resets the timeout: {}", cluster.now.0);
+    let other = subscribe(&mut cluster, "other");
+    for _ in 0..3 {
+        assert_eq!(seconds_until_offer(&mut cluster, &other), 10);
+        decline_all(&mut cluster, &other, 0);
+        assert_eq!(offered(&cluster, &holder), "cpus:4;mem:4096");
+    }
 }
 
 #[test]
-fn a_hoarding_framework_comes_last_and_gets_less_time_until_it_answers() {
+fn a_hoarding_framework_comes_last_on_all_agents_until_it_answers() {
     for is_answer_late in [false, true] {
         let mut cluster = cluster();
         let silent = subscribe(&mut cluster, "silent");
         let first = offers(&cluster, &silent);
         let worker = subscribe(&mut cluster, "worker");
         assert_eq!(seconds_until_offer(&mut cluster, &worker), 10);
-        launch(&mut cluster, &worker);
         assert_eq!(leader(&mut cluster).hoarding_frameworks(), 1);
         assert!(explanation(&mut cluster, &silent).contains("comes last until it answers"));
-        assert_eq!(seconds_until_offer(&mut cluster, &worker), 2);
         cluster.register(2);
         cluster.pass(5);
         assert_eq!(offers(&cluster, &worker).len(), 2, "although its share is larger");
@@ -235,55 +219,33 @@ fn a_hoarding_framework_comes_last_and_gets_less_time_until_it_answers() {
         let answered = if is_answer_late { first } else { offers(&cluster, &silent)[..1].to_vec() };
         decline(&mut cluster, &silent, answered, 0);
         assert_eq!(leader(&mut cluster).hoarding_frameworks(), 0);
-        let kept = offers(&cluster, &silent);
-        cluster.pass(9 * SECOND);
-        assert!(!kept.is_empty() && kept.iter().all(|offer| cluster.state.offer(offer).is_some()));
     }
 }
 
-#[test]
-fn the_time_of_a_hoarding_framework_doubles_while_others_decline() {
-    let mut cluster = cluster();
-    let silent = subscribe(&mut cluster, "silent");
-    let worker = subscribe(&mut cluster, "worker");
-    time_until_offer(&mut cluster, &worker);
-    launch(&mut cluster, &worker);
-    assert!(!offers(&cluster, &silent).is_empty());
-    let times = [(); 4].map(|()| {
-        let time = seconds_until_offer(&mut cluster, &worker);
-        decline_all(&mut cluster, &worker, 0);
-        time
-    });
-    assert_eq!(times, [2, 4, 8, 16]);
-    time_until_offer(&mut cluster, &worker);
-    launch(&mut cluster, &worker);
-    assert_eq!(seconds_until_offer(&mut cluster, &worker), 2);
-}
-
 /// Returns the time in which a worker launches ten tasks, one from each offer. `before` silent frameworks subscribe before
-/// the worker, and `after` subscribe after it.
-fn time_for_ten_tasks(before: usize, after: usize, role: fn(usize) -> String) -> (u64, u64) {
+/// the worker, and `after` subscribe while it has its first offer.
+fn time_for_ten_tasks(before: usize, after: usize, role: fn(usize) -> String) -> u64 {
     let mut cluster = cluster();
+    let began = cluster.now.0;
     (0..before).for_each(|number| drop(subscribe(&mut cluster, &role(number))));
     let worker = subscribe(&mut cluster, &role(99));
+    time_until_offer(&mut cluster, &worker);
     (0..after).for_each(|number| drop(subscribe(&mut cluster, &role(before + number))));
-    let first = time_until_offer(&mut cluster, &worker);
     for _ in 0..10 {
         time_until_offer(&mut cluster, &worker);
         launch(&mut cluster, &worker);
     }
-    (first, cluster.now.0)
+    cluster.now.0 - began
 }
 
 #[test]
 fn twenty_silent_frameworks_delay_a_worker_little_more_than_one() {
     let roles: [fn(usize) -> String; 2] = [|number| format!("role-{number:02}"), |_| "shared".to_owned()];
     for role in roles {
-        let (first_of_one, all_of_one) = time_for_ten_tasks(1, 0, role);
-        for (before, after, more) in [(20, 0, 0), (10, 10, 5 * SECOND), (1, 19, 10 * SECOND)] {
-            let (first, all) = time_for_ten_tasks(before, after, role);
-            assert!(first <= first_of_one + more + SECOND / 2, "{before}, {after}: {first} ms");
-            assert!(all <= all_of_one + 10 * SECOND, "{before}, {after}: {all} ms, {all_of_one} ms");
+        let with_one = time_for_ten_tasks(1, 0, role);
+        for (before, after) in [(20, 0), (10, 10), (0, 20)] {
+            let time = time_for_ten_tasks(before, after, role);
+            assert!(time <= with_one + 5 * SECOND, "{before}, {after}: {time} ms, with one {with_one} ms");
         }
     }
 }
@@ -303,68 +265,33 @@ fn a_worker_does_not_wait_for_frameworks_that_have_long_been_silent() {
 #[test]
 fn a_timer_that_revives_offers_gives_silent_frameworks_no_extra_time() {
     let mut cluster = cluster();
-    let mut silent: Vec<_> =
-        (0..10).map(|number| subscribe(&mut cluster, &format!("role-{number}"))).collect();
+    let silent: Vec<_> = (0..10).map(|number| subscribe(&mut cluster, &format!("role-{number}"))).collect();
     let worker = subscribe(&mut cluster, "worker");
-    silent.push(subscribe(&mut cluster, "role-10"));
     let began = cluster.now.0;
     while offers(&cluster, &worker).is_empty() {
-        assert!(cluster.now.0 - began < 20 * SECOND);
+        assert!(cluster.now.0 - began < 11 * SECOND);
         silent.iter().for_each(|framework| revive(&mut cluster, framework));
         cluster.pass(SECOND / 4);
     }
 }
 
-/// Creates a cluster with a worker that has a task, and therefore a larger share than a new framework.
+/// Creates a cluster with a worker that has an offer and a task, and therefore a larger share than a new framework.
 fn cluster_with_worker() -> (Cluster, FrameworkId) {
     let mut cluster = cluster();
     let worker = subscribe(&mut cluster, "worker");
     launch(&mut cluster, &worker);
+    time_until_offer(&mut cluster, &worker);
     (cluster, worker)
 }
 
 #[test]
-fn a_silent_framework_gains_no_time_by_subscribing_again() {
-    let (mut cluster, worker) = cluster_with_worker();
-    let silent = subscribe(&mut cluster, "silent");
-    decline_all(&mut cluster, &worker, 0);
-    let has_offer = [(); 2].map(|()| {
-        cluster.pass(7 * SECOND);
-        let stream = format!("stream-at-{}", cluster.now.0).into();
-        subscribe_with(&mut cluster, "silent", |again| {
-            (again.framework, again.stream) = (Some(silent.clone()), stream);
-        });
-        !offers(&cluster, &worker).is_empty()
-    });
-    assert_eq!(has_offer, [false, true], "one failover of a scheduler is no disadvantage");
-}
-
-#[test]
-fn short_lived_silent_frameworks_share_one_timeout() {
-    let (mut cluster, worker) = cluster_with_worker();
-    let mut holder = subscribe(&mut cluster, "silent");
-    decline_all(&mut cluster, &worker, 0);
-    let has_offer = [(); 3].map(|()| {
-        cluster.pass(4 * SECOND);
-        let stream = format!("stream-at-{}", cluster.now.0).into();
-        let next = subscribe_with(&mut cluster, "silent", |new| new.stream = stream);
-        cluster.command(Command::Teardown(Teardown { framework: std::mem::replace(&mut holder, next) }));
-        cluster.pass(5);
-        !offers(&cluster, &worker).is_empty()
-    });
-    assert_eq!(has_offer, [false, false, true]);
-}
-
-#[test]
-fn later_silent_frameworks_do_not_overtake_one_that_waits_for_its_first_offer() {
+fn each_newer_silent_framework_costs_one_timeout_before_the_first_offer() {
     let mut cluster = cluster();
-    subscribe(&mut cluster, "silent");
+    subscribe(&mut cluster, "older");
     let worker = subscribe(&mut cluster, "worker");
-    for _ in 0..2 {
-        cluster.pass(8 * SECOND);
-        subscribe(&mut cluster, "silent");
-    }
-    assert_eq!(seconds_until_offer(&mut cluster, &worker), 2, "after the turn of the second silent one");
+    subscribe(&mut cluster, "newer");
+    subscribe(&mut cluster, "newest");
+    assert_eq!(seconds_until_offer(&mut cluster, &worker), 30);
 }
 
 #[test]
@@ -377,122 +304,51 @@ fn new_silent_frameworks_do_not_overtake_one_that_answers() {
     assert_eq!(seconds_until_offer(&mut cluster, &worker), 2);
 }
 
-/// The way in which silent frameworks come and go.
-#[derive(Clone, Copy, Debug)]
-enum Churn {
-    SubscribesAgain,
-    IsReplaced,
-    RestartsWithNewId,
-    IsJoinedByAnother,
-}
-
-const CHURNS: [Churn; 4] =
-    [Churn::SubscribesAgain, Churn::IsReplaced, Churn::RestartsWithNewId, Churn::IsJoinedByAnother];
-
-/// Runs five minutes in which a silent framework of the role `eng` subscribes every 7 s. Returns the longest time in which
-/// `worker` had no offer, in seconds. The worker declines its offers. `on_step` runs after each step.
-fn longest_wait(
-    cluster: &mut Cluster,
-    worker: &FrameworkId,
-    churn: Churn,
-    mut on_step: impl FnMut(&mut Cluster),
-) -> u64 {
-    let (mut silent, mut offered_at, mut longest) = (subscribe(cluster, "eng"), cluster.now.0, 0);
-    for step in 1..300 * SECOND / STEP {
-        if step % (7 * SECOND / STEP) == 0 {
-            if matches!(churn, Churn::RestartsWithNewId) {
-                cluster.command(Command::Teardown(Teardown { framework: silent.clone() }));
-            }
-            let framework = matches!(churn, Churn::SubscribesAgain).then(|| silent.clone());
-            let stream = format!("stream-at-{step}").into();
-            let (next, _) = cluster.subscribe(Subscribe { framework, stream, ..subscription("eng", 600) });
-            let previous = std::mem::replace(&mut silent, next);
-            if matches!(churn, Churn::IsReplaced) {
-                cluster.command(Command::Teardown(Teardown { framework: previous }));
-            }
-        }
-        cluster.pass(STEP);
-        on_step(cluster);
-        longest = longest.max(cluster.now.0 - offered_at);
-        if !offers(cluster, worker).is_empty() {
-            offered_at = cluster.now.0;
-            decline_all(cluster, worker, SECOND);
-        }
-    }
-    longest / SECOND
-}
-
 #[test]
-fn answers_for_other_resources_give_silent_frameworks_no_extra_time() {
-    for churn in CHURNS {
-        let mut cluster = cluster();
-        set_quota(&mut cluster, "small", "cpus:1;mem:1024", "cpus:1;mem:1024");
-        let small = subscribe(&mut cluster, "small");
-        let worker = subscribe(&mut cluster, "eng");
-        launch(&mut cluster, &worker);
-        let wait = longest_wait(&mut cluster, &worker, churn, |cluster| {
-            if !offers(cluster, &small).is_empty() {
-                decline_all(cluster, &small, 0);
-            }
-        });
-        assert!(wait <= 20, "{churn:?}: {wait} s");
-    }
-}
-
-#[test]
-fn a_framework_that_uses_a_part_of_an_expired_offer_does_not_end_the_turns_of_others() {
-    for is_worker_new in [false, true] {
-        let mut cluster = Cluster::new(Config {
-            unresponsive_after: Millis::FOREVER,
-            max_ping_timeouts: 10_000,
-            ..Config::default()
-        });
-        cluster.register_with(1, "cpus:100;mem:4096");
-        // The policy prefers the busy framework to a worker with many tasks.
-        let old = (!is_worker_new).then(|| subscribe(&mut cluster, "work"));
-        for worker in old.iter().cycle().take(200) {
-            time_until_offer(&mut cluster, worker);
-            launch(&mut cluster, worker);
-        }
-        let busy = subscribe(&mut cluster, "work");
-        time_until_offer(&mut cluster, &busy);
-        subscribe(&mut cluster, "eng");
-        launch(&mut cluster, &busy);
-        let worker = old.unwrap_or_else(|| subscribe(&mut cluster, "work"));
-        let wait = longest_wait(&mut cluster, &worker, Churn::IsJoinedByAnother, |cluster| {
-            if !offers(cluster, &busy).is_empty() {
-                launch(cluster, &busy);
-            }
-        });
-        assert!(wait <= 30, "{is_worker_new}: {wait} s");
-    }
-}
-
-#[test]
-fn silent_frameworks_keep_quota_no_longer_if_there_are_many_agents() {
-    for (churn, needs_one_agent) in CHURNS.into_iter().flat_map(|churn| [(churn, false), (churn, true)]) {
-        let mut cluster = cluster();
-        set_quota(&mut cluster, "eng", "", "cpus:2;mem:512");
-        (2..50).for_each(|number| drop(cluster.register(number)));
-        let worker = if needs_one_agent {
-            subscribe_with(&mut cluster, "eng", only_on("h7"))
-        } else {
-            subscribe(&mut cluster, "eng")
-        };
-        launch(&mut cluster, &worker);
-        let wait = longest_wait(&mut cluster, &worker, churn, |_| {});
-        assert!(wait <= 20, "{churn:?}, {needs_one_agent}: {wait} s");
-    }
-}
-
-#[test]
-fn a_framework_that_has_missed_one_offer_gets_another_although_silent_ones_keep_coming() {
+fn the_rest_of_an_expired_offer_goes_to_the_newest_framework() {
     let (mut cluster, worker) = cluster_with_worker();
-    time_until_offer(&mut cluster, &worker);
+    (0..20).for_each(|number| drop(subscribe(&mut cluster, &format!("role-{number}"))));
+    decline_all(&mut cluster, &worker, 0);
+    let newest = subscribe(&mut cluster, "work");
+    assert_eq!(seconds_until_offer(&mut cluster, &worker), 10);
+    launch(&mut cluster, &worker);
+    assert_eq!(seconds_until_offer(&mut cluster, &newest), 0);
+}
+
+#[test]
+fn the_policy_decides_again_one_timeout_after_an_expiry() {
+    for (pause, is_worker_first) in [(5 * SECOND, true), (12 * SECOND, false)] {
+        let (mut cluster, worker) = cluster_with_worker();
+        subscribe(&mut cluster, "silent");
+        decline_all(&mut cluster, &worker, 0);
+        assert_eq!(seconds_until_offer(&mut cluster, &worker), 10);
+        // The whitelist keeps the resources free during the pause.
+        cluster.command(Command::SetWhitelist(SetWhitelist { hosts: Some(["h2".into()].into()) }));
+        decline_all(&mut cluster, &worker, 0);
+        let new = subscribe(&mut cluster, "new");
+        cluster.pass(pause);
+        cluster.command(Command::SetWhitelist(SetWhitelist { hosts: None }));
+        let first = if is_worker_first { &worker } else { &new };
+        assert!(seconds_until_offer(&mut cluster, first) <= 1, "after {pause} ms");
+    }
+}
+
+#[test]
+fn a_framework_that_has_missed_one_offer_gets_another_before_a_silent_one() {
+    let (mut cluster, worker) = cluster_with_worker();
+    let silent = subscribe(&mut cluster, "silent");
+    assert_eq!(seconds_until_offer(&mut cluster, &silent), 10);
+    assert_eq!(seconds_until_offer(&mut cluster, &worker), 10, "although its share is larger");
+}
+
+#[test]
+fn a_hoarding_framework_does_not_take_its_quota_back_on_another_agent() {
+    let mut cluster = cluster();
+    set_quota(&mut cluster, "eng", "", "cpus:2;mem:512");
     subscribe(&mut cluster, "eng");
-    time_until(&mut cluster, |cluster| offers(cluster, &worker).is_empty());
-    let wait = longest_wait(&mut cluster, &worker, Churn::IsJoinedByAnother, |_| {});
-    assert!(wait <= 180, "{wait} s");
+    (2..50).for_each(|number| drop(cluster.register(number)));
+    let worker = subscribe_with(&mut cluster, "eng", only_on("h7"));
+    assert!(seconds_until_offer(&mut cluster, &worker) <= 11);
 }
 
 #[test]
@@ -586,17 +442,16 @@ fn an_offer_expires_if_it_keeps_quota_from_a_framework_on_another_agent() {
         let free = cluster.state.agents().find(|agent| agent.id != held).expect("two").spec.hostname.clone();
         let worker = subscribe_with(&mut cluster, "eng", only_on(&free));
         assert!(seconds_until_offer(&mut cluster, &worker) <= 11, "{quota_role}");
-        assert!(explanation(&mut cluster, &silent).contains("others get its quota"));
         launch(&mut cluster, &worker);
         assert_eq!(leader(&mut cluster).hoarding_frameworks(), 1);
         time_until_offer(&mut cluster, &worker);
         decline_all(&mut cluster, &worker, 3600 * SECOND);
-        assert!(seconds_until_offer(&mut cluster, &silent) <= 3, "the pause ends");
+        assert!(seconds_until_offer(&mut cluster, &silent) <= 3, "nobody else wants the quota");
     }
 }
 
 #[test]
-fn offers_expire_although_the_leader_changes_every_eight_seconds() {
+fn a_new_leader_starts_the_timeout_again() {
     let mut cluster = cluster_with(Config { agents_expected: Millis(600 * SECOND), ..Config::default() });
     let frameworks = ["silent", "worker"].map(|role| (role, subscribe(&mut cluster, role)));
     cluster.pass(8 * SECOND);
@@ -607,5 +462,5 @@ fn offers_expire_although_the_leader_changes_every_eight_seconds() {
     }
     cluster.pass(4 * SECOND);
     assert_eq!(offers(&cluster, &frameworks[0].1).len(), 1, "it has time to answer");
-    assert_eq!(seconds_until_offer(&mut cluster, &frameworks[1].1), 1);
+    assert_eq!(seconds_until_offer(&mut cluster, &frameworks[1].1), 6);
 }

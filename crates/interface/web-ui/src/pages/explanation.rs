@@ -92,7 +92,7 @@ fn describe(reason: &Reason) -> (u8, Effect, &'static str, String) {
             "Another framework has not answered its offers",
             "Its offers are rescinded when their timeout ends.",
         ),
-        Reason::Hoards | Reason::Paused { .. } => fixed(
+        Reason::Hoards => fixed(
             0,
             Blocks,
             "The framework has not answered its offers",

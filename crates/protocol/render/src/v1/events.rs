@@ -64,7 +64,6 @@ impl<'a> EventBuilder<'a> {
             | Change::OfferAdded(_)
             | Change::OfferRemoved { .. }
             | Change::AnsweredLate(_)
-            | Change::OffersAbandoned(_)
             | Change::InverseOfferAdded { .. }
             | Change::InverseOfferRemoved { .. }
             | Change::Converted { .. }
