@@ -2,6 +2,7 @@
 
 mod accepted_known;
 mod data_kept;
+mod ends_once;
 mod executors_charged;
 mod liveness;
 mod places_kept;
@@ -63,18 +64,22 @@ pub(crate) struct Watch {
     places: places_kept::Places,
     runs: runs_once::Runs,
     ends: terminal_final::Ends,
+    terminal_updates: ends_once::TerminalUpdates,
     updates: updates_in_order::Updates,
     pub(crate) violation: Option<Violation>,
 }
 
 impl Watch {
-    pub(crate) fn applied(&mut self, command: &Command, applied: &Applied) {
+    /// Checks the results of a command. `state` is the state after the command.
+    pub(crate) fn applied(&mut self, state: &State, command: &Command, applied: &Applied) {
         for (framework, task) in launched(command, &applied.outcome) {
             self.accepted.note(framework.clone(), task.clone());
             self.ends.begin(framework, task);
         }
         let ends = self.ends.check(&applied.changes);
         self.note(ends);
+        let once = self.terminal_updates.check(state, command, &applied.outcome);
+        self.note(once);
     }
 
     /// Checks the invariants of stacks. `state` is the state after the command.

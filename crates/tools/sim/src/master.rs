@@ -174,7 +174,7 @@ impl World {
     fn apply_one(&mut self, at: CommandStamp, command: Command) -> Applied {
         self.master.log.push((at, command.clone()));
         let applied = self.master.state.apply(at, command.clone());
-        self.watch.applied(&command, &applied);
+        self.watch.applied(&self.master.state, &command, &applied);
         if self.options.stacks {
             self.watch.check_stacks(&self.master.state, at, &command, &applied.outcome);
         }

@@ -91,7 +91,7 @@ impl World {
         let resume = scheduler.last.clone().filter(|_| resumes);
         let command = Subscribe {
             framework: scheduler.id.clone(),
-            spec: spec(number, self.checkpoints(number)),
+            spec: spec(number, self.checkpoints(number), self.is_partition_aware()),
             suppressed: BTreeSet::new(),
             stream,
             resume,
@@ -282,6 +282,11 @@ impl World {
         self.options.seed.is_multiple_of(3) || number.is_multiple_of(2)
     }
 
+    /// Returns true if the frameworks have `PARTITION_AWARE`. With one of five seeds, they get TASK_LOST for unreachable tasks.
+    fn is_partition_aware(&self) -> bool {
+        self.options.seed % 5 != 1
+    }
+
     /// Creates a task. Half of them reuse the id of an ended task, if there is one.
     fn new_task(&mut self, number: usize) -> Launch {
         let own = self.rng.chance(45);
@@ -322,7 +327,8 @@ fn role_of(number: usize) -> &'static str {
     ["a", "b", "b/c", "d"][number % 4]
 }
 
-fn spec(number: usize, checkpoint: bool) -> FrameworkSpec {
+fn spec(number: usize, checkpoint: bool, is_partition_aware: bool) -> FrameworkSpec {
+    let partition_aware = is_partition_aware.then_some(FrameworkCapability::PartitionAware);
     let name = role_of(number);
     FrameworkSpec {
         info: name.to_owned().into(),
@@ -330,9 +336,7 @@ fn spec(number: usize, checkpoint: bool) -> FrameworkSpec {
         user: "u".into(),
         principal: None,
         roles: [Role::from(name)].into(),
-        capabilities: [FrameworkCapability::MultiRole, FrameworkCapability::PartitionAware]
-            .into_iter()
-            .collect(),
+        capabilities: [FrameworkCapability::MultiRole].into_iter().chain(partition_aware).collect(),
         checkpoint,
         failover_timeout: Millis::from_secs(3600),
         rules: Default::default(),

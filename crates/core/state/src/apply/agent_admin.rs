@@ -17,7 +17,7 @@ use mesarch_proto::{
 use mesarch_types::{AgentId, FrameworkId, Millis, OperationState, Reason, TaskState};
 use prost::Message;
 
-use super::task_lifecycle::{GeneratedStatus, report};
+use super::task_lifecycle::GeneratedStatus;
 use crate::{
     allocation_policy::Direction,
     apply_context::ApplyContext,
@@ -212,15 +212,11 @@ impl ApplyContext<'_> {
     fn mark_gone(&mut self, id: &AgentId) {
         let was_present = self.state.agents.contains_key(id);
         // The frameworks of an unreachable agent already know that it was lost. Its tasks are stored in its record.
-        for ((framework, task_id), mut task) in self.bring_back(id) {
+        for ((framework, task_id), task) in self.bring_back(id) {
             let conclusion = self.gone_by_operator(&framework);
             let state = self.in_words_of(&framework, conclusion.state);
-            let ended = Arc::make_mut(&mut task);
-            ended.state = state;
-            ended.push_report(report(state, &conclusion, self.at.wall));
-            self.change(Change::TaskUpdated { framework: framework.clone(), task: task_id.clone(), state });
-            self.send_outcome(&framework, &task_id, Some(id), conclusion);
-            self.remember(task);
+            self.change(Change::TaskUpdated { framework, task: task_id, state });
+            self.conclude_unreachable(task, conclusion);
         }
         for key in self.task_ids_on(id) {
             let (framework, _) = &key;

@@ -7,9 +7,9 @@ use mesarch_types::{
 
 use crate::{
     Change, Command, Effect, Outcome,
-    command::{AttachAgent, Inventory, InventoryTask, Teardown},
+    command::{AttachAgent, Inventory, InventoryTask, MarkAgentGone, Teardown},
     model::Connection,
-    outcome::CommandRejection,
+    outcome::{CommandRejection, UpdateRefusal},
     testing::{TOTAL, World, agent_spec, link, resources, task, task_with_executor, uuid},
 };
 
@@ -175,22 +175,14 @@ fn an_unreachable_agent_returns_with_its_tasks() {
     let mut inventory = world.inventory(&agent);
     inventory.tasks.retain(|item| item.spec.id.as_str() != "new");
     inventory.tasks[0].state = TaskState::Finished;
-    let finished = inventory.tasks[0].spec.id.to_string();
+    assert_eq!(inventory.tasks[0].spec.id.as_str(), "loud");
     world.give_up(&agent);
     let before = world.delivered_updates(&framework).len();
     let applied = world.attach(&agent, Some(inventory));
     assert_eq!(applied.outcome, Outcome::AgentAttached { agent: agent.clone() });
     let delivered_updates = world.delivered_updates(&framework).split_off(before);
-    let mut expect = vec![
-        ("loud".to_owned(), TaskState::Running),
-        ("quiet".to_owned(), TaskState::Running),
-        ("new".to_owned(), TaskState::Gone),
-    ];
-    expect
-        .iter_mut()
-        .filter(|(task, _)| *task == finished)
-        .for_each(|(_, state)| *state = TaskState::Finished);
-    assert_eq!(delivered_updates, expect);
+    let expect = [("quiet".to_owned(), TaskState::Running), ("new".to_owned(), TaskState::Gone)];
+    assert_eq!(delivered_updates, expect, "the agent reports the end of loud itself");
     assert_eq!(world.news(&framework)[before].reason, Some(Reason::AgentReregistered));
     assert_eq!(world.free(&agent), "cpus:7;mem:8192");
     assert!(world.state.framework(&framework).expect("known").unreachable.is_empty());
@@ -393,4 +385,66 @@ fn an_older_launch_of_a_completed_task_is_killed_silently() {
         let kill = Effect::KillTask { agent: away, framework, task: TaskId::from("t"), launch: first };
         assert_eq!(applied.effects.contains(&kill), state == TaskState::Running);
     }
+}
+
+/// Creates the running task `t` of a framework without `PARTITION_AWARE`.
+fn task_of_unaware_framework(checkpoint: bool) -> (World, AgentId, FrameworkId) {
+    let mut world = World::new();
+    let agent = world.agent(1);
+    let framework = world.framework_with(|subscribe| {
+        subscribe.spec.checkpoint = checkpoint;
+        subscribe.spec.capabilities = Default::default();
+    });
+    world.launch(&framework, &agent, &task("t", "cpus:1"));
+    world.record(&framework, "t", TaskState::Running, 1);
+    world.acknowledge(&framework, &agent, "t", 1);
+    (world, agent, framework)
+}
+
+#[test]
+fn a_task_without_checkpointing_is_lost_once() {
+    for is_unreachable in [false, true] {
+        for state in [TaskState::Running, TaskState::Gone] {
+            let case = format!("unreachable: {is_unreachable}, listed as {state:?}");
+            let (mut world, agent, framework) = task_of_unaware_framework(false);
+            let mut inventory = world.inventory(&agent);
+            inventory.tasks[0].state = state;
+            let end = world.status(&framework, "t", TaskState::Lost, 2);
+            if is_unreachable {
+                world.give_up(&agent);
+            } else {
+                world.detach(&agent);
+            }
+            let effects = world.attach(&agent, Some(inventory)).effects;
+            let is_killed = effects.iter().any(|effect| matches!(effect, Effect::KillTask { .. }));
+            assert_eq!(is_killed, state == TaskState::Running, "{case}");
+            let outcome = world.apply(Command::RecordUpdates(end)).outcome;
+            assert_eq!(outcome, Outcome::Recorded(vec![Err(UpdateRefusal::UnknownTask)]), "{case}");
+            assert_eq!(world.delivered_updates(&framework), [("t".into(), TaskState::Lost)], "{case}");
+        }
+    }
+}
+
+#[test]
+fn a_lost_task_of_an_unreachable_agent_is_reported_again_only_if_it_runs() {
+    for listed in [None, Some(TaskState::Staging), Some(TaskState::Running), Some(TaskState::Failed)] {
+        let (mut world, agent, framework) = task_of_unaware_framework(true);
+        let item = world.inventory(&agent).tasks.remove(0);
+        let tasks = Vec::from_iter(listed.map(|state| InventoryTask { state, ..item }));
+        world.give_up(&agent);
+        world.attach(&agent, Some(Inventory { tasks, ..Inventory::default() }));
+        let returns = listed == Some(TaskState::Running);
+        let mut expect = vec![("t".to_owned(), TaskState::Lost)];
+        expect.extend(returns.then(|| ("t".to_owned(), TaskState::Running)));
+        assert_eq!(world.delivered_updates(&framework), expect, "{listed:?}");
+        assert_eq!(world.state.counts().tasks, usize::from(returns), "{listed:?}");
+    }
+}
+
+#[test]
+fn a_lost_task_is_not_reported_again_when_its_agent_is_gone() {
+    let (mut world, agent, framework) = task_of_unaware_framework(true);
+    world.give_up(&agent);
+    world.apply(Command::MarkAgentGone(MarkAgentGone { agent }));
+    assert_eq!(world.delivered_updates(&framework), [("t".into(), TaskState::Lost)]);
 }

@@ -2,6 +2,9 @@
 //!
 //! If the agent and the masters know different launches of a task id, the newer launch wins, even if it has ended. The
 //! framework has used the id again and must not receive updates about the older launch.
+//!
+//! A launch in the history never returns. Its framework has received the end, and would count another one as a second
+//! failure. If the launch still runs, it is killed, and its updates are dismissed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -52,8 +55,8 @@ impl ApplyContext<'_> {
         for item in new {
             self.take_unknown(agent, item, &remembered, (&past, &mut returned));
         }
-        for (key, task) in returned {
-            self.conclude_returned(&key, task);
+        for (_, task) in returned {
+            self.conclude_unreachable(task, not_found());
         }
     }
 
@@ -108,8 +111,6 @@ impl ApplyContext<'_> {
             .chain(returned.values())
             .map(|task| &**task)
             .collect();
-        // A launch that came back once is in the history twice. Its newer entry counts.
-        let tasks: BTreeMap<_, _> = earlier.iter().map(|task| ((task.key(), task.launch), *task)).collect();
         let executors: BTreeMap<_, _> = (earlier.iter())
             .filter_map(|task| task.spec.executor.as_ref().map(|spec| ((&task.framework, &spec.id), spec)))
             .collect();
@@ -123,10 +124,8 @@ impl ApplyContext<'_> {
             if state.removed.contains_key(&item.framework) || self.is_known(agent, item) {
                 return false;
             }
-            let sent = tasks.get(&(key_of(item), item.launch));
-            let Some(sent) = sent.filter(|sent| may_run(sent) && !sent.spec.resources.is_empty()) else {
-                return true;
-            };
+            let sent = returned.get(&key_of(item)).filter(|sent| sent.launch == item.launch);
+            let Some(sent) = sent else { return true };
             item.spec = sent.spec.clone();
             false
         });
@@ -203,11 +202,15 @@ impl ApplyContext<'_> {
         if self.is_known(agent, &item) {
             return self.confirm(&item);
         }
-        let newest = self.newest_life(&key, returned).max(past.get(&key).copied());
+        let has_ended = past.get(&key).is_some_and(|ended| *ended >= item.launch);
+        let is_replaced = self.newest_life(&key, returned).is_some_and(|newest| newest > item.launch);
+        let stays_lost = returned
+            .get(&key)
+            .is_some_and(|task| task.launch == item.launch && self.stays_lost(task, item.state));
         // The leader sends a pending group again, and adds the secrets that its tasks name. No task of such a group may
         // therefore have a description that an agent has written.
         let is_in_pending_group = self.state.group_of_launch(framework, task_id, item.launch).is_some();
-        if is_in_pending_group || newest.is_some_and(|newest| newest > item.launch) {
+        if has_ended || is_replaced || stays_lost || is_in_pending_group {
             return self.end_old_life(agent, &key, &item);
         }
         self.end_older_lives(&key);
@@ -220,6 +223,12 @@ impl ApplyContext<'_> {
             }
         };
         self.adopt_task(agent, item, before);
+    }
+
+    /// Returns true if a task of an unreachable agent was reported as TASK_LOST, and that report remains true. As in Mesos, a
+    /// task that still runs returns. Without checkpointing, it may only seem to run after a restart of its agent.
+    fn stays_lost(&self, task: &Task, state: TaskState) -> bool {
+        task.is_reported_as_ended() && !(has_started_and_runs(state) && self.is_checkpointing(&task.key()))
     }
 
     fn is_forgetting(&self, agent: &AgentId, key: &TaskKey, launch: LaunchId) -> bool {
@@ -305,7 +314,7 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Adds a task that only the agent knows, and notifies its framework.
+    /// Adds a task that only the agent knows, and notifies its framework if the task runs. The agent reports an end itself.
     fn adopt_task(&mut self, agent: &AgentId, item: InventoryTask, before: Option<Arc<Task>>) {
         let state = item.state;
         let back = GeneratedStatus::new(state, Reason::AgentReregistered, "Agent reregistered");
@@ -326,7 +335,7 @@ impl ApplyContext<'_> {
         }
         self.add_task(task, true);
         self.drop_delivered_data(&key);
-        if state != TaskState::Staging {
+        if has_started_and_runs(state) {
             let (framework, task_id) = &key;
             self.send_status(framework, task_id, Some(agent), back);
         }
@@ -354,18 +363,6 @@ impl ApplyContext<'_> {
             ack_owed: false,
             kill: None,
         }
-    }
-
-    fn conclude_returned(&mut self, key: &TaskKey, mut task: Arc<Task>) {
-        let (framework, task_id) = key;
-        let conclusion = not_found();
-        let state = self.in_words_of(framework, conclusion.state);
-        let wall = self.at.wall;
-        let ended = Arc::make_mut(&mut task);
-        ended.state = state;
-        ended.push_report(report(state, &conclusion, wall));
-        self.send_outcome(framework, task_id, Some(&task.agent), conclusion);
-        self.remember(task);
     }
 
     /// Removes executors that are not listed, and adds new ones. Exits that the agent reported before this inventory
@@ -445,12 +442,8 @@ impl ApplyContext<'_> {
     }
 }
 
-/// Returns true if the masters have given up a task because its agent was away. An agent can write any source and reason into a
-/// status, but its statuses always have a UUID.
-fn may_run(task: &Task) -> bool {
-    task.statuses.last().is_some_and(|last| {
-        last.uuid.is_none() && matches!(last.reason, Some(Reason::AgentDisconnected | Reason::AgentRemoved))
-    })
+fn has_started_and_runs(state: TaskState) -> bool {
+    state != TaskState::Staging && !state.is_terminal()
 }
 
 pub(super) fn not_found() -> GeneratedStatus {

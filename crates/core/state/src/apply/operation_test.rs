@@ -486,6 +486,7 @@ fn a_task_with_another_container_path_is_charged_for_the_offered_volume() {
     inventory.tasks[0].spec.resources = resources;
     world.attach(&agent, Some(inventory.clone()));
     world.attach(&agent, Some(Default::default()));
+    inventory.tasks[0].launch.index += 1;
     world.attach(&agent, Some(inventory));
     assert_eq!(charged(&world), created, "also if only the agent knows the task");
 }

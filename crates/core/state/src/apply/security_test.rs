@@ -483,25 +483,20 @@ fn with_security_known_work_continues_when_its_agent_attaches_again() {
 fn only_a_task_that_the_masters_gave_up_returns_and_only_as_it_was_sent() {
     let mut world = secured();
     let agent = world.agent(1);
-    let framework = world.framework_with(|it| it.spec.checkpoint = false);
+    let framework = world.framework();
     world.launch(&framework, &agent, &task("t", "cpus:1"));
     world.record(&framework, "t", TaskState::Running, 1);
     world.acknowledge(&framework, &agent, "t", 1);
     let mut inventory = world.inventory(&agent);
     let sent = std::mem::replace(&mut inventory.tasks[0].spec.info, Bytes::from_static(b"forged"));
     let returned = |world: &mut World, inventory: &crate::command::Inventory| {
-        world.detach(&agent);
+        world.give_up(&agent);
         world.attach(&agent, Some(inventory.clone()));
         world.state.task(&framework, &"t".into()).map(|task| task.spec.info.clone())
     };
     assert_eq!(returned(&mut world, &inventory), Some(sent));
 
-    let mut finished = world.status(&framework, "t", TaskState::Finished, 2);
-    for update in &mut finished.updates {
-        (update.source, update.reason) =
-            (mesarch_types::Source::Master, Some(mesarch_types::Reason::AgentDisconnected));
-    }
-    world.apply(Command::RecordUpdates(finished));
+    world.record(&framework, "t", TaskState::Finished, 2);
     world.acknowledge(&framework, &agent, "t", 2);
     world.forgot(&agent, &framework, "t", inventory.tasks[0].launch, 2);
     assert_eq!(returned(&mut world, &inventory), None);

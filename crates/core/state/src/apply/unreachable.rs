@@ -105,6 +105,20 @@ impl ApplyContext<'_> {
         Some(without_any_data(task))
     }
 
+    /// Ends a task whose agent was unreachable, and moves it to the history. A framework that has received TASK_LOST for it is
+    /// not notified again.
+    pub(super) fn conclude_unreachable(&mut self, mut task: Arc<Task>, conclusion: GeneratedStatus) {
+        let is_reported = task.is_reported_as_ended();
+        let state = self.in_words_of(&task.framework, conclusion.state);
+        let ended = Arc::make_mut(&mut task);
+        ended.state = state;
+        ended.push_report(report(state, &conclusion, self.at.wall));
+        if !is_reported {
+            self.send_outcome(&task.framework, &task.spec.id, Some(&task.agent), conclusion);
+        }
+        self.remember(task);
+    }
+
     pub(crate) fn announce_failure(&mut self, agent: &AgentId) {
         let active = self.state.frameworks().filter(|known| known.is_active()).map(|known| known.id.clone());
         for framework in active.collect::<Vec<_>>() {

@@ -201,6 +201,11 @@ impl Task {
         self.statuses.last()
     }
 
+    /// Returns true if the last status is terminal. That includes TASK_LOST for a task on an unreachable agent.
+    pub(crate) fn is_reported_as_ended(&self) -> bool {
+        self.forwarded().is_some_and(|last| last.state.is_terminal())
+    }
+
     /// The last update from the agent. Skips statuses that the masters generated.
     pub fn reported_by_agent(&self) -> Option<&Arc<Report>> {
         self.statuses.iter().rev().find(|report| report.uuid.is_some())

@@ -1,6 +1,6 @@
 //! Invariant: a terminal state reported by an agent is final for this launch of the task.
 //!
-//! An agent may correct a state that the masters set themselves (LOST, GONE, DROPPED).
+//! This check covers the states that operators see. `ends_once.rs` covers the updates for frameworks.
 
 use std::collections::BTreeMap;
 

@@ -406,10 +406,8 @@ impl<'a> Run<'a> {
             (task.launch, task.status) = (None, None);
             return self.scheduler.calls().revive(&[]).await;
         }
-        // These updates of the masters have no exit status. The agent's own update follows.
-        if matches!(status.reason(), Reason::Reconciliation | Reason::AgentReregistered)
-            && status.state() == TaskState::TaskFailed
-        {
+        // This update of the masters has no exit status. The agent's own update follows.
+        if status.reason() == Reason::Reconciliation && status.state() == TaskState::TaskFailed {
             return Ok(());
         }
         if task.state() == Some(status.state()) {
