@@ -260,8 +260,10 @@ async fn change_of_scheduler() -> Result<()> {
 
     new.offer().await?;
     new.send(DeactivateFrameworkMessage { framework_id: new.id() }).await?;
-    wait_for_frameworks(&cluster, "the offer to be taken back", |all| {
-        all[0]["offers"] == Value::Array(Vec::new())
+    wait_for_frameworks(&cluster, "an inactive, connected framework without offers", |all| {
+        all[0]["active"] == false
+            && all[0]["connected"] == true
+            && all[0]["offers"] == Value::Array(Vec::new())
     })
     .await?;
     new.connection = RawHttp::connect(&master.to_string()).await?;

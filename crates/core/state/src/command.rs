@@ -39,8 +39,8 @@ pub use allocation::{
     ConvertResources, OfferRules, SetPolicy, SetPriorities, SetQuota, SetWeights, SetWhitelist,
 };
 pub use framework::{
-    Disconnect, EventsDelivered, ExpireFailover, FrameworkRoles, FrameworkSpec, OutboxPosition, Subscribe,
-    Teardown, UpdateFramework,
+    DeactivateFramework, Disconnect, EventsDelivered, ExpireFailover, FrameworkRoles, FrameworkSpec,
+    OutboxPosition, Subscribe, Teardown, UpdateFramework,
 };
 pub use offer::{AcceptOffers, DeclineOffers, IssueOffers, OfferItem, Refuse, RescindOffers};
 pub use operation::{AcknowledgeOperation, Operation, ResourcesStored, StoredResources};
@@ -94,6 +94,9 @@ pub enum Command {
     /// Reports that the stream of a scheduler has ended.
     #[n(9)]
     Disconnect(#[n(0)] Disconnect),
+    /// Takes the offers from a framework whose native driver has aborted. It gets none until it subscribes again.
+    #[n(51)]
+    DeactivateFramework(#[n(0)] DeactivateFramework),
     /// Suppresses offers to a framework for some of its roles.
     #[n(10)]
     Suppress(#[n(0)] FrameworkRoles),

@@ -216,6 +216,7 @@ impl ApplyContext<'_> {
             Command::Subscribe(c) => self.subscribe(c),
             Command::UpdateFramework(c) => self.update_framework(c),
             Command::Disconnect(c) => self.disconnect(&c),
+            Command::DeactivateFramework(c) => self.deactivate_framework(c),
             Command::Suppress(c) => self.suppress(c),
             Command::Revive(c) => self.revive(c),
             Command::Teardown(c) => self.teardown(&c),

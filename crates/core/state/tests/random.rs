@@ -202,6 +202,7 @@ fn kind(command: &Command) -> &'static str {
         Command::RecordConditions(_) => "RecordConditions",
         Command::MarkUnreachable(_) => "MarkUnreachable",
         Command::Subscribe(_) => "Subscribe",
+        Command::DeactivateFramework(_) => "DeactivateFramework",
         Command::Disconnect(_) => "Disconnect",
         Command::Suppress(_) => "Suppress",
         Command::Revive(_) => "Revive",
@@ -244,7 +245,7 @@ fn kind(command: &Command) -> &'static str {
     }
 }
 
-const KINDS: [&str; 49] = [
+const KINDS: [&str; 50] = [
     "AcceptOffers",
     "AcknowledgeOperation",
     "AcknowledgeUpdates",
@@ -257,6 +258,7 @@ const KINDS: [&str; 49] = [
     "ChangeStack",
     "ConvertResources",
     "DeactivateAgent",
+    "DeactivateFramework",
     "DeclineOffers",
     "DetachAgent",
     "Disconnect",

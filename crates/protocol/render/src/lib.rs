@@ -31,7 +31,12 @@ pub use pool::{
     StateVersion,
 };
 
-/// Returns true if Mesos' endpoints show a framework as active and connected. A stack has its scheduler in the leader.
+/// Returns true if Mesos' endpoints show a framework as connected. A stack has its scheduler in the leader.
 pub fn has_scheduler(framework: &mesarch_state::model::Framework) -> bool {
     framework.is_connected() || framework.is_built_in()
+}
+
+/// Returns true if Mesos' endpoints show a framework as active.
+pub fn has_active_scheduler(framework: &mesarch_state::model::Framework) -> bool {
+    has_scheduler(framework) && framework.is_active()
 }

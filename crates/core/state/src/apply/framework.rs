@@ -13,7 +13,10 @@ use super::framework_info::with_fixed_fields;
 use crate::{
     apply_context::{ApplyContext, Rescind},
     change::Change,
-    command::{Disconnect, FrameworkRoles, FrameworkSpec, OutboxPosition, Subscribe, UpdateFramework},
+    command::{
+        DeactivateFramework, Disconnect, FrameworkRoles, FrameworkSpec, OutboxPosition, Subscribe,
+        UpdateFramework,
+    },
     effect::{Effect, FAILED_OVER},
     machine::State,
     model::{
@@ -117,6 +120,7 @@ impl ApplyContext<'_> {
             completed: Vector::new(),
             registered: self.at.wall,
             reregistered: None,
+            is_deactivated: false,
         };
         self.state.frameworks.insert(id, Arc::new(framework));
     }
@@ -158,6 +162,7 @@ impl ApplyContext<'_> {
             framework.connection = Connection::Connected { stream: stream.clone(), epoch };
             framework.version = epoch;
             framework.reregistered = Some(wall);
+            framework.is_deactivated = false;
         }
         self.withdraw_offers_of_lost_roles(&known.id);
         Ok((stream, resumed))
@@ -238,6 +243,27 @@ impl ApplyContext<'_> {
             framework.version = epoch;
         }
         self.change(Change::Framework(c.framework.clone()));
+        Ok(Outcome::Done)
+    }
+
+    /// Withdraws the offers of a framework. It stays connected, so its failover timeout does not start and it can still tear
+    /// itself down.
+    pub(crate) fn deactivate_framework(
+        &mut self,
+        c: DeactivateFramework,
+    ) -> Result<Outcome, CommandRejection> {
+        let known = self.state.known_framework(&c.framework)?;
+        if known.stream().map(|(_, epoch)| epoch) != Some(c.stream) {
+            return Err(CommandRejection::StaleStream);
+        }
+        self.withdraw_offers_of_framework(&c.framework);
+        self.drop_refusals(&c.framework);
+        let version = self.epoch();
+        if let Some(framework) = self.framework_mut(&c.framework) {
+            framework.is_deactivated = true;
+            framework.version = version;
+        }
+        self.change(Change::Framework(c.framework));
         Ok(Outcome::Done)
     }
 

@@ -5,8 +5,8 @@ use mesarch_types::{AgentId, Epoch, FrameworkId, StreamId, TaskId, TaskState};
 use crate::{
     Applied, Change, Command, Effect, Outcome,
     command::{
-        AgentForgot, Disconnect, ExpireFailover, FrameworkRoles, FrameworkSpec, RescindOffers, Subscribe,
-        Teardown, UpdateFramework,
+        AgentForgot, DeactivateFramework, Disconnect, ExpireFailover, FrameworkRoles, FrameworkSpec,
+        RescindOffers, Subscribe, Teardown, UpdateFramework,
     },
     model::Connection,
     outcome::CommandRejection,
@@ -393,4 +393,24 @@ fn principal_user_and_checkpointing_cannot_change() {
     check(update(&framework, |spec| spec.user = "other".into()), CommandRejection::UserChanged);
     check(update(&framework, |spec| spec.checkpoint = false), CommandRejection::CheckpointChanged);
     check(update(&"nobody".into(), |_| {}), CommandRejection::UnknownFramework);
+}
+
+#[test]
+fn a_deactivated_framework_gets_no_offers_until_it_subscribes_again() {
+    let mut world = World::new();
+    let agent = world.agent(1);
+    let framework = world.framework();
+    world.launch(&framework, &agent, &task("t", "cpus:1"));
+    world.offer(&framework, &agent, "cpus:1");
+    let (_, stream) = world.state.framework(&framework).expect("known").stream().expect("connected");
+    let deactivate =
+        Command::DeactivateFramework(DeactivateFramework { framework: framework.clone(), stream });
+    assert_eq!(world.apply(deactivate.clone()).outcome, Outcome::Done);
+    let known = world.state.framework(&framework).expect("known");
+    assert!(known.is_connected() && !known.is_active() && !known.wants(&role()));
+    assert_eq!((world.state.counts().offers, world.state.counts().tasks), (0, 1));
+
+    world.apply(Command::Subscribe(again(&framework, "successor")));
+    assert_eq!(refused(&world.apply(deactivate)), Some(CommandRejection::StaleStream));
+    assert!(world.state.framework(&framework).expect("known").wants(&role()));
 }

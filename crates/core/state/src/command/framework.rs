@@ -110,6 +110,17 @@ pub struct Disconnect {
     pub stream: Epoch,
 }
 
+/// See [`Command::DeactivateFramework`](super::Command::DeactivateFramework).
+#[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
+pub struct DeactivateFramework {
+    /// The framework.
+    #[n(0)]
+    pub framework: FrameworkId,
+    /// The subscription whose driver has aborted.
+    #[n(1)]
+    pub stream: Epoch,
+}
+
 /// A framework and some of its roles.
 #[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
 pub struct FrameworkRoles {

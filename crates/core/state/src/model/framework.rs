@@ -78,6 +78,9 @@ pub struct Framework {
     /// Time of the last resubscription, for display.
     #[n(10)]
     pub reregistered: Option<WallMillis>,
+    /// True if the driver of the newest subscription has aborted.
+    #[n(11)]
+    pub is_deactivated: bool,
 }
 
 /// Connection state of a framework.
@@ -128,9 +131,9 @@ impl Framework {
         matches!(self.connection, Connection::Connected { .. })
     }
 
-    /// Returns true if the framework is connected, built in, or expected to resume its stream.
+    /// Returns true if the framework is connected, built in, or expected to resume its stream, and is not deactivated.
     pub fn is_active(&self) -> bool {
-        !matches!(self.connection, Connection::Disconnected { .. })
+        !self.is_deactivated && !matches!(self.connection, Connection::Disconnected { .. })
     }
 
     /// Returns true if the framework belongs to a stack.

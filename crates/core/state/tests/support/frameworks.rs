@@ -66,6 +66,12 @@ impl Driver {
         Command::Disconnect(Disconnect { framework, stream })
     }
 
+    pub(super) fn deactivate_framework(&self, a: u8) -> Command {
+        let framework = self.framework(a);
+        let stream = self.stream_epoch(&framework);
+        Command::DeactivateFramework(mesarch_state::command::DeactivateFramework { framework, stream })
+    }
+
     pub(super) fn roles(&self, a: u8, b: u8, c: u8) -> Command {
         let roles = ROLES.iter().take(usize::from(b % 3)).map(|role| Role::from(*role)).collect();
         let roles = FrameworkRoles { framework: self.framework(a), roles };

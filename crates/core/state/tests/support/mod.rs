@@ -108,6 +108,7 @@ impl Driver {
             6 | 7 => self.subscribe_new(a, b),
             8 => self.subscribe_again(a, b, c),
             9 if b < 96 => self.disconnect(a, b),
+            9 if b < 112 => self.deactivate_framework(a),
             10 => self.roles(a, b, c),
             11 if b < 24 => Command::Teardown(Teardown { framework: self.framework(a) }),
             11 if b < 96 => self.expire(a),

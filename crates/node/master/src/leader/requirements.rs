@@ -66,6 +66,7 @@ pub(crate) fn requirements(command: &Command) -> Requirements {
         | Command::RecordConditions(_)
         | Command::MarkUnreachable(_)
         | Command::Disconnect(_)
+        | Command::DeactivateFramework(_)
         | Command::ExpireFailover(_)
         | Command::RescindOffers(_)
         | Command::AgentForgot(_)

@@ -33,8 +33,8 @@ use mesarch_proto::{
 use mesarch_state::{
     Command, Outcome,
     command::{
-        AcknowledgeUpdates, Acknowledgement, AnswerInverseOffers, DeclineOffers, ExecutorKey, FrameworkRoles,
-        Refuse, RequestKill, Teardown,
+        AcknowledgeUpdates, Acknowledgement, AnswerInverseOffers, DeactivateFramework, DeclineOffers,
+        ExecutorKey, FrameworkRoles, Refuse, RequestKill, Teardown,
     },
     outcome::CommandRejection,
 };
@@ -349,6 +349,20 @@ pub(crate) async fn acknowledge_together(
         .await
 }
 
+/// Deactivates the framework of a native driver that has aborted. The v1 API has no such call.
+pub(crate) async fn deactivate(
+    server: &ServerContext,
+    leader: &LeaderHandle,
+    caller: &Caller,
+    framework: &FrameworkId,
+    stream_id: &str,
+) -> Result<(), CallError> {
+    let stream = admit_framework(server, caller, framework, Some(stream_id))?;
+    let command = DeactivateFramework { framework: framework.clone(), stream: stream.epoch };
+    let context = CallContext { server, leader, caller, stream, queued: None };
+    context.commit(Command::DeactivateFramework(command)).await.map(drop)
+}
+
 /// Gives a framework without a principal that of its caller, and one without a user that of its team.
 fn fill_defaults(info: &mut FrameworkInfo, caller: &Caller) {
     if info.principal.is_none() {
@@ -377,14 +391,22 @@ fn admit(
     stream_id: Option<&str>,
 ) -> Result<Arc<Stream>, CallError> {
     let id = call.framework_id.as_ref().ok_or(CallError::Invalid(InvalidCall::Missing("framework_id")))?;
-    let id = FrameworkId::from(id.value.as_str());
+    admit_framework(server, caller, &FrameworkId::from(id.value.as_str()), stream_id)
+}
+
+fn admit_framework(
+    server: &ServerContext,
+    caller: &Caller,
+    id: &FrameworkId,
+    stream_id: Option<&str>,
+) -> Result<Arc<Stream>, CallError> {
     let published = server.newest();
-    let framework = published.state.framework(&id).ok_or(CallError::UnknownFramework)?;
+    let framework = published.state.framework(id).ok_or(CallError::UnknownFramework)?;
     check_owner(caller, &framework.spec)?;
     let (current, epoch) =
         framework.stream().filter(|_| framework.is_connected()).ok_or(CallError::NotSubscribed)?;
     check_stream_id(stream_id, current.as_str())?;
-    server.streams.get(&id).filter(|stream| stream.epoch == epoch).ok_or(CallError::NotSubscribed)
+    server.streams.get(id).filter(|stream| stream.epoch == epoch).ok_or(CallError::NotSubscribed)
 }
 
 impl CallContext<'_> {

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use mesarch_proto::mesos::v1::scheduler::call::Type;
-use mesarch_render::has_scheduler;
+use mesarch_render::{has_active_scheduler, has_scheduler};
 use mesarch_state::{State, model::Framework};
 use mesarch_telemetry::Host;
 use mesarch_types::{
@@ -74,13 +74,14 @@ fn agents(state: &State, values: &mut Values) {
 fn frameworks(state: &State, values: &mut Values) {
     let all = state.counts().frameworks;
     let connected = state.frameworks().filter(|framework| has_scheduler(framework)).count();
+    let active = state.frameworks().filter(|framework| has_active_scheduler(framework)).count();
     let suppressed = |framework: &&mesarch_state::model::Framework| {
         !framework.spec.roles.is_empty() && framework.suppressed.is_superset(&framework.spec.roles)
     };
     count(values, "frameworks_connected", connected);
-    count(values, "frameworks_active", connected);
+    count(values, "frameworks_active", active);
     count(values, "frameworks_disconnected", all - connected);
-    count(values, "frameworks_inactive", all - connected);
+    count(values, "frameworks_inactive", all - active);
     count(values, "frameworks_suppressed", state.frameworks().filter(suppressed).count());
 }
 

@@ -66,7 +66,7 @@ fn bare_short<'a>(framework: &'a Framework, info: &v1::FrameworkInfo) -> ShortFr
         capabilities: spec.capabilities.iter().map(|capability| capability.name()).collect(),
         hostname: info.hostname.clone().unwrap_or_default(),
         webui_url: info.webui_url.clone().unwrap_or_default(),
-        active: crate::has_scheduler(framework),
+        active: crate::has_active_scheduler(framework),
         connected: crate::has_scheduler(framework),
         // The framework was subscribed at the previous leader, but has not subscribed again yet.
         recovered: framework.is_active() && !crate::has_scheduler(framework),

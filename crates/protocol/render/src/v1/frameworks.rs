@@ -25,7 +25,7 @@ pub(super) fn registered(state: &State, framework: &Framework) -> Shown {
     let outstanding: Vec<&Offer> = framework.offers.iter().filter_map(|id| state.offer(id)).collect();
     let offered = outstanding.iter().map(|offer| &offer.resources);
     Shown {
-        active: crate::has_scheduler(framework),
+        active: crate::has_active_scheduler(framework),
         connected: crate::has_scheduler(framework),
         // The framework was subscribed at the previous leader, but has not subscribed again yet.
         recovered: framework.is_active() && !crate::has_scheduler(framework),

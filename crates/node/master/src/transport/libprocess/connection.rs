@@ -266,7 +266,7 @@ impl Connection {
             Some(DriverMessage::Call { call, .. }) => self.submit(&driver, caller, call).await,
             Some(DriverMessage::Deactivate) => {
                 if let Some(session) = self.sessions.get(&driver.pid) {
-                    session.deactivate(caller).await;
+                    session.deactivate(&caller).await;
                 }
             }
             None => driver.warn("ignored a message of a native driver", "its type is unknown"),

@@ -173,11 +173,13 @@ impl Session {
         }
     }
 
-    /// Takes the offers from a driver that has aborted. Its tasks continue, and it may still tear its framework down.
-    pub(super) async fn deactivate(&self, caller: Arc<Caller>) {
-        let suppress = call_of(Type::Suppress, framework_id(&self.subscriber.framework));
-        self.submit(caller.clone(), Box::new(suppress), None).await;
-        self.subscriber.decline(&caller, self.subscriber.offers()).await;
+    /// Deactivates the framework of a driver that has aborted. Its tasks continue, and it may still tear its framework down.
+    pub(super) async fn deactivate(&self, caller: &Caller) {
+        let Subscriber { driver, leader, framework, stream } = &self.subscriber;
+        let attempt = || scheduler::deactivate(&driver.server, leader, caller, framework, stream.as_str());
+        if let Err(error) = repeat_while_busy(attempt).await {
+            driver.warn("cannot deactivate the framework of a native driver", error);
+        }
     }
 }
 
@@ -317,23 +319,9 @@ impl Subscriber {
         let kind = validate(call, caller.principal().map(|name| &**name))?;
         let server = &self.driver.server;
         let stream = Some(self.stream.as_str());
-        let began = Instant::now();
-        loop {
-            match scheduler::submit(
-                server,
-                &self.leader,
-                caller,
-                Box::new(call.clone()),
-                kind,
-                stream,
-                queued,
-            )
-            .await
-            {
-                Err(CallError::Busy) if began.elapsed() < BUSY_WAIT => sleep(BUSY_PAUSE).await,
-                result => return result,
-            }
-        }
+        let attempt =
+            || scheduler::submit(server, &self.leader, caller, Box::new(call.clone()), kind, stream, queued);
+        repeat_while_busy(attempt).await
     }
 
     /// Logs a failed call. The tasks of a failed ACCEPT also get status updates.
@@ -400,6 +388,20 @@ impl Subscriber {
             )
             .await,
         );
+    }
+}
+
+/// Repeats a call for up to [`BUSY_WAIT`] while the leader is overloaded, because a driver does not repeat it.
+async fn repeat_while_busy<F>(attempt: impl Fn() -> F) -> Result<(), CallError>
+where
+    F: Future<Output = Result<(), CallError>>,
+{
+    let began = Instant::now();
+    loop {
+        match attempt().await {
+            Err(CallError::Busy) if began.elapsed() < BUSY_WAIT => sleep(BUSY_PAUSE).await,
+            result => return result,
+        }
     }
 }
 
