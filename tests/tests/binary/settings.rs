@@ -76,7 +76,7 @@ async fn wrong_settings() -> Result<()> {
             "[hosts.a.master]\nnode-id = 1\n[hosts.b.master]\nnode-id = 1",
             "a and b both have --node-id=1",
         ),
-        (check, "[hosts.other.agent]\nlisten = '10.0.0.4'", "other: [hosts.other.agent]: invalid value"),
+        (check, "[hosts.other.agent]\nlisten = 'node4'", "other: [hosts.other.agent]: invalid value"),
         (
             check,
             "[master]\nbootstrap = true\n[hosts]\na.master.node-id = 1\nb.master.node-id = 2",
@@ -127,6 +127,29 @@ async fn wrong_settings() -> Result<()> {
 #[tokio::test]
 async fn errors_name_the_setting_and_its_place() {
     wrong_settings().await.unwrap();
+}
+
+async fn address_forms() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let masters = folder.path().join("masters");
+    fs::write(&masters, "fd07::1\nmaster@10.0.0.2:5050\n")?;
+    let file = folder.path().join("mesarch.toml").display().to_string();
+    for text in [
+        "[agent]\nmaster = 'fd07::1,mesos://m2:5050,'".to_owned(),
+        format!("[agent]\nmaster = 'file://{}'", masters.display()),
+        "[agent]\nmaster = 'm1'\nlisten = '::'\nadvertise = '[fd07::4]'".to_owned(),
+        "[master]\nlisten = 'fd07::1'\nzookeeper-listen = '10.0.0.1'".to_owned(),
+    ] {
+        fs::write(&file, &text)?;
+        let ended = finish(mesarch("", &["config", "check", &file])?).await?;
+        ensure!(ended.status == 0, "{text}: {ended:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn addresses_may_have_any_form_with_one_meaning() {
+    address_forms().await.unwrap();
 }
 
 async fn flags_of_the_page() -> Result<()> {

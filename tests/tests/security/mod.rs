@@ -2,6 +2,7 @@
 
 mod backups;
 mod bootstrap;
+mod client_files;
 mod credentials;
 mod joining;
 mod machines;

@@ -12,6 +12,7 @@
 #![deny(clippy::float_arithmetic)]
 
 pub mod acl;
+pub mod address;
 pub mod attribute;
 pub mod backoff;
 pub mod capability;

@@ -298,8 +298,7 @@ pub(super) fn listing(output: Output, fields: &[&str], rows: impl Iterator<Item 
 
 /// Reads a text file, or standard input if the path is `-`.
 pub(super) fn read_input(path: &Path) -> Result<String> {
-    // The flags of Mesos name files in this form.
-    let path = path.to_str().and_then(|text| text.strip_prefix("file://")).map_or(path, Path::new);
+    let path = path.to_str().and_then(mesarch_security::flag_value::path_of).map_or(path, Path::new);
     if path != Path::new("-") {
         return std::fs::read_to_string(path).map_err(|error| usage(format!("{}: {error}", path.display())));
     }

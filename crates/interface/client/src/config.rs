@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | `master` | `MESARCH_MASTER` | addresses of the masters, separated by commas |
 //! | `ca` | `MESARCH_CA_FILE` | the cluster's CA: a file, or in `ca` also a PEM text. Turns TLS on |
-//! | `secret` | `MESARCH_SECRET` | a token from `mesarch user add`, or an imported password |
+//! | `secret` | `MESARCH_SECRET` | a token from `mesarch user add`, an imported password, or `file:///PATH` with one |
 //! | `user` | `MESARCH_USER` | the user of a password; a token contains its user |
 //! | `master_keys` | `MESARCH_MASTER_KEYS` | the folder `security` of a master, instead of all of the above |
 //! | `contexts.NAME` | | the path of another file with the keys above, for one of several clusters |
@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use mesarch_security::{Credential, Secret, Trust};
+use mesarch_security::{Credential, Secret, Trust, flag_value};
 use serde::Deserialize;
 
 use crate::{Access, error::ResolveError};
@@ -153,7 +153,9 @@ impl Config {
             (None, None) => return Ok(Access::default()),
         };
         let credential = |secret: &Secret| {
-            Credential::new(self.user.as_deref(), secret.expose()).ok_or(ResolveError::NoUser)
+            let text = flag_value::text(secret.expose())
+                .map_err(|reason| ResolveError::File { origin: "secret", reason })?;
+            Credential::new(self.user.as_deref(), &text).ok_or(ResolveError::NoUser)
         };
         Ok(Access::new(&trust, self.secret.as_ref().map(credential).transpose()?))
     }

@@ -243,12 +243,20 @@ impl OperatorError {
 #[derive(Debug, thiserror::Error)]
 pub enum ResolveError {
     /// An address is not `host:port`. The default port is 5050.
-    #[error("{text:?} in {origin} is not an address; expected host:port, separated by commas")]
+    #[error("{text:?} in {origin} is not an address; expected host:port or [ipv6]:port, separated by commas")]
     Address {
         /// The invalid part.
         text: String,
         /// The flag or variable that contains the address.
         origin: &'static str,
+    },
+    /// The file that a setting names with `file://` cannot be read.
+    #[error("{origin}: {reason}")]
+    File {
+        /// The flag, variable or key.
+        origin: &'static str,
+        /// The path and the cause.
+        reason: String,
     },
     /// The address is a URL of ZooKeeper. Contains the name of the flag or variable, and not the URL, which may have a password.
     #[error(

@@ -7,6 +7,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mesarch_security::flag_value;
+pub use mesarch_types::address::MasterAddress;
+use mesarch_types::address::{Address, entries, parse_member};
 use serde::Deserialize;
 
 use crate::{
@@ -178,65 +181,46 @@ pub fn resolve(flag: Option<&str>) -> Result<Masters, ResolveError> {
 pub fn resolve_context(name: &str, flag: Option<&str>) -> Result<Masters, ResolveError> {
     let config = Config::main_file()?.of_context(name)?;
     let addresses = match flag {
-        Some(text) => parse(text, "--master")?,
-        None => parse(config.master.as_deref().unwrap_or_default(), "master")?,
+        Some(text) => parse_setting(text, "--master")?,
+        None => parse_setting(config.master.as_deref().unwrap_or_default(), "master")?,
     };
     Masters::new(addresses, Source::Context(name.to_owned()), &config, flag.is_some())
 }
 
 fn addresses(flag: Option<&str>, config: &Config) -> Result<(Vec<String>, Source), ResolveError> {
     if let Some(text) = flag {
-        return Ok((parse(text, "--master")?, Source::Flag));
+        return Ok((parse_setting(text, "--master")?, Source::Flag));
     }
     if let Some(text) = std::env::var(MASTERS_VARIABLE).ok().filter(|text| !text.trim().is_empty()) {
-        return Ok((parse(&text, MASTERS_VARIABLE)?, Source::Variable));
+        return Ok((parse_setting(&text, MASTERS_VARIABLE)?, Source::Variable));
     }
     if let Some(text) = &config.master {
         let wrong = |error: ResolveError| ResolveError::Config {
             path: config.path.clone(),
             reason: error.to_string(),
         };
-        return Ok((parse(text, "master").map_err(wrong)?, Source::ConfigFile(config.path.clone())));
+        return Ok((parse_setting(text, "master").map_err(wrong)?, Source::ConfigFile(config.path.clone())));
     }
     let dev = only_dev(&runtime_dir())?.map(|dev| (dev.addresses, dev.source));
     Ok(dev.unwrap_or_else(|| (vec![ADDRESS_DEFAULT.to_owned()], Source::Default)))
 }
 
-/// Parses addresses separated by commas, and adds missing ports. Errors name `origin`, the flag or variable.
-pub fn parse(text: &str, origin: &'static str) -> Result<Vec<String>, ResolveError> {
-    text.split(',').map(|piece| parse_one(piece.trim(), origin)).collect()
+/// Like [`parse`], and `file:///PATH` stands for the content of the file. The text must therefore come from the user, never from a peer.
+pub fn parse_setting(text: &str, origin: &'static str) -> Result<Vec<String>, ResolveError> {
+    parse(&flag_value::text(text).map_err(|reason| ResolveError::File { origin, reason })?, origin)
 }
 
-fn parse_one(piece: &str, origin: &'static str) -> Result<String, ResolveError> {
-    if piece.starts_with("zk://") {
+/// Parses a list of at least one address, and adds missing ports. Errors name `origin`, the flag or variable.
+pub fn parse(text: &str, origin: &'static str) -> Result<Vec<String>, ResolveError> {
+    if text.contains("zk://") {
         return Err(ResolveError::ZooKeeper(origin));
     }
-    let wrong = || ResolveError::Address { text: piece.to_owned(), origin };
-    let address = piece
-        .strip_prefix("http://")
-        .or(piece.strip_prefix("https://"))
-        .unwrap_or(piece)
-        .trim_end_matches('/');
-    let bracketed = address.starts_with('[');
-    let port = match address.rsplit_once(':') {
-        Some((_, port)) if !bracketed || !port.contains(']') => Some(port),
-        _ => None,
-    };
-    match port {
-        None if is_host(address) => Ok(format!("{address}:{PORT_DEFAULT}")),
-        Some(port)
-            if port.parse::<u16>().is_ok_and(|port| port != 0)
-                && is_host(&address[..address.len() - port.len() - 1]) =>
-        {
-            Ok(address.to_owned())
-        }
-        _ => Err(wrong()),
+    let wrong = |entry: &str| ResolveError::Address { text: entry.to_owned(), origin };
+    if entries(text).next().is_none() {
+        return Err(wrong(text));
     }
-}
-
-/// Returns true for a host as a URL has it: a name, an IPv4 address, or an IPv6 address in brackets.
-fn is_host(text: &str) -> bool {
-    !text.contains('@') && text.parse::<http::uri::Authority>().is_ok_and(|parsed| parsed.host() == text)
+    let with_port = |address: Address| address.with_port_or(PORT_DEFAULT);
+    entries(text).map(|entry| Address::parse(entry).map(with_port).ok_or_else(|| wrong(entry))).collect()
 }
 
 /// Directory in which running development clusters are registered: `$XDG_RUNTIME_DIR/mesarch`, or a directory of this
@@ -296,37 +280,14 @@ fn answers(address: &str) -> bool {
     candidates.any(|candidate| TcpStream::connect_timeout(&candidate, ALIVE_WITHIN).is_ok())
 }
 
-/// Addresses of a master, as used by other machines.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MasterAddress {
-    /// Address for other masters, as `host:port`.
-    pub raft: String,
-    /// Address for agents, frameworks and operators, as `host:port`.
-    pub client: String,
-}
-
 /// Parses `1=host:raftport/clientport,…` into addresses by node id. An empty text means no masters. If clients use
 /// another host than the masters, the form is `1=host:raftport/host:clientport`.
 pub fn parse_members(text: &str) -> Result<BTreeMap<u64, MasterAddress>, String> {
     let mut masters = BTreeMap::new();
-    for piece in text.split(',').map(str::trim).filter(|piece| !piece.is_empty()) {
-        let wrong = || format!("{piece:?} is not number=host:raftport/clientport");
-        let (node, rest) = piece.split_once('=').ok_or_else(wrong)?;
-        let (raft, client_port) = rest.rsplit_once('/').ok_or_else(wrong)?;
-        let (host, raft_port) = raft.rsplit_once(':').ok_or_else(wrong)?;
-        let node: u64 = node.trim().parse().map_err(|_| wrong())?;
-        let (client_host, client_port) = client_port.rsplit_once(':').unwrap_or((host, client_port));
-        let ports_are_good =
-            [raft_port, client_port].iter().all(|port| port.parse::<u16>().is_ok_and(|port| port > 0));
-        if host.is_empty() || client_host.is_empty() || !ports_are_good {
-            return Err(wrong());
-        }
-        if let Some(host) = [host, client_host].into_iter().find(|host| !is_host(host)) {
-            return Err(format!(
-                "{host:?} is no host name or IP address; write an IPv6 address as [fd00::1]"
-            ));
-        }
-        let address = MasterAddress { raft: raft.to_owned(), client: format!("{client_host}:{client_port}") };
+    for entry in entries(text) {
+        let (node, address) = parse_member(entry).ok_or_else(|| {
+            format!("{entry:?} is not number=host:raftport/clientport; write an IPv6 address as [fd00::1]")
+        })?;
         if masters.insert(node, address).is_some() {
             return Err(format!("number {node} is given twice"));
         }
@@ -347,8 +308,10 @@ mod tests {
             ("[::1]:7", Ok(vec!["[::1]:7"])),
             ("[::1]", Ok(vec!["[::1]:5050"])),
             ("", Err("\"\"")),
-            ("a:1,,b:2", Err("\"\"")),
-            ("fd00::2", Err("\"fd00::2\"")),
+            ("a:1,,b:2,", Ok(vec!["a:1", "b:2"])),
+            ("a:1\r\nb:2\n", Ok(vec!["a:1", "b:2"])),
+            ("fd00::2", Ok(vec!["[fd00::2]:5050"])),
+            ("file:///etc/hostname", Err("\"file:///etc/hostname\"")),
             ("a b", Err("\"a b\"")),
             ("a:x", Err("\"a:x\"")),
             ("a:0", Err("\"a:0\"")),

@@ -13,11 +13,11 @@ use mesarch_proto::mesos::v1::{
     self,
     domain_info::fault_domain::{RegionInfo, ZoneInfo},
 };
-use mesarch_types::{AgentCapability, FaultDomain, Resources};
+use mesarch_types::{AgentCapability, FaultDomain, Resources, address::Address};
 use prost::Message;
 
 use crate::{
-    options::{Advertised, InvalidOptions, Options},
+    options::{InvalidOptions, Options, parse_advertised},
     resource_flag,
     work_dir::volumes::refusal_of_mount,
 };
@@ -102,7 +102,7 @@ fn found_at(options: &Options, listening: SocketAddr) -> Result<(String, SocketA
     let Some(text) = &options.advertise else {
         return Ok((listening.ip().to_string(), listening));
     };
-    let Advertised { host, port } = Advertised::parse(text)?;
+    let Address { host, port } = parse_advertised(text)?;
     let refused = |why: String| InvalidOptions::Advertise { text: text.clone(), why };
     let looked_up = (host.as_str(), port.unwrap_or(listening.port())).to_socket_addrs();
     let mut found = looked_up.map_err(|error| refused(format!("cannot be resolved: {error}")))?;

@@ -12,6 +12,7 @@ use mesarch_http_server::{InvalidPort, PortOptions};
 use mesarch_security::{JoinToken, MachineRole, SecurityMode};
 use mesarch_types::{
     Attribute, FaultDomain, Resources, Role,
+    address::{Address, is_host_port, parse_listen},
     duration::parse_ms,
     id::{TEXT_ID_BYTES_MAX, valid_host_name},
     parse_attributes,
@@ -48,7 +49,7 @@ pub struct Options {
     #[arg(skip = vec!["127.0.0.1:5050".to_owned()])]
     pub masters: Vec<String>,
     /// Address to listen on, for executors and tools
-    #[arg(long, default_value = "127.0.0.1:5051", value_name = "IP:PORT")]
+    #[arg(long, default_value = "127.0.0.1:5051", value_parser = parse_listen::<5051>, value_name = "IP:PORT")]
     pub listen: SocketAddr,
     /// Address under which executors reach this agent, if it differs from --listen; required with --listen
     /// 0.0.0.0
@@ -267,7 +268,7 @@ impl Options {
         if self.masters.is_empty() {
             return Err(InvalidOptions::NoMasters);
         }
-        if let Some(bad) = self.masters.iter().find(|master| !is_address(master)) {
+        if let Some(bad) = self.masters.iter().find(|master| !is_host_port(master)) {
             return Err(InvalidOptions::BadMaster(bad.clone()));
         }
         if self.join.as_ref().is_some_and(|token| token.role != MachineRole::Agent) {
@@ -281,7 +282,7 @@ impl Options {
         if self.listen.ip().is_unspecified() && self.advertise.is_none() {
             return Err(InvalidOptions::Unspecified(self.listen));
         }
-        self.advertise.as_deref().map(Advertised::parse).transpose()?;
+        self.advertise.as_deref().map(parse_advertised).transpose()?;
         if let Some(name) = self.hostname.as_ref().filter(|name| !valid_host_name(name)) {
             return Err(InvalidOptions::Hostname(name.clone()));
         }
@@ -321,7 +322,7 @@ impl Options {
 
     /// The configured names of this machine.
     pub(crate) fn host_names(&self) -> Vec<String> {
-        let advertised = self.advertise.as_deref().and_then(|text| Advertised::parse(text).ok());
+        let advertised = self.advertise.as_deref().and_then(|text| parse_advertised(text).ok());
         advertised.map(|advertised| advertised.host).into_iter().chain(self.hostname.clone()).collect()
     }
 
@@ -401,43 +402,14 @@ impl Options {
     }
 }
 
-/// The address in `advertise`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Advertised {
-    /// Host name or IP address.
-    pub(crate) host: String,
-    /// The port; `None` means the listening port.
-    pub(crate) port: Option<u16>,
-}
-
-impl Advertised {
-    /// Parses `host`, `host:port`, `[v6]:port` or an IP address.
-    pub(crate) fn parse(text: &str) -> Result<Self, InvalidOptions> {
-        let wrong = |why: &str| InvalidOptions::Advertise { text: text.to_owned(), why: why.to_owned() };
-        let found = match (text.parse::<IpAddr>(), text.parse::<SocketAddr>()) {
-            (Ok(ip), _) => Self { host: ip.to_string(), port: None },
-            (_, Ok(address)) => Self { host: address.ip().to_string(), port: Some(address.port()) },
-            _ => match text.split_once(':') {
-                Some((host, port)) => {
-                    let port = port.parse().map_err(|_| wrong("is not host or host:port"))?;
-                    Self { host: host.to_owned(), port: Some(port) }
-                }
-                None => Self { host: text.to_owned(), port: None },
-            },
-        };
-        if found.host.is_empty() || found.port == Some(0) {
-            return Err(wrong("is not host or host:port"));
-        }
-        if found.host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) {
-            return Err(wrong("means all addresses of this machine"));
-        }
-        Ok(found)
+/// Parses the address in `advertise`. Without a port, the listening port applies.
+pub(crate) fn parse_advertised(text: &str) -> Result<Address, InvalidOptions> {
+    let wrong = |why: &str| InvalidOptions::Advertise { text: text.to_owned(), why: why.to_owned() };
+    let address = Address::parse(text).ok_or_else(|| wrong("is not host or host:port"))?;
+    if address.host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) {
+        return Err(wrong("means all addresses of this machine"));
     }
-}
-
-fn is_address(text: &str) -> bool {
-    text.rsplit_once(':')
-        .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0))
+    Ok(address)
 }
 
 #[cfg(test)]
@@ -496,6 +468,7 @@ mod tests {
             ("10.0.0.7", Some(("10.0.0.7", None))),
             ("10.0.0.7:80", Some(("10.0.0.7", Some(80)))),
             ("::1", Some(("::1", None))),
+            ("[::1]", Some(("::1", None))),
             ("[::1]:80", Some(("::1", Some(80)))),
             ("", None),
             (":80", None),
@@ -506,7 +479,7 @@ mod tests {
             ("[::]:80", None),
         ];
         for (text, expect) in table {
-            let found = Advertised::parse(text).ok();
+            let found = parse_advertised(text).ok();
             let found = found.as_ref().map(|found| (found.host.as_str(), found.port));
             assert_eq!(found, expect, "{text:?}");
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use mesarch_storage::NodeInfo;
 use mesarch_types::NodeId;
+use mesarch_types::address::is_host_port;
 
 /// All options of a node.
 #[derive(Clone, Debug)]
@@ -175,10 +176,7 @@ pub enum OptionsError {
 }
 
 fn check_address(address: &str) -> Result<(), OptionsError> {
-    let parts = address.rsplit_once(':');
-    let valid =
-        parts.is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0));
-    if valid { Ok(()) } else { Err(OptionsError::Address(address.to_owned())) }
+    if is_host_port(address) { Ok(()) } else { Err(OptionsError::Address(address.to_owned())) }
 }
 
 #[cfg(test)]

@@ -14,11 +14,12 @@ use mesarch_consensus::{Compaction, Timing};
 use mesarch_http_server::node_api::mesos_flags;
 use mesarch_http_server::{InvalidPort, PortOptions};
 use mesarch_leader_core::Config;
-use mesarch_mesos_api::{MasterIdentity, url::authority};
+use mesarch_mesos_api::MasterIdentity;
 use mesarch_security::{JoinToken, MachineRole, SecurityMode};
 use mesarch_state::{FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, FEATURE_LEVELS, POLICY_DEFAULT};
 use mesarch_types::{
     FaultDomain, Millis, Quantities, ResourceTextError,
+    address::{Address, is_host_port, parse_listen},
     duration::{UnitStyle, format_exact, parse_ms},
 };
 
@@ -44,18 +45,18 @@ pub struct Options {
     #[arg(long, default_value_t = 1, value_name = "N")]
     pub node_id: u64,
     /// Address to listen on, for agents, frameworks and operators
-    #[arg(long, default_value = "127.0.0.1:5050", value_name = "IP:PORT")]
+    #[arg(long, default_value = "127.0.0.1:5050", value_parser = parse_listen::<5050>, value_name = "IP:PORT")]
     pub listen: SocketAddr,
     /// Address to listen on, for other masters [default: port 5052 at the address of --listen]
-    #[arg(long, value_name = "IP:PORT")]
+    #[arg(long, value_parser = parse_listen::<RAFT_PORT>, value_name = "IP:PORT")]
     pub raft_listen: Option<SocketAddr>,
     /// Address to answer DNS queries for the instances of stacks on, with UDP and TCP. Whoever reaches it sees the addresses
     /// of all teams [default: off]
-    #[arg(long, value_name = "IP:PORT")]
+    #[arg(long, value_parser = parse_listen::<53>, value_name = "IP:PORT")]
     pub dns_listen: Option<SocketAddr>,
     /// Address to answer ZooKeeper clients on, read-only, so that frameworks find the leader with zk://. Whoever reaches it sees
     /// the leader's address [default: off]
-    #[arg(long, value_name = "IP:PORT")]
+    #[arg(long, value_parser = parse_listen::<2181>, value_name = "IP:PORT")]
     pub zookeeper_listen: Option<SocketAddr>,
     /// Path in the zk:// address of frameworks; must be the same on all masters
     #[arg(long, default_value = "/mesos", value_name = "PATH")]
@@ -300,8 +301,7 @@ impl Options {
     }
 
     fn check_addresses(&self) -> Result<(), OptionsError> {
-        let name = self.advertise.as_deref();
-        if name.is_some_and(|name| name.is_empty() || name.contains(['/', '@', ' ']) || is_host_port(name)) {
+        if self.advertise.is_some() && self.advertised_host().is_none() {
             return Err(OptionsError::Advertise);
         }
         if self.dns_listen.is_some_and(|address| address.ip().is_unspecified()) {
@@ -396,10 +396,12 @@ impl Options {
 
     /// Returns the address as `host:port` that other machines use for the socket bound to `bound`.
     pub(crate) fn advertised(&self, bound: SocketAddr) -> String {
-        match &self.advertise {
-            Some(host) => authority(host, bound.port()),
-            None => bound.to_string(),
-        }
+        self.advertised_host().map_or_else(|| bound.to_string(), |host| host.with_port_or(bound.port()))
+    }
+
+    /// Returns the host in `advertise`. A port is invalid there, because a master has several.
+    fn advertised_host(&self) -> Option<Address> {
+        Address::parse(self.advertise.as_deref()?).filter(|address| address.port.is_none())
     }
 }
 
@@ -407,14 +409,6 @@ fn is_zookeeper_path(path: &str) -> bool {
     let is_name = |name: &str| !matches!(name, "" | "." | "..");
     path.len() <= ZOOKEEPER_PATH_BYTES_MAX
         && path.strip_prefix('/').is_some_and(|names| names.split('/').all(is_name))
-}
-
-/// Returns true if the text has the form `host:port` or `[ipv6]:port`.
-fn is_host_port(text: &str) -> bool {
-    if text.parse::<IpAddr>().is_ok() {
-        return false;
-    }
-    text.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
 }
 
 #[cfg(test)]
@@ -472,7 +466,12 @@ mod tests {
     #[test]
     fn the_advertised_address_contains_the_bound_port() {
         let bound = SocketAddr::from(([127, 0, 0, 1], 7));
-        for (name, expect) in [(None, "127.0.0.1:7"), (Some("m1"), "m1:7"), (Some("::1"), "[::1]:7")] {
+        for (name, expect) in [
+            (None, "127.0.0.1:7"),
+            (Some("m1"), "m1:7"),
+            (Some("::1"), "[::1]:7"),
+            (Some("[::1]"), "[::1]:7"),
+        ] {
             let options = Options { advertise: name.map(Into::into), ..Options::default() };
             assert_eq!(options.advertised(bound), expect);
         }

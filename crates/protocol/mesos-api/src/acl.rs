@@ -192,7 +192,7 @@ fn entity(value: &Value, skip: &mut impl FnMut(String, bool)) -> Result<Entity, 
     Ok(entity)
 }
 
-/// Parses the file of Mesos' flag `--credentials`: JSON, or lines with a principal and a secret. Returns these pairs.
+/// Parses the file of Mesos' flag `--credentials` or `--credential`: JSON, or lines with a principal and a secret. Returns these pairs.
 ///
 /// # Errors
 /// The error never contains a secret.
@@ -206,8 +206,10 @@ pub fn parse_credentials(text: &str) -> Result<Vec<(String, String)>, InvalidFil
         return lines.map(pair).collect();
     }
     let file: Value = serde_json::from_str(text).or_else(|error| invalid(format!("not JSON: {error}")))?;
-    let Some(list) = file["credentials"].as_array() else {
-        return invalid("credentials: must be a list".to_owned());
+    let list = match file["credentials"].as_array() {
+        Some(list) => list.as_slice(),
+        None if file["principal"].is_string() => std::slice::from_ref(&file),
+        None => return invalid("credentials: must be a list".to_owned()),
     };
     let pair = |(index, entry): (usize, &Value)| match (entry["principal"].as_str(), entry["secret"].as_str())
     {
@@ -294,6 +296,7 @@ mod tests {
         let expected = Ok(vec![("alice".to_owned(), "s1".to_owned())]);
         assert_eq!(parse_credentials("\nalice  s1\r\n"), expected);
         assert_eq!(parse_credentials(r#" {"credentials":[{"principal":"alice","secret":"s1"}]}"#), expected);
+        assert_eq!(parse_credentials(r#"{"principal":"alice","secret":"s1"}"#), expected);
         let error = parse_credentials("alice s1\nbob top secret").unwrap_err();
         assert_eq!(error.to_string(), "line 2: must be a principal and a secret");
     }

@@ -38,6 +38,11 @@ impl UserToken {
         Some(Self { user, text: text.into() })
     }
 
+    /// Parses a token from a file or the clipboard, which may have white space around it.
+    fn parse_copied(text: &str) -> Option<Self> {
+        Self::parse(text.trim())
+    }
+
     /// The whole token.
     pub fn text(&self) -> &Secret {
         &self.text
@@ -80,10 +85,10 @@ pub enum Credential {
 }
 
 impl Credential {
-    /// Creates the credential for a secret. Returns `None` for a password without a user.
+    /// Creates the credential for a secret. Ignores white space around a token. Returns `None` for a password without a user.
     pub fn new(user: Option<&str>, secret: &str) -> Option<Self> {
         let password = || Some(Self::Password { user: user?.to_owned(), password: secret.into() });
-        UserToken::parse(secret).map(Self::Token).or_else(password)
+        UserToken::parse_copied(secret).map(Self::Token).or_else(password)
     }
 
     /// Name of the user.
@@ -165,9 +170,9 @@ impl Authorization {
         }
         if scheme.eq_ignore_ascii_case("Basic") {
             let text = String::from_utf8(BASE64_STANDARD.decode(content).ok()?).ok()?;
-            return text
-                .split_once(':')
-                .map(|(user, secret)| Self::Secret { user: user.to_owned(), secret: secret.into() });
+            let (user, secret) = text.split_once(':')?;
+            let secret = UserToken::parse_copied(secret).map_or_else(|| secret.into(), |token| token.text);
+            return Some(Self::Secret { user: user.to_owned(), secret });
         }
         let (user, signature) =
             user_and_rest(content).filter(|_| scheme.eq_ignore_ascii_case(PROOF_SCHEME))?;

@@ -22,6 +22,7 @@ mod credential;
 mod driver_connector;
 mod failed_logins;
 mod files;
+pub mod flag_value;
 mod https_certificate;
 mod identity;
 mod join_token;

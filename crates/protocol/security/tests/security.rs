@@ -303,6 +303,17 @@ fn damaged(text: &[u8], at: prop::sample::Index, with: &[u8], is_cut: bool) -> V
     [start, with, if is_cut { &[] } else { &rest[1..] }].concat()
 }
 
+#[test]
+fn white_space_around_a_token_is_ignored_by_clients_and_servers() {
+    let token = UserToken::generate("alice");
+    let copied = format!(" {}\r\n", token.text().expose());
+    let basic =
+        Credential::Password { user: "alice".to_owned(), password: copied.as_str().into() }.header(None);
+    let expected = Authorization::Secret { user: "alice".to_owned(), secret: token.text().clone() };
+    assert_eq!(Authorization::parse(basic.as_bytes()), Some(expected));
+    assert_eq!(Credential::new(None, &copied), Some(Credential::Token(token)));
+}
+
 proptest! {
     #[test]
     fn credentials_arrive_unchanged(user in "[^:]{1,40}", secret in ".{1,40}") {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use mesarch_client::config::Config;
+use mesarch_client::master_discovery::parse_setting;
 use mesarch_proto::admin::MembersRequest;
 use mesarch_proto::security::{Empty, RotateAuthorityRequest};
 use tokio::time::{Instant, sleep};
@@ -133,7 +134,8 @@ async fn update(target: &Target) -> Result<()> {
         print(&format!("updated {}\n", path.display()))?;
     }
     // The environment may have named another cluster than the file.
-    let mut named: Vec<&str> = stored.master.iter().flat_map(|list| list.split(',')).map(str::trim).collect();
+    let listed = stored.master.as_deref().map(|list| parse_setting(list, "master")).transpose()?;
+    let mut named: Vec<&str> = listed.iter().flatten().map(String::as_str).collect();
     let is_same_cluster = match used {
         used if used.master_keys != stored.master_keys => {
             masters.split(',').any(|member| named.contains(&member))

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use mesarch_agent::{Agent, Options};
 use mesarch_client::{master_discovery, orphans};
-use mesarch_http_server::node_api::mesos_flags;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
@@ -38,7 +37,7 @@ pub(crate) struct Arguments {
     config: Option<PathBuf>,
     /// Addresses of the masters, separated by commas; the default port is 5050 [default: those in the token of --join, and
     /// those that the agent has known before]
-    #[arg(long, value_parser = mesos_flags::text, value_name = "ADDRESSES")]
+    #[arg(long, value_name = "ADDRESSES")]
     master: Option<String>,
     #[command(flatten)]
     options: Options,
@@ -112,7 +111,7 @@ pub(super) fn checked_options(Arguments { master, options, security, .. }: Argum
     let has_variable = std::env::var_os(master_discovery::MASTERS_VARIABLE).is_some();
     let masters = match (&master, &join) {
         (Some(flag), _) => {
-            master_discovery::parse(flag, "--master").map_err(|error| usage(error.to_string()))?
+            master_discovery::parse_setting(flag, "--master").map_err(|error| usage(error.to_string()))?
         }
         (None, Some(token)) if !has_variable => token.masters.clone(),
         (None, None) if !has_variable && !stored.is_empty() => stored,

@@ -1,7 +1,6 @@
 //! `mesarch config check`: checks a file with the settings of masters and agents.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -14,6 +13,7 @@ use crate::settings::{Settings, SettingsFile, add_variables, check_values, host_
 use mesarch_cli::admin_request::table;
 use mesarch_cli::exit_status::usage;
 use mesarch_cli::process::print;
+use mesarch_types::address::parse_listen;
 
 const EXAMPLES: &str = r#"Examples:
   mesarch config check /etc/mesarch/mesarch.toml
@@ -140,7 +140,7 @@ fn check_all_hosts(file: &SettingsFile, service: &Command) -> Result<()> {
         }
         for flag in ["node-id", "listen", "raft-listen", "advertise", "hostname"] {
             let Some(word) = settings.remove(flag).map(|setting| setting.words.concat()) else { continue };
-            let address = word.split_once('=').and_then(|(_, value)| value.parse::<SocketAddr>().ok());
+            let address = word.split_once('=').and_then(|(_, value)| parse_listen::<0>(value).ok());
             let is_shared = address.is_some_and(|it| it.ip().is_unspecified() || it.ip().is_loopback());
             if let Some(other) = owners.insert(word.clone(), host).filter(|_| !is_shared) {
                 return Err(usage(format!(

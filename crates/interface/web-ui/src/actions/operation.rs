@@ -13,7 +13,7 @@ use mesarch_state::{
 };
 use mesarch_types::{
     AgentId, FrameworkId, NodeId, Quantities, Quota, ReservationKind, Resource, Resources, Role,
-    Unavailability, Weight, host_name::full_host, parse_resources, valid_host_name,
+    Unavailability, Weight, address::parse_member, host_name::full_host, parse_resources, valid_host_name,
 };
 
 use super::{Action, ActionKind};
@@ -133,7 +133,7 @@ impl Action {
             ActionKind::CancelWindow => Operation::CancelMaintenance(scheduled_machines(view, form)),
             ActionKind::TakeDown => Operation::StartMaintenance(self.machines_of_window(view, form)?),
             ActionKind::BringUp => Operation::StopMaintenance(scheduled_machines(view, form)),
-            ActionKind::AddMaster => new_member(form.get("member").trim())
+            ActionKind::AddMaster => new_member(form.get("member"))
                 .ok_or_else(|| in_field("Master")("expected number=host:raftport/clientport"))?,
             ActionKind::PromoteMaster => Operation::PromoteMember(node()?),
             ActionKind::TransferLeadership => Operation::TransferLeader(node()?),
@@ -228,16 +228,8 @@ fn instant(text: &str) -> Option<i64> {
 
 /// Parses `number=host:raftport/clientport`.
 fn new_member(text: &str) -> Option<Operation> {
-    let (node, addresses) = text.split_once('=')?;
-    let (raft, client_port) = addresses.rsplit_once('/')?;
-    let (host, raft_port) = raft.rsplit_once(':')?;
-    let node = node.parse().ok().filter(|node| *node > 0).map(NodeId)?;
-    let is_port = |port: &str| port.parse::<u16>().is_ok_and(|port| port > 0);
-    (valid_host_name(host) && is_port(raft_port) && is_port(client_port)).then(|| Operation::AddMember {
-        node,
-        raft: raft.to_owned(),
-        client: format!("{host}:{client_port}"),
-    })
+    let (node, address) = parse_member(text).filter(|(node, _)| *node > 0)?;
+    Some(Operation::AddMember { node: NodeId(node), raft: address.raft, client: address.client })
 }
 
 #[cfg(test)]

@@ -3,19 +3,10 @@
 use std::convert::Infallible;
 use std::path::PathBuf;
 
+use mesarch_security::flag_value::path_of;
+pub use mesarch_security::flag_value::text;
 use mesarch_types::{FaultDomain, size};
 use serde_json::Value;
-
-/// Parses a text. `file:///PATH` stands for the content of the file.
-pub fn text(value: &str) -> Result<String, String> {
-    match path_of(value) {
-        Some(path) => {
-            let content = std::fs::read_to_string(path).map_err(|error| format!("{path}: {error}"))?;
-            Ok(content.trim().to_owned())
-        }
-        None => Ok(value.to_owned()),
-    }
-}
 
 /// Parses a path, which may have the form `file:///PATH`.
 pub fn path(value: &str) -> Result<PathBuf, Infallible> {
@@ -53,12 +44,6 @@ pub fn megabytes(value: &str) -> Result<u64, String> {
         1..1000 => Err("a size above 0 must be at least 1M".to_owned()),
         thousandths => Ok(thousandths.unsigned_abs() / 1000),
     }
-}
-
-/// The path in `file:///PATH` or `file://localhost/PATH`.
-fn path_of(value: &str) -> Option<&str> {
-    let path = value.strip_prefix("file://")?;
-    Some(path.strip_prefix("localhost").filter(|path| path.starts_with('/')).unwrap_or(path))
 }
 
 #[cfg(test)]

@@ -101,9 +101,7 @@ impl UiRequest<'_> {
 
     /// Returns the value of the cookie.
     async fn start_session(&self, user: &str, secret: &str) -> Result<String, AuthenticationError> {
-        // A copied token often ends with a space or a line break.
-        let token = || Credential::new(None, secret.trim());
-        let given = token().or_else(|| Credential::new(Some(user).filter(|user| !user.is_empty()), secret));
+        let given = Credential::new(Some(user).filter(|user| !user.is_empty()), secret);
         let server = self.server;
         let source = self.context.client.login_source();
         let credential = given.ok_or(AuthenticationError::Missing)?.header(None);

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use mesarch_consensus::NodeInfo;
 use mesarch_proto::admin::{Member, Quantity, RoleQuota, RoleWeight, SetPrioritiesRequest};
 use mesarch_state::command::SetPriorities;
-use mesarch_types::{FrameworkId, NodeId, Priority, Quantities, Quota, Role, Scalar, Weight};
+use mesarch_types::{
+    FrameworkId, NodeId, Priority, Quantities, Quota, Role, Scalar, Weight, address::is_host_port,
+};
 
 use crate::operator::{
     Invalid,
@@ -54,16 +56,11 @@ pub(crate) fn member(member: Option<Member>) -> Result<(NodeId, NodeInfo), Inval
     let member = member.ok_or_else(|| invalid("member: must be set"))?;
     let node = node(member.node)?;
     for (field, address) in [("raft", &member.raft), ("client", &member.client)] {
-        if !is_address(address) {
+        if !is_host_port(address) {
             return Err(invalid(format!("{field}: {address:?} is not host:port")));
         }
     }
     Ok((node, NodeInfo { raft: member.raft, client: member.client }))
-}
-
-fn is_address(text: &str) -> bool {
-    let parts = text.rsplit_once(':');
-    parts.is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0))
 }
 
 #[cfg(test)]
