@@ -102,6 +102,16 @@ async fn wrong_settings() -> Result<()> {
             "[agent]\nhostname = 'node'\n[hosts]\na.agent.listen = '10.0.0.4:1'\nb.agent.listen = '10.0.0.5:1'",
             "a and b both have --hostname=node",
         ),
+        (
+            check,
+            "[master]\nzookeeper-listen = '10.0.0.1:2181'\n[hosts]\na.master.node-id = 1\nb.master.node-id = 2",
+            "a and b both have --zookeeper-listen=10.0.0.1:2181; give each its own in [hosts.HOST.master]",
+        ),
+        (
+            check,
+            "[master]\ndns-listen = '10.0.0.1:53'\n[hosts]\na.master.node-id = 1\nb.master.node-id = 2",
+            "a and b both have --dns-listen",
+        ),
         (check, "[hosts.other.master]\ncluster = 'a'", "other has no node-id"),
         (
             check,

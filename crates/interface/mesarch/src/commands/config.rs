@@ -138,14 +138,16 @@ fn check_all_hosts(file: &SettingsFile, service: &Command) -> Result<()> {
                 }
             }
         }
-        for flag in ["node-id", "listen", "raft-listen", "advertise", "hostname"] {
+        for flag in
+            ["node-id", "listen", "raft-listen", "zookeeper-listen", "dns-listen", "advertise", "hostname"]
+        {
             let Some(word) = settings.remove(flag).map(|setting| setting.words.concat()) else { continue };
             let address = word.split_once('=').and_then(|(_, value)| parse_listen::<0>(value).ok());
             let is_shared = address.is_some_and(|it| it.ip().is_unspecified() || it.ip().is_loopback());
             if let Some(other) = owners.insert(word.clone(), host).filter(|_| !is_shared) {
+                let name = service.get_name();
                 return Err(usage(format!(
-                    "the {}s on {other} and {host} both have {word}",
-                    service.get_name()
+                    "the {name}s on {other} and {host} both have {word}; give each its own in [hosts.HOST.{name}]"
                 )));
             }
         }
