@@ -4,7 +4,7 @@ set -euo pipefail
 source "${BASH_SOURCE%/*}/../apt.sh"
 
 place=$1
-apt_install libsvn1 libapr1 libsasl2-modules openssl
+apt_install libsvn1 libapr1 libsasl2-modules
 if [[ -e "$place/ready" ]]; then
   exit 0
 fi

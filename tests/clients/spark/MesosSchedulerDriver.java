@@ -21,15 +21,17 @@ public class MesosSchedulerDriver implements SchedulerDriver {
   private static final Filters NO_FILTERS = Filters.getDefaultInstance();
   /** Number of leaders at which the driver has registered. */
   public static volatile int registrations;
+  /** Number of updates with the state TASK_LOST. */
+  public static volatile int losses;
 
   private final Scheduler scheduler;
   private final ProcessBuilder bridge;
   private final CompletableFuture<Status> end = new CompletableFuture<>();
   private PrintStream calls;
 
-  public MesosSchedulerDriver(Scheduler scheduler, FrameworkInfo framework, String master) {
+  public MesosSchedulerDriver(Scheduler scheduler, FrameworkInfo framework, String master, Credential credential) {
     this.scheduler = scheduler;
-    bridge = new ProcessBuilder(System.getenv("BRIDGE_PYTHON"), System.getenv("BRIDGE_SCRIPT"), master, encode(framework));
+    bridge = new ProcessBuilder(System.getenv("BRIDGE_PYTHON"), System.getenv("BRIDGE_SCRIPT"), master, encode(framework), encode(credential));
     bridge.redirectError(ProcessBuilder.Redirect.INHERIT);
   }
 
@@ -55,7 +57,13 @@ public class MesosSchedulerDriver implements SchedulerDriver {
         case "reregistered" -> scheduler.reregistered(this, MasterInfo.parseFrom(bytes(words[1])));
         case "disconnected" -> scheduler.disconnected(this);
         case "offerRescinded" -> scheduler.offerRescinded(this, OfferID.parseFrom(bytes(words[1])));
-        case "statusUpdate" -> scheduler.statusUpdate(this, TaskStatus.parseFrom(bytes(words[1])));
+        case "statusUpdate" -> {
+          TaskStatus status = TaskStatus.parseFrom(bytes(words[1]));
+          scheduler.statusUpdate(this, status);
+          if (status.getState() == TaskState.TASK_LOST) {
+            losses++;
+          }
+        }
         case "slaveLost" -> scheduler.slaveLost(this, SlaveID.parseFrom(bytes(words[1])));
         case "error" -> scheduler.error(this, new String(bytes(words[1]), StandardCharsets.UTF_8));
         case "resourceOffers" -> {

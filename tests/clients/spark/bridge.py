@@ -1,4 +1,4 @@
-"""Runs Apache's C++ driver for MesosSchedulerDriver.java: bridge.py MASTER FRAMEWORK_INFO
+"""Runs Apache's C++ driver for MesosSchedulerDriver.java: bridge.py MASTER FRAMEWORK_INFO CREDENTIAL
 
 Each line of standard input is a call, and each line of standard output a callback. A line has a name and arguments, separated by
 spaces. An argument is a list of messages in Base64, separated by commas.
@@ -63,7 +63,7 @@ class Forwarder(Scheduler):
         report('error', [message])
 
 
-driver = MesosSchedulerDriver(Forwarder(), one(pb.FrameworkInfo)(sys.argv[2]), sys.argv[1])
+driver = MesosSchedulerDriver(Forwarder(), one(pb.FrameworkInfo)(sys.argv[2]), sys.argv[1], True, one(pb.Credential)(sys.argv[3]))
 driver.start()
 for line in iter(sys.stdin.readline, ''):
     words = line.rstrip('\n').split(' ')

@@ -1,15 +1,36 @@
-"""Runs Spark jobs across changes of the leader: jobs.py MASTER
+"""Runs Spark jobs across faults: jobs.py MASTER USER ROLE PRINCIPAL SECRET
 
-Job N begins after N changes, on a new executor: only a scheduler that gets offers can start one.
+Jobs 1 and 2 begin after a change of the leader, and job 3 after a restart of the agent. Each runs on a new executor: only a scheduler
+that gets offers can start one.
 """
 
 import os
 import sys
+import tempfile
 import time
 
 from pyspark import SparkConf, SparkContext
 
+
+def wait_for(what, condition):
+    deadline = time.monotonic() + 300
+    while not condition():
+        assert time.monotonic() < deadline, f"waited in vain for {what}"
+        time.sleep(0.1)
+
+
+def run_job():
+    assert spark.parallelize(range(1000), 4).map(lambda number: number * number).sum() == 332833500
+
+
+master, user, role, principal, secret = sys.argv[1:]
+os.environ["SPARK_USER"] = user
+secret_file = tempfile.NamedTemporaryFile("w")
+print(secret, file=secret_file, flush=True)
 settings = {
+    "spark.mesos.principal": principal,
+    "spark.mesos.secret.file": secret_file.name,
+    "spark.mesos.role": role,
     "spark.mesos.executor.home": os.environ["SPARK_HOME"],
     "spark.executor.memory": "512m",
     "spark.executor.cores": "1",
@@ -18,15 +39,21 @@ settings = {
     "spark.executorEnv.SPARK_LOCAL_IP": "127.0.0.1",
     "spark.ui.enabled": "false",
 }
-spark = SparkContext(f"mesos://{sys.argv[1]}", "jobs", conf=SparkConf().setAll(settings.items()))
+spark = SparkContext(f"mesos://{master}", "jobs", conf=SparkConf().setAll(settings.items()))
+driver = spark._jvm.org.apache.mesos.MesosSchedulerDriver
 for job in range(3):
-    deadline = time.monotonic() + 300
-    while spark._jvm.org.apache.mesos.MesosSchedulerDriver.registrations <= job:
-        assert time.monotonic() < deadline, "the driver has not registered again"
-        time.sleep(0.1)
+    wait_for("the next registration", lambda: driver.registrations > job)
     if job > 0:
         assert spark._jsc.sc().killAndReplaceExecutor(str(job - 1))
-    assert spark.parallelize(range(1000), 4).map(lambda number: number * number).sum() == 332833500
+    run_job()
+    earlier_losses = driver.losses
     print(f"JOB {job}", flush=True)
+
+# Spark stops using an agent after two losses, and the cluster has no other agent.
+wait_for("the loss of the executor", lambda: driver.losses > earlier_losses)
+run_job()
+losses = driver.losses - earlier_losses
+assert losses == 1, f"one restart caused {losses} updates with TASK_LOST"
+print("JOB 3", flush=True)
 spark.stop()
 print("DONE", flush=True)

@@ -2,7 +2,9 @@
 # Installs Spark into the folder $1, once.
 set -euo pipefail
 source "${BASH_SOURCE%/*}/../apt.sh"
-apt_install default-jdk-headless
+apt_install default-jdk-headless python3-venv
+# The executors run as another user, who may be unable to run a Python in root's home.
+PATH=/usr/bin:$PATH
 source "${BASH_SOURCE%/*}/../environment.sh"
 
 "${pip[@]}" install pyspark==3.5.10

@@ -34,34 +34,16 @@ async fn cpp_scheduler(url: &str) -> Result<Command> {
     Ok(command)
 }
 
-/// Gives the driver the settings of the guide for native frameworks, and the credential of a member of a team.
+/// Gives the driver the variables of `mesarch ca driver-files`, and the Unix user, role, name and token of a member of a team.
 async fn secure(cluster: &Cluster, command: &mut Command) -> Result<()> {
-    let file = |name: &str| cluster.dir().join(name);
-    std::fs::write(file("ca.pem"), administer(cluster, &["ca", "show"]).await?)?;
-    let request = "req -x509 -newkey rsa:2048 -nodes -days 3650 -subj /CN=scheduler -keyout key.pem -out certificate.pem";
-    let created =
-        Command::new("openssl").args(request.split(' ')).current_dir(cluster.dir()).output().await?;
-    ensure!(created.status.success(), "{created:?}");
-    for (name, value) in [("KEY_FILE", "key.pem"), ("CERT_FILE", "certificate.pem"), ("CA_FILE", "ca.pem")] {
-        command.env(format!("LIBPROCESS_SSL_{name}"), file(value));
-    }
-    for (name, value) in [
-        ("ENABLED", "true"),
-        ("VERIFY_SERVER_CERT", "true"),
-        ("VERIFY_IPADD", "true"),
-        ("HOSTNAME_VALIDATION_SCHEME", "openssl"),
-        ("CIPHERS", "ECDHE-ECDSA-AES128-GCM-SHA256:ECDHE-RSA-AES128-GCM-SHA256"),
-    ] {
-        command.env(format!("LIBPROCESS_SSL_{name}"), value);
-    }
+    let dir = cluster.dir().join("driver");
+    administer(cluster, &["ca", "driver-files", &dir.display().to_string()]).await?;
+    let variables = std::fs::read_to_string(dir.join("driver.env"))?;
+    command.envs(variables.lines().filter_map(|line| line.split_once('=')));
     std::fs::set_permissions(cluster.dir(), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
     administer(cluster, &["team", "add", "shop", "--unix-user", "nobody"]).await?;
-    command.args([
-        "nobody",
-        "shop",
-        "alice",
-        &administer(cluster, &["user", "add", "alice", "--team", "shop"]).await?,
-    ]);
+    let token = administer(cluster, &["user", "add", "alice", "--team", "shop"]).await?;
+    command.args(["nobody", "shop", "alice", &token]);
     Ok(())
 }
 
@@ -133,7 +115,7 @@ async fn the_cpp_driver_follows_killed_and_frozen_leaders_with_security() {
 async fn spark() -> Result<()> {
     let driver = installed("native-driver", "1.11.0").await?;
     let spark = installed("spark", "3.5.10").await?;
-    let (mut cluster, url) = start_cluster(false).await?;
+    let (mut cluster, url) = start_cluster(true).await?;
     let python = spark.join("bin/python");
     let classes = cluster.dir().join("classes");
     let mut javac = Command::new("javac");
@@ -141,6 +123,7 @@ async fn spark() -> Result<()> {
     ensure!(javac.arg(folder("spark").join("MesosSchedulerDriver.java")).status().await?.success());
     let mut command = Command::new(&python);
     command.arg(folder("spark").join("jobs.py")).arg(url);
+    secure(&cluster, &mut command).await?;
     command.env("SPARK_HOME", spark.join("spark")).env("PYSPARK_PYTHON", &python);
     command.env("PYSPARK_SUBMIT_ARGS", format!("--driver-class-path {} pyspark-shell", classes.display()));
     command
@@ -156,7 +139,12 @@ async fn spark() -> Result<()> {
     cluster.masters[frozen].pause()?;
     script.expect("JOB 2").await?;
     cluster.masters[frozen].resume()?;
-    script.finish(&[]).await?;
+    cluster.wait_until_complete().await?;
+    for agent in &mut cluster.agents {
+        agent.terminate().await?;
+        agent.start()?;
+    }
+    script.finish(&["JOB 3"]).await?;
     wait_until_removed(&cluster).await
 }
 
@@ -184,7 +172,7 @@ mod long {
 
     #[tokio::test]
     #[ignore = "long"]
-    async fn spark_starts_executors_and_runs_jobs_after_a_killed_and_a_frozen_leader() {
+    async fn spark_with_security_survives_failovers_and_a_restart_of_the_agents() {
         spark().await.unwrap();
     }
 }

@@ -1,8 +1,9 @@
 //! The files with which a client reaches a cluster.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use mesarch_testkit::Cluster;
 
 use super::{administer, run_as, secure};
@@ -25,4 +26,32 @@ async fn settings_from_files() -> Result<()> {
 #[tokio::test]
 async fn masters_and_tokens_can_come_from_files() {
     settings_from_files().await.unwrap();
+}
+
+async fn driver_files() -> Result<()> {
+    let cluster = Cluster::start(1, 0, secure()).await?;
+    let dir = cluster.dir().join("driver").display().to_string();
+    // After a rotation of the CA, users repeat the command.
+    for _ in 0..2 {
+        administer(&cluster, &["ca", "driver-files", &dir]).await?;
+    }
+    let variables = fs::read_to_string(format!("{dir}/driver.env"))?;
+    let path = |name: &str| {
+        let prefix = format!("LIBPROCESS_SSL_{name}_FILE=");
+        let found = variables.lines().find_map(|line| line.strip_prefix(&prefix));
+        found.map(str::to_owned).with_context(|| format!("no {prefix} in {variables}"))
+    };
+    ensure!(fs::read_to_string(path("CA")?)?.trim() == administer(&cluster, &["ca", "show"]).await?);
+    ensure!(fs::read_to_string(path("CERT")?)?.contains("BEGIN CERTIFICATE"));
+    ensure!(fs::read_to_string(path("KEY")?)?.contains("BEGIN PRIVATE KEY"));
+    ensure!(fs::metadata(path("KEY")?)?.mode() & 0o777 == 0o600, "others can read the key");
+
+    let refused = run_as(&cluster, None, &["ca", "driver-files", &format!("{dir} 2")]).await?;
+    ensure!(refused.status == 2 && refused.err.contains("may contain only"), "{refused:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn one_command_writes_the_files_of_a_native_driver() {
+    driver_files().await.unwrap();
 }

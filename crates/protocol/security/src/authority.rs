@@ -107,6 +107,29 @@ impl std::fmt::Debug for Authority {
     }
 }
 
+/// The key of a native driver, which needs one because it is a server too. It gives no rights, so no CA certifies it.
+#[derive(Debug)]
+pub struct DriverKey {
+    /// The private key in PEM format.
+    pub key: Secret,
+    /// The self-signed certificate in PEM format.
+    pub certificate: String,
+}
+
+impl DriverKey {
+    /// Creates a key and its certificate.
+    ///
+    /// # Errors
+    /// Fails if the system has no random numbers.
+    pub fn generate() -> Result<Self, CertificateError> {
+        let key = generate_key().map_err(CertificateError::of)?;
+        let mut parameters = parameters("Native driver");
+        parameters.is_ca = IsCa::ExplicitNoCa;
+        let certificate = parameters.self_signed(&key).map_err(CertificateError::of)?.pem();
+        Ok(Self { key: key.serialize_pem().into(), certificate })
+    }
+}
+
 /// Returns parameters that are valid from 1975 to 4096.
 fn parameters(common_name: &str) -> CertificateParams {
     let mut parameters = CertificateParams::default();

@@ -39,7 +39,7 @@ use std::{fmt, str::FromStr};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-pub use authority::{Authority, Certificates};
+pub use authority::{Authority, Certificates, DriverKey};
 pub use connector::{Connector, is_untrusted};
 pub use credential::{Authorization, Credential, SandboxUser, UserToken};
 pub use driver_connector::DriverConnector;

@@ -1,5 +1,6 @@
 //! `mesarch ca`: shows and replaces the certificate authority of the cluster.
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use mesarch_proto::security::{Empty, RotateAuthorityRequest};
 use tokio::time::{Instant, sleep};
 
 use crate::admin_request::{Target, ask, ask_security, change_security};
-use crate::commands::context;
+use crate::commands::{context, driver_files};
 use crate::exit_status::{causes, usage};
 use crate::messages::eprint;
 use crate::process::{command_runtime, print};
@@ -22,6 +23,7 @@ Examples:
   mesarch ca rotate
   mesarch members remove 2; mesarch ca rotate --replace-cluster-key       after the disk of master 2 was read
   mesarch ca update       on every other client, after a rotation
+  mesarch ca driver-files /etc/spark-driver
 
 Masters, agents and clients continue to work during a rotation, also those that are switched off for up to four rotations.
 Machines keep their private keys. To revoke one, remove its master or mark its agent gone.";
@@ -52,6 +54,11 @@ enum Action {
     },
     /// Writes the current CA to this client's configuration, and adds the current masters
     Update,
+    /// Writes a key, the CA and the variables with which Mesos' native driver uses TLS, for example in Spark
+    DriverFiles {
+        /// Directory for key.pem, certificate.pem, ca.pem and driver.env. Existing files are replaced
+        dir: PathBuf,
+    },
 }
 
 pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
@@ -61,6 +68,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
             Action::Show => print(&roots(target).await?),
             Action::Rotate { replace_cluster_key } => rotate(target, replace_cluster_key).await,
             Action::Update => update(target).await,
+            Action::DriverFiles { dir } => driver_files::write(&dir, &roots(target).await?),
         }
     })?;
     Ok(ExitCode::SUCCESS)

@@ -8,6 +8,7 @@ pub(crate) mod context;
 pub(crate) mod describe;
 pub(crate) mod doctor;
 pub(crate) mod drain;
+mod driver_files;
 pub(crate) mod events;
 pub(crate) mod exec;
 pub mod get;

@@ -95,7 +95,7 @@ impl Authentication {
         let needs = if self.accepts_credential(server) {
             "a credential: give the driver the name of a user as its principal, and the user's token as its secret"
         } else {
-            "TLS: set LIBPROCESS_SSL_ENABLED=true and the other variables of the guide for native frameworks"
+            "TLS: set LIBPROCESS_SSL_ENABLED=true and the other variables that `mesarch ca driver-files` writes"
         };
         format!("Framework is not authenticated. This master requires {needs}")
     }
