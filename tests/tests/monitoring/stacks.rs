@@ -2,7 +2,7 @@
 
 use std::{fs, time::UNIX_EPOCH};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use mesarch_testkit::{Cluster, FaultyHost, Settings};
 use serde_json::json;
 
@@ -78,4 +78,21 @@ async fn alerts_name_the_stacks_that_fail_miss_a_run_or_were_restored() -> Resul
         cluster.restore_master(0, &backup)
     };
     prometheus.expect(&[r#"MesarchStackPaused,stack="good""#], restore).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system: needs Prometheus"]
+async fn an_alert_names_the_stack_whose_replicas_share_one_agent() -> Result<()> {
+    let cluster = Cluster::start(1, 2, Settings::default()).await?;
+    let prometheus = Prometheus::watching(&cluster).await?;
+    let master = &cluster.addresses()[0];
+    let agents = run(master, &["get", "agents", "-o", "name"]).await?.out;
+    let other = agents.lines().next().context("no agent is listed")?;
+    let cause = async {
+        run(master, &["deactivate", other]).await?;
+        let service = "command: sleep 600, deploy: { replicas: 2, update_config: { monitor: 1ms } }";
+        deploy(&cluster, "web", service, 0).await?;
+        run(master, &["reactivate", other]).await.map(drop)
+    };
+    prometheus.expect(&[r#"MesarchRedundancyLost,stack="web""#], cause).await
 }
