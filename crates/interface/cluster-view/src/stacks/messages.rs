@@ -346,15 +346,12 @@ impl View {
         let host = self.state.host_of(&instance.agent);
         let is_checked = instance.fingerprint == service.spec.template.fingerprint
             && task.is_some_and(|task| task.state == TaskState::Running);
-        let is_awaited = || match service.rollout {
-            Rollout::Removing => service.record.instances.values().all(|other| !other.is_reachable),
-            _ => service.is_job() && slot.is_some(),
-        };
+        let is_awaited = !instance.is_reachable && service.awaits_end_of(instance);
         let reason = match (instance.retirement, slot.and_then(|slot| slot.wait)) {
-            _ if state == SlotState::Silent && is_awaited() => {
+            _ if state == SlotState::Silent && is_awaited => {
                 format!("may still run on {host}, which does not answer")
             }
-            _ if state == SlotState::Unreachable && is_awaited() => {
+            _ if state == SlotState::Unreachable && is_awaited => {
                 format!("may still run on the unreachable agent {host}; `mesarch gone` ends the wait")
             }
             (Some((reason, _)), _) if task.is_some_and(|task| task.kill.is_some()) => {
@@ -379,6 +376,7 @@ impl View {
             revision: instance.revision,
             ports: instance.ports.iter().copied().map(u32::from).collect(),
             failures: slot.map_or(0, |slot| slot.failures),
+            is_awaited,
             ..self.slot_on(instance.slot, Some(&instance.agent))
         }
     }

@@ -90,6 +90,20 @@ impl ServiceRow {
             && self.record.slots.is_empty()
     }
 
+    /// Returns true if a removal, a run or a scaling waits for an instance whose agent does not answer.
+    fn awaits_end_of(&self, instance: &Instance) -> bool {
+        if self.rollout == Rollout::Removing {
+            return self.record.instances.values().all(|other| !other.is_reachable);
+        }
+        let has_slot = self.record.slots.contains_key(&instance.slot);
+        if self.is_job() {
+            return has_slot;
+        }
+        // Operators scale a service to 0 before they copy its data.
+        let writes_data = self.spec.template.writes_data || instance.keeps_anonymous_volumes;
+        writes_data && !has_slot && !self.spec.is_global
+    }
+
     /// A rollout has no slots for a moment.
     fn lacks_instances(&self) -> bool {
         !self.missing.is_empty() || self.lacks_agents() && !self.is_updating()

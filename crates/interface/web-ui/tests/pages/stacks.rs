@@ -561,6 +561,27 @@ fn a_removal_names_the_unreachable_agent_for_which_it_waits() {
 }
 
 #[test]
+fn scaling_down_awaits_a_silent_instance_only_if_it_writes_data() {
+    for writes_data in [false, true] {
+        let mut spec = service(1);
+        spec.template.writes_data = writes_data;
+        let mut shop = Shop::new(spec, false);
+        shop.launch(Some(true));
+        shop.act([CompleteSlot(SLOT), CompleteRollout]);
+        shop.cluster.silence(&shop.agent);
+        assert!(!shop.web().slots[0].is_awaited, "the instance still has its slot");
+        shop.change(StackChange::Scale("web".into(), 0));
+        let silent = shop.web().slots.remove(0);
+        assert_eq!(silent.is_awaited, writes_data, "{silent:?}");
+        assert_eq!(silent.reason.contains("may still run on node1"), writes_data, "{silent:?}");
+        shop.cluster.lose(&shop.agent);
+        let unreachable = shop.web().slots.remove(0);
+        assert_eq!(unreachable.is_awaited, writes_data, "{unreachable:?}");
+        assert_eq!(unreachable.reason.contains("mesarch gone"), writes_data, "{unreachable:?}");
+    }
+}
+
+#[test]
 fn an_unreachable_run_is_a_problem_and_waits_for_no_offer() {
     let mut shop = Shop::new(job(None), false);
     shop.act([StartRun(None)]);

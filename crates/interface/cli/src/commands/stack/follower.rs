@@ -288,6 +288,9 @@ fn scaling_result(service: &StackService, replicas: u32) -> Option<String> {
     if service.is_job {
         return Some(format!("{}: scaled to {replicas}", service.name));
     }
+    if service.slots.iter().any(|slot| slot.is_awaited) {
+        return None;
+    }
     let reachable: Vec<_> = service
         .slots
         .iter()
@@ -354,6 +357,16 @@ mod tests {
             let result = scaling_result(&StackService { slots, ..Default::default() }, replicas);
             assert_eq!(result.is_some(), is_done);
             assert_eq!(result.is_some_and(|text| text.contains("service restart")), second == Succeeded);
+        }
+    }
+
+    #[test]
+    fn scaling_waits_for_a_removed_instance_that_may_still_write() {
+        for is_awaited in [false, true] {
+            let state = stack_slot::State::Silent.into();
+            let slots = vec![StackSlot { state, is_awaited, ..Default::default() }];
+            let result = scaling_result(&StackService { slots, ..Default::default() }, 0);
+            assert_eq!(result.is_none(), is_awaited, "{result:?}");
         }
     }
 
