@@ -225,6 +225,14 @@ impl View {
         Ok(names.first().copied())
     }
 
+    /// Returns true for an instance whose agent does not answer, if its slot has another one whose agent does.
+    fn is_replaced(&self, row: &TaskRow) -> bool {
+        let Some(stack) = self.state.stack_of(&row.task.framework) else { return false };
+        let Some((service, instance)) = stack.instance(&row.task.spec.id) else { return false };
+        let mut others = stack.services[service].instances.values();
+        !instance.is_reachable && others.any(|other| other.slot == instance.slot && other.is_reachable)
+    }
+
     /// Ids and names are used again, so they mean the live task, or else the newest one. A prefix must be unique, and so
     /// must a text that is an id in one framework and a name in another, or an id that another principal also uses.
     fn find_task(&self, request: &NameRequest) -> Result<&TaskRow, QueryError> {
@@ -244,6 +252,9 @@ impl View {
                 || found.iter().all(|row| row.id() == found[0].id()));
         if is_one_job && found.iter().any(|row| !row.state.is_terminal()) {
             found.retain(|row| !row.state.is_terminal());
+            if found.len() > 1 {
+                found.retain(|row| !self.is_replaced(row));
+            }
         } else if is_one_job {
             found.drain(..found.len().saturating_sub(1));
         }

@@ -150,7 +150,11 @@ impl Shop {
         let slot = *stack.services["web"].slots.keys().next().expect("a slot");
         let id =
             stack.task_id("web", slot, stack.current_spec("web").expect("defined").template.fingerprint, 0);
-        let overlay = v1::TaskInfo { task_id: v1::TaskId { value: id.to_string() }, ..Default::default() };
+        let overlay = v1::TaskInfo {
+            name: format!("shop_web.{}", slot.number),
+            task_id: v1::TaskId { value: id.to_string() },
+            ..Default::default()
+        };
         self.cluster.offer(&stack.framework, &self.agent, 1);
         let launch = InstanceLaunch {
             service: "web".into(),
@@ -579,6 +583,26 @@ fn scaling_down_awaits_a_silent_instance_only_if_it_writes_data() {
         assert_eq!(unreachable.is_awaited, writes_data, "{unreachable:?}");
         assert_eq!(unreachable.reason.contains("mesarch gone"), writes_data, "{unreachable:?}");
     }
+}
+
+#[test]
+fn the_name_of_an_instance_means_the_successor_of_a_silent_one() {
+    let find = |shop: &Shop, name: &str| {
+        shop.view_after(0).get(&named(Kind::Task, name), &healthy()).unwrap().tasks.remove(0).id
+    };
+    let mut spec = service(1);
+    spec.template.volumes.clear();
+    let mut shop = Shop::new(spec, false);
+    let old = shop.launch(Some(true));
+    let old_agent = shop.agent.clone();
+    shop.cluster.silence(&old_agent);
+    assert_eq!(find(&shop, "shop_web.1"), old.as_str());
+    shop.agent = shop.cluster.agent("node2", "z", "cpus:8;mem:1024");
+    let new = shop.launch(Some(true));
+    assert_eq!(find(&shop, "shop_web.1"), new.as_str());
+    shop.cluster.lose(&old_agent);
+    assert_eq!(find(&shop, "shop_web.1"), new.as_str());
+    assert_eq!(find(&shop, old.as_str()), old.as_str());
 }
 
 #[test]
