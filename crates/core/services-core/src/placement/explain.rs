@@ -173,6 +173,9 @@ fn absent_data(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
         ),
         None if state.remembered_agent(home).is_none() => format!("is gone; {other_agent}"),
         Some(agent) if filter::is_usable(view, agent) => {
+            if filter::matches(view, agent, target.spec) {
+                return None;
+            }
             format!("does not match `deploy.placement`; {other_agent}")
         }
         _ => absence(state, home).unwrap_or_else(|| "offers nothing to the role of the stack".to_owned()),

@@ -17,7 +17,7 @@ use mesarch_types::{
 use serde_json::json;
 
 use crate::{
-    agents::{restore, restore_without_agents},
+    agents::{in_rack, restore, restore_without_agents},
     cluster::*,
 };
 
@@ -468,4 +468,17 @@ fn rule_21_the_data_of_a_replaced_agent_waits_for_its_assignment_to_the_new_one(
         cluster.reason()
     );
     assert_eq!(cluster.assign("data", 1).run(60), ["0 +db.1 v1"]);
+}
+
+#[test]
+fn rule_21_the_placement_is_blamed_only_if_it_excludes_the_agent_with_the_data() {
+    let mut cluster = Cluster::with(&[with_volume(db("v1"))]);
+    let old = cluster.host_of("db");
+    let agent = cluster.agents[old].clone();
+    assert!(cluster.silence(&agent, false).assign("data", (old + 1) % 3).run(1).is_empty());
+    assert!(cluster.reason().starts_with(&format!("node{old} does not answer")), "{}", cluster.reason());
+
+    let mut cluster = Cluster::with(&[in_rack("1", with_volume(db("v1")))]);
+    cluster.assign("data", 1).run(60);
+    assert!(cluster.reason().contains("does not match `deploy.placement`"), "{}", cluster.reason());
 }

@@ -548,7 +548,6 @@ fn a_pinned_slot_names_its_agent_and_advises_no_move_while_it_can_return() {
     let (mut shop, task) = Shop::running();
     shop.crash(&task);
     shop.act([SetWait(SLOT, Some(WaitReason::Volume))]);
-    assert_contains(&shop.web().slots[0].reason, "volume assign");
     shop.cluster.lose(&shop.agent);
     assert_eq!(
         shop.web().slots[0].reason,
