@@ -57,7 +57,7 @@ pub(crate) async fn prepare(
     check_shared_roots(container).await?;
     let mut watch = DataWatch::new(volumes.marks.clone());
     let mut contents = Vec::new();
-    let mut has_new_volume = false;
+    let mut new_sources = Vec::new();
     for mount in &mounts {
         if mount.scope != Scope::Shared {
             let lock = volumes.marks.try_lock(&mount.id, File::try_lock_shared).await?;
@@ -69,25 +69,37 @@ pub(crate) async fn prepare(
         if let Some(reason) = refusal(&volumes.settings, &stack, mount, &mark, &content) {
             return Err(io::Error::other(reason));
         }
-        has_new_volume |= !content.has_files && mark.find(&mount.source).is_none();
+        if !content.has_files && mark.find(&mount.source).is_none() {
+            new_sources.push(mount.source.clone());
+        }
         contents.push(content);
     }
-    if let Some(slot) = anonymous::slot(container).filter(|_| has_new_volume) {
-        check_left_behind(&volumes.marks.get(&slot).await?, &mounts, &stack)?;
+    let slot = anonymous::slot(container);
+    if let Some(slot) = slot.as_ref().filter(|_| !new_sources.is_empty()) {
+        check_left_behind(&volumes.marks.get(slot).await?, &mounts, &stack)?;
+        let is_new =
+            |path: &&String| new_sources.contains(&Source::Named(store, anonymous::name(slot, path)));
+        if let Some(path) = anonymous.iter().find(is_new) {
+            check_bypassed(&volumes, slot, path, &mounts, &stack).await?;
+        }
     }
     if store == Store::Docker {
         check_other_agents(&volumes, container, &mounts).await?;
     }
     create_unguarded(&volumes, container, store, &mounts).await?;
-    for (mount, mut content) in mounts.into_iter().zip(contents) {
+    for (mount, mut content) in mounts.iter().zip(contents) {
         if !content.exists {
-            create(&volumes, container, store, &mount).await?;
+            create(&volumes, container, store, mount).await?;
             content = volumes.content(&mount.source).await?;
         }
         if mount.scope != Scope::Shared {
-            record(&volumes, &mount, &content, stack.clone(), role(container)).await?;
-            watch.add(mount.id, mount.source, content);
+            record(&volumes, mount, &content, stack.clone(), role(container)).await?;
+            watch.add(mount.id.clone(), mount.source.clone(), content);
         }
+    }
+    // This comes last, so that the anonymous volumes of a cancelled first start do not look like a change.
+    if let Some(slot) = &slot {
+        record_slot(&volumes, slot, &mounts).await?;
     }
     Ok(watch)
 }
@@ -175,6 +187,29 @@ fn check_left_behind(slot: &Mark, mounts: &[DataMount], stack: &str) -> io::Resu
     )))
 }
 
+/// Fails if a slot has run with a named volume or a host path that has files. The caller has found a new, empty anonymous volume at
+/// `path`, which the program may use instead.
+async fn check_bypassed(
+    volumes: &AgentVolumes,
+    slot: &VolumeId,
+    path: &str,
+    mounts: &[DataMount],
+    stack: &str,
+) -> io::Result<()> {
+    for mount in mounts {
+        let mark = volumes.marks.get(&mount.id).await?;
+        if mark.slots.contains(slot) && mark.sources.iter().any(|marked| marked.had_files) {
+            return Err(io::Error::other(format!(
+                "it would get an empty volume at {}, because the image's VOLUME or a mount has changed; mount its data there, or \
+                 accept that with `{} --empty`",
+                shown(path),
+                assign_command(stack, &mount.id)
+            )));
+        }
+    }
+    Ok(())
+}
+
 /// Fails if an instance of another agent on the same Docker Engine writes to local data of the task.
 async fn check_other_agents(
     volumes: &AgentVolumes,
@@ -220,8 +255,7 @@ fn refusal(
     content: &Content,
 ) -> Option<String> {
     let id = shown(mount.id.as_str());
-    let argument = if id == mount.id.as_str() { id.as_str() } else { "VOLUME" };
-    let assign = format!("mesarch stack volume assign {stack} {argument} HOST");
+    let assign = assign_command(stack, &mount.id);
     match (mount.scope, &mount.source) {
         _ if has_other_options(mount, content) => Some(format!(
             "the volume {id} exists with another `driver` or other `driver_opts`, which Docker cannot change; give the volume \
@@ -260,6 +294,11 @@ fn refusal(
         }
         _ => None,
     }
+}
+
+fn assign_command(stack: &str, id: &VolumeId) -> String {
+    let argument = if id.as_str().len() <= SHOWN_BYTES_MAX { id.as_str() } else { "VOLUME" };
+    format!("mesarch stack volume assign {stack} {argument} HOST")
 }
 
 /// Returns true if a source had files, and has lost them.
@@ -349,6 +388,17 @@ async fn record(
     volumes.marks.update(&mount.id, change).await
 }
 
+async fn record_slot(volumes: &AgentVolumes, slot: &VolumeId, mounts: &[DataMount]) -> io::Result<()> {
+    for mount in mounts.iter().filter(|mount| mount.scope != Scope::Shared && mount.id != *slot) {
+        let slot = slot.clone();
+        let change = move |mark: &mut Mark| {
+            mark.slots.insert(slot);
+        };
+        volumes.marks.update(&mount.id, change).await?;
+    }
+    Ok(())
+}
+
 fn role(container: &Container) -> String {
     let mut resources = container.task.resources.iter();
     resources.find_map(|resource| resource.allocation_info.as_ref()?.role.clone()).unwrap_or_default()
@@ -384,7 +434,13 @@ mod tests {
             began_empty: true,
             is_dispensable: false,
         };
-        let mark = Mark { id: "data".into(), stack: "s".into(), role: "r".into(), sources: vec![marked] };
+        let mark = Mark {
+            id: "data".into(),
+            stack: "s".into(),
+            role: "r".into(),
+            sources: vec![marked],
+            slots: Default::default(),
+        };
         let created_at = |time: &str| Content { created_at: Some(time.into()), ..Content::opaque() };
         assert!(!is_lost(&mark, &source, &created_at("1")));
         assert!(is_lost(&mark, &source, &created_at("2")));

@@ -267,6 +267,32 @@ async fn a_volume_at_a_new_path_does_not_replace_the_data_until_that_is_accepted
     assert!(path.join("rows").exists());
 }
 
+#[tokio::test]
+async fn a_new_anonymous_volume_does_not_bypass_a_named_one_until_that_is_accepted() {
+    let machine = Machine::new();
+    let id = VolumeId::from("data");
+    let start = async |service: &str, paths: &[&str]| {
+        let slot = VolumeId::of_slot("shop", service, 7);
+        let container = Arc::new(machine.container(&[(LOCAL_LABEL, &id), (LOCAL_LABEL, &slot)]));
+        let paths = Vec::from_iter(paths.iter().map(ToString::to_string));
+        prepare(&container, Store::WorkDir, &paths).await.map(drop).map_err(|error| error.to_string())
+    };
+    assert_eq!(start("db", &[]).await, Ok(()));
+    assert_eq!(start("db", &["/early"]).await, Ok(()), "the named volume has no files yet");
+    fs::write(directory::content(&directory::of_volume(&machine.settings, "data")).join("rows"), "1")
+        .unwrap();
+    assert_eq!(start("db", &["/early"]).await, Ok(()), "the anonymous volume is not new");
+    assert_eq!(start("backup", &["/new"]).await, Ok(()), "this is the first start of another service");
+    let refusal = start("db", &["/new"]).await.unwrap_err();
+    assert!(
+        refusal.contains("volume at /new") && refusal.contains("assign shop data HOST --empty"),
+        "{refusal}"
+    );
+    machine.volumes.accept(&id).await.unwrap();
+    assert_eq!(start("db", &["/new"]).await, Ok(()));
+    assert!(start("db", &["/newer"]).await.is_err(), "the acceptance covers one start");
+}
+
 #[test]
 fn only_a_mount_at_the_same_path_covers_a_volume_of_the_image() {
     let machine = Machine::new();

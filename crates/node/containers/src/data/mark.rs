@@ -4,6 +4,7 @@
 //! `data/marks` itself orders the changes of the marks, which several executors make.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File, TryLockError},
     io::{self, ErrorKind, Write},
     path::{Path, PathBuf},
@@ -27,6 +28,8 @@ pub(super) struct Mark {
     pub(super) stack: String,
     pub(super) role: String,
     pub(super) sources: Vec<MarkedSource>,
+    /// The slots that have started with this named volume or host path since an operator last accepted it.
+    pub(super) slots: BTreeSet<VolumeId>,
 }
 
 /// The record of one source of a volume.
@@ -45,7 +48,7 @@ pub(super) struct MarkedSource {
 impl Mark {
     /// The mark of an unused volume. It has no sources, and is never stored.
     fn new(id: VolumeId) -> Self {
-        Self { id, stack: String::new(), role: String::new(), sources: Vec::new() }
+        Self { id, stack: String::new(), role: String::new(), sources: Vec::new(), slots: BTreeSet::new() }
     }
 
     pub(super) fn find(&self, source: &Source) -> Option<&MarkedSource> {
