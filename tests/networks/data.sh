@@ -183,6 +183,11 @@ for volume in 'shop_image@[0-9a-f]*' shop_docker-data shop:/srv/db shop_runc-dat
 done
 (($(grep --count node1 volumes) == ${#services[@]}))
 
+step=second-stack
+if VERSION=2 mesarch stack deploy shop.yml --name=second --detach </dev/null >second.log 2>&1; then false; fi
+prints 'warning: the stack shop also writes /srv/db' cat second.log
+prints 'data of another stack; confirm with --yes' cat second.log
+
 step=missing-volume
 mesarch service scale shop/named 0
 eventually docker 1 volume rm shop_docker-data

@@ -22,6 +22,8 @@ struct Mount {
     source: String,
     usage: VolumeUse,
     is_writable: bool,
+    /// The server and the directory of a network file system. Volumes with different names may share them.
+    remote: Option<String>,
 }
 
 fn mounts(service: &pb::Service) -> impl Iterator<Item = Mount> {
@@ -50,13 +52,17 @@ fn mount(volume: &v1::Volume, external: &[String]) -> Option<Mount> {
     };
     let directory = bound_directory(option).filter(|_| usage == VolumeUse::Own);
     let bound = directory.and_then(|path| host_path(path, is_writable));
-    bound.or_else(|| Some(Mount { source: named.name.clone(), usage, is_writable }))
+    let server = option("o").and_then(|flags| flags.split(',').find_map(|flag| flag.strip_prefix("addr=")));
+    let device = option("device").filter(|_| usage == VolumeUse::Shared);
+    let remote =
+        device.map(|device| format!("{}{}", server.unwrap_or_default(), device.trim_end_matches('/')));
+    bound.or_else(|| Some(Mount { source: named.name.clone(), usage, is_writable, remote }))
 }
 
 fn host_path(path: &str, is_writable: bool) -> Option<Mount> {
     let source = PathBuf::from_iter(Path::new(path).components()).display().to_string();
     let has_data = path.starts_with('/') && (has_parent(path) || !is_system_path(path));
-    has_data.then_some(Mount { source, usage: VolumeUse::Own, is_writable })
+    has_data.then_some(Mount { source, usage: VolumeUse::Own, is_writable, remote: None })
 }
 
 fn has_parent(path: &str) -> bool {
@@ -123,6 +129,16 @@ impl StackData {
 pub(crate) fn sources(template: &Template) -> Vec<String> {
     let volumes = template_task(template).container.unwrap_or_default().volumes;
     volumes.iter().filter_map(|volume| mount(volume, &[])).map(|mount| mount.source).collect()
+}
+
+/// The named volumes, host paths and directories of network file systems that a template writes.
+pub(crate) fn written(template: &Template) -> BTreeSet<String> {
+    if !template.writes_data {
+        return BTreeSet::new();
+    }
+    let volumes = template_task(template).container.unwrap_or_default().volumes;
+    let writable = volumes.iter().filter_map(|volume| mount(volume, &[])).filter(|mount| mount.is_writable);
+    writable.map(|mount| mount.remote.unwrap_or(mount.source)).collect()
 }
 
 /// Returns true if a service writes to a named volume or a host path.

@@ -1,7 +1,10 @@
 //! Predicts the effect of a change by running the scheduler on a [`Simulation`]. The time of day stands still, so no schedule
 //! comes due.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    cell::LazyCell,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use mesarch_proto::cluster::{ServicePlan, StackPlan, service_plan::Change};
 use mesarch_state::{
@@ -15,7 +18,12 @@ use mesarch_types::{
     text::first_few,
 };
 
-use crate::{Simulation, data, diff::differences, explain, is_memory_limited, next_run, template_task};
+use crate::{
+    Simulation, data,
+    diff::differences,
+    explain, is_memory_limited, mounts, next_run, template_task,
+    users::{Writers, only_agent},
+};
 
 /// Limits the time of a plan. Each decision counts as the number of the stack's slots and of the agents, plus [`STEP_WORK`].
 const WORK_MAX: usize = 500_000;
@@ -52,6 +60,7 @@ pub fn plan(before: Option<&Stack>, mut simulation: Simulation, name: &str) -> S
     let mut recorder = Recorder::default();
     let is_complete = recorder.simulate(&mut simulation, name);
     let names: BTreeSet<_> = changed.services.keys().chain(recorder.courses.keys()).cloned().collect();
+    let mut conflicts = conflicts(before, &changed, &simulation.state);
     let describe = |service: &String| {
         let course = recorder.courses.remove(service).unwrap_or_default();
         let (change, differences) = compare(before, &changed, service);
@@ -80,6 +89,7 @@ pub fn plan(before: Option<&Stack>, mut simulation: Simulation, name: &str) -> S
             obstacles,
             starts: course.starts,
             stops: course.stops,
+            conflicts: conflicts.remove(service).unwrap_or_default(),
         })
     };
     StackPlan { services: names.iter().filter_map(describe).collect(), steps: recorder.lines, is_complete }
@@ -287,6 +297,28 @@ fn unused_data(state: &State, before: &Stack, after: &Stack, name: &str) -> Vec<
         Some(format!("its data {id} stays on {host}, and no service uses it any more"))
     };
     earlier.filter(|id| !is_used(id)).filter_map(describe).collect()
+}
+
+/// Names, by service, the data that a stack begins to write although other stacks write it. `end` has the agents of that data.
+fn conflicts(before: Option<&Stack>, after: &Stack, end: &State) -> BTreeMap<String, Vec<String>> {
+    let earlier_specs = before
+        .into_iter()
+        .flat_map(|before| before.services.keys().filter_map(move |name| target(before, name)));
+    let earlier = BTreeSet::from_iter(earlier_specs.flat_map(|spec| mounts::written(&spec.template)));
+    let writers = LazyCell::new(|| Writers::of(end));
+    let mut conflicts = BTreeMap::<String, Vec<String>>::new();
+    for name in after.services.keys() {
+        let Some(spec) = target(after, name) else { continue };
+        for source in mounts::written(&spec.template).difference(&earlier) {
+            let mut others = writers.on(source, only_agent(end, after, spec, source));
+            others.remove(&*after.name);
+            if !others.is_empty() {
+                let conflict = format!("the stack {} also writes {source}", first_few(others));
+                conflicts.entry(name.clone()).or_default().push(conflict);
+            }
+        }
+    }
+    conflicts
 }
 
 fn order(spec: &ServiceSpec, course: &Course) -> &'static str {

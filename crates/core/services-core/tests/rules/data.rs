@@ -4,11 +4,11 @@ use mesarch_proto::{
     mesos::v1::{Label, Labels, TaskStatus},
     stack as pb,
 };
-use mesarch_services_core::{Finding, compile, explain, future_users, plan, running_users};
+use mesarch_services_core::{Finding, compile, explain, framework_spec, future_users, plan, running_users};
 use mesarch_state::{
     Command,
     command::{DeactivateAgent, ForgetVolume, Inventory, StackChange},
-    model::stack::{Location, WaitReason},
+    model::stack::{Location, Revision, WaitReason},
 };
 use mesarch_types::{
     AgentId, TaskState,
@@ -327,6 +327,57 @@ fn rule_12_a_volume_that_changes_its_service_has_one_writer() {
     let log = cluster.deploy(&[slow(plain("a")), writer("b")]).run(120);
     let position = |line: &str| log.iter().position(|own| own.ends_with(line)).unwrap();
     assert!(position("-a.1 v2") < position("+b.1 v2"), "{log:?}");
+}
+
+/// Creates the stack `stag` with one service, and returns the conflicts in its plan.
+fn conflicts_of_second_stack(cluster: &mut Cluster, service: pb::Service) -> Vec<String> {
+    let services = compile(&[service], |_, _| Ok(())).unwrap();
+    let create = StackChange::Create {
+        framework: framework_spec("stag", &SHOP.into(), "nobody"),
+        revision: Revision { services, ..Revision::default() },
+        is_run: false,
+    };
+    cluster.apply(Command::ChangeStack(cluster.command("stag", create)));
+    plan(None, cluster.simulation.clone(), "stag").services.remove(0).conflicts
+}
+
+#[test]
+fn the_plan_names_another_stack_that_writes_the_same_path_on_the_same_agent() {
+    let conflicts = |mode: &str, agent: usize| {
+        let mut cluster = Cluster::new(2);
+        cluster.finds(PATH, 0, files()).deploy(&[with_path("RW", "/srv/db", db("v1"))]).run(60);
+        cluster.finds("stag:/srv/db", agent, files());
+        conflicts_of_second_stack(&mut cluster, with_path(mode, "/srv/db/", db("v1")))
+    };
+    assert_eq!(conflicts("RW", 0), ["the stack shop also writes /srv/db"]);
+    assert!(conflicts("RO", 0).is_empty());
+    assert!(conflicts("RW", 1).is_empty());
+}
+
+#[test]
+fn the_plan_names_a_second_writer_of_a_volume_only_when_it_is_added() {
+    let mut cluster = Cluster::with(&[with_volume(db("v1"))]);
+    let external = pb::Service { external_volumes: vec!["data".into()], ..with_volume(db("v1")) };
+    assert_eq!(conflicts_of_second_stack(&mut cluster, external), ["the stack shop also writes data"]);
+    let before = cluster.stack().clone();
+    cluster.deploy(&[with_volume(db("v2"))]);
+    assert!(plan(Some(&before), cluster.simulation.clone(), SHOP).services[0].conflicts.is_empty());
+}
+
+#[test]
+fn the_plan_recognizes_a_network_file_system_under_another_name() {
+    let with_share = |name: &str, flags: &str| {
+        let options = [("type", "nfs"), ("o", flags), ("device", ":/dumps")];
+        let options = options.map(|(key, value)| json!({"key": key, "value": value}));
+        let source = json!({"docker_volume": {"name": name, "driver_options": {"parameter": options}}});
+        in_docker(db("v1"), json!([{"mode": "RW", "container_path": "/data", "source": source}]))
+    };
+    let conflicts = |flags: &str| {
+        let mut cluster = Cluster::with(&[with_share("shop_dumps", "addr=nas")]);
+        conflicts_of_second_stack(&mut cluster, with_share("stag_dumps", flags))
+    };
+    assert_eq!(conflicts("soft,addr=nas"), ["the stack shop also writes nas:/dumps"]);
+    assert!(conflicts("addr=other").is_empty());
 }
 
 #[test]

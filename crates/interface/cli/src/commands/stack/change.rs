@@ -86,6 +86,16 @@ impl Request {
         )
     }
 
+    /// Asks before a file adds a writer to the data of another stack. A warning alone would come too late.
+    fn confirm_conflicts(&self, target: &Target, plan: &StackPlan) -> Result<()> {
+        let has_conflicts = plan.services.iter().any(|service| !service.conflicts.is_empty());
+        if !has_conflicts || self.file.is_none() {
+            return Ok(());
+        }
+        self.confirmation
+            .ask(target, &format!("lets the stack {} write the data of another stack", self.stack))
+    }
+
     pub(super) async fn plan(&self, operator: &Operator, without_agents: Vec<String>) -> Result<StackPlan> {
         operator
             .plan_stack(&self.stack, Some(self.change.clone()), without_agents)
@@ -100,6 +110,7 @@ impl Request {
             Ok(plan) => {
                 print(&pages::plan(&plan))?;
                 self.confirm_replacement(target, &plan)?;
+                self.confirm_conflicts(target, &plan)?;
             }
             // A master that is too busy for a simulation must not prevent a rollback.
             Err(error)

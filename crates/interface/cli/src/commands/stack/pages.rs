@@ -45,9 +45,13 @@ pub(super) fn plan(plan: &StackPlan) -> String {
         };
         let counts = (service.starts + service.stops > 0)
             .then(|| format!("{} to start, {} to stop", service.starts, service.stops));
-        let obstacles = service.obstacles.iter().map(|obstacle| format!("warning: {obstacle}"));
+        let conflicts = service.conflicts.iter().map(|conflict| {
+            format!("{conflict}; two writers can destroy the data, so choose another path or volume, or remove it there first")
+        });
+        let warnings =
+            conflicts.chain(service.obstacles.clone()).map(|warning| format!("warning: {warning}"));
         let mut lines =
-            service.differences.iter().cloned().chain(counts).chain(service.notes.clone()).chain(obstacles);
+            service.differences.iter().cloned().chain(counts).chain(service.notes.clone()).chain(warnings);
         rows.push([format!("{sign} {}", service.name), lines.next().unwrap_or_default()]);
         rows.extend(lines.map(|line| [String::new(), line]));
     }
