@@ -10,7 +10,7 @@ use mesarch_proto::cluster::{ServicePlan, StackPlan, service_plan::Change};
 use mesarch_state::{
     State,
     command::{ServiceAction, StepStack},
-    model::stack::{Location, RunState, ServiceSpec, SlotId, Stack, StopReason, VolumeUse},
+    model::stack::{Fingerprint, Location, RunState, ServiceSpec, SlotId, Stack, StopReason, VolumeUse},
 };
 
 use mesarch_types::{
@@ -41,6 +41,10 @@ struct Course {
     replaced: u32,
     /// True if an instance was retired before its successor started.
     has_stopped_first: bool,
+    /// The keys of the images of those instances.
+    stopped_images: BTreeSet<Fingerprint>,
+    /// The hosts of the new instances.
+    hosts: BTreeSet<String>,
     keeps_anonymous_volumes: bool,
     least_ready: Option<usize>,
     /// The reason why the rollout or the run would fail. The plan leaves out what follows.
@@ -141,7 +145,11 @@ impl Recorder {
                                 == 1;
                         course.replaced += 1;
                         course.keeps_anonymous_volumes |= instance.keeps_anonymous_volumes;
-                        course.has_stopped_first |= is_alone && instance.is_ready();
+                        if is_alone && instance.is_ready() {
+                            course.has_stopped_first = true;
+                            let spec = stack.spec(name, instance.revision);
+                            course.stopped_images.extend(spec.map(|spec| spec.template.image_key));
+                        }
                         course.least_ready = course.least_ready.into_iter().chain(ready).min();
                     }
                     self.lines.push(format!(
@@ -163,6 +171,7 @@ impl Recorder {
             let course = self.courses.entry(launch.service.clone()).or_default();
             if course.failure.is_none() {
                 course.starts += 1;
+                course.hosts.insert(state.host_of(&launch.agent).to_owned());
                 self.lines.push(format!(
                     "start {}.{} on {}",
                     launch.service,
@@ -244,6 +253,7 @@ fn notes(simulation: &Simulation, stack: &Stack, spec: &ServiceSpec, course: &Co
             order(spec, course)
         ));
     }
+    notes.extend(outage_during_pull(spec, course));
     let reserved = template.resources.get("mem");
     let has_higher_limit =
         template_task(template).limits.get("mem").is_some_and(|limit| limit.value > reserved.to_f64());
@@ -254,6 +264,18 @@ fn notes(simulation: &Simulation, stack: &Stack, spec: &ServiceSpec, course: &Co
     }
     notes.extend(next_run(spec, simulation.wall).map(|(_, time)| format!("next run at {time}")));
     notes
+}
+
+/// Warns if no instance is ready while the agents pull a new image.
+fn outage_during_pull(spec: &ServiceSpec, course: &Course) -> Option<String> {
+    let image = spec.template.image()?;
+    let is_new = course.stopped_images.iter().any(|key| *key != spec.template.image_key);
+    (is_new && course.least_ready == Some(0) && !course.hosts.is_empty()).then(|| {
+        format!(
+            "it is down while {image} is pulled, also if the pull fails; to avoid this, pull the image on {} before the deploy",
+            first_few(&course.hosts)
+        )
+    })
 }
 
 /// Says where each volume of a service is, or will be at the `end` of the simulation.

@@ -329,6 +329,27 @@ fn rule_12_a_volume_that_changes_its_service_has_one_writer() {
     assert!(position("-a.1 v2") < position("+b.1 v2"), "{log:?}");
 }
 
+#[test]
+fn the_plan_says_that_a_service_is_down_while_its_new_image_is_pulled() {
+    let outage = |old: pb::Service, image: &str| {
+        let mut cluster = Cluster::new(2);
+        cluster.finds("data", 1, files()).deploy(std::slice::from_ref(&old)).run(60);
+        let before = cluster.stack().clone();
+        let mut new = old;
+        let task = new.task.as_mut().unwrap();
+        task.command.as_mut().unwrap().value = Some("v2".into());
+        task.container.as_mut().unwrap().docker.as_mut().unwrap().image = image.into();
+        cluster.deploy(&[new]);
+        let notes = plan(Some(&before), cluster.simulation.clone(), SHOP).services.remove(0).notes;
+        notes.into_iter().find(|note| note.starts_with("it is down"))
+    };
+    let note = outage(with_volume(db("v1")), "app:2").unwrap();
+    assert!(note.contains("while app:2 is pulled") && note.contains("the image on node1"), "{note}");
+    assert_eq!(outage(with_volume(db("v1")), "app:1"), None);
+    assert_eq!(outage(with_volume(service("db", "v1", 2)), "app:2"), None);
+    assert_eq!(outage(in_docker(db("v1"), json!([])), "app:2"), None);
+}
+
 /// Creates the stack `stag` with one service, and returns the conflicts in its plan.
 fn conflicts_of_second_stack(cluster: &mut Cluster, service: pb::Service) -> Vec<String> {
     let services = compile(&[service], |_, _| Ok(())).unwrap();
