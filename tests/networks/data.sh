@@ -146,7 +146,8 @@ boot 1
 survived
 
 step=drain
-mesarch drain node1 --yes --wait --timeout=1m
+prints 'shop_docker-data.* stay down until .*--yes' mesarch drain node1 </dev/null
+prints 'is drained; the users of .*shop_docker-data' mesarch drain node1 --yes --wait --timeout=1m
 [[ -z $(servers) ]]
 mesarch reactivate node1
 survived

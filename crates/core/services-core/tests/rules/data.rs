@@ -412,6 +412,18 @@ fn the_plan_names_data_that_loses_its_last_user() {
 }
 
 #[test]
+fn scaling_up_says_that_the_instances_share_their_volumes() {
+    let warns = |service: pb::Service, replicas: u32| {
+        let mut cluster = Cluster::with(&[service]);
+        cluster.change(StackChange::Scale("db".into(), replicas));
+        cluster.stack().events.iter().any(|event| event.message.contains("write to the same volumes"))
+    };
+    assert!(warns(with_volume(db("v1")), 2));
+    assert!(!warns(with_volume(db("v1")), 1));
+    assert!(!warns(db("v1"), 2));
+}
+
+#[test]
 fn scaling_down_to_one_says_that_the_remaining_instance_keeps_no_data() {
     let mut cluster = Cluster::with(&[in_docker(service("db", "mute", 2), json!([]))]);
     cluster.start_with_image_volume();

@@ -193,6 +193,17 @@ fn lost_data(agent: &Agent) -> String {
     )
 }
 
+/// Continues a sentence about a drain with the volumes of stacks on the agent.
+fn stopped_data(agent: &Agent) -> String {
+    if agent.volumes.is_empty() {
+        return String::new();
+    }
+    format!(
+        "; the users of {} cannot move, and stay down until `mesarch reactivate`",
+        first_few(&agent.volumes)
+    )
+}
+
 pub(crate) fn drain(arguments: &DrainArguments) -> Result<ExitCode> {
     with_agent(
         &arguments.selection,
@@ -206,7 +217,7 @@ pub(crate) fn drain(arguments: &DrainArguments) -> Result<ExitCode> {
                 let then = if arguments.mark_gone {
                     format!(", and then removes the agent for good{}", lost_data(agent))
                 } else {
-                    String::new()
+                    stopped_data(agent)
                 };
                 let consequence = format!(
                     "moves services first, and kills all tasks on {} (you see {}){when}{then}",
@@ -223,7 +234,9 @@ pub(crate) fn drain(arguments: &DrainArguments) -> Result<ExitCode> {
                 target.operator()?.drain_agent(&request).await?;
             }
             match (arguments.wait, arguments.timeout) {
-                (false, _) if agent.state() == State::Drained => Ok("is drained".to_owned()),
+                (false, _) if agent.state() == State::Drained => {
+                    Ok(format!("is drained{}", stopped_data(agent)))
+                }
                 (false, _) => {
                     Ok(format!("is draining; `mesarch drain {} --wait` waits for the end", agent.short_id))
                 }
@@ -264,7 +277,7 @@ async fn wait_until_drained(target: &Target, agent: &Agent) -> Result<String> {
             };
         let now = first(found.agents.clone())?;
         match now.state() {
-            State::Drained => return Ok("is drained".to_owned()),
+            State::Drained => return Ok(format!("is drained{}", stopped_data(agent))),
             _ if !now.has_drain => {
                 bail!("the drain of {} is over: somebody has reactivated the agent", agent_label(agent))
             }

@@ -269,7 +269,14 @@ impl Stack {
             (service.replicas, service.earlier_replicas) = (replicas, None);
         }
         self.resize(name);
-        self.record_progress(at, name, &format!("scaled to {replicas}"));
+        let shares_data =
+            replicas > 1 && self.current_spec(name).is_some_and(|spec| spec.template.writes_data);
+        let warning = if shares_data {
+            "; its instances write to the same volumes, which can destroy a database"
+        } else {
+            ""
+        };
+        self.record_progress(at, name, &format!("scaled to {replicas}{warning}"));
         Ok(())
     }
 
