@@ -1,7 +1,5 @@
 //! The volumes of slots and instances, and the agents to which they bind them.
 
-use std::collections::BTreeSet;
-
 use mesarch_proto::fields;
 use mesarch_state::{
     State,
@@ -10,10 +8,7 @@ use mesarch_state::{
         stack::{Instance, Location, ServiceSpec, Stack, VolumeUse},
     },
 };
-use mesarch_types::{
-    AgentId, Millis,
-    data::{STACK_LABEL, VolumeId},
-};
+use mesarch_types::data::{STACK_LABEL, VolumeId, VolumeKind};
 
 use crate::context::{ServiceView, Target};
 
@@ -109,39 +104,34 @@ pub(crate) fn has_moved(view: &ServiceView<'_>, instance: &Instance) -> bool {
 
 /// Returns true if the instance writes shared data, and its service is not made for several writers.
 pub(crate) fn is_only_shared_writer(view: &ServiceView<'_>, instance: &Instance) -> bool {
-    writes_shared_data_alone(view, view.spec_in(instance.revision))
-}
-
-fn writes_shared_data_alone(view: &ServiceView<'_>, spec: &ServiceSpec) -> bool {
+    let spec = view.spec_in(instance.revision);
     let is_single = !view.spec.is_global && view.service.replicas <= 1;
-    is_single && spec.template.writes_data && reaches_shared_data(view, spec, |_| true)
-}
-
-/// Returns true if a definition has shared data that every agent can mount, or whose agents pass a test.
-fn reaches_shared_data(
-    view: &ServiceView<'_>,
-    spec: &ServiceSpec,
-    test: impl Fn(&BTreeSet<AgentId>) -> bool,
-) -> bool {
-    view.context.stack.mounted_volumes(spec).any(|(id, usage)| {
+    let has_shared_data = view.context.stack.mounted_volumes(spec).any(|(id, usage)| {
         let location = view.context.state.volume(&id).map(|volume| &volume.location);
-        usage == VolumeUse::Shared || matches!(location, Some(Location::Shared(agents)) if test(agents))
-    })
+        usage == VolumeUse::Shared || matches!(location, Some(Location::Shared(_)))
+    });
+    is_single && spec.template.writes_data && has_shared_data
 }
 
-/// Returns an unreachable agent to which the only writer of shared data may have moved after a restored backup was made. Runs do not
-/// wait for unreachable agents.
-pub(crate) fn unheard_writer<'a>(view: &ServiceView<'a>, target: Target<'_>) -> Option<&'a Agent> {
+/// Returns an agent that has not answered since a restore, if it may write a volume or have a newer copy.
+pub(crate) fn possible_user<'a>(state: &'a State, id: &VolumeId, usage: VolumeUse) -> Option<&'a Agent> {
+    let is_certain = match state.volume(id).map(|volume| &volume.location) {
+        Some(Location::Planned(_) | Location::Local(_)) => true,
+        Some(Location::Restored(_) | Location::Shared(_)) => false,
+        // Most images have no VOLUME, so a slot has data only if it has a record.
+        None => usage == VolumeUse::Ephemeral || matches!(id.kind(), VolumeKind::Slot),
+    };
+    if is_certain { None } else { state.unheard_agent() }
+}
+
+/// Returns the agent for which the data of a slot waits after a restore.
+pub(crate) fn awaited_agent<'a>(view: &ServiceView<'a>, spec: &ServiceSpec, slot: u32) -> Option<&'a Agent> {
     let state = view.context.state;
-    let may_wait =
-        target.id.run == 0 && view.spec.restart.replace_after.is_none_or(|delay| delay == Millis::FOREVER);
-    if !may_wait || !writes_shared_data_alone(view, target.spec) {
-        return None;
-    }
-    let unreachable = state.unreachable_agents().map(|away| &*away.agent);
-    unreachable
-        .filter(|agent| state.is_unheard(agent))
-        .find(|agent| reaches_shared_data(view, target.spec, |agents| agents.contains(&agent.id)))
+    let stack = view.context.stack;
+    let keeps_anonymous = keeps_anonymous_volumes(state, stack, view.name, spec, slot);
+    let located = located_volumes(state, stack, view.name, spec, keeps_anonymous);
+    let shared = stack.mounted_volumes(spec).filter(|(_, usage)| *usage == VolumeUse::Shared);
+    shared.chain(located).find_map(|(id, usage)| possible_user(state, &id, usage))
 }
 
 /// Returns true if an instance that has not reported its start has no data on its agent. A Docker Engine that hangs may still start its

@@ -12,7 +12,7 @@ use mesarch_types::{AgentId, data::VolumeId};
 
 use crate::{
     context::Context,
-    data::{keeps_anonymous_volumes, located_volumes},
+    data::{keeps_anonymous_volumes, located_volumes, possible_user},
     decision::empty_step,
 };
 
@@ -83,6 +83,7 @@ pub(crate) fn questions(context: &Context<'_>) -> BTreeSet<VolumeId> {
         };
         let is_unclear = |reason: &WaitReason| {
             matches!(reason, WaitReason::Survey | WaitReason::VolumeMissing | WaitReason::VolumeCopies)
+                || (*reason == WaitReason::Unreachable && state.unheard_agent().is_some())
         };
         waits.iter().any(is_unclear) || volumes.any(is_doubtful)
     });
@@ -94,8 +95,9 @@ pub fn locate(state: &State, stack: &Stack, survey: &Survey) -> Option<StepStack
     let results = unlocated(state, stack).into_iter().filter_map(|(id, usage)| {
         let known = location(state, &id);
         let findings = survey.findings.get(&id)?;
-        // Nothing starts in this pause, so agents that are away have time to return with a newer copy.
-        if stack.pause == Some(Pause::Restore) && !findings.values().any(|finding| finding.is_in_use) {
+        // An agent that is away may return with a newer copy. Nothing starts in the pause, so those that the backup lacks have time too.
+        let waits = stack.pause == Some(Pause::Restore) || possible_user(state, &id, usage).is_some();
+        if waits && !findings.values().any(|finding| finding.is_in_use) {
             return None;
         }
         let result = judge(state, known, usage, findings, &survey.silent)?;

@@ -165,6 +165,23 @@ impl State {
         agent.incarnation != self.meta.incarnation
     }
 
+    /// An agent that [is unheard](State::is_unheard), also if it is unreachable.
+    pub fn unheard_agent(&self) -> Option<&Agent> {
+        self.meta.restored_at?;
+        let unreachable = self.unreachable_agents().map(|away| &*away.agent);
+        self.agents().chain(unreachable).find(|agent| self.is_unheard(agent))
+    }
+
+    /// Returns true while an agent shuts down a framework that is newer than a restored backup, and whose stack was deployed again.
+    pub fn is_ending_replaced_framework(&self) -> bool {
+        let mut ending = self.agents().flat_map(|agent| agent.pending_shutdowns.iter());
+        self.meta.restored_at.is_some() && ending.any(|id| self.is_unknown_framework(id))
+    }
+
+    pub(crate) fn is_unknown_framework(&self, id: &mesarch_types::FrameworkId) -> bool {
+        !self.frameworks.contains_key(id) && !self.removed.contains_key(id)
+    }
+
     /// Returns true for 15 s after a restore. In this time, agents return that are missing or unreachable in the backup.
     pub fn awaits_unknown_agents(&self) -> bool {
         self.awaits_unknown_agents_at(self.meta.now)

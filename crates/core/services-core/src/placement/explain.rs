@@ -193,10 +193,10 @@ fn is_replaced(state: &State, id: &AgentId) -> bool {
 }
 
 fn unheard_agent(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
-    let host = &data::unheard_writer(view, target)?.spec.hostname;
+    let host = &data::awaited_agent(view, target.spec, target.id.number)?.spec.hostname;
     Some(format!(
-        "{host} has not answered since the restore, and an instance there may write the shared data; if that machine is off, \
-         run `mesarch gone {host}`, or set `x-mesarch.replace_after`"
+        "{host} has not answered since the restore, and may write its data or have a newer copy; if that machine is lost, \
+         run `mesarch gone {host}`. For local data, `mesarch stack volume assign` also ends the wait"
     ))
 }
 

@@ -7,7 +7,9 @@ use mesarch_proto::{
 use mesarch_services_core::{Finding, compile, explain, framework_spec, future_users, plan, running_users};
 use mesarch_state::{
     Command,
-    command::{DeactivateAgent, ForgetVolume, Inventory, StackChange},
+    command::{
+        AgentForgot, ChangeStack, DeactivateAgent, ForgetVolume, Inventory, MarkAgentGone, StackChange,
+    },
     model::stack::{Location, Revision, WaitReason},
 };
 use mesarch_types::{
@@ -432,31 +434,102 @@ fn scaling_down_to_one_says_that_the_remaining_instance_keeps_no_data() {
     assert!(cluster.stack().events.iter().any(|event| event.message.contains("began as one of several")));
 }
 
-#[test]
-fn rule_19_the_only_writer_of_shared_data_waits_for_the_agents_that_may_run_it() {
-    // Only the agents 0 and 1 reach the data.
-    for (lost, replace_after_ms, waits) in [(1, None, true), (2, None, false), (1, Some(30_000), false)] {
-        let mut present = Cluster::new(3);
-        present.finds(PATH, 0, shared()).finds(PATH, 1, shared());
-        present.deploy(&[pb::Service { replace_after_ms, ..with_path("RW", "/srv/db", db("v1")) }]).run(60);
-        // The instance of the backup has ended.
-        let ended = || Inventory { newest: present.task("db").launch, ..Inventory::default() };
-        let mut cluster = restore_without_agents(present.clone(), &present);
-        let host = present.host_of("db");
-        let lost = if lost == 1 { 1 - host } else { lost };
-        for agent in (0..3).filter(|agent| *agent != lost) {
-            cluster.attach(&present.agents[agent], ended());
-        }
-        cluster.lose(&present.agents[lost]);
-        cluster.run(60);
-        let log = cluster.change(StackChange::Resume).run(600);
-        assert_eq!(log.is_empty(), waits, "without agent {lost}: {log:?}, {}", cluster.reason());
-        if waits {
-            assert!(cluster.reason().contains(&format!("`mesarch gone node{lost}`")), "{}", cluster.reason());
-            cluster.attach(&present.agents[lost], ended());
-            assert_eq!(cluster.run(60), ["0 +db.1 v1"]);
-        }
+/// Restores a backup. One agent becomes unreachable without an answer, and the others report what they run in `present`.
+fn restore_without(lost: usize, backup: Cluster, present: &Cluster) -> Cluster {
+    let mut cluster = restore_without_agents(backup, present);
+    for agent in present.agents.iter().filter(|agent| **agent != present.agents[lost]) {
+        cluster.attach(agent, present.inventory(agent));
     }
+    cluster.lose(&present.agents[lost]);
+    cluster.run(60);
+    cluster
+}
+
+#[test]
+fn rule_19_shared_data_waits_for_every_unheard_agent() {
+    let mut present = Cluster::new(3);
+    present.finds(PATH, 0, shared()).deploy(&[with_path("RW", "/srv/db", db("v1"))]).run(60);
+    let mut cluster = restore_without(2, present.clone(), &present);
+    assert_eq!(cluster.change(StackChange::Resume).crash("db").run(600), [""; 0]);
+    assert!(cluster.reason().contains("`mesarch gone node2`"), "{}", cluster.reason());
+    cluster.attach(&present.agents[2], Inventory::default());
+    assert_eq!(cluster.run(60), ["0 +db.1 v1"]);
+}
+
+#[test]
+fn rule_19_an_unused_copy_waits_for_an_unheard_agent_until_it_answers_or_the_user_decides() {
+    let [mut backup, present] = moved_after_backup();
+    backup.simulation.survey.findings.clear();
+    backup.finds("data", 0, files());
+    let mut cluster = restore_without(1, backup, &present);
+    assert_eq!(cluster.change(StackChange::Resume).run(600), [""; 0]);
+    assert!(cluster.reason().contains("`mesarch gone node1`"), "{}", cluster.reason());
+
+    let mut assigned = cluster.clone();
+    assert_eq!(assigned.assign("data", 0).run(60), ["0 +db.1 v1"]);
+
+    let mut given_up = cluster.clone();
+    given_up.apply(Command::MarkAgentGone(MarkAgentGone { agent: present.agents[1].clone() }));
+    assert_eq!(given_up.run(60), ["0 +db.1 v1"]);
+
+    cluster.finds("data", 1, Finding { is_in_use: true, ..files() });
+    cluster.attach(&present.agents[1], present.inventory(&present.agents[1]));
+    cluster.run(60);
+    assert_eq!(cluster.host_of("db"), 1);
+}
+
+#[test]
+fn rule_19_an_unknown_instance_runs_on_while_its_successor_waits_for_an_unheard_agent() {
+    let services = [with_path("RW", "/srv/db", db("v1"))];
+    for (finding, expected) in [(files(), &["0 -db.1 v1", "0 +db.1 v1"][..]), (shared(), &[])] {
+        let mut present = Cluster::new(3);
+        let backup = present.finds(PATH, 0, Finding { is_in_use: true, ..finding }).clone();
+        present.deploy(&services).run(60);
+        assert_eq!(restore_without(2, backup, &present).deploy(&services).run(60), expected);
+    }
+}
+
+/// Deploys a stack, restores an older backup without the agent that has the data, and creates the stack under a new framework id.
+/// Returns the cluster after the agent is back, and the one before the restore.
+fn deployed_again_while_away(finding: Finding, role: &str) -> [Cluster; 2] {
+    let services = [with_path("RW", "/srv/db", db("v1"))];
+    let mut present = Cluster::new(3);
+    let backup = present.clone();
+    present.finds(PATH, 1, finding.clone()).deploy(&services).run(60);
+    let mut cluster = restore_without(1, backup, &present);
+    let mut change = cluster.deployment(&services, false);
+    let StackChange::Create { framework, .. } = &mut change else { panic!("the backup has the stack") };
+    *framework = framework_spec(SHOP, &role.into(), "nobody");
+    cluster.apply(Command::ChangeStack(ChangeStack {
+        framework: "new".into(),
+        ..cluster.command(SHOP, change)
+    }));
+    assert_eq!(cluster.run(30), [""; 0]);
+    cluster.finds(PATH, 1, finding);
+    cluster.attach(&present.agents[1], present.inventory(&present.agents[1]));
+    [cluster, present]
+}
+
+#[test]
+fn rule_19_a_late_instance_of_a_stack_that_the_backup_lacks_ends_before_its_successor_starts() {
+    for finding in [files(), shared()] {
+        let [mut cluster, present] = deployed_again_while_away(finding, SHOP);
+        let agent = present.agents[1].clone();
+        let earlier = present.stack().framework.clone();
+        assert!(cluster.state().agent(&agent).unwrap().pending_shutdowns.contains(&earlier));
+        assert_eq!(cluster.run(30), [""; 0]);
+        let forgot = AgentForgot { agent, acknowledged: Vec::new(), frameworks: vec![earlier] };
+        cluster.apply(Command::AgentForgot(forgot));
+        assert_eq!(cluster.run(30), ["0 +db.1 v1"]);
+        assert_eq!(cluster.host_of("db"), 1);
+    }
+}
+
+#[test]
+fn rule_19_a_stack_of_another_team_does_not_end_late_instances_with_its_name() {
+    let [cluster, present] = deployed_again_while_away(files(), "other");
+    assert!(cluster.state().agent(&present.agents[1]).unwrap().pending_shutdowns.is_empty());
+    assert_eq!(cluster.state().tasks_of(&present.stack().framework).count(), 1);
 }
 
 #[test]

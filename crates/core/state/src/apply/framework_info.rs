@@ -19,6 +19,7 @@ use crate::{
     apply_context::ApplyContext,
     change::Change,
     command::FrameworkSpec,
+    machine::State,
     model::{Connection, TaskKey},
 };
 
@@ -62,6 +63,17 @@ pub(super) fn has_other_owner(spec: &FrameworkSpec, info: &Bytes) -> bool {
         (Some(_), None) => !info.is_empty() && *spec.user != earlier.user,
         (None, _) => false,
     }
+}
+
+/// Returns true if a `FrameworkInfo` has the principal, role and user of a stack that is not paused.
+pub(super) fn describes_running_stack(state: &State, info: &Bytes) -> bool {
+    let reported = spec_of(info.clone());
+    let stack = state.stack(&reported.name).filter(|stack| stack.pause.is_none());
+    stack.and_then(|stack| state.framework(&stack.framework)).is_some_and(|own| {
+        own.spec.principal == reported.principal
+            && own.spec.roles == reported.roles
+            && own.spec.user == reported.user
+    })
 }
 
 /// Converts a `FrameworkInfo`. Missing fields get default values, and so do all fields of an invalid message.

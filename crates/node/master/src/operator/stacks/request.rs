@@ -242,7 +242,7 @@ impl Translator {
         let first = self
             .state()
             .stack(name)
-            .map(|_| format!("remove the one from the backup with `mesarch stack rm {name}`, and "))
+            .map(|_| format!("remove the present one with `mesarch stack rm {name}`, and "))
             .unwrap_or_default();
         let role = orphan.spec.roles.first().map_or("*", Role::as_str);
         let user = &orphan.spec.user;
