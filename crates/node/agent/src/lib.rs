@@ -34,21 +34,18 @@ mod agent_loop;
 mod api;
 mod background_tasks;
 mod clock;
-mod errors;
 mod executors;
 mod link;
 mod model;
 mod resource_flag;
-mod settings;
 mod transport;
 mod work_dir;
 
 pub mod metrics;
 pub mod options;
 
-pub use agent::Agent;
+pub use agent::{Agent, RunError, StartError};
 pub use api::context::RenderMetrics;
-pub use errors::{RunError, StartError};
 pub use link::enrollment::stored_masters;
 pub use link::link_codec::add_message;
 pub use link::master_watch;

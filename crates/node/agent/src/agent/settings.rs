@@ -25,7 +25,7 @@ use crate::{
     options::Options,
 };
 
-pub(crate) fn agent_core(options: &Options) -> Config {
+pub(super) fn agent_core(options: &Options) -> Config {
     Config {
         registration_timeout: Millis(options.executor_registration_timeout_ms),
         repeat_first: Millis(options.update_repeat_ms),
@@ -33,7 +33,7 @@ pub(crate) fn agent_core(options: &Options) -> Config {
     }
 }
 
-pub(crate) fn containers(options: &Options, program: &ExecutorProgram) -> Settings {
+pub(super) fn containers(options: &Options, program: &ExecutorProgram) -> Settings {
     Settings {
         work_dir: options.work_dir.clone(),
         program: vec![program.path.clone()],
@@ -53,7 +53,7 @@ pub(crate) fn containers(options: &Options, program: &ExecutorProgram) -> Settin
     }
 }
 
-pub(crate) fn forwarder(
+pub(super) fn forwarder(
     options: &Options,
     identity: &AgentIdentity,
     nonce: [u8; 16],
@@ -76,7 +76,7 @@ pub(crate) fn forwarder(
     }
 }
 
-pub(crate) fn cleanup(options: &Options) -> CleanupSettings {
+pub(super) fn cleanup(options: &Options) -> CleanupSettings {
     CleanupSettings {
         delay: Duration::from_millis(options.gc_delay_ms),
         headroom: options.gc_disk_headroom,
@@ -84,14 +84,14 @@ pub(crate) fn cleanup(options: &Options) -> CleanupSettings {
     }
 }
 
-pub(crate) fn launch_validator(options: &Options, program: &Path, secrets: TaskSecrets) -> LaunchValidator {
+pub(super) fn launch_validator(options: &Options, program: &Path, secrets: TaskSecrets) -> LaunchValidator {
     let shutdown_grace = Millis(options.executor_shutdown_grace_ms);
     let program = program.display().to_string();
     let work_dir = options.work_dir.clone();
     LaunchValidator { shutdown_grace, program, work_dir, secrets, conditions: Default::default() }
 }
 
-pub(crate) fn executor_defaults(
+pub(super) fn executor_defaults(
     options: &Options,
     identity: &AgentIdentity,
     tokens: ExecutorTokens,

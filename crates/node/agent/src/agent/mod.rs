@@ -1,5 +1,8 @@
 //! The public entry point of the agent: created from [`Options`], runs until shutdown.
 
+mod errors;
+mod settings;
+
 use std::{
     net::{SocketAddr, TcpListener},
     path::Path,
@@ -25,6 +28,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
+pub use self::errors::{RunError, StartError};
 use crate::{
     agent_info::AgentIdentity,
     agent_loop::{AgentLoop, LoopEnd, PendingOutput, waiting_launches::WaitingLaunches},
@@ -34,7 +38,6 @@ use crate::{
     },
     background_tasks::Tasks,
     clock::Clock,
-    errors::{RunError, StartError},
     executors::{
         containerizer::{Containerizer, TaskSettings, socket},
         engine_probes::EngineProbes,
@@ -59,7 +62,6 @@ use crate::{
         secrets::TaskSecrets, snapshot::StartupInfo, task_status::StatusBuilder,
     },
     options::Options,
-    settings,
     transport::{libprocess::Drivers, server::serve},
     work_dir::{
         checkpoint::Checkpoint,
