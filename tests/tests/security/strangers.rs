@@ -11,8 +11,9 @@ use tokio::time::timeout;
 
 use super::{connect, secure};
 
-/// The budget for the decoded input of strangers. Without it, each flood takes about 200 MiB.
-const GROWTH_MIB_MAX: u64 = 128;
+/// The budget of 128 MiB for the decoded input of strangers, and room for code that is loaded and memory that is not reused at once.
+/// Without the budget, each flood takes about 400 MiB.
+const GROWTH_MIB_MAX: u64 = 224;
 /// Timeout for a whole flood, on a busy machine.
 const FLOOD_WITHIN: Duration = Duration::from_secs(180);
 
@@ -86,10 +87,10 @@ async fn compressed_headers_do_not_fill_the_memory() {
     // Adds the field `a: b` to HPACK's table, and repeats it by its index.
     let fields = [&b"\x40\x01a\x01b"[..], &[0xbe; 1800]].concat();
     let head = [head(POST, "/grpc.health.v1.Health/Check"), fields].concat();
-    flood(128, &requests(16, END_HEADERS, &head)).await.unwrap();
+    flood(256, &requests(16, END_HEADERS, &head)).await.unwrap();
 }
 
 #[tokio::test]
 async fn unread_responses_do_not_fill_the_memory() {
-    flood(48, &requests(1000, END_HEADERS | END_STREAM, &head(GET, "/state"))).await.unwrap();
+    flood(96, &requests(1000, END_HEADERS | END_STREAM, &head(GET, "/state"))).await.unwrap();
 }
