@@ -17,12 +17,15 @@ use crate::{
 /// Time after which the masters have noticed a blocked path, or a master that has restarted.
 const NOTICED_AFTER: Duration = Duration::from_secs(6);
 
-/// Blocks at least one connection that `master` opens, and each other one from or to it by chance.
+/// Blocks at least one connection that `master` opens, and others from or to it by chance. One path to it stays open,
+/// because it would otherwise be unreachable like a master that is down.
 fn choose_rules(master: usize, masters: usize, random: &mut StdRng) -> Vec<FirewallRule> {
     let action = if random.random_bool(0.5) { Action::Reject } else { Action::Drop };
     let others = (0..masters).filter(|other| *other != master);
     let certain = others.clone().choose(random).map(|other| (master, other));
-    let paths = others.flat_map(|other| [(master, other), (other, master)]);
+    let open = others.clone().choose(random).map(|other| (other, master));
+    let paths =
+        others.flat_map(|other| [(master, other), (other, master)]).filter(|path| Some(*path) != open);
     let blocked = paths.filter(|path| Some(*path) == certain || random.random_bool(0.4));
     blocked
         .map(|(from, to)| FirewallRule { from: Source::Node(from), to, packets: Packets::ToRaftPort, action })
