@@ -3,7 +3,7 @@
 use mesarch_proto::stack as pb;
 use mesarch_state::{
     Command,
-    command::{ReactivateAgent, SetQuota, StackChange},
+    command::{MarkAgentGone, ReactivateAgent, SetQuota, StackChange},
     model::stack::{Location, SlotId},
 };
 use mesarch_types::{Quantities, Quota, Scalar, TaskState};
@@ -366,4 +366,15 @@ fn rule_21_a_waiting_slot_names_what_it_lacks() {
         );
         assert!(text.as_ref().unwrap().starts_with(expected), "{text:?}");
     }
+}
+
+#[test]
+fn a_vacant_place_on_an_agent_that_is_gone_takes_no_quota() {
+    let mut cluster = with_quota(1, "cpus:1");
+    cluster.deploy(&[service("web", "v1", 1)]).run(60);
+    let agent = cluster.task("web").agent;
+    let consumed = |cluster: &Cluster| cluster.state().consumed(&SHOP.into()).cloned().unwrap_or_default();
+    assert!(!consumed(cluster.crash("web")).is_empty());
+    cluster.apply(Command::MarkAgentGone(MarkAgentGone { agent }));
+    assert!(consumed(&cluster).is_empty(), "{}", consumed(&cluster));
 }

@@ -243,7 +243,6 @@ impl ApplyContext<'_> {
             self.end_with_agent(&key, lost);
         }
         self.give_up(id);
-        self.release_vacancies_on(id);
         // The leader only tells a removed agent to shut down. All other messages to the agent are dropped.
         self.effects.retain(|effect| effect.agent() != Some(id));
     }
@@ -270,8 +269,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Removes an agent that has no tasks, together with its offers, executors, nonce and key. Frameworks are notified about
-    /// pending operations.
+    /// Removes an agent that has no tasks, together with its offers, executors, vacancies, nonce and key. Frameworks are notified
+    /// about pending operations.
     fn take_out(&mut self, id: &AgentId) {
         self.notify_operations_on(id, OperationState::GoneByOperator, GONE);
         self.forget_operations_on(id);
@@ -282,6 +281,7 @@ impl ApplyContext<'_> {
         for key in executors {
             self.remove_executor(&key);
         }
+        self.release_vacancies_on(id);
         // The leader only tells a removed agent to shut down. All other messages to the agent are dropped.
         self.effects.retain(|effect| effect.agent() != Some(id));
         self.count_agent(id, Direction::Out);
