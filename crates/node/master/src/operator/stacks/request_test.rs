@@ -429,6 +429,8 @@ fn a_stack_that_is_newer_than_the_backup_never_runs_twice() {
     let bob = cluster.user(&["blog"], &[]);
     let file = || deploy("", Value::Null);
     cluster.expect(&alice, "a", file(), "");
+    // A restore pauses the stack from the backup.
+    cluster.expect(&alice, "a", Change::SetPaused(true), "");
     cluster.0.apply(Command::BeginTerm(BeginTerm {
         cluster: ClusterId([1; 16]),
         incarnation: 2,
