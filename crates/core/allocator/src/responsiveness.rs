@@ -22,7 +22,7 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Responsiveness {
     Answers,
-    /// No offer was answered or has expired in this term. The newest framework is the most likely to work.
+    /// No answer is known, and no offer has expired in this term. The newest framework is the most likely to work.
     Untested(Reverse<u64>),
     /// Each expiry moves the framework to the end, so that a framework that has missed one offer gets another.
     Hoards(u64),
@@ -53,7 +53,7 @@ impl Clients {
 }
 
 impl Allocator {
-    /// Records that a framework has answered an offer that no longer exists.
+    /// Records that a framework has answered an offer that no longer exists: a rescinded one, or one of an earlier leader.
     pub fn answered_late(&mut self, framework: &FrameworkId) {
         if let Some(framework) = self.clients.framework(framework) {
             self.clients.set_responsiveness(framework, Responsiveness::Answers);

@@ -58,6 +58,10 @@ impl AllocatorIndex {
         index.set_allocation_settings(state);
         for framework in state.frameworks() {
             index.allocator.set_framework(framework.view());
+            // Answers are not in the state, but each task proves one.
+            if !framework.tasks.is_empty() || !framework.completed.is_empty() {
+                index.allocator.answered_late(&framework.id);
+            }
         }
         for agent in state.agents() {
             index.set_agent(state, agent);

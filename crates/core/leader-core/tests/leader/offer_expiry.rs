@@ -464,3 +464,20 @@ fn a_new_leader_starts_the_timeout_again() {
     assert_eq!(offers(&cluster, &frameworks[0].1).len(), 1, "it has time to answer");
     assert_eq!(seconds_until_offer(&mut cluster, &frameworks[1].1), 6);
 }
+
+#[test]
+fn a_new_leader_knows_that_a_framework_with_a_task_answers() {
+    let mut cluster = cluster_with(Config { agents_expected: Millis(600 * SECOND), ..Config::default() });
+    let worker = subscribe(&mut cluster, "worker");
+    time_until_offer(&mut cluster, &worker);
+    launch(&mut cluster, &worker);
+    let silent = Vec::from_iter((0..6).map(|_| ("silent", subscribe(&mut cluster, "silent"))));
+    decline_all(&mut cluster, &worker, 0);
+    assert!(offers(&cluster, &worker).is_empty());
+    cluster.fail_over();
+    for (number, (role, framework)) in [("worker", worker.clone())].into_iter().chain(silent).enumerate() {
+        let resume = Some(format!("stream-{number}").into());
+        cluster.subscribe(Subscribe { framework: Some(framework), resume, ..subscription(role, 600) });
+    }
+    assert_eq!(seconds_until_offer(&mut cluster, &worker), 10);
+}
