@@ -11,6 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_types::NodeId;
 
+use crate::handover::Vitals;
+
 /// The messages that get no answer on a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Blockage {
@@ -63,6 +65,12 @@ pub fn failures_tolerated(voters: usize, healthy: &BTreeSet<NodeId>, blocked: &[
     most_votes.checked_sub(voters / 2 + 1).map(|spare| spare as u32)
 }
 
+/// Returns how many of the voters with these vitals may fail, so that one is left that agents and clients reach.
+pub fn spare_leaders(voters: &[Vitals]) -> u32 {
+    let is_reached = |own: &&Vitals| !own.is_misplaced && !voters.iter().any(|other| own.is_cut_off(other));
+    voters.iter().filter(is_reached).count().saturating_sub(1) as u32
+}
+
 /// Counts the members of `group` that `candidate` reaches, including itself.
 fn votes_for(candidate: NodeId, group: &BTreeSet<NodeId>, blocked: &[BlockedPath]) -> usize {
     let is_reached = |voter: NodeId| !blocked.iter().any(|path| path.from == candidate && path.to == voter);
@@ -72,6 +80,7 @@ fn votes_for(candidate: NodeId, group: &BTreeSet<NodeId>, blocked: &[BlockedPath
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::handover::AgentContacts;
 
     fn path(from: u64, to: u64) -> BlockedPath {
         BlockedPath { from: NodeId(from), to: NodeId(to), blockage: Blockage::All }
@@ -95,6 +104,16 @@ mod tests {
         assert_eq!(failures_tolerated(5, &nodes(5), &of_third[..1]), Some(1));
         assert_eq!(failures_tolerated(5, &nodes(5), &of_third), Some(1));
         assert_eq!(failures_tolerated(3, &nodes(3), &[path(1, 2), path(2, 1), path(3, 1), path(3, 2)]), None);
+    }
+
+    #[test]
+    fn a_voter_that_agents_do_not_reach_is_no_spare_leader() {
+        let good = Vitals { agents: AgentContacts { recent: 2, steady: 2 }, ..Vitals::default() };
+        let cut_off = Vitals::default();
+        let misplaced = Vitals { is_misplaced: true, ..good };
+        assert_eq!(spare_leaders(&[good, good, cut_off]), 1);
+        assert_eq!(spare_leaders(&[good, misplaced, cut_off]), 0);
+        assert_eq!(spare_leaders(&[cut_off; 3]), 2, "the cluster has no agents");
     }
 
     /// Applies the rule of Raft: returns true if one of `running` wins, in whichever order their logs are.

@@ -1,10 +1,10 @@
 //! Reports the members of the cluster and their health to operators.
 
 use mesarch_consensus::{Handle, Health, Members};
-use mesarch_consensus_core::reachability::{self, BlockedPath};
+use mesarch_consensus_core::reachability;
 use mesarch_types::NodeId;
 use serde::Serialize;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::state_machine::CommandResult;
 
@@ -17,7 +17,7 @@ pub(crate) struct MembershipReport {
     pub(crate) leader: Option<u64>,
     /// True while a change of the members is in progress.
     pub(crate) changing: bool,
-    /// Number of voters that may fail, so that the others still elect a leader. `None` unless this master leads.
+    /// Number of voters that may fail, so that the others still elect a leader that agents reach. `None` unless this master leads.
     pub(crate) failures_tolerated: Option<u32>,
     /// The members, sorted by node id.
     pub(crate) members: Vec<MemberView>,
@@ -70,8 +70,7 @@ impl MembershipReport {
         let status = consensus.status();
         let health = consensus.health();
         let leader = status.leader;
-        let failures_tolerated =
-            (!health.is_empty()).then(|| tolerated(&status.members, &health, &consensus.blocked_paths()));
+        let failures_tolerated = (!health.is_empty()).then(|| tolerated(consensus, &status.members, &health));
         let mut members: Vec<MemberView> = status
             .members
             .all()
@@ -105,7 +104,12 @@ impl MembershipReport {
     }
 }
 
-fn tolerated(members: &Members, health: &BTreeMap<NodeId, Health>, blocked: &[BlockedPath]) -> u32 {
-    let healthy = members.voters.keys().filter(|node| health.get(node).is_some_and(|it| it.healthy));
-    reachability::failures_tolerated(members.voters.len(), &healthy.copied().collect(), blocked).unwrap_or(0)
+fn tolerated(consensus: &Handle<CommandResult>, members: &Members, health: &BTreeMap<NodeId, Health>) -> u32 {
+    let is_healthy = |node: &&NodeId| health.get(node).is_some_and(|known| known.healthy);
+    let healthy = BTreeSet::from_iter(members.voters.keys().filter(is_healthy).copied());
+    let for_election =
+        reachability::failures_tolerated(members.voters.len(), &healthy, &consensus.blocked_paths());
+    let mut vitals = consensus.vitals();
+    vitals.retain(|node, _| healthy.contains(node));
+    for_election.unwrap_or(0).min(reachability::spare_leaders(&Vec::from_iter(vitals.into_values())))
 }
