@@ -119,7 +119,8 @@ impl PageContext {
         };
         let rows = html! {
             @for row in rows {
-                @let (stack, (ready, desired)) = (&row.stack, row.ready_and_desired());
+                @let stack = &row.stack;
+                @let (ready, desired) = row.ready_and_desired();
                 tr {
                     td.key { (stack_link(&stack.name)) }
                     td { (stack_status(row.state)) }
