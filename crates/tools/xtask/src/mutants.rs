@@ -100,7 +100,7 @@ const TARGETS: &[Target] = &[
             ("apply/audit.rs", "replaced_by oldest_of_busiest"),
             ("apply/framework.rs", "check_principal"),
             ("apply/framework_removal.rs", "surplus_record"),
-            ("apply/inventory.rs", "reject_invented_work may_run"),
+            ("apply/inventory.rs", "reject_invented_work"),
             ("apply/operation.rs", "fits_share"),
             (
                 "apply/security.rs",
