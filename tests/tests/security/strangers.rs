@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::{connect, secure};
 
 /// The budget of 128 MiB for the decoded input of strangers, and room for code that is loaded and memory that is not reused at once.
-/// Without the budget, each flood takes about 400 MiB.
+/// Without the budget, the floods take 240 and 415 MiB.
 const GROWTH_MIB_MAX: u64 = 224;
 /// Timeout for a whole flood, on a busy machine.
 const FLOOD_WITHIN: Duration = Duration::from_secs(180);
