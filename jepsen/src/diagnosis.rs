@@ -13,7 +13,7 @@ use crate::{
 
 /// Maximum time from the start of a fault until `status` names it.
 const NAMED_WITHIN: Duration = Duration::from_secs(15);
-/// The same for a fault of a worker, whose probes take up to 15 s by themselves.
+/// Maximum time from the start of a fault of a worker until `status` names it. The probes alone take up to 15 s.
 const CULPRIT_WITHIN: Duration = Duration::from_secs(40);
 /// Maximum time from the end of a fault until `status` names nothing. Frequent elections are named for 15 s.
 const CLEARED_WITHIN: Duration = Duration::from_secs(40);

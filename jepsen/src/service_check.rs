@@ -49,7 +49,7 @@ enum OwnPort {
     Recovers,
     /// Requests may fail until the worker is back.
     Fails,
-    /// The same, and the port must be closed by the time of the repair, so that a load balancer leaves it.
+    /// Requests may fail, and the port must be closed by the time of the repair, so that a load balancer leaves it.
     Closes,
 }
 

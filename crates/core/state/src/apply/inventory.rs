@@ -153,7 +153,7 @@ impl ApplyContext<'_> {
     /// Removes the frameworks from an inventory whose id now has another owner, and shuts them down on this agent. After a
     /// restore, any user can subscribe with an id that is newer than the backup. This user must not get running executors.
     ///
-    /// The same applies to the earlier framework of a stack that was deployed again, under a new id, before this agent returned.
+    /// Also removes the earlier framework of a stack that was deployed again, under a new id, before this agent returned.
     pub(crate) fn reject_claimed_frameworks(&mut self, agent: &AgentId, inventory: &mut Inventory) {
         let is_claimed = |(id, info): &&(FrameworkId, Bytes)| {
             self.state.frameworks.get(id).is_some_and(|known| has_other_owner(&known.spec, info))
