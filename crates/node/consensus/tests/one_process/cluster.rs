@@ -19,13 +19,14 @@ const TRANSFER_DEADLINE: Duration = Duration::from_secs(2);
 #[tokio::test(flavor = "multi_thread")]
 async fn three_nodes_agree_on_commands_and_their_order() {
     let mut cluster = Cluster::start(3, plain).await;
+    cluster.commit(0).await;
     let (leader, term) = cluster.leader().await;
     let handle = cluster.handle(leader).clone();
     let mut tickets = Vec::new();
-    for number in 0..2_000 {
+    for number in 1..2_000 {
         tickets.push(handle.propose(term, command(number)).await.unwrap());
     }
-    for (position, ticket) in tickets.into_iter().enumerate() {
+    for (position, ticket) in (1..).zip(tickets) {
         assert_eq!(timeout(PATIENCE, ticket).await.unwrap(), Ok(position));
     }
     cluster.all_settled(&(0..2_000).collect::<Vec<_>>()).await;

@@ -13,7 +13,9 @@ use mesarch_consensus::{NodeId, Options, Reserve, StartError};
 use tokio::time::timeout;
 
 use crate::support::disk::Fault;
-use crate::support::{Cluster, PATIENCE, command, long_command, plain, slow_timers, small_log, until};
+use crate::support::{
+    Cluster, PATIENCE, command, long_command, plain, production_timers, slow_timers, small_log, until,
+};
 
 fn set(cluster: &Cluster, node: u64, fault: Fault) {
     *cluster.faults[&node].lock() = fault;
@@ -32,30 +34,6 @@ fn flip(file: &Path, byte: usize) {
     let mut bytes = fs::read(file).unwrap();
     bytes[byte] ^= 1;
     fs::write(file, bytes).unwrap();
-}
-
-async fn slow_disks(mut cluster: Cluster, slow: &[u64]) {
-    cluster.commit(0).await;
-    let (leader, term) = cluster.leader().await;
-    for node in slow {
-        set(&cluster, 1 + (leader + node) % 3, Fault::Slow(Duration::from_millis(100)));
-    }
-    let numbers: Vec<u64> = (0..15).collect();
-    for number in &numbers[1..] {
-        cluster.commit(*number).await;
-    }
-    cluster.all_settled(&numbers).await;
-    assert_eq!(cluster.leader().await, (leader, term), "nobody was taken for dead");
-    cluster.halt_all().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn slow_disks_do_not_cause_an_election() {
-    // The slow disk belongs to a follower, then to the leader, then to all nodes.
-    for slow in [&[0][..], &[2], &[0, 1, 2]] {
-        slow_disks(Cluster::start(3, plain).await, slow).await;
-    }
-    slow_disks(Cluster::start_on_sled(3, plain).await, &[0, 1, 2]).await;
 }
 
 /// More commands than a log accepts while its disk hangs.
@@ -315,16 +293,47 @@ async fn proxies_that_refuse_connections_cause_only_an_election() {
     cluster.halt_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn one_percent_packet_loss_does_not_cause_an_election() {
-    let mut cluster = Cluster::start_lossy(3, plain).await;
-    cluster.commit(0).await;
-    let (leader, term) = cluster.leader().await;
-    let numbers: Vec<u64> = (0..200).collect();
-    for number in &numbers[1..] {
-        cluster.commit(*number).await;
+/// Tests that count elections with the timers of the product, and therefore need a machine that is not overloaded.
+mod long {
+    use super::*;
+
+    async fn slow_disks(mut cluster: Cluster, slow: &[u64]) {
+        cluster.commit(0).await;
+        let (leader, term) = cluster.leader().await;
+        for node in slow {
+            set(&cluster, 1 + (leader + node) % 3, Fault::Slow(Duration::from_millis(100)));
+        }
+        let numbers: Vec<u64> = (0..15).collect();
+        for number in &numbers[1..] {
+            cluster.commit(*number).await;
+        }
+        cluster.all_settled(&numbers).await;
+        assert_eq!(cluster.leader().await, (leader, term), "nobody was taken for dead");
+        cluster.halt_all().await;
     }
-    cluster.all_settled(&numbers).await;
-    assert_eq!(cluster.leader().await, (leader, term), "nobody was taken for dead");
-    cluster.halt_all().await;
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "long"]
+    async fn slow_disks_do_not_cause_an_election() {
+        // The slow disk belongs to a follower, then to the leader, then to all nodes.
+        for slow in [&[0][..], &[2], &[0, 1, 2]] {
+            slow_disks(Cluster::start(3, production_timers).await, slow).await;
+        }
+        slow_disks(Cluster::start_on_sled(3, production_timers).await, &[0, 1, 2]).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "long"]
+    async fn one_percent_packet_loss_does_not_cause_an_election() {
+        let mut cluster = Cluster::start_lossy(3, production_timers).await;
+        cluster.commit(0).await;
+        let (leader, term) = cluster.leader().await;
+        let numbers: Vec<u64> = (0..200).collect();
+        for number in &numbers[1..] {
+            cluster.commit(*number).await;
+        }
+        cluster.all_settled(&numbers).await;
+        assert_eq!(cluster.leader().await, (leader, term), "nobody was taken for dead");
+        cluster.halt_all().await;
+    }
 }

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use mesarch_consensus::{Handle, ProposalError};
+use mesarch_consensus::{Handle, Options, ProposalError};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use crate::support::{Cluster, PATIENCE, command, plain, small_log};
+use crate::support::{Cluster, PATIENCE, command, production_timers, small_log};
 
 type Handles = Arc<Mutex<BTreeMap<u64, Handle<usize>>>>;
 
@@ -124,10 +124,14 @@ async fn faults(seed: u64, rounds: usize, mut cluster: Cluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn faults_with_a_small_log() {
-    faults(1, 12, Cluster::start_wired(3, small_log).await).await;
+    let tune = |options: &mut Options| {
+        production_timers(options);
+        small_log(options);
+    };
+    faults(1, 12, Cluster::start_wired(3, tune).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn faults_on_sled() {
-    faults(2, 12, Cluster::plan_on_sled(3, plain).await.boot_over(None).await).await;
+    faults(2, 12, Cluster::plan_on_sled(3, production_timers).await.boot_over(None).await).await;
 }

@@ -53,17 +53,10 @@ async fn commit_in_turns(cluster: &Cluster, first: u64, lengths: &[usize]) -> Ve
     numbers
 }
 
-/// Long timeouts, because a loaded machine may need a second to sync a long entry on three disks at once. These tests
-/// are not about heartbeats.
-fn can_wait(options: &mut Options) {
-    let ms = Duration::from_millis;
-    options.timing = Timing { heartbeat: ms(500), election_min: ms(4_000), election_max: ms(8_000) };
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn large_commands_survive_restarts_in_order() {
     let _alone = ONE_AT_A_TIME.lock().await;
-    let mut cluster = Cluster::start_on_sled(3, can_wait).await;
+    let mut cluster = Cluster::start_on_sled(3, plain).await;
     let mut expected = commit_in_turns(&cluster, 0, &LENGTHS).await;
     cluster.all_settled(&expected).await;
     let (leader, _) = cluster.leader().await;
@@ -118,15 +111,10 @@ async fn heartbeats_are_not_delayed_by_a_large_entry() {
     cluster.halt_all().await;
 }
 
-fn small_log_on_shared_disk(options: &mut Options) {
-    small_log(options);
-    shared_disk(options);
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_replaces_large_entries_for_a_returning_node() {
     let _alone = ONE_AT_A_TIME.lock().await;
-    let mut cluster = Cluster::start(3, small_log_on_shared_disk).await;
+    let mut cluster = Cluster::start(3, small_log).await;
     let mut expected = commit_in_turns(&cluster, 0, &[2 << 20]).await;
     let (leader, _) = cluster.leader().await;
     let behind = leader % 3 + 1;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mesarch_consensus::{MembershipError, MembershipRefusal, NodeId, NodeInfo, Options, StartError, Timing};
+use mesarch_consensus::{MembershipError, MembershipRefusal, NodeId, NodeInfo, StartError};
 use mesarch_storage::{DataDir, LogBackend, SledLog, backend::MetaKey, codec::encode_vote, types::vote};
 use tokio::time::{sleep, timeout};
 
@@ -56,15 +56,9 @@ async fn members_can_be_added_and_removed_members_stop() {
     cluster.halt_all().await;
 }
 
-/// Long timeouts, so that a leader without a quorum continues for long enough to add a node.
-fn long_lease(options: &mut Options) {
-    let ms = Duration::from_millis;
-    options.timing = Timing { heartbeat: ms(200), election_min: ms(1_500), election_max: ms(3_000) };
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_whose_addition_was_not_committed_is_not_removed() {
-    let mut cluster = Cluster::start_wired(3, long_lease).await;
+    let mut cluster = Cluster::start_wired(3, plain).await;
     cluster.commit(1).await;
     let (leader, _) = cluster.leader().await;
     cluster.add(4).await;

@@ -10,7 +10,7 @@ use mesarch_consensus_core::reachability::{Blockage, BlockedPath};
 use tokio::time::sleep;
 
 use crate::support::disk::Fault;
-use crate::support::{Cluster, Speed, command, long_command, plain, slow_timers, until};
+use crate::support::{Cluster, Speed, command, long_command, plain, production_timers, slow_timers, until};
 
 const fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
@@ -33,42 +33,6 @@ fn set(cluster: &Cluster, nodes: &[u64], fault: Fault) {
 
 fn newest_term(cluster: &Cluster) -> u64 {
     cluster.nodes.values().map(|node| node.handle.status().term).max().unwrap()
-}
-
-/// Stops the leader, and checks that a successor commits without a series of elections.
-async fn replace_leader(mut cluster: Cluster) {
-    let (leader, term) = cluster.leader().await;
-    cluster.halt(leader).await;
-    cluster.commit(1).await;
-    assert!(newest_term(&cluster) <= term + 2, "from term {term} to {}", newest_term(&cluster));
-    set(&cluster, &[1, 2, 3], Fault::None);
-    cluster.halt_all().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_leader_is_elected_with_slow_disks() {
-    let with_slow = async |slow: fn(u64) -> Vec<u64>, sync| {
-        let cluster = Cluster::start(3, plain).await;
-        let (leader, _) = settled(&cluster).await;
-        set(&cluster, &slow(leader), Fault::Slow(sync));
-        replace_leader(cluster).await;
-    };
-    tokio::join!(
-        with_slow(|leader| vec![others(leader)[0]], ms(600)),
-        with_slow(|leader| vec![others(leader)[1]], ms(600)),
-        with_slow(|leader| others(leader).into(), ms(1000)),
-    );
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn distant_nodes_keep_their_leader_and_replace_it() {
-    let speed = Speed { delay: ms(150), ..Speed::FAST };
-    let cluster = Cluster::plan(3, plain).await.boot_over(Some(speed)).await;
-    let (leader, term) = settled(&cluster).await;
-    cluster.handle(leader).lease_read().await.unwrap();
-    cluster.handle(leader).read_barrier().await.unwrap();
-    assert_eq!(cluster.leader().await, (leader, term));
-    replace_leader(cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -103,6 +67,7 @@ async fn a_node_whose_connections_are_refused_starts_no_term() {
 
 /// Node 1 has a lease of four seconds, and the others elect a leader after less than one.
 fn long_lease_on_node_1(options: &mut Options) {
+    production_timers(options);
     if options.node_id == NodeId(1) {
         options.timing = Timing { heartbeat: ms(100), election_min: ms(2000), election_max: ms(4000) };
     }
@@ -276,4 +241,47 @@ async fn a_follower_that_loses_large_packets_is_known_until_they_arrive_again() 
     cluster.lose_large_packets(sick, false);
     until(|| cluster.handle(leader).blocked_paths().is_empty().then_some(())).await;
     cluster.halt_all().await;
+}
+
+/// Tests that count elections with the timers of the product, and therefore need a machine that is not overloaded.
+mod long {
+    use super::*;
+
+    /// Stops the leader, and checks that a successor commits without a series of elections.
+    async fn replace_leader(mut cluster: Cluster) {
+        let (leader, term) = cluster.leader().await;
+        cluster.halt(leader).await;
+        cluster.commit(1).await;
+        assert!(newest_term(&cluster) <= term + 2, "from term {term} to {}", newest_term(&cluster));
+        set(&cluster, &[1, 2, 3], Fault::None);
+        cluster.halt_all().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "long"]
+    async fn a_leader_is_elected_with_slow_disks() {
+        let with_slow = async |slow: fn(u64) -> Vec<u64>, sync| {
+            let cluster = Cluster::start(3, production_timers).await;
+            let (leader, _) = settled(&cluster).await;
+            set(&cluster, &slow(leader), Fault::Slow(sync));
+            replace_leader(cluster).await;
+        };
+        tokio::join!(
+            with_slow(|leader| vec![others(leader)[0]], ms(600)),
+            with_slow(|leader| vec![others(leader)[1]], ms(600)),
+            with_slow(|leader| others(leader).into(), ms(1000)),
+        );
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "long"]
+    async fn distant_nodes_keep_their_leader_and_replace_it() {
+        let speed = Speed { delay: ms(150), ..Speed::FAST };
+        let cluster = Cluster::plan(3, production_timers).await.boot_over(Some(speed)).await;
+        let (leader, term) = settled(&cluster).await;
+        cluster.handle(leader).lease_read().await.unwrap();
+        cluster.handle(leader).read_barrier().await.unwrap();
+        assert_eq!(cluster.leader().await, (leader, term));
+        replace_leader(cluster).await;
+    }
 }

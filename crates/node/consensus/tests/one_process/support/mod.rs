@@ -29,7 +29,14 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Maximum time for any wait. A test that needs longer has failed.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Timers of every node whose test chooses no others. A busy machine causes no election with them.
+const PATIENT_TIMING: Timing = Timing {
+    heartbeat: Duration::from_millis(100),
+    election_min: Duration::from_secs(3),
+    election_max: Duration::from_secs(4),
+};
 
 /// A running node.
 pub(crate) struct Node {
@@ -346,6 +353,7 @@ impl Cluster {
         let info = self.infos[&NodeId(id)].clone();
         let address = info.raft.parse().unwrap();
         let mut options = Options::new(self.disks[&id].0.path().into(), NodeId(id), address, info);
+        options.timing = PATIENT_TIMING;
         (self.tune)(&mut options);
         options
     }
@@ -547,8 +555,13 @@ pub(crate) async fn until<T>(mut probe: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// Default options.
+/// Default options, with [`PATIENT_TIMING`].
 pub(crate) fn plain(_: &mut Options) {}
+
+/// The timers of the product. A test must tolerate unplanned elections with them, or be a long test.
+pub(crate) fn production_timers(options: &mut Options) {
+    options.timing = Timing::default();
+}
 
 /// Election timeouts far above [`PATIENCE`]: a test passes only if the leadership moves without them.
 pub(crate) fn slow_timers(options: &mut Options) {
