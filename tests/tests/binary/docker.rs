@@ -1,5 +1,6 @@
 //! Tasks in Docker containers, with a real Docker Engine that belongs to the test.
 
+mod registries;
 mod upkeep;
 
 use std::net::SocketAddr;

@@ -108,7 +108,8 @@ pub struct Options {
     /// Socket of the Docker Engine, for tasks with Docker containers
     #[arg(long, default_value = "/var/run/docker.sock", value_name = "PATH")]
     pub docker_socket: PathBuf,
-    /// File with credentials for the registries of Docker images, in the format of ~/.docker/config.json
+    /// File with logins or credential helpers for the registries of images, in the format of ~/.docker/config.json. All teams can
+    /// use them
     #[arg(long, value_parser = mesos_flags::path, value_name = "FILE")]
     pub docker_config: Option<PathBuf>,
     /// URL of the registry, or directory with archives of `docker save`, for images that run without Docker [default: Docker

@@ -23,6 +23,7 @@ mod fetcher;
 mod image_check;
 mod images;
 mod init_shell;
+mod logins;
 mod output;
 mod runtime;
 mod secret_files;

@@ -1,6 +1,6 @@
 //! Settings that are the same for all containers of an agent.
 
-use std::path::PathBuf;
+use std::{collections::BTreeMap, path::PathBuf};
 
 use serde::{Deserialize, Serialize};
 use tokio::process::Command;
@@ -22,6 +22,8 @@ pub struct Settings {
     pub docker_socket: PathBuf,
     /// File with credentials for the registries of images.
     pub docker_config: Option<PathBuf>,
+    /// Environment variables of the credential helpers that this file names.
+    pub helper_variables: BTreeMap<String, String>,
     /// Source of the images that run without Docker. `None` means that the name of each image contains its registry.
     pub docker_registry: Option<String>,
     /// Directories that several agents mount from the same network file system.

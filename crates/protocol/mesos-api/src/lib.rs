@@ -35,6 +35,7 @@ pub mod output_index;
 pub mod protobuf_writer;
 pub mod query;
 pub mod recordio;
+pub mod registry;
 pub mod required;
 pub mod scheduler;
 pub mod secrets;

@@ -73,8 +73,8 @@ const TARGETS: &[Target] = &[
         group: "protocol",
         name: "mesos-api",
         programs: &["--lib"],
-        tests: &["scheduler::"],
-        functions: &[("scheduler.rs", "validate_principal")],
+        tests: &["scheduler::", "registry::"],
+        functions: &[("registry.rs", "set_login named_registry"), ("scheduler.rs", "validate_principal")],
         accepted: &[],
     },
     Target {
@@ -176,6 +176,18 @@ const TARGETS: &[Target] = &[
     },
     Target {
         group: "node",
+        name: "containers",
+        programs: &["--lib"],
+        tests: &["docker::images::access", "images::store", "logins::"],
+        functions: &[
+            ("docker/images/access.rs", "needed_proof is_reader"),
+            ("images/store.rs", "of_owner"),
+            ("logins.rs", "find"),
+        ],
+        accepted: &[],
+    },
+    Target {
+        group: "node",
         name: "master",
         programs: &["--lib"],
         tests: &["security::", "stream_id", "operator_streams", "agent_resource_limits", "operator::stacks"],
@@ -196,6 +208,7 @@ const TARGETS: &[Target] = &[
                 "valid_agent_key agent_of_call has_joined check_join check_admitted_master may_open_link",
             ),
             ("security/mod.rs", "has_certified"),
+            ("security/secrets.rs", "registry_login"),
             (
                 "security/stacks.rs",
                 "check_may_manage check_stack_change check_network check_link may_discover check_template check_volume",

@@ -18,6 +18,7 @@ pub mod members;
 pub(crate) mod policy;
 pub(crate) mod priority;
 pub(crate) mod quota;
+pub(crate) mod registry;
 pub(crate) mod reserve;
 pub(crate) mod run;
 pub(crate) mod secret;

@@ -166,7 +166,7 @@ impl App<'_, '_> {
                 None => field.error("expected a URL"),
                 Some(url) if urls.contains(&url) => {}
                 Some(url) if url.ends_with("/docker.tar.gz") => {
-                    field.dropped("for a private registry, give the agents --docker-config");
+                    field.dropped("for a private registry, use `mesarch registry login`, or give the agents --docker-config");
                 }
                 Some(url) if HADOOP_SCHEMES.iter().any(|scheme| url.starts_with(scheme)) => {
                     field.dropped("agents have no Hadoop client; serve the file over HTTP");

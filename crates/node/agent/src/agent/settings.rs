@@ -40,6 +40,10 @@ pub(super) fn containers(options: &Options, program: &ExecutorProgram) -> Settin
         // Executors have another current directory.
         docker_socket: absolute(&options.docker_socket),
         docker_config: options.docker_config.as_deref().map(absolute),
+        helper_variables: ["PATH", "HOME"]
+            .into_iter()
+            .filter_map(|name| Some((name.to_owned(), std::env::var(name).ok()?)))
+            .collect(),
         docker_registry: options.docker_registry.clone(),
         shared_paths: options.shared_paths.clone(),
         fetch_cache_bytes_max: options.fetch_cache_mb.saturating_mul(1 << 20),

@@ -70,7 +70,8 @@ impl LaunchValidator {
             Some(own) => self.own(own),
             None => self.command_executor(&task, &key.framework),
         };
-        let (info, refused) = match self.secrets.attach(&launch.info, &task, &launch.secrets) {
+        let login = launch.registry_login.as_deref();
+        let (info, refused) = match self.secrets.attach(&launch.info, &task, &launch.secrets, login) {
             Ok(info) => (info, refusal(&task)),
             Err(reason) => (launch.info, Some(reason)),
         };

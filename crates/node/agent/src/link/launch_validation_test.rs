@@ -30,7 +30,7 @@ fn launch_of(framework: &str, task: &TaskInfo, info: Option<&FrameworkInfo>) -> 
     let launch = Some(link::LaunchId { index: 1, position: 0 });
     let key = link::TaskKey { framework: framework.into(), task: "t".into(), launch };
     let framework_info = info.map(|info| info.encode_to_vec().into());
-    link::RunTask { key: Some(key), info: task.encode_to_vec().into(), framework_info, secrets: Vec::new() }
+    link::RunTask { key: Some(key), info: task.encode_to_vec().into(), framework_info, ..Default::default() }
 }
 
 fn prepared(task: &TaskInfo, framework: &FrameworkInfo) -> RunTask {

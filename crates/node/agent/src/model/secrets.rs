@@ -1,11 +1,14 @@
-//! The values of the secrets of tasks.
+//! The values of the secrets of tasks, and the logins for their images.
 //!
-//! The leader sends them with the launch. The agent seals them and appends them to the stored `TaskInfo`, as a field that
+//! The leader sends them with the launch. The agent seals them and appends them to the stored `TaskInfo`, as fields that
 //! Mesos does not have. They thus reach the checkpoint together with their task, and disappear wherever the `TaskInfo` is
 //! decoded and written again.
 
 use bytes::Bytes;
-use mesarch_mesos_api::secrets::{secret_variables_mut, secrets, secrets_mut};
+use mesarch_mesos_api::{
+    registry::set_login,
+    secrets::{secret_variables_mut, secrets, secrets_mut},
+};
 use mesarch_proto::{
     link::{SecretValue, secret_value::Value},
     mesos::v1::{Secret, TaskInfo, environment::variable, secret},
@@ -15,13 +18,15 @@ use mesarch_security::SealingKey;
 use prost::Message;
 
 const PURPOSE: &str = "secret of a task";
-/// Number of the field in [`SealedValues`].
-const FIELD: u32 = 50_000;
+/// Numbers of the fields in [`SealedValues`].
+const FIELDS: [u32; 2] = [50_000, 50_001];
 
 #[derive(Clone, PartialEq, Message)]
 struct SealedValues {
     #[prost(bytes = "vec", repeated, tag = "50000")]
     values: Vec<Vec<u8>>,
+    #[prost(bytes = "vec", optional, tag = "50001")]
+    registry_login: Option<Vec<u8>>,
 }
 
 /// Seals and opens the values.
@@ -39,6 +44,7 @@ impl TaskSecrets {
         info: &Bytes,
         task: &TaskInfo,
         given: &[SecretValue],
+        registry_login: Option<&str>,
     ) -> Result<Bytes, String> {
         let seal = |(index, _)| match given.get(index).and_then(|given: &SecretValue| given.value.as_ref()) {
             Some(Value::Text(text)) => Ok(self.0.seal(PURPOSE, text)),
@@ -46,17 +52,22 @@ impl TaskSecrets {
             None => Err("the leader's version does not support files or variables of type SECRET".to_owned()),
         };
         let values: Vec<_> = secrets(task).enumerate().map(seal).collect::<Result<_, _>>()?;
-        Ok(if values.is_empty() {
+        let registry_login = registry_login.map(|login| self.0.seal(PURPOSE, login.as_bytes()));
+        Ok(if values.is_empty() && registry_login.is_none() {
             info.clone()
         } else {
-            [&info[..], &SealedValues { values }.encode_to_vec()].concat().into()
+            [&info[..], &SealedValues { values, registry_login }.encode_to_vec()].concat().into()
         })
     }
 
     /// Decodes a stored task. Its variables of type SECRET become plain variables, and its files get plain values.
+    /// It also gets the login for its image.
     pub(crate) fn reveal(&self, info: &Bytes) -> Result<TaskInfo, prost::DecodeError> {
         let mut task = TaskInfo::decode(info.clone())?;
-        for (secret, sealed) in secrets_mut(&mut task).zip(SealedValues::decode(info.clone())?.values) {
+        let SealedValues { values, registry_login } = SealedValues::decode(info.clone())?;
+        let login = registry_login.and_then(|sealed| self.0.open(PURPOSE, &sealed));
+        set_login(&mut task, login.and_then(|login| String::from_utf8(login).ok()));
+        for (secret, sealed) in secrets_mut(&mut task).zip(values) {
             let value =
                 Some(secret::Value { data: self.0.open(PURPOSE, &sealed).unwrap_or_default().into() });
             *secret = Secret { r#type: Some(secret::Type::Value as i32), reference: None, value };
@@ -72,12 +83,13 @@ impl TaskSecrets {
 
 /// Returns a stored `TaskInfo` as the masters have sent it.
 pub(crate) fn without_values(info: Bytes) -> Bytes {
-    wire::without(&info, &[FIELD]).map_or(info, Bytes::from)
+    FIELDS.iter().fold(info, |info, field| wire::without(&info, &[*field]).map_or(info, Bytes::from))
 }
 
 #[cfg(test)]
 mod tests {
     use mesarch_client::builders::TaskBuilder;
+    use mesarch_mesos_api::registry::TeamLogin;
 
     use super::*;
 
@@ -87,7 +99,7 @@ mod tests {
         let secrets = TaskSecrets::new([1; 16]);
         let info = Bytes::from(task.encode_to_vec());
         let given = [SecretValue { value: Some(Value::Text("hunter2".into())) }];
-        let stored = secrets.attach(&info, &task, &given).unwrap();
+        let stored = secrets.attach(&info, &task, &given, None).unwrap();
         assert!(!stored.windows(7).any(|bytes| bytes == b"hunter2"));
         assert_eq!(
             (TaskInfo::decode(stored.clone()).unwrap(), without_values(stored.clone())),
@@ -95,6 +107,23 @@ mod tests {
         );
         let revealed = secrets.reveal(&stored).unwrap().command.unwrap().environment.unwrap();
         assert_eq!(revealed.variables[0].value(), "hunter2");
-        assert!(secrets.attach(&info, &task, &[]).is_err());
+        assert!(secrets.attach(&info, &task, &[], None).is_err());
+    }
+
+    #[test]
+    fn only_the_leader_gives_a_task_a_login() {
+        let login =
+            TeamLogin { owner: "shop".into(), registry: "reg.io".into(), credentials: "ci:hunter2".into() };
+        let mut task = TaskBuilder::command("t", "true").on(&Default::default());
+        let secrets = TaskSecrets::new([1; 16]);
+        let info = Bytes::from(task.encode_to_vec());
+        let stored = secrets.attach(&info, &task, &[], Some(&login.encode())).unwrap();
+        assert!(!stored.windows(7).any(|bytes| bytes == b"hunter2"));
+        assert_eq!(TeamLogin::of(&secrets.reveal(&stored).unwrap()).as_ref(), Some(&login));
+        assert_eq!(without_values(stored), info);
+
+        set_login(&mut task, Some(login.encode()));
+        let forged = Bytes::from(task.encode_to_vec());
+        assert_eq!(TeamLogin::of(&secrets.reveal(&forged).unwrap()), None);
     }
 }

@@ -199,7 +199,14 @@ impl Master {
         let info = task.encode_to_vec().into();
         let framework_info = Some(framework().encode_to_vec().into());
         let key = Some(key(&task.task_id.value, launch));
-        self.send(to_agent::Kind::RunTask(RunTask { secrets, key, info, framework_info })).await;
+        self.send(to_agent::Kind::RunTask(RunTask {
+            secrets,
+            key,
+            info,
+            framework_info,
+            ..RunTask::default()
+        }))
+        .await;
     }
 
     /// Launches a task group with one task.
@@ -207,7 +214,7 @@ impl Master {
         let info = task.encode_to_vec().into();
         let framework_info = Some(framework().encode_to_vec().into());
         let key = Some(key(&task.task_id.value, launch));
-        let tasks = vec![RunTask { secrets: Vec::new(), key, info, framework_info }];
+        let tasks = vec![RunTask { key, info, framework_info, ..RunTask::default() }];
         self.send(to_agent::Kind::RunTaskGroup(RunTaskGroup { tasks, size: 1 })).await;
     }
 

@@ -9,7 +9,6 @@
 
 mod confinement;
 mod container;
-mod credentials;
 mod disk;
 mod end;
 mod exec;
@@ -40,7 +39,7 @@ use tokio::time::timeout;
 use self::{
     container::{DockerContainer, RemovalResult, first_process, may_signal},
     end::ContainerEnd,
-    images::{DockerImages, ImageLock},
+    images::DockerImages,
 };
 
 use crate::{
@@ -52,6 +51,7 @@ use crate::{
     environment::NVIDIA_DEVICES,
     image_check::{Arguments, ImageCheck},
     images::repository,
+    logins::with_advice,
     output::OutputFile,
     runtime::Runtime,
     secret_files::{self, SecretFile},
@@ -127,7 +127,6 @@ impl Runtime for DockerRuntime {
             volumes: unless_killed(&mut signals, container.blocking(Container::resolve_volumes)).await?,
             read_only: unless_killed(&mut signals, container.blocking(Container::read_only_volumes)).await?,
             files: unless_killed(&mut signals, files).await?,
-            credentials: run.settings.docker_config.clone(),
             group: run.group.clone(),
             unused: run.meta().join(UNUSED),
             first_process: run.meta().join(FIRST_PROCESS),
@@ -197,8 +196,6 @@ struct ContainerOptions {
     files: Vec<SecretFile>,
     /// The names of services, each with its address.
     hosts: Vec<(String, std::net::Ipv4Addr)>,
-    /// File with the agent's credentials for registries.
-    credentials: Option<PathBuf>,
     /// Control group of the run. It contains the one of the container, so that the run gets its part of the CPU time.
     group: Option<Cgroup>,
     /// Path of the file [`UNUSED`]. If it exists, the agent removes the container after the end of the executor.
@@ -263,10 +260,14 @@ async fn start(
     let pull = task.container.as_ref().and_then(|container| container.docker.as_ref());
     let pull = pull.is_some_and(|docker| docker.force_pull_image());
     let image = request.image.clone().unwrap_or_default();
-    let (docker, image_lock) =
-        unless_killed(&mut signals, with_image(settings, &image, pull, &options)).await?;
-    let inspected =
-        unless_killed(&mut signals, async { docker.inspect_image(&image).await.map_err(failed) }).await?;
+    let docker = unless_killed(&mut signals, reach(&settings.docker_socket)).await?;
+    let images = DockerImages::new(docker.clone(), settings);
+    let provided = unless_killed(&mut signals, images.provide(description, &image, pull)).await;
+    let (inspected, image_lock) = provided.map_err(|error| with_advice(error, description, &image))?;
+    if description.is_of_team() {
+        // Another pull could move the name to an image that the team may not read.
+        request.image = inspected.id.clone();
+    }
     volumes::add_agent_label(&mut request, description);
     let anonymous_volumes = volumes::add_anonymous(&mut request, description, &inspected);
     let watch =
@@ -327,28 +328,15 @@ async fn discard(container: &DockerContainer, options: &ContainerOptions, signal
     }
 }
 
-/// Connects to the daemon, and pulls an image if it is missing or if `pull` is set.
-async fn with_image(
-    settings: &Settings,
-    image: &str,
-    pull: bool,
-    options: &ContainerOptions,
-) -> io::Result<(Docker, ImageLock)> {
-    let socket = &settings.docker_socket;
+/// Connects to the daemon.
+async fn reach(socket: &Path) -> io::Result<Docker> {
     let unreachable = |error| {
         io::Error::other(format!(
             "cannot reach the Docker Engine of this agent at {}: {error}",
             socket.display()
         ))
     };
-    let docker = connect(socket).map_err(unreachable)?.negotiate_version().await.map_err(unreachable)?;
-    let images = DockerImages::new(docker.clone(), settings);
-    if !pull && let Some(lock) = images.lock(image).await {
-        return Ok((docker, lock));
-    }
-    let login = credentials::find(image, &options.sandbox, options.credentials.as_deref());
-    let lock = images.pull(image, login).await?;
-    Ok((docker, lock))
+    connect(socket).map_err(unreachable)?.negotiate_version().await.map_err(unreachable)
 }
 
 /// Returns the digest in the name of an image, or else the one for its repository. `known` has items `REPOSITORY@DIGEST`.

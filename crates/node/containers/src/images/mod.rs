@@ -9,6 +9,7 @@
 //! | `blobs` | files of the images, shared by all of them |
 //! | `images/NAME` | an image: the names of its files |
 //! | `layers/DIGEST` | an unpacked layer, read-only |
+//! | `teams/OWNER` | the three directories above, for the images that a team pulls with its own login |
 //! | `containers/CONTAINER/TASK` | a running container: its settings, its state and the files that it has written |
 
 mod bundle;
@@ -42,6 +43,7 @@ use crate::{
     gpu_count,
     init_shell::InitShell,
     launcher::{exec::LauncherExec, task::TaskProcess},
+    logins::{Logins, with_advice},
     process::ProcessId,
     process::{TaskProcesses, signal_tree},
     runtime::Runtime,
@@ -97,7 +99,9 @@ impl Runtime for ImageRuntime {
         }
         unless_killed(&mut signals, container.fetch()).await?;
         let image = of(container.task.container.as_ref()).ok_or(io::ErrorKind::InvalidInput)?;
-        let image = unless_killed(&mut signals, store(&container.run.settings).pull(image)).await?;
+        let pulled = unless_killed(&mut signals, store(&container).pull(image)).await;
+        let image =
+            pulled.map_err(|error| with_advice(error, &container, name(image).unwrap_or_default()))?;
         let image_digest = image.digest.clone();
         let image_check = image.check.clone().map(Box::new);
         let anonymous_volumes = anonymous_paths(&container, &image.config.volumes);
@@ -238,13 +242,20 @@ fn provisioner(settings: &Settings) -> PathBuf {
     settings.work_dir.join("provisioner")
 }
 
-fn store(settings: &Settings) -> ImageStore {
+fn store(container: &Container) -> ImageStore {
+    let settings = &container.run.settings;
+    let logins = Logins::of(container);
     ImageStore {
-        directory: provisioner(settings),
+        directory: store::of_owner(&provisioner(settings), logins.owner()),
         registry: settings.docker_registry.clone(),
-        credentials: settings.docker_config.clone(),
+        logins,
         downloads: settings.downloads.clone(),
     }
+}
+
+/// Checks that the registry sends a container the image to which a Docker Engine gives this id. Downloads no layers.
+pub(crate) async fn registry_has(container: &Container, name: &str, id: &str) -> io::Result<()> {
+    store(container).registry_has(name, id).await
 }
 
 /// The image of a container.

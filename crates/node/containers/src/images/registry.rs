@@ -2,6 +2,7 @@
 
 use std::{fs, io, net::IpAddr, path::Path, time::Duration};
 
+use mesarch_mesos_api::registry::{named_registry, registry_of};
 use tokio::process::Command;
 
 use super::store::finish;
@@ -25,7 +26,7 @@ impl Address {
     /// Docker.
     pub(super) fn new(image: &str, default: Option<&str>, insecure: &[String]) -> Self {
         let image = without_tag(image);
-        let default = default.filter(|_| registry(&image).is_none());
+        let default = default.filter(|_| named_registry(&image).is_none());
         let speaks_http = default.is_some_and(|url| url.starts_with("http://"));
         let place =
             default.map(|url| url.split_once("://").map_or(url, |(_, place)| place).trim_end_matches('/'));
@@ -34,17 +35,15 @@ impl Address {
                 place.split('/').next(),
                 format!("{}/{image}", place.replacen(DOCKER_HUB_HOST, DOCKER_HUB_SHORT_NAME, 1)),
             ),
-            None => (registry(&image), image.clone()),
+            None => (named_registry(&image), image.clone()),
         };
         let is_insecure = speaks_http || host.is_some_and(|host| is_local(host) || is_listed(host, insecure));
         Self { url: format!("docker://{image}"), is_insecure }
     }
-}
 
-/// The registry in the name of an image. As in Docker, the first part is a registry if it looks like a host.
-fn registry(image: &str) -> Option<&str> {
-    let (first, _) = image.split_once('/')?;
-    (first == "localhost" || first.contains(['.', ':'])).then_some(first)
+    pub(super) fn registry(&self) -> &str {
+        registry_of(self.url.strip_prefix("docker://").unwrap_or(&self.url))
+    }
 }
 
 /// Removes the tag from a name that also has a digest, which alone counts. `skopeo` refuses such names.

@@ -14,6 +14,7 @@ use std::{
 
 use bollard::models::HealthConfig;
 use mesarch_proto::mesos::v1::Image;
+use ring::digest::SHA256;
 use rustix::{
     fs::{FlockOperation, flock, syncfs},
     io::Errno,
@@ -34,6 +35,7 @@ use crate::{
     environment::PATH,
     files::delete_tree,
     image_check::{Arguments, ImageCheck},
+    logins::{Login, Logins},
 };
 
 /// Suffix of lock files, and pause before the next attempt to get a lock.
@@ -43,17 +45,18 @@ const LOCK_PAUSE: Duration = Duration::from_millis(50);
 const DIGEST: &str = "digest";
 /// File of an image with its original configuration. The conversion drops the HEALTHCHECK, which OCI does not define.
 const ORIGINAL_CONFIG: &str = "config";
+/// Directory with the stores of teams.
+const TEAMS: &str = "teams";
 
-/// The images of an agent.
+/// The images of an agent, or those that one team has pulled with its logins.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ImageStore {
-    /// The directory `provisioner` in the agent's work directory.
+    /// The directory `provisioner` in the agent's work directory, or the result of [`of_owner`].
     pub(crate) directory: PathBuf,
     /// Source of the images whose name does not contain a registry: a directory with archives, or the URL of a registry. The default
     /// is Docker Hub. A directory is the source of all images.
     pub(crate) registry: Option<String>,
-    /// File with credentials for registries.
-    pub(crate) credentials: Option<PathBuf>,
+    pub(crate) logins: Logins,
     pub(crate) downloads: DownloadSettings,
 }
 
@@ -250,15 +253,16 @@ impl ImageStore {
             let address = Address::new(name, self.registry.as_deref(), insecure_registries);
             // Without this flag, the machine's own configuration of registries counts.
             skopeo.args(address.is_insecure.then_some("--src-tls-verify=false"));
-            if let Some(file) = &self.credentials {
-                skopeo.arg("--src-authfile").arg(file);
+            let login = self.logins.find(address.registry()).await?;
+            if let Some(login) = &login {
+                login.add_to_skopeo(&mut skopeo, "--src-authfile")?;
             }
             // The tag can move at any time, so the copy names the digest.
-            let digest = self.resolve(&address, &fresh).await?;
+            let digest = self.resolve(&address, login.as_ref(), &fresh).await?;
             let source = format!("{}@{digest}", repository(&address.url));
             skopeo.arg(&source).arg(to).envs(variables);
             finish_unless_stalled(skopeo, &fresh, *stall_timeout).await?;
-            let config = self.inspect(&address, &["--config", &source], &fresh).await?;
+            let config = self.inspect(&address, login.as_ref(), &["--config", &source], &fresh).await?;
             fs::write(fresh.join(ORIGINAL_CONFIG), config)?;
             fs::write(fresh.join(DIGEST), digest)?;
         }
@@ -268,11 +272,11 @@ impl ImageStore {
     }
 
     /// Asks the registry for the digest of an image. `fresh` is the directory for its copy.
-    async fn resolve(&self, address: &Address, fresh: &Path) -> io::Result<String> {
+    async fn resolve(&self, address: &Address, login: Option<&Login>, fresh: &Path) -> io::Result<String> {
         if let Some((_, digest)) = address.url.split_once('@') {
             return Ok(digest.to_owned());
         }
-        let manifest = self.inspect(address, &[&address.url], fresh).await?;
+        let manifest = self.inspect(address, login, &[&address.url], fresh).await?;
         let file = fresh.join("manifest");
         fs::create_dir(fresh)?;
         fs::write(&file, manifest)?;
@@ -281,13 +285,33 @@ impl ImageStore {
         Ok(text(&finish(hash).await?))
     }
 
+    /// See [`super::registry_has`].
+    pub(super) async fn registry_has(&self, name: &str, id: &str) -> io::Result<()> {
+        let address = Address::new(name, None, &self.downloads.insecure_registries);
+        let login = self.logins.find(address.registry()).await?;
+        let url = address.url.as_str();
+        // The id is the hash of the configuration, or that of the manifest if containerd stores the engine's images.
+        for arguments in [&["--config", url][..], &[url][..]] {
+            if digest_of(&self.inspect(&address, login.as_ref(), arguments, &self.directory).await?) == id {
+                return Ok(());
+            }
+        }
+        Err(io::Error::other("it has sent another image"))
+    }
+
     /// Returns a manifest or a configuration as the registry has it.
-    async fn inspect(&self, address: &Address, arguments: &[&str], fresh: &Path) -> io::Result<Vec<u8>> {
+    async fn inspect(
+        &self,
+        address: &Address,
+        login: Option<&Login>,
+        arguments: &[&str],
+        fresh: &Path,
+    ) -> io::Result<Vec<u8>> {
         // Without `--raw`, `skopeo` would also list all tags.
         let mut inspect = program("skopeo");
         inspect.args(["inspect", "--raw"]).args(address.is_insecure.then_some("--tls-verify=false"));
-        if let Some(file) = &self.credentials {
-            inspect.arg("--authfile").arg(file);
+        if let Some(login) = login {
+            login.add_to_skopeo(&mut inspect, "--authfile")?;
         }
         inspect.args(arguments).envs(&self.downloads.variables);
         finish_unless_stalled(inspect, fresh, self.downloads.stall_timeout).await
@@ -341,9 +365,25 @@ impl Locks {
     }
 }
 
+fn digest_of(content: &[u8]) -> String {
+    let hash = ring::digest::digest(&SHA256, content);
+    let digits: Vec<String> = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+    format!("sha256:{}", digits.concat())
+}
+
+/// The directory of the store for an owner of logins. Stores share no files, because `skopeo` does not download a file that it
+/// has, and any registry can name the files of another image.
+pub(super) fn of_owner(provisioner: &Path, owner: Option<&str>) -> PathBuf {
+    owner.map_or_else(|| provisioner.to_owned(), |owner| provisioner.join(TEAMS).join(escape(owner)))
+}
+
 /// The name of an image as part of a path.
 fn file_name(image: &str) -> String {
-    format!("image-{}", image.replace('%', "%25").replace('/', "%2F").replace(':', "%3A"))
+    format!("image-{}", escape(image))
+}
+
+fn escape(name: &str) -> String {
+    name.replace('%', "%25").replace('/', "%2F").replace(':', "%3A")
 }
 
 /// Adds a suffix to a name that can itself contain dots.
@@ -387,7 +427,17 @@ fn delete_complete(path: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// Fails if a container is being started.
-pub(crate) fn prune(directory: &Path, kept: &[String]) -> io::Result<()> {
+pub(crate) fn prune(provisioner: &Path, kept: &[String]) -> io::Result<()> {
+    let containers = provisioner.join("containers");
+    let mut result = prune_store(provisioner, &containers, kept);
+    for store in entries(&provisioner.join(TEAMS)) {
+        // A busy store does not protect the others.
+        result = result.and(prune_store(&store, &containers, kept));
+    }
+    result
+}
+
+fn prune_store(directory: &Path, containers: &Path, kept: &[String]) -> io::Result<()> {
     if !directory.exists() {
         return Ok(());
     }
@@ -404,7 +454,7 @@ pub(crate) fn prune(directory: &Path, kept: &[String]) -> io::Result<()> {
             false => delete_complete(&image)?,
         }
     }
-    let containers = entries(&directory.join("containers")).flat_map(|run| entries(&run).collect::<Vec<_>>());
+    let containers = entries(containers).flat_map(|run| entries(&run).collect::<Vec<_>>());
     let links = containers.flat_map(|container| entries(&container).collect::<Vec<_>>());
     let used = links.filter_map(|link| Some(fs::read_link(link).ok()?.file_name()?.to_owned()));
     let layers: BTreeSet<_> = used.chain(blobs.iter().map(OsString::from)).collect();
@@ -519,6 +569,23 @@ mod tests {
     fn names_of_images_are_parts_of_paths() {
         assert_eq!(file_name("host:5000/a_b:1"), "image-host%3A5000%2Fa_b%3A1");
         assert_eq!(file_name(".."), "image-..");
+    }
+
+    #[test]
+    fn each_owner_has_a_store_that_is_pruned() {
+        let dir = tempfile::tempdir().unwrap();
+        let stores = [None, Some("shop.7"), Some("blog.8")].map(|owner| of_owner(dir.path(), owner));
+        assert_eq!(BTreeSet::from_iter(&stores).len(), 3);
+        for store in &stores {
+            fs::create_dir_all(store.join("layers/used")).unwrap();
+            fs::create_dir_all(store.join("layers/unused")).unwrap();
+        }
+        let container = dir.path().join("containers/run/task");
+        fs::create_dir_all(&container).unwrap();
+        symlink(stores[1].join("layers/used"), container.join("0")).unwrap();
+        prune(dir.path(), &[]).unwrap();
+        assert!(stores[1].join("layers/used").exists());
+        assert!(stores.iter().all(|store| !store.join("layers/unused").exists()));
     }
 
     #[test]

@@ -189,8 +189,10 @@ fn run_task(state: &State, task: &Task) -> Option<link::RunTask> {
         key: Some(key(&task.framework, &task.spec.id, task.launch)),
         info: task.spec.info.clone(),
         framework_info: Some(framework.spec.info.clone()),
+        role: task.role.as_str().to_owned(),
         // See `security::secrets::add_values`.
         secrets: Vec::new(),
+        registry_login: None,
     })
 }
 

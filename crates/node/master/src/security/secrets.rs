@@ -1,16 +1,20 @@
 //! The secrets of tasks.
 //!
 //! A task contains only the name of a stored secret, or a value that the leader has sealed before the log saw it. The leader
-//! adds the plain values to the message that launches the task.
+//! adds the plain values to the message that launches the task, and also the team's login for the registry of its image.
 
 use bytes::Bytes;
-use mesarch_mesos_api::secrets::{files, has_unsupported_secret, secrets, secrets_mut, variable_secrets};
+use mesarch_mesos_api::{
+    registry::{TeamLogin, image_of, registry_of, secret_name},
+    secrets::{files, has_unsupported_secret, secrets, secrets_mut, variable_secrets},
+};
 use mesarch_proto::{
     link::{RunTask, SecretValue, ToAgent, secret_value::Value, to_agent::Kind},
-    mesos::v1::{Secret, TaskInfo},
+    mesos::v1::{Secret, TaskInfo, executor_info, secret},
 };
 use mesarch_security::SealingKey;
 use mesarch_state::model::Security;
+use mesarch_types::Role;
 use prost::Message;
 
 use super::KeyRing;
@@ -106,7 +110,30 @@ pub(crate) fn add_values(message: &mut ToAgent, security: &Security, ring: &KeyR
         free -= left;
         launch.secrets = values(launch, security, ring, &mut left);
         free += left;
+        let login = registry_login(launch, security, ring).map(|login| login.encode());
+        launch.registry_login = login.filter(|login| login.len() <= free);
+        free -= launch.registry_login.as_ref().map_or(0, String::len);
     }
+}
+
+/// Returns the login for the image of a task. The role selects the team, because a framework can write the mark of any team.
+fn registry_login(launch: &RunTask, security: &Security, ring: &KeyRing) -> Option<TeamLogin> {
+    let team = security.teams.get(Role::from(launch.role.as_str()).top_level())?;
+    let task = TaskInfo::decode(launch.info.clone()).ok()?;
+    // A custom executor could read the login, also without the right to use the team's secrets.
+    if task.executor.as_ref().is_some_and(|executor| executor.r#type() != executor_info::Type::Default) {
+        return None;
+    }
+    let registry = registry_of(image_of(&task)?);
+    let reference = secret::Reference { name: secret_name(&team.name, registry), key: None };
+    let credentials =
+        open(&Secret { reference: Some(reference), ..Secret::default() }, "", security, ring).ok()?;
+    Some(TeamLogin {
+        // A later team with the same name has another user.
+        owner: format!("{}.{}", team.name, team.unix_user),
+        registry: registry.to_owned(),
+        credentials: String::from_utf8_lossy(&credentials).into_owned(),
+    })
 }
 
 fn values(launch: &RunTask, security: &Security, ring: &KeyRing, free: &mut usize) -> Vec<SecretValue> {
@@ -149,9 +176,49 @@ pub(crate) fn open(
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use mesarch_state::model::StoredSecret;
+    use mesarch_types::{WallMillis, team::Team};
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_task_gets_only_the_login_of_its_team_for_its_registry() {
+        let ring = KeyRing::generate();
+        let mut security = Security::default();
+        for name in ["shop", "blog"] {
+            let team = Team { name: name.to_owned(), unix_user: "7".to_owned(), may_publish: false };
+            security.teams.insert(name.to_owned(), Arc::new(team));
+        }
+        let name = "shop/registry/reg.io_5000";
+        let value = ring.current().seal(&stored_purpose(name), b"ci:word").into();
+        let stored = StoredSecret { value, version: 1, changed: WallMillis(0) };
+        security.secrets.insert(name.to_owned(), Arc::new(stored));
+        let login = |role: &str, image: &str, executor: Option<&str>| {
+            let executor = executor.map(|kind| json!({"type": kind, "executor_id": {"value": "e"}}));
+            let mut task = json!({"name": "t", "task_id": {"value": "t"}, "agent_id": {"value": "a"},
+                "container": {"type": "MESOS", "mesos": {"image": {"type": "DOCKER", "docker": {"name": image}}}}});
+            if let Some(executor) = executor {
+                task["executor"] = executor;
+            }
+            let info = serde_json::from_value::<TaskInfo>(task).unwrap().encode_to_vec().into();
+            registry_login(&RunTask { info, role: role.to_owned(), ..Default::default() }, &security, &ring)
+        };
+        let image = "reg.io:5000/app:1";
+        let expected = TeamLogin {
+            owner: "shop.7".into(),
+            registry: "reg.io:5000".into(),
+            credentials: "ci:word".into(),
+        };
+        assert_eq!(login("shop", image, None).as_ref(), Some(&expected));
+        assert_eq!(login("shop/web", image, Some("DEFAULT")), Some(expected));
+        assert_eq!(login("shop", image, Some("CUSTOM")), None);
+        assert_eq!(login("shop", "reg.io/app:1", None), None);
+        assert_eq!(login("blog", image, None), None);
+        assert_eq!(login("*", image, None), None);
+    }
 
     #[test]
     fn a_new_cluster_key_seals_everything_but_the_values_of_a_running_executor() {

@@ -1,8 +1,9 @@
 //! Pulls images, and deletes them again when the disk of the Docker Engine fills up.
 //!
 //! The engine may have other users, and a pulled image cannot get a label. Therefore, [`records`] has the images and names that
-//! pulls of this agent have added, and [`collection`] deletes nothing else.
+//! pulls of this agent have added, and [`collection`] deletes nothing else. [`access`] keeps the images of teams apart.
 
+mod access;
 mod collection;
 mod records;
 
@@ -44,7 +45,7 @@ impl DockerImages {
     }
 
     /// Records a use of an image, and locks it. Returns `None` if the daemon does not have the image.
-    pub(super) async fn lock(&self, name: &str) -> Option<ImageLock> {
+    async fn lock(&self, name: &str) -> Option<ImageLock> {
         let id = match self.docker.inspect_image(name).await {
             Ok(image) => image.id.unwrap_or_default(),
             // The answer to an invalid name is not that the image is missing. Pulling it fails with an error that contains the name.
@@ -59,7 +60,7 @@ impl DockerImages {
     }
 
     /// Pulls an image, and locks it. If the disk is full, deletes unused images and tries again.
-    pub(super) async fn pull(&self, name: &str, login: Option<DockerCredentials>) -> io::Result<ImageLock> {
+    async fn pull(&self, name: &str, login: Option<DockerCredentials>) -> io::Result<ImageLock> {
         let failed = |reason: &str| io::Error::other(format!("cannot pull the image {name}: {reason}"));
         // The size of the image is unknown. Doubling keeps both the deletions and the downloads few.
         let mut deletions = 1;

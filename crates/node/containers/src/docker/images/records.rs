@@ -2,6 +2,7 @@
 //!
 //! `pulled/ID` lists the names that pulls have given to an image, and its time of change is the last use. `pulls/` has a locked
 //! file for each pull in progress. If the executor dies after the daemon has finished, the agent completes the record from it.
+//! `readers/ID` lists the owners that have proved that they may read an image.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -49,6 +50,21 @@ impl Records {
 
     fn pulls(&self) -> PathBuf {
         self.0.join("pulls")
+    }
+
+    fn readers_file(&self, id: &str) -> PathBuf {
+        self.0.join("readers").join(id)
+    }
+
+    pub(super) fn readers(&self, id: &str) -> io::Result<Vec<String>> {
+        Ok(fs::read_to_string(self.readers_file(id))?.lines().map(str::to_owned).collect())
+    }
+
+    /// The file is not synced, because the next start replaces a lost line.
+    pub(super) fn add_reader(&self, id: &str, reader: &str) -> io::Result<()> {
+        fs::create_dir_all(self.0.join("readers"))?;
+        let mut file = File::options().create(true).append(true).open(self.readers_file(id))?;
+        file.write_all(format!("{reader}\n").as_bytes())
     }
 
     /// Records a pull until the result is dropped.
@@ -120,6 +136,8 @@ impl Records {
     }
 
     pub(super) fn forget(&self, id: &str) -> io::Result<()> {
+        // Only the images of teams have this file.
+        let _ = fs::remove_file(self.readers_file(id));
         fs::remove_file(self.pulled().join(id))
     }
 }

@@ -1,0 +1,164 @@
+//! Lets a team run only the images that it could pull itself, although the engine has one store for everybody.
+//!
+//! A successful pull proves nothing, because the engine skips what it has. Docker 20.10 answers a pull by a known digest without
+//! asking for the manifest. It also gives a known image a new name if any registry names its id. So the agent asks for a
+//! [`Proof`], and records it, so that later starts need no registry.
+
+use std::io;
+
+use bollard::models::ImageInspect;
+use mesarch_mesos_api::registry::registry_of;
+
+use super::{DockerImages, ImageLock};
+use crate::{
+    Container,
+    docker::{describe, is_same_repository},
+    images::registry_has,
+    logins::{self, Login, Logins},
+};
+
+/// The reader in the record of an image that was pulled without the login of a team.
+const EVERYBODY: &str = "*";
+
+/// The evidence that a team may read an image of the engine.
+#[derive(Debug, PartialEq, Eq)]
+enum Proof {
+    /// The name comes from no pull. A user of the engine has built, loaded or tagged the image.
+    LocalName,
+    /// The engine has the image only from the named repository, which must show its manifest to the team.
+    Manifest,
+    /// The engine also has the image from elsewhere, so the named repository must send the content that the id is the hash of.
+    Content,
+}
+
+fn needed_proof(name: &str, image: &ImageInspect) -> Proof {
+    let is_named = |known: &String| is_same_repository(known, name);
+    let tags = image.repo_tags.as_deref().unwrap_or_default();
+    let digests = image.repo_digests.as_deref().unwrap_or_default();
+    // Each pull adds a digest for its repository.
+    let was_pulled = digests.iter().any(is_named);
+    if !was_pulled && tags.iter().any(is_named) {
+        Proof::LocalName
+    } else if was_pulled && digests.iter().all(is_named) {
+        Proof::Manifest
+    } else {
+        Proof::Content
+    }
+}
+
+fn is_reader(readers: &[String], owner: Option<&str>) -> bool {
+    readers.iter().any(|reader| reader == EVERYBODY || Some(reader.as_str()) == owner)
+}
+
+impl DockerImages {
+    /// Returns the image of a container, and locks it. Pulls the image unless the engine has it for this container.
+    pub(in crate::docker) async fn provide(
+        &self,
+        container: &Container,
+        name: &str,
+        must_pull: bool,
+    ) -> io::Result<(ImageInspect, ImageLock)> {
+        if !must_pull && let Some(lock) = self.lock(name).await {
+            let image = self.inspect(name).await?;
+            if self.may_run(container, name, &image).await {
+                return Ok((image, lock));
+            }
+        }
+        let login = find_login(container, name).await?;
+        let lock = self.pull(name, login.as_ref().map(Login::for_docker)).await?;
+        let image = self.inspect(name).await?;
+        if !self.may_run(container, name, &image).await {
+            let proved = self.prove(container, name, &image, login.as_ref()).await;
+            proved.map_err(|reason| io::Error::other(format!("cannot pull the image {name}: {reason}")))?;
+            self.record_reader(container, &image).await;
+        }
+        Ok((image, lock))
+    }
+
+    async fn inspect(&self, name: &str) -> io::Result<ImageInspect> {
+        self.docker.inspect_image(name).await.map_err(|error| io::Error::other(describe(&error)))
+    }
+
+    /// Returns true if a container needs no further proof. Outside of teams, the right to use Docker includes all its images.
+    async fn may_run(&self, container: &Container, name: &str, image: &ImageInspect) -> bool {
+        if !container.is_of_team() || needed_proof(name, image) == Proof::LocalName {
+            return true;
+        }
+        let id = image.id.clone().unwrap_or_default();
+        let readers = self.with_records(move |records| records.readers(&id)).await;
+        readers.is_ok_and(|readers| is_reader(&readers, Logins::of(container).owner()))
+    }
+
+    async fn prove(
+        &self,
+        container: &Container,
+        name: &str,
+        image: &ImageInspect,
+        login: Option<&Login>,
+    ) -> Result<(), String> {
+        if needed_proof(name, image) == Proof::Content {
+            let checked = registry_has(container, name, image.id.as_deref().unwrap_or_default()).await;
+            return checked.map_err(|error| {
+                format!("the agent has it from another repository, and this one has not proved to have it: {error}")
+            });
+        }
+        // The pull of a tag has just asked for the manifest, and registries limit these requests.
+        if name.contains('@') {
+            let shown = self.docker.inspect_registry_image(name, login.map(Login::for_docker)).await;
+            shown.map_err(|error| describe(&error))?;
+        }
+        Ok(())
+    }
+
+    async fn record_reader(&self, container: &Container, image: &ImageInspect) {
+        let id = image.id.clone().unwrap_or_default();
+        let reader = Logins::of(container).owner().unwrap_or(EVERYBODY).to_owned();
+        if let Err(error) = self.with_records(move |records| records.add_reader(&id, &reader)).await {
+            tracing::warn!(%error, "cannot record that the team may read its image; the next start asks the registry");
+        }
+    }
+}
+
+/// The files in a sandbox do not count for teams, because the image would have no owner.
+async fn find_login(container: &Container, name: &str) -> io::Result<Option<Login>> {
+    let registry = registry_of(name);
+    if !container.is_of_team()
+        && let Some(login) = logins::in_sandbox(&container.directory(), registry)
+    {
+        return Ok(Some(login));
+    }
+    let found = Logins::of(container).find(registry).await;
+    found.map_err(|error| io::Error::other(format!("cannot pull the image {name}: {error}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_proof_depends_on_where_the_engine_has_an_image_from() {
+        let proof = |name: &str, tags: &[&str], digests: &[&str]| {
+            let image = serde_json::json!({ "RepoTags": tags, "RepoDigests": digests });
+            needed_proof(name, &serde_json::from_value(image).unwrap())
+        };
+        let tag = "reg.io/app:1";
+        let digest = "reg.io/app@sha256:1";
+        assert_eq!(proof("box", &["box:latest"], &[]), Proof::LocalName);
+        assert_eq!(proof("box", &["box:latest", tag], &[digest]), Proof::LocalName);
+        assert_eq!(proof(tag, &["box:latest", tag], &[digest]), Proof::Manifest);
+        assert_eq!(proof(digest, &[], &[digest]), Proof::Manifest);
+        assert_eq!(proof(tag, &[tag], &[digest, "other.io/app@sha256:1"]), Proof::Content);
+        // These names are ids.
+        assert_eq!(proof("3a39", &[tag], &[digest]), Proof::Content);
+        assert_eq!(proof("3a39", &["box:latest"], &[]), Proof::Content);
+    }
+
+    #[test]
+    fn an_image_is_for_its_owners_or_for_everybody() {
+        let private = ["shop".to_owned()];
+        assert!(is_reader(&private, Some("shop")));
+        assert!(!is_reader(&private, Some("blog")) && !is_reader(&private, None));
+        let public = [EVERYBODY.to_owned()];
+        assert!(is_reader(&public, Some("blog")) && is_reader(&public, None));
+    }
+}
