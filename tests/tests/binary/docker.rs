@@ -267,7 +267,7 @@ async fn a_team_stays_inside_its_container(engine: &Engine) -> Result<()> {
     );
     administer(&cluster, &["stop", "idle", "--yes"]).await?;
     let ended = run_as(&cluster, Some(&alice), &["run", "--docker=box", "--volume=/:/host", "true"]).await?;
-    ensure!(ended.status == 125 && ended.err.contains("may have no volumes"), "{ended:?}");
+    ensure!(ended.status == 125 && ended.err.contains("volumes (/)"), "{ended:?}");
     Ok(())
 }
 

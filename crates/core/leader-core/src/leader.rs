@@ -7,7 +7,7 @@ use mesarch_state::{
     model::Attachment,
     open_work_of_framework,
 };
-use mesarch_types::{AgentCondition, AgentConditions, AgentId, CommandStamp, FrameworkId, Millis, Role};
+use mesarch_types::{AgentConditions, AgentId, CommandStamp, FrameworkId, Millis, Role};
 
 use crate::{
     ack_batcher::AckBatcher,
@@ -480,8 +480,8 @@ fn is_connected(state: &State, framework: &FrameworkId) -> bool {
 }
 
 /// Proposes an event if an agent reports other faults than the state has. The next pong repeats a lost proposal.
-fn record_conditions(context: &mut StepContext<'_>, agent: AgentId, mut conditions: AgentConditions) {
-    conditions.set(AgentCondition::NoEngine, false);
+fn record_conditions(context: &mut StepContext<'_>, agent: AgentId, conditions: AgentConditions) {
+    let conditions = conditions.faults();
     if context.state.agent(&agent).is_some_and(|known| known.recorded_conditions != conditions.0) {
         let command = RecordConditions { agent, conditions: conditions.0 };
         context.proposals.propose(ProposalKind::Once, Command::RecordConditions(command));

@@ -6,8 +6,9 @@ use std::{
     sync::Arc,
 };
 
-use mesarch_mesos_api::convert::{
-    ResourceForm, constraints_from_v1, requested_resources_from_v1, resource_to_v1,
+use mesarch_mesos_api::{
+    convert::{ResourceForm, constraints_from_v1, requested_resources_from_v1, resource_to_v1},
+    privileges::needs_user_namespace,
 };
 use mesarch_proto::{
     fields,
@@ -495,6 +496,7 @@ impl Compiler<'_> {
             volumes: if has_valid_mounts { self.data.used_by(service) } else { BTreeMap::new() },
             writes_data: mounts::writes_data(service),
             may_keep_anonymous_volumes: image_bytes > 0 && service.job.is_none() && !service.is_ephemeral,
+            needs_user_namespace: needs_user_namespace(&task),
             links: self.links(&task),
             ..Template::default()
         };

@@ -6,6 +6,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
+use mesarch_mesos_api::privileges::is_confined;
 use mesarch_proto::cluster::{ServicePlan, StackPlan, service_plan::Change};
 use mesarch_state::{
     State,
@@ -14,6 +15,7 @@ use mesarch_state::{
 };
 
 use mesarch_types::{
+    AgentCondition,
     data::{VolumeId, VolumeKind},
     text::first_few,
 };
@@ -254,6 +256,7 @@ fn notes(simulation: &Simulation, stack: &Stack, spec: &ServiceSpec, course: &Co
         ));
     }
     notes.extend(outage_during_pull(spec, course));
+    notes.extend(user_in_container(simulation, spec));
     let reserved = template.resources.get("mem");
     let has_higher_limit =
         template_task(template).limits.get("mem").is_some_and(|limit| limit.value > reserved.to_f64());
@@ -264,6 +267,36 @@ fn notes(simulation: &Simulation, stack: &Stack, spec: &ServiceSpec, course: &Co
     }
     notes.extend(next_run(spec, simulation.wall).map(|(_, time)| format!("next run at {time}")));
     notes
+}
+
+/// Names the agents on which a Docker container does not run as its image expects.
+fn user_in_container(simulation: &Simulation, spec: &ServiceSpec) -> Option<String> {
+    let task = template_task(&spec.template);
+    let is_docker = task.container.as_ref().is_some_and(|container| container.docker.is_some());
+    if !is_docker || spec.template.needs_user_namespace {
+        return None;
+    }
+    let is_confined = is_confined(&task);
+    let unsuited = simulation.state.agents().filter(|agent| {
+        let conditions = simulation.conditions.get(agent.id.as_str()).copied().unwrap_or_default();
+        !conditions.contains(AgentCondition::NoEngine)
+            && conditions.contains(AgentCondition::RemapsUsers) != is_confined
+    });
+    let hosts = first_few(unsuited.map(|agent| &agent.spec.hostname));
+    if hosts.is_empty() {
+        return None;
+    }
+    Some(if is_confined {
+        format!(
+            "on {hosts} it runs as the team's Unix user, which fails with images that start as root; an administrator sets \
+             \"userns-remap\": \"default\" in /etc/docker/daemon.json there, as in the installation guide"
+        )
+    } else {
+        format!(
+            "on {hosts} Docker remaps users, so only root can change the files of its image; if it needs that as another user, \
+             deploy it in a team and without privileges"
+        )
+    })
 }
 
 /// Warns if no instance is ready while the agents pull a new image.

@@ -1,4 +1,4 @@
-//! The conditions of an agent: the parts of its machine that do not work at the moment.
+//! The conditions of an agent: the parts of its machine that do not work at the moment, and the kind of its Docker Engine.
 //!
 //! An agent probes these parts, and reports the result with each answer to a ping. The leader keeps it only in memory, because a new
 //! leader hears it again.
@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// A reason why an agent cannot start some or all tasks. The numbers are bits in `Pong.conditions`.
+/// A fact that decides which tasks an agent can start. The numbers are bits in `Pong.conditions`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AgentCondition {
     /// No Docker Engine has ever answered the agent. This is no fault.
@@ -22,17 +22,20 @@ pub enum AgentCondition {
     EngineDiskFull = 4,
     /// Docker's rules in the packet filter were deleted, so containers reach no other machine.
     PacketRulesMissing = 5,
+    /// The Docker Engine runs with `userns-remap`, so teams can run ordinary images. This is no fault.
+    RemapsUsers = 6,
 }
 
 impl AgentCondition {
     /// All conditions.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::NoEngine,
         Self::WorkDiskFull,
         Self::EngineStopped,
         Self::EngineHangs,
         Self::EngineDiskFull,
         Self::PacketRulesMissing,
+        Self::RemapsUsers,
     ];
 
     /// The name in metrics and logs.
@@ -44,6 +47,7 @@ impl AgentCondition {
             Self::EngineHangs => "engine_hangs",
             Self::EngineDiskFull => "engine_disk_full",
             Self::PacketRulesMissing => "packet_rules_missing",
+            Self::RemapsUsers => "remaps_users",
         }
     }
 
@@ -68,6 +72,11 @@ impl AgentConditions {
     /// Returns true if the set has no condition.
     pub fn is_empty(self) -> bool {
         self.0 == 0
+    }
+
+    /// Returns the conditions that an operator must repair.
+    pub fn faults(self) -> Self {
+        Self(self.0 & !(AgentCondition::NoEngine.bit() | AgentCondition::RemapsUsers.bit()))
     }
 
     /// Adds or removes a condition.

@@ -41,8 +41,8 @@ impl View {
 fn describe(condition: AgentCondition, agents: &str) -> Option<Problem> {
     const NO_STARTS: &str = "No Docker container starts there, so stacks use other agents";
     let (cause, consequence, remedy) = match condition {
-        // The first is no fault, and the second is the state `full`.
-        AgentCondition::NoEngine | AgentCondition::WorkDiskFull => return None,
+        // The first two are no faults, and the third is the state `full`.
+        AgentCondition::NoEngine | AgentCondition::RemapsUsers | AgentCondition::WorkDiskFull => return None,
         AgentCondition::EngineStopped => (
             format!("The Docker Engine of {agents} is stopped"),
             NO_STARTS,

@@ -87,6 +87,15 @@ pub(crate) fn write_for_mounts(
     })
 }
 
+/// Writes the files of a container with a user namespace, whose root has these ids on the machine. Blocking.
+pub(crate) fn write_remapped(container: &Container, user: u32, group: u32) -> io::Result<Vec<SecretFile>> {
+    write(container, 0o700, |requested| FileAccess {
+        uid: Some(user.saturating_add(requested.uid.unwrap_or(0))),
+        gid: Some(group.saturating_add(requested.gid.unwrap_or(0))),
+        ..requested
+    })
+}
+
 /// Writes the files of a plain command, and links them into its sandbox. Blocking.
 pub(crate) fn write_and_link(container: &Container, owner: Option<&User>) -> io::Result<()> {
     let (uid, gid) = owner.map(users::ids).unzip();

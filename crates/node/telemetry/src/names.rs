@@ -504,7 +504,7 @@ pub const FURTHER: &[Metric] = &[
         "mesarch_agent_condition",
         Kind::Gauge,
         Unit::Count,
-        "1 while this agent has the condition: work_disk_full, no_engine, engine_stopped, engine_hangs, engine_disk_full or packet_rules_missing.",
+        "1 while this agent has the condition: work_disk_full, no_engine, remaps_users, engine_stopped, engine_hangs, engine_disk_full or packet_rules_missing.",
     ),
     metric("mesarch_raft_commands_open", Kind::Gauge, Unit::Count, "Proposed commands without a result yet."),
     metric("mesarch_raft_entry_commands", Kind::Histogram, Unit::Count, "Commands in a log entry."),

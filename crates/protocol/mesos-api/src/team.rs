@@ -1,36 +1,13 @@
-//! Marks the commands of teams, and recognizes the Docker containers that teams may run.
+//! Marks the commands of teams, and gives their volumes the name of the team.
 //!
-//! The leader marks a command with a variable, because that stays with the command through checkpoints and executors. A mark
-//! only takes privileges away, so it does no harm if a framework sets it too.
+//! The leader marks a command with a variable, because that stays with the command through checkpoints and executors. A framework
+//! can set the variable too, so only the last one counts, which is the leader's.
 
-use mesarch_proto::mesos::v1::{
-    CommandInfo, ContainerInfo, TaskInfo,
-    container_info::{Type, docker_info::Network},
-    environment::Variable,
-};
+use mesarch_proto::mesos::v1::{CommandInfo, TaskInfo, environment::Variable, volume::source::DockerVolume};
+use mesarch_types::data::is_volume_name;
 
 /// The variable with the name of the team.
 const TEAM_VARIABLE: &str = "MESARCH_TEAM";
-
-/// The parameters of Docker that have an effect only inside the container. `user` is not listed, because the agent sets it.
-const BASELINE_PARAMETERS: [&str; 16] = [
-    "add-host",
-    "cap-drop",
-    "dns",
-    "dns-opt",
-    "dns-option",
-    "dns-search",
-    "domainname",
-    "entrypoint",
-    "env",
-    "expose",
-    "hostname",
-    "init",
-    "label",
-    "read-only",
-    "stop-signal",
-    "workdir",
-];
 
 /// Marks a command as one of this team.
 pub fn mark(command: &mut CommandInfo, team: &str) {
@@ -41,29 +18,37 @@ pub fn mark(command: &mut CommandInfo, team: &str) {
 
 /// Returns true if the command belongs to a team. Its processes must not gain privileges.
 pub fn is_marked(command: &CommandInfo) -> bool {
-    command.environment.iter().flat_map(|all| &all.variables).any(|variable| variable.name == TEAM_VARIABLE)
+    of_command(command).is_some()
 }
 
-/// Returns true for a Docker container within Kubernetes' "baseline" Pod Security Standard: it is not privileged, and has no
-/// paths, devices or namespaces of the host and no further capabilities. Its `task` has no persistent volumes and no URIs
-/// either. A volume, or the programs that fetch files, would connect the container with tasks outside of containers.
-pub fn is_baseline_docker(container: &ContainerInfo, task: &TaskInfo) -> bool {
-    let Some(docker) = container.docker.as_ref().filter(|_| container.r#type == Type::Docker as i32) else {
-        return false;
-    };
-    // Docker follows links in the paths of volumes, even inside the sandbox, where another task can replace them.
-    // Files come from a directory of the agent, and no other task can change a path in the container.
-    let mounts_only_files = container.volumes.iter().all(crate::secrets::is_file);
-    let fetches_nothing = task.command.iter().all(|command| command.uris.is_empty());
-    let mut disks = task.resources.iter().filter_map(|resource| resource.disk.as_ref());
-    let has_only_plain_disks = disks.all(|disk| disk.persistence.is_none() && disk.volume.is_none());
-    let shares_no_files = mounts_only_files && fetches_nothing && has_only_plain_disks;
+/// Returns the team in the mark of a task.
+pub fn of_task(task: &TaskInfo) -> Option<&str> {
+    of_command(task.command.as_ref()?)
+}
 
-    let is_unprivileged =
-        container.rlimit_info.is_none() && docker.volume_driver.is_none() && !docker.privileged();
-    let has_own_network =
-        [Network::Bridge, Network::None].iter().any(|network| docker.network == Some(*network as i32));
-    let has_baseline_parameters =
-        docker.parameters.iter().all(|parameter| BASELINE_PARAMETERS.contains(&parameter.key.as_str()));
-    shares_no_files && is_unprivileged && has_own_network && has_baseline_parameters
+fn of_command(command: &CommandInfo) -> Option<&str> {
+    let variables = &command.environment.as_ref()?.variables;
+    variables.iter().rfind(|variable| variable.name == TEAM_VARIABLE).map(|variable| variable.value())
+}
+
+/// Returns true for a volume that is only a directory of the agent or its engine. Options can mount any path or device.
+fn is_plain(volume: &DockerVolume) -> bool {
+    matches!(volume.driver(), "" | "local")
+        && volume.driver_options.iter().all(|options| options.parameter.is_empty())
+}
+
+/// Returns true for a plain volume with the name `TEAM.NAME`. The names of teams have no dots.
+pub(crate) fn owns_volume(team: &str, volume: &DockerVolume) -> bool {
+    let has_prefix = volume.name.split_once('.').is_some_and(|(prefix, _)| prefix == team);
+    has_prefix && is_volume_name(&volume.name) && is_plain(volume)
+}
+
+/// Puts the name of a team before the names of a task's plain volumes. The `external` ones exist already, and keep their names.
+pub fn prefix_volumes(task: &mut TaskInfo, team: &str, external: &[String]) {
+    let mounts = task.container.iter_mut().flat_map(|container| &mut container.volumes);
+    for volume in mounts.filter_map(|mount| mount.source.as_mut()?.docker_volume.as_mut()) {
+        if is_plain(volume) && !owns_volume(team, volume) && !external.contains(&volume.name) {
+            volume.name = format!("{team}.{}", volume.name);
+        }
+    }
 }

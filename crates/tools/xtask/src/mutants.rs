@@ -73,8 +73,17 @@ const TARGETS: &[Target] = &[
         group: "protocol",
         name: "mesos-api",
         programs: &["--lib"],
-        tests: &["scheduler::", "registry::"],
-        functions: &[("registry.rs", "set_login named_registry"), ("scheduler.rs", "validate_principal")],
+        tests: &["scheduler::", "privileges::", "registry::"],
+        functions: &[
+            (
+                "privileges.rs",
+                "privileges is_privileged is_confined needs_user_namespace of_container without_docker is_outside_sandbox shared_files \
+                 of_docker of_parameter",
+            ),
+            ("registry.rs", "set_login named_registry"),
+            ("scheduler.rs", "validate_principal"),
+            ("team.rs", "of_task of_command is_plain owns_volume prefix_volumes"),
+        ],
         accepted: &[],
     },
     Target {
@@ -169,7 +178,7 @@ const TARGETS: &[Target] = &[
             ("api/files/tree.rs", "may_be_of"),
             (
                 "api/permissions.rs",
-                "requirement check_not_executor is_own_container check_owners check_launch",
+                "requirement check_not_executor is_own_container check_owners check_launch check_attach check_privileges",
             ),
         ],
         accepted: &[],
@@ -178,8 +187,9 @@ const TARGETS: &[Target] = &[
         group: "node",
         name: "containers",
         programs: &["--lib"],
-        tests: &["docker::images::access", "images::store", "logins::"],
+        tests: &["docker::confinement", "docker::images::access", "images::store", "logins::"],
         functions: &[
+            ("docker/confinement.rs", "choose apply remapped_root kept_capabilities"),
             ("docker/images/access.rs", "needed_proof is_reader"),
             ("images/store.rs", "of_owner"),
             ("logins.rs", "find"),
@@ -200,7 +210,7 @@ const TARGETS: &[Target] = &[
                 "security/authorization.rs",
                 "check_not_revoked require_admin forwarded_credential client_address check_may_explain check_may_stop check_command check_roles \
                  check_framework check_subscription check_conversion changed_reservations creator \
-                 check_owner check_secret roles_in_use check_work_of_teams check_first_principal check_new_principals check_task images is_privileged",
+                 check_owner check_secret roles_in_use check_work_of_teams check_first_principal check_new_principals check_task images check_all",
             ),
             ("security/cluster_keys.rs", "ring from_message"),
             (

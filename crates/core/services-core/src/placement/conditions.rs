@@ -30,7 +30,13 @@ pub(super) fn of_agent(view: &ServiceView<'_>, agent: &AgentId) -> AgentConditio
 /// Returns true if an instance of this template cannot start on an agent.
 pub(crate) fn is_unfit(view: &ServiceView<'_>, agent: &AgentId, template: &Template) -> bool {
     let conditions = of_agent(view, agent);
-    !conditions.is_empty() && obstacles(template).iter().any(|(condition, _)| conditions.contains(*condition))
+    let is_faulty = !conditions.is_empty()
+        && obstacles(template).iter().any(|(condition, _)| conditions.contains(*condition));
+    is_faulty || lacks_user_namespace(view, agent, template)
+}
+
+pub(super) fn lacks_user_namespace(view: &ServiceView<'_>, agent: &AgentId, template: &Template) -> bool {
+    template.needs_user_namespace && !of_agent(view, agent).contains(AgentCondition::RemapsUsers)
 }
 
 /// Returns true if an instance of this template reaches no other machine from an agent. It still serves through the forwarder.

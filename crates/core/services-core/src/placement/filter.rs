@@ -169,7 +169,9 @@ fn without_obstacles<'a>(
     for &(condition, reason) in conditions::obstacles(&spec.template) {
         agents = narrow(agents, reason, |agent| !conditions::of_agent(view, &agent.id).contains(condition))?;
     }
-    Ok(agents)
+    narrow(agents, WaitReason::NoUserNamespace, |agent| {
+        !conditions::lacks_user_namespace(view, &agent.id, &spec.template)
+    })
 }
 
 /// Applies the filters to one agent, for a slot that has no data.

@@ -1,6 +1,7 @@
 //! Agents with bad conditions.
 
 use mesarch_proto::{mesos::v1::container_info::docker_info::Network, stack as pb};
+use mesarch_services_core::plan;
 use mesarch_state::model::stack::*;
 use mesarch_types::{AgentCondition, AgentCondition::*, AgentId, TaskState};
 use serde_json::json;
@@ -45,6 +46,42 @@ fn a_condition_keeps_away_only_the_instances_that_it_concerns() {
         cluster.run(60);
         assert_eq!(cluster.tasks("").len(), 3);
     }
+}
+
+fn of_team(mut service: pb::Service) -> pb::Service {
+    mesarch_mesos_api::team::mark(service.task.as_mut().unwrap().command.as_mut().unwrap(), SHOP);
+    service
+}
+
+#[test]
+fn a_container_of_a_team_with_a_user_waits_for_an_engine_that_remaps_users() {
+    let mut web = of_team(container("web", "v1", 2));
+    let docker = web.task.as_mut().unwrap().container.as_mut().unwrap().docker.as_mut().unwrap();
+    docker.parameters.push(mesarch_proto::mesos::v1::Parameter { key: "user".into(), value: "root".into() });
+    let mut cluster = Cluster::new(2);
+    let remapping = cluster.agents[1].clone();
+    cluster.deploy(&[web]).run(60);
+    assert!(cluster.waits("web").contains(&WaitReason::NoUserNamespace) && cluster.tasks("web").is_empty());
+    cluster.set_condition(&remapping, RemapsUsers).run(60);
+    assert_eq!(["web.1", "web.2"].map(|name| cluster.task(name).agent == remapping), [true; 2]);
+}
+
+#[test]
+fn the_plan_names_the_agents_whose_engine_does_not_suit_a_container() {
+    let notes = |service: pb::Service| {
+        let mut cluster = Cluster::new(3);
+        let agents = cluster.agents.clone();
+        cluster.set_condition(&agents[0], NoEngine).set_condition(&agents[1], RemapsUsers).deploy(&[service]);
+        plan(None, cluster.simulation.clone(), SHOP).services.remove(0).notes.join("\n")
+    };
+    let confined = notes(of_team(container("web", "v1", 1)));
+    assert!(
+        confined.starts_with("on node2 it runs as the team's") && confined.contains("userns-remap"),
+        "{confined}"
+    );
+    let other = notes(container("web", "v1", 1));
+    assert!(other.starts_with("on node1 Docker remaps users"), "{other}");
+    assert_eq!(notes(of_team(service("web", "v1", 1))), "");
 }
 
 #[test]

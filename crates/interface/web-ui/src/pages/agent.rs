@@ -104,6 +104,7 @@ impl PageContext {
                 @if !row.zone.is_empty() { (fact("Zone", shortened(&row.zone))) }
                 (fact("Joined", self.ago(agent.registered)))
                 @if self.view.conditions_of(row).contains(AgentCondition::NoEngine) { (fact("Docker Engine", "none")) }
+                @if self.view.conditions_of(row).contains(AgentCondition::RemapsUsers) { (fact("Docker Engine", "remaps users")) }
                 (fact("API version", shortened(&spec.version)))
                 @if let Some(outage) = outage {
                     (fact("Maintenance", html! { a href=(Section::Maintenance.path()) { (self.start_time(start_of(outage))) } }))

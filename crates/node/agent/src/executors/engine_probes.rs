@@ -14,7 +14,7 @@ use std::{
 
 use mesarch_containers::probe::{self, EngineUnreachable, PacketRules};
 use mesarch_types::AgentCondition::{
-    self, EngineDiskFull, EngineHangs, EngineStopped, NoEngine, PacketRulesMissing,
+    self, EngineDiskFull, EngineHangs, EngineStopped, NoEngine, PacketRulesMissing, RemapsUsers,
 };
 use rustix::fs::statvfs;
 use tokio::{
@@ -109,7 +109,9 @@ impl EngineProbes {
         if !is_thorough {
             return probe::ping(&self.socket).await;
         }
-        let Some(root) = probe::data_root(&self.socket).await? else { return Ok(()) };
+        let Some(settings) = probe::settings(&self.socket).await? else { return Ok(()) };
+        self.conditions.set(RemapsUsers, settings.remaps_users.then_some("userns-remap"));
+        let Some(root) = settings.data_root else { return Ok(()) };
         let guard = self.disk_lock.clone().lock_owned().await;
         let shortage = spawn_blocking(move || {
             let _guard = guard;

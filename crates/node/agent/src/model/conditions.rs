@@ -29,6 +29,9 @@ impl SharedConditions {
             Some(cause) if condition == AgentCondition::NoEngine => {
                 tracing::info!(cause, "the agent has no Docker Engine, and gets no containers of stacks")
             }
+            Some(_) if condition == AgentCondition::RemapsUsers => {
+                tracing::info!("the Docker Engine remaps users, so teams can run ordinary images")
+            }
             Some(cause) => tracing::warn!(condition = name, cause, "the agent has a bad condition"),
         }
     }

@@ -1,42 +1,153 @@
-//! Keeps the Docker container of a team apart from the team's tasks outside of containers.
+//! Keeps the Docker container of a team from becoming root on the machine.
 //!
-//! With a Unix socket or `/proc`, the two could pass open directories to each other. A task outside could then open a device of the
-//! image, and the container could use its user and groups among the files of the machine. The image decides on the supplementary
-//! groups, because `runc` (seen with 1.1.5) looks up a numeric group id as a name in its `/etc/group`.
+//! Docker's defaults are not enough. An image can contain a device node, which the team's tasks outside of containers could open
+//! through `/proc/PID/root`, or through a directory that the container passes over a Unix socket. So no process of the container has
+//! both the user and the group of such a task, and those tasks cannot enter its sandbox.
 //!
-//! So the container has the team's user, but another main group, which hides it in `/proc`. Only that group may enter the sandbox.
-//! The masters refuse the other ways: volumes, the network of the machine, and URIs, which would be fetched outside with that group.
-//! Files are allowed: they are read-only, and only root can enter their directory on the machine.
+//! An engine with `userns-remap` gives the container a user namespace, whose ids no task outside has. The image then chooses the user.
+//!
+//! On other engines, the container has the team's user without capabilities, and another main group, which hides it in `/proc`. The image
+//! decides on the supplementary groups, because `runc` (seen with 1.1.5) looks up a numeric group id as a name in its `/etc/group`.
+//!
+//! The masters refuse the other ways: host paths, the network of the machine, and URIs, which would be fetched outside.
 
-use std::{fs, io, path::Path};
+use std::{fs, io, path::Path, sync::Arc};
 
-use mesarch_mesos_api::team;
+use bollard::models::{ContainerCreateBody, SystemInfo};
+use mesarch_mesos_api::privileges::{TEAM_CAPABILITIES, capability_name, is_confined, needs_user_namespace};
 use mesarch_proto::mesos::v1::CommandInfo;
 
-use crate::{Container, users};
+use super::{describe, probe::remaps_users, reach};
+use crate::{
+    Container,
+    secret_files::{self, SecretFile},
+    users,
+};
 
-/// First group id of confined containers. Their range ends directly below the user ids of teams.
+/// First group id of containers with the user of a team. Their range ends directly below the user ids of teams.
 const FIRST_GROUP: u32 = 1_900_000_000;
 /// Number of these group ids: one for each user id of a team.
 const GROUPS: u32 = 100_000_000;
+/// File of a run that exists if its container has a user namespace.
+const USER_NAMESPACE: &str = "user-namespace";
 
-/// Returns the user and group of a command in a confined container. Blocking.
-///
-/// Returns `None` outside of teams, on an agent that does not switch users, and for a container that asks for privileges, which
-/// the masters have then allowed.
-pub(super) fn ids(container: &Container, command: Option<&CommandInfo>) -> io::Result<Option<(u32, u32)>> {
-    let is_baseline = |info| team::is_baseline_docker(info, &container.task);
-    if !container.is_of_team() || !container.task.container.as_ref().is_some_and(is_baseline) {
+/// The limits of a container. The ids are those on the machine.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Confinement {
+    /// The container is privileged or belongs to no team, or the agent does not switch users.
+    #[default]
+    None,
+    /// The container has a user namespace, whose root has these ids.
+    UserNamespace { user: u32, group: u32 },
+    /// The container runs with these ids.
+    TeamUser { user: u32, group: u32 },
+}
+
+impl Confinement {
+    /// Chooses the confinement of a new container, and closes its sandbox.
+    pub(super) async fn prepare(container: &Arc<Container>) -> io::Result<Self> {
+        let Some(ids) = container.blocking(|container| team_ids(container, None)).await? else {
+            return Ok(Self::None);
+        };
+        let docker = reach(&container.run.settings.docker_socket).await?;
+        let engine = docker.info().await.map_err(|error| io::Error::other(describe(&error)))?;
+        let confinement = Self::choose(&engine, ids, needs_user_namespace(&container.task))?;
+        let close = move |container: &Container| match confinement {
+            Self::None => Ok(()),
+            Self::TeamUser { group, .. } => close_sandbox(&container.sandbox, group),
+            Self::UserNamespace { group, .. } => {
+                users::create_private(&container.run.meta().join(USER_NAMESPACE))?;
+                close_sandbox(&container.sandbox, group)
+            }
+        };
+        container.blocking(close).await?;
+        Ok(confinement)
+    }
+
+    fn choose(engine: &SystemInfo, team_ids: (u32, u32), needs_namespace: bool) -> io::Result<Self> {
+        if remaps_users(engine) {
+            let unknown = || io::Error::other("the Docker Engine does not tell to which ids it remaps users");
+            let (user, group) = remapped_root(engine).ok_or_else(unknown)?;
+            return Ok(Self::UserNamespace { user, group });
+        }
+        if needs_namespace {
+            return Err(io::Error::other(
+                "a team's container with a named volume or a `user` needs a Docker Engine with the setting \"userns-remap\"",
+            ));
+        }
+        let (user, group) = team_ids;
+        Ok(Self::TeamUser { user, group })
+    }
+
+    /// Writes the files of the container, with owners that it knows. Blocking.
+    pub(super) fn write_files(self, container: &Container) -> io::Result<Vec<SecretFile>> {
+        match self {
+            Self::None => secret_files::write_for_mounts(container, None),
+            Self::TeamUser { user, group } => secret_files::write_for_mounts(container, Some((user, group))),
+            Self::UserNamespace { user, group } => secret_files::write_remapped(container, user, group),
+        }
+    }
+
+    /// Restricts a request that already has the parameters of its task.
+    pub(super) fn apply(self, request: &mut ContainerCreateBody) {
+        let host = request.host_config.get_or_insert_default();
+        let capabilities = match self {
+            Self::None => {
+                host.userns_mode.get_or_insert_with(|| "host".to_owned());
+                return;
+            }
+            Self::TeamUser { user, group } => {
+                host.userns_mode = Some("host".to_owned());
+                request.user = Some(format!("{user}:{group}"));
+                Vec::new()
+            }
+            Self::UserNamespace { .. } => kept_capabilities(
+                host.cap_drop.as_deref().unwrap_or_default(),
+                host.cap_add.as_deref().unwrap_or_default(),
+            ),
+        };
+        host.cap_add = Some(capabilities);
+        host.cap_drop = Some(vec!["ALL".to_owned()]);
+        host.security_opt = Some(vec!["no-new-privileges".to_owned()]);
+    }
+}
+
+/// Returns the user for Docker of a further command in a running container. `None` means that of the container. Blocking.
+pub(super) fn user_of_command(container: &Container, command: &CommandInfo) -> io::Result<Option<String>> {
+    if container.run.meta().join(USER_NAMESPACE).try_exists()? {
+        return Ok(command.user.clone());
+    }
+    let ids = team_ids(container, Some(command))?;
+    Ok(ids.map(|(user, group)| format!("{user}:{group}")).or_else(|| command.user.clone()))
+}
+
+/// Returns the user and group that a command in a confined container has without a user namespace. Blocking.
+fn team_ids(container: &Container, command: Option<&CommandInfo>) -> io::Result<Option<(u32, u32)>> {
+    if !is_confined(&container.task) {
         return Ok(None);
     }
     Ok(container.owner(command)?.map(|user| user.uid.as_raw()).map(|uid| (uid, FIRST_GROUP + uid % GROUPS)))
+}
+
+/// The API has these ids only in the name of the engine's directory, such as `/var/lib/docker/100000.100000`.
+fn remapped_root(engine: &SystemInfo) -> Option<(u32, u32)> {
+    let (_, name) = engine.docker_root_dir.as_ref()?.rsplit_once('/')?;
+    let (user, group) = name.split_once('.')?;
+    Some((user.parse().ok()?, group.parse().ok()?))
+}
+
+/// Applies the `cap-drop` and `cap-add` of a task to the capabilities of teams, as Docker does to its default ones.
+fn kept_capabilities(dropped: &[String], added: &[String]) -> Vec<String> {
+    let has = |list: &[String], name: &str| list.iter().any(|item| capability_name(item) == name);
+    let is_kept = |name: &str| has(added, name) || !(has(dropped, name) || has(dropped, "ALL"));
+    TEAM_CAPABILITIES.into_iter().filter(|name| is_kept(name)).map(str::to_owned).collect()
 }
 
 /// Gives a new sandbox to root and the group of its container. Blocking.
 ///
 /// # Errors
 /// Returns an error if another task has put anything but regular files into it. That task could keep a directory open.
-pub(super) fn close_sandbox(sandbox: &Path, group: u32) -> io::Result<()> {
+fn close_sandbox(sandbox: &Path, group: u32) -> io::Result<()> {
     users::take_back(sandbox, group, 0o770)?;
     for entry in fs::read_dir(sandbox)? {
         if !entry?.file_type()?.is_file() {
@@ -48,7 +159,7 @@ pub(super) fn close_sandbox(sandbox: &Path, group: u32) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{super::parameters, *};
 
     #[test]
     #[ignore = "system: needs root"]
@@ -62,17 +173,50 @@ mod tests {
     }
 
     #[test]
-    fn a_confined_container_may_have_files_without_a_second_source() {
-        let is_baseline = |of_source: &str, of_volume: &str| {
-            let text = format!(
-                r#"{{"type":"DOCKER","docker":{{"image":"box","network":"BRIDGE"}},"volumes":[{{"mode":"RO",
-                    "container_path":"/a","source":{{"type":"SECRET","secret":{{}}{of_source}}}{of_volume}}}]}}"#
-            );
-            team::is_baseline_docker(&serde_json::from_str(&text).unwrap(), &Default::default())
+    fn only_an_engine_that_remaps_users_lets_the_image_choose_its_user() {
+        let choose = |option: &str, directory: &str, needs_namespace| {
+            let engine = SystemInfo {
+                security_options: Some(vec![option.to_owned()]),
+                docker_root_dir: Some(directory.to_owned()),
+                ..SystemInfo::default()
+            };
+            Confinement::choose(&engine, (7, 8), needs_namespace).ok()
         };
-        assert!(is_baseline("", ""));
-        assert!(!is_baseline("", r#","host_path":"/""#));
-        assert!(!is_baseline(r#","host_path":{"path":"/"}"#, ""));
-        assert!(!is_baseline(r#","docker_volume":{"name":"v"}"#, ""));
+        let remapped = Confinement::UserNamespace { user: 100, group: 200 };
+        assert_eq!(choose("name=userns", "/a.b/100.200", true), Some(remapped));
+        assert_eq!(choose("name=userns", "/a.b/100.200", false), Some(remapped));
+        assert_eq!(choose("name=userns", "/docker", false), None);
+        assert_eq!(
+            choose("name=seccomp", "/100.200", false),
+            Some(Confinement::TeamUser { user: 7, group: 8 })
+        );
+        assert_eq!(choose("name=seccomp", "/100.200", true), None);
+    }
+
+    /// Returns the user, the user namespace, the added and dropped capabilities, and the security options.
+    fn applied(confinement: Confinement, given: &[(&str, &str)]) -> [String; 5] {
+        let mut request = ContainerCreateBody::default();
+        given.iter().for_each(|(key, value)| parameters::apply(&mut request, key, value).unwrap());
+        confinement.apply(&mut request);
+        let host = request.host_config.unwrap();
+        let joined = |list: Option<Vec<String>>| list.unwrap_or_default().join(" ");
+        [
+            request.user.unwrap_or_default(),
+            host.userns_mode.unwrap_or_default(),
+            joined(host.cap_add),
+            joined(host.cap_drop),
+            joined(host.security_opt),
+        ]
+    }
+
+    #[test]
+    fn only_a_confined_container_gets_the_user_namespace_and_its_parameters_add_no_rights() {
+        let given = [("user", "root"), ("cap-drop", "all"), ("cap-add", "cap_kill"), ("cap-add", "MKNOD")];
+        let remapped = Confinement::UserNamespace { user: 1, group: 1 };
+        let team_user = Confinement::TeamUser { user: 7, group: 8 };
+        assert_eq!(applied(Confinement::None, &given), ["root", "host", "cap_kill MKNOD", "all", ""]);
+        assert_eq!(applied(team_user, &given), ["7:8", "host", "", "ALL", "no-new-privileges"]);
+        assert_eq!(applied(remapped, &given), ["root", "", "KILL", "ALL", "no-new-privileges"]);
+        assert_eq!(applied(remapped, &[("cap-drop", "chown")])[2], TEAM_CAPABILITIES[1..].join(" "));
     }
 }

@@ -5,7 +5,7 @@ use std::{io, path::Path};
 use rustix::fs::{StatVfs, statvfs};
 use tokio::{task::spawn_blocking, time::timeout};
 
-use super::{ANSWER_WITHIN, probe::data_root};
+use super::{ANSWER_WITHIN, probe};
 
 /// Returns the free part of the blocks or of the inodes, whichever is smaller, from 0 to 1. Returns `None` if the agent cannot
 /// see the directory, as in a container of its own.
@@ -13,7 +13,8 @@ use super::{ANSWER_WITHIN, probe::data_root};
 /// # Errors
 /// Returns an error if the daemon or the disk does not answer.
 pub(super) async fn free_part(socket: &Path) -> io::Result<Option<f64>> {
-    let Some(directory) = data_root(socket).await.map_err(io::Error::other)? else { return Ok(None) };
+    let settings = probe::settings(socket).await.map_err(io::Error::other)?;
+    let Some(directory) = settings.and_then(|settings| settings.data_root) else { return Ok(None) };
     let disk = timeout(ANSWER_WITHIN, spawn_blocking(move || statvfs(directory))).await??;
     Ok(disk.ok().as_ref().map(free_part_of))
 }

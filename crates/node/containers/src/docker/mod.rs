@@ -37,6 +37,7 @@ use rustix::process::Signal;
 use tokio::time::timeout;
 
 use self::{
+    confinement::Confinement,
     container::{DockerContainer, RemovalResult, first_process, may_signal},
     end::ContainerEnd,
     images::DockerImages,
@@ -54,7 +55,7 @@ use crate::{
     logins::with_advice,
     output::OutputFile,
     runtime::Runtime,
-    secret_files::{self, SecretFile},
+    secret_files::SecretFile,
     usage::Usage,
     users::create_private,
     validation::ContainerUse,
@@ -107,22 +108,17 @@ impl Runtime for DockerRuntime {
         // These are opened before anything of the framework can change the sandbox.
         let opened = container.blocking(|container| container.outputs(container.owner(None)?.as_ref()));
         let outputs = unless_killed(&mut signals, opened).await?;
-        let confine = container.blocking(|container| {
-            let ids = confinement::ids(container, None)?;
-            ids.map_or(Ok(()), |(_, group)| confinement::close_sandbox(&container.sandbox, group))
-                .map(|()| ids)
-        });
-        let team_ids = unless_killed(&mut signals, confine).await?;
+        let confinement = unless_killed(&mut signals, Confinement::prepare(&container)).await?;
         unless_killed(&mut signals, container.fetch()).await?;
         unless_killed(&mut signals, container.blocking(create_sandbox_volumes)).await?;
-        let files = container.blocking(move |container| secret_files::write_for_mounts(container, team_ids));
+        let files = container.blocking(move |container| confinement.write_files(container));
         let run = &container.run;
         let member = names::Member::of(&container);
         let hosts = async { OptionFuture::from(member.as_ref().map(names::Member::hosts)).await.transpose() };
         let options = ContainerOptions {
             hosts: unless_killed(&mut signals, hosts).await?.unwrap_or_default(),
             name: name(run),
-            team_ids,
+            confinement,
             sandbox: container.directory(),
             volumes: unless_killed(&mut signals, container.blocking(Container::resolve_volumes)).await?,
             read_only: unless_killed(&mut signals, container.blocking(Container::read_only_volumes)).await?,
@@ -150,8 +146,7 @@ impl Runtime for DockerRuntime {
         mode: ExecMode,
     ) -> Result<Box<dyn Exec>, ExecError> {
         let command = container.blocking(move |container| {
-            let ids = confinement::ids(container, Some(&command))?;
-            command.user = ids.map(|(user, group)| format!("{user}:{group}")).or(command.user);
+            command.user = confinement::user_of_command(container, &command)?;
             Ok(command)
         });
         let command = command.await?;
@@ -186,8 +181,7 @@ impl Runtime for DockerRuntime {
 struct ContainerOptions {
     /// Name of the container.
     name: String,
-    /// The result of [`confinement::ids`].
-    team_ids: Option<(u32, u32)>,
+    confinement: Confinement,
     sandbox: PathBuf,
     /// Directories of persistent volumes. The sandbox contains links to them, so they have the same path in the container.
     volumes: Vec<PathBuf>,

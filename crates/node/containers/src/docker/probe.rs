@@ -5,7 +5,7 @@ use std::{
     process::Stdio,
 };
 
-use bollard::errors::Error;
+use bollard::{errors::Error, models::SystemInfo};
 use tokio::process::Command;
 
 use super::connect;
@@ -17,6 +17,15 @@ const BRIDGE_NAME: &str = "com.docker.network.bridge.name";
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct EngineUnreachable(String);
+
+/// The settings of an engine that concern its agent.
+#[derive(Clone, Debug)]
+pub struct EngineSettings {
+    /// The directory with its images and containers.
+    pub data_root: Option<PathBuf>,
+    /// True if it runs with `userns-remap`.
+    pub remaps_users: bool,
+}
 
 /// The state of the rules that Docker has added to the packet filter.
 #[derive(Clone, Debug)]
@@ -35,14 +44,20 @@ pub async fn ping(socket: &Path) -> Result<(), EngineUnreachable> {
     answer(async { connect(socket)?.ping().await }.await).map(drop)
 }
 
-/// Returns the directory with the engine's images and containers, if the engine names it. For this request, the engine also needs an
-/// answer of `containerd`.
+/// Returns the settings of the engine, if it names them. For this request, the engine also needs an answer of `containerd`.
 ///
 /// # Errors
 /// Returns an error if the connection fails.
-pub async fn data_root(socket: &Path) -> Result<Option<PathBuf>, EngineUnreachable> {
+pub async fn settings(socket: &Path) -> Result<Option<EngineSettings>, EngineUnreachable> {
     let info = answer(async { connect(socket)?.info().await }.await)?;
-    Ok(info.and_then(|info| info.docker_root_dir).map(PathBuf::from))
+    Ok(info.map(|info| EngineSettings {
+        remaps_users: remaps_users(&info),
+        data_root: info.docker_root_dir.map(PathBuf::from),
+    }))
+}
+
+pub(super) fn remaps_users(engine: &SystemInfo) -> bool {
+    engine.security_options.iter().flatten().any(|option| option == "name=userns")
 }
 
 /// An engine that refuses a request, or whose answer has an unknown form, is alive.

@@ -62,8 +62,6 @@ pub(super) fn create(task: &TaskInfo, options: &ContainerOptions) -> Result<Cont
     }
     let host = HostConfig {
         privileged: Some(docker.privileged()),
-        cap_drop: options.team_ids.map(|_| vec!["ALL".to_owned()]),
-        security_opt: options.team_ids.map(|_| vec!["no-new-privileges".to_owned()]),
         cgroup_parent: options.group.as_ref().and_then(Cgroup::docker_path),
         cpu_shares: limits.cpu_shares(),
         cpu_period: limits.cpu_quota_us().map(|(_, period)| period),
@@ -83,7 +81,6 @@ pub(super) fn create(task: &TaskInfo, options: &ContainerOptions) -> Result<Cont
     let no_check = HealthConfig { test: Some(vec!["NONE".to_owned()]), ..Default::default() };
     let mut request = ContainerCreateBody {
         image: Some(docker.image.clone()),
-        user: options.team_ids.map(|(user, group)| format!("{user}:{group}")),
         hostname: container.hostname.clone(),
         env: Some(environment(task, &command, &options.name)),
         exposed_ports: Some(exposed),
@@ -100,6 +97,7 @@ pub(super) fn create(task: &TaskInfo, options: &ContainerOptions) -> Result<Cont
     for parameter in networks.into_iter().chain(others) {
         parameters::apply(&mut request, &parameter.key, &parameter.value)?;
     }
+    options.confinement.apply(&mut request);
     super::names::add_hosts(&mut request, &options.hosts);
     Ok(request)
 }

@@ -14,7 +14,7 @@ use mesarch_cluster_view::{AgentHealth, AllocationHealth};
 use mesarch_consensus::ProposalError;
 use mesarch_leader_core::{Input, Leader, Output, PlanInFlight, ProposalFailure, ProposalId};
 use mesarch_state::{Change, Command, State, model::Attachment};
-use mesarch_types::{AgentCondition, AgentConditions, ConditionsByAgent};
+use mesarch_types::ConditionsByAgent;
 use tokio::{
     sync::mpsc,
     task::{JoinError, JoinHandle},
@@ -289,11 +289,10 @@ impl Term {
         }
     }
 
-    /// In a large cluster without Docker, the agents that only lack an engine must not displace those with a fault.
+    /// In a large cluster, the agents without a fault must not displace those with one.
     fn reported_conditions(&self) -> ConditionsByAgent {
-        let harmless = AgentConditions::from(AgentCondition::NoEngine);
-        let faulty = self.core.agent_conditions().filter(|(_, conditions)| *conditions != harmless);
-        let others = self.core.agent_conditions().filter(|(_, conditions)| *conditions == harmless);
+        let faulty = self.core.agent_conditions().filter(|(_, conditions)| !conditions.faults().is_empty());
+        let others = self.core.agent_conditions().filter(|(_, conditions)| conditions.faults().is_empty());
         faulty.chain(others).take(REPORTED_MAX).map(|(id, conditions)| (id.to_string(), conditions)).collect()
     }
 

@@ -86,7 +86,7 @@ impl Operator<'_> {
                 Forbidden::Acl(denied) => {
                     format!("{} {}", denied.action.list(), denied.object.as_deref().unwrap_or_default())
                 }
-                other => other.to_string(),
+                other => other.to_string().lines().next().unwrap_or_default().to_owned(),
             };
             self.note("refused", missing.trim_end().to_owned(), Default::default()).await;
         }

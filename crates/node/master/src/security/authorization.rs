@@ -5,11 +5,11 @@ use std::{collections::BTreeSet, net::IpAddr};
 use http::HeaderValue;
 use mesarch_http_server::{Caller, CallerKind};
 use mesarch_mesos_api::{
+    privileges::privileges,
     scheduler::InvalidCall,
-    secrets::{commands, containers, is_file, secrets},
-    team::is_baseline_docker,
+    secrets::{commands, containers, secrets},
 };
-use mesarch_proto::mesos::v1::{ContainerInfo, TaskInfo, container_info, r_limit_info, resource::DiskInfo};
+use mesarch_proto::mesos::v1::{ContainerInfo, TaskInfo, resource::DiskInfo};
 use mesarch_state::{
     Command, State, Viewer,
     command::{FrameworkSpec, SecurityChange},
@@ -39,11 +39,11 @@ pub(crate) enum Forbidden {
         "Not authorized: the name of a secret must begin with the name of one of your teams and '/'; only administrators manage others"
     )]
     SecretOfOthers,
+    /// The fields come last, because a long message is cut.
     #[error(
-        "{0}. Without it, a team's Docker container needs the network BRIDGE or NONE, and may have no volumes (not even persistent ones), no privileges, \
-         no URIs, no `user`, and no parameters that concern the host"
+        "Not authorized: the ACL 'run_privileged_containers' is missing; an administrator can grant it, or deploy for you. It is needed for: {0:.1000}"
     )]
-    BeyondBaseline(Denied),
+    Privileges(String),
     #[error(
         "Not authorized: the principal of a framework cannot change; only an authenticated user can give it its first one"
     )]
@@ -61,6 +61,9 @@ pub(crate) enum Forbidden {
     Link(String),
     #[error("services.{0}: {1}")]
     InService(String, Box<Self>),
+    /// One line for each refusal.
+    #[error("{0}")]
+    Several(String),
 }
 
 impl Forbidden {
@@ -68,6 +71,22 @@ impl Forbidden {
     pub(crate) fn in_service(self, name: &str) -> Self {
         Self::InService(name.escape_default().take(64).collect(), Box::new(self))
     }
+
+    /// Joins the refusals of several checks, so that a user can correct all services at once.
+    pub(crate) fn check_all(results: impl Iterator<Item = Result<(), Self>>) -> Result<(), Self> {
+        let refusals = Vec::from_iter(results.filter_map(Result::err).map(|refusal| refusal.to_string()));
+        if refusals.is_empty() { Ok(()) } else { Err(Self::Several(error_lines(&refusals))) }
+    }
+}
+
+/// Joins errors to a text of limited size.
+pub(crate) fn error_lines(errors: &[String]) -> String {
+    const ERRORS_MAX: usize = 20;
+    /// Maximum length of each, in characters. gRPC sends them in a header.
+    const ERROR_CHARS_MAX: usize = 300;
+    let shown = errors.iter().take(ERRORS_MAX).map(|error| format!("{error:.ERROR_CHARS_MAX$}"));
+    let more = (errors.len() > ERRORS_MAX).then(|| format!("and {} more errors", errors.len() - ERRORS_MAX));
+    Vec::from_iter(shown.chain(more)).join("\n")
 }
 
 /// The caller is identified before the body is read, and a client can delay its body.
@@ -373,15 +392,10 @@ pub(crate) fn check_task(
         let user = if user.is_empty() { framework_user } else { user };
         check(Action::RunTask, effective_user(user))?;
     }
-    // Only a task with a command carries the mark that confines its container.
-    let is_of_team = permissions.rights().team_with(role.as_str()).is_some() && task.command.is_some();
-    for container in containers(task).filter(|container| is_privileged(container)) {
-        let allowed = permissions.check(Action::RunPrivileged, None);
-        if !is_of_team || container.docker.is_none() {
-            allowed?;
-        } else if !is_baseline_docker(container, task) {
-            allowed.map_err(Forbidden::BeyondBaseline)?;
-        }
+    let team = permissions.rights().team_with(role.as_str());
+    let privileges = privileges(task, team.map(|team| team.name.as_str()));
+    if !privileges.is_empty() && !permissions.allows(Action::RunPrivileged, None) {
+        return Err(Forbidden::Privileges(privileges.join(", ")));
     }
     containers(task).flat_map(images).try_for_each(|name| check(Action::UseImage, name))?;
     let mut names = secrets(task).filter_map(|secret| secret.reference.as_ref());
@@ -391,28 +405,4 @@ pub(crate) fn check_task(
 fn images(container: &ContainerInfo) -> impl Iterator<Item = &str> {
     let image = container.mesos.as_ref().and_then(|mesos| mesos.image.as_ref()?.docker.as_ref());
     image.map(|image| &*image.name).into_iter().chain(container.docker.iter().map(|docker| &*docker.image))
-}
-
-/// Returns true if a container gives access to the agent beyond that of the task's user. The Docker Engine runs containers
-/// as the user of their image, usually root, who can leave setuid programs in the sandbox.
-fn is_privileged(container: &ContainerInfo) -> bool {
-    let has_host_path = |volume: &mesarch_proto::mesos::v1::Volume| {
-        volume.host_path.as_ref().is_some_and(|path| path.starts_with('/'))
-            || volume
-                .source
-                .as_ref()
-                .is_some_and(|source| source.host_path.is_some() || source.docker_volume.is_some())
-    };
-    // The agent sets these limits as root. They let a task starve the agent.
-    let raises_limit = |limit: &r_limit_info::RLimit| {
-        use r_limit_info::r_limit::Type::{RlmtMemlock, RlmtNice, RlmtRtprio};
-        matches!(limit.r#type(), RlmtMemlock | RlmtNice | RlmtRtprio)
-    };
-    let raises_limits = container.rlimit_info.iter().flat_map(|info| &info.rlimits).any(raises_limit);
-    let uses_docker = container.r#type == container_info::Type::Docker as i32 || container.docker.is_some();
-    // `runc` creates mount points as root, at paths that another task of the user can change meanwhile.
-    // Files alone are mounted before these paths exist.
-    let creates_mount_points = images(container).next().is_some() && !container.volumes.iter().all(is_file);
-    let has_unsafe_volume = container.volumes.iter().any(has_host_path) || creates_mount_points;
-    raises_limits || uses_docker || has_unsafe_volume
 }

@@ -53,10 +53,10 @@ pub(crate) fn check_stack_change(
             .map_err(|forbidden| forbidden.in_service(name))
     };
     let new = change.revision();
-    new.iter().flat_map(|revision| &revision.services).try_for_each(|(name, spec)| {
+    Forbidden::check_all(new.iter().flat_map(|revision| &revision.services).map(|(name, spec)| {
         check_network(permissions, owner.0, spec).map_err(|forbidden| forbidden.in_service(name))?;
         check(name, &spec.template)
-    })?;
+    }))?;
     // Older revisions can start too: in repairs, and in all slots after an update has failed.
     let Some(stack) = stack else { return Ok(()) };
     for (name, service) in

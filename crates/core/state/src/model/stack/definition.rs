@@ -115,6 +115,9 @@ pub struct Template {
     /// True for a service with an image whose data must not be lost.
     #[n(10)]
     pub may_keep_anonymous_volumes: bool,
+    /// True if `task` runs only on a Docker Engine that remaps users.
+    #[cbor(n(11), default, skip_if = "cbor::is_default")]
+    pub needs_user_namespace: bool,
 }
 
 /// The kind of a mount that has data.

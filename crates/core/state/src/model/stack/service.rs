@@ -429,6 +429,11 @@ pub enum WaitReason {
     #[error("the disk of the Docker Engine of its agents is full; `mesarch status` names them")]
     #[n(23)]
     EngineDiskFull,
+    #[error(
+        "a team needs user namespaces for `volumes` and `user`, and no matching agent has them; an administrator sets \"userns-remap\": \"default\" in /etc/docker/daemon.json, as in the installation guide"
+    )]
+    #[n(24)]
+    NoUserNamespace,
     #[error("no agent has its data")]
     #[n(13)]
     VolumeMissing,

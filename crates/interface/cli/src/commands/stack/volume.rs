@@ -150,7 +150,13 @@ impl VolumeName {
         let of_service = format!("{of_key}@");
         let ids = || copies.iter().map(|copy| &copy.name);
         let exact = [name, &of_key, &of_path].into_iter().find_map(|wanted| ids().find(|id| *id == wanted));
-        let Some(id) = exact.or_else(|| ids().find(|id| id.starts_with(&of_service))).cloned() else {
+        let of_team = || {
+            ids().find(|id| {
+                id.split_once('.').is_some_and(|(_, rest)| rest == name.as_str() || rest == of_key)
+            })
+        };
+        let found = exact.or_else(of_team).or_else(|| ids().find(|id| id.starts_with(&of_service)));
+        let Some(id) = found.cloned() else {
             return Err(usage(format!(
                 "{stack} has no volume {name:?}; see `mesarch stack volume list {stack}`"
             )));

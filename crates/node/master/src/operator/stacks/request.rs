@@ -31,7 +31,7 @@ use crate::{
     scheduler::task_validation::{Context, TaskSecurity, validate_template},
     security::{
         KeyRing,
-        authorization::{Forbidden, check_task},
+        authorization::{Forbidden, check_task, error_lines},
         secrets,
         stacks::{check_link, check_may_manage, check_stack_change, check_volume},
     },
@@ -43,10 +43,6 @@ const KEY_BYTES_MAX: usize = 64;
 const USER_DEFAULT: &str = "nobody";
 /// Maximum size of the stored secrets that one definition copies, in bytes. Few bytes of a request can name many of them.
 const COPIED_BYTES_MAX: usize = 1 << 20;
-/// Maximum number of errors in a response.
-const ERRORS_MAX: usize = 20;
-/// Maximum length of each, in characters. gRPC sends them in a header.
-const ERROR_CHARS_MAX: usize = 300;
 
 /// The result of the checks.
 pub(super) enum Prepared {
@@ -344,28 +340,35 @@ impl Translator {
         owner: &Owner,
         definition: &Definition,
     ) -> Result<Revision, ApiError> {
+        // Also if an administrator deploys: the template must not depend on the caller.
+        let team = self.state().security().teams.get(owner.role.top_level());
+        let mut requested = definition.services.clone();
+        for service in &mut requested {
+            if let Some((team, task)) = team.zip(service.task.as_mut()) {
+                team::prefix_volumes(task, &team.name, &service.external_volumes);
+            }
+        }
         // First, so that no error reveals which secrets exist.
-        for service in &definition.services {
+        Forbidden::check_all(requested.iter().map(|service| {
             let allowed = service
                 .task
                 .iter()
                 .try_for_each(|task| check_task(&self.permissions, &owner.user, &owner.role, task));
-            allowed.map_err(|forbidden| forbidden.in_service(&service.name))?;
-        }
+            allowed.map_err(|forbidden| forbidden.in_service(&service.name))
+        }))?;
         let context = self.validation_context(owner);
         let mut copied = Copied::default();
-        let compiled = compile(&definition.services, |name, task| {
+        let compiled = compile(&requested, |name, task| {
             self.copy_secrets(task, &mut copied)?;
             validate_template(task, &context)?;
-            // Also if an administrator deploys: the template must not depend on the caller.
-            if let Some(team) = self.state().security().teams.get(owner.role.top_level()) {
+            if let Some(team) = team {
                 task.command.iter_mut().for_each(|command| team::mark(command, &team.name));
             }
             let running = stack.and_then(|stack| stack.current_spec(name)).map(|spec| &spec.template.task);
             secrets::seal(task, owner.framework.as_str(), &self.ring, running);
             Ok(())
         });
-        let mut services = compiled.map_err(|errors| invalid(lines(&errors)))?;
+        let mut services = compiled.map_err(|errors| invalid(error_lines(&errors)))?;
         self.bind_links(&mut services)?;
         carry_over(stack, &mut services, definition.pull);
         Ok(self.revision(stack, "deploy", services, copied.names))
@@ -415,7 +418,7 @@ impl Translator {
                 }));
             }
         }
-        if errors.is_empty() { Ok(()) } else { Err(invalid(lines(&errors)).into()) }
+        if errors.is_empty() { Ok(()) } else { Err(invalid(error_lines(&errors)).into()) }
     }
 
     fn validation_context(&self, owner: &Owner) -> Context {
@@ -490,10 +493,4 @@ pub(super) fn check_volume_id(id: &str) -> Result<VolumeId, ApiError> {
         return Err(invalid(format!("volume: must have 1 to {VOLUME_ID_BYTES_MAX} bytes")).into());
     }
     Ok(id.into())
-}
-
-fn lines(errors: &[String]) -> String {
-    let shown = errors.iter().take(ERRORS_MAX).map(|error| format!("{error:.ERROR_CHARS_MAX$}"));
-    let more = (errors.len() > ERRORS_MAX).then(|| format!("and {} more errors", errors.len() - ERRORS_MAX));
-    Vec::from_iter(shown.chain(more)).join("\n")
 }

@@ -161,6 +161,11 @@ fn with_volume() -> Value {
     json!({"container": {"type": "DOCKER", "docker": {"image": "db", "network": "BRIDGE"}, "volumes": [volume]}})
 }
 
+fn with_host_path() -> Value {
+    let volume = json!({"mode": "RW", "container_path": "/a", "host_path": "/srv"});
+    json!({"container": {"type": "DOCKER", "docker": {"image": "db", "network": "BRIDGE"}, "volumes": [volume]}})
+}
+
 fn starting_changes() -> [Change; 6] {
     let scale = Change::Scale(Scale { service: "web".into(), replicas: 2 });
     let assign = Change::AssignVolume(AssignVolume {
@@ -239,7 +244,7 @@ fn a_member_may_stop_but_not_start_what_an_administrator_has_deployed() {
         Change::Deploy(Definition { user: "root".into(), ..definition("", Value::Null) }),
         "run_tasks",
     );
-    cluster.expect(&admin, "a", deploy("shop", with_volume()), "");
+    cluster.expect(&admin, "a", deploy("shop", with_host_path()), "");
     // An update that fails would return to the privileged revision.
     starting_changes()
         .into_iter()
@@ -249,7 +254,7 @@ fn a_member_may_stop_but_not_start_what_an_administrator_has_deployed() {
 
     let mut renamed = definition("", Value::Null);
     renamed.services[0].name = "other".into();
-    cluster.expect(&admin, "b", deploy("shop", with_volume()), "");
+    cluster.expect(&admin, "b", deploy("shop", with_host_path()), "");
     cluster.expect(&alice, "b", Change::Deploy(renamed), "");
     cluster.expect(&alice, "b", Change::Rollback(0), denied);
 }
@@ -260,7 +265,7 @@ fn a_member_may_scale_but_not_resume_after_a_privileged_update_has_failed() {
     let alice = cluster.user(&["shop"], &[]);
     cluster.expect(&alice, "a", deploy("shop", Value::Null), "");
     let before = Stack::clone(cluster.0.state.stack("a").unwrap());
-    cluster.expect(&Permissions::all(), "a", deploy("shop", with_volume()), "");
+    cluster.expect(&Permissions::all(), "a", deploy("shop", with_host_path()), "");
     // The service has returned to the first revision. Resuming would start the second one again.
     let stack = Stack { services: before.services, ..Stack::clone(cluster.0.state.stack("a").unwrap()) };
     let is_allowed = |change| {
@@ -284,25 +289,43 @@ fn a_revision_from_before_its_team_is_privileged() {
     cluster.expect(&cluster.user(&["new"], &[]), "a", Change::Restart("web".into()), "run_privileged");
 }
 
+/// Deploys a container with an external volume.
+fn deploy_external(name: &str) -> Change {
+    let mut fields = with_volume();
+    fields["container"]["volumes"][0]["source"]["docker_volume"]["name"] = json!(name);
+    let mut definition = definition("", fields);
+    definition.services[0].external_volumes = vec![name.to_owned()];
+    Change::Deploy(definition)
+}
+
 #[test]
-fn a_volume_belongs_to_the_team_that_has_used_it_first() {
+fn a_volume_has_the_prefix_of_its_team_and_belongs_to_it() {
     let mut cluster = Cluster::new();
-    let [alice, bob] = ["shop", "blog"].map(|team| cluster.user(&[team], &["run_privileged_containers"]));
+    let alice = cluster.user(&["shop"], &[]);
+    let bob = cluster.user(&["blog"], &["run_privileged_containers"]);
     let agent = cluster.0.state.agents().next().unwrap().id.to_string();
     cluster.expect(&alice, "a", deploy("", with_volume()), "");
-    cluster.expect(
-        &alice,
-        "a",
-        Change::AssignVolume(AssignVolume { volume: "data".into(), agent, accepts_empty: true }),
-        "",
-    );
-    cluster.expect(&alice, "b", deploy("", with_volume()), "");
-    cluster.expect(
-        &bob,
-        "c",
-        deploy("", with_volume()),
-        "the volume data belongs to a stack of another team",
-    );
+    let template = &cluster.0.state.stack("a").unwrap().spec("web", 1).unwrap().template;
+    assert!(template.needs_user_namespace && template.volumes.contains_key("shop.data"), "{template:?}");
+    let assign = AssignVolume { volume: "shop.data".into(), agent, accepts_empty: true };
+    cluster.expect(&alice, "a", Change::AssignVolume(assign), "");
+    cluster.expect(&alice, "b", deploy_external("shop.data"), "");
+    cluster.expect(&alice, "c", deploy_external("data"), "volumes (data)");
+    cluster.expect(&bob, "d", deploy("", with_volume()), "");
+    cluster.expect(&bob, "e", deploy_external("shop.data"), "shop.data belongs to a stack of another team");
+}
+
+#[test]
+fn a_refusal_names_every_service() {
+    let mut cluster = Cluster::new();
+    let alice = cluster.user(&["shop"], &[]);
+    let mut both = definition("", with_host_path());
+    let db = Service { name: "db".into(), ..both.services[0].clone() };
+    both.services.push(db);
+    let error = cluster.change(&alice, "a", Change::Deploy(both));
+    let lines = Vec::from_iter(error.lines());
+    assert!(lines[0].starts_with("services.web: ") && lines[1].starts_with("services.db: "), "{error}");
+    assert!(lines.iter().all(|line| line.ends_with("volumes (/srv)")), "{error}");
 }
 
 #[test]
@@ -331,17 +354,17 @@ fn the_list_of_volumes_trusts_an_agent_only_without_a_record() {
     let [alice, bob] = ["shop", "blog"].map(|team| cluster.user(&[team], &["run_privileged_containers"]));
     let agent = cluster.0.state.agents().next().unwrap().id.to_string();
     cluster.expect(&alice, "a", deploy("", with_volume()), "");
-    let assign = AssignVolume { volume: "data".into(), agent, accepts_empty: true };
+    let assign = AssignVolume { volume: "shop.data".into(), agent, accepts_empty: true };
     cluster.expect(&alice, "a", Change::AssignVolume(assign), "");
 
     let info = VolumeInfo { stack: "b".into(), role: "blog".into(), ..Default::default() };
-    let infos = BTreeMap::from(["data", "b_logs"].map(|id| (VolumeId::from(id), info.clone())));
+    let infos = BTreeMap::from(["shop.data", "b_logs"].map(|id| (VolumeId::from(id), info.clone())));
     let reports = BTreeMap::from([(AgentId::from("other"), infos)]);
     let list = |permissions: &Permissions| {
         let copies = merge(&cluster.0.state, permissions, "", &reports);
         BTreeMap::from_iter(copies.into_iter().map(|copy| (copy.state(), copy.name)))
     };
-    let of_shop = [CopyState::OldCopy, CopyState::NoAnswer].map(|state| (state, "data".to_owned()));
+    let of_shop = [CopyState::OldCopy, CopyState::NoAnswer].map(|state| (state, "shop.data".to_owned()));
     assert_eq!(list(&alice), BTreeMap::from(of_shop));
     assert_eq!(list(&bob), BTreeMap::from([(CopyState::Unused, "b_logs".to_owned())]));
 }

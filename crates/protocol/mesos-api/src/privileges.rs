@@ -1,0 +1,181 @@
+//! Finds the fields of a task that give access to its agent, and therefore need the ACL `run_privileged_containers`.
+//!
+//! Masters ask before a launch, and agents before a user enters a container. Agents confine the Docker container of a team exactly if
+//! it has no such field, so all three must use this one rule.
+
+use std::collections::BTreeMap;
+
+use mesarch_proto::mesos::v1::{
+    ContainerInfo, Parameter, TaskInfo, Volume,
+    container_info::{DockerInfo, Type, docker_info::Network},
+    r_limit_info::r_limit::Type::{RlmtMemlock, RlmtNice, RlmtRtprio},
+};
+
+use crate::{
+    secrets::{containers, is_file},
+    team,
+};
+
+/// The capabilities of a team's container. They count only in its user namespace.
+pub const TEAM_CAPABILITIES: [&str; 9] =
+    ["CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "SETUID", "SETGID", "SETPCAP", "KILL", "NET_BIND_SERVICE"];
+
+/// The parameters of Docker that have an effect only inside the container, whatever their value.
+const HARMLESS_PARAMETERS: &str = "add-host cap-drop dns dns-opt dns-option dns-search domainname entrypoint env expose hostname init \
+                                   label read-only shm-size stop-signal user workdir";
+/// Other drivers make the daemon connect to addresses and sockets of its machine.
+const HARMLESS_LOG_DRIVERS: &str = "json-file local none";
+const HARMLESS_LOG_OPTIONS: &str = "compress max-file max-size";
+/// Docker takes any flag of `mount` here, also `bind`.
+const HARMLESS_TMPFS_OPTIONS: &str = "exec gid mode noatime nodev noexec nosuid ro rw size uid";
+const HARMLESS_ULIMITS: &str = "core cpu data fsize locks nofile nproc rss stack";
+/// These belong to the network namespace of the container.
+const HARMLESS_SYSCTLS: &str = "net.core.somaxconn net.ipv4.ip_local_port_range net.ipv4.ip_unprivileged_port_start \
+                                net.ipv4.tcp_fin_timeout net.ipv4.tcp_keepalive_intvl net.ipv4.tcp_keepalive_probes \
+                                net.ipv4.tcp_keepalive_time net.ipv4.tcp_syncookies";
+/// Maximum length of a field or a value in a description, in characters.
+const SHOWN_CHARS_MAX: usize = 32;
+
+/// A field, with the part of its value that needs the permission. That part may be empty.
+type Privilege<'a> = (&'a str, &'a str);
+
+/// Describes each privileged field of a task once, such as `devices (/dev/kvm)`. The fields have their names in Compose, if they have
+/// any. `team` is the team in the mark that the task has or will get.
+pub fn privileges(task: &TaskInfo, team: Option<&str>) -> Vec<String> {
+    // Only a task with a command carries the mark.
+    let team = team.filter(|_| task.command.is_some());
+    let mut fields = BTreeMap::new();
+    for (field, value) in containers(task).flat_map(|container| of_container(container, task, team)) {
+        fields.entry(field).or_insert(value);
+    }
+    let shown = |text: &str| String::from_iter(text.escape_debug().take(SHOWN_CHARS_MAX));
+    let describe = |(field, value): Privilege<'_>| {
+        if value.is_empty() { shown(field) } else { format!("{} ({})", shown(field), shown(value)) }
+    };
+    fields.into_iter().map(describe).collect()
+}
+
+/// Returns true if a launched task has a privileged field.
+pub fn is_privileged(task: &TaskInfo) -> bool {
+    !privileges(task, team::of_task(task)).is_empty()
+}
+
+/// Returns true for a Docker container of a team without privileges. The agent must confine it.
+pub fn is_confined(task: &TaskInfo) -> bool {
+    task.container.as_ref().is_some_and(|container| container.docker.is_some()) && !is_privileged(task)
+}
+
+/// Returns true for a confined container that cannot run as the Unix user of its team: it has a named volume, or chooses its user.
+pub fn needs_user_namespace(task: &TaskInfo) -> bool {
+    let Some(container) = task.container.as_ref().filter(|_| is_confined(task)) else { return false };
+    let mut parameters = container.docker.iter().flat_map(|docker| &docker.parameters);
+    !container.volumes.iter().all(is_file) || parameters.any(|parameter| parameter.key == "user")
+}
+
+/// Returns the name of a capability in the form of [`TEAM_CAPABILITIES`]. Docker ignores the case and the prefix `CAP_`.
+pub fn capability_name(text: &str) -> String {
+    let name = text.to_uppercase();
+    name.strip_prefix("CAP_").unwrap_or(&name).to_owned()
+}
+
+fn of_container<'a>(container: &'a ContainerInfo, task: &TaskInfo, team: Option<&str>) -> Vec<Privilege<'a>> {
+    match (container.r#type == Type::Docker as i32, &container.docker, team) {
+        (false, None, _) => without_docker(container),
+        (true, Some(docker), Some(team)) => {
+            let mut found = shared_files(container, task, team);
+            found.extend(of_docker(docker));
+            found.extend(container.rlimit_info.as_ref().map(|_| ("rlimit_info", "")));
+            found
+        }
+        // The engine runs it as the user of its image, usually root, who can leave setuid programs in the sandbox.
+        _ => vec![("Docker outside of a team", "")],
+    }
+}
+
+fn without_docker(container: &ContainerInfo) -> Vec<Privilege<'_>> {
+    // `runc` creates mount points as root, at paths that another task of the user can change meanwhile. Files alone are mounted before
+    // these paths exist.
+    let has_image = container.mesos.as_ref().is_some_and(|mesos| mesos.image.is_some());
+    let is_unsafe = |volume: &&Volume| if has_image { !is_file(volume) } else { is_outside_sandbox(volume) };
+    let mut found = Vec::from_iter(container.volumes.iter().filter(is_unsafe).map(of_volume));
+    // The agent sets these limits as root. They let a task starve the agent.
+    let mut limits = container.rlimit_info.iter().flat_map(|info| &info.rlimits);
+    if limits.any(|limit| matches!(limit.r#type(), RlmtMemlock | RlmtNice | RlmtRtprio)) {
+        found.push(("rlimit_info", ""));
+    }
+    found
+}
+
+fn is_outside_sandbox(volume: &Volume) -> bool {
+    volume.host_path().starts_with('/')
+        || volume.source.iter().any(|source| source.host_path.is_some() || source.docker_volume.is_some())
+}
+
+fn of_volume(volume: &Volume) -> Privilege<'_> {
+    let named = volume.source.as_ref().and_then(|source| source.docker_volume.as_ref());
+    ("volumes", named.map_or(volume.host_path(), |named| named.name.as_str()))
+}
+
+/// Finds the directories that a Docker container would share with the machine, with other teams, or with tasks outside of containers.
+fn shared_files<'a>(container: &'a ContainerInfo, task: &TaskInfo, team: &str) -> Vec<Privilege<'a>> {
+    let is_own = |volume: &Volume| {
+        let source = volume.source.as_ref().filter(|source| source.host_path.is_none());
+        let named = source.and_then(|source| source.docker_volume.as_ref());
+        volume.host_path.is_none() && named.is_some_and(|named| team::owns_volume(team, named))
+    };
+    // Docker follows links in host paths, even inside the sandbox, where another task can replace them.
+    let shared = container.volumes.iter().filter(|volume| !is_file(volume) && !is_own(volume));
+    let mut found = Vec::from_iter(shared.map(of_volume));
+    if task.command.iter().any(|command| !command.uris.is_empty()) {
+        found.push(("x-mesarch.fetch", "URIs"));
+    }
+    let mut disks = task.resources.iter().filter_map(|resource| resource.disk.as_ref());
+    if disks.any(|disk| disk.persistence.is_some() || disk.volume.is_some()) {
+        found.push(("persistent volumes", ""));
+    }
+    found
+}
+
+fn of_docker(docker: &DockerInfo) -> Vec<Privilege<'_>> {
+    let mut found = Vec::from_iter(docker.parameters.iter().filter_map(of_parameter));
+    if docker.privileged() {
+        found.push(("privileged", ""));
+    }
+    if docker.volume_driver.is_some() {
+        found.push(("volume_driver", ""));
+    }
+    if !matches!(docker.network(), Network::Bridge | Network::None) {
+        found.push(("network_mode", docker.network().as_str_name()));
+    }
+    found
+}
+
+fn of_parameter(parameter: &Parameter) -> Option<Privilege<'_>> {
+    fn name(option: &str) -> &str {
+        option.split_once('=').map_or(option, |(name, _)| name)
+    }
+    let is_in = |list: &str, word: &str| list.split(' ').any(|known| known == word);
+    let value = parameter.value.as_str();
+    let (field, shown, is_harmless) = match parameter.key.as_str() {
+        "cap-add" => ("cap_add", value, TEAM_CAPABILITIES.contains(&capability_name(value).as_str())),
+        "device" => ("devices", value, false),
+        "log-driver" => ("logging.driver", value, is_in(HARMLESS_LOG_DRIVERS, value)),
+        "log-opt" => ("logging.options", name(value), is_in(HARMLESS_LOG_OPTIONS, name(value))),
+        "security-opt" => {
+            let spellings = "no-new-privileges no-new-privileges:true no-new-privileges=true";
+            ("security_opt", value, is_in(spellings, value))
+        }
+        "sysctl" => ("sysctls", name(value), is_in(HARMLESS_SYSCTLS, name(value))),
+        "tmpfs" => {
+            let mut options = value.split_once(':').into_iter().flat_map(|(_, options)| options.split(','));
+            ("tmpfs", value, options.all(|option| is_in(HARMLESS_TMPFS_OPTIONS, name(option))))
+        }
+        "ulimit" => ("ulimits", name(value), is_in(HARMLESS_ULIMITS, name(value))),
+        key => (key, "", is_in(HARMLESS_PARAMETERS, key)),
+    };
+    (!is_harmless).then_some((field, shown))
+}
+
+#[cfg(test)]
+#[path = "privileges_test.rs"]
+mod tests;

@@ -1,0 +1,164 @@
+//! Tests of the privileged fields, and of the volumes of teams.
+
+use serde_json::{Value, json};
+
+use super::*;
+
+/// A Docker container of the team `shop`, in which the field at this path has another value.
+fn task(path: &str, value: Value) -> TaskInfo {
+    let mut task = json!({"name": "t", "task_id": {"value": "t"}, "agent_id": {"value": "a"}, "command": {},
+        "container": {"type": "DOCKER", "docker": {"image": "app", "network": "BRIDGE"}}});
+    *path.split('.').fold(&mut task, |part, key| &mut part[key]) = value;
+    let mut task: TaskInfo = crate::json::decode(task.to_string().as_bytes()).unwrap();
+    task.command.iter_mut().for_each(|command| team::mark(command, "shop"));
+    task
+}
+
+fn with_parameter(key: &str, value: &str) -> TaskInfo {
+    task("container.docker.parameters", json!([{"key": key, "value": value}]))
+}
+
+fn with_volume(mut volume: Value) -> TaskInfo {
+    volume["mode"] = json!("RW");
+    volume["container_path"] = json!("/a");
+    task("container.volumes", json!([volume]))
+}
+
+fn named(volume: Value) -> Value {
+    json!({"source": {"type": "DOCKER_VOLUME", "docker_volume": volume}})
+}
+
+fn described(task: &TaskInfo) -> String {
+    privileges(task, Some("shop")).join(", ")
+}
+
+#[test]
+fn each_field_that_concerns_the_agent_is_named() {
+    let disk = |disk| json!([{"name": "disk", "type": "SCALAR", "disk": disk}]);
+    for (path, value, expected) in [
+        ("container.docker.network", json!("NONE"), ""),
+        ("container.docker.network", json!("HOST"), "network_mode (HOST)"),
+        ("container.docker.network", Value::Null, "network_mode (HOST)"),
+        ("container.docker.network", json!("USER"), "network_mode (USER)"),
+        ("container.docker.privileged", json!(true), "privileged"),
+        ("container.docker.volume_driver", json!("local"), "volume_driver"),
+        ("container.rlimit_info", json!({}), "rlimit_info"),
+        ("container.type", json!("MESOS"), "Docker outside of a team"),
+        ("command", Value::Null, "Docker outside of a team"),
+        ("command.uris", json!([{"value": "/a.tar"}]), "x-mesarch.fetch (URIs)"),
+        ("resources", disk(json!({})), ""),
+        ("resources", disk(json!({"persistence": {"id": "v"}})), "persistent volumes"),
+        ("resources", disk(json!({"volume": {"mode": "RW", "container_path": "a"}})), "persistent volumes"),
+    ] {
+        let task = task(path, value);
+        assert_eq!(described(&task), expected, "{path}");
+        assert_eq!(is_privileged(&task), !expected.is_empty(), "{path}");
+        assert_eq!(is_confined(&task), expected.is_empty(), "{path}");
+    }
+}
+
+#[test]
+fn a_parameter_is_harmless_only_with_a_value_that_stays_in_the_container() {
+    for (key, harmless, privileged, expected) in [
+        ("cap-add", "cap_chown", "MKNOD", "cap_add (MKNOD)"),
+        ("cap-add", "KILL", "ALL", "cap_add (ALL)"),
+        ("log-driver", "local", "syslog", "logging.driver (syslog)"),
+        ("log-opt", "max-size=1m", "splunk-token=secret", "logging.options (splunk-token)"),
+        ("security-opt", "no-new-privileges:true", "seccomp=unconfined", "security_opt (seccomp=unconfined)"),
+        ("sysctl", "net.core.somaxconn=1024", "net.ipv4.ip_forward=1", "sysctls (net.ipv4.ip_forward)"),
+        ("tmpfs", "/a:size=1m,exec", "/a:size=1m,bind", "tmpfs (/a:size=1m,bind)"),
+        ("tmpfs", "/a", "/a:dev", "tmpfs (/a:dev)"),
+        ("ulimit", "nofile=1:2", "rtprio=99", "ulimits (rtprio)"),
+    ] {
+        assert_eq!(described(&with_parameter(key, harmless)), "", "{key}");
+        assert_eq!(described(&with_parameter(key, privileged)), expected);
+    }
+    assert_eq!(described(&with_parameter("shm-size", "1g")), "");
+    assert_eq!(described(&with_parameter("device", "/dev/kvm")), "devices (/dev/kvm)");
+    for key in
+        ["net", "pid", "ipc", "userns", "volume", "volumes-from", "memory", "privileged", "group-add", ""]
+    {
+        assert_eq!(privileges(&with_parameter(key, "x"), Some("shop")), [key]);
+    }
+}
+
+#[test]
+fn a_team_mounts_only_files_and_plain_volumes_with_its_prefix() {
+    let options = json!({"parameter": [{"key": "device", "value": "/"}]});
+    let own = json!({"name": "shop.data"});
+    for (volume, is_allowed) in [
+        (named(own.clone()), true),
+        (named(json!({"name": "shop.data", "driver": "local", "driver_options": {}})), true),
+        (json!({"source": {"type": "SECRET", "secret": {}}}), true),
+        (named(json!({"name": "data"})), false),
+        (named(json!({"name": "shopping.data"})), false),
+        (named(json!({"name": "shop./../../etc"})), false),
+        (named(json!({"name": "shop.data", "driver": "plugin"})), false),
+        (named(json!({"name": "shop.data", "driver_options": options})), false),
+        (json!({"host_path": "a"}), false),
+        (json!({"host_path": "/", "source": {"type": "DOCKER_VOLUME", "docker_volume": own}}), false),
+        (json!({"source": {"type": "HOST_PATH", "host_path": {"path": "/"}, "docker_volume": own}}), false),
+        (json!({"host_path": "/", "source": {"type": "SECRET", "secret": {}}}), false),
+        (json!({"source": {"type": "SECRET", "secret": {}, "host_path": {"path": "/"}}}), false),
+        (json!({"source": {"type": "SECRET", "secret": {}, "docker_volume": {"name": "v"}}}), false),
+    ] {
+        assert_eq!(is_confined(&with_volume(volume.clone())), is_allowed, "{volume}");
+    }
+    assert_eq!(described(&with_volume(json!({"host_path": "/srv"}))), "volumes (/srv)");
+    assert_eq!(described(&with_volume(named(json!({"name": "blog.data"})))), "volumes (blog.data)");
+}
+
+#[test]
+fn without_docker_only_paths_of_the_agent_mount_points_and_some_limits_are_privileged() {
+    let image = json!({"image": {"type": "DOCKER", "docker": {"name": "app"}}});
+    let volumes = |key: &str, value: Value| json!([{"mode": "RW", "container_path": "a", key: value}]);
+    let limit = |kind: &str| json!({"rlimits": [{"type": kind}]});
+    let file = volumes("source", json!({"type": "SECRET", "secret": {}}));
+    for (mut container, expected) in [
+        (json!({"volumes": volumes("host_path", json!("b"))}), false),
+        (json!({"volumes": volumes("host_path", json!("/b"))}), true),
+        (json!({"volumes": volumes("source", json!({"host_path": {"path": "b"}}))}), true),
+        (json!({"volumes": volumes("source", json!({"docker_volume": {"name": "shop.b"}}))}), true),
+        (json!({"mesos": image, "volumes": file}), false),
+        (json!({"mesos": image, "volumes": volumes("host_path", json!("b"))}), true),
+        (json!({"rlimit_info": limit("RLMT_NOFILE")}), false),
+        (json!({"rlimit_info": limit("RLMT_NICE")}), true),
+    ] {
+        container["type"] = json!("MESOS");
+        let task = task("container", container.clone());
+        assert_eq!(is_privileged(&task), expected, "{container}");
+        assert!(!is_confined(&task), "{container}");
+    }
+}
+
+#[test]
+fn only_the_last_mark_counts() {
+    let mut task = with_volume(named(json!({"name": "shop.data"})));
+    team::mark(task.command.as_mut().unwrap(), "blog");
+    assert_eq!(team::of_task(&task), Some("blog"));
+    assert!(is_privileged(&task));
+}
+
+#[test]
+fn a_named_volume_or_a_user_needs_a_user_namespace_unless_the_container_is_privileged() {
+    assert!(needs_user_namespace(&with_volume(named(json!({"name": "shop.data"})))));
+    assert!(needs_user_namespace(&with_parameter("user", "root")));
+    assert!(!needs_user_namespace(&with_parameter("env", "A=1")));
+    assert!(!needs_user_namespace(&with_volume(json!({"host_path": "/srv"}))));
+}
+
+#[test]
+fn only_a_plain_volume_that_is_not_external_gets_the_prefix_and_only_once() {
+    for (volume, expected) in [
+        (json!({"name": "data"}), "shop.data"),
+        (json!({"name": "blog.data"}), "shop.blog.data"),
+        (json!({"name": "shop.data"}), "shop.data"),
+        (json!({"name": "old"}), "old"),
+        (json!({"name": "data", "driver": "plugin"}), "data"),
+    ] {
+        let mut task = with_volume(named(volume));
+        team::prefix_volumes(&mut task, "shop", &["old".to_owned()]);
+        let source = task.container.unwrap().volumes.remove(0).source.unwrap();
+        assert_eq!(source.docker_volume.unwrap().name, expected);
+    }
+}
