@@ -45,6 +45,12 @@ async fn postgres_keeps_its_rows_with_each_kind_of_local_data() {
 
 #[tokio::test]
 #[ignore = "system: needs root and Docker"]
+async fn a_member_of_a_team_deploys_the_shop_and_does_not_become_root() {
+    run("teams.sh", &[installed("postgres", "1").await.unwrap()]).await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "system: needs root and Docker"]
 async fn an_instance_that_hangs_loses_its_traffic_and_is_replaced_later() {
     run("health.sh", &[]).await.unwrap();
 }

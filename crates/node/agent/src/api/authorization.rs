@@ -23,7 +23,7 @@ use super::{
     permissions::{self, Forbidden, LaunchTarget, Owner, Requirement},
 };
 use crate::{
-    executors::sessions::{Parent, roles_of},
+    executors::sessions::{Parent, SessionRights, roles_of},
     model::snapshot::AgentSnapshot,
 };
 
@@ -99,11 +99,12 @@ impl HandlerContext {
         actions: [Action; 2],
         parent: &Parent,
         command: &CommandInfo,
-    ) -> Authorized {
+    ) -> Result<SessionRights, ApiError> {
         let container = &parent.run.container;
         let (executor_user, task_user) = parent.users();
         let roles = parent.roles();
-        let target = LaunchTarget { container, executor_user, task_user, roles: &roles };
+        let is_privileged = parent.is_privileged();
+        let target = LaunchTarget { container, executor_user, task_user, roles: &roles, is_privileged };
         let user = permissions::check_launch(&self.caller, actions, &target, command.user.as_deref())
             .map_err(forbidden)?;
         if !matches!(self.caller.kind, CallerKind::Executor(_)) {
@@ -119,7 +120,15 @@ impl HandlerContext {
                 command: command_line(command),
             });
         }
-        Ok(())
+        let user = user.to_owned();
+        Ok(SessionRights { user, roles, is_privileged })
+    }
+
+    /// Checks the access to the input or output of a nested container.
+    pub(crate) async fn check_attach(&self, action: Action, id: &ContainerId) -> Authorized {
+        self.check_container(action, id).await?;
+        let Some(session) = self.sessions.rights(id) else { return Ok(()) };
+        permissions::check_attach(&self.caller, action, &session).map_err(forbidden)
     }
 }
 

@@ -10,6 +10,8 @@ use mesarch_types::{
     acl::{Action, Denied, effective_user},
 };
 
+use crate::executors::sessions::SessionRights;
+
 /// Reason why a caller may not do something.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Forbidden {
@@ -27,6 +29,10 @@ pub(crate) enum Forbidden {
         "Not authorized: the masters that this agent reaches have had no quorum for a minute, so it shows only its state"
     )]
     NoQuorum,
+    #[error(
+        "Not authorized: the container is privileged, so entering it needs the ACL 'run_privileged_containers', like starting it; ask an administrator"
+    )]
+    Privileged,
 }
 
 /// The container in which a caller wants to start a command.
@@ -38,6 +44,7 @@ pub(crate) struct LaunchTarget<'a> {
     pub(crate) task_user: &'a str,
     /// The roles of the executor.
     pub(crate) roles: &'a [String],
+    pub(crate) is_privileged: bool,
 }
 
 /// The Unix user and the roles of an executor, which decide who may access it.
@@ -164,7 +171,26 @@ pub(crate) fn check_launch<'a>(
     caller.permissions.check_in(under_parent, Some(executor), target.roles)?;
     caller.permissions.check_in(under_parent, Some(task), target.roles)?;
     caller.permissions.check_in(as_user, Some(user), target.roles)?;
+    check_privileges(caller, target.is_privileged)?;
     Ok(user)
+}
+
+/// Checks the access to the input or output of a session. Somebody with more rights may have started it.
+pub(crate) fn check_attach(
+    caller: &Caller,
+    action: Action,
+    session: &SessionRights,
+) -> Result<(), Forbidden> {
+    caller.permissions.check_in(action, Some(&session.user), &session.roles)?;
+    check_privileges(caller, session.is_privileged)
+}
+
+/// The user of a task says nothing about a privileged container: a command in it may be root, and has its mounts and devices.
+fn check_privileges(caller: &Caller, is_privileged: bool) -> Result<(), Forbidden> {
+    if is_privileged && !caller.permissions.allows(Action::RunPrivileged, None) {
+        return Err(Forbidden::Privileged);
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -195,7 +221,13 @@ mod tests {
 
     /// Starts a command in the container `c1`, with the users of the executor, the task and the command.
     fn launch(caller: &Caller, [executor_user, task_user, user]: [&str; 3]) -> Result<String, Forbidden> {
-        let target = LaunchTarget { container: &"c1".into(), executor_user, task_user, roles: &[] };
+        let target = LaunchTarget {
+            container: &"c1".into(),
+            executor_user,
+            task_user,
+            roles: &[],
+            is_privileged: false,
+        };
         check_launch(caller, [UNDER_PARENT, AS_USER], &target, Some(user)).map(str::to_owned)
     }
 
@@ -269,6 +301,41 @@ mod tests {
         ] {
             assert_eq!(launch(&user_without(action, user), users), Err(denied(action, user)));
         }
+    }
+
+    #[test]
+    fn entering_a_privileged_container_needs_the_right_to_start_it() {
+        let rule = Rule { principals: Entity::None, objects: Entity::Any };
+        let lists = [(Action::RunPrivileged.list().to_owned(), vec![rule])].into();
+        let permissions = Acls { permissive: true, lists }.permissions_of(Some("ann"));
+        let member = Caller::new(CallerKind::User("ann".into()), Arc::new(permissions));
+        let trusted = user_without(AS_USER, "root");
+        let container = ContainerId::from("c1");
+        for (caller, is_privileged, expected) in
+            [(&member, true, Some(Privileged)), (&member, false, None), (&trusted, true, None)]
+        {
+            let target = LaunchTarget {
+                container: &container,
+                executor_user: "web",
+                task_user: "web",
+                roles: &[],
+                is_privileged,
+            };
+            assert_eq!(check_launch(caller, [UNDER_PARENT, AS_USER], &target, None).err(), expected);
+            let session = SessionRights { user: "web".to_owned(), roles: Vec::new(), is_privileged };
+            assert_eq!(check_attach(caller, Action::AttachInput, &session).err(), expected);
+        }
+    }
+
+    #[test]
+    fn attaching_needs_the_acl_for_the_user_of_the_session() {
+        let action = Action::AttachInput;
+        let session = SessionRights { user: "root".to_owned(), ..SessionRights::default() };
+        assert_eq!(check_attach(&user_without(action, "web"), action, &session), Ok(()));
+        assert_eq!(
+            check_attach(&user_without(action, "root"), action, &session),
+            Err(denied(action, "root"))
+        );
     }
 
     #[test]

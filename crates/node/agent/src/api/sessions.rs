@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use tokio::sync::mpsc;
 
 use super::{context::HandlerContext, error::ApiError};
-use crate::executors::sessions::{Parent, SessionError, name};
+use crate::executors::sessions::{Parent, SessionError, SessionRights, name};
 
 /// Maximum size of the id of a session, in bytes.
 const ID_BYTES_MAX: usize = 255;
@@ -21,6 +21,7 @@ struct Launch {
     parent: Parent,
     command: CommandInfo,
     terminal: Option<TtyInfo>,
+    rights: SessionRights,
 }
 
 /// Checks a call that starts a container. `name` is the field with the call, and `actions` are its ACLs.
@@ -62,7 +63,7 @@ async fn check(
             parent.value
         ));
     };
-    context.check_launch(actions, &parent, &command)?;
+    let rights = context.check_launch(actions, &parent, &command)?;
     let top_level = |role: &String| role.split('/').next().unwrap_or_default().to_owned();
     parent.share = parent.roles().first().map(top_level).filter(|_| !context.caller.is_admin);
     // The executor of a task group has no command that could carry the mark.
@@ -71,7 +72,7 @@ async fn check(
     {
         mesarch_mesos_api::team::mark(&mut command, &team.name);
     }
-    Ok(Launch { id, parent, command, terminal })
+    Ok(Launch { id, parent, command, terminal, rights })
 }
 
 /// Handles LAUNCH_NESTED_CONTAINER_SESSION. Returns the output of the command.
@@ -80,9 +81,9 @@ pub(crate) async fn launch_session(
     call: LaunchNestedContainerSession,
 ) -> Result<mpsc::Receiver<Chunk>, ApiError> {
     let actions = [Action::LaunchSessionUnderParent, Action::LaunchSessionAsUser];
-    let Launch { id, parent, command, terminal } =
+    let Launch { id, parent, command, terminal, rights } =
         check(context, "launch_nested_container_session", actions, call).await?;
-    Ok(context.sessions.start(id, parent, command, terminal).await?)
+    Ok(context.sessions.start(id, parent, command, terminal, rights).await?)
 }
 
 /// Handles ATTACH_CONTAINER_OUTPUT.
@@ -90,7 +91,7 @@ pub(crate) async fn attach_output(
     context: &HandlerContext,
     id: &ContainerId,
 ) -> Result<mpsc::Receiver<Chunk>, ApiError> {
-    context.check_container(Action::AttachOutput, id).await?;
+    context.check_attach(Action::AttachOutput, id).await?;
     match context.sessions.attach(id) {
         // Tools know this text.
         Err(_) if is_task(context, id).await => {
@@ -102,7 +103,7 @@ pub(crate) async fn attach_output(
 
 /// Checks the first record of ATTACH_CONTAINER_INPUT.
 pub(crate) async fn attach_input(context: &HandlerContext, id: &ContainerId) -> Result<(), ApiError> {
-    context.check_container(Action::AttachInput, id).await?;
+    context.check_attach(Action::AttachInput, id).await?;
     if !context.sessions.exists(id) {
         return Err(SessionError::Unknown(name(id)).into());
     }
@@ -117,7 +118,7 @@ pub(super) async fn launch_nested(
     let LaunchNestedContainer { container_id, command, container, .. } = call;
     let call = LaunchNestedContainerSession { container_id, command, container };
     let actions = [Action::LaunchNestedUnderParent, Action::LaunchNestedAsUser];
-    let Launch { id, parent, command, terminal } =
+    let Launch { id, parent, command, terminal, .. } =
         check(context, "launch_nested_container", actions, call).await?;
     if terminal.is_some() || parent.has_image() {
         let reason =

@@ -91,6 +91,16 @@ struct Session {
     meta: Option<PathBuf>,
     /// See [`Parent::share`].
     share: Option<String>,
+    /// `None` for a nested container, which has neither input nor output.
+    rights: Option<Arc<SessionRights>>,
+}
+
+/// The rights that the command of a session has. Its input and output are only for users who have them too.
+#[derive(Debug, Default)]
+pub(crate) struct SessionRights {
+    pub(crate) user: String,
+    pub(crate) roles: Vec<String>,
+    pub(crate) is_privileged: bool,
 }
 
 impl Session {
@@ -178,7 +188,16 @@ impl Sessions {
         let (ended, status) = watch::channel(None);
         let id = container.id.clone();
         let meta = Some(container.meta());
-        self.admit(Session { id, input, signals, status, readers: Readers::default(), meta, share })?;
+        self.admit(Session {
+            id,
+            input,
+            signals,
+            status,
+            readers: Readers::default(),
+            meta,
+            share,
+            rights: None,
+        })?;
         self.0.tasks.spawn("nested container", async move {
             ended.send_replace(Some(container.watch(received, parent_ended).await));
         });
@@ -204,6 +223,7 @@ impl Sessions {
         parent: Parent,
         command: CommandInfo,
         terminal: Option<TtyInfo>,
+        rights: SessionRights,
     ) -> Result<mpsc::Receiver<Chunk>, SessionError> {
         let (input, inputs) = mpsc::channel(CHUNKS_MAX);
         let (signals, mut received) = mpsc::channel(CHUNKS_MAX);
@@ -217,6 +237,7 @@ impl Sessions {
             readers: readers.clone(),
             meta: None,
             share: parent.share.clone(),
+            rights: Some(Arc::new(rights)),
         })?;
         let (output, chunks) = mpsc::channel(CHUNKS_MAX);
         let (reply, started) = oneshot::channel();
@@ -275,6 +296,10 @@ impl Sessions {
     fn find(&self, id: &ContainerId) -> Result<Session, SessionError> {
         let known = self.0.known.lock();
         known.iter().find(|session| session.id == *id).cloned().ok_or_else(|| SessionError::Unknown(name(id)))
+    }
+
+    pub(crate) fn rights(&self, id: &ContainerId) -> Option<Arc<SessionRights>> {
+        self.find(id).ok()?.rights
     }
 
     /// Returns true if a session is running or its exit status is known.

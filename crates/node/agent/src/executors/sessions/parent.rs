@@ -9,6 +9,7 @@ use mesarch_containers::{
     properties,
 };
 use mesarch_executor::ExecutorKind;
+use mesarch_mesos_api::privileges;
 use mesarch_proto::mesos::v1::{CommandInfo, ContainerId, ExecutorInfo, FrameworkInfo, TaskInfo};
 use prost::Message;
 
@@ -159,6 +160,12 @@ impl Parent {
     /// The roles that decide which team may enter the container.
     pub(crate) fn roles(&self) -> Vec<String> {
         roles_of(self.task.as_ref().map_or(&self.executor.resources, |task| &task.resources), &self.framework)
+    }
+
+    /// Returns true if the start of the container has needed the ACL `run_privileged_containers`.
+    pub(crate) fn is_privileged(&self) -> bool {
+        let of_executor = TaskInfo { container: self.executor.container.clone(), ..TaskInfo::default() };
+        privileges::is_privileged(self.task.as_ref().unwrap_or(&of_executor))
     }
 
     /// Returns true if the container has its own file system.
