@@ -226,6 +226,37 @@ async fn administration() -> Result<()> {
     Ok(())
 }
 
+async fn removed_names() -> Result<()> {
+    let cluster = Cluster::start(1, 0, secure()).await?;
+    let file = cluster.dir().join("credentials");
+    std::fs::write(&file, "ann secret")?;
+    let import = format!("user import {}", file.display());
+    for (command, is_allowed) in [
+        ("team add shop --unix-user=www", true),
+        ("user add ann --team=shop", true),
+        ("team remove shop --yes", true),
+        ("user remove ann", true),
+        ("team add shop", false),
+        ("team add blog --unix-user=www", false),
+        ("user add ann", false),
+        (import.as_str(), false),
+        ("team add shop --inherit", true),
+        ("user add ann --inherit", true),
+        ("user remove ann", true),
+        (format!("{import} --inherit").as_str(), true),
+    ] {
+        let ended = run_as(&cluster, None, &Vec::from_iter(command.split(' '))).await?;
+        ensure!((ended.status == 0) == is_allowed, "{command}: {ended:?}");
+        ensure!(is_allowed || ended.err.contains("add --inherit"), "{command}: {ended:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nobody_inherits_from_a_removed_team_or_user_by_accident() {
+    removed_names().await.unwrap();
+}
+
 async fn change_of_team() -> Result<()> {
     let teams = Teams::start().await?;
     let cluster = &teams.cluster;

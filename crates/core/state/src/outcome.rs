@@ -166,6 +166,16 @@ pub enum SecurityError {
     TeamExists(String),
     #[error("the team {0:?} has this Unix user already; each team needs its own")]
     UnixUserTaken(String),
+    #[error(
+        "a user {0:?} was removed, and a new one would get its frameworks, reservations and ACL rules; choose another name, or add \
+         --inherit if it is the same user"
+    )]
+    UserWasRemoved(String),
+    #[error(
+        "the removed team {0:?} had this name or Unix user, and the new team would get its volumes, ended tasks and sandboxes; choose \
+         another one, or add --inherit if it is the same team"
+    )]
+    TeamWasRemoved(String),
     #[error("the framework {0} has a role of the team; stop its work with `mesarch teardown` first")]
     TeamInUse(FrameworkId),
     #[error("the stack {0} belongs to the team; remove it with `mesarch stack rm {0}` first")]

@@ -113,9 +113,10 @@ const TARGETS: &[Target] = &[
             ("apply/operation.rs", "fits_share"),
             (
                 "apply/security.rs",
-                "join revoke_key revoke_unused_key admit_master use_join_token check_teams add_team",
+                "join revoke_key revoke_unused_key admit_master use_join_token check_teams add_team \
+                 check_user_inherits_nothing check_team_inherits_nothing",
             ),
-            ("model/security.rs", "is_retired admitting_token"),
+            ("model/security.rs", "is_retired admitting_token is_or_was_team"),
             ("queries.rs", "has_too_many_unread"),
             ("visibility.rs", "sees_all sees_all_details sees_role sees_framework sees_task sees framework"),
         ],

@@ -314,6 +314,9 @@ fn describe_security(security: &Security, change: &SecurityChange) -> Descriptio
         SecurityChange::AddUsers(users) => {
             Description::of_all("add_user", users.iter().map(|(name, _)| (name, user(name))))
         }
+        SecurityChange::AddInheritingUsers(users) => {
+            Description::of_all("add_inheriting_user", users.iter().map(|(name, _)| (name, user(name))))
+        }
         SecurityChange::ResetUser(name, _) => Description::new("reset_user", name, user(name)),
         SecurityChange::RemoveUser(name) => Description::new("remove_user", name, user(name)),
         SecurityChange::AddCredential(name, _) => Description::new("add_user_token", name, user(name)),
@@ -322,6 +325,9 @@ fn describe_security(security: &Security, change: &SecurityChange) -> Descriptio
         }
         SecurityChange::EndSessions(name) => Description::new("sign_out", name, ""),
         SecurityChange::AddTeam { name, .. } => Description::new("add_team", name, team(name)),
+        SecurityChange::AddInheritingTeam { name, .. } => {
+            Description::new("add_inheriting_team", name, team(name))
+        }
         SecurityChange::SetPublishing(name, _) => Description::new("change_team", name, team(name)),
         SecurityChange::RemoveTeam(name) => Description::new("remove_team", name, team(name)),
         SecurityChange::SetMember { user: name, is_member, .. } => {

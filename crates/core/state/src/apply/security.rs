@@ -1,7 +1,11 @@
 //! The CA, users, ACLs, join tokens and secrets.
+//!
+//! Rights follow names, and much of what has the name of a user or team is on the disks of agents, which may be unreachable. A
+//! removal can therefore not delete it all. Instead, a name is used again only on an explicit request.
 
 use std::sync::Arc;
 
+use imbl::Vector;
 use mesarch_types::{
     AgentId, Millis, Resource,
     acl::Acls,
@@ -13,7 +17,7 @@ use crate::{
     command::SecurityChange,
     model::{
         AGENT_KEYS_MAX, AgentKey, CREDENTIALS_MAX, JOIN_TOKENS_MAX, KeyFingerprint, NODE_IDS_MAX,
-        NodeIdStatus, Revocation, SECRETS_MAX, Security, StoredJoinToken, StoredSecret,
+        NodeIdStatus, REMOVED_NAMES_MAX, Revocation, SECRETS_MAX, Security, StoredJoinToken, StoredSecret,
         TEAM_SECRET_BYTES_MAX, TEAM_SECRETS_MAX, TEAMS_MAX, TEAMS_PER_USER_MAX, USERS_MAX, User,
     },
     outcome::{Outcome, SecurityError},
@@ -61,7 +65,11 @@ impl ApplyContext<'_> {
                 }
                 security.authority = Some(authority);
             }
-            SecurityChange::AddUsers(users) => security.add_users(users)?,
+            SecurityChange::AddUsers(users) => {
+                users.iter().try_for_each(|(name, _)| security.check_user_inherits_nothing(name))?;
+                security.add_users(users)?;
+            }
+            SecurityChange::AddInheritingUsers(users) => security.add_users(users)?,
             SecurityChange::ResetUser(name, credential) => {
                 security.user_mut(&name)?.credentials = vec![credential]
             }
@@ -77,7 +85,11 @@ impl ApplyContext<'_> {
                 credentials.remove(position.ok_or(SecurityError::Unknown("token", id))?);
             }
             SecurityChange::EndSessions(name) => security.user_mut(&name)?.sign_outs += 1,
-            SecurityChange::AddTeam { name, unix_user } => security.add_team(name, unix_user)?,
+            SecurityChange::AddTeam { name, unix_user } => {
+                security.check_team_inherits_nothing(&name, unix_user.as_deref())?;
+                security.add_team(name, unix_user)?;
+            }
+            SecurityChange::AddInheritingTeam { name, unix_user } => security.add_team(name, unix_user)?,
             SecurityChange::SetPublishing(name, may_publish) => {
                 let team = security.teams.get_mut(&name).ok_or(SecurityError::Unknown("team", name))?;
                 Arc::make_mut(team).may_publish = may_publish;
@@ -88,6 +100,7 @@ impl ApplyContext<'_> {
             }
             SecurityChange::RevokeAgentKey(key) => self.revoke_unused_key(security, &key)?,
             SecurityChange::RemoveUser(name) => {
+                remember(&mut security.removed_users, Arc::from(name.as_str()));
                 let user = security.users.remove(&name).ok_or(SecurityError::Unknown("user", name))?;
                 if user.is_admin && !security.users.values().any(|user| user.is_admin) {
                     return Err(SecurityError::LastAdmin);
@@ -193,6 +206,7 @@ impl ApplyContext<'_> {
         for (member, _) in before.users.iter().filter(|(_, user)| user.teams.contains(&team.name)) {
             security.user_mut(member)?.teams.remove(&team.name);
         }
+        remember(&mut security.removed_teams, team);
         Ok(())
     }
 
@@ -216,6 +230,24 @@ impl ApplyContext<'_> {
 }
 
 impl Security {
+    fn check_user_inherits_nothing(&self, name: &str) -> Result<(), SecurityError> {
+        if !self.users.contains_key(name) && self.removed_users.iter().any(|removed| **removed == *name) {
+            return Err(SecurityError::UserWasRemoved(name.to_owned()));
+        }
+        Ok(())
+    }
+
+    fn check_team_inherits_nothing(&self, name: &str, unix_user: Option<&str>) -> Result<(), SecurityError> {
+        if self.teams.contains_key(name) {
+            return Ok(());
+        }
+        let mut removed = self.removed_teams.iter();
+        match removed.find(|team| team.name == name || Some(team.unix_user.as_str()) == unix_user) {
+            Some(team) => Err(SecurityError::TeamWasRemoved(team.name.clone())),
+            None => Ok(()),
+        }
+    }
+
     fn add_users(&mut self, users: Vec<(String, User)>) -> Result<(), SecurityError> {
         for (name, user) in users {
             self.check_teams(&user)?;
@@ -261,8 +293,14 @@ impl Security {
             let is_same = unix_user.is_none_or(|user| user == known.unix_user);
             return if is_same { Ok(()) } else { Err(SecurityError::TeamExists(name)) };
         }
-        let is_free = |user: &String| self.teams.values().all(|other| other.unix_user != *user);
-        let unix_user = unix_user.or_else(|| unix_users_for(&name).find(is_free)).unwrap_or_default();
+        let predecessor = self.removed_teams.iter().rev().find(|team| team.name == name);
+        let is_free = |user: &String| {
+            self.teams.values().chain(&self.removed_teams).all(|other| other.unix_user != *user)
+        };
+        let unix_user = unix_user
+            .or_else(|| predecessor.map(|team| team.unix_user.clone()))
+            .or_else(|| unix_users_for(&name).find(is_free))
+            .unwrap_or_default();
         if let Some(other) = self.teams.values().find(|other| other.unix_user == unix_user) {
             return Err(SecurityError::UnixUserTaken(other.name.clone()));
         }
@@ -335,6 +373,17 @@ impl Security {
         }
         token.last_key = Some(key);
         Ok(())
+    }
+}
+
+/// Adds an entry to a list of removed users or teams.
+fn remember<T: Clone + PartialEq>(removed: &mut Vector<T>, entry: T) {
+    if let Some(position) = removed.index_of(&entry) {
+        removed.remove(position);
+    }
+    removed.push_back(entry);
+    if removed.len() > REMOVED_NAMES_MAX {
+        removed.pop_front();
     }
 }
 

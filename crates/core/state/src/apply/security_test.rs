@@ -287,6 +287,61 @@ fn a_removed_team_leaves_no_members_and_no_secrets() {
     assert_eq!(security.secrets.keys().collect::<Vec<_>>(), ["eng", "eng-2/a", "eng0"]);
 }
 
+/// Continues with the state that a snapshot restores.
+fn reload(world: &mut World) {
+    let mut bytes = Vec::new();
+    snapshot::encode(&world.state, &mut bytes).unwrap();
+    world.state = snapshot::decode(&mut &bytes[..]).unwrap();
+}
+
+#[test]
+fn a_team_gets_the_name_or_the_unix_user_of_a_removed_one_only_on_request() {
+    let mut world = secured();
+    let of_blog: Vec<_> = mesarch_types::team::unix_users_for("blog").take(2).collect();
+    for (name, unix_user) in [("shop", "www"), ("bank", of_blog[0].as_str())] {
+        add_team(&mut world, name, Some(unix_user)).unwrap();
+        secure(&mut world, SecurityChange::RemoveTeam(name.into())).unwrap();
+    }
+    reload(&mut world);
+    let refusal = Err(SecurityError::TeamWasRemoved("shop".into()));
+    assert_eq!(add_team(&mut world, "shop", None), refusal);
+    assert_eq!(add_team(&mut world, "shop", Some("other")), refusal);
+    assert_eq!(add_team(&mut world, "blog", Some("www")), refusal);
+    add_team(&mut world, "blog", None).unwrap();
+    assert_eq!(
+        ["shop", "blog", "new"].map(|name| world.state.security().is_or_was_team(name)),
+        [true, true, false]
+    );
+
+    secure(&mut world, SecurityChange::AddInheritingTeam { name: "shop".into(), unix_user: None }).unwrap();
+    assert_eq!(add_team(&mut world, "shop", None), Ok(()), "a present team can be changed");
+    let teams = &world.state.security().teams;
+    assert_eq!(teams["shop"].unix_user, "www");
+    assert_eq!(teams["blog"].unix_user, of_blog[1]);
+}
+
+#[test]
+fn a_user_gets_the_name_of_a_removed_one_only_on_request() {
+    let mut world = secured();
+    let users = || vec![("ann".to_owned(), user(false))];
+    add_user(&mut world, "ann");
+    for _ in 0..2 {
+        secure(&mut world, SecurityChange::RemoveUser("ann".into())).unwrap();
+        reload(&mut world);
+        assert_eq!(
+            secure(&mut world, SecurityChange::AddUsers(users())),
+            Err(SecurityError::UserWasRemoved("ann".into()))
+        );
+        secure(&mut world, SecurityChange::AddInheritingUsers(users())).unwrap();
+        assert_eq!(
+            secure(&mut world, SecurityChange::AddUsers(users())),
+            Err(SecurityError::UserExists("ann".into()))
+        );
+    }
+    assert_eq!(world.state.security().removed_users.len(), 1);
+    add_user(&mut world, "bob");
+}
+
 #[test]
 fn each_team_has_its_own_share_of_secrets() {
     let mut world = secured();

@@ -29,7 +29,7 @@ pub enum SecurityChange {
     /// Replaces the CA by its next generation, and removes all join tokens, because they name the earlier CA.
     #[n(1)]
     SetAuthority(#[cbor(n(0), with = "cbor")] Arc<StoredAuthority>),
-    /// Adds users, all or none. Rejected if one of them exists.
+    /// Adds users, all or none. Rejected if one of them exists or was removed.
     #[n(2)]
     AddUsers(#[n(0)] Vec<(String, User)>),
     /// Replaces all credentials of a user.
@@ -105,7 +105,8 @@ pub enum SecurityChange {
     /// Forbids a node id for all masters that are not voters yet. Precedes the removal of a member.
     #[n(11)]
     RetireNodeId(#[n(0)] u64),
-    /// Adds a team. No effect if it exists, unless it has another Unix user than the requested one.
+    /// Adds a team. No effect if it exists, unless it has another Unix user than the requested one. Rejected if a removed team
+    /// had its name or its Unix user.
     #[n(12)]
     AddTeam {
         /// Name of the team.
@@ -154,6 +155,19 @@ pub enum SecurityChange {
     /// Allows or forbids a team to publish services.
     #[n(20)]
     SetPublishing(#[n(0)] String, #[n(1)] bool),
+    /// Like [`Self::AddUsers`], but the users may have the names of removed ones.
+    #[n(21)]
+    AddInheritingUsers(#[n(0)] Vec<(String, User)>),
+    /// Like [`Self::AddTeam`], but the team may have the name or the Unix user of a removed one.
+    #[n(22)]
+    AddInheritingTeam {
+        /// Name of the team.
+        #[n(0)]
+        name: String,
+        /// An account on the agents; `None` for the Unix user of the removed team with this name.
+        #[n(1)]
+        unix_user: Option<String>,
+    },
 }
 
 /// See [`Command::Audited`].

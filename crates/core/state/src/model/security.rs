@@ -5,7 +5,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
-use imbl::OrdMap;
+use imbl::{OrdMap, Vector};
 use mesarch_types::{
     AgentId, Millis, WallMillis,
     acl::{Acls, Permissions},
@@ -27,6 +27,8 @@ pub const TEAM_SECRETS_MAX: usize = 200;
 pub const TEAM_SECRET_BYTES_MAX: usize = 512 << 10;
 /// Maximum number of teams.
 pub const TEAMS_MAX: usize = 2000;
+/// Maximum number of removed users, and of removed teams, that are remembered. The oldest one is forgotten.
+pub const REMOVED_NAMES_MAX: usize = 10_000;
 /// Maximum number of teams of one user.
 pub const TEAMS_PER_USER_MAX: usize = 100;
 /// Maximum number of credentials of one user that have not expired.
@@ -67,6 +69,12 @@ pub struct Security {
     /// The key of each master, by node id. A key has the rights of a master only while its node is a member.
     #[cbor(n(7), with = "cbor", skip_if = "cbor::is_default")]
     pub master_keys: OrdMap<u64, KeyFingerprint>,
+    /// Names of removed users, oldest first. Frameworks, reservations and ACL rules can still have them.
+    #[cbor(n(8), with = "cbor", skip_if = "cbor::is_default")]
+    pub removed_users: Vector<Arc<str>>,
+    /// Removed teams, oldest first. Ended tasks, sandboxes, volumes and ACL rules can still have their roles and Unix users.
+    #[cbor(n(9), with = "cbor", skip_if = "cbor::is_default")]
+    pub removed_teams: Vector<Arc<Team>>,
     /// Keys of the agents that have joined. Each is a separate record of a snapshot.
     #[cbor(skip)]
     pub agent_keys: OrdMap<KeyFingerprint, AgentKey>,
@@ -279,6 +287,11 @@ impl Security {
     /// Returns true if the principal is a user, but no administrator. Limits apply only to these.
     pub(crate) fn is_limited(&self, principal: &str) -> bool {
         self.users.get(principal).is_some_and(|user| !user.is_admin)
+    }
+
+    /// Returns true if a present or a removed team has this name.
+    pub fn is_or_was_team(&self, name: &str) -> bool {
+        self.teams.contains_key(name) || self.removed_teams.iter().any(|team| team.name == name)
     }
 
     /// Returns the team to which a secret belongs.

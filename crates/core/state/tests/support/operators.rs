@@ -40,6 +40,7 @@ impl Driver {
                 SecurityChange::Initialize { authority, admin: (name, user), permissive: is_odd }
             }
             0 => SecurityChange::SetAuthority(authority),
+            1 if b >= 64 => SecurityChange::AddInheritingUsers(vec![(name, user)]),
             1 => SecurityChange::AddUsers(vec![(name, user)]),
             2 => SecurityChange::ResetUser(name, credential),
             3 => SecurityChange::RemoveUser(name),
@@ -56,6 +57,9 @@ impl Driver {
             7 => SecurityChange::RemoveJoinToken(name),
             8 => SecurityChange::SetSecret(name, vec![b].into()),
             9 => SecurityChange::RemoveSecret(name),
+            10 if b >= 64 => {
+                SecurityChange::AddInheritingTeam { name, unix_user: is_odd.then(|| "www".to_owned()) }
+            }
             10 => SecurityChange::AddTeam { name, unix_user: is_odd.then(|| "www".to_owned()) },
             11 => SecurityChange::RemoveTeam(name),
             12 => SecurityChange::SetMember { team: name.clone(), user: name, is_member: is_odd },

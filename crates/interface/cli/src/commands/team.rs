@@ -52,6 +52,9 @@ enum Action {
         /// Lets members publish ports on every agent, and set labels for Traefik; --publish=false takes that back for later deploys
         #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true, value_name = "BOOL")]
         publish: Option<bool>,
+        /// Allow the name or the Unix user of a removed team, whose volumes, ended tasks and sandboxes the new one gets
+        #[arg(long)]
+        inherit: bool,
         #[command(flatten)]
         confirmation: Confirmation,
     },
@@ -89,7 +92,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
 
 async fn execute(target: &Target, action: Action) -> Result<()> {
     match action {
-        Action::Add { name, limit, guarantee, unix_user, publish, confirmation } => {
+        Action::Add { name, limit, guarantee, unix_user, publish, inherit, confirmation } => {
             let limits = amounts("--limit", limit.as_deref())?;
             let guarantees = amounts("--guarantee", guarantee.as_deref())?;
             confirm_adoption(target, &name, &confirmation).await?;
@@ -99,6 +102,7 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
                     name,
                     unix_user: unix_user.unwrap_or_default(),
                     may_publish: publish,
+                    inherits: inherit,
                     ..Team::default()
                 },
                 limits,
@@ -114,7 +118,9 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
             ask_security(target, async |mut client| client.remove_team(Name { name: name.clone() }).await)
                 .await?;
             set_quota(target, RoleQuota { role: name.clone(), ..RoleQuota::default() }).await?;
-            print(&format!("removed the team {name}\n"))
+            print(&format!(
+                "removed the team {name}; the data of its stacks stays, see `mesarch stack volume list`\n"
+            ))
         }
     }
 }

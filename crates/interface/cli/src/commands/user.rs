@@ -65,6 +65,9 @@ enum Action {
         /// Let the user read only metrics and the lists of machines and instances, as Prometheus and Traefik need
         #[arg(long, group = "access")]
         metrics_only: bool,
+        /// Allow the name of a removed user, whose frameworks, reservations and ACL rules the new one gets
+        #[arg(long)]
+        inherit: bool,
         #[command(flatten)]
         token: NewToken,
     },
@@ -93,6 +96,9 @@ enum Action {
     Import {
         /// JSON, or lines with a principal and a secret; - for standard input
         file: PathBuf,
+        /// Allow the names of removed users, whose frameworks, reservations and ACL rules the new ones get
+        #[arg(long)]
+        inherit: bool,
     },
 }
 
@@ -155,7 +161,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
 
 async fn execute(target: &Target, action: Action) -> Result<()> {
     match action {
-        Action::Add { name, team, admin, read_only, metrics_only, token } => {
+        Action::Add { name, team, admin, read_only, metrics_only, inherit, token } => {
             let read_access = match (read_only, metrics_only) {
                 (true, _) => ReadAccess::Cluster,
                 (_, true) => ReadAccess::Metrics,
@@ -171,6 +177,7 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
                 read_access: read_access.into(),
                 ttl_ms,
                 has_password: false,
+                inherits: inherit,
             };
             let token =
                 change_security(target, async |mut client| client.add_user(user.clone()).await).await?;
@@ -238,7 +245,7 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
             });
             print(&listing(output, &["name", "access", "teams", "secret"], rows)?)
         }
-        Action::Import { file } => import(target, &file).await,
+        Action::Import { file, inherit } => import(target, &file, inherit).await,
     }
 }
 
@@ -271,7 +278,7 @@ fn print_token(config_head: Option<String>, token: &str) -> Result<()> {
     print(&config_head.map_or(format!("{token}\n"), |head| format!("{head}secret = {token:?}\n")))
 }
 
-async fn import(target: &Target, file: &Path) -> Result<()> {
+async fn import(target: &Target, file: &Path, inherits: bool) -> Result<()> {
     let pairs = parse_credentials(&read_input(file)?)
         .map_err(|error| usage(format!("{}: {error}", file.display())))?;
     eprint(&format!("changing the cluster at {}", target.masters()?.label()));
@@ -282,7 +289,7 @@ async fn import(target: &Target, file: &Path) -> Result<()> {
         }
         let credentials =
             part.iter().cloned().map(|(principal, secret)| Credential { principal, secret }).collect();
-        let request = ImportUsersRequest { credentials };
+        let request = ImportUsersRequest { credentials, inherits };
         skipped.extend(
             ask_security(target, async |mut client| client.import_users(request.clone()).await)
                 .await?

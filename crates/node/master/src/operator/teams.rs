@@ -18,11 +18,17 @@ impl Operator<'_> {
         name: String,
         unix_user: Option<String>,
         may_publish: Option<bool>,
+        inherits: bool,
     ) -> Result<pb::Team, ApiError> {
         self.authority()?;
         check_name(&name)?;
         unix_user.as_deref().map(check_account).transpose()?;
-        self.secure(SecurityChange::AddTeam { name: name.clone(), unix_user }).await?;
+        let change = if inherits {
+            SecurityChange::AddInheritingTeam { name: name.clone(), unix_user }
+        } else {
+            SecurityChange::AddTeam { name: name.clone(), unix_user }
+        };
+        self.secure(change).await?;
         if let Some(may_publish) = may_publish {
             self.secure(SecurityChange::SetPublishing(name.clone(), may_publish)).await?;
         }
@@ -70,6 +76,7 @@ fn describe(security: &Security, only: Option<&str>) -> Vec<pb::Team> {
             may_publish: Some(team.may_publish),
             members: members.iter().map(|name| (*name).to_owned()).collect(),
             warnings: team.conflicts(&acls, members, is_outsider),
+            inherits: false,
         }
     };
     security

@@ -36,6 +36,8 @@ pub(crate) struct NewUser {
     pub(crate) is_admin: bool,
     pub(crate) read_access: Option<ReadAccess>,
     pub(crate) teams: BTreeSet<String>,
+    /// True if the user may have the name of a removed one.
+    pub(crate) inherits: bool,
 }
 
 impl Operator<'_> {
@@ -47,13 +49,22 @@ impl Operator<'_> {
         lifetime: Option<Millis>,
     ) -> Result<UserToken, ApiError> {
         let (token, credential) = self.generate_token(&name, lifetime)?;
-        let NewUser { is_admin, read_access, teams } = new;
+        let NewUser { is_admin, read_access, teams, inherits } = new;
         if is_admin && read_access.is_some() {
             return Err(invalid("access: an administrator cannot be read-only").into());
         }
         teams.iter().try_for_each(|team| super::teams::check_name(team))?;
         let user = User { read_access, teams, ..User::new(is_admin, credential) };
-        self.secure(SecurityChange::AddUsers(vec![(name, user)])).await.map(|()| token)
+        self.add_users(vec![(name, user)], inherits).await.map(|()| token)
+    }
+
+    async fn add_users(&self, users: Vec<(String, User)>, inherits: bool) -> Result<(), ApiError> {
+        let change = if inherits {
+            SecurityChange::AddInheritingUsers(users)
+        } else {
+            SecurityChange::AddUsers(users)
+        };
+        self.secure(change).await
     }
 
     fn generate_token(
@@ -94,6 +105,7 @@ impl Operator<'_> {
     pub(crate) async fn import_users(
         &self,
         credentials: Vec<(String, Secret)>,
+        inherits: bool,
     ) -> Result<Vec<String>, ApiError> {
         let security = self.security()?;
         check_count("credentials", credentials.len(), IMPORTED_MAX)?;
@@ -119,7 +131,7 @@ impl Operator<'_> {
             tokio::task::spawn_blocking(move || new.into_iter().map(user).collect::<Result<Vec<_>, _>>());
         let users = users.await.map_err(|error| ApiError::Internal(error.to_string()))??;
         if !users.is_empty() {
-            self.secure(SecurityChange::AddUsers(users)).await?;
+            self.add_users(users, inherits).await?;
         }
         Ok(existing.into_iter().map(|(name, _)| name).collect())
     }

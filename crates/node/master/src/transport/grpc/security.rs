@@ -101,8 +101,12 @@ impl Security for Service {
                 pb::ReadAccess::Metrics => Some(ReadAccess::Metrics),
                 pb::ReadAccess::Cluster => Some(ReadAccess::Cluster),
             };
-            let new =
-                NewUser { is_admin: user.is_admin, read_access, teams: user.teams.into_iter().collect() };
+            let new = NewUser {
+                is_admin: user.is_admin,
+                read_access,
+                teams: user.teams.into_iter().collect(),
+                inherits: user.inherits,
+            };
             operator.add_user(user.name, new, user.ttl_ms.map(Millis)).await.map(token)
         })
         .await
@@ -112,7 +116,7 @@ impl Security for Service {
         self.operate(request, async |operator, request| {
             let credentials =
                 request.credentials.into_iter().map(|it| (it.principal, it.secret.into())).collect();
-            Ok(ImportUsersReply { skipped: operator.import_users(credentials).await? })
+            Ok(ImportUsersReply { skipped: operator.import_users(credentials, request.inherits).await? })
         })
         .await
     }
@@ -138,6 +142,7 @@ impl Security for Service {
                 teams: user.teams.iter().cloned().collect(),
                 read_access: read_access(user.read_access).into(),
                 ttl_ms: None,
+                inherits: false,
             });
             Ok(ListUsersReply { users: users.collect() })
         })
@@ -197,9 +202,8 @@ impl Security for Service {
 
     async fn add_team(&self, request: Request<pb::Team>) -> Reply<pb::Team> {
         self.operate(request, async |operator, team| {
-            operator
-                .add_team(team.name, Some(team.unix_user).filter(|user| !user.is_empty()), team.may_publish)
-                .await
+            let unix_user = Some(team.unix_user).filter(|user| !user.is_empty());
+            operator.add_team(team.name, unix_user, team.may_publish, team.inherits).await
         })
         .await
     }
