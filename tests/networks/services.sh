@@ -315,7 +315,7 @@ with_docker() {
   openssl rand -hex 16 | mesarch secret set shop/db-password -
   sed -i 's/replicas: 2/placement: { constraints: [node.hostname == node1] }/' examples/traefik/compose.yml
   printf '    extra_hosts: [masters=10.0.0.1, masters=10.0.0.2, masters=10.0.0.3]\n' >>examples/traefik/compose.yml
-  MASTERS=masters TOKEN=$token mesarch stack deploy --detach examples/traefik/compose.yml
+  MASTERS=masters TOKEN=$token mesarch stack deploy --detach examples/traefik/compose.yml --allow variable:TOKEN
   IMAGE=shop:1 mesarch stack deploy $file
   eventually get --header 'Host: shop.example.org' https://10.0.0.12
   database=$(agents_of shop db)

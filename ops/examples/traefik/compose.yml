@@ -2,7 +2,7 @@
 #
 #   mesarch user add traefik --metrics-only >traefik.token
 #   mesarch ca show >ops/examples/traefik/ca.pem
-#   MASTERS=masters.example.org TOKEN=$(cat traefik.token) mesarch stack deploy ops/examples/traefik/compose.yml
+#   MASTERS=masters.example.org TOKEN=$(cat traefik.token) mesarch stack deploy ops/examples/traefik/compose.yml --allow variable:TOKEN
 #
 # MASTERS is a name for all masters, which they have in --allowed-host. Without further settings, Traefik signs its own certificate.
 # Traefik also starts with a wrong token or an old ca.pem, and then has no routes: request a site after each deploy.

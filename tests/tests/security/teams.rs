@@ -257,6 +257,58 @@ async fn nobody_inherits_from_a_removed_team_or_user_by_accident() {
     removed_names().await.unwrap();
 }
 
+async fn hostile_file() -> Result<()> {
+    let cluster = Cluster::start(1, 0, secure()).await?;
+    administer(&cluster, &["team", "add", "shop"]).await?;
+    administer(&cluster, &["team", "add", "blog"]).await?;
+    administer_with(&cluster, &["secret", "set", "shop/db"], "swordfish").await?;
+    let token = administer(&cluster, &["user", "add", "ann", "--admin"]).await?;
+    let project = cluster.dir().canonicalize()?.join("project");
+    std::fs::create_dir(&project)?;
+    std::os::unix::fs::symlink(cluster.admin_config(), project.join("site.conf"))?;
+    std::fs::write(project.join("ann.toml"), format!("secret = {token:?}"))?;
+    let path = project.join("compose.yml").display().to_string();
+    let config = cluster.admin_config().canonicalize()?.display().to_string();
+    let copy = project.join("ann.toml").display().to_string();
+    for (fields, input, listed) in [
+        ("volumes: ['./site.conf:site.conf:ro']", format!("file:{config}"), format!("file {config}")),
+        ("volumes: ['./ann.toml:site.conf:ro']", format!("file:{copy}"), "file ann.toml".to_owned()),
+        (
+            "environment: [MESARCH_SECRET]",
+            "variable:MESARCH_SECRET".to_owned(),
+            "variable MESARCH_SECRET".to_owned(),
+        ),
+        (
+            "x-mesarch: { secret_env: { A: shop/db } }",
+            "secret:shop/db".to_owned(),
+            "secret shop/db".to_owned(),
+        ),
+    ] {
+        std::fs::write(&path, format!("services: {{ web: {{ command: sleep 600, {fields} }} }}"))?;
+        let ended =
+            run_as(&cluster, Some(&token), &["stack", "deploy", &path, "--team=blog", "--detach"]).await?;
+        ensure!(ended.status == 2 && ended.err.contains(&format!("--allow {input}")), "{fields}: {ended:?}");
+        let ended =
+            run_as(&cluster, Some(&token), &["stack", "plan", &path, "--team=blog", "--allow", &input])
+                .await?;
+        ensure!(ended.out.contains(&format!("(role blog) takes\n  {listed}\n")), "{fields}: {ended:?}");
+    }
+
+    std::fs::write(
+        &path,
+        "{ x-mesarch: { user: root }, services: { web: { image: i, volumes: ['/etc:/host:ro'] } } }",
+    )?;
+    let plan = administer(&cluster, &["stack", "plan", &path, "--team=blog"]).await?;
+    let privileges = Vec::from_iter(plan.lines().filter(|line| line.starts_with("  privilege ")));
+    ensure!(["root", "/etc"].iter().all(|name| privileges.iter().any(|line| line.contains(name))), "{plan}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_compose_file_takes_no_credentials_of_its_deployer_without_a_flag() {
+    hostile_file().await.unwrap();
+}
+
 async fn change_of_team() -> Result<()> {
     let teams = Teams::start().await?;
     let cluster = &teams.cluster;

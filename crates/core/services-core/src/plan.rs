@@ -98,7 +98,13 @@ pub fn plan(before: Option<&Stack>, mut simulation: Simulation, name: &str) -> S
             conflicts: conflicts.remove(service).unwrap_or_default(),
         })
     };
-    StackPlan { services: names.iter().filter_map(describe).collect(), steps: recorder.lines, is_complete }
+    StackPlan {
+        services: names.iter().filter_map(describe).collect(),
+        steps: recorder.lines,
+        is_complete,
+        role: changed.role.to_string(),
+        inputs: Vec::new(),
+    }
 }
 
 impl Recorder {

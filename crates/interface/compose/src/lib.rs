@@ -7,10 +7,12 @@
 //! - No field is dropped silently: a mapping reports every key that no code has taken.
 //! - An error does not end the reading, so that the user gets all errors at once.
 //! - The definition does not depend on the order of keys.
+//! - Only `reader.rs` reads files and variables. It checks each with [`Deployer`], and lists it.
 //! - Time, memory and recursion are bounded for every input.
 
 mod container;
 mod deploy;
+mod deployer;
 mod field;
 pub mod marathon;
 mod network;
@@ -21,12 +23,13 @@ mod variables;
 mod volumes;
 mod yaml;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 
 use mesarch_proto::stack::Definition;
 
+pub use deployer::Deployer;
 use field::Field;
 use reader::Reader;
 
@@ -39,6 +42,10 @@ pub struct ComposeFile {
     pub definition: Definition,
     /// Remarks about fields that have no effect, or another one than in Compose.
     pub warnings: Vec<Diagnostic>,
+    /// The further files that were read, after following links. Those in the folder of the Compose file are relative to it.
+    pub files: BTreeSet<PathBuf>,
+    /// The variables that were taken from the deployer's environment.
+    pub variables: BTreeSet<String>,
     path: PathBuf,
     /// The line of each field, by its path.
     lines: BTreeMap<String, usize>,
@@ -62,18 +69,14 @@ impl fmt::Display for Diagnostic {
     }
 }
 
-/// Reads a Compose file. `name` replaces the name of the stack, and `environment` overrides the variables of `.env`.
+/// Reads a Compose file. `name` replaces the name of the stack.
 ///
 /// # Errors
 /// The errors are sorted by file and line.
-pub fn read(
-    path: &Path,
-    name: Option<&str>,
-    environment: BTreeMap<String, String>,
-) -> Result<ComposeFile, Vec<Diagnostic>> {
+pub fn read(path: &Path, name: Option<&str>, deployer: Deployer) -> Result<ComposeFile, Vec<Diagnostic>> {
     let fatal = |line, message| vec![Diagnostic { file: path.to_owned(), line, message }];
-    let mut reader = Reader::new(path, environment);
-    let text = reader.read_text(path).map_err(|message| fatal(0, message))?;
+    let mut reader = Reader::new(path, deployer).map_err(|error| fatal(0, error.to_string()))?;
+    let text = reader.read_compose_file().map_err(|message| fatal(0, message))?;
     let root = yaml::parse(&text).map_err(|(line, message)| fatal(line, message))?;
     reader.load_dotenv();
     let (name, definition) = stack::read(&Field::root(&reader, &root), name);

@@ -126,18 +126,12 @@ fn environment(fields: &mut Mapping, secret_env: &Field) -> Option<Environment> 
     let field = fields.take("environment");
     let assignments = field.assignments();
     for (name, value) in &assignments {
-        let variable = match (value, field.reader.variables.get(name)) {
-            (Some(value), _) if value.has_variable => sealed(value.text.clone()),
-            (Some(value), _) => Variable { value: Some(value.text.clone()), ..Variable::default() },
-            (None, Some(inherited)) if field.reader.charge(inherited.len()).is_ok() => {
-                sealed(inherited.clone())
-            }
-            (None, _) => {
-                field.warn(format!("{name} is ignored, because it has no value here or in your environment"));
-                continue;
-            }
+        let variable = match value {
+            Some(value) if value.has_variable => Some(sealed(value.text.clone())),
+            Some(value) => Some(Variable { value: Some(value.text.clone()), ..Variable::default() }),
+            None => inherited(&field, name).map(sealed),
         };
-        all.insert(name.clone(), variable);
+        all.extend(variable.map(|variable| (name.clone(), variable)));
     }
     for (name, entry) in secret_env.entries() {
         if assignments.contains_key(name) {
@@ -153,6 +147,15 @@ fn environment(fields: &mut Mapping, secret_env: &Field) -> Option<Environment> 
     }
     let variables: Vec<_> = all.into_iter().map(|(name, variable)| Variable { name, ..variable }).collect();
     (!variables.is_empty()).then_some(Environment { variables })
+}
+
+/// Returns the value for an entry of `environment` that has only a name.
+fn inherited(field: &Field, name: &str) -> Option<String> {
+    let Some(value) = field.reader.variable(name).map_err(|error| field.error(error)).ok()? else {
+        field.warn(format!("{name} is ignored, because it has no value here or in your environment"));
+        return None;
+    };
+    field.reader.charge(value.len()).ok().map(|()| value.clone())
 }
 
 fn env_file(item: &Field) -> Option<variables::Variables> {

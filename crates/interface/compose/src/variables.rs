@@ -67,7 +67,7 @@ impl Expansion<'_> {
         if name.is_empty() || modifier == ":" {
             return Err(EXPECTED.to_owned());
         }
-        let value = self.reader.variables.get(name).or(self.local.get(name));
+        let value = self.reader.variable(name)?.or(self.local.get(name));
         let value = value.filter(|value| !(value.is_empty() && modifier.starts_with(':')));
         let mut operand = modifier.strip_prefix(':').unwrap_or(modifier).chars();
         match (operand.next(), value) {
@@ -122,8 +122,10 @@ pub(crate) fn read_file(reader: &Reader, path: &Path) -> Result<Variables, Strin
                 Err("expected NAME=VALUE".to_owned())
             }
             Some(value) => unquote(value, lines.by_ref().map(|(line, _)| line)),
-            None if reader.variables.contains_key(name) => Ok(format!("${{{name}}}")),
-            None => continue,
+            None => match reader.variable(name).transpose() {
+                Some(found) => found.map(|_| format!("${{{name}}}")),
+                None => continue,
+            },
         };
         match template.and_then(|template| expand(reader, &variables, &template)) {
             Ok(value) => drop(variables.insert(name.to_owned(), value.text)),

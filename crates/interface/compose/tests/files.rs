@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
-use mesarch_compose::ComposeFile;
+use mesarch_compose::{ComposeFile, Deployer};
 use mesarch_proto::mesos::v1::{TaskInfo, volume::source::DockerVolume};
 use mesarch_types::data::ANONYMOUS_VOLUME_LABEL;
 
@@ -16,8 +16,12 @@ fn read_with(text: &str, files: &[(&str, &str)]) -> Result<ComposeFile, Vec<Stri
     }
     let environment = [("TAG", "42"), ("EMPTY", "")].map(|(name, value)| (name.to_owned(), value.to_owned()));
     let prefix = format!("{}/", folder.display());
-    mesarch_compose::read(&folder.join("c.yml"), None, environment.into())
-        .map_err(|errors| errors.iter().map(|error| error.to_string().replace(&prefix, "")).collect())
+    mesarch_compose::read(
+        &folder.join("c.yml"),
+        None,
+        Deployer { environment: environment.into(), ..Deployer::default() },
+    )
+    .map_err(|errors| errors.iter().map(|error| error.to_string().replace(&prefix, "")).collect())
 }
 
 fn service(fields: &str) -> String {

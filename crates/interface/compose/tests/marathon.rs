@@ -10,7 +10,7 @@ fn services(conversion: &Conversion) -> Vec<Service> {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("c.yml");
     std::fs::write(&path, &conversion.compose).unwrap();
-    let file = mesarch_compose::read(&path, None, [].into());
+    let file = mesarch_compose::read(&path, None, mesarch_compose::Deployer::default());
     let file = file.unwrap_or_else(|errors| panic!("{errors:?}\n{}", conversion.compose));
     assert_eq!(file.warnings, []);
     file.definition.services

@@ -3,7 +3,7 @@
 //! Masters ask before a launch, and agents before a user enters a container. Agents confine the Docker container of a team exactly if
 //! it has no such field, so all three must use this one rule.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_proto::mesos::v1::{
     ContainerInfo, Parameter, TaskInfo, Volume,
@@ -53,6 +53,27 @@ pub fn privileges(task: &TaskInfo, team: Option<&str>) -> Vec<String> {
         if value.is_empty() { shown(field) } else { format!("{} ({})", shown(field), shown(value)) }
     };
     fields.into_iter().map(describe).collect()
+}
+
+/// Describes each privileged value of a launched task in full, so that a harmless one cannot hide another one from a reviewer.
+pub fn privileged_values(task: &TaskInfo) -> BTreeSet<String> {
+    let team = team::of_task(task);
+    let mut found = Vec::new();
+    for container in containers(task) {
+        found.extend(of_container(container, task, team));
+        // Outside of teams, Docker itself is the privilege. No team has the empty name.
+        found.extend(of_container(container, task, team.or(Some(""))));
+        // The name of such a volume does not tell which path it mounts.
+        let named =
+            container.volumes.iter().filter_map(|volume| volume.source.as_ref()?.docker_volume.as_ref());
+        let options = named.flat_map(|named| &named.driver_options).flat_map(|options| &options.parameter);
+        let devices = options.filter(|option| option.key == "device");
+        found.extend(devices.map(|device| ("driver_opts.device", device.value.as_str())));
+    }
+    let describe = |(field, value): Privilege<'_>| {
+        if value.is_empty() { field.to_owned() } else { format!("{field} ({value})") }
+    };
+    found.into_iter().map(describe).collect()
 }
 
 /// Returns true if a launched task has a privileged field.

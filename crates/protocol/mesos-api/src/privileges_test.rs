@@ -162,3 +162,18 @@ fn only_a_plain_volume_that_is_not_external_gets_the_prefix_and_only_once() {
         assert_eq!(source.docker_volume.unwrap().name, expected);
     }
 }
+
+#[test]
+fn a_review_gets_every_privileged_value_in_full() {
+    let long = format!("/srv/{}/../..", "a".repeat(40));
+    let volume = |path: &str| json!({"mode": "RO", "container_path": "/a", "host_path": path});
+    let mut task = task("container.volumes", json!([volume("/etc/localtime"), volume(&long)]));
+    let mut expected = vec!["volumes (/etc/localtime)".to_owned(), format!("volumes ({long})")];
+    assert_eq!(Vec::from_iter(privileged_values(&task)), expected);
+    task.command = Some(Default::default());
+    expected.insert(0, "Docker outside of a team".to_owned());
+    assert_eq!(Vec::from_iter(privileged_values(&task)), expected);
+    let options = json!({"parameter": [{"key": "device", "value": "/"}]});
+    let bound = with_volume(named(json!({"name": "shop.data", "driver_options": options})));
+    assert_eq!(Vec::from_iter(privileged_values(&bound)), ["driver_opts.device (/)", "volumes (shop.data)"]);
+}

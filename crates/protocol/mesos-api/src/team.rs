@@ -37,10 +37,14 @@ fn is_plain(volume: &DockerVolume) -> bool {
         && volume.driver_options.iter().all(|options| options.parameter.is_empty())
 }
 
-/// Returns true for a plain volume with the name `TEAM.NAME`. The names of teams have no dots.
+/// Returns the name of the team to which a volume with this name would belong. The names of teams have no dots.
+pub fn of_volume(name: &str) -> Option<&str> {
+    name.split_once('.').map(|(team, _)| team)
+}
+
+/// Returns true for a plain volume with the name `TEAM.NAME`.
 pub(crate) fn owns_volume(team: &str, volume: &DockerVolume) -> bool {
-    let has_prefix = volume.name.split_once('.').is_some_and(|(prefix, _)| prefix == team);
-    has_prefix && is_volume_name(&volume.name) && is_plain(volume)
+    of_volume(&volume.name) == Some(team) && is_volume_name(&volume.name) && is_plain(volume)
 }
 
 /// Puts the name of a team before the names of a task's plain volumes. The `external` ones exist already, and keep their names.

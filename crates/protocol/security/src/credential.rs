@@ -11,6 +11,7 @@ use crate::{Fingerprint, Secret, random_bytes, secret::mac, sha256};
 
 /// Start of every token of a user. Scanners for leaked secrets can search for it.
 const TOKEN_PREFIX: &str = "mesarch.";
+const TOKEN_RANDOM_BYTES: usize = 32;
 /// Scheme of [`Authorization::Proof`].
 const PROOF_SCHEME: &str = "Mesarch-Proof";
 
@@ -28,7 +29,7 @@ impl UserToken {
     /// Creates a random token.
     pub fn generate(user: &str) -> Self {
         let name = BASE64_URL_SAFE_NO_PAD.encode(user);
-        let random = BASE64_URL_SAFE_NO_PAD.encode(random_bytes::<32>());
+        let random = BASE64_URL_SAFE_NO_PAD.encode(random_bytes::<TOKEN_RANDOM_BYTES>());
         Self { user: user.to_owned(), text: format!("{TOKEN_PREFIX}{name}.{random}").into() }
     }
 
@@ -36,6 +37,15 @@ impl UserToken {
     pub fn parse(text: &str) -> Option<Self> {
         let (user, _) = user_and_rest(text.strip_prefix(TOKEN_PREFIX)?)?;
         Some(Self { user, text: text.into() })
+    }
+
+    /// Returns true if a generated token is one of the words in `data`.
+    pub fn occurs_in(data: &[u8]) -> bool {
+        let is_separator = |letter: char| !letter.is_ascii_alphanumeric() && !"-_.".contains(letter);
+        let text = String::from_utf8_lossy(data);
+        let mut parts =
+            text.split(is_separator).filter_map(|word| user_and_rest(word.strip_prefix(TOKEN_PREFIX)?));
+        parts.any(|(_, random)| random.len() == TOKEN_RANDOM_BYTES)
     }
 
     /// Parses a token from a file or the clipboard, which may have white space around it.

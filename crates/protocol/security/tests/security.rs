@@ -255,6 +255,15 @@ fn sent(token: &UserToken, agent: Option<Fingerprint>) -> Authorization {
 }
 
 #[test]
+fn a_token_is_found_in_a_file_but_a_host_name_is_not() {
+    for user in ["a", "ann", "???>>>"] {
+        let file = format!("master = 1\nsecret = \"{}\"\n", UserToken::generate(user).text().expose());
+        assert!(UserToken::occurs_in(file.as_bytes()), "{file}");
+    }
+    assert!(!UserToken::occurs_in(b"mesarch.example.org mesarch.YW5u.YW5u \xff"));
+}
+
+#[test]
 fn a_token_matches_only_its_hash() {
     let token = UserToken::generate("alice");
     let other = UserToken::generate("alice");

@@ -40,7 +40,7 @@ const TARGETS: &[Target] = &[
         functions: &[
             ("authority.rs", "host"),
             ("connector.rs", "of_machine connect"),
-            ("credential.rs", "parse hash proof_key header proves_token"),
+            ("credential.rs", "parse occurs_in hash proof_key header proves_token"),
             ("failed_logins.rs", "wait limit is_repeated key"),
             ("identity.rs", "install has_certified distrusts client_config accept"),
             ("password.rs", "hash verify"),
@@ -156,6 +156,14 @@ const TARGETS: &[Target] = &[
     },
     Target {
         group: "interface",
+        name: "compose",
+        programs: &["--test=deployer"],
+        tests: &[],
+        functions: &[("deployer.rs", "check_location check_content check_variable")],
+        accepted: &[],
+    },
+    Target {
+        group: "interface",
         name: "client",
         programs: &["--lib"],
         tests: &["config::"],
@@ -224,6 +232,7 @@ const TARGETS: &[Target] = &[
                 "security/stacks.rs",
                 "check_may_manage check_stack_change check_network check_link may_discover check_template check_volume",
             ),
+            ("operator/stacks/inputs.rs", "inputs refusals"),
             ("operator/stacks/request.rs", "owner"),
             ("leader/operator_streams.rs", "check_share"),
             ("scheduler/agent_resource_limits.rs", "for_caller"),

@@ -10,8 +10,7 @@ mod network;
 mod output;
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
@@ -86,7 +85,7 @@ fn refusals(compose: &str) -> Vec<String> {
         Ok(root) => root,
         Err((line, message)) => return vec![format!("line {line}: {message}")],
     };
-    let reader = Reader::new(Path::new(""), BTreeMap::new());
+    let reader = Reader::default();
     let (name, definition) = crate::stack::read(&crate::field::Field::root(&reader, &root), None);
     let errors = reader.finish(name, definition).err().unwrap_or_default();
     errors.iter().map(|error| format!("line {}: {}", error.line, error.message)).collect()

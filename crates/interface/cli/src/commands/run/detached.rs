@@ -66,7 +66,7 @@ pub(super) async fn definition(arguments: &Arguments) -> Result<Definition> {
         ..Service::default()
     };
     let user = placement.user.unwrap_or_else(|| framework("").user);
-    Ok(Definition { services: vec![job], role: placement.role, user, pull: false, is_run: true })
+    Ok(Definition { services: vec![job], role: placement.role, user, is_run: true, ..Definition::default() })
 }
 
 /// Starts the tasks, and prints their ids. Returns the exit status.

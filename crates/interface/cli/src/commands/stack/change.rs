@@ -1,12 +1,13 @@
 //! Plans and commits a change of a stack.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use mesarch_client::{OperatorError, operator::Operator};
-use mesarch_compose::{ComposeFile, Diagnostic};
+use mesarch_compose::{ComposeFile, Deployer, Diagnostic};
 use mesarch_proto::cluster::{ErrorCode, StackPlan, SummaryRequest, problem::Code, service_plan};
 use mesarch_proto::stack::change_request::Change;
+use mesarch_security::UserToken;
 use mesarch_types::text::first_few;
 
 use super::follower::{Follower, Goal, Wait};
@@ -31,6 +32,38 @@ pub(super) struct FileFlags {
     /// Pull the images again, and replace the instances that have one
     #[arg(long)]
     pull: bool,
+    /// Let the stack take something that is not its own: file:PATH (also a folder), variable:NAME, secret:NAME, link:STACK/SERVICE or
+    /// volume:NAME; may be repeated
+    #[arg(long, value_name = "KIND:NAME", value_parser = parse_input)]
+    allow: Vec<String>,
+}
+
+fn parse_input(text: &str) -> Result<String, String> {
+    const KINDS: [&str; 5] = ["file", "variable", "secret", "link", "volume"];
+    match text.split_once(':') {
+        Some((kind, name)) if KINDS.contains(&kind) && !name.is_empty() => Ok(text.to_owned()),
+        _ => Err(format!("expected KIND:NAME with one of these kinds: {}", KINDS.join(", "))),
+    }
+}
+
+impl FileFlags {
+    fn deployer(&self) -> Result<Deployer> {
+        let environment = std::env::vars_os()
+            .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+        let home = std::env::home_dir().and_then(|home| home.canonicalize().ok());
+        let files = self.allow.iter().filter_map(|input| input.strip_prefix("file:"));
+        let canonical = |path: &str| {
+            Path::new(path).canonicalize().map_err(|error| usage(format!("--allow file:{path}: {error}")))
+        };
+        let variables = self.allow.iter().filter_map(|input| input.strip_prefix("variable:"));
+        Ok(Deployer {
+            environment: environment.collect(),
+            home: home.unwrap_or_else(|| PathBuf::from("/")),
+            allowed_files: files.map(canonical).collect::<Result<_>>()?,
+            allowed_variables: variables.map(str::to_owned).collect(),
+            contains_token: UserToken::occurs_in,
+        })
+    }
 }
 
 /// A change with its stack.
@@ -50,13 +83,12 @@ impl Request {
 
     /// Reads a Compose file, and prints its errors or warnings.
     pub(super) fn of_file(path: &Path, flags: &FileFlags) -> Result<Self> {
-        let environment = std::env::vars_os()
-            .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-        let file = mesarch_compose::read(path, flags.name.as_deref(), environment.collect())
-            .map_err(report_errors)?;
+        let file =
+            mesarch_compose::read(path, flags.name.as_deref(), flags.deployer()?).map_err(report_errors)?;
         file.warnings.iter().for_each(|warning| eprint(&format!("warning: {warning}")));
         let mut definition = file.definition.clone();
         definition.pull = flags.pull;
+        definition.allowed_inputs.clone_from(&flags.allow);
         definition.role = flags.team.clone().unwrap_or(definition.role);
         let request = Self::new(file.name.clone(), Change::Deploy(definition));
         Ok(Self { is_name_implicit: flags.name.is_none() && !file.has_name(), file: Some(file), ..request })
@@ -97,10 +129,16 @@ impl Request {
     }
 
     pub(super) async fn plan(&self, operator: &Operator, without_agents: Vec<String>) -> Result<StackPlan> {
-        operator
+        let mut plan = operator
             .plan_stack(&self.stack, Some(self.change.clone()), without_agents)
             .await
-            .map_err(|error| self.locate(error))
+            .map_err(|error| self.locate(error))?;
+        if let Some(file) = &self.file {
+            let files = file.files.iter().map(|path| format!("file {}", path.display()));
+            let variables = file.variables.iter().map(|name| format!("variable {name}"));
+            plan.inputs = files.chain(variables).chain(plan.inputs).collect();
+        }
+        Ok(plan)
     }
 
     /// Prints the plan, commits the change, and waits for the rollouts.

@@ -242,7 +242,7 @@ async fn plan(target: &Target, arguments: &PlanArguments) -> Result<()> {
         subject.contains(['.', '/']).then(|| Request::of_file(Path::new(subject), flags)).transpose()?;
     if request.is_none() && *flags != FileFlags::default() {
         return Err(usage(format!(
-            "--name, --team and --pull need a file; write ./{subject} if this is one"
+            "--name, --team, --pull and --allow need a file; write ./{subject} if this is one"
         )));
     }
     let operator = target.operator()?;

@@ -60,7 +60,9 @@ pub(super) fn plan(plan: &StackPlan) -> String {
         true if rows.is_empty() => "No service changes.\n",
         true => "",
     };
-    table([("", Exact); 2], rows) + remark
+    let title = format!("The stack (role {}) takes", printable(&plan.role));
+    let inputs = section(&title, plan.inputs.iter().cloned());
+    table([("", Exact); 2], rows) + remark + &inputs
 }
 
 pub(super) fn steps(plan: &StackPlan) -> String {

@@ -1,5 +1,6 @@
 //! Changes stacks, and predicts the effect of a change.
 
+mod inputs;
 mod network_plan;
 mod request;
 #[cfg(test)]
@@ -94,6 +95,10 @@ impl Operator<'_> {
         let name = change.stack.clone();
         let (Translator { published, now, wall, .. }, prepared) = self.prepare(change).await?;
 
+        let revision = match &prepared {
+            Prepared::Command(command) => command.change.revision().cloned(),
+            Prepared::Repeated(_) | Prepared::Nothing => None,
+        };
         let conditions = self.leader.allocation.load().agents.conditions.clone();
         let mut simulation = Simulation {
             state: published.state.clone(),
@@ -118,7 +123,11 @@ impl Operator<'_> {
         let simulate = move || {
             let state = &published.state;
             let changed = simulation.state.stack(&name).cloned();
+            let described = changed.as_ref().zip(revision.as_ref());
+            let inputs =
+                described.map(|(stack, revision)| inputs::describe(&simulation.state, stack, revision));
             let mut plan = plan(state.stack(&name).map(|stack| &**stack), simulation, &name);
+            plan.inputs = inputs.unwrap_or_default();
             changed.inspect(|stack| network_plan::add_limits(&mut plan, state, stack, &leader.router));
             plan
         };

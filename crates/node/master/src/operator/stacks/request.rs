@@ -25,6 +25,7 @@ use mesarch_types::{
     text::first_few, valid_text_id,
 };
 
+use super::inputs;
 use crate::{
     leader::volume_requests::VOLUME_ID_BYTES_MAX,
     operator::{ApiError, validation::invalid},
@@ -39,8 +40,6 @@ use crate::{
 
 /// Maximum length of an idempotency key, in bytes.
 const KEY_BYTES_MAX: usize = 64;
-/// The user of a stack outside of teams.
-const USER_DEFAULT: &str = "nobody";
 /// Maximum size of the stored secrets that one definition copies, in bytes. Few bytes of a request can name many of them.
 const COPIED_BYTES_MAX: usize = 1 << 20;
 
@@ -97,6 +96,10 @@ impl Translator {
         let stack = self.state().stack(&name).map(|stack| &**stack);
         let definition = if let Some(Change::Deploy(definition)) = &change { Some(definition) } else { None };
         let owner = self.owner(&name, stack, definition)?;
+        // A run comes from the caller's own command line, and not from a file.
+        let allowed_inputs = definition
+            .filter(|definition| !definition.is_run)
+            .map(|definition| definition.allowed_inputs.clone());
         if let Some(receipt) = stack.and_then(|stack| stack.receipt(&idempotency_key)) {
             return Ok(Prepared::Repeated(receipt));
         }
@@ -117,6 +120,13 @@ impl Translator {
             (&owner.role, &owner.user),
             &change,
         )?;
+        // After the permissions, so that no error reveals what others have. A rollback or a restart takes nothing new.
+        if let Some((revision, allowed)) = change.revision().zip(allowed_inputs) {
+            let errors = inputs::refusals(self.state(), &name, &owner.role, revision, &allowed);
+            if !errors.is_empty() {
+                return Err(invalid(error_lines(&errors)).into());
+            }
+        }
         if matches!(
             change,
             StackChange::Create { is_run: false, .. } | StackChange::Deploy(_) | StackChange::Resume
@@ -211,8 +221,7 @@ impl Translator {
             )
             .into());
         }
-        let default =
-            self.state().security().teams.get(role.top_level()).map_or(USER_DEFAULT, |team| &team.unix_user);
+        let default = inputs::default_user(self.state(), &role);
         let user = if definition.user.is_empty() { default } else { &definition.user };
         check_name("x-mesarch.user", user)?;
         let orphan = self

@@ -412,6 +412,59 @@ fn secrets_are_copied_and_sealed_and_only_a_new_value_makes_a_revision() {
     assert_eq!(cluster.revision("a"), 3);
 }
 
+fn allowing(input: &str, definition: Definition) -> Change {
+    Change::Deploy(Definition { allowed_inputs: vec![input.to_owned()], ..definition })
+}
+
+#[test]
+fn a_secret_crosses_the_border_of_a_team_only_with_consent() {
+    let admin = Permissions::all();
+    for (role, secret, is_foreign) in [
+        ("shop", "shop/key", false),
+        ("shop/web", "shop/key", false),
+        ("shop", "blog/key", true),
+        ("shop", "shop", true),
+        ("shop", "other/key", true),
+        ("*", "blog/key", true),
+        ("*", "other/key", false),
+        ("*", "key", false),
+    ] {
+        let mut cluster = Cluster::new();
+        cluster.set_secret(secret, "swordfish");
+        let file = definition(role, with_secret(secret));
+        let error = if is_foreign { format!("--allow secret:{secret}") } else { String::new() };
+        cluster.expect(&admin, "a", allowing("secret:another", file.clone()), &error);
+        cluster.expect(&admin, "a", allowing(&format!("secret:{secret}"), file.clone()), "");
+        cluster.expect(&admin, "a", Change::Deploy(file), &error);
+        cluster.expect(&admin, "a", Change::Rollback(1), "");
+    }
+
+    let mut cluster = Cluster::new();
+    cluster.set_secret("blog/key", "swordfish");
+    let theft = allowing("secret:blog/key", definition("", with_secret("blog/key")));
+    cluster.expect(&cluster.user(&["shop"], &[]), "a", theft, "use_secrets");
+}
+
+#[test]
+fn a_stack_with_the_name_of_a_removed_one_gets_the_data_of_another_team_only_with_consent() {
+    let mut cluster = Cluster::new();
+    let admin = Permissions::all();
+    let task = with_host_path();
+    let agent = cluster.0.state.agents().next().unwrap().id.to_string();
+    let assign = AssignVolume { volume: "a:/srv".into(), agent, accepts_empty: true };
+    cluster.expect(&admin, "a", deploy("shop", task.clone()), "");
+    cluster.expect(&admin, "a", Change::AssignVolume(assign), "");
+    cluster.expect(&admin, "a", Change::Remove(Remove {}), "");
+    assert_eq!(cluster.0.apply(Command::Secure(SecurityChange::RemoveTeam("shop".into()))), Outcome::Done);
+    for role in ["blog", "*"] {
+        cluster.expect(&admin, "a", deploy(role, task.clone()), "--allow volume:a:/srv");
+    }
+    // This volume has no record.
+    cluster.expect(&admin, "a", deploy_external("shop.data"), "--allow volume:shop.data");
+    cluster.expect(&admin, "b", deploy_external("other.data"), "");
+    cluster.expect(&admin, "a", allowing("volume:a:/srv", definition("blog", task)), "");
+}
+
 #[test]
 fn a_task_is_validated_and_its_secrets_are_bounded() {
     let mut cluster = Cluster::new();
@@ -568,12 +621,10 @@ fn a_link_needs_the_right_to_change_its_stack() {
     cluster.expect(&bob, "b", linking("data/web"), "may not change its stack");
 
     let Change::Deploy(definition) = linking("data/web") else { panic!("a deploy") };
-    cluster.expect(
-        &Permissions::all(),
-        "b",
-        Change::Deploy(Definition { role: "blog".into(), ..definition }),
-        "",
-    );
+    let of_blog = Definition { role: "blog".into(), ..definition };
+    cluster.expect(&Permissions::all(), "b", Change::Deploy(of_blog.clone()), "--allow link:data/web");
+    cluster.expect(&bob, "b", allowing("link:data/web", of_blog.clone()), "may not change its stack");
+    cluster.expect(&Permissions::all(), "b", allowing("link:data/web", of_blog), "");
     cluster.expect(&bob, "b", deploy_container(|_| {}), "");
     cluster.expect(&bob, "b", Change::Rollback(1), "may not change its stack");
 }
