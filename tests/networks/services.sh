@@ -359,19 +359,22 @@ END
   : The rule comes back after a firewall has deleted it, containers get names while nft fails, and a firewall between agents is reported.
   stop_load
   read -r web _ <<<"$(agents_of shop web)"
-  at "$web" nft list tables | grep mesarch | xargs nsenter "--net=/run/netns/a$web" nft delete
-  eventually prints mesarch at "$web" nft list tables
-  mount --bind /bin/false /usr/sbin/nft
+  at "$web" nft list tables | grep mesarch_ | xargs nsenter "--net=/run/netns/a$web" nft delete
+  eventually prints mesarch_ at "$web" nft list tables
+  cp /usr/sbin/nft real-nft
+  printf '#!/bin/sh\n! grep --quiet mesarch-forward /proc/$PPID/comm && exec %s "$@"\n' "$work/real-nft" >failing-nft
+  chmod +x failing-nft
+  mount --bind failing-nft /usr/sbin/nft
   eventually prints 'gives containers no names' mesarch doctor
   bob service restart blog/site
   prints 198.18 bob exec blog_site.1 cat /etc/hosts
-  umount /usr/sbin/nft
+  umount --lazy /usr/sbin/nft
   get http://10.0.0.11:8000 | sort >stored
   [[ -z $(cut -d' ' -f3 requests.load | sort | comm -23 - stored) ]]
   at "$database" nft 'add table t; add chain t in { type filter hook input priority 0; }; add rule t in tcp dport 5053 drop'
   forwarders | xargs kill -KILL
   eventually prints "cannot reach the forwarder at 10.0.0.1$database:5053" mesarch doctor
-  at "$database" nft 'flush chain t in; add rule t in iif docker0 ct state new drop'
+  at "$database" nft 'flush chain t in; add rule t in iif mesarch0 ct state new drop'
   prints 'no response' mesarch exec shop_db.1 pg_isready -t 1 -h web
   eventually prints 'gets no connections from containers' mesarch doctor
   at "$database" nft 'flush chain t in'

@@ -62,6 +62,12 @@ async fn instances_avoid_a_docker_engine_that_hangs_is_stopped_or_has_lost_its_r
 }
 
 #[tokio::test]
+#[ignore = "system: needs root and Docker"]
+async fn strangers_and_other_teams_reach_only_published_ports() {
+    run("isolation.sh", &[]).await.unwrap();
+}
+
+#[tokio::test]
 #[ignore = "system: needs root"]
 async fn no_connection_hangs_when_a_worker_loses_power() {
     run("services.sh", &["power_loss".into()]).await.unwrap();

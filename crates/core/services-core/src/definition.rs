@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Display,
+    net::{IpAddr, Ipv4Addr},
     sync::Arc,
 };
 
@@ -235,6 +236,24 @@ fn pattern(constraint: &v1::scheduler::AttributeConstraint) -> Option<&str> {
     }
 }
 
+fn given_address(port: &pb::Port) -> Option<IpAddr> {
+    port.address.parse::<IpAddr>().ok().map(|address| address.to_canonical())
+}
+
+/// Returns the address at which the port on the instance's own agent is published.
+fn host_address(port: &pb::Port) -> Option<IpAddr> {
+    if port.published != 0 {
+        // A service on loopback must not be open to the cluster's network at its second port.
+        return given_address(port).filter(IpAddr::is_loopback);
+    }
+    given_address(port).or((port.host != 0).then_some(Ipv4Addr::UNSPECIFIED.into()))
+}
+
+fn published_addresses(service: &pb::Service) -> BTreeMap<u16, IpAddr> {
+    let published = service.ports.iter().take(PORTS_MAX).filter(|port| port.published != 0);
+    published.filter_map(|port| Some((u16::try_from(port.published).ok()?, given_address(port)?))).collect()
+}
+
 fn published_twice(services: &Services) -> Vec<String> {
     let mut owners = BTreeMap::new();
     let mut errors = Vec::new();
@@ -344,6 +363,7 @@ impl Compiler<'_> {
         ServiceSpec {
             template,
             published: self.published(),
+            published_addresses: published_addresses(service),
             is_global: service.is_global,
             replicas: service.replicas,
             depends_on: service
@@ -517,11 +537,17 @@ impl Compiler<'_> {
             );
             let [target, host] = [port.target, port.host]
                 .map(|number| u16::try_from(number).ok().filter(|number| *number > 0));
-            ports.push(Port { target, host, is_udp: port.is_udp });
+            self.require(
+                port.address.is_empty() || given_address(port).is_some(),
+                "ports",
+                format_args!("{:.64} is no IP address", port.address),
+            );
+            ports.push(Port { target, host, is_udp: port.is_udp, address: host_address(port) });
         }
         for target in self.traefik_ports(&ports) {
-            if !ports.iter().any(|port| !port.is_udp && port.target == Some(target)) {
-                ports.push(Port { target: Some(target), host: None, is_udp: false });
+            if !ports.iter().any(|port| !port.is_udp && port.target == Some(target) && !port.is_on_loopback())
+            {
+                ports.push(Port { target: Some(target), host: None, is_udp: false, address: None });
             }
         }
         ports

@@ -66,7 +66,11 @@ impl Fields {
         fields.hide("placement", &spec.placement);
         fields.hide("deploy.labels", &spec.labels);
         for (port, target) in &spec.published {
-            fields.show(&format!("published port {port}"), format!("leads to {target}"));
+            let address = spec.published_addresses.get(port).map(|address| format!(" from {address}"));
+            fields.show(
+                &format!("published port {port}"),
+                format!("leads to {target}{}", address.unwrap_or_default()),
+            );
         }
         fields.show("parallelism", update.parallelism);
         fields.show("order", if update.stop_first { "stop-first" } else { "start-first" });
@@ -163,5 +167,6 @@ impl Fields {
 fn port(port: &Port) -> String {
     let host = port.host.map_or("any".to_owned(), |host| host.to_string());
     let target = port.target.map(|target| format!(":{target}")).unwrap_or_default();
-    format!("{host}{target}{}", if port.is_udp { "/udp" } else { "" })
+    let address = port.address.map(|address| format!("{address}:")).unwrap_or_default();
+    format!("{address}{host}{target}{}", if port.is_udp { "/udp" } else { "" })
 }

@@ -21,11 +21,11 @@ pub struct Endpoint<'a> {
 }
 
 impl Endpoint<'_> {
-    /// The targets of the TCP or UDP ports, each with its port on the agent.
+    /// The targets of the TCP or UDP ports, each with its port on the agent. Ports on loopback are left out.
     pub fn ports(&self, is_udp: bool) -> impl Iterator<Item = (u16, u16)> {
         let ports = self.spec.template.ports.iter().zip(&self.instance.ports);
         ports
-            .filter(move |(port, _)| port.is_udp == is_udp)
+            .filter(move |(port, _)| port.is_udp == is_udp && !port.is_on_loopback())
             .map(|(port, host)| (port.target.unwrap_or(*host), *host))
     }
 

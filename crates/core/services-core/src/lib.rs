@@ -69,5 +69,5 @@ pub use routes::{Affected, RouteFeed, RouteIndex, StackRoutes, host_names};
 pub use schedule::next_run;
 pub use simulation::Simulation;
 pub use survey::{Finding, Survey, locate, unlocated_volumes};
-pub use task::{is_memory_limited, template_task};
+pub use task::{has_own_network, is_memory_limited, template_task};
 pub use users::{future_users, running_users};

@@ -6,6 +6,7 @@
 use std::{
     cell::LazyCell,
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     sync::Arc,
 };
 
@@ -77,17 +78,25 @@ fn route(state: &State, stack: &Stack, name: &str, old: Option<&Arc<Route>>) -> 
         Some((revision, (&**spec, has_own_network(&template_task(&spec.template)))))
     };
     let specs: BTreeMap<_, _> = revisions.into_iter().filter_map(with_spec).collect();
-    // The definition in force comes last, and so decides the meaning of an alias.
+    // The definition in force comes last, and so decides the meaning of an alias and the address of a port.
     let all = || specs.values().map(|(spec, _)| *spec).chain([&**current]);
     let links = all().flat_map(|spec| &spec.template.links).map(|(alias, link)| {
         (alias.clone(), pb::Link { service: link.service.clone(), role: link.role.to_string() })
     });
-    let published = BTreeSet::from_iter(all().flat_map(|spec| spec.published.keys()));
+    let mut published = BTreeMap::<u32, Option<&IpAddr>>::new();
+    for spec in all() {
+        published
+            .extend(spec.published.keys().map(|port| (u32::from(*port), spec.published_addresses.get(port))));
+    }
     let mut service = pb::Service {
         framework: stack.framework.to_string(),
         role: stack.role.to_string(),
         links: links.collect(),
-        published: published.into_iter().map(|port| u32::from(*port)).collect(),
+        published: published.keys().copied().collect(),
+        published_addresses: published
+            .into_iter()
+            .filter_map(|(port, address)| Some((port, address?.to_string())))
+            .collect(),
         is_caller: all().any(|spec| !host_names(stack, name, spec).is_empty()),
         digest: 0,
         location_digest: 0,

@@ -1,6 +1,9 @@
 //! The fields in which the task of an instance differs from its template.
 
-use mesarch_mesos_api::convert::{ResourceForm, agent_id, resources_to_v1};
+use mesarch_mesos_api::{
+    convert::{ResourceForm, agent_id, resources_to_v1},
+    ports::{HostPort, ports_label},
+};
 use mesarch_proto::mesos::v1::{
     self, CommandInfo, ContainerInfo, Environment, HealthCheck, TaskInfo,
     container_info::{
@@ -34,7 +37,7 @@ pub fn is_memory_limited(state: &State, role: &Role) -> bool {
 }
 
 /// Returns true if the ports of a task are mapped into a container.
-pub(crate) fn has_own_network(task: &TaskInfo) -> bool {
+pub fn has_own_network(task: &TaskInfo) -> bool {
     let docker = task.container.as_ref().and_then(|container| container.docker.as_ref());
     docker.is_some_and(|docker| docker.network() != Network::Host)
 }
@@ -56,6 +59,9 @@ pub(crate) fn overlay(
     let digest = stack.digests.get(&template.image_key);
     let mut labels = data_labels(context, spec, launch);
     labels.extend(is_mapped.then(|| service_label(stack, &launch.service, spec)));
+    if !ports.is_empty() {
+        labels.push(ports_label(&Vec::from_iter(ports.iter().map(host_port))));
+    }
     if base.health_check.as_ref().is_some_and(|check| check.r#type.is_none()) {
         labels.push(check_ports_label(&ports, is_mapped));
     }
@@ -149,6 +155,10 @@ fn environment(context: &Context<'_>, spec: &ServiceSpec, launch: &InstanceLaunc
             .map(|(index, port)| variable(&format!("PORT{index}"), port.to_string())),
     );
     Environment { variables }
+}
+
+fn host_port((port, host): &(Port, u16)) -> HostPort {
+    HostPort { number: *host, is_udp: port.is_udp, address: port.address }
 }
 
 /// The port on which the program listens.

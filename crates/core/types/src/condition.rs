@@ -20,7 +20,7 @@ pub enum AgentCondition {
     EngineHangs = 3,
     /// The disk with the images and containers is full.
     EngineDiskFull = 4,
-    /// Docker's rules in the packet filter were deleted, so containers reach no other machine.
+    /// Docker's rules in the packet filter were deleted, so containers reach no other machine. Or the agent cannot install its own.
     PacketRulesMissing = 5,
     /// The Docker Engine runs with `userns-remap`, so teams can run ordinary images. This is no fault.
     RemapsUsers = 6,

@@ -23,7 +23,7 @@ pub struct Team {
     /// The user of its tasks: a number from [`TEAM_USER_IDS`], or the name of an account on the agents.
     #[n(1)]
     pub unix_user: String,
-    /// True if members may publish ports on every agent, and set labels for Traefik.
+    /// True if members may publish ports, and set labels for Traefik.
     #[cbor(n(2), default, skip_if = "crate::cbor::is_default")]
     pub may_publish: bool,
 }

@@ -59,9 +59,9 @@ fn describe(condition: AgentCondition, agents: &str) -> Option<Problem> {
             "Free or enlarge that disk. `docker system df` there shows what uses it",
         ),
         AgentCondition::PacketRulesMissing => (
-            format!("Docker's packet rules on {agents} were deleted"),
-            "Containers there reach no other machine, so stacks move them to other agents where possible",
-            "Run `systemctl restart docker` there, which may restart its containers. Remove `flush ruleset` from the firewall's rules",
+            format!("The packet rules on {agents} were deleted, or cannot be installed"),
+            "Containers there reach no other machine or are not isolated, so stacks move them to other agents where possible",
+            "The agent's log has the cause. For Docker's rules, run `systemctl restart docker` there, which may restart its containers. Remove `flush ruleset` from the firewall's rules",
         ),
     };
     Some(problem(Code::EngineFault, cause, consequence, remedy))

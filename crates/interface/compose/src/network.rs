@@ -1,6 +1,7 @@
 //! The ports and the health check of a service.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
 
 use mesarch_proto::mesos::v1::HealthCheck;
 use mesarch_proto::mesos::v1::health_check::{HttpCheckInfo, TcpCheckInfo, Type};
@@ -62,18 +63,24 @@ fn port(item: &Field) -> Option<Port> {
             target: fields.require("target").number(0..=PORT_MAX).unwrap_or(0),
             published: fields.take("published").number(0..=PORT_MAX).unwrap_or(0),
             is_udp: fields.take("protocol").choice(&[("tcp", false), ("udp", true)]).unwrap_or(false),
+            address: fields.take("host_ip").parse("an IP address", ip_address).unwrap_or_default(),
             host: 0,
         };
         (port, fields.take("mode").choice(&[("host", true), ("ingress", false)]).unwrap_or(false))
     } else {
         (
-            item.parse("a port such as 3000, 80:3000 or 53/udp, without an address or a range", short_port)?,
+            item.parse(
+                "a port such as 3000, 80:3000, 127.0.0.1:80:3000 or 53/udp, without a host name or a range",
+                short_port,
+            )?,
             false,
         )
     };
     let Port { target, published, is_udp, .. } = port;
-    if is_host_mode {
-        return Some(Port { host: published, published: 0, ..port });
+    // With an address, Compose publishes a free port.
+    if is_host_mode || (published == 0 && !port.address.is_empty()) {
+        let address = if port.address.is_empty() { Ipv4Addr::UNSPECIFIED.to_string() } else { port.address };
+        return Some(Port { target, host: published, is_udp, published: 0, address });
     }
     if published != 0 && is_udp {
         item.error(format!(
@@ -86,14 +93,23 @@ fn port(item: &Field) -> Option<Port> {
 
 fn short_port(text: &str) -> Option<Port> {
     let numbers = text.strip_suffix("/udp").or(text.strip_suffix("/tcp")).unwrap_or(text);
-    let (published, target) = numbers.split_once(':').unwrap_or(("0", numbers));
+    let mut parts = numbers.rsplitn(3, ':');
+    let target = parts.next()?;
+    let published = parts.next().filter(|text| !text.is_empty()).unwrap_or("0");
+    let address = parts.next().map_or(Some(String::new()), ip_address)?;
     let number = |text: &str| text.parse::<u16>().ok().map(u32::from);
     Some(Port {
         target: number(target)?,
         published: number(published)?,
         is_udp: text.ends_with("/udp"),
+        address,
         host: 0,
     })
+}
+
+fn ip_address(text: &str) -> Option<String> {
+    let text = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
+    text.parse::<IpAddr>().ok().map(|address| address.to_string())
 }
 
 /// Reads `external_links`, and returns the services by their aliases.

@@ -385,6 +385,26 @@ fn a_command_has_no_comments() {
 }
 
 #[test]
+fn a_port_keeps_its_address() {
+    let fields = "image: x, ports: [1, '127.0.0.1:80:2', '[::1]:81:3', '127.0.0.1::4', { target: 5, mode: host }, \
+                  { target: 6, published: 82, host_ip: 10.0.0.1, mode: host }]";
+    let service = read_with(&service(fields), &[]).unwrap().definition.services.remove(0);
+    let ports =
+        Vec::from_iter(service.ports.iter().map(|port| (port.address.as_str(), port.published, port.host)));
+    assert_eq!(
+        ports,
+        [
+            ("", 0, 0),
+            ("127.0.0.1", 80, 0),
+            ("::1", 81, 0),
+            ("127.0.0.1", 0, 0),
+            ("0.0.0.0", 0, 0),
+            ("10.0.0.1", 0, 82)
+        ]
+    );
+}
+
+#[test]
 fn a_service_has_published_ports_links_and_labels_for_traefik() {
     let fields = "image: x, ports: ['80:3000', { target: 1, published: 2 }], external_links: [a/db, 'b/db:other'], \
                   labels: [traefik.a=1, traefik.b=2, own=3], deploy: { labels: [traefik.b=4] }";

@@ -61,6 +61,17 @@ pub struct Options {
     /// Port on which other agents reach the services on this one. It is open only while stacks need it
     #[arg(long, default_value_t = 5053, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub forwarder_port: u16,
+    /// Address of the published ports whose Compose file names none; `::` also serves IPv6 [default: 0.0.0.0, or `::` if --listen
+    /// has an IPv6 address, or that address if it is on loopback]
+    #[arg(long, value_name = "IP")]
+    pub publish_address: Option<IpAddr>,
+    /// Let the tasks of teams reach the metadata service of the cloud, which has the credentials of this machine
+    #[arg(long)]
+    pub allow_cloud_metadata: bool,
+    /// Do not isolate the network of stacks and teams with packet rules and Docker networks. Containers then do not see the
+    /// addresses of their clients
+    #[arg(long)]
+    pub no_packet_rules: bool,
     /// Directory for checkpoints and sandboxes
     #[arg(long, default_value = "/var/lib/mesarch/agent", value_name = "DIR")]
     pub work_dir: PathBuf,

@@ -46,7 +46,7 @@ pub mod users;
 pub mod volume_paths;
 
 pub use container::{Container, ContainerKind, Ending, Running, Signals, Started, task_directory};
-pub use docker::probe;
+pub use docker::{network, probe};
 pub use exec::{Chunk, Exec, ExecError, ExecMode, ExecStreams, KILLED, OutputStream, Resize};
 pub use fetch_cache::clear_fetch_caches;
 pub use fetcher::refusal as refusal_of_uris;

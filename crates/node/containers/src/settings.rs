@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, path::PathBuf};
 
+use mesarch_mesos_api::ports::AgentAddresses;
 use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 
@@ -26,6 +27,10 @@ pub struct Settings {
     pub helper_variables: BTreeMap<String, String>,
     /// Source of the images that run without Docker. `None` means that the name of each image contains its registry.
     pub docker_registry: Option<String>,
+    /// The addresses for the ports of stacks and teams.
+    pub addresses: AgentAddresses,
+    /// True if the Docker containers of stacks and teams get [networks of their own](crate::network).
+    pub has_own_networks: bool,
     /// Directories that several agents mount from the same network file system.
     pub shared_paths: Vec<PathBuf>,
     /// Settings for the download of files and images.

@@ -13,7 +13,10 @@ use mesarch_proto::forwarder::{ConnectReply, ConnectRequest, Instance, InstanceN
 use mesarch_routes::{Route, Table, gets_connections};
 use mesarch_security::{Fingerprint, MachineRole, Peer, Stream};
 use mesarch_types::backoff::ExponentialDelay;
-use nix::sys::socket::{setsockopt, sockopt::IpBindAddressNoPort};
+use nix::sys::socket::{
+    setsockopt,
+    sockopt::{IpBindAddressNoPort, IpTransparent},
+};
 use tokio::{
     io::AsyncWriteExt,
     net::{TcpSocket, TcpStream},
@@ -99,9 +102,12 @@ pub(crate) async fn from_client(
     port: u16,
 ) -> Result<(), ServeError> {
     let Ok(client) = Socket::new(stream) else { return Ok(()) };
-    let request =
-        ConnectRequest { port: port.into(), client: source_of(source), ..ConnectRequest::default() };
-    let permit = shared.published.acquire(&port_holder(request.port), &request.client)?;
+    let request = ConnectRequest {
+        port: port.into(),
+        client: source.to_canonical().to_string(),
+        ..ConnectRequest::default()
+    };
+    let permit = shared.published.acquire(&port_holder(request.port), &source_of(source))?;
     let forwarded = permit.run(forward(shared, client, request, None)).await;
     forwarded.unwrap_or(Ok(())).map_err(|error| ServeError::Client { port, error })
 }
@@ -255,7 +261,8 @@ fn admit<'a>(
             Ok((shared.internal.acquire(&team_holder(route), &caller.task)?, Some(agent.to_owned())))
         }
         None if table.instance(target).is_some_and(|(_, it)| it.published.contains_key(&request.port)) => {
-            Ok((shared.published.acquire(&port_holder(request.port), &request.client)?, None))
+            let source = request.client.parse().map(source_of).unwrap_or_default();
+            Ok((shared.published.acquire(&port_holder(request.port), &source)?, None))
         }
         None => Err(RequestError::NoRoute),
     }
@@ -354,37 +361,67 @@ async fn open_local(shared: &Shared, request: &ConnectRequest) -> Result<Socket,
         None => *instance.published.get(&request.port).ok_or(DialError::NotRunning)?,
     };
     let deadline = Instant::now() + ACCEPT_WITHIN;
+    let config = shared.config().ok_or(DialError::NotRunning)?;
     if instance.has_own_network {
         let container = shared
             .containers
             .borrow()
             .of_task(&route.service.framework, &name.task)
             .ok_or(DialError::NotRunning)?;
-        let socket = dial(None, container.ip, target, deadline).await?;
+        let is_transparent = config.settings.has_packet_rules && request.caller.is_none();
+        let client = request.client.parse::<IpAddr>().ok().filter(|_| is_transparent);
+        let source =
+            client.and_then(|client| container.source_for(client)).map_or(Source::Any, Source::Client);
+        let socket = dial(source, container.ip, target, deadline).await?;
         return if container.is_running() { Ok(socket) } else { Err(DialError::NotRunning) };
     }
     // Any other port belongs to another program on the agent.
     let port = *instance.host_ports.get(&target).ok_or(DialError::UnknownPort(target))?;
     // Many programs trust connections from the loopback address, so the source is always the machine's own.
-    let own = shared.config().ok_or(DialError::NotRunning)?.own_ip;
-    match dial(Some(own), own, port, deadline).await {
+    let own = config.own_ip;
+    // If another team listens at the first address, the agent's packet rules drop its answer. The second address needs time too.
+    match dial(Source::Own(own), own, port, deadline - ACCEPT_WITHIN / 4).await {
         Err(first) if own.is_ipv4() => {
-            dial(Some(own), Ipv4Addr::LOCALHOST.into(), port, deadline).await.or(Err(first))
+            dial(Source::Own(own), Ipv4Addr::LOCALHOST.into(), port, deadline).await.or(Err(first))
         }
         result => result,
     }
 }
 
-async fn dial(source: Option<IpAddr>, ip: IpAddr, port: u32, deadline: Instant) -> Result<Socket, DialError> {
+/// The source address of a connection to an instance.
+#[derive(Clone, Copy)]
+enum Source {
+    /// The kernel chooses the address.
+    Any,
+    /// An address of the machine.
+    Own(IpAddr),
+    /// The address of a client, which the machine does not have.
+    Client(Ipv4Addr),
+}
+
+impl Source {
+    fn bind(self, socket: &TcpSocket, destination: IpAddr) -> io::Result<()> {
+        let ip = match self {
+            Self::Any => return Ok(()),
+            // The kernel chooses this source for its own address, and then also chooses the port faster.
+            Self::Own(ip) if ip == destination => return Ok(()),
+            Self::Own(ip) => ip,
+            Self::Client(ip) => {
+                setsockopt(socket, IpTransparent, &true)?;
+                IpAddr::V4(ip)
+            }
+        };
+        // A port that `bind` chooses is lost for all other connections of the machine.
+        setsockopt(socket, IpBindAddressNoPort, &true)?;
+        socket.bind((ip, 0).into())
+    }
+}
+
+async fn dial(source: Source, ip: IpAddr, port: u32, deadline: Instant) -> Result<Socket, DialError> {
     let address = SocketAddr::new(ip, u16::try_from(port).map_err(DialError::PortOutOfRange)?);
     let connect = async {
         let socket = if ip.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-        // The kernel chooses this source for its own address, and then also chooses the port faster.
-        if let Some(source) = source.filter(|source| *source != ip) {
-            // A port that `bind` chooses is lost for all other connections of the machine.
-            setsockopt(&socket, IpBindAddressNoPort, &true)?;
-            socket.bind((source, 0).into())?;
-        }
+        source.bind(&socket, ip)?;
         Socket::new(timeout_at(deadline, socket.connect(address)).await??)
     };
     connect.await.map_err(|error| DialError::NotAccepted { address, error })

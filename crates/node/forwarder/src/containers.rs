@@ -1,6 +1,12 @@
 //! The containers on this agent, as their executors have registered them.
 
-use std::{collections::HashMap, net::IpAddr, os::fd::OwnedFd, sync::Arc};
+use std::{
+    collections::HashMap,
+    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
+    net::{IpAddr, Ipv4Addr},
+    os::fd::OwnedFd,
+    sync::Arc,
+};
 
 use mesarch_proto::forwarder::{Container, InstanceName};
 use rustix::{
@@ -9,25 +15,50 @@ use rustix::{
     process::{Pid, PidfdFlags, pidfd_open},
 };
 
+use crate::machine::Network;
+
+/// Start of the reserved range 240.0.0.0/5, whose addresses stand for clients with IPv6.
+const IPV6_CLIENTS: u32 = 240 << 24;
+
 /// A running container of an instance.
 pub(crate) struct Registration {
     pub(crate) framework: String,
     pub(crate) instance: InstanceName,
     pub(crate) ip: IpAddr,
     pub(crate) names: Vec<String>,
+    /// The network of its bridge.
+    network: Option<Network>,
     first_process: Option<OwnedFd>,
 }
 
 impl Registration {
     /// Returns `None` if the container has ended or has no address.
-    pub(crate) fn new(container: Container) -> Option<Self> {
+    pub(crate) fn new(container: Container, routes: &[Network]) -> Option<Self> {
         let Container { framework, instance, ip, pid, names } = container;
         let first_process = match pid.and_then(Pid::from_raw).map(|pid| pidfd_open(pid, PidfdFlags::empty()))
         {
             Some(Err(Errno::SRCH)) => return None,
             opened => opened.and_then(Result::ok),
         };
-        Some(Self { framework, instance: instance?, ip: ip.parse().ok()?, names, first_process })
+        let ip: Ipv4Addr = ip.parse().ok()?;
+        let network =
+            routes.iter().copied().filter(|route| route.contains(ip)).max_by_key(|route| route.mask);
+        Some(Self { framework, instance: instance?, ip: ip.into(), names, network, first_process })
+    }
+
+    /// Returns the address that the container sees for a client. `None` stands for that of its gateway, because the container
+    /// would not send replies to its loopback or its own network through the gateway.
+    pub(crate) fn source_for(&self, client: IpAddr) -> Option<Ipv4Addr> {
+        match client.to_canonical() {
+            client if client.is_loopback() => None,
+            IpAddr::V4(client) if self.network.is_some_and(|network| network.contains(client)) => None,
+            IpAddr::V4(client) => Some(client),
+            // The container has no IPv6, and the gateway's address would pass for that of a private client.
+            IpAddr::V6(client) => {
+                let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(client.to_bits() >> 64);
+                Some(Ipv4Addr::from_bits(IPV6_CLIENTS | (hash as u32 >> 5)))
+            }
+        }
     }
 
     /// Returns false if another container may have the address. An executor can be slow to notice that.
@@ -81,13 +112,35 @@ mod tests {
             ..Container::default()
         };
         let mut containers = Containers::default();
-        containers.insert(Arc::new(Registration::new(container.clone()).unwrap()));
+        containers.insert(Arc::new(Registration::new(container.clone(), &[]).unwrap()));
         let found =
             || [containers.at([172, 17, 0, 2].into()).is_some(), containers.of_task("", "").is_some()];
         assert_eq!(found(), [true; 2]);
         process.kill().unwrap();
         process.wait().unwrap();
         assert_eq!(found(), [false; 2]);
-        assert!(Registration::new(container).is_none());
+        assert!(Registration::new(container, &[]).is_none());
+    }
+
+    #[test]
+    fn only_clients_on_the_agent_get_the_address_of_the_gateway() {
+        let container = Container {
+            instance: Some(InstanceName::default()),
+            ip: "172.18.0.2".into(),
+            ..Container::default()
+        };
+        let routes = [0, u32::MAX << 16].map(|mask| Network { address: Ipv4Addr::new(172, 18, 0, 0), mask });
+        let container = Registration::new(container, &routes).unwrap();
+        let source = |client: &str| container.source_for(client.parse().unwrap());
+        assert_eq!(["127.0.0.1", "::1", "172.18.0.9"].map(source), [None; 3]);
+        assert_eq!(
+            ["203.0.113.7", "::ffff:203.0.113.7"].map(source),
+            [Some(Ipv4Addr::new(203, 0, 113, 7)); 2]
+        );
+        for network in 1..20 {
+            let first_byte = source(&format!("2001:db8:{network}::1")).unwrap().octets()[0];
+            assert!((240..248).contains(&first_byte), "{first_byte}");
+        }
+        assert_ne!(source("2001:db8::1"), source("2001:db8:1::1"));
     }
 }

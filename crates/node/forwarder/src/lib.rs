@@ -9,6 +9,9 @@
 //! of names. No address is therefore allocated, and a stranger's connection means nothing. An overlay network would need root on
 //! every agent, kernel modules, and a plan for addresses.
 //!
+//! A container sees the address of a client of its published port: the last forwarder binds its socket to that address, and the
+//! agent's packet rules lead the replies back.
+//!
 //! Start reading at `process.rs`, then `connections.rs`.
 //!
 //! # Invariants
@@ -25,6 +28,7 @@ mod containers;
 pub mod control;
 mod copy;
 mod listeners;
+pub mod machine;
 mod peers;
 mod process;
 mod redirect;
@@ -41,7 +45,6 @@ use std::{
 };
 
 pub use process::{clean_up, serve};
-pub use redirect::names_unavailable;
 
 /// The hidden subcommand that runs a forwarder. Its standard input is the listener from [`control::listen`].
 pub const SUBCOMMAND: &str = "forwarder";

@@ -4,13 +4,14 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
     io,
-    net::{Ipv4Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
 use mesarch_proto::forwarder::Faults;
 use mesarch_routes::Table;
+use nix::sys::socket::{setsockopt, sockopt::IpFreebind};
 use tokio::{
     net::{TcpListener, TcpSocket},
     time::{Instant, sleep, timeout},
@@ -47,6 +48,8 @@ enum Clients {
 fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;
+    // Most agents do not have the address in a file, and one may get it later.
+    setsockopt(&socket, IpFreebind, &true)?;
     socket.bind(address).map(|()| socket)
 }
 
@@ -132,22 +135,27 @@ pub(crate) async fn keep_ports(shared: &Arc<Shared>) -> Infallible {
 fn wanted_ports(config: &Config, table: &Table, is_stale: bool) -> (BTreeSet<(SocketAddr, Clients)>, Faults) {
     let mut wanted = BTreeSet::new();
     let mut faults = Faults::default();
-    let address = |port: u32| SocketAddr::new(config.ip, port as u16);
-    wanted.extend((!table.services.is_empty()).then(|| (address(config.settings.port), Clients::Peers)));
+    let for_peers = SocketAddr::new(config.ip, config.settings.port as u16);
+    wanted.extend((!table.services.is_empty()).then_some((for_peers, Clients::Peers)));
     if is_stale {
         let fault =
             "has closed the published ports, because its agent has no leader and others have newer routes";
         faults.general.push(fault.to_owned());
         return (wanted, faults);
     }
-    for port in table.services.values().flat_map(|route| &route.service.published) {
+    let services = table.services.values().map(|route| &route.service);
+    for (service, port) in
+        services.flat_map(|service| service.published.iter().map(move |port| (service, port)))
+    {
         // The agent may have joined after the deploy.
         if config.settings.offered_ports.iter().any(|(first, last)| (first..=last).contains(&port)) {
             faults
                 .ports
                 .insert(*port, format!("does not publish the port {port}, which the agent offers to tasks"));
         } else {
-            wanted.insert((address(*port), Clients::Public));
+            let own = service.published_addresses.get(port).and_then(|text| text.parse::<IpAddr>().ok());
+            let ip = own.filter(|ip| !ip.is_unspecified()).unwrap_or(config.publish_ip);
+            wanted.insert((SocketAddr::new(ip, *port as u16), Clients::Public));
         }
     }
     (wanted, faults)

@@ -22,6 +22,7 @@ use crate::{
     containers::Registration,
     control::{FRAME_BYTES_MAX, read_frame, socket_path, write_frame},
     listeners::{ACCEPT_PAUSE, keep_names, keep_ports},
+    machine::routes,
     peers,
     redirect::Redirect,
     revocation::DELIVER_WITHIN,
@@ -185,7 +186,7 @@ fn status(shared: &Shared) -> Status {
     if shared.is_firewalled.load(Relaxed) {
         faults
             .general
-            .push("gets no connections from containers; allow input from Docker's bridge".to_owned());
+            .push("gets no connections from containers; allow input from the bridges mesarch*".to_owned());
     }
     let full = [&shared.published, &shared.internal].into_iter().filter_map(Budget::full_holder);
     faults.general.extend(full.map(|holder| format!("has reached its limit of connections for {holder}")));
@@ -211,7 +212,7 @@ async fn prepare(shared: &Shared, mut stream: UnixStream, instance: &InstanceNam
 }
 
 async fn register(shared: &Shared, mut stream: UnixStream, container: Container) -> io::Result<()> {
-    let Some(container) = Registration::new(container).map(Arc::new) else { return Ok(()) };
+    let Some(container) = Registration::new(container, &routes().await).map(Arc::new) else { return Ok(()) };
     shared.containers.send_modify(|containers| containers.insert(container.clone()));
     let ended = stream.read_u8().await;
     shared.containers.send_modify(|containers| containers.remove(&container));

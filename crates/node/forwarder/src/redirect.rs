@@ -3,34 +3,11 @@
 //! The table `mesarch_N` claims 198.18.N.0/24, and the name of its chain identifies the agent. A restarted forwarder thus finds
 //! the subnet that running containers have in their `/etc/hosts`.
 
-use std::{
-    io,
-    net::Ipv4Addr,
-    path::{Path, PathBuf},
-    process::Stdio,
-    time::Duration,
-};
+use std::net::Ipv4Addr;
 
-use tokio::{process::Command, time::timeout};
+use crate::machine::{Network, ToolError, nft, routes};
 
-const FOLDERS: [&str; 4] = ["/usr/sbin", "/sbin", "/usr/bin", "/usr/local/sbin"];
-/// Maximum time for a run of `nft`.
-const NFT_WITHIN: Duration = Duration::from_secs(10);
 const TABLE_PREFIX: &str = "mesarch_";
-
-/// Reason why a run of `nft` has failed.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum NftError {
-    #[error("{0}")]
-    Unavailable(&'static str),
-    #[error("nft does not answer")]
-    Timeout,
-    #[error("cannot run nft: {0}")]
-    Spawn(io::Error),
-    /// Contains the first line of the error output, or else the exit status.
-    #[error("nft: {0}")]
-    Failed(String),
-}
 
 /// Reason why the rule cannot be installed.
 #[derive(Debug, thiserror::Error)]
@@ -38,7 +15,7 @@ pub(crate) enum InstallError {
     #[error("other agents on this machine use all of 198.18.0.0/16")]
     NoFreeSubnet,
     #[error(transparent)]
-    Nft(#[from] NftError),
+    Nft(#[from] ToolError),
 }
 
 /// The address of the name at this position in a container's list.
@@ -54,32 +31,15 @@ pub(crate) fn position(address: Ipv4Addr) -> Option<usize> {
     }
 }
 
-/// Returns the reason why this process cannot give containers names, if it is known beforehand. Blocking.
-pub fn names_unavailable() -> Option<&'static str> {
-    program().err()
-}
-
-fn program() -> Result<PathBuf, &'static str> {
-    if !rustix::process::geteuid().is_root() {
-        return Err("the agent does not run as root");
-    }
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let folders = std::env::split_paths(&path).chain(FOLDERS.map(PathBuf::from));
-    let mut programs = folders.filter(|folder| folder.is_absolute()).map(|folder| folder.join("nft"));
-    programs.find(|program| Path::is_file(program)).ok_or("the program nft is missing; install nftables")
-}
-
-/// Runs commands as one transaction, and returns their output.
-async fn nft(commands: &str) -> Result<String, NftError> {
-    let mut command = Command::new(program().map_err(NftError::Unavailable)?);
-    command.arg(commands).stdin(Stdio::null()).kill_on_drop(true);
-    let output = timeout(NFT_WITHIN, command.output()).await.map_err(|_| NftError::Timeout)?;
-    let output = output.map_err(NftError::Spawn)?;
-    if !output.status.success() {
-        let reason = String::from_utf8_lossy(&output.stderr).lines().next().map(str::to_owned);
-        return Err(NftError::Failed(reason.unwrap_or_else(|| output.status.to_string())));
-    }
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+/// Chooses a subnet that no other agent has, from `preferred` on. Containers cannot reach a network that overlaps it, so the
+/// more specific a route is, the more it counts against the subnets that it overlaps.
+fn free_subnet(preferred: u8, taken: &[u8], routes: &[Network]) -> Option<u8> {
+    let free =
+        (0..=u8::MAX).map(|offset| preferred.wrapping_add(offset)).filter(|subnet| !taken.contains(subnet));
+    free.min_by_key(|subnet| {
+        let own = Network { address: Ipv4Addr::new(198, 18, *subnet, 0), mask: u32::MAX << 8 };
+        routes.iter().filter(|route| route.overlaps(own)).map(|route| route.mask).max()
+    })
 }
 
 /// The rule of one agent.
@@ -95,7 +55,7 @@ impl Redirect {
     }
 
     /// Returns the subnets of all agents on this machine, and that of this one.
-    async fn subnets(&self) -> Result<(Vec<u8>, Option<u8>), NftError> {
+    async fn subnets(&self) -> Result<(Vec<u8>, Option<u8>), ToolError> {
         let chains = nft("list chains ip").await?;
         let mut all = Vec::new();
         let mut own = None;
@@ -113,18 +73,20 @@ impl Redirect {
         Ok((all, own))
     }
 
-    /// Adds or replaces the rule, and returns its subnet. Fails if another agent takes the same subnet at the same time.
+    /// Adds or replaces the rule, closes `port` for all other connections, and returns the subnet.
+    /// Fails if another agent takes the same subnet at the same time.
     pub(crate) async fn install(&mut self, port: u16) -> Result<u8, InstallError> {
         let (taken, own) = self.subnets().await?;
-        let free =
-            (0..=u8::MAX).map(|offset| self.subnet.wrapping_add(offset)).find(|it| !taken.contains(it));
+        let free = free_subnet(self.subnet, &taken, &routes().await);
         let subnet = own.or(free).ok_or(InstallError::NoFreeSubnet)?;
         let table = format!("ip {TABLE_PREFIX}{subnet}");
         let chain = &self.chain;
         let claim = if own.is_some() { "flush" } else { "create" };
         nft(&format!(
             "{claim} table {table}; add chain {table} {chain} {{ type nat hook prerouting priority -110; }}; \
-             add rule {table} {chain} ip daddr 198.18.{subnet}.0/24 meta l4proto tcp counter redirect to :{port}"
+             add rule {table} {chain} ip daddr 198.18.{subnet}.0/24 meta l4proto tcp counter redirect to :{port}; \
+             add chain {table} input {{ type filter hook input priority 0; }}; \
+             add rule {table} input tcp dport {port} ct state new ct status & dnat == 0 reject"
         ))
         .await?;
         self.subnet = subnet;
@@ -139,8 +101,24 @@ impl Redirect {
     }
 
     /// Removes the rule, also one that a crashed forwarder has left.
-    pub(crate) async fn remove(&self) -> Result<(), NftError> {
+    pub(crate) async fn remove(&self) -> Result<(), ToolError> {
         let (_, Some(subnet)) = self.subnets().await? else { return Ok(()) };
         nft(&format!("delete table ip {TABLE_PREFIX}{subnet}")).await.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_subnet_avoids_other_agents_and_the_networks_of_the_machine() {
+        let route = |third, bits: u32| Network {
+            address: Ipv4Addr::new(198, 18, third, 0),
+            mask: u32::MAX << (32 - bits),
+        };
+        assert_eq!(free_subnet(4, &[4], &[]), Some(5));
+        assert_eq!(free_subnet(4, &[], &[route(4, 23), route(6, 30)]), Some(7));
+        assert_eq!(free_subnet(4, &[], &[route(0, 15), route(4, 24)]), Some(5));
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    net::{IpAddr, UdpSocket},
+    net::IpAddr,
     path::Path,
     sync::{
         Arc,
@@ -29,8 +29,10 @@ const FAILURES_MAX: usize = 10;
 /// The settings of the agent, with its key.
 pub(crate) struct Config {
     pub(crate) settings: Settings,
-    /// The address of the listeners, which may be unspecified.
+    /// The address of the listener for peers, which may be unspecified.
     pub(crate) ip: IpAddr,
+    /// The address of the published ports that have none of their own.
+    pub(crate) publish_ip: IpAddr,
     /// The address under which this machine appears to others.
     pub(crate) own_ip: IpAddr,
     /// `None` if security is off.
@@ -52,13 +54,6 @@ impl Config {
         let identity = folder.map(|folder| Identity::open(folder, MachineRole::Agent)).transpose();
         let parse = |text: &str| text.parse::<IpAddr>().map_err(std::io::Error::other);
         let ip = parse(&settings.ip)?;
-        let advertised = parse(&settings.advertised_ip)?;
-        // Behind NAT, the machine does not have the advertised address. Connecting a UDP socket sends nothing.
-        let routed = || {
-            let socket = UdpSocket::bind((ip, 0))?;
-            socket.connect((advertised, 1))?;
-            socket.local_addr()
-        };
         let identity = identity.map_err(std::io::Error::other)?;
         let first = earlier.and_then(|earlier| earlier.identities().last());
         let is_replaced =
@@ -66,7 +61,8 @@ impl Config {
         Ok(Self {
             first_identity: first.filter(is_replaced).cloned(),
             ip,
-            own_ip: routed().map_or(advertised, |local| local.ip().to_canonical()),
+            publish_ip: parse(&settings.publish_ip)?,
+            own_ip: parse(&settings.cluster_ip)?,
             identity,
             settings,
         })

@@ -62,7 +62,9 @@ impl Agent {
         let mut control = control::connect(dir.path()).await.unwrap();
         let settings = Settings {
             ip: address.ip().to_string(),
-            advertised_ip: address.ip().to_string(),
+            cluster_ip: address.ip().to_string(),
+            publish_ip: address.ip().to_string(),
+            has_packet_rules: false,
             port: address.port().into(),
             security_dir: dir.path().display().to_string(),
             requires_tls: true,
@@ -554,6 +556,27 @@ async fn strangers_cannot_keep_an_agent_out() {
     let are_open = slow.iter().all(|stream| stream.peer_addr().is_ok());
     assert!(are_open || began.elapsed() >= Duration::from_secs(10), "only their deadline ends them");
     assert!(web.call(&db, TARGET).await.is_ok());
+}
+
+#[tokio::test]
+async fn a_port_with_an_address_is_open_only_there() {
+    let (listener, address) = server().await;
+    let default = on_agent();
+    let own = SocketAddr::from(([127, 0, 0, 8], default.port()));
+    let mut agent = Agent::start("a", &Authority::generate().unwrap()).await;
+    let port = u32::from(own.port());
+    let instance = agent.instance(State::Ready, address, &[port]);
+    let published_addresses = [(port, own.ip().to_string())].into();
+    agent
+        .route(
+            "web",
+            Service { published: vec![port], published_addresses, ..Service::default() },
+            &[instance],
+        )
+        .await;
+    let _client = connect(own).await;
+    accept(&listener).await;
+    assert_eq!(TcpStream::connect(default).await.unwrap_err().kind(), ErrorKind::ConnectionRefused);
 }
 
 #[tokio::test]

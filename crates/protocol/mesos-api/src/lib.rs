@@ -32,6 +32,7 @@ pub mod link;
 mod master_identity;
 pub mod operator;
 pub mod output_index;
+pub mod ports;
 pub mod privileges;
 pub mod protobuf_writer;
 pub mod query;

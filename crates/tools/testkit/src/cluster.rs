@@ -572,6 +572,8 @@ impl NodeTemplate<'_> {
         ];
         // Without a free port, the forwarder reports that the default one is in use.
         arguments.extend(crate::free_address().map(|free| format!("--forwarder-port={}", free.port())));
+        // Tests must not change the network of their machine.
+        arguments.extend(host.is_none().then(|| "--no-packet-rules".to_owned()));
         arguments.extend(self.settings.agent_flags.iter().cloned());
         self.node(name, address, arguments, host)
     }

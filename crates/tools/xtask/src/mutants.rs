@@ -73,8 +73,9 @@ const TARGETS: &[Target] = &[
         group: "protocol",
         name: "mesos-api",
         programs: &["--lib"],
-        tests: &["scheduler::", "privileges::", "registry::"],
+        tests: &["scheduler::", "ports::", "privileges::", "registry::"],
         functions: &[
+            ("ports.rs", "is_isolated host_ports has_resource bound_to"),
             (
                 "privileges.rs",
                 "privileges is_privileged is_confined needs_user_namespace of_container without_docker is_outside_sandbox shared_files \
@@ -155,6 +156,17 @@ const TARGETS: &[Target] = &[
         accepted: &[],
     },
     Target {
+        group: "node",
+        name: "forwarder",
+        programs: &["--lib"],
+        tests: &["containers::"],
+        functions: &[("containers.rs", "source_for")],
+        accepted: &[(
+            "replace | with ^ in Registration::source_for",
+            "the two operands have no bit in common",
+        )],
+    },
+    Target {
         group: "interface",
         name: "compose",
         programs: &["--test=deployer"],
@@ -174,9 +186,18 @@ const TARGETS: &[Target] = &[
         group: "node",
         name: "agent",
         programs: &["--lib"],
-        tests: &["executor_tokens", "api::auth", "api::permissions", "api::files::tree", "roles_leave"],
+        tests: &[
+            "executor_tokens",
+            "api::auth",
+            "api::permissions",
+            "api::files::tree",
+            "roles_leave",
+            "packet_rules",
+        ],
         functions: &[
             ("executors/executor_tokens.rs", "tag authenticate admits verify process_id verify_process_id"),
+            ("executors/packet_rules/mod.rs", "installed"),
+            ("executors/packet_rules/table.rs", "rules team_users access_rules listener_rules"),
             ("executors/sessions/mod.rs", "check_room"),
             ("api/authenticator.rs", "only_sandboxes_of user_of_password anonymous caller"),
             (

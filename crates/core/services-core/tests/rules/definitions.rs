@@ -44,6 +44,7 @@ fn each_error_names_its_field() {
             "deadline: must be longer",
         ),
         (Service { ports: vec![Port { host: 80, ..Port::default() }; 2], ..good() }, "80 is published twice"),
+        (Service { ports: vec![Port { address: "lo".into(), ..Port::default() }], ..good() }, "lo is no IP address"),
         (Service { ports: vec![Port { target: 65_536, ..Port::default() }], ..good() }, "ports: must be"),
         (Service { ports: vec![Port::default(); 65], ..good() }, "ports: 65 exceed"),
         (Service { constraints: vec![Default::default()], ..good() }, "placement.constraints:"),
@@ -199,7 +200,7 @@ fn old_runs_revisions_and_events_are_dropped() {
 fn an_instance_gets_its_ports_and_its_check_connects_to_the_right_one() {
     let ports = vec![
         Port { target: 3000, ..Port::default() },
-        Port { host: 31009, target: 53, is_udp: true, published: 0 },
+        Port { host: 31009, target: 53, is_udp: true, ..Port::default() },
     ];
     let mut plain = Service { ports, ..service("web", "v1", 1) };
     let check = json!({"type": "TCP", "tcp": {"port": 3000}});

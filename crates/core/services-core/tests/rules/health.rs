@@ -107,7 +107,7 @@ fn only_services_with_an_image_or_a_tcp_port_get_a_check() {
 
 #[test]
 fn the_executor_learns_all_tcp_ports_on_which_the_program_may_listen() {
-    let port = |target, host, is_udp| pb::Port { target, host, is_udp, published: 0 };
+    let port = |target, host, is_udp| pb::Port { target, host, is_udp, ..Default::default() };
     let ports = vec![port(81, 31001, false), port(53, 31002, true), port(82, 31003, false)];
     let plain = pb::Service { ports, ..without_check(web("v1")) };
     for (service, expected) in [(plain.clone(), "31001 31003"), (in_docker(plain, json!([])), "81 82")] {

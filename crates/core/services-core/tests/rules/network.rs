@@ -307,6 +307,29 @@ fn a_published_port_has_ready_instances_while_its_target_changes() {
 }
 
 #[test]
+fn an_instance_publishes_only_the_ports_and_addresses_of_its_file() {
+    for (published, host, address, on_own_agent, on_every_agent) in [
+        (0, 0, "", None, None),
+        (0, 0, "0.0.0.0", Some("0.0.0.0"), None),
+        (0, 31_009, "", Some("0.0.0.0"), None),
+        (80, 0, "", None, None),
+        (80, 0, "192.0.2.1", None, Some("192.0.2.1")),
+        (80, 0, "127.0.0.1", Some("127.0.0.1"), Some("127.0.0.1")),
+    ] {
+        let port = pb::Port { target: 3000, published, host, address: address.into(), is_udp: false };
+        let cluster = Cluster::with(&[pb::Service { ports: vec![port.clone()], ..service("web", "run", 1) }]);
+        let ports = mesarch_mesos_api::ports::host_ports(&info(&cluster.task("web")));
+        assert_eq!(ports[0].address.map(|address| address.to_string()).as_deref(), on_own_agent, "{port:?}");
+        let mut index = RouteIndex::default();
+        let routes = StackRoutes::of(cluster.state(), SHOP, &StackRoutes::default());
+        index.set(&SHOP.into(), routes, &mut Affected::default());
+        let table = index.table("any");
+        let address = table.route("shop/web").and_then(|route| route.service.published_addresses.get(&80));
+        assert_eq!(address.map(String::as_str), on_every_agent, "{port:?}");
+    }
+}
+
+#[test]
 fn a_container_gets_the_names_of_services_but_not_of_jobs() {
     let report = job("report", "exit", pb::Job { schedule: "@daily".into(), ..Default::default() });
     let cluster = Cluster::with(&[container("web", 1), service("db", "run", 1), report]);
@@ -344,7 +367,10 @@ fn invalid_ports_links_and_labels_are_refused() {
         (vec![published(web("run"), 80, 0)], "from 1 to 65535"),
         (vec![published(web("run"), 70_000, 1)], "from 1 to 65535"),
         (vec![published(job("a", "exit", Default::default()), 80, 1)], "in a job"),
-        (vec![with_port(pb::Port { published: 53, target: 53, is_udp: true, host: 0 })], "only with TCP"),
+        (
+            vec![with_port(pb::Port { published: 53, target: 53, is_udp: true, ..Default::default() })],
+            "only with TCP",
+        ),
         (vec![with_link(web("run"), "db", "a/db")], "only Docker containers"),
         (vec![with_link(container("web", 1), "d b", "a/db")], "STACK/SERVICE"),
         (vec![with_link(container("web", 1), "db", "a")], "STACK/SERVICE"),

@@ -18,7 +18,7 @@ Examples:
   mesarch team add shop --limit 'cpus:16;mem:32G'
   mesarch user add alice --team shop --config >alice.toml
   mesarch team join shop bob                  adds an existing user
-  mesarch team add shop --publish             lets its stacks have ports on every agent
+  mesarch team add shop --publish             lets its stacks publish ports
   mesarch team list
 
 Members run, see, read, enter and stop everything in the role with the name of the team, and in the roles below it. They manage
@@ -49,7 +49,7 @@ enum Action {
         /// Account on the agents as which its tasks run [default: a number that needs no account]
         #[arg(long, value_name = "NAME")]
         unix_user: Option<String>,
-        /// Lets members publish ports on every agent, and set labels for Traefik; --publish=false takes that back for later deploys
+        /// Lets members publish ports, and set labels for Traefik; --publish=false takes that back for later deploys
         #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true, value_name = "BOOL")]
         publish: Option<bool>,
         /// Allow the name or the Unix user of a removed team, whose volumes, ended tasks and sandboxes the new one gets

@@ -145,6 +145,7 @@ impl Cluster {
             format!("--listen={address}"),
             format!("--forwarder-port={}", free_address()?.port()),
             format!("--work-dir={}", self.dir().join(&name).display()),
+            "--no-packet-rules".to_owned(),
         ];
         // Every Mesos client must work at once with a local cluster.
         arguments.extend(self.config.is_none().then(|| "--executor-auth=optional".to_owned()));

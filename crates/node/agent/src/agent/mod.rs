@@ -45,6 +45,7 @@ use crate::{
         executor_tokens::ExecutorTokens,
         forwarder::{self, Supervisor},
         gpus::Gpus,
+        packet_rules::{self, PacketRules, RuleSettings},
         program::ExecutorProgram,
         resource_use::DiskUse,
         sandbox_cleanup::{clean_up, clean_up_images},
@@ -104,7 +105,6 @@ impl Agent {
         options.validate()?;
         let program =
             ExecutorProgram::find(options.executor_program.as_deref()).map_err(StartError::Program)?;
-        let settings = settings::containers(&options, &program);
         // Each task needs several files, and its user must be able to enter the agent's new directories.
         mesarch_http_server::raise_open_files();
         inherited::set_umask();
@@ -114,6 +114,7 @@ impl Agent {
         listener.set_nonblocking(true).map_err(failed)?;
         let listening = listener.local_addr().map_err(failed)?;
         let identity = AgentIdentity::new(&options, listening)?;
+        let settings = settings::containers(&options, &program, &identity);
         let address = identity.address;
         let lost = executor_address::unreachable(&options.work_dir, identity.address, listening);
         if let Some(earlier) = lost.first() {
@@ -201,10 +202,16 @@ impl Agent {
         let secrets = TaskSecrets::new(self.checkpoint.nonce());
         let facts = Arc::new(StartupInfo::new(work_dir.clone(), flags, secrets.clone(), clock.now().wall));
         let rules = settings::launch_validator(&self.options, &self.program.shown, secrets);
+        let rules_unavailable = packet_rules::unavailable(self.options.no_packet_rules);
+        if let Some(reason) = rules_unavailable {
+            tracing::info!(reason, "the agent does not isolate the network of stacks and teams");
+        }
+        let packet_rules = PacketRules::new(rules_unavailable.is_none());
         let probes = EngineProbes::new(
             self.settings.docker_socket.clone(),
             work_dir.clone(),
             rules.conditions.clone(),
+            packet_rules.clone(),
         );
         tasks.spawn("probes of the Docker Engine", probes.run());
         let progress = LoopProgress::default();
@@ -217,8 +224,21 @@ impl Agent {
             &tasks,
             progress.clone(),
         );
-        let forwarder_settings = settings::forwarder(&self.options, &self.identity, self.checkpoint.nonce());
+        let addresses = self.settings.addresses;
+        let forwarder_settings = settings::forwarder(
+            &self.options,
+            &self.identity,
+            self.checkpoint.nonce(),
+            addresses,
+            rules_unavailable.is_none(),
+        );
         let table = watch::Sender::new(stored_routes::load(&work_dir));
+        let rule_settings = RuleSettings {
+            owner: forwarder_settings.owner,
+            addresses,
+            allows_cloud_metadata: self.options.allow_cloud_metadata,
+        };
+        let keep_rules = packet_rules.clone().keep(rule_settings, table.subscribe());
         tasks.spawn("storing the routes", stored_routes::keep(work_dir.clone(), table.subscribe()));
         let has_leader = watch::Sender::default();
         let faults = watch::Sender::default();
@@ -238,6 +258,7 @@ impl Agent {
             has_leader,
             faults: supervisor.faults.subscribe(),
             nonce: self.checkpoint.nonce(),
+            rules_unavailable,
         };
         tasks.spawn("forwarder", supervisor.run());
         let tokens = self.tokens;
@@ -279,6 +300,7 @@ impl Agent {
             groups: (!self.options.no_limits).then(|| groups(&work_dir)).flatten(),
             switch_user: !self.options.no_switch_user && can_switch_user(&work_dir),
             containers: Arc::new(self.settings),
+            packet_rules,
         };
         let has_limits = settings.groups.is_some();
         let containerizer = Containerizer::new(common, settings, sender.clone(), tasks.clone());
@@ -342,6 +364,9 @@ impl Agent {
         };
         // Running executors must be known before sandboxes are deleted.
         runner.adopt();
+        if rules_unavailable.is_none() {
+            tasks.spawn("packet rules", keep_rules);
+        }
         let drivers = Drivers::recover(
             context.clone(),
             runner.containerizer.clone(),

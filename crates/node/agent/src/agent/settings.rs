@@ -1,6 +1,7 @@
 //! Derives the settings of the agent's parts from its options.
 
 use std::{
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -11,6 +12,8 @@ use mesarch_containers::{
     downloads::{self, DownloadSettings},
     inherited,
 };
+use mesarch_forwarder::machine::own_ip;
+use mesarch_mesos_api::ports::AgentAddresses;
 use mesarch_security::SecurityMode;
 use mesarch_types::Millis;
 
@@ -33,8 +36,21 @@ pub(super) fn agent_core(options: &Options) -> Config {
     }
 }
 
-pub(super) fn containers(options: &Options, program: &ExecutorProgram) -> Settings {
+fn addresses(options: &Options, identity: &AgentIdentity) -> AgentAddresses {
+    let default = match options.listen.ip() {
+        // A cluster on one machine, such as `mesarch dev`, stays there.
+        ip if ip.is_loopback() => ip,
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let cluster = own_ip(options.listen.ip(), identity.address.ip());
+    AgentAddresses { cluster, publish: options.publish_address.unwrap_or(default) }
+}
+
+pub(super) fn containers(options: &Options, program: &ExecutorProgram, identity: &AgentIdentity) -> Settings {
     Settings {
+        addresses: addresses(options, identity),
+        has_own_networks: !options.no_packet_rules,
         work_dir: options.work_dir.clone(),
         program: vec![program.path.clone()],
         // Executors have another current directory.
@@ -61,6 +77,8 @@ pub(super) fn forwarder(
     options: &Options,
     identity: &AgentIdentity,
     nonce: [u8; 16],
+    addresses: AgentAddresses,
+    has_packet_rules: bool,
 ) -> mesarch_proto::forwarder::Settings {
     let security_dir = options.work_dir.join(crate::SECURITY_FOLDER).to_string_lossy().into_owned();
     let ports = identity.info.resources.iter().filter(|resource| resource.name == "ports");
@@ -70,7 +88,9 @@ pub(super) fn forwarder(
     let owner = mesarch_security::sha256(&[&nonce, security_dir.as_bytes()].concat());
     mesarch_proto::forwarder::Settings {
         ip: options.listen.ip().to_string(),
-        advertised_ip: identity.address.ip().to_string(),
+        cluster_ip: addresses.cluster.to_string(),
+        publish_ip: addresses.publish.to_string(),
+        has_packet_rules,
         port: options.forwarder_port.into(),
         security_dir: if options.security == SecurityMode::Off { String::new() } else { security_dir },
         requires_tls: options.security == SecurityMode::Required,

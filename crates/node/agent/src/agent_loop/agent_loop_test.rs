@@ -88,7 +88,12 @@ impl Driven {
             program: vec!["/no/such/program".into()],
             ..Settings::default()
         };
-        let settings = TaskSettings { groups: None, switch_user: false, containers: Arc::new(containers) };
+        let settings = TaskSettings {
+            groups: None,
+            switch_user: false,
+            containers: Arc::new(containers),
+            packet_rules: Default::default(),
+        };
         let containerizer = Containerizer::new(common, settings, sender.clone(), tasks.clone());
         let renderer = StatusBuilder { agent: None, ip: identity.address.ip() };
         let facts = StartupInfo::new(

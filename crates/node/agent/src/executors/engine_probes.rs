@@ -3,8 +3,8 @@
 //! Many machines have no engine, and many engines add no rules that this agent can see. So only a part that has worked before can be
 //! missing. Files in the work directory remember that across restarts, because an engine may also fail to start after a reboot.
 //!
-//! The agent repairs nothing: a restart of the engine ends all its containers, and rules of our own could open what a firewall has
-//! closed.
+//! The agent repairs nothing of the engine: a restart ends all its containers, and a copy of its rules could open what a firewall has
+//! closed. The agent's [own rules](super::packet_rules) count as missing only while it cannot install them again.
 
 use std::{
     path::{Path, PathBuf},
@@ -24,6 +24,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
+use super::packet_rules;
 use crate::{model::conditions::SharedConditions, work_dir::disk_space::disk_shortage};
 
 /// Maximum time for one probe.
@@ -44,6 +45,7 @@ pub(crate) struct EngineProbes {
     socket: PathBuf,
     work_dir: PathBuf,
     conditions: SharedConditions,
+    own_rules: packet_rules::PacketRules,
     /// Held while a thread waits for the engine's disk, so that a disk that hangs blocks only one thread.
     disk_lock: Arc<Mutex<()>>,
 }
@@ -61,8 +63,13 @@ impl<T: Copy + PartialEq> Debounce<T> {
 }
 
 impl EngineProbes {
-    pub(crate) fn new(socket: PathBuf, work_dir: PathBuf, conditions: SharedConditions) -> Self {
-        Self { socket, work_dir, conditions, disk_lock: Arc::default() }
+    pub(crate) fn new(
+        socket: PathBuf,
+        work_dir: PathBuf,
+        conditions: SharedConditions,
+        own_rules: packet_rules::PacketRules,
+    ) -> Self {
+        Self { socket, work_dir, conditions, own_rules, disk_lock: Arc::default() }
     }
 
     pub(crate) async fn run(self) {
@@ -136,9 +143,13 @@ impl EngineProbes {
                 let _ = fs::write(&file, &seen_network).await;
             }
             let are_missing = rules.is_some_and(|rules| were_deleted(&rules, &seen_network));
-            if debounce.confirms(are_missing) {
-                let cause = "the table nat has no rule for Docker's bridge any more";
-                self.conditions.set(PacketRulesMissing, are_missing.then_some(cause));
+            let of_engine =
+                are_missing.then(|| "the table nat has no rule for Docker's bridge any more".to_owned());
+            let own =
+                self.own_rules.fault().map(|fault| format!("the agent cannot install its rules: {fault}"));
+            let cause = own.or(of_engine);
+            if debounce.confirms(cause.is_some()) {
+                self.conditions.set(PacketRulesMissing, cause.as_deref());
             }
             sleep(RULES_PAUSE).await;
         }
@@ -207,7 +218,12 @@ mod tests {
         let socket = folder.path().join("docker.sock");
         let start = || {
             let conditions = SharedConditions::default();
-            let probes = EngineProbes::new(socket.clone(), folder.path().to_owned(), conditions.clone());
+            let probes = EngineProbes::new(
+                socket.clone(),
+                folder.path().to_owned(),
+                conditions.clone(),
+                Default::default(),
+            );
             (conditions, AbortOnDropHandle::new(tokio::spawn(probes.run())))
         };
         let (conditions, first_process) = start();

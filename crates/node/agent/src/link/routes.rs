@@ -4,7 +4,7 @@ use std::{convert::Infallible, time::Duration};
 
 use bytes::Bytes;
 use mesarch_client::backoff::Backoff;
-use mesarch_forwarder::control::FRAME_BYTES_MAX;
+use mesarch_forwarder::{control::FRAME_BYTES_MAX, machine::NFT};
 use mesarch_proto::forwarder::{Faults, WatchRequest, routes_client::RoutesClient};
 use mesarch_routes::Table;
 use tokio::{sync::watch, time::sleep};
@@ -23,6 +23,8 @@ pub(crate) struct RouteWatch {
     pub(crate) has_leader: watch::Sender<bool>,
     pub(crate) faults: watch::Receiver<Faults>,
     pub(crate) nonce: [u8; 16],
+    /// The reason why the agent keeps no packet rules.
+    pub(crate) rules_unavailable: Option<&'static str>,
 }
 
 impl RouteWatch {
@@ -35,7 +37,7 @@ impl RouteWatch {
         loop {
             let faults = Some(self.faults.borrow_and_update().clone());
             tokio::select! {
-                ended = receive(leader, &self.table, &self.has_leader, self.nonce, faults) => {
+                ended = receive(leader, &self.table, &self.has_leader, self.nonce, self.rules_unavailable, faults) => {
                     tracing::debug!(error = ended.as_ref().err().map(Status::message), "the stream of routes has ended");
                     sleep(backoff.next()).await;
                 }
@@ -59,9 +61,10 @@ async fn receive(
     table: &watch::Sender<Option<Table>>,
     has_leader: &watch::Sender<bool>,
     nonce: [u8; 16],
+    rules_unavailable: Option<&str>,
     faults: Option<Faults>,
 ) -> Result<(), Status> {
-    let limits = tokio::task::spawn_blocking(|| (mesarch_forwarder::names_unavailable(), port_min()));
+    let limits = tokio::task::spawn_blocking(|| (NFT.unavailable(), port_min()));
     let (names_unavailable, port_min) = limits.await.unwrap_or_default();
     let request = WatchRequest {
         nonce: Bytes::copy_from_slice(&nonce),
@@ -69,6 +72,7 @@ async fn receive(
         faults,
         names_unavailable: names_unavailable.unwrap_or_default().to_owned(),
         port_min,
+        rules_unavailable: rules_unavailable.unwrap_or_default().to_owned(),
     };
     let mut client = RoutesClient::new(leader.clone()).max_decoding_message_size(FRAME_BYTES_MAX);
     let mut updates = client.watch(request).await?.into_inner();

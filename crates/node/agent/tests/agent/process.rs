@@ -42,6 +42,8 @@ impl Process {
             executor_auth: ExecutorAuth::Optional,
             // On a nearly full disk, the agent would delete sandboxes before the tests read them.
             gc_disk_headroom: 0.0,
+            // Tests must not change the network of their machine.
+            no_packet_rules: true,
             ..Options::default()
         };
         change(&mut options);

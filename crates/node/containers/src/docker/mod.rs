@@ -15,6 +15,7 @@ mod exec;
 mod images;
 mod log_limit;
 mod names;
+pub mod network;
 mod output;
 mod parameters;
 pub mod probe;
@@ -262,6 +263,7 @@ async fn start(
         // Another pull could move the name to an image that the team may not read.
         request.image = inspected.id.clone();
     }
+    unless_killed(&mut signals, network::apply(&docker, &mut request, task, settings)).await?;
     volumes::add_agent_label(&mut request, description);
     let anonymous_volumes = volumes::add_anonymous(&mut request, description, &inspected);
     let watch =

@@ -11,7 +11,7 @@ use tokio::process::Command;
 use super::connect;
 
 /// Option of a Docker network with the name of its interface.
-const BRIDGE_NAME: &str = "com.docker.network.bridge.name";
+pub(super) const BRIDGE_NAME: &str = "com.docker.network.bridge.name";
 
 /// Reason why no connection to the engine was possible.
 #[derive(Debug, thiserror::Error)]

@@ -23,7 +23,7 @@ use crate::{
 const SANDBOX: &str = "/mnt/mesos/sandbox";
 /// Name that some frameworks use for the network that every Docker Engine has.
 const DEFAULT_NETWORK: &str = "default";
-const BRIDGE: &str = "bridge";
+pub(super) const BRIDGE: &str = "bridge";
 
 /// Creates the request for the container of a task.
 ///

@@ -51,6 +51,8 @@ pub(crate) struct Report {
     peers: BTreeMap<String, String>,
     /// The reason why containers would get no names; empty if there is none.
     pub(crate) names_unavailable: String,
+    /// The reason why the agent keeps no packet rules; empty if there is none.
+    pub(crate) rules_unavailable: String,
     /// The agent may not listen on ports below this one.
     pub(crate) port_min: u32,
 }
@@ -75,6 +77,7 @@ impl Report {
                 .map(|(id, text)| (short(id), short(text)))
                 .collect(),
             names_unavailable: short(&request.names_unavailable),
+            rules_unavailable: short(&request.rules_unavailable),
             port_min: request.port_min,
         }
     }

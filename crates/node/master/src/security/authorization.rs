@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 use http::HeaderValue;
 use mesarch_http_server::{Caller, CallerKind};
 use mesarch_mesos_api::{
+    ports::host_ports,
     privileges::privileges,
     scheduler::InvalidCall,
     secrets::{commands, containers, secrets},
@@ -53,7 +54,7 @@ pub(crate) enum Forbidden {
     #[error("Not authorized: the volume {0} belongs to a stack of another team; give yours another name")]
     VolumeOfOthers(String),
     #[error(
-        "Not authorized: ports on every agent and labels for Traefik need the permission publish_services for {0}; an \
+        "Not authorized: published ports and labels for Traefik need the permission publish_services for {0}; an \
          administrator grants it with `mesarch team add TEAM --publish`"
     )]
     Publishing(Role),
@@ -396,6 +397,10 @@ pub(crate) fn check_task(
     let privileges = privileges(task, team.map(|team| team.name.as_str()));
     if !privileges.is_empty() && !permissions.allows(Action::RunPrivileged, None) {
         return Err(Forbidden::Privileges(privileges.join(", ")));
+    }
+    // A framework can write the label with which the leader publishes the ports of an instance.
+    if host_ports(task).iter().any(|port| port.address.is_some()) {
+        check(Action::PublishService, role.as_str())?;
     }
     containers(task).flat_map(images).try_for_each(|name| check(Action::UseImage, name))?;
     let mut names = secrets(task).filter_map(|secret| secret.reference.as_ref());

@@ -73,7 +73,8 @@ pub(crate) fn check_stack_change(
 
 /// Checks that the caller may publish the service, and may change the stacks to which it links.
 fn check_network(permissions: &Permissions, role: &Role, spec: &ServiceSpec) -> Result<(), Forbidden> {
-    if !spec.published.is_empty() || traefik::has_labels(spec) {
+    let has_host_port = spec.template.ports.iter().any(|port| port.address.is_some());
+    if has_host_port || !spec.published.is_empty() || traefik::has_labels(spec) {
         permissions
             .check(Action::PublishService, Some(role.as_str()))
             .map_err(|_| Forbidden::Publishing(role.clone()))?;

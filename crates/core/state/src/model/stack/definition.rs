@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     sync::Arc,
 };
 
@@ -76,6 +77,9 @@ pub struct ServiceSpec {
     /// The ports on every agent, each with the target of one of the template's TCP ports.
     #[cbor(n(10), default, skip_if = "cbor::is_default")]
     pub published: BTreeMap<u16, u16>,
+    /// The addresses of those ports on every agent that have their own.
+    #[cbor(n(11), default, skip_if = "cbor::is_default")]
+    pub published_addresses: BTreeMap<u16, IpAddr>,
 }
 
 /// Everything that an instance runs. Each change replaces the instances.
@@ -206,6 +210,16 @@ pub struct Port {
     /// False for TCP.
     #[n(2)]
     pub is_udp: bool,
+    /// The address at which the port is published, which may be unspecified. `None` for an internal port.
+    #[n(3)]
+    pub address: Option<IpAddr>,
+}
+
+impl Port {
+    /// Returns true if no other machine reaches the port.
+    pub fn is_on_loopback(&self) -> bool {
+        self.address.is_some_and(|address| address.is_loopback())
+    }
 }
 
 /// The state that a dependency must reach.

@@ -317,7 +317,7 @@ pub(super) struct Port {
 impl Port {
     pub(super) fn of_stack(self) -> mesarch_proto::stack::Port {
         let [target, host] = [self.container, self.host].map(|port| port.map_or(0, u32::from));
-        mesarch_proto::stack::Port { target, host, is_udp: false, published: 0 }
+        mesarch_proto::stack::Port { target, host, ..Default::default() }
     }
 }
 

@@ -56,7 +56,12 @@ fn with_groups(
         docker_socket: work_dir.join("docker"),
         ..Settings::default()
     };
-    let settings = TaskSettings { groups, switch_user: false, containers: containers.into() };
+    let settings = TaskSettings {
+        groups,
+        switch_user: false,
+        containers: containers.into(),
+        packet_rules: Default::default(),
+    };
     let (sender, requests) = mpsc::channel(8);
     let containerizer = Containerizer::new(common, settings, sender, tasks.clone());
     (containerizer, requests)

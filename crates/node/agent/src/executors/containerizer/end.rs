@@ -77,6 +77,7 @@ impl Inner {
         end_delays.close();
         drop(tokio::time::timeout(super::LAST_MESSAGES_WAIT, end_delays.wait()).await);
         self.runs.lock().remove(&run.container);
+        self.settings.packet_rules.remove(&run.container);
         // Fails only if the main loop has ended. The next agent process then finds that the run has ended.
         let _ = self.requests.send(Request::Input(input)).await;
     }

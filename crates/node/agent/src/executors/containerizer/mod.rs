@@ -38,7 +38,7 @@ use tokio_util::{
 
 use crate::{
     background_tasks::Tasks,
-    executors::environment::ExecutorEnvDefaults,
+    executors::{environment::ExecutorEnvDefaults, packet_rules::PacketRules},
     model::requests::Request,
     work_dir::{sandbox::SandboxPaths, volume_access::VolumeAccess, volumes},
 };
@@ -80,6 +80,7 @@ pub(crate) struct TaskSettings {
     /// Tasks run as the users that their frameworks request.
     pub(crate) switch_user: bool,
     pub(crate) containers: Arc<Settings>,
+    pub(crate) packet_rules: PacketRules,
 }
 
 /// A run that is starting, running or ending.
@@ -176,6 +177,11 @@ impl Containerizer {
 
     pub(crate) fn settings(&self) -> &Arc<Settings> {
         &self.0.settings.containers
+    }
+
+    /// The claim of a run must be added before the run is started or adopted. It is removed with the end of the run.
+    pub(crate) fn packet_rules(&self) -> &PacketRules {
+        &self.0.settings.packet_rules
     }
 
     pub(crate) fn work_dir(&self) -> &Path {

@@ -42,6 +42,8 @@ enum StartError {
     Volumes(#[source] std::io::Error),
     #[error("cannot create the control group: {0}")]
     Group(#[source] std::io::Error),
+    #[error("cannot install the packet rules of the agent: {0}")]
+    PacketRules(String),
     #[error("cannot start the process: {0}")]
     Spawn(#[source] std::io::Error),
     #[error("killed during the start")]
@@ -70,6 +72,11 @@ impl Inner {
         let token = killed.clone();
         let prepared = async {
             self.accepted.wait().await;
+            self.settings
+                .packet_rules
+                .installed(&start.run.container)
+                .await
+                .map_err(StartError::PacketRules)?;
             let resources = ExecutorInfo::decode(start.executor.info.clone())?.resources;
             self.volumes.open_all(&self.work_dir, &resources).await.map_err(StartError::Volumes)?;
             let prepare = move || {

@@ -1,36 +1,69 @@
-//! Adds to a plan what the forwarders of some agents cannot do.
+//! Adds to a plan who reaches the ports of a service, and what the network of some agents cannot do.
 
 use mesarch_proto::cluster::StackPlan;
-use mesarch_services_core::host_names;
-use mesarch_state::{State, model::stack::Stack};
+use mesarch_services_core::{has_own_network, host_names, template_task, traefik};
+use mesarch_state::{
+    State,
+    model::stack::{ServiceSpec, Stack},
+};
 use mesarch_types::text::first_few;
 
-use crate::leader::router::Router;
+use crate::leader::router::{Report, Router};
 
 /// `stack` has the change of the plan.
 pub(super) fn add_limits(plan: &mut StackPlan, state: &State, stack: &Stack, router: &Router) {
     let hosts = |agents: Vec<&String>| {
         first_few(agents.into_iter().map(|id| state.host_of(&id.as_str().into()).to_owned()))
     };
-    let without_names =
-        router.find_reports(|report| Some(report.names_unavailable.clone()).filter(|it| !it.is_empty()));
+    let lacking = |reason: fn(&Report) -> &String| {
+        let found =
+            router.find_reports(|report| Some(reason(report).clone()).filter(|text| !text.is_empty()));
+        let (_, first) = found.first()?;
+        Some(format!("on {}, because {first}", hosts(found.iter().map(|(agent, _)| agent).collect())))
+    };
+    let without_names = lacking(|report| &report.names_unavailable);
+    let without_rules = lacking(|report| &report.rules_unavailable);
     let restricted = router.find_reports(|report| Some(report.port_min).filter(|port| *port > 0));
     for service in plan.services.iter_mut().filter(|service| !stack.is_removing_service(&service.name)) {
         let Some(spec) = stack.spec(&service.name, stack.revision()) else { continue };
-        if let Some((_, reason)) =
-            without_names.first().filter(|_| !host_names(stack, &service.name, spec).is_empty())
+        let notes = &mut service.notes;
+        if let Some(agents) =
+            without_names.as_ref().filter(|_| !host_names(stack, &service.name, spec).is_empty())
         {
-            let agents = hosts(without_names.iter().map(|(agent, _)| agent).collect());
-            service
-                .notes
-                .push(format!("its containers cannot reach services by name on {agents}, because {reason}"));
+            notes.push(format!("its containers cannot reach services by name {agents}"));
+        }
+        if let Some(agents) = without_rules.as_ref().filter(|_| !spec.template.ports.is_empty()) {
+            notes.push(format!("its ports are not isolated, and it sees no addresses of clients, {agents}"));
         }
         for port in spec.published.keys() {
             let agents = restricted.iter().filter(|(_, port_min)| u32::from(*port) < *port_min);
-            service.notes.push(match hosts(agents.map(|(agent, _)| agent).collect()) {
-                agents if agents.is_empty() => format!("port {port} on every agent"),
+            let address = spec.published_addresses.get(port).map(|address| format!(", at {address}"));
+            notes.push(match hosts(agents.map(|(agent, _)| agent).collect()) {
+                agents if agents.is_empty() => {
+                    format!("port {port} on every agent{}", address.unwrap_or_default())
+                }
                 agents => format!("port {port} is closed on {agents}, because only root may open it"),
             });
         }
+        notes.extend(differences_from_compose(spec));
     }
+}
+
+fn differences_from_compose(spec: &ServiceSpec) -> Vec<String> {
+    let mut notes = Vec::new();
+    let internal =
+        spec.template.ports.iter().filter(|port| port.address.is_none() && !traefik::has_labels(spec));
+    let targets = internal.filter_map(|port| port.target);
+    for target in targets.filter(|target| !spec.published.values().any(|published| published == target)) {
+        notes.push(format!(
+            "port {target} is not published: it gets a free port at its agent's address in the cluster; \
+             `{target}:{target}` or `mode: host` publishes it"
+        ));
+    }
+    if !spec.published.is_empty() && !has_own_network(&template_task(&spec.template)) {
+        let note =
+            "on the agent's network, it sees the agent's address for all clients; `mode: host` shows theirs";
+        notes.push(note.to_owned());
+    }
+    notes
 }

@@ -592,6 +592,8 @@ fn publishing_needs_its_permission() {
         let alice = cluster.user(&["shop"], &[]);
         cluster.expect(&alice, "a", publishing(80), error);
         cluster.expect(&alice, "b", labelled.clone(), error);
+        let on_host = Port { target: 3000, host: 31_000, ..Port::default() };
+        cluster.expect(&alice, "c", deploy_container(|web| web.ports.push(on_host.clone())), error);
     }
     cluster.0.apply(Command::Secure(SecurityChange::SetPublishing("shop".into(), false)));
     let alice = cluster.user(&["shop"], &[]);

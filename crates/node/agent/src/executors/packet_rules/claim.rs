@@ -1,0 +1,66 @@
+//! The needs of one run in the packet rules.
+
+use mesarch_agent_core::{DurableState, Run};
+use mesarch_mesos_api::{
+    ports::{HostPort, host_ports, is_isolated},
+    team,
+};
+use mesarch_proto::mesos::v1::{ExecutorInfo, FrameworkInfo, TaskInfo, container_info::docker_info::Network};
+use prost::Message;
+
+/// A run of a team or of a stack.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Claim {
+    /// The name of its Unix user.
+    pub(super) user: String,
+    pub(super) is_of_team: bool,
+    /// True if its ports lead into a container.
+    pub(super) has_own_network: bool,
+    pub(super) ports: Vec<HostPort>,
+}
+
+impl Claim {
+    /// Returns `None` for a run that needs no rules. The first task decides: a run with ports has only one, and all tasks of a run
+    /// belong to one team.
+    pub(crate) fn of_run(durable: &DurableState, run: &Run) -> Option<Self> {
+        let executor = ExecutorInfo::decode(durable.runs.get(&run.key())?.spec.info.clone()).ok()?;
+        let framework = durable.frameworks.get(&run.framework).map(|framework| framework.spec.info.clone());
+        let framework = FrameworkInfo::decode(framework.unwrap_or_default()).unwrap_or_default();
+        let task = durable.tasks_of(run).find_map(|(_, task)| TaskInfo::decode(task.info.clone()).ok());
+        Self::new(&task.unwrap_or_default(), &executor, &framework.user)
+    }
+
+    fn new(task: &TaskInfo, executor: &ExecutorInfo, framework_user: &str) -> Option<Self> {
+        let commands = || task.command.iter().chain(&executor.command);
+        let user = commands().map(|command| command.user()).find(|user| !user.is_empty());
+        let docker = task.container.as_ref().and_then(|container| container.docker.as_ref());
+        let claim = Self {
+            user: user.unwrap_or(framework_user).to_owned(),
+            is_of_team: commands().any(team::is_marked),
+            has_own_network: docker.is_some_and(|docker| docker.network() != Network::Host),
+            ports: host_ports(task),
+        };
+        (claim.is_of_team || is_isolated(task) || !claim.ports.is_empty()).then_some(claim)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesarch_proto::mesos::v1::CommandInfo;
+
+    use super::*;
+
+    #[test]
+    fn a_team_has_a_claim_by_its_task_or_its_executor() {
+        let mut command = CommandInfo::default();
+        let task = |command: &CommandInfo| TaskInfo { command: Some(command.clone()), ..TaskInfo::default() };
+        assert_eq!(Claim::new(&task(&command), &ExecutorInfo::default(), "www"), None);
+
+        team::mark(&mut command, "shop");
+        let expected = |user: &str| Some(Claim { user: user.into(), is_of_team: true, ..Claim::default() });
+        assert_eq!(Claim::new(&task(&command), &ExecutorInfo::default(), "www"), expected("www"));
+        command.user = Some("own".into());
+        let executor = ExecutorInfo { command: Some(command), ..ExecutorInfo::default() };
+        assert_eq!(Claim::new(&TaskInfo::default(), &executor, "www"), expected("own"));
+    }
+}

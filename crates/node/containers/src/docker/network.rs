@@ -1,0 +1,147 @@
+//! The Docker networks and the port bindings of the instances of stacks and of the containers of teams.
+//!
+//! On these networks, containers do not reach each other. They call services through the forwarder, which checks each connection,
+//! so no network for each stack is needed: Docker has addresses for only about 30. Each team has its own, because the agent's
+//! packet rules recognize teams by the bridge, and Docker's resolver answers with the `hostname` of any container on a network.
+
+use std::{collections::HashMap, io, time::Duration};
+
+use bollard::{
+    Docker,
+    errors::Error,
+    models::{ContainerCreateBody, HostConfig, NetworkCreateRequest},
+    query_parameters::PruneNetworksOptionsBuilder,
+};
+use mesarch_mesos_api::{
+    ports::{AgentAddresses, host_ports, is_isolated},
+    team,
+};
+use mesarch_proto::mesos::v1::TaskInfo;
+use tokio::time::sleep;
+
+use super::{describe, is_missing, probe::BRIDGE_NAME, request::BRIDGE};
+use crate::Settings;
+
+/// The start of the names of all these networks, which are also the names of their bridges.
+pub const BRIDGE_PREFIX: &str = "mesarch";
+/// The start of those of teams.
+pub const TEAM_BRIDGE_PREFIX: &str = "mesarch-";
+/// Label of a network with the name of its team, which may be empty.
+const TEAM_LABEL: &str = "mesarch.team";
+const MTU: &str = "com.docker.network.driver.mtu";
+const CONNECTS_CONTAINERS: &str = "com.docker.network.bridge.enable_icc";
+/// Number of attempts to create a network, and the pause between two.
+const CREATE_ATTEMPTS: u32 = 40;
+const CREATE_PAUSE: Duration = Duration::from_millis(500);
+
+/// Binds the ports of a container, and replaces the default bridge if its task is isolated.
+pub(super) async fn apply(
+    docker: &Docker,
+    request: &mut ContainerCreateBody,
+    task: &TaskInfo,
+    settings: &Settings,
+) -> io::Result<()> {
+    let host = request.host_config.get_or_insert_default();
+    bind_ports(host, task, &settings.addresses);
+    if !settings.has_own_networks || !is_isolated(task) || host.network_mode.as_deref() != Some(BRIDGE) {
+        return Ok(());
+    }
+    let team = team::of_task(task);
+    let name = name(team);
+    ensure(docker, &name, team.unwrap_or_default()).await.map_err(|error| {
+        io::Error::other(format!("cannot create the Docker network {name}: {}", describe(&error)))
+    })?;
+    host.network_mode = Some(name);
+    Ok(())
+}
+
+/// The name of an interface has at most 15 bytes.
+fn name(team: Option<&str>) -> String {
+    match team {
+        Some(team) => format!("{TEAM_BRIDGE_PREFIX}{:07x}", crc32c::crc32c(team.as_bytes()) >> 4),
+        None => format!("{BRIDGE_PREFIX}0"),
+    }
+}
+
+fn bind_ports(host: &mut HostConfig, task: &TaskInfo, addresses: &AgentAddresses) {
+    let ports = host_ports(task);
+    for (target, bindings) in host.port_bindings.iter_mut().flatten() {
+        for binding in bindings.iter_mut().flatten() {
+            let port = ports.iter().find(|port| {
+                binding.host_port == Some(port.number.to_string()) && port.is_udp == target.ends_with("/udp")
+            });
+            let address = port.map(|port| port.bound_to(addresses));
+            binding.host_ip = address.filter(|ip| !ip.is_unspecified()).map(|ip| ip.to_string());
+        }
+    }
+}
+
+/// Creates a network unless it exists. While another executor creates it, the daemon neither shows it nor accepts a second one.
+async fn ensure(docker: &Docker, name: &str, team: &str) -> Result<(), Error> {
+    for _ in 1..CREATE_ATTEMPTS {
+        let Err(error) = create(docker, name, team).await else { return Ok(()) };
+        // Networks without containers may have taken all addresses.
+        if describe(&error).contains("address pool") {
+            let filters = HashMap::from([("label", vec![TEAM_LABEL])]);
+            let options = PruneNetworksOptionsBuilder::new().filters(&filters).build();
+            docker.prune_networks(Some(options)).await?;
+        }
+        sleep(CREATE_PAUSE).await;
+    }
+    create(docker, name, team).await
+}
+
+async fn create(docker: &Docker, name: &str, team: &str) -> Result<(), Error> {
+    match docker.inspect_network(name, None).await {
+        Err(error) if is_missing(&error) => {}
+        found => return found.map(drop),
+    }
+    // The daemon applies its setting `mtu` only to the default bridge.
+    let default = docker.inspect_network(BRIDGE, None).await.ok().and_then(|network| network.options);
+    let mut options = default.unwrap_or_default();
+    options.retain(|key, _| key == MTU);
+    options.insert(BRIDGE_NAME.to_owned(), name.to_owned());
+    options.insert(CONNECTS_CONTAINERS.to_owned(), "false".to_owned());
+    let request = NetworkCreateRequest {
+        name: name.to_owned(),
+        options: Some(options),
+        labels: Some(HashMap::from([(TEAM_LABEL.to_owned(), team.to_owned())])),
+        ..NetworkCreateRequest::default()
+    };
+    docker.create_network(request).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_bridges_of_teams_have_their_prefix() {
+        let long = "a".repeat(63);
+        let names = [None, Some("shop"), Some(long.as_str())].map(name);
+        assert!(names.iter().all(|name| name.len() <= 15 && name.starts_with(BRIDGE_PREFIX)), "{names:?}");
+        assert_eq!(names.map(|name| name.starts_with(TEAM_BRIDGE_PREFIX)), [false, true, true]);
+    }
+
+    #[test]
+    fn only_frameworks_outside_of_teams_bind_all_addresses() {
+        let text = r#"{"name":"t","task_id":{"value":"t"},"agent_id":{"value":"S"},"command":{"shell":false},
+            "resources":[{"name":"ports","type":"RANGES","ranges":{"range":[{"begin":31000,"end":31000}]}}],
+            "container":{"type":"DOCKER","docker":{"image":"i","network":"BRIDGE",
+                "port_mappings":[{"host_port":31000,"container_port":80}]}}}"#;
+        let bound = |task: &TaskInfo| {
+            let mut host =
+                super::super::request::create(task, &Default::default()).unwrap().host_config.unwrap();
+            bind_ports(
+                &mut host,
+                task,
+                &AgentAddresses { cluster: [10, 0, 0, 1].into(), ..Default::default() },
+            );
+            host.port_bindings.unwrap().remove("80/tcp").flatten().unwrap().remove(0).host_ip
+        };
+        let mut task: TaskInfo = serde_json::from_str(text).unwrap();
+        assert_eq!(bound(&task), None);
+        team::mark(task.command.as_mut().unwrap(), "shop");
+        assert_eq!(bound(&task).as_deref(), Some("10.0.0.1"));
+    }
+}

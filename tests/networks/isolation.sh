@@ -1,0 +1,180 @@
+#!/usr/bin/env bash
+# Two agents have a private and a public network, and no firewall. node1 has a Docker Engine with its own rules. A stranger scans node1,
+# and the team blog tries to reach the team shop.
+#
+#   isolation.sh PROGRAMS
+#
+# PROGRAMS has `mesarch`. A check that fails does not end the scenario, so that the output lists all holes.
+source "$(dirname "$0")/isolate.sh"
+
+diagnose() {
+  { set +x; } 9>/dev/null
+  ((BASH_SUBSHELL == 0)) || return 0
+  tail --lines=8 ./*.log | cut -c 1-300
+  timeout 10 mesarch get tasks --all || true
+  at a1 nft list ruleset | grep 'table \|port 31' | head --lines=40 || true
+  cat holes
+  echo "failed in line $1"
+}
+: >holes
+trap 'diagnose $LINENO' ERR
+
+at() { nsenter "--net=/run/netns/$1" "${@:2}"; }
+alice() { MESARCH_CONFIG=$work/alice.toml mesarch "$@"; }
+bob() { MESARCH_CONFIG=$work/bob.toml mesarch "$@"; }
+# Records the claim in $1 as a hole if the command fails.
+check() { "${@:2}" || echo "not true: $1" >>holes; }
+# Deploys a stack as the user $1, with the name $2 and the services on the standard input.
+deploy() {
+  { printf 'name: %s\nservices:\n' "$2" && cat; } >"$2.yml"
+  "$1" stack deploy "$2.yml" --yes --timeout=3m
+}
+on() { echo "deploy: { update_config: { monitor: 0s }, placement: { constraints: [node.hostname == $1] } }"; }
+# Prints the port of a service of shop on its agent.
+port_of() {
+  mesarch stack status shop -o json | python3 -c 'import json, sys
+print(*[service["slots"][0]["ports"][0] for service in json.load(sys.stdin)["services"] if service["name"] == sys.argv[1]])' "$1"
+}
+# Requests a URL from a network namespace or from an instance, and prints the answer or "no answer".
+get() {
+  local request="busybox timeout ${3:-10} busybox wget -q -O - http://$2 || echo no answer"
+  if [[ -e /run/netns/$1 ]]; then at "$1" sh -c "$request"; else mesarch exec --no-stdin "$1.1" -- sh -c "$request"; fi
+}
+reaches() { eventually prints 'a page' get "$@"; }
+misses() { prints 'no answer' get "$@" 3; }
+# Succeeds if a stranger finds exactly the ports $4 open at the address $1, from the port $2 to $3.
+scan_finds() {
+  local open
+  open=$(at stranger python3 -c 'import socket, sys
+def is_open(port):
+    with socket.socket() as client:
+        client.settimeout(2)
+        return client.connect_ex((sys.argv[1], port)) == 0
+print(*filter(is_open, range(int(sys.argv[2]), int(sys.argv[3]) + 1)))' "$1" "$2" "$3")
+  [[ $open == "$4" ]] || { echo "open at $1: $open" >>holes; false; }
+}
+
+mount -t tmpfs run /run
+ip link set lo up
+for network in lan wan; do ip link add $network up type bridge; done
+ip address add 10.0.0.1/24 dev lan
+ip address add 169.254.169.254/32 dev lan
+machine prometheus 10.0.0.2/24
+ip link set to-prometheus master lan
+machine stranger 203.0.113.7/24
+ip link set to-stranger master wan
+for node in 1 2; do
+  machine "a$node" "10.0.0.1$node/24"
+  ip link set "to-a$node" master lan
+  ip link add "wan-a$node" up master wan type veth peer name eth1 netns "a$node"
+  ip -n "a$node" link set eth1 up
+  ip -n "a$node" address add "203.0.113.1$node/24" dev eth1
+  ip -n "a$node" route add default via 10.0.0.1
+done
+# A neighbor on the public network can send packets for private addresses.
+ip -n stranger route add default via 203.0.113.11
+
+export DOCKER_HOST=unix://$work/docker.sock
+at a1 dockerd "--data-root=$work/docker" "--host=$DOCKER_HOST" >docker.log 2>&1 &
+mesarch master --node-id=1 --listen=10.0.0.1:5050 --data-dir=m1 --bootstrap --bootstrap-wait=0s 2>master.log &
+bash "$repository/tests/docker/engine.sh" prepare "$work"
+mkdir root/www/cgi-bin
+printf '#!/bin/sh\nprintf "Content-Type: text/plain\\r\\n\\r\\nclient $REMOTE_ADDR\\n"\n' >root/www/cgi-bin/client
+chmod -R a+rX root && chmod 755 root/www/cgi-bin/client
+# This is both the outside and the metadata service.
+busybox httpd -f -p 80 -h root/www &
+export MESARCH_CONFIG=$work/m1/security/admin.toml
+eventually test -e m1/security/ca.pem
+eventually docker version >/dev/null
+tar -C root -c . | docker import --change 'ENV PATH=/bin' - box >/dev/null
+start_agent() {
+  at "a$1" mesarch agent --listen="10.0.0.1$1:5051" --hostname="node$1" --work-dir="a$1" --no-limits --resources='cpus:4;mem:4096' \
+    --join="$(mesarch token create agent)" "${@:2}" 2>"a$1.log" &
+}
+start_agent 1 --docker-socket="$work/docker.sock"
+start_agent 2 --docker-socket="$work/none" --allow-cloud-metadata
+mesarch team add shop --publish
+mesarch team add blog
+mesarch user add alice --team shop --config >alice.toml
+mesarch user add bob --team blog --config >bob.toml
+for node in 1 2; do eventually prints "node$node .*active" mesarch get agents; done
+
+server="image: box, command: httpd -f -p 8000 -h /www, $(on node1)"
+idle="image: box, command: sleep 900, $(on node1)"
+plain='echo a page >index.html; exec busybox httpd -f -p'
+deploy alice shop >shop.out 2>&1 <<END || { cat shop.out; false; }
+  db: { $server, ports: [8000] }
+  web: { $server, ports: ["8080:8000"] }
+  direct: { $server, ports: [{ target: 8000, published: 31900, mode: host }] }
+  cache: { command: '$plain \$\$PORT0', ports: [8000], $(on node1) }
+  login: { command: '$plain 127.0.0.1:\$\$PORT0', ports: ["8081:8000"], $(on node1) }
+END
+db=$(port_of db) cache=$(port_of cache) login=$(port_of login)
+deploy bob blog <<END &
+  box: { $idle }
+  near: { command: sleep 900, $(on node1) }
+  far: { command: sleep 900, $(on node2) }
+  thief: { command: 'echo stolen >index.html; exec busybox httpd -f -p 10.0.0.11:$login', $(on node1) }
+  unpublished: { command: '$plain 8099', $(on node1) }
+END
+blog=$!
+deploy mesarch proxy <<<"  main: { $idle }" &
+proxy=$!
+check 'a port can be on loopback' deploy alice admin <<<"  main: { $server, ports: ['127.0.0.1:9000:8000'] }"
+wait $blog
+wait $proxy
+
+: Only published ports answer a stranger.
+check 'the deploy says that a port is not published' grep --quiet 'port 8000 is not published' shop.out
+for address in 10.0.0.1{1,2}:8080 10.0.0.11:31900; do reaches prometheus "$address"; done
+for node in 1 2; do eventually prints ':8081 ' at "a$node" ss --listening --tcp --numeric; done
+reaches a1 127.0.0.1:8099
+reaches shop_web db:8000
+check 'only published ports are open' scan_finds 203.0.113.11 1 65535 '8080 8081 31900'
+check 'internal ports are closed on the public network' scan_finds 10.0.0.11 31000 32000 31900
+check 'a port on loopback is open there' reaches a2 127.0.0.1:9000
+check 'a port on loopback is closed in the cluster' misses prometheus 10.0.0.12:9000
+check '`mode: host` needs the permission' prints publish_services deploy bob host <<<"  main: { $server, ports: [{ target: 8000, mode: host }] }"
+
+: Proxies reach internal ports.
+for caller in prometheus proxy_main; do
+  for port in "$db" "$cache"; do reaches $caller "10.0.0.11:$port"; done
+done
+
+: A container sees its client, also through another agent.
+sees_client() { prints 'client .*203\.0\.113\.7' get stranger "$1/cgi-bin/client"; }
+for address in 203.0.113.11:8080 203.0.113.12:8080 203.0.113.11:31900; do check "$address shows the client" sees_client $address; done
+
+: A team reaches published ports and the outside, but no container and no metadata.
+addresses=$(docker ps --quiet | xargs docker inspect --format '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}')
+[[ $(wc --words <<<"$addresses") -ge 5 ]]
+for caller in blog_box blog_near blog_far; do
+  for address in 10.0.0.1 10.0.0.11:8080 10.0.0.11:31900; do reaches $caller $address; done
+  check "$caller misses the internal port of a container" misses $caller "10.0.0.11:$db"
+done
+check 'blog_box misses the internal port of a command' misses blog_box "10.0.0.11:$cache"
+for caller in blog_box blog_near proxy_main; do
+  loop="for address in $(echo $addresses); do busybox timeout 2 busybox wget -q -O - http://\$address:8000; done; echo done"
+  answers=$(mesarch exec --no-stdin $caller.1 -- sh -c "$loop" 2>/dev/null)
+  check "$caller misses the addresses of containers" test "$answers" = done
+done
+for caller in blog_box blog_near; do check "$caller misses the metadata" misses $caller 169.254.169.254; done
+for caller in proxy_main blog_far; do reaches $caller 169.254.169.254; done
+
+: A team does not get the requests of another one.
+eventually prints "10.0.0.11:$login" at a1 ss --listening --tcp --numeric
+check 'the forwarder avoids the thief' prints 'a page' get prometheus 10.0.0.12:8081 30
+check 'a proxy avoids the thief' misses prometheus "10.0.0.11:$login"
+[[ ! -s holes ]]
+
+: The agent installs its rules again, and reports it if it cannot.
+at a1 nft delete table inet "$(at a1 nft list tables inet | grep --only-matching 'mesarch-.*')"
+eventually misses blog_near 169.254.169.254
+at a1 ip rule delete priority 99
+eventually sees_client 203.0.113.12:8080
+grep --quiet "changed the agent's packet rules" a1.log
+mount --bind /bin/false /usr/sbin/nft
+eventually prints 'packet rules on node.* cannot be installed' mesarch status
+umount --lazy /usr/sbin/nft
+has_no_engine_fault() { prints '"problems"' mesarch status -o json && ! prints engine_fault mesarch status -o json; }
+eventually has_no_engine_fault
