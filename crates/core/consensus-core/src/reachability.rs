@@ -65,10 +65,11 @@ pub fn failures_tolerated(voters: usize, healthy: &BTreeSet<NodeId>, blocked: &[
     most_votes.checked_sub(voters / 2 + 1).map(|spare| spare as u32)
 }
 
-/// Returns how many of the voters with these vitals may fail, so that one is left that agents and clients reach.
+/// Returns how many of the voters with these vitals may fail, so that one is left that agents and clients reach, and that
+/// accepts new work.
 pub fn spare_leaders(voters: &[Vitals]) -> u32 {
     let is_reached = |own: &&Vitals| !own.is_misplaced && !voters.iter().any(|other| own.is_cut_off(other));
-    voters.iter().filter(is_reached).count().saturating_sub(1) as u32
+    voters.iter().filter(is_reached).filter(|own| !own.lacks_resources).count().saturating_sub(1) as u32
 }
 
 /// Counts the members of `group` that `candidate` reaches, including itself.
@@ -114,6 +115,12 @@ mod tests {
         assert_eq!(spare_leaders(&[good, good, cut_off]), 1);
         assert_eq!(spare_leaders(&[good, misplaced, cut_off]), 0);
         assert_eq!(spare_leaders(&[cut_off; 3]), 2, "the cluster has no agents");
+    }
+
+    #[test]
+    fn a_voter_that_lacks_resources_is_no_spare_leader() {
+        let full = Vitals { lacks_resources: true, ..Vitals::default() };
+        assert_eq!(spare_leaders(&[Vitals::default(), full, full]), 0);
     }
 
     /// Applies the rule of Raft: returns true if one of `running` wins, in whichever order their logs are.
