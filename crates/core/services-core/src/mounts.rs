@@ -5,6 +5,7 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
+use mesarch_mesos_api::convert::driver_option;
 use mesarch_proto::{mesos::v1, stack as pb};
 use mesarch_state::model::stack::{Template, VolumeUse};
 use mesarch_types::data::{Storage, bound_directory, is_system_path, is_volume_name};
@@ -40,10 +41,7 @@ fn mount(volume: &v1::Volume, external: &[String]) -> Option<Mount> {
         let path = volume.host_path.as_ref().or_else(|| Some(&source?.host_path.as_ref()?.path))?;
         return host_path(path, is_writable);
     };
-    let option = |key: &str| {
-        let mut options = named.driver_options.iter().flat_map(|options| &options.parameter);
-        options.find(|option| option.key == key).map(|option| option.value.as_str())
-    };
+    let option = |key: &str| driver_option(named, key);
     let usage = match Storage::of(named.driver.as_deref(), option("type")) {
         Storage::Memory => return None,
         Storage::Shared => VolumeUse::Shared,

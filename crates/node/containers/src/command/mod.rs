@@ -51,7 +51,7 @@ impl Runtime for CommandRuntime {
 
     async fn start(&self, container: Arc<Container>, mut signals: Signals) -> io::Result<Started> {
         unless_killed(&mut signals, container.fetch()).await?;
-        let watch = unless_killed(&mut signals, data::prepare(&container, Store::WorkDir, &[])).await?;
+        let watch = unless_killed(&mut signals, data::prepare(&container, Store::WorkDir, &[], &[])).await?;
         let command = CommandInfo { uris: Vec::new(), ..container.task.command.clone().unwrap_or_default() };
         let mut process = TaskProcess::start(&container, &mut signals, move |container, owner| {
             secret_files::write_and_link(container, owner)?;

@@ -41,7 +41,7 @@ pub(crate) fn name(slot: &VolumeId, path: &str) -> String {
 }
 
 /// Makes a path absolute, and removes `.`, `..` and extra slashes.
-fn normalize(path: &str) -> String {
+pub(super) fn normalize(path: &str) -> String {
     let mut normal = PathBuf::from("/");
     for component in Path::new(path).components() {
         if component == Component::ParentDir {

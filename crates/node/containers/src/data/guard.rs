@@ -1,7 +1,14 @@
 //! Checks the volumes of a task before its start, and creates those that are new.
 
-use std::{collections::HashMap, fs::File, io, path::Path, sync::Arc};
+use std::{
+    collections::{BTreeMap, HashMap},
+    fs::File,
+    io,
+    path::Path,
+    sync::Arc,
+};
 
+use mesarch_mesos_api::convert::driver_option;
 use mesarch_proto::mesos::v1::{Volume, volume::source::DockerVolume};
 use mesarch_types::data::{
     EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, STACK_LABEL, USED_LABEL, VolumeId, VolumeKind, bound_directory,
@@ -9,7 +16,7 @@ use mesarch_types::data::{
 
 use super::{
     anonymous, blocking_at, directory, host_path, labels,
-    mark::Mark,
+    mark::{HeldPath, Mark},
     named_volume, needs_docker,
     source::{AgentVolumes, Content, Source, Store},
     watch::DataWatch,
@@ -41,8 +48,8 @@ struct DataMount {
     was_used: bool,
 }
 
-/// Checks the volumes of a task, creates the missing ones, and marks them. `store` has the named volumes of the task's runtime, and
-/// `anonymous` are the container paths of its anonymous volumes. Cancel-safe.
+/// Checks the volumes of a task, creates the missing ones, and marks them. `store` has the named volumes of the task's runtime.
+/// `anonymous` are the container paths of its anonymous volumes, and `of_image` all VOLUMEs of its image. Cancel-safe.
 ///
 /// # Errors
 /// Returns an error with the way out if data is missing.
@@ -50,6 +57,7 @@ pub(crate) async fn prepare(
     container: &Arc<Container>,
     store: Store,
     anonymous: &[String],
+    of_image: &[String],
 ) -> io::Result<DataWatch> {
     let volumes = AgentVolumes::new(container.run.settings.clone());
     let mounts = data_mounts(container, store, anonymous)?;
@@ -57,7 +65,7 @@ pub(crate) async fn prepare(
     check_shared_roots(container).await?;
     let mut watch = DataWatch::new(volumes.marks.clone());
     let mut contents = Vec::new();
-    let mut new_sources = Vec::new();
+    let mut gets_empty_volume = false;
     for mount in &mounts {
         if mount.scope != Scope::Shared {
             let lock = volumes.marks.try_lock(&mount.id, File::try_lock_shared).await?;
@@ -69,19 +77,12 @@ pub(crate) async fn prepare(
         if let Some(reason) = refusal(&volumes.settings, &stack, mount, &mark, &content) {
             return Err(io::Error::other(reason));
         }
-        if !content.has_files && mark.find(&mount.source).is_none() {
-            new_sources.push(mount.source.clone());
-        }
+        gets_empty_volume |= !content.has_files && mark.find(&mount.source).is_none();
         contents.push(content);
     }
-    let slot = anonymous::slot(container);
-    if let Some(slot) = slot.as_ref().filter(|_| !new_sources.is_empty()) {
-        check_left_behind(&volumes.marks.get(slot).await?, &mounts, &stack)?;
-        let is_new =
-            |path: &&String| new_sources.contains(&Source::Named(store, anonymous::name(slot, path)));
-        if let Some(path) = anonymous.iter().find(is_new) {
-            check_bypassed(&volumes, slot, path, &mounts, &stack).await?;
-        }
+    let layout = Layout::of(container, &mounts, anonymous, of_image);
+    if gets_empty_volume {
+        layout.check(&volumes, &stack).await?;
     }
     if store == Store::Docker {
         check_other_agents(&volumes, container, &mounts).await?;
@@ -98,9 +99,7 @@ pub(crate) async fn prepare(
         }
     }
     // This comes last, so that the anonymous volumes of a cancelled first start do not look like a change.
-    if let Some(slot) = &slot {
-        record_slot(&volumes, slot, &mounts).await?;
-    }
+    layout.record(&volumes).await?;
     Ok(watch)
 }
 
@@ -149,19 +148,19 @@ fn data_mounts(container: &Container, store: Store, anonymous: &[String]) -> io:
 
 /// Returns true if a named volume is another name for a host path.
 fn binds(volume: &DockerVolume, path: &str) -> bool {
-    let option = |key: &str| {
-        let mut options = volume.driver_options.iter().flat_map(|options| &options.parameter);
-        options.find(|option| option.key == key).map(|option| option.value.as_str())
-    };
-    bound_directory(option).is_some_and(|directory| Path::new(directory) == Path::new(path))
+    bound_directory(|key| driver_option(volume, key))
+        .is_some_and(|directory| Path::new(directory) == Path::new(path))
+}
+
+fn mounted_host_path(volume: &Volume) -> Option<&String> {
+    volume.host_path.as_ref().or_else(|| Some(&volume.source.as_ref()?.host_path.as_ref()?.path))
 }
 
 /// Fails if the task mounts a path of a shared file system that is not mounted. This holds for all tasks, because a directory that
 /// Docker creates below the mount point would make it look mounted.
 async fn check_shared_roots(container: &Container) -> io::Result<()> {
     for volume in task_volumes(container) {
-        let of_source = volume.source.as_ref().and_then(|source| source.host_path.as_ref());
-        let Some(path) = volume.host_path.as_ref().or(of_source.map(|host| &host.path)) else { continue };
+        let Some(path) = mounted_host_path(volume) else { continue };
         let Some(root) = host_path::shared_root(&container.run.settings, Path::new(path)) else { continue };
         if !blocking_at(root, host_path::is_mounted).await? {
             return Err(io::Error::other(format!(
@@ -174,40 +173,92 @@ async fn check_shared_roots(container: &Container) -> io::Result<()> {
     Ok(())
 }
 
-/// Fails if a task no longer mounts an anonymous volume with files. The caller has found a new, empty volume that may take its role.
-fn check_left_behind(slot: &Mark, mounts: &[DataMount], stack: &str) -> io::Result<()> {
-    let mut needed = slot.sources.iter().filter(|marked| marked.had_files && !marked.is_dispensable);
-    let left = needed.find(|marked| mounts.iter().all(|mount| mount.source != marked.source));
-    let Some(Source::Named(_, name)) = left.map(|marked| &marked.source) else { return Ok(()) };
-    Err(io::Error::other(format!(
-        "it would get an empty volume in place of {}, because the image's VOLUME or a mount has changed; copy the data to a named \
-         volume, or start without it by `mesarch stack volume assign {stack} {} HOST --empty`",
-        shown(name),
-        shown(slot.id.as_str())
-    )))
+/// The VOLUMEs that each volume of a task holds. Empty for a task whose anonymous volumes end with it.
+#[derive(Default)]
+struct Layout {
+    /// See [`HeldPath::user`].
+    users: Vec<String>,
+    held: BTreeMap<VolumeId, Vec<(String, Source)>>,
 }
 
-/// Fails if a slot has run with a named volume or a host path that has files. The caller has found a new, empty anonymous volume at
-/// `path`, which the program may use instead.
-async fn check_bypassed(
-    volumes: &AgentVolumes,
-    slot: &VolumeId,
-    path: &str,
-    mounts: &[DataMount],
-    stack: &str,
-) -> io::Result<()> {
-    for mount in mounts {
-        let mark = volumes.marks.get(&mount.id).await?;
-        if mark.slots.contains(slot) && mark.sources.iter().any(|marked| marked.had_files) {
-            return Err(io::Error::other(format!(
-                "it would get an empty volume at {}, because the image's VOLUME or a mount has changed; mount its data there, or \
-                 accept that with `{} --empty`",
-                shown(path),
-                assign_command(stack, &mount.id)
-            )));
+impl Layout {
+    fn of(container: &Container, mounts: &[DataMount], anonymous: &[String], of_image: &[String]) -> Self {
+        let Some(slot) = anonymous::slot(container) else { return Self::default() };
+        let volume_paths =
+            Vec::from_iter(anonymous.iter().chain(of_image).map(|path| anonymous::normalize(path)));
+        let mut held = BTreeMap::from([(slot.clone(), Vec::<(String, Source)>::new())]);
+        for mount in mounts {
+            let mut paths = container_paths(container, mount, anonymous);
+            paths.retain(|path| volume_paths.iter().any(|parent| Path::new(path).starts_with(parent)));
+            let pairs = paths.into_iter().map(|path| (path, mount.source.clone()));
+            held.entry(mount.id.clone()).or_default().extend(pairs);
         }
+        let mut users = vec![slot.to_string()];
+        users.extend(image_name(container).map(str::to_owned));
+        Self { users, held }
     }
-    Ok(())
+
+    /// Fails if a source with files no longer holds its VOLUME. The caller has found a new, empty volume that may take its role.
+    async fn check(&self, volumes: &AgentVolumes, stack: &str) -> io::Result<()> {
+        for (id, held) in &self.held {
+            let mark = volumes.marks.get(id).await?;
+            for earlier in &mark.held {
+                if !self.users.contains(&earlier.user) || held.iter().any(|(path, _)| *path == earlier.path) {
+                    continue;
+                }
+                let had_files = mark.find(&earlier.source).is_some_and(|marked| marked.had_files);
+                if had_files || volumes.content(&earlier.source).await?.has_files {
+                    return Err(io::Error::other(format!(
+                        "it would get an empty volume in place of its data at {}, because the image's VOLUME or a mount has \
+                         changed; mount that data at the VOLUME, or start without it by `{} --empty`",
+                        shown(&earlier.path),
+                        assign_command(stack, id)
+                    )));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn record(self, volumes: &AgentVolumes) -> io::Result<()> {
+        for (id, held) in self.held {
+            let users = self.users.clone();
+            let change = move |mark: &mut Mark| {
+                mark.held.retain(|earlier| !users.contains(&earlier.user));
+                for user in users {
+                    let entry = |(path, source)| HeldPath { user: user.clone(), path, source };
+                    mark.held.extend(held.iter().cloned().map(entry));
+                }
+                // An unchanged mark is not written.
+                mark.held.sort_by(|one, other| one.user.cmp(&other.user));
+            };
+            volumes.marks.update(&id, change).await?;
+        }
+        Ok(())
+    }
+}
+
+/// The paths at which a task mounts a source.
+fn container_paths(container: &Container, mount: &DataMount, anonymous: &[String]) -> Vec<String> {
+    let is_source = |volume: &&Volume| match &mount.source {
+        Source::Named(_, name) => named_volume(volume).is_some_and(|named| named.name == *name),
+        Source::HostPath(path) => {
+            mounted_host_path(volume).is_some_and(|own| Path::new(own) == path.as_path())
+        }
+    };
+    let declared = task_volumes(container).iter().filter(is_source).map(|volume| &volume.container_path);
+    let of_slot = anonymous.iter().filter(|path| anonymous::name(&mount.id, path) == mount.declared.name);
+    declared.chain(of_slot).map(|path| anonymous::normalize(path)).collect()
+}
+
+/// The name of a task's image, without its tag and its digest.
+fn image_name(container: &Container) -> Option<&str> {
+    let info = container.task.container.as_ref()?;
+    let of_docker = info.docker.as_ref().map(|docker| &docker.image);
+    let image = of_docker.or_else(|| Some(&info.mesos.as_ref()?.image.as_ref()?.docker.as_ref()?.name))?;
+    let tagged = image.split('@').next()?;
+    // The colon before a registry's port starts no tag.
+    Some(tagged.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(tagged, |(name, _)| name))
 }
 
 /// Fails if an instance of another agent on the same Docker Engine writes to local data of the task.
@@ -381,22 +432,10 @@ async fn record(
         let is_new = mark.find(&source).is_none();
         let marked = mark.entry(source);
         marked.began_empty |= is_new && !content.has_files;
-        marked.is_dispensable = false;
         marked.had_files |= content.has_files;
         marked.created_at = content.created_at;
     };
     volumes.marks.update(&mount.id, change).await
-}
-
-async fn record_slot(volumes: &AgentVolumes, slot: &VolumeId, mounts: &[DataMount]) -> io::Result<()> {
-    for mount in mounts.iter().filter(|mount| mount.scope != Scope::Shared && mount.id != *slot) {
-        let slot = slot.clone();
-        let change = move |mark: &mut Mark| {
-            mark.slots.insert(slot);
-        };
-        volumes.marks.update(&mount.id, change).await?;
-    }
-    Ok(())
 }
 
 fn role(container: &Container) -> String {
@@ -432,14 +471,13 @@ mod tests {
             had_files: true,
             created_at: Some("1".into()),
             began_empty: true,
-            is_dispensable: false,
         };
         let mark = Mark {
             id: "data".into(),
             stack: "s".into(),
             role: "r".into(),
             sources: vec![marked],
-            slots: Default::default(),
+            held: Vec::new(),
         };
         let created_at = |time: &str| Content { created_at: Some(time.into()), ..Content::opaque() };
         assert!(!is_lost(&mark, &source, &created_at("1")));

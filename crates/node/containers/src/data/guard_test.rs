@@ -10,7 +10,7 @@ use std::{
 };
 
 use mesarch_mesos_api::command_exit::CommandExit;
-use mesarch_proto::mesos::v1::{ContainerInfo, Label, Labels, TaskInfo, Volume};
+use mesarch_proto::mesos::v1::{ContainerInfo, Label, Labels, TaskInfo, Volume, container_info::DockerInfo};
 use mesarch_types::data::{
     ANONYMOUS_VOLUME_LABEL, EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, STACK_LABEL, USED_LABEL, VolumeId,
     VolumeKind,
@@ -69,7 +69,9 @@ impl Machine {
 
     async fn start(&self, labels: &[(&str, &VolumeId)]) -> Result<DataWatch, String> {
         let container = Arc::new(self.container(labels));
-        prepare(&container, Store::WorkDir, &["/data".to_owned()]).await.map_err(|error| error.to_string())
+        prepare(&container, Store::WorkDir, &["/data".to_owned()], &[])
+            .await
+            .map_err(|error| error.to_string())
     }
 
     async fn refusal(&self, key: &str, id: &VolumeId) -> Option<String> {
@@ -258,39 +260,45 @@ async fn a_volume_at_a_new_path_does_not_replace_the_data_until_that_is_accepted
     let container = Arc::new(machine.container(&[(LOCAL_LABEL, &slot)]));
     let start = async |paths: &[&str]| {
         let paths = Vec::from_iter(paths.iter().map(ToString::to_string));
-        prepare(&container, Store::WorkDir, &paths).await.map(drop).map_err(|error| error.to_string())
+        prepare(&container, Store::WorkDir, &paths, &[]).await.map(drop).map_err(|error| error.to_string())
     };
     assert_eq!(start(&["/data", "/logs"]).await, Ok(()));
-    assert!(start(&["/new"]).await.unwrap_err().contains("an empty volume in place of shop_db_data-"));
+    assert!(start(&["/new"]).await.unwrap_err().contains("an empty volume in place of its data at /data"));
     machine.volumes.accept(&slot).await.unwrap();
     assert_eq!(start(&["/new"]).await, Ok(()));
     assert!(path.join("rows").exists());
 }
 
 #[tokio::test]
-async fn a_new_anonymous_volume_does_not_bypass_a_named_one_until_that_is_accepted() {
-    let machine = Machine::new();
-    let id = VolumeId::from("data");
-    let start = async |service: &str, paths: &[&str]| {
-        let slot = VolumeId::of_slot("shop", service, 7);
-        let container = Arc::new(machine.container(&[(LOCAL_LABEL, &id), (LOCAL_LABEL, &slot)]));
-        let paths = Vec::from_iter(paths.iter().map(ToString::to_string));
-        prepare(&container, Store::WorkDir, &paths).await.map(drop).map_err(|error| error.to_string())
-    };
-    assert_eq!(start("db", &[]).await, Ok(()));
-    assert_eq!(start("db", &["/early"]).await, Ok(()), "the named volume has no files yet");
-    fs::write(directory::content(&directory::of_volume(&machine.settings, "data")).join("rows"), "1")
-        .unwrap();
-    assert_eq!(start("db", &["/early"]).await, Ok(()), "the anonymous volume is not new");
-    assert_eq!(start("backup", &["/new"]).await, Ok(()), "this is the first start of another service");
-    let refusal = start("db", &["/new"]).await.unwrap_err();
-    assert!(
-        refusal.contains("volume at /new") && refusal.contains("assign shop data HOST --empty"),
-        "{refusal}"
-    );
-    machine.volumes.accept(&id).await.unwrap();
-    assert_eq!(start("db", &["/new"]).await, Ok(()));
-    assert!(start("db", &["/newer"]).await.is_err(), "the acceptance covers one start");
+async fn a_moved_volume_of_the_image_does_not_bypass_mounted_data_until_that_is_accepted() {
+    for (key, name) in [(LOCAL_LABEL, "db"), (SHARED_LABEL, "nfs/db")] {
+        let machine = Machine::new();
+        fs::create_dir_all(machine.root.join("nfs/other")).unwrap();
+        let (id, path) = machine.host_path(name);
+        // The task mounts the host path at /data. Its image has one VOLUME.
+        let start = async |service: &str, image: &str, volume: &str| {
+            let slot = VolumeId::of_slot("shop", service, 7);
+            let mut container = machine.container(&[(key, &id), (LOCAL_LABEL, &slot)]);
+            let info = container.task.container.as_mut().unwrap();
+            info.volumes[0].container_path = "/data".to_owned();
+            info.docker = Some(DockerInfo { image: image.to_owned(), ..DockerInfo::default() });
+            let of_image = [volume.to_owned()];
+            let anonymous = anonymous::paths(&container, &of_image, &["/data".to_owned()]);
+            let prepared = prepare(&Arc::new(container), Store::WorkDir, &anonymous, &of_image).await;
+            prepared.map(drop).map_err(|error| error.to_string())
+        };
+        assert_eq!(start("db", "hub:5000/db:1", "/data/").await, Ok(()));
+        fs::write(path.join("rows"), "1").unwrap();
+        assert_eq!(start("backup", "hub:5000/tool", "/new").await, Ok(()), "this is another program");
+        for (service, image) in [("db", "fork:1"), ("renamed", "hub:5000/db:2@sha256:0")] {
+            let refusal = start(service, image, "/new").await.unwrap_err();
+            assert!(refusal.contains("its data at /data") && refusal.contains("HOST --empty"), "{refusal}");
+        }
+        let listed = machine.volumes.list().await.unwrap();
+        assert_eq!(listed.iter().any(|info| info.id == id.as_str()), key == LOCAL_LABEL);
+        machine.volumes.accept(&id).await.unwrap();
+        assert_eq!(start("db", "hub:5000/db:2", "/new").await, Ok(()));
+    }
 }
 
 #[test]

@@ -4,7 +4,6 @@
 //! `data/marks` itself orders the changes of the marks, which several executors make.
 
 use std::{
-    collections::BTreeSet,
     fs::{self, File, TryLockError},
     io::{self, ErrorKind, Write},
     path::{Path, PathBuf},
@@ -28,8 +27,17 @@ pub(super) struct Mark {
     pub(super) stack: String,
     pub(super) role: String,
     pub(super) sources: Vec<MarkedSource>,
-    /// The slots that have started with this named volume or host path since an operator last accepted it.
-    pub(super) slots: BTreeSet<VolumeId>,
+    /// The VOLUMEs that the volume held at the last start of each user. An operator's acceptance clears them.
+    pub(super) held: Vec<HeldPath>,
+}
+
+/// A container path at which a source has held a VOLUME.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct HeldPath {
+    /// The id of a slot, or the name of an image without its version. Either may change while the program stays the same.
+    pub(super) user: String,
+    pub(super) path: String,
+    pub(super) source: Source,
 }
 
 /// The record of one source of a volume.
@@ -41,14 +49,12 @@ pub(super) struct MarkedSource {
     pub(super) created_at: Option<String>,
     /// True if the source had no files when an instance first used it. Other host paths are never deleted.
     pub(super) began_empty: bool,
-    /// True if an operator has accepted that the next instance may start without this source.
-    pub(super) is_dispensable: bool,
 }
 
 impl Mark {
-    /// The mark of an unused volume. It has no sources, and is never stored.
+    /// The mark of an unused volume. It has no sources.
     fn new(id: VolumeId) -> Self {
-        Self { id, stack: String::new(), role: String::new(), sources: Vec::new(), slots: BTreeSet::new() }
+        Self { id, stack: String::new(), role: String::new(), sources: Vec::new(), held: Vec::new() }
     }
 
     pub(super) fn find(&self, source: &Source) -> Option<&MarkedSource> {
@@ -65,7 +71,6 @@ impl Mark {
                 had_files: false,
                 created_at: None,
                 began_empty: false,
-                is_dispensable: false,
             });
         }
         &mut self.sources[position]

@@ -11,8 +11,11 @@
 //! The rule is about files, and not about the identity of a directory. An inode stays the same after `rm -rf dir/*`, and it changes when
 //! an operator restores a good copy. Only files that outlast their program count, because a clean stop removes sockets and lock files.
 //!
-//! Shared data has no marks, because its next user may start on an agent that has never seen it. The masters tell the agent that
-//! it was used, and it must then exist.
+//! The files of shared data are not marked, because its next user may start on an agent that has never seen it. The masters tell the
+//! agent that it was used, and it must then exist.
+//!
+//! Files that are still there can be bypassed: a new image has its VOLUME at another path, or a mount has moved. The mark of every
+//! volume therefore also records the VOLUMEs that it holds. A start fails if it loses one with files, and gets a new, empty volume.
 //!
 //! One volume has several *sources* if it stands for the anonymous volumes of a slot, if a named volume binds its host path, or
 //! if its service has changed its runtime.

@@ -49,7 +49,7 @@ impl AgentVolumes {
     pub async fn list(&self) -> io::Result<Vec<VolumeInfo>> {
         let began = Instant::now();
         let mut looks = Vec::new();
-        for mark in self.marks.all().await? {
+        for mark in self.marks.all().await?.into_iter().filter(|mark| !mark.sources.is_empty()) {
             looks.push(self.look_until(mark, began + LOOK_WITHIN));
         }
         let looked: Vec<_> = stream::iter(looks).buffer_unordered(PARALLEL_MAX).collect().await;
@@ -68,13 +68,12 @@ impl AgentVolumes {
         let sources = self.possible_sources(&self.marks.get(id).await?).await?;
         let contents = self.contents(&sources).await?;
         let change = move |mark: &mut Mark| {
-            mark.slots.clear();
+            mark.held.clear();
             for (source, content) in sources.into_iter().zip(contents) {
                 if content.has_files || mark.find(&source).is_some() {
                     let marked = mark.entry(source);
                     marked.had_files = content.has_files;
                     marked.created_at = content.created_at;
-                    marked.is_dispensable = true;
                 }
             }
         };

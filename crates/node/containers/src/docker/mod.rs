@@ -265,9 +265,11 @@ async fn start(
     }
     unless_killed(&mut signals, network::apply(&docker, &mut request, task, settings)).await?;
     volumes::add_agent_label(&mut request, description);
-    let anonymous_volumes = volumes::add_anonymous(&mut request, description, &inspected);
+    let of_image = inspected.config.as_ref().and_then(|config| config.volumes.clone()).unwrap_or_default();
+    let anonymous_volumes = volumes::add_anonymous(&mut request, description, &of_image);
     let watch =
-        unless_killed(&mut signals, data::prepare(description, Store::Docker, &anonymous_volumes)).await?;
+        unless_killed(&mut signals, data::prepare(description, Store::Docker, &anonymous_volumes, &of_image))
+            .await?;
     let container = DockerContainer { docker, name: options.name.clone() };
     // The daemon continues to create the container if this request is cancelled, and even if this process ends.
     options.record_unused()?;

@@ -10,7 +10,7 @@ use std::{
 use bollard::{
     ClientVersion, Docker,
     errors::Error,
-    models::{ContainerCreateBody, ImageInspect, Mount, MountType, Volume, VolumeCreateRequest},
+    models::{ContainerCreateBody, Mount, MountType, Volume, VolumeCreateRequest},
     query_parameters::{ListContainersOptionsBuilder, ListVolumesOptionsBuilder, RemoveVolumeOptions},
 };
 use mesarch_proto::mesos::v1::volume::source::DockerVolume;
@@ -174,16 +174,15 @@ pub(super) fn add_agent_label(request: &mut ContainerCreateBody, container: &Con
 pub(super) fn add_anonymous(
     request: &mut ContainerCreateBody,
     container: &Container,
-    image: &ImageInspect,
+    of_image: &[String],
 ) -> Vec<String> {
     let slot = anonymous::slot(container);
-    let of_image = image.config.as_ref().and_then(|config| config.volumes.clone()).unwrap_or_default();
     let host = request.host_config.get_or_insert_default();
     let mut mounted: Vec<String> =
         host.mounts.iter().flatten().filter_map(|mount| mount.target.clone()).collect();
     mounted.extend(host.binds.iter().flatten().filter_map(|bind| bind.split(':').nth(1)).map(str::to_owned));
     mounted.extend(host.tmpfs.iter().flat_map(HashMap::keys).cloned());
-    let paths = anonymous::paths(container, &of_image, &mounted);
+    let paths = anonymous::paths(container, of_image, &mounted);
     let declared = anonymous::declared(container);
     // The daemon itself adds the VOLUMEs of the image that end with the container.
     for path in paths.iter().filter(|path| slot.is_some() || declared.contains(path)) {

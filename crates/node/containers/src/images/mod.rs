@@ -105,9 +105,11 @@ impl Runtime for ImageRuntime {
         let image_digest = image.digest.clone();
         let image_check = image.check.clone().map(Box::new);
         let anonymous_volumes = anonymous_paths(&container, &image.config.volumes);
-        let watch =
-            unless_killed(&mut signals, data::prepare(&container, Store::WorkDir, &anonymous_volumes))
-                .await?;
+        let watch = unless_killed(
+            &mut signals,
+            data::prepare(&container, Store::WorkDir, &anonymous_volumes, &image.config.volumes),
+        )
+        .await?;
         let anonymous = anonymous_volumes.clone();
         let started = TaskProcess::start(&container, &mut signals, move |container, owner| {
             find(container).create(&image, container, owner, &anonymous)

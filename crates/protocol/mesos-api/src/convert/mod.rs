@@ -25,4 +25,4 @@ pub use resource::{
     resources_from_v1, resources_to_v1,
 };
 pub use resource_check::InvalidResource;
-pub use task::{TaskProgress, task_to_v1};
+pub use task::{TaskProgress, driver_option, task_to_v1};

@@ -1,8 +1,9 @@
-//! Builds `mesos.v1.Task` messages, which masters and agents return to operators.
+//! Builds `mesos.v1.Task` messages, which masters and agents return to operators. Also reads the options of volumes.
 
 use bytes::Bytes;
 use mesarch_proto::mesos::v1::{
     AgentId, ExecutorId, FrameworkId, Resource, Task, TaskId, TaskInfo, TaskState, TaskStatus,
+    volume::source::DockerVolume,
 };
 
 /// Runtime information about a task, in addition to its description.
@@ -47,4 +48,10 @@ pub fn task_to_v1(id: &str, info: TaskInfo, course: TaskProgress) -> Task {
         user,
         limits: info.limits,
     }
+}
+
+/// The value of one of the `driver_opts` of a task's named volume.
+pub fn driver_option<'a>(volume: &'a DockerVolume, key: &str) -> Option<&'a str> {
+    let mut options = volume.driver_options.iter().flat_map(|options| &options.parameter);
+    options.find(|option| option.key == key).map(|option| option.value.as_str())
 }
