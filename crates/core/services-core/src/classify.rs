@@ -12,6 +12,7 @@ use crate::{
     context::{Member, ServiceView, Target},
     data::{self, Binding},
     placement::filter,
+    unknown,
 };
 
 /// The least restart delay from which the doubling starts.
@@ -50,6 +51,10 @@ pub(crate) enum Need<'a> {
 }
 
 pub(crate) fn classify<'a>(view: &ServiceView<'a>, target: Target<'a>) -> Diagnosis<'a> {
+    if unknown::conflict(view, target).is_some() {
+        view.context.poll_agents();
+        return Diagnosis { target, surplus: Vec::new(), need: Need::Wait(WaitReason::VolumeCopies) };
+    }
     let reachable = view.members(target.id).filter(|member| member.instance.is_reachable);
     let in_service = reachable.filter(|member| member.instance.retirement.is_none());
     let mut ranked: Vec<_> =

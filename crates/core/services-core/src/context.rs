@@ -112,12 +112,11 @@ impl<'a> Context<'a> {
         (has_shortage || self.stack.pause.is_some()) && !self.stack.is_removing
     }
 
-    /// Returns true after a restore, until every agent has reported its tasks and ended those of replaced frameworks, or is unreachable.
+    /// Returns true after a restore, while agents that the backup lacks have time to return, and while agents end the tasks of
+    /// replaced frameworks.
     pub(crate) fn awaits_agents(&self) -> bool {
         self.poll_agents();
-        self.state.awaits_unknown_agents_at(self.inputs.now)
-            || self.state.agents().any(|agent| self.state.is_unheard(agent))
-            || self.state.is_ending_replaced_framework()
+        self.state.awaits_unknown_agents_at(self.inputs.now) || self.state.is_ending_replaced_framework()
     }
 
     pub(crate) fn is_draining(&self, agent: &AgentId) -> bool {

@@ -1,14 +1,15 @@
 //! The volumes of slots and instances, and the agents to which they bind them.
 
-use mesarch_proto::fields;
+use std::collections::{BTreeMap, BTreeSet};
+
 use mesarch_state::{
     State,
     model::{
-        Agent, Task,
+        Agent,
         stack::{Instance, Location, ServiceSpec, Stack, VolumeUse},
     },
 };
-use mesarch_types::data::{STACK_LABEL, VolumeId, VolumeKind};
+use mesarch_types::data::{VolumeId, VolumeKind};
 
 use crate::context::{ServiceView, Target};
 
@@ -113,25 +114,72 @@ pub(crate) fn is_only_shared_writer(view: &ServiceView<'_>, instance: &Instance)
     is_single && spec.template.writes_data && has_shared_data
 }
 
+/// The volumes with a location, and those of network file systems, that a slot uses.
+fn used_volumes(
+    state: &State,
+    stack: &Stack,
+    service: &str,
+    spec: &ServiceSpec,
+    slot: u32,
+) -> Vec<(VolumeId, VolumeUse)> {
+    let keeps_anonymous = keeps_anonymous_volumes(state, stack, service, spec, slot);
+    let shared = stack.mounted_volumes(spec).filter(|(_, usage)| *usage == VolumeUse::Shared);
+    shared.chain(located_volumes(state, stack, service, spec, keeps_anonymous)).collect()
+}
+
+/// The volumes that the services of a stack use in any of their revisions.
+pub(crate) fn stack_volumes(state: &State, stack: &Stack) -> BTreeMap<VolumeId, VolumeUse> {
+    let mut volumes = BTreeMap::new();
+    for (name, service) in stack.services.iter().filter(|(name, _)| !stack.is_removing_service(name)) {
+        let revisions = BTreeSet::from_iter(service.revisions_in_use());
+        let specs = revisions.into_iter().filter_map(|revision| stack.spec(name, revision));
+        for (id, usage) in specs.flat_map(|spec| used_volumes(state, stack, name, spec, 1)) {
+            // A rollout may return to a definition that needs the local data.
+            if usage.binds() || !volumes.contains_key(&id) {
+                volumes.insert(id, usage);
+            }
+        }
+    }
+    volumes
+}
+
 /// Returns an agent that has not answered since a restore, if it may write a volume or have a newer copy.
-pub(crate) fn possible_user<'a>(state: &'a State, id: &VolumeId, usage: VolumeUse) -> Option<&'a Agent> {
-    let is_certain = match state.volume(id).map(|volume| &volume.location) {
-        Some(Location::Planned(_) | Location::Local(_)) => true,
-        Some(Location::Restored(_) | Location::Shared(_)) => false,
-        // Most images have no VOLUME, so a slot has data only if it has a record.
-        None => usage == VolumeUse::Ephemeral || matches!(id.kind(), VolumeKind::Slot),
+pub(crate) fn possible_user<'a>(
+    state: &'a State,
+    stack: &Stack,
+    id: &VolumeId,
+    usage: VolumeUse,
+) -> Option<&'a Agent> {
+    let unheard = state.unheard_agent()?;
+    let is_doubtful = match state.volume(id).map(|volume| &volume.location) {
+        Some(Location::Planned(_) | Location::Local(_)) => false,
+        Some(Location::Restored(_) | Location::Shared(_)) => true,
+        None if id.kind() == VolumeKind::Slot => {
+            let mut names = stack.services.keys();
+            names.any(|name| stack.slot_volume(name) == *id && may_be_bound_by_image(stack, name))
+        }
+        None => usage != VolumeUse::Ephemeral,
     };
-    if is_certain { None } else { state.unheard_agent() }
+    is_doubtful.then_some(unheard)
+}
+
+/// Returns true if a VOLUME of its image, of which the masters have no record, may decide the agent of a service. An image that has
+/// run would have left a record, and other local data decides the agent by itself.
+fn may_be_bound_by_image(stack: &Stack, name: &str) -> bool {
+    let Some(service) = stack.services.get(name) else { return false };
+    let template = |revision: Option<u32>| stack.spec(name, revision?).map(|spec| &spec.template);
+    template(service.next.or(service.revision)).is_some_and(|new| {
+        let has_run = template(service.completed).is_some_and(|old| old.image_key == new.image_key);
+        !has_run && !new.volumes.values().any(|usage| usage.binds())
+    })
 }
 
 /// Returns the agent for which the data of a slot waits after a restore.
-pub(crate) fn awaited_agent<'a>(view: &ServiceView<'a>, spec: &ServiceSpec, slot: u32) -> Option<&'a Agent> {
+pub(crate) fn awaited_agent<'a>(view: &ServiceView<'a>, target: Target<'_>) -> Option<&'a Agent> {
     let state = view.context.state;
     let stack = view.context.stack;
-    let keeps_anonymous = keeps_anonymous_volumes(state, stack, view.name, spec, slot);
-    let located = located_volumes(state, stack, view.name, spec, keeps_anonymous);
-    let shared = stack.mounted_volumes(spec).filter(|(_, usage)| *usage == VolumeUse::Shared);
-    shared.chain(located).find_map(|(id, usage)| possible_user(state, &id, usage))
+    let volumes = used_volumes(state, stack, view.name, target.spec, target.id.number);
+    volumes.into_iter().find_map(|(id, usage)| possible_user(state, stack, &id, usage))
 }
 
 /// Returns true if an instance that has not reported its start has no data on its agent. A Docker Engine that hangs may still start its
@@ -141,11 +189,6 @@ pub(crate) fn may_start_elsewhere(view: &ServiceView<'_>, instance: &Instance) -
     let has_local_data =
         locations.iter().any(|location| matches!(location, Location::Local(_) | Location::Restored(_)));
     !view.spec.is_global && !has_local_data && !is_only_shared_writer(view, instance)
-}
-
-/// Returns true if a task without a record may keep data.
-pub(crate) fn has_data(task: &Task) -> bool {
-    fields::TaskInfo(&task.spec.info).labels().any(|(key, _)| key == STACK_LABEL)
 }
 
 /// Returns true if an instance of another service still writes a volume that this slot takes over from it. The other service may be
@@ -165,17 +208,4 @@ pub(crate) fn awaits_handover(view: &ServiceView<'_>, target: Target<'_>) -> boo
             running.filter(|spec| spec.template.writes_data).flat_map(|spec| spec.template.volumes.keys());
         written.any(|volume| volumes.contains_key(volume) && gives_up(volume))
     })
-}
-
-/// Returns true if a task without a record may still write the data of a slot's next instance.
-pub(crate) fn has_unknown_writer(view: &ServiceView<'_>, target: Target<'_>) -> bool {
-    let context = view.context;
-    let stack = context.stack;
-    let template = &target.spec.template;
-    let uses_data = !template.volumes.is_empty() || view.keeps_anonymous_volumes(target);
-    let is_predecessor = |task: &&Task| {
-        let is_own = stack.parse_task_id(&task.spec.id).is_some_and(|(name, ..)| name == view.name);
-        (is_own && view.spec.is_always_stop_first()) || (uses_data && has_data(task))
-    };
-    context.unknown.iter().any(is_predecessor) || (!template.volumes.is_empty() && context.awaits_agents())
 }

@@ -11,9 +11,9 @@ use mesarch_types::{AgentId, Millis, Resources, TaskId, data::VolumeId};
 
 use crate::{
     context::{Context, Inputs, ServiceView},
-    data,
     placement::{Supply, place},
     service, survey,
+    unknown::replaced_tasks,
 };
 
 /// Maximum number of actions, of kills, and of changes of places, in one step. The others follow in the next one.
@@ -111,26 +111,4 @@ fn retired_tasks<'a>(context: &'a Context<'a>) -> impl Iterator<Item = &'a TaskI
         let runs = task.kill.is_none() && !task.state.is_terminal();
         (runs && context.is_due(kill_at) && may_stop).then_some(id)
     })
-}
-
-/// The tasks without a record that their services no longer need.
-fn replaced_tasks<'a>(context: &'a Context<'a>) -> impl Iterator<Item = &'a TaskId> {
-    let names = context.unknown.iter().filter_map(|task| context.stack.parse_task_id(&task.spec.id));
-    let mut needy = BTreeSet::from_iter(names.map(|(name, ..)| name));
-    let mut waiting = needy.clone();
-    waiting.retain(|name| ServiceView::new(context, name).is_some_and(|view| awaits_agent(&view)));
-    needy.retain(|name| ServiceView::new(context, name).is_some_and(|view| service::is_starting(&view)));
-    let unwanted = context.unknown.iter().filter(move |task| {
-        let service = context.stack.parse_task_id(&task.spec.id).map(|(name, ..)| name);
-        let is_needed = service
-            .is_some_and(|name| waiting.contains(name) || (needy.contains(name) && !data::has_data(task)));
-        task.kill.is_none() && (!(is_needed || context.is_paused()) || context.is_drain_overdue(&task.agent))
-    });
-    unwanted.map(|task| &task.spec.id)
-}
-
-/// Returns true if a service needs instances, but cannot start any before an agent answers.
-fn awaits_agent(view: &ServiceView<'_>) -> bool {
-    let is_wanted = view.service.replicas > 0 && !view.context.stack.is_removing_service(view.name);
-    is_wanted && data::awaited_agent(view, view.spec, 1).is_some()
 }

@@ -25,7 +25,7 @@
 //! Before these stages, `service.rs` looks for a *transition*: a change such as the start of a rollout, which gives the other records a
 //! new meaning. A transition ends the decision about its service, and the next decision reads the result from the state. Rollouts
 //! (`rollout.rs`) only change the revision that a slot should run. Jobs (`job.rs`) need no budget, and write their orders directly.
-//! `data.rs` says which agents have the data of a slot.
+//! `data.rs` says which agents have the data of a slot, and `unknown.rs` when the tasks that a restored backup lacks may stop.
 //!
 //! The scheduler is a part of the leader, and not a framework of its own. A separate process would launch everybody's tasks with
 //! its own rights, need two commits for a launch and its record, and need its own election and storage.
@@ -56,6 +56,7 @@ mod simulation;
 mod survey;
 mod task;
 pub mod traefik;
+mod unknown;
 mod users;
 
 pub use classify::restart_time;
@@ -70,4 +71,5 @@ pub use schedule::next_run;
 pub use simulation::Simulation;
 pub use survey::{Finding, Survey, locate, unlocated_volumes};
 pub use task::{has_own_network, is_memory_limited, template_task};
+pub use unknown::end_conflict;
 pub use users::{future_users, running_users};

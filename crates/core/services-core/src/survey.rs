@@ -12,8 +12,9 @@ use mesarch_types::{AgentId, data::VolumeId};
 
 use crate::{
     context::Context,
-    data::{keeps_anonymous_volumes, located_volumes, possible_user},
+    data::{possible_user, stack_volumes},
     decision::empty_step,
+    unknown,
 };
 
 /// The answers of the agents.
@@ -46,22 +47,11 @@ pub fn unlocated_volumes(state: &State, stack: &Stack) -> BTreeSet<VolumeId> {
 }
 
 fn unlocated(state: &State, stack: &Stack) -> BTreeMap<VolumeId, VolumeUse> {
-    let mut volumes = BTreeMap::new();
-    for (name, service) in stack.services.iter().filter(|(name, _)| !stack.is_removing_service(name)) {
-        for spec in BTreeSet::from_iter(service.revisions_in_use())
-            .into_iter()
-            .filter_map(|revision| stack.spec(name, revision))
-        {
-            let keeps_anonymous = keeps_anonymous_volumes(state, stack, name, spec, 1);
-            for (id, usage) in located_volumes(state, stack, name, spec, keeps_anonymous) {
-                // A rollout may return to a definition that needs the local data.
-                if usage != VolumeUse::Ephemeral || !volumes.contains_key(&id) {
-                    volumes.insert(id, usage);
-                }
-            }
-        }
-    }
-    volumes.retain(|id, _| !matches!(location(state, id), Some(Location::Planned(_) | Location::Local(_))));
+    let mut volumes = stack_volumes(state, stack);
+    volumes.retain(|id, usage| {
+        *usage != VolumeUse::Shared
+            && !matches!(location(state, id), Some(Location::Planned(_) | Location::Local(_)))
+    });
     volumes
 }
 
@@ -72,6 +62,7 @@ fn location<'a>(state: &'a State, id: &VolumeId) -> Option<&'a Location> {
 /// Asks for all unlocated volumes as soon as one of them matters.
 pub(crate) fn questions(context: &Context<'_>) -> BTreeSet<VolumeId> {
     let Context { state, stack, .. } = context;
+    let has_unknown_data = context.unknown.iter().any(|task| task.kill.is_none() && unknown::has_data(task));
     let needs_survey = stack.services.iter().any(|(name, service)| {
         let waits =
             Vec::from_iter(service.slots.values().filter_map(|slot| slot.wait).map(|(reason, _)| reason));
@@ -87,17 +78,24 @@ pub(crate) fn questions(context: &Context<'_>) -> BTreeSet<VolumeId> {
         };
         waits.iter().any(is_unclear) || volumes.any(is_doubtful)
     });
-    if needs_survey && !context.awaits_agents() { unlocated_volumes(state, stack) } else { BTreeSet::new() }
+    if (needs_survey || has_unknown_data) && !context.awaits_agents() {
+        unlocated_volumes(state, stack)
+    } else {
+        BTreeSet::new()
+    }
 }
 
 /// Returns the step that records the results of a survey; `None` if they are not new.
 pub fn locate(state: &State, stack: &Stack, survey: &Survey) -> Option<StepStack> {
+    let unanswered =
+        Vec::from_iter(state.unknown_instances(stack).filter(|task| survey.silent.contains(&task.agent)));
     let results = unlocated(state, stack).into_iter().filter_map(|(id, usage)| {
         let known = location(state, &id);
         let findings = survey.findings.get(&id)?;
         // An agent that is away may return with a newer copy. Nothing starts in the pause, so those that the backup lacks have time too.
-        let waits = stack.pause == Some(Pause::Restore) || possible_user(state, &id, usage).is_some();
-        if waits && !findings.values().any(|finding| finding.is_in_use) {
+        let waits = stack.pause == Some(Pause::Restore) || possible_user(state, stack, &id, usage).is_some();
+        let is_in_use = findings.values().any(|finding| finding.exists && finding.is_in_use);
+        if (waits && !is_in_use) || unanswered.iter().any(|task| unknown::keeps_using(task, &id)) {
             return None;
         }
         let result = judge(state, known, usage, findings, &survey.silent)?;

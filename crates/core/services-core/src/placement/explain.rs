@@ -19,6 +19,7 @@ use super::{
 use crate::{
     context::{Context, Inputs, ServiceView, Target},
     data,
+    unknown::{self, Conflict},
 };
 
 /// Returns the reason why a slot waits, with what it lacks and the way out; `None` if it does not wait. The text may name agents.
@@ -78,7 +79,7 @@ pub(crate) fn explain_wait(view: &ServiceView<'_>, slot: SlotId) -> Option<Strin
             .or_else(|| silent_agent(view, target)),
         WaitReason::Volume => absent_data(view, target),
         WaitReason::VolumeMissing | WaitReason::VolumeCopies | WaitReason::VolumesApart => {
-            unclear_data(view, target, reason)
+            conflict(view, target).or_else(|| unclear_data(view, target, reason))
         }
         WaitReason::LimitPerAgent => agents().map(|agents| format!("{reason} ({})", counted(&agents))),
         WaitReason::Resources => agents().map(|agents| resources(view, target, &agents)),
@@ -193,7 +194,7 @@ fn is_replaced(state: &State, id: &AgentId) -> bool {
 }
 
 fn unheard_agent(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
-    let host = &data::awaited_agent(view, target.spec, target.id.number)?.spec.hostname;
+    let host = &data::awaited_agent(view, target)?.spec.hostname;
     Some(format!(
         "{host} has not answered since the restore, and may write its data or have a newer copy; if that machine is lost, \
          run `mesarch gone {host}`. For local data, `mesarch stack volume assign` also ends the wait"
@@ -213,6 +214,18 @@ fn silent_agent(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
         "the instance is replaced after `x-mesarch.replace_after`"
     };
     Some(format!("{} does not answer; {outlook}", agent.spec.hostname))
+}
+
+fn conflict(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
+    let Context { state, stack, .. } = view.context;
+    let Conflict { volume, writer, other } = unknown::conflict(view, target)?;
+    Some(format!(
+        "an instance from before the restore still uses its data {volume} on {}, and another copy is on {}; \
+         `mesarch stack volume assign {} {volume} HOST` chooses one, and stops the users of the other",
+        state.host_of(&writer.agent),
+        state.host_of(other),
+        stack.name
+    ))
 }
 
 fn unclear_data(view: &ServiceView<'_>, target: Target<'_>, reason: WaitReason) -> Option<String> {

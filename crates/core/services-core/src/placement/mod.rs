@@ -32,7 +32,7 @@ use crate::{
     context::{ServiceView, Target},
     data,
     decision::ACTIONS_MAX,
-    task,
+    task, unknown,
 };
 
 /// Maximum number of launches in one step.
@@ -227,13 +227,13 @@ fn choose<'a>(
 
 /// Fails if a task outside of a slot may still write its data.
 fn check_other_writers(view: &ServiceView<'_>, request: Request<'_>) -> Result<(), WaitReason> {
-    if data::awaited_agent(view, request.target.spec, request.target.id.number).is_some() {
+    if data::awaited_agent(view, request.target).is_some() {
         view.context.poll_agents();
         return Err(WaitReason::Unreachable);
     }
     // Two services that exchange their volumes must both be able to stop.
     let awaits_handover = request.predecessor.is_none() && data::awaits_handover(view, request.target);
-    if awaits_handover || data::has_unknown_writer(view, request.target) {
+    if awaits_handover || unknown::has_writer(view, request.target) {
         return Err(WaitReason::Predecessor);
     }
     Ok(())

@@ -424,13 +424,10 @@ fn rule_19_a_volume_can_be_assigned_during_the_pause() {
     let backup = Cluster::with(&db("v1"));
     let mut present = backup.clone();
     present.deploy(&db("v2")).run(60);
-    let other = present.agents.iter().find(|agent| **agent != present.task("db").agent).unwrap().clone();
+    let other = present.agents.iter().position(|agent| *agent != present.task("db").agent).unwrap();
     let mut cluster = restore(backup, &present);
-    cluster
-        .change(StackChange::AssignVolume("data".into(), Location::Local(other.clone())))
-        .change(StackChange::Resume)
-        .run(60);
-    assert_eq!(cluster.task("db").agent, other);
+    cluster.assign("data", other).change(StackChange::Resume).run(60);
+    assert_eq!(cluster.task("db").agent, present.agents[other]);
 }
 
 #[test]

@@ -4,7 +4,9 @@ use mesarch_proto::{
     mesos::v1::{Label, Labels, TaskStatus},
     stack as pb,
 };
-use mesarch_services_core::{Finding, compile, explain, framework_spec, future_users, plan, running_users};
+use mesarch_services_core::{
+    Finding, compile, end_conflict, explain, framework_spec, future_users, plan, running_users,
+};
 use mesarch_state::{
     Command,
     command::{
@@ -52,8 +54,14 @@ impl Cluster {
         self.agents.iter().position(|agent| *agent == self.task(prefix).agent).unwrap()
     }
 
-    fn assign(&mut self, volume: &str, agent: usize) -> &mut Self {
-        self.change(StackChange::AssignVolume(volume.into(), Location::Local(self.agents[agent].clone())))
+    /// Commits what the master commits for `stack volume assign`.
+    pub(crate) fn assign(&mut self, volume: &str, agent: usize) -> &mut Self {
+        let agent = self.agents[agent].clone();
+        self.change(StackChange::AssignVolume(volume.into(), Location::Local(agent.clone())));
+        if let Some(step) = end_conflict(self.state(), self.stack(), &volume.into(), &agent) {
+            self.apply(Command::StepStack(step));
+        }
+        self
     }
 
     /// Starts the instances of `mute`, with an image that has a VOLUME. Returns the later starts and kills.
@@ -270,7 +278,7 @@ fn rule_19_after_a_restore_no_instance_starts_on_a_doubtful_copy() {
         .findings
         .values_mut()
         .for_each(|findings| drop(findings.remove(&present.agents[0])));
-    assert_eq!(cluster.change(StackChange::Resume).run(60), ["0 -db.1 v1"]);
+    assert_eq!(cluster.change(StackChange::Resume).run(60), [""; 0]);
 }
 
 #[test]
@@ -315,6 +323,7 @@ fn rule_19_data_that_no_agent_has_after_a_restore_is_not_created_again() {
     let [mut backup, present] = moved_after_backup();
     backup.simulation.survey.findings.clear();
     let mut cluster = restore(backup, &present);
+    cluster.run(60);
     assert_eq!(cluster.change(StackChange::Resume).run(60), ["0 -db.1 v1"]);
     assert_eq!(cluster.waits("db"), [WaitReason::VolumeMissing]);
     assert_eq!(cluster.assign("data", 2).run(60), ["0 +db.1 v1"]);
@@ -487,6 +496,67 @@ fn rule_19_an_unknown_instance_runs_on_while_its_successor_waits_for_an_unheard_
         present.deploy(&services).run(60);
         assert_eq!(restore_without(2, backup, &present).deploy(&services).run(60), expected);
     }
+}
+
+#[test]
+fn rule_19_only_an_image_that_has_not_run_waits_for_an_unheard_agent() {
+    let services = [in_docker(db("v1"), json!([]))];
+    let mut present = Cluster::new(3);
+    let backup = present.clone();
+    present.deploy(&services).run(60);
+    let host = present.host_of("db");
+
+    let mut known = restore_without((host + 1) % 3, present.clone(), &present);
+    assert_eq!(known.change(StackChange::Resume).crash("db").run(60).len(), 1);
+
+    let mut cluster = restore_without(host, backup, &present);
+    assert_eq!(cluster.deploy(&services).run(60), [""; 0]);
+    assert!(cluster.reason().contains("has not answered since the restore"), "{}", cluster.reason());
+    let volume = cluster.stack().slot_volume("db");
+    cluster.finds(volume.as_str(), host, Finding { is_in_use: true, ..files() });
+    cluster.attach(&present.agents[host], present.inventory(&present.agents[host]));
+    assert_eq!(cluster.run(60), ["0 -db.1 v1", "0 +db.1 v1"]);
+    assert_eq!(cluster.host_of("db"), host);
+}
+
+#[test]
+fn rule_19_a_late_writer_of_another_copy_runs_until_the_user_chooses() {
+    let [backup, present] = moved_after_backup();
+    let mut cluster = restore_without(1, backup, &present);
+    assert_eq!(cluster.assign("data", 0).change(StackChange::Resume).run(60), ["0 +db.1 v1"]);
+    cluster.attach(&present.agents[1], present.inventory(&present.agents[1]));
+    assert_eq!(cluster.run(600), [""; 0]);
+    assert!(cluster.reason().contains("on node1, and another copy is on node0"), "{}", cluster.reason());
+    for chosen in [0, 1] {
+        let mut cluster = cluster.clone();
+        cluster.assign("data", chosen).run(60);
+        assert_eq!(cluster.tasks("db").len(), 1);
+        assert_eq!(cluster.host_of("db"), chosen);
+        assert!(cluster.waits("db").is_empty());
+    }
+}
+
+#[test]
+fn rule_19_an_unknown_instance_runs_until_its_agent_has_answered_for_its_data() {
+    let [mut backup, present] = moved_after_backup();
+    backup.simulation.survey.findings.clear();
+    backup.finds("data", 0, files()).simulation.survey.silent = [present.agents[1].clone()].into();
+    let mut cluster = restore(backup, &present);
+    assert_eq!(cluster.change(StackChange::Resume).run(60), [""; 0]);
+    cluster.finds("data", 1, Finding { is_in_use: true, ..files() }).simulation.survey.silent.clear();
+    assert_eq!(cluster.run(60), ["0 -db.1 v1", "0 +db.1 v1"]);
+    assert_eq!(cluster.host_of("db"), 1);
+}
+
+#[test]
+fn rule_19_data_in_use_is_located_although_an_agent_is_disconnected() {
+    let mut present = Cluster::new(3);
+    present.finds("data", 0, Finding { is_in_use: true, ..files() }).deploy(&[with_volume(db("v1"))]).run(60);
+    let mut cluster = restore_without_agents(present.clone(), &present);
+    cluster.attach(&present.agents[0], present.inventory(&present.agents[0]));
+    cluster.change(StackChange::Resume).run(30);
+    assert_eq!(cluster.finds("data", 0, files()).crash("db").run(60).len(), 1);
+    assert_eq!(cluster.host_of("db"), 0);
 }
 
 /// Deploys a stack, restores an older backup without the agent that has the data, and creates the stack under a new framework id.

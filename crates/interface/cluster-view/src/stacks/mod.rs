@@ -104,6 +104,10 @@ impl ServiceRow {
         writes_data && !has_slot && !self.spec.is_global
     }
 
+    fn has_several_copies(&self) -> bool {
+        self.record.slots.values().any(|slot| has_several_copies(slot))
+    }
+
     /// A rollout has no slots for a moment.
     fn lacks_instances(&self) -> bool {
         !self.missing.is_empty() || self.lacks_agents() && !self.is_updating()
@@ -236,7 +240,8 @@ impl View {
         row
     }
 
-    /// Returns true if a slot lacks a ready instance, and no normal start is under way.
+    /// Returns true if a slot lacks a ready instance, and no normal start is under way. An instance that may have the wrong copy of its
+    /// data does not count.
     fn is_missing(
         &self,
         stack: &Stack,
@@ -248,6 +253,9 @@ impl View {
         // The other obstacles of a run end it at its deadline.
         if service.is_job() {
             return instances.iter().any(|(_, instance)| !instance.is_reachable);
+        }
+        if has_several_copies(slot) {
+            return true;
         }
         let age_ms = |since: Millis| self.built.0.saturating_sub(self.wall_time(since).0);
         let policy = service.spec.update;
@@ -277,4 +285,8 @@ impl View {
         let is_paused = (stack.pause.is_some() || self.is_leader_full) && instances.is_empty();
         is_crashing || is_blocked || is_paused || instances.iter().any(is_broken)
     }
+}
+
+fn has_several_copies(slot: &Slot) -> bool {
+    matches!(slot.wait, Some((WaitReason::VolumeCopies, _)))
 }

@@ -101,6 +101,9 @@ impl View {
                 let noun = if service.is_job() { "Job" } else { "Service" };
                 let cause = match service.missing.len() {
                     0 => format!("{noun} {name} runs on no agent"),
+                    _ if service.has_several_copies() => {
+                        format!("{noun} {name} has several copies of its data")
+                    }
                     missing => format!(
                         "{noun} {name} lacks {} of {}",
                         count(missing),

@@ -72,11 +72,20 @@ impl Operator<'_> {
             if !self.context.caller.is_admin {
                 tokio::time::sleep(DELAY_PER_KIB * (cbor::encoded_len(&change) >> 10) as u32).await;
             }
+            let assignment = match &change.change {
+                StackChange::AssignVolume(id, Location::Local(agent)) => Some((id.clone(), agent.clone())),
+                _ => None,
+            };
             let command = Command::ChangeStack(change);
             check_not_revoked(&self.context.caller)?;
             let result = self.decide(&self.audited(AuditSubject::Command(Box::new(command)))).await?;
             match result.outcome {
-                Outcome::StackChanged(receipt) => return Ok(reply(receipt, result.index)),
+                Outcome::StackChanged(receipt) => {
+                    if let Some((id, agent)) = &assignment {
+                        self.stop_other_writers(&request.stack, id, agent).await?;
+                    }
+                    return Ok(reply(receipt, result.index));
+                }
                 Outcome::Denied(OperatorError::Stack(StackError::Outdated)) => {}
                 Outcome::Denied(denial) => return Err(ApiError::Denied(denial)),
                 other => return Err(ApiError::Internal(format!("unexpected outcome {other}"))),

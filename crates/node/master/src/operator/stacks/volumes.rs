@@ -9,15 +9,16 @@ use mesarch_proto::{
     link::volume_request::Action,
     stack::{ListVolumesRequest, RemoveVolumeReply, RemoveVolumeRequest},
 };
-use mesarch_services_core::{future_users, running_users};
+use mesarch_services_core::{end_conflict, future_users, running_users};
 use mesarch_state::{
-    Command, State,
+    Command, Outcome, State,
     command::{AuditSubject, ForgetVolume},
     model::stack::{Location, Stack},
 };
 use mesarch_types::{AgentId, data::VolumeId, text::first_few};
 
 use super::{
+    ATTEMPTS_MAX,
     request::{check_name, check_volume_id},
     volume_list::{VolumeUser, merge, owner_of, volume_users},
 };
@@ -100,6 +101,30 @@ impl Operator<'_> {
         }
         sharing.insert(agent.clone());
         Ok(Some(Location::Shared(sharing)))
+    }
+
+    /// Stops the tasks that a restored backup lacks, and that use another copy than the assigned one. The scheduler cannot do that,
+    /// because the state does not tell an assignment from the result of a survey.
+    pub(super) async fn stop_other_writers(
+        &self,
+        name: &str,
+        id: &VolumeId,
+        chosen: &AgentId,
+    ) -> Result<(), ApiError> {
+        for _ in 0..ATTEMPTS_MAX {
+            let published = self.server.newest();
+            let state = &published.state;
+            let Some(step) = state.stack(name).and_then(|stack| end_conflict(state, stack, id, chosen))
+            else {
+                return Ok(());
+            };
+            if matches!(self.decide(&Command::StepStack(step)).await?.outcome, Outcome::Done) {
+                return Ok(());
+            }
+        }
+        Err(ApiError::Conflict(format!(
+            "{id} is assigned, but an instance still uses another copy; repeat this command"
+        )))
     }
 
     /// Deletes the copy of a volume on one agent, and drops the record that names it.

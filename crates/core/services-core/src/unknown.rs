@@ -1,0 +1,137 @@
+//! The tasks without a record, which agents report after a restore.
+//!
+//! Such a task is newer than the backup, so it is the best evidence of where its data is. One rule keeps that evidence: **the
+//! scheduler stops the task only if a successor would get the same data.** Until then it runs, and the agents are asked for its
+//! volumes. If the masters have one of them on another agent, only `stack volume assign` ends the conflict.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesarch_proto::fields;
+use mesarch_state::{
+    State,
+    command::StepStack,
+    model::{
+        Task,
+        stack::{Location, Stack, VolumeUse},
+    },
+};
+use mesarch_types::{
+    AgentId, TaskId,
+    data::{EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, VolumeId},
+};
+
+use crate::{
+    context::{Context, ServiceView, Target},
+    data,
+    decision::empty_step,
+    service,
+};
+
+/// The volumes of a task, with those that its image may lack.
+fn volumes_of(task: &Task) -> impl Iterator<Item = VolumeId> {
+    let labels = fields::TaskInfo(&task.spec.info).labels();
+    labels
+        .filter(|(key, _)| [LOCAL_LABEL, EXTERNAL_LABEL, SHARED_LABEL].contains(key))
+        .map(|(_, value)| VolumeId::from(value))
+}
+
+/// Returns true if a task may keep data.
+pub(crate) fn has_data(task: &Task) -> bool {
+    volumes_of(task).next().is_some()
+}
+
+/// Returns true if a task uses a volume, and nobody has asked it to stop.
+pub(crate) fn keeps_using(task: &Task, id: &VolumeId) -> bool {
+    task.kill.is_none() && volumes_of(task).any(|own| own == *id)
+}
+
+/// The tasks without a record that should stop.
+pub(crate) fn replaced_tasks<'a>(context: &'a Context<'a>) -> Vec<&'a TaskId> {
+    if context.unknown.is_empty() {
+        return Vec::new();
+    }
+    let stack = context.stack;
+    let service_of = |task: &'a Task| stack.parse_task_id(&task.spec.id).map(|(name, ..)| name);
+    let mut starting = BTreeSet::from_iter(context.unknown.iter().copied().filter_map(service_of));
+    starting.retain(|name| ServiceView::new(context, name).is_some_and(|view| service::is_starting(&view)));
+    let volumes = data::stack_volumes(context.state, stack);
+    let is_needed = |task: &'a Task| {
+        let name = service_of(task).unwrap_or_default();
+        if !has_data(task) {
+            return starting.contains(name);
+        }
+        let is_scaled_to_zero = stack.services.get(name).is_some_and(|service| service.replicas == 0);
+        !is_scaled_to_zero && !can_hand_over(context, &volumes, task)
+    };
+    let mut replaced = Vec::new();
+    for task in context.unknown.iter().copied().filter(|task| task.kill.is_none()) {
+        if !(is_needed(task) || context.is_paused()) || context.is_drain_overdue(&task.agent) {
+            replaced.push(&task.spec.id);
+        }
+    }
+    replaced
+}
+
+/// Returns true if a successor would get the data of a task. `volumes` are those that the stack needs.
+fn can_hand_over(context: &Context<'_>, volumes: &BTreeMap<VolumeId, VolumeUse>, task: &Task) -> bool {
+    let Context { state, stack, .. } = context;
+    volumes_of(task).all(|id| {
+        let Some(&usage) = volumes.get(&id) else { return true };
+        let is_reached = match state.volume(&id).map(|volume| &volume.location) {
+            Some(Location::Planned(agent) | Location::Local(agent)) => *agent == task.agent,
+            Some(Location::Shared(_)) => true,
+            Some(Location::Restored(_)) | None => {
+                usage == VolumeUse::Shared || stack.unlocated.get(&id).is_some_and(Vec::is_empty)
+            }
+        };
+        is_reached && data::possible_user(state, stack, &id, usage).is_none()
+    })
+}
+
+/// Returns true if a task without a record may still write the data of a slot's next instance.
+pub(crate) fn has_writer(view: &ServiceView<'_>, target: Target<'_>) -> bool {
+    let context = view.context;
+    let stack = context.stack;
+    let uses_data = !target.spec.template.volumes.is_empty() || view.keeps_anonymous_volumes(target);
+    let is_predecessor = |task: &&Task| {
+        let is_own = stack.parse_task_id(&task.spec.id).is_some_and(|(name, ..)| name == view.name);
+        let is_needed = |id: VolumeId| stack.volumes_of(view.name, target.spec).any(|own| own == id);
+        (is_own && view.spec.is_always_stop_first()) || volumes_of(task).any(is_needed)
+    };
+    context.unknown.iter().any(is_predecessor) || (uses_data && context.awaits_agents())
+}
+
+/// A local volume that a task without a record uses on one agent, while it is also on another.
+pub(crate) struct Conflict<'a> {
+    pub(crate) volume: VolumeId,
+    pub(crate) writer: &'a Task,
+    pub(crate) other: &'a AgentId,
+}
+
+/// Returns the first conflict about the data of a slot.
+pub(crate) fn conflict<'a>(view: &ServiceView<'a>, target: Target<'_>) -> Option<Conflict<'a>> {
+    let context = view.context;
+    if context.unknown.is_empty() {
+        return None;
+    }
+    view.volumes(target).into_iter().find_map(|(volume, _)| {
+        let copies = match context.state.volume(&volume).map(|record| &record.location) {
+            Some(Location::Planned(agent) | Location::Local(agent)) => std::slice::from_ref(agent),
+            Some(Location::Shared(_)) => return None,
+            Some(Location::Restored(_)) | None => context.stack.unlocated.get(&volume)?.as_slice(),
+        };
+        let mut writers = context.unknown.iter().copied().filter(|task| keeps_using(task, &volume));
+        writers.find_map(|writer| {
+            let other = copies.iter().find(|agent| **agent != writer.agent)?;
+            Some(Conflict { volume: volume.clone(), writer, other })
+        })
+    })
+}
+
+/// Returns the step that follows the assignment of a volume to an agent: it stops the tasks without a record that use another copy.
+/// `None` if there are none.
+pub fn end_conflict(state: &State, stack: &Stack, id: &VolumeId, chosen: &AgentId) -> Option<StepStack> {
+    let losers = state.unknown_instances(stack).filter(|task| task.agent != *chosen && keeps_using(task, id));
+    let kills = Vec::from_iter(losers.map(|task| task.spec.id.clone()));
+    (!kills.is_empty()).then(|| StepStack { kills, ..empty_step(stack) })
+}
