@@ -52,9 +52,10 @@ async fn take() -> Result<()> {
     let imports = IMPORT_IDS.map(|id| Job { host: None, ..Job::new(id, IMPORT) });
     let _imports = Workload::start(&cluster, "imports", "batch", imports.into()).await?;
     wait_for_tasks(&cluster, 0, IMPORT_IDS.len()).await?;
-    for stack in ["shop", "search"] {
+    for (stack, role) in [("shop", "web"), ("search", "search")] {
         let file = folder("web-ui").join(format!("stacks/{stack}.yml"));
-        administer(&cluster, &["stack", "deploy", "--detach", &file.to_string_lossy()]).await?;
+        administer(&cluster, &["stack", "deploy", "--detach", "--role", role, &file.to_string_lossy()])
+            .await?;
     }
     administer(&cluster, &["quota", "set", "ml", "--limit", "cpus:0;mem:0"]).await?;
     let _waiting = Workload::start(&cluster, "training", "ml", vec![Job::new("trainer", "true")]).await?;

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_proto::stack::{Condition, Definition, Service};
-use mesarch_types::Role;
 use prost::Message;
 
 use crate::field::Field;
@@ -23,12 +22,10 @@ pub(crate) fn read(root: &Field, name: Option<&str>) -> (String, Definition) {
     let declarations = Declarations::read(&mut top, &name);
     let services = top.take("services");
     let mut extension = top.take("x-mesarch").mapping();
-    let role = extension
-        .take("role")
-        .parse("the name of a role", |text| Role::parse(text).ok().map(|_| text.to_owned()));
+    // The role decides which secrets and volumes a stack gets without consent, so the author of a file must not choose it.
+    extension.take("role").refuse("a file cannot choose its team or role; use --team");
     let definition = Definition {
         services: read_services(&services, &declarations),
-        role: role.unwrap_or_default(),
         user: extension.take("user").text().unwrap_or_default(),
         ..Definition::default()
     };

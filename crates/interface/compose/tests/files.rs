@@ -261,7 +261,7 @@ fn invalid_files_are_refused() {
         name: a- => DNS label
         include: [x] => unsupported field
         services: 1 => already in line 1
-        x-mesarch: { role: a b } => name of a role
+        x-mesarch: { role: shop } => use --team
         volumes: { v: { name: /etc } } => name of a volume
         volumes: { v: { external: true, driver_opts: { type: nfs } } } => keeps the options
         configs: { c: {} } => `file` or `content`

@@ -150,7 +150,7 @@ fn fields_are_converted() {
         "gpus": 2, "resourceLimits": {"cpus": 2, "mem": "unlimited"} => limits: cpus: 2.0 reservations: cpus: 1.0 devices: - capabilities: - gpu count: 2 memory: 128M
         "unreachableStrategy": {"inactiveAfterSeconds": 300, "expungeAfterSeconds": 600} => replace_after: 300s
         "container": {"type": "MESOS", IMAGE, "volumes": [{"containerPath": "d", "persistent": {"size": 1}}]} => - a-d:/mnt/mesos/sandbox/d
-        "user": "www", "role": "web" => x-mesarch: role: web user: www
+        "user": "www", "role": "web" => x-mesarch: user: www
         "container": {IMAGE, "volumes": [{"containerPath": "/c", "hostPath": "/h", "mode": "RO"}]} => - /h:/c:ro
         "container": {IMAGE, "volumes": [{"containerPath": "/c", "external": {"name": "v", "options": {"dvdi/driver": "d"}}}]} => name: v driver: d external: true
         "container": {"volumes": [{"containerPath": "f", "secret": "s"}]}, "secrets": {"s": {"source": "t/s"}} => - source: a-s target: f
@@ -222,6 +222,7 @@ fn losses_are_named() {
         "healthChecks": [{"protocol": "HTTPS"}] => HTTPS becomes a TCP check
         "uris": ["hdfs://h/a"] => /a: uris[0]: dropped
         "disk": 10 => /a: disk: dropped
+        "role": "web" => /a: role: dropped
         "cmd": "x $MESOS_TASK_ID" => /a: cmd: $MESOS_TASK_ID is not set
         "env": {"DB": "db.marathon.mesos"} => /a: env.DB: names of Mesos-DNS
         "fetch": [{"uri": "http://h/a", "executable": true}] => /a: fetch[0].executable: dropped

@@ -1,6 +1,5 @@
 # For the screenshots. The indexer uses CPU time and memory in waves, so that its graphs show something.
 name: search
-x-mesarch: { role: search }
 configs:
   indexer:
     content: |

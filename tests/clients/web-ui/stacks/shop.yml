@@ -1,6 +1,5 @@
 # For the screenshots. The commands stand in for real services, so that no image is needed.
 name: shop
-x-mesarch: { role: web }
 services:
   web:
     command: while date; do sleep 60; done

@@ -51,8 +51,7 @@ pub(super) fn convert(fields: &Object, id: &[&str], name: &str, stack: &mut Valu
     app.health_checks();
     app.scheduling();
     fields.take("constraints").items().iter().for_each(|constraint| app.constraint(constraint));
-    app.stack_setting("role");
-    app.stack_setting("user");
+    app.user();
     app.service
 }
 
@@ -277,22 +276,18 @@ impl App<'_, '_> {
         }
     }
 
-    /// Converts a field that a stack has only once.
-    fn stack_setting(&mut self, key: &'static str) {
-        let field = self.fields.take(key);
-        let setting = &mut self.stack["x-mesarch"][key];
+    /// Converts the Unix user, which a stack has only once.
+    fn user(&mut self) {
+        let field = self.fields.take("user");
+        let setting = &mut self.stack["x-mesarch"]["user"];
         match field.text() {
-            None | Some("*") => field.omit(),
+            None => field.omit(),
             Some(value) if setting.is_null() => {
                 *setting = value.into();
-                field.note(format!(
-                    "applies to the whole stack; remove `x-mesarch.{key}` to use that of your team"
-                ));
+                field.note("applies to the whole stack; remove `x-mesarch.user` to use that of your team");
             }
             Some(value) if *setting == value => {}
-            Some(_) => {
-                field.dropped(format!("a stack has one {key}; move this service to a stack of its own"))
-            }
+            Some(_) => field.dropped("a stack has one user; move this service to a stack of its own"),
         }
     }
 }

@@ -36,6 +36,7 @@ const DROPPED: &[(&str, &str, &str)] = &[
     ("preserveLastResponse", "false", "responses are not stored"),
     ("pullConfig", "", "use `mesarch registry login`, or give the agents --docker-config"),
     ("residency", "", "a service stays with its data until `mesarch stack volume assign`"),
+    ("role", r#""*""#, "choose the team or role with `mesarch stack deploy --team`"),
     ("storeUrls", "", "use `x-mesarch.fetch`"),
     ("tty", "false", "instances have no terminal; use `mesarch exec`"),
 ];

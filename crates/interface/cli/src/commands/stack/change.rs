@@ -26,7 +26,7 @@ pub(super) struct FileFlags {
     /// Name of the stack [default: `name` in the file, or else the name of its folder]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// Team or role that owns the stack [default: `x-mesarch.role` in the file, or your only team, or else *]
+    /// Team or role that owns the stack [default: your only team, or else *]
     #[arg(long, visible_alias = "role", value_name = "TEAM")]
     team: Option<String>,
     /// Pull the images again, and replace the instances that have one
@@ -89,7 +89,7 @@ impl Request {
         let mut definition = file.definition.clone();
         definition.pull = flags.pull;
         definition.allowed_inputs.clone_from(&flags.allow);
-        definition.role = flags.team.clone().unwrap_or(definition.role);
+        definition.role = flags.team.clone().unwrap_or_default();
         let request = Self::new(file.name.clone(), Change::Deploy(definition));
         Ok(Self { is_name_implicit: flags.name.is_none() && !file.has_name(), file: Some(file), ..request })
     }
