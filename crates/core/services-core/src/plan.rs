@@ -35,6 +35,10 @@ const BYTES_PER_WORK: usize = 32;
 /// Maximum number of starts and stops that a plan lists.
 const LINES_MAX: usize = 200;
 
+/// Warning that follows the advice to set `userns-remap`.
+pub(crate) const REMAPPING_HIDES: &str =
+    "this hides the present images, containers and volumes of the engine";
+
 /// The course of one service in the simulation.
 #[derive(Default)]
 struct Course {
@@ -295,12 +299,12 @@ fn user_in_container(simulation: &Simulation, spec: &ServiceSpec) -> Option<Stri
     Some(if is_confined {
         format!(
             "on {hosts} it runs as the team's Unix user, which fails with images that start as root; an administrator sets \
-             \"userns-remap\": \"default\" in /etc/docker/daemon.json there, as in the installation guide"
+             \"userns-remap\": \"default\" in /etc/docker/daemon.json there, as in the installation guide; {REMAPPING_HIDES}"
         )
     } else {
         format!(
-            "on {hosts} Docker remaps users, so only root can change the files of its image; if it needs that as another user, \
-             deploy it in a team and without privileges"
+            "on {hosts} Docker remaps users, so only root can write to the files of its image and to its new volumes; if it \
+             needs that as another user, deploy it in a team and without privileges"
         )
     })
 }

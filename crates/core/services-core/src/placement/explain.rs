@@ -19,6 +19,7 @@ use super::{
 use crate::{
     context::{Context, Inputs, ServiceView, Target},
     data,
+    plan::REMAPPING_HIDES,
     unknown::{self, Conflict},
 };
 
@@ -85,6 +86,7 @@ pub(crate) fn explain_wait(view: &ServiceView<'_>, slot: SlotId) -> Option<Strin
         WaitReason::Resources => agents().map(|agents| resources(view, target, &agents)),
         WaitReason::Ports => agents().map(|agents| ports(view, target, &agents)),
         WaitReason::Quota => quota(view, target),
+        WaitReason::NoUserNamespace => Some(format!("{reason}; {REMAPPING_HIDES}")),
         _ => None,
     };
     Some(text.unwrap_or_else(|| reason.to_string()))

@@ -62,6 +62,8 @@ fn a_container_of_a_team_with_a_user_waits_for_an_engine_that_remaps_users() {
     let remapping = cluster.agents[1].clone();
     cluster.deploy(&[web]).run(60);
     assert!(cluster.waits("web").contains(&WaitReason::NoUserNamespace) && cluster.tasks("web").is_empty());
+    let obstacles = plan(None, cluster.simulation.clone(), SHOP).services.remove(0).obstacles.concat();
+    assert!(obstacles.contains("userns-remap") && obstacles.contains("this hides"), "{obstacles}");
     cluster.set_condition(&remapping, RemapsUsers).run(60);
     assert_eq!(["web.1", "web.2"].map(|name| cluster.task(name).agent == remapping), [true; 2]);
 }
@@ -79,8 +81,9 @@ fn the_plan_names_the_agents_whose_engine_does_not_suit_a_container() {
         confined.starts_with("on node2 it runs as the team's") && confined.contains("userns-remap"),
         "{confined}"
     );
+    assert!(confined.contains("this hides"), "{confined}");
     let other = notes(container("web", "v1", 1));
-    assert!(other.starts_with("on node1 Docker remaps users"), "{other}");
+    assert!(other.starts_with("on node1 Docker remaps users") && other.contains("new volumes"), "{other}");
     assert_eq!(notes(of_team(service("web", "v1", 1))), "");
 }
 
