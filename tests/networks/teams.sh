@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A member of a team that may only publish deploys the example `shop`, and tries to become root on the agent.
+# A member of a team that may only publish deploys the example `shop` with a private image, and tries to become root on the agent.
 #
 #   teams.sh PROGRAMS POSTGRES
 #
@@ -17,9 +17,11 @@ diagnose() {
 }
 trap 'diagnose $LINENO' ERR
 
-export DOCKER_HOST=unix://$work/docker.sock IMAGE=shop:1
+registry=10.0.0.1:5000
+export DOCKER_HOST=unix://$work/docker.sock IMAGE=$registry/shop/web:1
 start_engine() {
-  nsenter --net=/run/netns/a1 dockerd "--config-file=$work/daemon.json" "--data-root=$work/docker" "--host=$DOCKER_HOST" >>docker.log 2>&1 &
+  nsenter --net=/run/netns/a1 dockerd "--config-file=$work/daemon.json" "--data-root=$work/docker" "--host=$DOCKER_HOST" \
+    --insecure-registry=10.0.0.0/24 >>docker.log 2>&1 &
   engine=$!
   eventually docker version >/dev/null
 }
@@ -82,10 +84,25 @@ chmod 755 layer/bin/as-postgres
 tar -c -C "$postgres/root" . -C "$work/layer" ./bin/as-postgres ./shop.py | docker import --change 'ENV PATH=/bin:/usr/bin' \
   --change 'CMD ["as-postgres"]' - postgres:17 >/dev/null
 docker create --name base postgres:17 >/dev/null
-docker commit --change 'CMD ["python3", "/shop.py"]' base shop:1 >/dev/null
+docker commit --change 'CMD ["python3", "/shop.py"]' base "$IMAGE" >/dev/null
 bash "$repository/tests/docker/engine.sh" prepare "$work"
 mknod --mode=666 root/device c 1 5
 tar -C root -c . | docker import --change 'ENV PATH=/bin' - box >/dev/null
+
+: Only a registry that asks for a password has the image of the web service.
+echo 'ci:$2b$04$abcdefghijklmnopqrstuu7govE5p0NSk1WUEk5C2Qm3hpPC6VJ66' >htpasswd
+cat >registry.yml <<END
+version: 0.1
+http: { addr: "$registry" }
+storage: { filesystem: { rootdirectory: $work/registry } }
+auth: { htpasswd: { realm: test, path: $work/htpasswd } }
+END
+docker-registry serve registry.yml >registry.log 2>&1 &
+eventually docker --config=pusher login --username=ci --password=pass:word $registry
+docker --config=pusher push --quiet "$IMAGE"
+docker rmi "$IMAGE" >/dev/null
+prints "mesarch registry login $registry" alice run "--docker=$IMAGE" true
+echo pass:word | alice registry login $registry --username=ci
 
 : A member deploys the example as it is.
 eventually prints 'its data shop.shop_data starts empty on node1' alice stack plan "$shop/compose.yml"
@@ -153,3 +170,10 @@ eventually prints 'the data of shop.shop_data is missing or empty' alice stack s
 alice stack rm shop --yes
 eventually alice stack volume rm shop data --yes
 [[ $(docker volume ls --quiet) != *shop_data* ]]
+
+: A team runs an image that the engine also has from another repository of a registry without TLS.
+for stage in staging production; do
+  docker tag box $registry/$stage
+  docker --config=pusher push --quiet $registry/$stage
+done
+alice run --docker=$registry/production true

@@ -191,9 +191,11 @@ impl Config {
         serde_json::from_str(&text).map_err(|error| failed(format!("line {} is invalid", error.line())))
     }
 
+    /// Returns a helper only for a registry that the file names. Some helpers give their token to any host, and a team chooses it.
     fn helper(&self, registry: &str) -> Option<&str> {
         let own = self.cred_helpers.iter().find(|(server, _)| normalize(server) == registry);
-        let helper = own.map(|(_, helper)| helper).or(self.creds_store.as_ref())?;
+        let is_named = self.auths.keys().any(|server| normalize(server) == registry);
+        let helper = own.map(|(_, helper)| helper).or(self.creds_store.as_ref().filter(|_| is_named))?;
         Some(helper.as_str()).filter(|helper| !helper.is_empty())
     }
 
@@ -295,8 +297,10 @@ mod tests {
         assert_eq!(logins.find("reg.io").await.unwrap(), Some(Login::new("reg.io", "get:reg.io")));
         assert_eq!(logins.find("other.io").await.unwrap(), None);
 
-        let config = json!({ "credsStore": "test", "credHelpers": { "reg.io": "missing" } });
+        let auths = json!({ "https://index.docker.io/v1/": {}, "token.io": {}, "none.io": {} });
+        let config = json!({ "auths": auths, "credsStore": "test", "credHelpers": { "reg.io": "missing" } });
         let (_dir, logins) = agent(&config, script);
+        assert_eq!(logins.find("other.io").await.unwrap(), None);
         assert_eq!(logins.find("docker.io").await.unwrap().unwrap().password, DOCKER_HUB_URL);
         assert_eq!(logins.find("token.io").await.unwrap().unwrap().identity_token.as_deref(), Some("t"));
         assert_eq!(logins.find("none.io").await.unwrap(), None);

@@ -256,8 +256,14 @@ fn store(container: &Container) -> ImageStore {
 }
 
 /// Checks that the registry sends a container the image to which a Docker Engine gives this id. Downloads no layers.
-pub(crate) async fn registry_has(container: &Container, name: &str, id: &str) -> io::Result<()> {
-    store(container).registry_has(name, id).await
+/// `is_insecure` is true if the engine accepts plain HTTP and any certificate from the registry.
+pub(crate) async fn registry_has(
+    container: &Container,
+    name: &str,
+    id: &str,
+    is_insecure: bool,
+) -> io::Result<()> {
+    store(container).registry_has(name, id, is_insecure).await
 }
 
 /// The image of a container.

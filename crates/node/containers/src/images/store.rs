@@ -286,8 +286,8 @@ impl ImageStore {
     }
 
     /// See [`super::registry_has`].
-    pub(super) async fn registry_has(&self, name: &str, id: &str) -> io::Result<()> {
-        let address = Address::new(name, None, &self.downloads.insecure_registries);
+    pub(super) async fn registry_has(&self, name: &str, id: &str, is_insecure: bool) -> io::Result<()> {
+        let address = Address { is_insecure, ..Address::new(name, None, &[]) };
         let login = self.logins.find(address.registry()).await?;
         let url = address.url.as_str();
         // The id is the hash of the configuration, or that of the manifest if containerd stores the engine's images.

@@ -6,8 +6,10 @@
 
 use std::io;
 
-use bollard::models::ImageInspect;
+use bollard::models::{ImageInspect, RegistryServiceConfig};
+use ipnet::IpNet;
 use mesarch_mesos_api::registry::registry_of;
+use tokio::net::lookup_host;
 
 use super::{DockerImages, ImageLock};
 use crate::{
@@ -48,6 +50,19 @@ fn needed_proof(name: &str, image: &ImageInspect) -> Proof {
 
 fn is_reader(readers: &[String], owner: Option<&str>) -> bool {
     readers.iter().any(|reader| reader == EVERYBODY || Some(reader.as_str()) == owner)
+}
+
+/// Returns true if an engine with these settings accepts plain HTTP and any certificate from a registry.
+async fn is_insecure(settings: &RegistryServiceConfig, registry: &str) -> bool {
+    if let Some(named) = settings.index_configs.as_ref().and_then(|named| named.get(registry)) {
+        return named.secure == Some(false);
+    }
+    let has_port = registry.rsplit_once(':').is_some_and(|(_, port)| !port.ends_with(']'));
+    let server = if has_port { registry.to_owned() } else { format!("{registry}:443") };
+    let Ok(mut addresses) = lookup_host(server).await else { return false };
+    let networks = settings.insecure_registry_cidrs.as_deref().unwrap_or_default();
+    let networks: Vec<IpNet> = networks.iter().filter_map(|network| network.parse().ok()).collect();
+    addresses.any(|address| networks.iter().any(|network| network.contains(&address.ip())))
 }
 
 impl DockerImages {
@@ -97,7 +112,11 @@ impl DockerImages {
         login: Option<&Login>,
     ) -> Result<(), String> {
         if needed_proof(name, image) == Proof::Content {
-            let checked = registry_has(container, name, image.id.as_deref().unwrap_or_default()).await;
+            let engine = self.docker.info().await.map_err(|error| describe(&error))?;
+            let settings = engine.registry_config.unwrap_or_default();
+            let is_insecure = is_insecure(&settings, registry_of(name)).await;
+            let checked =
+                registry_has(container, name, image.id.as_deref().unwrap_or_default(), is_insecure).await;
             return checked.map_err(|error| {
                 format!("the agent has it from another repository, and this one has not proved to have it: {error}")
             });
@@ -151,6 +170,22 @@ mod tests {
         // These names are ids.
         assert_eq!(proof("3a39", &[tag], &[digest]), Proof::Content);
         assert_eq!(proof("3a39", &["box:latest"], &[]), Proof::Content);
+    }
+
+    #[tokio::test]
+    async fn the_engine_decides_which_registries_are_insecure() {
+        let settings = serde_json::json!({ "InsecureRegistryCIDRs": ["10.0.0.0/24"],
+            "IndexConfigs": { "reg.lan:5000": { "Secure": false }, "docker.io": { "Secure": true } } });
+        let settings: RegistryServiceConfig = serde_json::from_value(settings).unwrap();
+        for (registry, expected) in [
+            ("reg.lan:5000", true),
+            ("docker.io", false),
+            ("10.0.0.1:5000", true),
+            ("10.0.0.1", true),
+            ("10.0.1.1:5000", false),
+        ] {
+            assert_eq!(is_insecure(&settings, registry).await, expected, "{registry}");
+        }
     }
 
     #[test]
