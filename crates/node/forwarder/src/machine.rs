@@ -107,14 +107,16 @@ pub fn own_ip(listen: IpAddr, advertised: IpAddr) -> IpAddr {
 
 /// The destination of an IPv4 route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Network {
-    pub(crate) address: Ipv4Addr,
+pub struct Network {
+    /// The first address.
+    pub address: Ipv4Addr,
     /// A more specific route has a larger mask.
-    pub(crate) mask: u32,
+    pub mask: u32,
 }
 
 impl Network {
-    pub(crate) fn overlaps(self, other: Self) -> bool {
+    /// Returns true if the networks have an address in common.
+    pub fn overlaps(self, other: Self) -> bool {
         (self.address.to_bits() ^ other.address.to_bits()) & self.mask & other.mask == 0
     }
 
@@ -124,7 +126,7 @@ impl Network {
 }
 
 /// The destinations in the main routing table.
-pub(crate) async fn routes() -> Vec<Network> {
+pub async fn routes() -> Vec<Network> {
     parse_routes(&tokio::fs::read_to_string("/proc/net/route").await.unwrap_or_default())
 }
 

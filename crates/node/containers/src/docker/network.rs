@@ -4,14 +4,15 @@
 //! so no network for each stack is needed: Docker has addresses for only about 30. Each team has its own, because the agent's
 //! packet rules recognize teams by the bridge, and Docker's resolver answers with the `hostname` of any container on a network.
 
-use std::{collections::HashMap, io, time::Duration};
+use std::{collections::HashMap, io, net::Ipv4Addr, time::Duration};
 
 use bollard::{
     Docker,
     errors::Error,
-    models::{ContainerCreateBody, HostConfig, NetworkCreateRequest},
+    models::{ContainerCreateBody, HostConfig, Ipam, IpamConfig, NetworkCreateRequest},
     query_parameters::PruneNetworksOptionsBuilder,
 };
+use mesarch_forwarder::machine::{Network, routes};
 use mesarch_mesos_api::{
     ports::{AgentAddresses, host_ports, is_isolated},
     team,
@@ -30,6 +31,10 @@ pub const TEAM_BRIDGE_PREFIX: &str = "mesarch-";
 const TEAM_LABEL: &str = "mesarch.team";
 const MTU: &str = "com.docker.network.driver.mtu";
 const CONNECTS_CONTAINERS: &str = "com.docker.network.bridge.enable_icc";
+/// The range for these networks. Docker's own choice is a /16 each, which hides all other machines with such addresses from the agent.
+const POOL: Network = Network { address: Ipv4Addr::new(10, 227, 0, 0), mask: u32::MAX << 16 };
+/// A Linux bridge has at most 1,024 ports.
+const SUBNET_PREFIX: u32 = 22;
 /// Number of attempts to create a network, and the pause between two.
 const CREATE_ATTEMPTS: u32 = 40;
 const CREATE_PAUSE: Duration = Duration::from_millis(500);
@@ -105,15 +110,56 @@ async fn create(docker: &Docker, name: &str, team: &str) -> Result<(), Error> {
     let request = NetworkCreateRequest {
         name: name.to_owned(),
         options: Some(options),
+        ipam: addresses(docker).await?,
         labels: Some(HashMap::from([(TEAM_LABEL.to_owned(), team.to_owned())])),
         ..NetworkCreateRequest::default()
     };
     docker.create_network(request).await.map(drop)
 }
 
+/// Chooses the addresses of a new network. `None` leaves that to the daemon, if it has configured pools or [`POOL`] is in use.
+async fn addresses(docker: &Docker) -> Result<Option<Ipam>, Error> {
+    let pools = docker.info().await.ok().and_then(|info| info.default_address_pools);
+    if pools.is_some_and(|pools| !pools.is_empty()) {
+        return Ok(None);
+    }
+    let networks = docker.list_networks(None).await?;
+    let configs = networks.into_iter().filter_map(|network| network.ipam?.config).flatten();
+    let mut taken = Vec::from_iter(configs.filter_map(|config| parse_subnet(&config.subnet?)));
+    // A wider route, such as the default one, says nothing about the use of the pool.
+    taken.extend(routes().await.into_iter().filter(|route| route.mask >= POOL.mask));
+    Ok(free_subnet(&taken).map(|subnet| Ipam {
+        config: Some(vec![IpamConfig { subnet: Some(subnet), ..IpamConfig::default() }]),
+        ..Ipam::default()
+    }))
+}
+
+fn parse_subnet(text: &str) -> Option<Network> {
+    let (address, prefix) = text.split_once('/')?;
+    let host_bits = u32::MAX.checked_shr(prefix.parse().ok()?).unwrap_or(0);
+    Some(Network { address: address.parse().ok()?, mask: !host_bits })
+}
+
+fn free_subnet(taken: &[Network]) -> Option<String> {
+    let first = POOL.address.to_bits();
+    let starts = (first..=(first | !POOL.mask)).step_by(1 << (32 - SUBNET_PREFIX)).map(Ipv4Addr::from_bits);
+    let mut subnets = starts.map(|address| Network { address, mask: u32::MAX << (32 - SUBNET_PREFIX) });
+    let free = subnets.find(|subnet| !taken.iter().any(|other| other.overlaps(*subnet)))?;
+    Some(format!("{}/{SUBNET_PREFIX}", free.address))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_new_network_avoids_those_in_use() {
+        let beside =
+            |taken: &[&str]| free_subnet(&Vec::from_iter(taken.iter().copied().filter_map(parse_subnet)));
+        assert_eq!(beside(&["172.17.0.0/16", "fd00::/64"]).as_deref(), Some("10.227.0.0/22"));
+        assert_eq!(beside(&["10.227.0.0/22", "10.227.5.1/32"]).as_deref(), Some("10.227.8.0/22"));
+        assert_eq!(beside(&["10.227.0.0/16"]), None);
+    }
 
     #[test]
     fn only_the_bridges_of_teams_have_their_prefix() {
