@@ -73,6 +73,13 @@ for node in 1 2; do
 done
 # A neighbor on the public network can send packets for private addresses.
 ip -n stranger route add default via 203.0.113.11
+# So can a stranger behind the cluster's gateway.
+machine remote 198.51.100.7/24
+ip address add 198.51.100.1/24 dev to-remote
+ip -n remote route add default via 198.51.100.1
+echo 1 >/proc/sys/net/ipv4/ip_forward
+# The sender of floods.
+ip route add blackhole 192.0.2.9
 
 export DOCKER_HOST=unix://$work/docker.sock
 at a1 dockerd "--data-root=$work/docker" "--host=$DOCKER_HOST" >docker.log 2>&1 &
@@ -102,19 +109,27 @@ for node in 1 2; do eventually prints "node$node .*active" mesarch get agents; d
 server="image: box, command: httpd -f -p 8000 -h /www, $(on node1)"
 idle="image: box, command: sleep 900, $(on node1)"
 plain='echo a page >index.html; exec busybox httpd -f -p'
+# The users of teams may be unable to read the repository.
+install --mode=644 "$repository/tests/networks/attacks.py" /run/attacks.py
+attack='/usr/bin/python3 /run/attacks.py'
 deploy alice shop >shop.out 2>&1 <<END || { cat shop.out; false; }
   db: { $server, ports: [8000] }
   web: { $server, ports: ["8080:8000"] }
   direct: { $server, ports: [{ target: 8000, published: 31900, mode: host }] }
+  local: { $server, ports: [{ target: 8000, published: 31901, mode: host, host_ip: 127.0.0.1 }] }
   cache: { command: '$plain \$\$PORT0', ports: [8000], $(on node1) }
   login: { command: '$plain 127.0.0.1:\$\$PORT0', ports: ["8081:8000"], $(on node1) }
+  signup: { command: '$plain 127.0.0.1:\$\$PORT0', ports: ["8082:8000"], $(on node2) }
+  shallow: { command: '$attack victim 0.0.0.0 31950', ports: [{ target: 31950, published: 31950, mode: host }], $(on node2) }
 END
-db=$(port_of db) cache=$(port_of cache) login=$(port_of login)
+db=$(port_of db) cache=$(port_of cache) login=$(port_of login) signup=$(port_of signup)
 deploy bob blog <<END &
   box: { $idle }
   near: { command: sleep 900, $(on node1) }
   far: { command: sleep 900, $(on node2) }
   thief: { command: 'echo stolen >index.html; exec busybox httpd -f -p 10.0.0.11:$login', $(on node1) }
+  mute: { command: '$attack simultaneous 10.0.0.12 $signup', $(on node2) }
+  squatter: { command: '$attack cookies 0.0.0.0 9001', $(on node2) }
   unpublished: { command: '$plain 8099', $(on node1) }
 END
 blog=$!
@@ -127,10 +142,10 @@ wait $proxy
 : Only published ports answer a stranger.
 check 'the deploy says that a port is not published' grep --quiet 'port 8000 is not published' shop.out
 for address in 10.0.0.1{1,2}:8080 10.0.0.11:31900; do reaches prometheus "$address"; done
-for node in 1 2; do eventually prints ':8081 ' at "a$node" ss --listening --tcp --numeric; done
+for node in 1 2; do eventually prints ':8082 ' at "a$node" ss --listening --tcp --numeric; done
 reaches a1 127.0.0.1:8099
 reaches shop_web db:8000
-check 'only published ports are open' scan_finds 203.0.113.11 1 65535 '8080 8081 31900'
+check 'only published ports are open' scan_finds 203.0.113.11 1 65535 '8080 8081 8082 31900'
 check 'internal ports are closed on the public network' scan_finds 10.0.0.11 31000 32000 31900
 check 'a port on loopback is open there' reaches a2 127.0.0.1:9000
 check 'a port on loopback is closed in the cluster' misses prometheus 10.0.0.12:9000
@@ -154,7 +169,7 @@ for caller in blog_box blog_near blog_far; do
 done
 check 'blog_box misses the internal port of a command' misses blog_box "10.0.0.11:$cache"
 for caller in blog_box blog_near proxy_main; do
-  loop="for address in $(echo $addresses); do busybox timeout 2 busybox wget -q -O - http://\$address:8000; done; echo done"
+  loop="for address in $(echo $addresses); do busybox timeout 2 busybox wget -q -O - http://\$address:8000 & done; wait; echo done"
   answers=$(mesarch exec --no-stdin $caller.1 -- sh -c "$loop" 2>/dev/null)
   check "$caller misses the addresses of containers" test "$answers" = done
 done
@@ -165,6 +180,38 @@ for caller in proxy_main blog_far; do reaches $caller 169.254.169.254; done
 eventually prints "10.0.0.11:$login" at a1 ss --listening --tcp --numeric
 check 'the forwarder avoids the thief' prints 'a page' get prometheus 10.0.0.12:8081 30
 check 'a proxy avoids the thief' misses prometheus "10.0.0.11:$login"
+
+: A team neither connects to a waiting forwarder nor hides behind SYN cookies.
+for listener in "10.0.0.12:$signup" :9001; do eventually prints "$listener " at a2 ss --listening --tcp --numeric; done
+check 'the forwarder avoids a simultaneous open' prints 'a page' get prometheus 10.0.0.12:8082 30
+printf 'name: late\nservices: { main: { command: sleep 900, ports: ["9001:8000"], %s } }\n' "$(on node2)" >late.yml
+alice stack deploy late.yml --yes --detach
+eventually prints 'sport 9001 ' at a2 nft list ruleset
+reaches prometheus 10.0.0.12:31950
+floods=()
+for port in 9001 31950; do
+  nsenter --net=/run/netns/stranger $attack flood 203.0.113.12 $port &
+  floods+=($!)
+  eventually prints SYN-RECV at a2 ss --all --tcp --numeric "sport = $port"
+done
+check 'a flood does not stop a service' prints 'a page' get stranger 203.0.113.12:31950
+check 'a flood does not stop its local clients' prints 'a page' get a2 127.0.0.1:31950
+
+: Strangers and the containers of teams reach no port that is internal, undeclared or on loopback.
+reaches remote 10.0.0.11:31900
+reaches blog_far 10.0.0.11:8099
+reaches a1 127.0.0.1:31901
+at stranger sh -c 'echo 1 >/proc/sys/net/ipv4/conf/eth0/route_localnet'
+ip -n stranger address delete 127.0.0.1/8 dev lo
+at a1 sh -c 'echo 1 >/proc/sys/net/ipv4/conf/eth1/route_localnet'
+attempts=()
+for attempt in "remote 10.0.0.11:$db" {remote,stranger,blog_box}' 10.0.0.11:8099' 'stranger 127.0.0.1:31901' 'prometheus 10.0.0.12:9001'; do
+  check "no answer for $attempt" misses $attempt &
+  attempts+=($!)
+done
+wait "${attempts[@]}"
+kill "${floods[@]}"
+check 'the networks of Docker are small' prints '10\.227\..*/22 dev mesarch0' ip -n a1 route
 [[ ! -s holes ]]
 
 : The agent installs its rules again, and reports it if it cannot.

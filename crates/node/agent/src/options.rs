@@ -65,6 +65,14 @@ pub struct Options {
     /// has an IPv6 address, or that address if it is on loopback]
     #[arg(long, value_name = "IP")]
     pub publish_address: Option<IpAddr>,
+    /// Networks whose machines reach internal ports and the processes of teams, separated by commas. The default is all private ranges
+    #[arg(
+        long,
+        value_name = "CIDR",
+        value_delimiter = ',',
+        default_value = "10.0.0.0/8,172.16.0.0/12,192.168.0.0/16,100.64.0.0/10,fc00::/7"
+    )]
+    pub cluster_networks: Vec<ipnet::IpNet>,
     /// Let the tasks of teams reach the metadata service of the cloud, which has the credentials of this machine
     #[arg(long)]
     pub allow_cloud_metadata: bool,

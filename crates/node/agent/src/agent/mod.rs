@@ -236,6 +236,7 @@ impl Agent {
         let rule_settings = RuleSettings {
             owner: forwarder_settings.owner,
             addresses,
+            cluster_networks: self.options.cluster_networks.clone(),
             allows_cloud_metadata: self.options.allow_cloud_metadata,
         };
         let keep_rules = packet_rules.clone().keep(rule_settings, table.subscribe());

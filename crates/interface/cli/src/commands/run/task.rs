@@ -57,7 +57,9 @@ pub(super) struct TaskArguments {
     /// Path of the agent that the task sees at another path, `:ro` for read-only; may be repeated
     #[arg(long, short, value_name = "HOST:CONTAINER[:ro]")]
     volume: Vec<Volume>,
-    /// Port of the agent, a number or `any`, in $PORT0, $PORT1, …; may be repeated. With --docker, `any:80` publishes port 80
+    /// Port of the agent, a number or `any`, in $PORT0, $PORT1, …; may be repeated. With --docker, `any:80` leads to port 80 of the
+    /// container. With --detach, a number is published to everybody, and `any` is open only to the cluster's networks. Teams
+    /// do not reach such a port of a container, not even their own
     #[arg(long, short, value_name = "PORT[:CONTAINER]")]
     pub(super) port: Vec<Port>,
     /// Run the command in a Docker container with this image. The agent needs a Docker Engine

@@ -87,6 +87,12 @@ impl PacketRules {
 
     /// Keeps the rules in line with the claims. The runs of an earlier agent process must have theirs already.
     pub(crate) async fn keep(self, settings: RuleSettings, routes: watch::Receiver<Option<Table>>) {
+        if settings.is_outside_cluster_networks() {
+            tracing::warn!(
+                address = %settings.addresses.cluster,
+                "the agent's address is outside of --cluster-networks; add the machines that need its internal ports"
+            );
+        }
         let mut claims = self.claims.subscribe();
         let mut installer = Installer { table: settings.table_name(), installed: None, may_exist: true };
         loop {
@@ -145,8 +151,10 @@ impl Installer {
         Ok(())
     }
 
+    /// Omits the elements of sets, and the comments with their number, because packets change them.
     async fn list_table(&self) -> Result<String, ToolError> {
-        nft(&format!("list table inet {}", self.table)).await
+        let listing = NFT.run("--terse --file -", &format!("list table inet {}\n", self.table)).await?;
+        Ok(listing.lines().filter_map(|line| line.split('#').next()).map(str::trim_end).collect())
     }
 
     async fn list(&self) -> Result<String, ToolError> {

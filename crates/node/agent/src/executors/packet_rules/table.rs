@@ -5,6 +5,7 @@ use std::{
     net::IpAddr,
 };
 
+use ipnet::IpNet;
 use mesarch_containers::network::{BRIDGE_PREFIX, TEAM_BRIDGE_PREFIX};
 use mesarch_mesos_api::ports::{AgentAddresses, HostPort};
 use mesarch_types::team::TEAM_USER_IDS;
@@ -13,6 +14,8 @@ use super::Claim;
 
 /// The mark of the replies to connections with a client's address, and the number of their routing table.
 pub(super) const MARK: u32 = 4257;
+/// The mark of the connections from the containers of teams to this machine.
+const CONTAINER_MARK: u32 = 4258;
 
 /// The settings of an agent that its rules depend on.
 #[derive(Clone, Debug, Default)]
@@ -20,12 +23,20 @@ pub(crate) struct RuleSettings {
     /// Distinguishes the tables of several agents on one machine.
     pub(crate) owner: u64,
     pub(crate) addresses: AgentAddresses,
+    /// The sources that reach internal ports.
+    pub(crate) cluster_networks: Vec<IpNet>,
     pub(crate) allows_cloud_metadata: bool,
 }
 
 impl RuleSettings {
     pub(super) fn table_name(&self) -> String {
         format!("mesarch-{:016x}", self.owner)
+    }
+
+    /// Returns true if the agent's neighbors probably do not reach its internal ports.
+    pub(super) fn is_outside_cluster_networks(&self) -> bool {
+        let own = self.addresses.cluster;
+        !own.is_loopback() && !self.cluster_networks.iter().any(|network| network.contains(&own))
     }
 }
 
@@ -49,6 +60,7 @@ pub(super) fn script(settings: &RuleSettings, workload: &Workload) -> String {
         .replace("TABLE", &table)
         .replace("TEAM_BRIDGES", &format!("\"{TEAM_BRIDGE_PREFIX}*\""))
         .replace("BRIDGES", &format!("\"{BRIDGE_PREFIX}*\""))
+        .replace("OF_CONTAINER", &CONTAINER_MARK.to_string())
         .replace("MARK", &MARK.to_string());
     let added = rules(settings, workload).into_iter();
     String::from_iter(
@@ -65,18 +77,15 @@ fn rules(settings: &RuleSettings, workload: &Workload) -> Vec<Rule> {
     }
     for users in team_users(workload) {
         rules.push(("output", format!("meta skuid {users} goto from_team_process")));
-        rules.push(("listeners", format!("meta skuid {users} goto team_listeners")));
+        rules.push(("senders", format!("meta skuid {users} jump team_senders")));
     }
     for claim in &workload.claims {
         for port in &claim.ports {
             rules.extend(access_rules(port, claim.has_own_network, &settings.addresses));
-            rules.extend(listener_rules(port, claim, workload));
         }
     }
-    rules.extend(workload.published.iter().map(|port| ("taken_ports", format!("tcp sport {port} drop"))));
-    let cluster = settings.addresses.cluster;
-    rules.push(("team_listeners", format!("{} saddr {cluster} accept", family(cluster))));
-    rules.push(("team_listeners", "drop".to_owned()));
+    rules.extend(sender_rules(workload));
+    rules.extend(cluster_rules(settings));
     rules
 }
 
@@ -100,26 +109,54 @@ fn access_rules(port: &HostPort, has_own_network: bool, addresses: &AgentAddress
         rules.push(("callers", format!("{to_port} goto {chain}")));
     }
     if !address.is_unspecified() {
-        let verdict = if port.address.is_none() { "goto cluster_network" } else { "accept" };
-        rules.push(("addresses", format!("{to_port} {} daddr {address} {verdict}", family(address))));
+        let to_address = format!("{to_port} {} daddr {address}", family(address));
+        // Docker would also translate a neighbor's packet for the loopback address.
+        if !address.is_loopback() {
+            let verdict = if port.address.is_none() { "goto from_cluster" } else { "accept" };
+            rules.push(("addresses", format!("{to_address} {verdict}")));
+        }
         rules.push(("addresses", format!("{to_port} reject")));
     }
     rules
 }
 
-/// Lets no other team accept connections at a port.
-fn listener_rules(port: &HostPort, claim: &Claim, workload: &Workload) -> Vec<Rule> {
-    if port.is_udp {
-        return Vec::new();
+/// Lets no team send from the port of another user or of the forwarder.
+fn sender_rules(workload: &Workload) -> Vec<Rule> {
+    let mut rules = Vec::new();
+    let mut taken = Vec::from_iter(workload.published.iter().map(|port| ("tcp", *port, "published_senders")));
+    for claim in &workload.claims {
+        let owner = workload.user_ids.get(&claim.user).filter(|_| !claim.has_own_network);
+        for port in &claim.ports {
+            let from_port = format!("{} sport {}", port.protocol(), port.number);
+            rules.extend(
+                owner.map(|owner| ("team_senders", format!("{from_port} meta skuid {owner} return"))),
+            );
+            let chain = if port.address.is_some() { "published_senders" } else { "known_senders" };
+            taken.push((port.protocol(), port.number.into(), chain));
+        }
     }
-    let from_port = format!("tcp sport {}", port.number);
-    let mut rules = vec![("taken_ports", format!("{from_port} drop"))];
-    if let Some(owner) = workload.user_ids.get(&claim.user).filter(|_| !claim.has_own_network) {
-        rules.push(("owners", format!("{from_port} meta skuid {owner} accept")));
+    let has_team_process = workload.claims.iter().any(|claim| claim.is_of_team && !claim.has_own_network);
+    for (protocol, port, chain) in taken {
+        rules.push(("team_senders", format!("{protocol} sport {port} drop")));
+        if has_team_process && protocol == "tcp" {
+            rules.push(("senders", format!("tcp sport {port} goto {chain}")));
+        }
     }
-    if workload.claims.iter().any(|other| other.is_of_team && !other.has_own_network) {
-        rules.push(("syn_cookies", format!("{from_port} drop")));
+    rules.push(("team_senders", "goto team_replies".to_owned()));
+    rules
+}
+
+/// Limits internal ports, and the replies of teams, to the networks of the cluster.
+fn cluster_rules(settings: &RuleSettings) -> Vec<Rule> {
+    let own = settings.addresses.cluster;
+    let mut rules = vec![("team_replies", format!("{} saddr {own} goto to_cluster", family(own)))];
+    for network in settings.cluster_networks.iter().map(IpNet::trunc) {
+        let family = family(network.addr());
+        rules.push(("from_cluster", format!("{family} saddr {network} accept")));
+        rules.push(("to_cluster", format!("{family} daddr {network} return")));
     }
+    let ends = [("team_replies", "drop"), ("from_cluster", "reject"), ("to_cluster", "drop")];
+    rules.extend(ends.map(|(chain, verdict)| (chain, verdict.to_owned())));
     rules
 }
 
@@ -164,21 +201,46 @@ mod tests {
             ))
         };
         let closed = "addresses: tcp dport 31000 reject";
-        let internal = "addresses: tcp dport 31000 ip daddr 10.0.0.1 goto cluster_network";
+        let internal = "addresses: tcp dport 31000 ip daddr 10.0.0.1 goto from_cluster";
         assert_eq!(of("", true), ["callers: tcp dport 31000 goto no_team", internal, closed]);
         assert_eq!(of("", false), ["callers: tcp dport 31000 goto no_team_container", internal, closed]);
-        assert_eq!(of("::1", true), ["addresses: tcp dport 31000 ip6 daddr ::1 accept", closed]);
+        assert_eq!(of("fd00::1", true), ["addresses: tcp dport 31000 ip6 daddr fd00::1 accept", closed]);
+        assert_eq!(of("127.0.0.1", true), [closed]);
         assert!(of("0.0.0.0", true).is_empty());
     }
 
     #[test]
-    fn only_the_user_of_an_instance_may_listen_on_its_port() {
-        let of = |claim: Claim| lines(listener_rules(&PORT, &claim, &workload(vec![claim.clone()])));
-        let taken = "taken_ports: tcp sport 31000 drop";
-        let owner = "owners: tcp sport 31000 meta skuid 33 accept";
-        assert_eq!(of(claim("www", true, false)), [taken, owner, "syn_cookies: tcp sport 31000 drop"]);
-        assert_eq!(of(claim("www", false, false)), [taken, owner]);
-        assert_eq!(of(claim("www", true, true)), [taken]);
+    fn only_the_user_of_an_instance_may_send_from_its_port() {
+        let of = |claim: Claim| lines(sender_rules(&workload(vec![claim])));
+        let owner = "team_senders: tcp sport 31000 meta skuid 33 return";
+        let published = "team_senders: tcp sport 80 drop";
+        let internal = "team_senders: tcp sport 31000 drop";
+        let rest = "team_senders: goto team_replies";
+        assert_eq!(of(claim("www", false, false)), [owner, published, internal, rest]);
+        assert_eq!(of(claim("www", true, true)), [published, internal, rest]);
+        let recent = "senders: tcp sport 80 goto published_senders";
+        let known = "senders: tcp sport 31000 goto known_senders";
+        assert_eq!(of(claim("www", true, false)), [owner, published, recent, internal, known, rest]);
+    }
+
+    #[test]
+    fn only_the_networks_of_the_cluster_reach_internal_ports() {
+        let of = |network: &str| RuleSettings {
+            addresses: addresses(),
+            cluster_networks: vec![network.parse().unwrap()],
+            ..RuleSettings::default()
+        };
+        let expected = [
+            "team_replies: ip saddr 10.0.0.1 goto to_cluster",
+            "from_cluster: ip saddr 10.0.0.0/8 accept",
+            "to_cluster: ip daddr 10.0.0.0/8 return",
+            "team_replies: drop",
+            "from_cluster: reject",
+            "to_cluster: drop",
+        ];
+        assert_eq!(lines(cluster_rules(&of("10.1.2.3/8"))), expected);
+        assert!(!of("10.0.0.0/8").is_outside_cluster_networks());
+        assert!(of("10.1.0.0/16").is_outside_cluster_networks());
     }
 
     #[test]
@@ -194,7 +256,7 @@ mod tests {
             let settings = RuleSettings { allows_cloud_metadata, ..RuleSettings::default() };
             let script = script(&settings, &workload(Vec::new()));
             assert_eq!(script.contains("from_team goto metadata"), !allows_cloud_metadata, "{script}");
-            assert!(script.contains("taken_ports tcp sport 80 drop"), "{script}");
+            assert!(script.contains("team_senders tcp sport 80 drop"), "{script}");
         }
     }
 }

@@ -56,9 +56,12 @@ fn differences_from_compose(spec: &ServiceSpec) -> Vec<String> {
     let targets = internal.filter_map(|port| port.target);
     for target in targets.filter(|target| !spec.published.values().any(|published| published == target)) {
         notes.push(format!(
-            "port {target} is not published: it gets a free port at its agent's address in the cluster; \
-             `{target}:{target}` or `mode: host` publishes it"
+            "port {target} is not published: it gets a free port at its agent's address in the cluster, for all private \
+             networks unless the agent has --cluster-networks; `{target}:{target}` or `mode: host` publishes it"
         ));
+    }
+    for (port, _) in spec.published_addresses.iter().filter(|(_, address)| address.is_loopback()) {
+        notes.push(format!("port {port} is open to the tasks of all teams that run on an agent's network"));
     }
     if !spec.published.is_empty() && !has_own_network(&template_task(&spec.template)) {
         let note =
