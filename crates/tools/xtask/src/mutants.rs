@@ -220,9 +220,9 @@ const TARGETS: &[Target] = &[
         tests: &["docker::confinement", "docker::images::access", "images::store", "logins::"],
         functions: &[
             ("docker/confinement.rs", "choose apply remapped_root kept_capabilities"),
-            ("docker/images/access.rs", "needed_proof is_reader"),
+            ("docker/images/access.rs", "needed_proof is_reader is_insecure"),
             ("images/store.rs", "of_owner"),
-            ("logins.rs", "find"),
+            ("logins.rs", "find helper"),
         ],
         accepted: &[],
     },
@@ -251,9 +251,13 @@ const TARGETS: &[Target] = &[
             ("security/secrets.rs", "registry_login"),
             (
                 "security/stacks.rs",
-                "check_may_manage check_stack_change check_network check_link may_discover check_template check_volume",
+                "check_may_manage check_stack_change check_network check_link may_discover check_template check_volume \
+                 check_may_delete publications",
             ),
-            ("operator/stacks/inputs.rs", "inputs refusals"),
+            (
+                "operator/stacks/inputs.rs",
+                "inputs refusals team_volume_of_privileged_writer changes_users_of_anonymous_volumes",
+            ),
             ("operator/stacks/request.rs", "owner"),
             ("leader/operator_streams.rs", "check_share"),
             ("scheduler/agent_resource_limits.rs", "for_caller"),

@@ -73,13 +73,29 @@ pub(crate) fn check_stack_change(
 
 /// Checks that the caller may publish the service, and may change the stacks to which it links.
 fn check_network(permissions: &Permissions, role: &Role, spec: &ServiceSpec) -> Result<(), Forbidden> {
-    let has_host_port = spec.template.ports.iter().any(|port| port.address.is_some());
-    if has_host_port || !spec.published.is_empty() || traefik::has_labels(spec) {
+    if !publications(spec).is_empty() {
         permissions
             .check(Action::PublishService, Some(role.as_str()))
             .map_err(|_| Forbidden::Publishing(role.clone()))?;
     }
     spec.template.links.values().try_for_each(|link| check_link(permissions, &link.service, Some(&link.role)))
+}
+
+/// Describes the parts of a service that need the permission to publish.
+pub(crate) fn publications(spec: &ServiceSpec) -> Vec<String> {
+    let mut found = Vec::from_iter(spec.published.keys().map(|port| format!("published port {port}")));
+    for port in spec.template.ports.iter().filter(|port| port.address.is_some()) {
+        found.push(port.host.map_or_else(|| "any host port".to_owned(), |host| format!("host port {host}")));
+    }
+    if traefik::has_labels(spec) {
+        found.push("labels for Traefik".to_owned());
+        // Other labels may have the hashes of passwords.
+        let is_rule =
+            |key: &str| key.rsplit('.').next().is_some_and(|last| last.eq_ignore_ascii_case("rule"));
+        let rules = spec.labels.iter().filter(|(key, _)| traefik::is_label(key) && is_rule(key));
+        found.extend(rules.map(|(_, rule)| format!("route {rule}")));
+    }
+    found
 }
 
 /// `role` is that of the link's stack; `None` if it does not exist. The error does not reveal which it is.
@@ -129,15 +145,20 @@ pub(crate) fn check_volume(permissions: &Permissions, state: &State, id: &Volume
     if is_allowed { Ok(()) } else { Err(Forbidden::VolumeOfOthers(id.to_string())) }
 }
 
-/// Checks that the caller may delete a volume of this role. A host path needs the permission to mount it, because an administrator
-/// may have deployed the stack.
+/// Checks that the caller may delete a volume of this role. It needs the permission to mount the volume, because an
+/// administrator may have deployed the stack.
 pub(crate) fn check_may_delete(
     permissions: &Permissions,
     id: &VolumeId,
     role: &Role,
 ) -> Result<(), Forbidden> {
     permissions.check(Action::ManageStack, Some(role.as_str()))?;
-    if matches!(id.kind(), VolumeKind::Path(_)) {
+    let is_own = match id.kind() {
+        VolumeKind::Named(name) => team::of_volume(name) == Some(role.top_level()),
+        VolumeKind::Path(_) => false,
+        VolumeKind::Slot => true,
+    };
+    if !is_own {
         permissions.check(Action::RunPrivileged, None)?;
     }
     Ok(())

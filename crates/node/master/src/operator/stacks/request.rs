@@ -122,7 +122,8 @@ impl Translator {
         )?;
         // After the permissions, so that no error reveals what others have. A rollback or a restart takes nothing new.
         if let Some((revision, allowed)) = change.revision().zip(allowed_inputs) {
-            let errors = inputs::refusals(self.state(), &name, &owner.role, revision, &allowed);
+            let mut errors = inputs::refusals(self.state(), &name, &owner.role, revision, &allowed);
+            errors.extend(inputs::changes_of_file_owners(self.state(), stack, revision));
             if !errors.is_empty() {
                 return Err(invalid(error_lines(&errors)).into());
             }
@@ -182,13 +183,13 @@ impl Translator {
             role: stack.role.clone(),
             user: framework.spec.user.clone(),
         };
-        let requested = definition
-            .iter()
-            .flat_map(|new| [("role", &new.role, owner.role.as_str()), ("user", &new.user, &owner.user)]);
+        let requested = definition.iter().flat_map(|new| {
+            [("role", &new.role, owner.role.as_str()), ("x-mesarch.user", &new.user, &owner.user)]
+        });
         for (field, new, old) in requested {
             if !new.is_empty() && new != old {
                 return Err(invalid(format!(
-                    "x-mesarch.{field}: cannot change from {old}; remove the stack first, or use another name"
+                    "{field}: cannot change from {old}; remove the stack first, or use another name"
                 ))
                 .into());
             }
@@ -211,7 +212,7 @@ impl Translator {
     fn new_owner(&self, name: &str, definition: &Definition) -> Result<Owner, ApiError> {
         let role = match definition.role.as_str() {
             "" => self.default_role()?,
-            role => Role::parse(role).map_err(|error| invalid(format!("x-mesarch.role: {error}")))?,
+            role => Role::parse(role).map_err(|error| invalid(format!("role: {error}")))?,
         };
         check_may_manage(&self.permissions, &self.author, &role, definition.is_run.then_some(&self.author))?;
         let is_one_off = |service: &Service| service.job.as_ref().is_some_and(|job| job.schedule.is_empty());

@@ -24,6 +24,7 @@ use mesarch_types::{
 use serde_json::{Value, json};
 
 use super::{
+    inputs::describe,
     request::{Prepared, Translator},
     volume_list::merge,
 };
@@ -316,6 +317,40 @@ fn a_volume_has_the_prefix_of_its_team_and_belongs_to_it() {
 }
 
 #[test]
+fn a_privileged_container_only_reads_the_volume_of_a_team() {
+    let mut cluster = Cluster::new();
+    let admin = Permissions::all();
+    let mut task = with_volume();
+    task["container"]["docker"]["privileged"] = json!(true);
+    cluster.expect(&admin, "a", deploy("shop", task.clone()), "cannot write shop.data");
+    cluster.expect(&admin, "b", deploy_external("shop.data"), "cannot write shop.data");
+    task["container"]["volumes"][0]["mode"] = json!("RO");
+    cluster.expect(&admin, "a", deploy("shop", task), "");
+}
+
+#[test]
+fn a_service_with_anonymous_volumes_neither_gains_nor_loses_its_privileges() {
+    let admin = Permissions::all();
+    let file = |is_privileged: bool| {
+        let docker = json!({"image": "db", "network": "BRIDGE", "privileged": is_privileged});
+        deploy("shop", json!({"container": {"type": "DOCKER", "docker": docker}}))
+    };
+    for is_privileged in [false, true] {
+        let mut cluster = Cluster::new();
+        for stack in ["with-data", "without-data"] {
+            cluster.expect(&admin, stack, file(is_privileged), "");
+        }
+        let volume = cluster.0.state.stack("with-data").unwrap().slot_volume("web").to_string();
+        let agent = cluster.0.state.agents().next().unwrap().id.to_string();
+        let assign = AssignVolume { volume, agent, accepts_empty: true };
+        cluster.expect(&admin, "with-data", Change::AssignVolume(assign), "");
+        cluster.expect(&admin, "with-data", file(is_privileged), "");
+        cluster.expect(&admin, "with-data", file(!is_privileged), "cannot gain or lose its privileges");
+        cluster.expect(&admin, "without-data", file(!is_privileged), "");
+    }
+}
+
+#[test]
 fn a_refusal_names_every_service() {
     let mut cluster = Cluster::new();
     let alice = cluster.user(&["shop"], &[]);
@@ -335,11 +370,15 @@ fn a_template_cannot_name_data_in_its_labels() {
 }
 
 #[test]
-fn only_its_team_deletes_a_volume_and_a_host_path_is_privileged() {
+fn only_its_team_deletes_a_volume_and_needs_the_right_to_mount_it() {
     let cluster = Cluster::new();
     for (team, lists, id, is_allowed) in [
-        ("shop", &[][..], "a_data", true),
-        ("blog", &["run_privileged_containers"], "a_data", false),
+        ("shop", &[][..], "shop.a_data", true),
+        ("shop", &[], "a_db@1f0c9a27", true),
+        ("blog", &["run_privileged_containers"], "shop.a_data", false),
+        ("shop", &[], "legacy", false),
+        ("shop", &[], "blog.a_data", false),
+        ("shop", &["run_privileged_containers"], "legacy", true),
         ("shop", &[], "a:/srv/db", false),
         ("shop", &["run_privileged_containers"], "a:/srv/db", true),
     ] {
@@ -599,6 +638,23 @@ fn publishing_needs_its_permission() {
     let alice = cluster.user(&["shop"], &[]);
     cluster.expect(&alice, "a", deploy_container(|_| {}), "");
     cluster.expect(&alice, "a", Change::Rollback(1), "publish_services");
+}
+
+#[test]
+fn the_plan_lists_what_a_stack_publishes() {
+    let mut cluster = Cluster::new();
+    let file = deploy_container(|web| {
+        web.ports.push(Port { target: 3000, published: 80, ..Port::default() });
+        web.ports.push(Port { target: 3001, host: 31_000, ..Port::default() });
+        web.labels.insert("traefik.http.routers.web.rule".into(), "Host(`a.org`)".into());
+        web.labels.insert("traefik.http.services.web.loadbalancer.server.port".into(), "3000".into());
+    });
+    cluster.expect(&Permissions::all(), "a", file, "");
+    let stack = cluster.0.state.stack("a").unwrap();
+    let lines = describe(&cluster.0.state, stack, &stack.revisions[&1]);
+    for expected in ["published port 80", "host port 31000", "labels for Traefik", "route Host(`a.org`)"] {
+        assert!(lines.contains(&format!("privilege {expected}, for web")), "{expected}: {lines:?}");
+    }
 }
 
 #[test]
