@@ -6,7 +6,7 @@ use mesarch_state::{
     State,
     model::{
         Agent,
-        stack::{Instance, Location, ServiceSpec, Stack, VolumeUse},
+        stack::{Instance, Location, ServiceSpec, SlotId, Stack, VolumeUse},
     },
 };
 use mesarch_types::data::{VolumeId, VolumeKind};
@@ -163,13 +163,14 @@ pub(crate) fn possible_user<'a>(
     is_doubtful.then_some(unheard)
 }
 
-/// Returns true if a VOLUME of its image, of which the masters have no record, may decide the agent of a service. An image that has
-/// run would have left a record, and other local data decides the agent by itself.
+/// Returns true if a VOLUME of its image, of which the masters have no record, may decide the agent of a service. An image that was
+/// stable in the first slot would have left a record, and other local data decides the agent by itself.
 fn may_be_bound_by_image(stack: &Stack, name: &str) -> bool {
     let Some(service) = stack.services.get(name) else { return false };
     let template = |revision: Option<u32>| stack.spec(name, revision?).map(|spec| &spec.template);
+    let stable = service.slots.get(&SlotId { run: 0, number: 1 }).and_then(|slot| slot.revision);
     template(service.next.or(service.revision)).is_some_and(|new| {
-        let has_run = template(service.completed).is_some_and(|old| old.image_key == new.image_key);
+        let has_run = template(stable).is_some_and(|old| old.image_key == new.image_key);
         !has_run && !new.volumes.values().any(|usage| usage.binds())
     })
 }

@@ -23,7 +23,7 @@ use mesarch_types::{
 use crate::{
     Simulation, data,
     diff::differences,
-    explain, is_memory_limited, mounts, next_run, template_task,
+    explain, is_memory_limited, mounts, next_run, template_task, unknown,
     users::{Writers, only_agent},
 };
 
@@ -45,6 +45,8 @@ struct Course {
     starts: u32,
     stops: u32,
     replaced: u32,
+    /// Number of stopped tasks with data and without a record.
+    unknown_writers: usize,
     /// True if an instance was retired before its successor started.
     has_stopped_first: bool,
     /// The keys of the images of those instances.
@@ -194,7 +196,10 @@ impl Recorder {
         }
         for task in step.kills.iter().filter(|task| stack.instance(task).is_none()) {
             let name = stack.parse_task_id(task).map_or(task.as_str(), |(name, ..)| name);
-            self.courses.entry(name.to_owned()).or_default().stops += 1;
+            let course = self.courses.entry(name.to_owned()).or_default();
+            course.stops += 1;
+            course.unknown_writers +=
+                usize::from(state.task(&stack.framework, task).is_some_and(unknown::has_data));
             self.lines.push(format!("stop {task}, because the masters have no record of it"));
         }
         self.lines.truncate(LINES_MAX);
@@ -263,6 +268,12 @@ fn notes(simulation: &Simulation, stack: &Stack, spec: &ServiceSpec, course: &Co
             "{} replaced {pace}, {}; at least {least_ready} stay ready",
             course.replaced,
             order(spec, course)
+        ));
+    }
+    if course.unknown_writers > 1 {
+        notes.push(format!(
+            "{} instances that the backup lacks stop at once, before their successors start",
+            course.unknown_writers
         ));
     }
     notes.extend(outage_during_pull(spec, course));

@@ -18,6 +18,7 @@ use crate::{
     data,
     diff::duration,
     placement::{conditions, explain_wait},
+    unknown,
 };
 
 /// Number of failed new instances after which an update fails.
@@ -216,7 +217,9 @@ pub(crate) fn reached_slots(view: &ServiceView<'_>) -> BTreeSet<SlotId> {
     // These slots wait for a broken one, which only the new revision may be able to repair.
     let blocked = updating().filter(|slot| matches!(slot.wait, Some((WaitReason::Availability, _)))).count();
     let in_progress = updating().count();
-    let mut reached = BTreeSet::new();
+    // The revision of these slots is from a backup, and a newer one may have written their data.
+    let mut reached = unknown::vacant_slots(view);
+    reached.retain(|id| slots.get(id).is_some_and(|slot| is_outdated(slot)));
     for (is_served, id) in outdated {
         let limit = policy.parallelism as usize + if is_served { 0 } else { blocked };
         if is_delay_over && in_progress + reached.len() < limit {

@@ -3,6 +3,9 @@
 //! Such a task is newer than the backup, so it is the best evidence of where its data is. One rule keeps that evidence: **the
 //! scheduler stops the task only if a successor would get the same data.** Until then it runs, and the agents are asked for its
 //! volumes. If the masters have one of them on another agent, only `stack volume assign` ends the conflict.
+//!
+//! The revision that the backup records for a slot may be older than that data. So a rollout reaches all vacant slots of the task's
+//! service at once, and the task runs until it has.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +15,7 @@ use mesarch_state::{
     command::StepStack,
     model::{
         Task,
-        stack::{Location, Stack, VolumeUse},
+        stack::{Location, SlotId, Stack, VolumeUse},
     },
 };
 use mesarch_types::{
@@ -24,7 +27,7 @@ use crate::{
     context::{Context, ServiceView, Target},
     data,
     decision::empty_step,
-    service,
+    rollout, service,
 };
 
 /// The volumes of a task, with those that its image may lack.
@@ -53,7 +56,9 @@ pub(crate) fn replaced_tasks<'a>(context: &'a Context<'a>) -> Vec<&'a TaskId> {
     let stack = context.stack;
     let service_of = |task: &'a Task| stack.parse_task_id(&task.spec.id).map(|(name, ..)| name);
     let mut starting = BTreeSet::from_iter(context.unknown.iter().copied().filter_map(service_of));
+    let mut outdated = starting.clone();
     starting.retain(|name| ServiceView::new(context, name).is_some_and(|view| service::is_starting(&view)));
+    outdated.retain(|name| ServiceView::new(context, name).is_some_and(|view| awaits_rollout(&view)));
     let volumes = data::stack_volumes(context.state, stack);
     let is_needed = |task: &'a Task| {
         let name = service_of(task).unwrap_or_default();
@@ -61,7 +66,7 @@ pub(crate) fn replaced_tasks<'a>(context: &'a Context<'a>) -> Vec<&'a TaskId> {
             return starting.contains(name);
         }
         let is_scaled_to_zero = stack.services.get(name).is_some_and(|service| service.replicas == 0);
-        !is_scaled_to_zero && !can_hand_over(context, &volumes, task)
+        outdated.contains(name) || (!is_scaled_to_zero && !can_hand_over(context, &volumes, task))
     };
     let mut replaced = Vec::new();
     for task in context.unknown.iter().copied().filter(|task| task.kill.is_none()) {
@@ -70,6 +75,37 @@ pub(crate) fn replaced_tasks<'a>(context: &'a Context<'a>) -> Vec<&'a TaskId> {
         }
     }
     replaced
+}
+
+/// The slots without a reachable instance, if the service has tasks without a record.
+pub(crate) fn vacant_slots(view: &ServiceView<'_>) -> BTreeSet<SlotId> {
+    let stack = view.context.stack;
+    let is_own =
+        |task: &&Task| stack.parse_task_id(&task.spec.id).is_some_and(|(name, ..)| name == view.name);
+    if !view.context.unknown.iter().any(is_own) {
+        return BTreeSet::new();
+    }
+    let is_vacant = |id: &SlotId| view.members(*id).all(|member| !member.instance.is_reachable);
+    view.service.slots.keys().copied().filter(|id| id.run == 0).filter(is_vacant).collect()
+}
+
+/// Returns true if a vacant slot would start another template than the one that a rollout is about to give it.
+fn awaits_rollout(view: &ServiceView<'_>) -> bool {
+    let service = view.service;
+    let coming = service.next.or(service.revision.filter(|_| service.rollout.phase.is_active()));
+    let Some(coming) = coming.filter(|_| !view.context.stack.is_removing_service(view.name)) else {
+        return false;
+    };
+    let fingerprint = view.spec_in(coming).template.fingerprint;
+    vacant_slots(view).into_iter().filter_map(|id| view.target(id)).any(|target| {
+        target.spec.template.fingerprint != fingerprint && !rollout::is_deferred(view, target.slot)
+    })
+}
+
+/// Returns true if the rollout of a service waits to begin, and its definition has this volume.
+fn will_use(stack: &Stack, name: &str, id: &VolumeId) -> bool {
+    let next = stack.services.get(name).and_then(|service| stack.spec(name, service.next?));
+    next.is_some_and(|spec| stack.mounted_volumes(spec).any(|(own, _)| own == *id))
 }
 
 /// Returns true if a successor would get the data of a task. `volumes` are those that the stack needs.
@@ -94,8 +130,13 @@ pub(crate) fn has_writer(view: &ServiceView<'_>, target: Target<'_>) -> bool {
     let stack = context.stack;
     let uses_data = !target.spec.template.volumes.is_empty() || view.keeps_anonymous_volumes(target);
     let is_predecessor = |task: &&Task| {
-        let is_own = stack.parse_task_id(&task.spec.id).is_some_and(|(name, ..)| name == view.name);
-        let is_needed = |id: VolumeId| stack.volumes_of(view.name, target.spec).any(|own| own == id);
+        let owner = stack.parse_task_id(&task.spec.id).map(|(name, ..)| name).unwrap_or_default();
+        let is_own = owner == view.name;
+        // Another service that shares the volume may wait for this one, and its task runs until then.
+        let is_needed = |id: VolumeId| {
+            stack.volumes_of(view.name, target.spec).any(|own| own == id)
+                && (is_own || !will_use(stack, owner, &id))
+        };
         (is_own && view.spec.is_always_stop_first()) || volumes_of(task).any(is_needed)
     };
     context.unknown.iter().any(is_predecessor) || (uses_data && context.awaits_agents())

@@ -520,6 +520,59 @@ fn rule_19_only_an_image_that_has_not_run_waits_for_an_unheard_agent() {
 }
 
 #[test]
+fn rule_19_a_rollout_without_slots_does_not_show_that_an_image_has_no_volume() {
+    let services = |replicas| [in_docker(service("db", "v1", replicas), json!([]))];
+    let backup = Cluster::with(&services(0));
+    let mut present = backup.clone();
+    present.deploy(&services(1)).run(60);
+    let mut cluster = restore_without(present.host_of("db"), backup, &present);
+    assert_eq!(cluster.deploy(&services(1)).run(60), [""; 0]);
+    assert!(cluster.reason().contains("has not answered since the restore"), "{}", cluster.reason());
+}
+
+/// Restores a backup from before an update to `v2`, and deploys `v2` again.
+fn updated_after_backup(services: impl Fn(&str) -> Vec<pb::Service>) -> Cluster {
+    let mut backup = Cluster::new(3);
+    backup.finds("data", 0, Finding { is_in_use: true, ..files() }).deploy(&services("v1")).run(120);
+    let mut present = backup.clone();
+    present.deploy(&services("v2")).run(120);
+    let mut cluster = restore(backup, &present);
+    cluster.run(60);
+    cluster.deploy(&services("v2"));
+    cluster
+}
+
+#[test]
+fn rule_19_no_slot_starts_the_revision_of_the_backup_on_newer_data() {
+    for (is_global, count) in [(true, 3), (false, 2)] {
+        let mut cluster = updated_after_backup(|version| {
+            let replicated = with_volume(service("db", version, 2));
+            vec![if is_global { global(replicated) } else { replicated }]
+        });
+        let notes = plan(None, cluster.simulation.clone(), SHOP).services.remove(0).notes;
+        assert!(
+            notes[0].starts_with(&format!("{count} instances that the backup lacks stop at once")),
+            "{notes:?}"
+        );
+        let log = cluster.run(120);
+        assert!(log.len() == 2 * count && log.iter().all(|line| line.ends_with("v2")), "{log:?}");
+        assert_eq!(cluster.programs("db"), vec!["v2"; count]);
+    }
+}
+
+#[test]
+fn rule_19_an_unknown_instance_with_data_runs_while_its_rollout_waits_for_a_dependency() {
+    let mut cluster = updated_after_backup(|version| {
+        let depends_on = [("db".to_owned(), pb::Condition::Started as i32)].into();
+        let app = pb::Service { depends_on, ..with_volume(service("app", version, 1)) };
+        vec![app, with_volume(db(version))]
+    });
+    let log = cluster.run(120);
+    let events = Vec::from_iter(log.iter().map(|line| line.split_once(' ').unwrap().1));
+    assert_eq!(events, ["-db.1 v2", "+db.1 v2", "-app.1 v2", "+app.1 v2"]);
+}
+
+#[test]
 fn rule_19_a_late_writer_of_another_copy_runs_until_the_user_chooses() {
     let [backup, present] = moved_after_backup();
     let mut cluster = restore_without(1, backup, &present);
