@@ -81,6 +81,9 @@ pub(super) fn begin(target: &Target, beginning: Beginning) -> Result<()> {
     ))?;
     let is_secure = state.security().authority.is_some();
     print_dropped(&dropped, &member.client, is_secure);
+    eprint(
+        "start all agents before you deploy a stack: otherwise it may start without the data of an agent that the backup lacks",
+    );
     let (key, others) = match is_secure {
         true => {
             eprint(
