@@ -112,7 +112,7 @@ fn each_fault_of_an_engine_is_named_but_an_agent_may_have_none() {
         (AgentCondition::EngineStopped, "is stopped"),
         (AgentCondition::EngineHangs, "does not answer"),
         (AgentCondition::EngineDiskFull, "is full"),
-        (AgentCondition::PacketRulesMissing, "were deleted"),
+        (AgentCondition::PacketRulesMissing, "cannot be installed"),
     ] {
         let found = problems(&cluster, condition);
         let [problem] = &found[..] else { panic!("{found:?}") };
