@@ -105,6 +105,8 @@ impl Agent {
         options.validate()?;
         let program =
             ExecutorProgram::find(options.executor_program.as_deref()).map_err(StartError::Program)?;
+        // Tasks get the limit with which the agent was started.
+        let open_files = inherited::open_files();
         // Each task needs several files, and its user must be able to enter the agent's new directories.
         mesarch_http_server::raise_open_files();
         inherited::set_umask();
@@ -114,7 +116,7 @@ impl Agent {
         listener.set_nonblocking(true).map_err(failed)?;
         let listening = listener.local_addr().map_err(failed)?;
         let identity = AgentIdentity::new(&options, listening)?;
-        let settings = settings::containers(&options, &program, &identity);
+        let settings = settings::containers(&options, &program, &identity, open_files);
         let address = identity.address;
         let lost = executor_address::unreachable(&options.work_dir, identity.address, listening);
         if let Some(earlier) = lost.first() {

@@ -10,7 +10,6 @@ use mesarch_agent_core::Config;
 use mesarch_containers::{
     Settings,
     downloads::{self, DownloadSettings},
-    inherited,
 };
 use mesarch_forwarder::machine::own_ip;
 use mesarch_mesos_api::ports::AgentAddresses;
@@ -47,7 +46,12 @@ fn addresses(options: &Options, identity: &AgentIdentity) -> AgentAddresses {
     AgentAddresses { cluster, publish: options.publish_address.unwrap_or(default) }
 }
 
-pub(super) fn containers(options: &Options, program: &ExecutorProgram, identity: &AgentIdentity) -> Settings {
+pub(super) fn containers(
+    options: &Options,
+    program: &ExecutorProgram,
+    identity: &AgentIdentity,
+    open_files: Option<u64>,
+) -> Settings {
     Settings {
         addresses: addresses(options, identity),
         has_own_networks: !options.no_packet_rules,
@@ -69,7 +73,7 @@ pub(super) fn containers(options: &Options, program: &ExecutorProgram, identity:
             variables: downloads::variables(|name| std::env::var(name).ok()),
         },
         output_bytes_max: options.output_mb_max.saturating_mul(1 << 20),
-        open_files: inherited::open_files(),
+        open_files,
     }
 }
 
