@@ -25,6 +25,8 @@ use crate::volumes::{self, Declarations, inline_secret, stored_secret};
 use crate::{network, ports};
 
 pub(crate) const STOP_GRACE_PERIOD_MS: u64 = 10_000;
+/// Maximum time for which an agent's Docker Engine waits for a container when the engine itself stops.
+const ENGINE_STOP_SECONDS_MAX: u64 = 80;
 const START_WITHIN_DAYS_MAX: u64 = 7;
 
 pub(crate) type Row = table::Row<Draft>;
@@ -206,6 +208,11 @@ pub(crate) fn finish(mut fields: Mapping, mut draft: Draft, declarations: &Decla
     let mut container = container::finish(runtime, draft.docker);
     container.volumes = mounts.volumes;
     let grace_period_ms = draft.grace_period_ms.unwrap_or(STOP_GRACE_PERIOD_MS);
+    if runtime == Runtime::Docker && grace_period_ms > ENGINE_STOP_SECONDS_MAX * 1000 {
+        field.get("stop_grace_period").warn(format!(
+            "only {ENGINE_STOP_SECONDS_MAX}s if Docker or the machine stops; drain the agent before a reboot"
+        ));
+    }
     let grace_period = Some(DurationInfo { nanoseconds: grace_period_ms as i64 * 1_000_000 });
     let mut task = TaskInfo {
         command: Some(command),

@@ -45,7 +45,7 @@ fn rows(table: &str) -> impl Iterator<Item = (&str, &str)> {
 const SHOP: &str = r#"
 x-base: &base
   image: shop/web:${TAG}
-  stop_grace_period: 1m30s
+  stop_grace_period: 1m10s
   restart: always
 services:
   web:
@@ -76,7 +76,7 @@ fn a_file_becomes_a_definition() {
     assert_eq!((&*file.name, file.warnings.len()), ("my-shop", 1));
     assert_eq!((report.job.as_ref().unwrap().max_attempts, &web.job), (Some(3), &None));
     let task = web.task.clone().unwrap();
-    assert_eq!(task.kill_policy.unwrap().grace_period.unwrap().nanoseconds, 90_000_000_000);
+    assert_eq!(task.kill_policy.unwrap().grace_period.unwrap().nanoseconds, 70_000_000_000);
     assert_eq!((task.limits["mem"].value, task.health_check.unwrap().http.unwrap().port), (1536.0, 3000));
     let labels = task.labels.unwrap().labels;
     let [label, of_entrypoint] = &labels[..] else { panic!("{labels:?}") };
@@ -365,6 +365,17 @@ fn a_start_period_beyond_the_deadline_causes_a_warning() {
         let fields =
             format!("image: i, healthcheck: {{ test: x, start_period: 11m }}, x-mesarch: {{ {deadline} }}");
         assert_eq!(read_with(&service(&fields), &[]).unwrap().warnings.len(), warnings);
+    }
+}
+
+#[test]
+fn a_grace_period_that_a_reboot_would_cut_causes_a_warning() {
+    for (fields, warnings) in [
+        ("image: i, stop_grace_period: 80s", 0),
+        ("image: i, stop_grace_period: 81s", 1),
+        ("command: c, stop_grace_period: 81s", 0),
+    ] {
+        assert_eq!(read_with(&service(fields), &[]).unwrap().warnings.len(), warnings, "{fields}");
     }
 }
 
