@@ -15,12 +15,10 @@
 //! Without `--masters`, no plan goes through a log. A real leader also limits the size of its commands, and the cost of
 //! estimating the size is not included.
 //!
-//! Start reading at `measure.rs`. `table.rs` measures the cluster shapes of the design's targets, each run in a new
-//! process.
+//! Start reading at `measure.rs`.
 
 mod commit;
 mod measure;
-mod table;
 
 use anyhow::bail;
 use clap::error::ErrorKind;
@@ -29,7 +27,6 @@ use mesarch_types::FILTERS_MAX;
 
 use crate::{cluster::Logs, report::Report};
 use measure::Run;
-pub(crate) use table::print as print_table;
 
 /// Options of the benchmark.
 #[derive(Clone, Debug, clap::Args)]
@@ -69,20 +66,9 @@ pub(crate) struct Args {
     #[arg(
         long,
         value_parser = clap::value_parser!(u32).range(1..=5),
-        conflicts_with_all = [
-            "roles", "runs", "suppressed", "filtered", "reservations", "quota_roles", "depth", "table"
-        ]
+        conflicts_with_all = ["roles", "runs", "suppressed", "filtered", "reservations", "quota_roles", "depth"]
     )]
     masters: Option<u32>,
-    /// Measure the cluster shapes of the design's targets instead, `--runs` times each, and print them with the
-    /// targets.
-    #[arg(
-        long,
-        conflicts_with_all = [
-            "agents", "frameworks", "roles", "suppressed", "filtered", "reservations", "quota_roles", "depth"
-        ]
-    )]
-    table: bool,
 }
 
 /// Number of roles.
@@ -114,11 +100,6 @@ fn share(text: &str) -> Result<f64, String> {
 }
 
 impl Args {
-    /// Returns true if `--table` was given.
-    pub(crate) fn is_table(&self) -> bool {
-        self.table
-    }
-
     /// Returns the requested cluster shape, or an error if the options contradict each other.
     fn shape(&self) -> Result<Shape, String> {
         let roles = match self.roles {
@@ -144,13 +125,10 @@ impl Args {
     }
 }
 
-/// Measures one cluster shape, or all shapes of the table.
+/// Measures one cluster shape.
 pub(crate) async fn run(args: Args, logs: &Logs) -> anyhow::Result<Report> {
     if let Some(masters) = args.masters {
         return commit::run(masters as usize, args.agents, args.frameworks, args.rounds, logs).await;
-    }
-    if args.table {
-        return table::report(args.runs, args.rounds);
     }
     let shape =
         args.shape().unwrap_or_else(|why| clap::Error::raw(ErrorKind::ValueValidation, why + "\n").exit());
@@ -207,7 +185,7 @@ mod tests {
         args: Args,
     }
 
-    pub(super) fn shape(line: &str) -> Result<Shape, String> {
+    fn shape(line: &str) -> Result<Shape, String> {
         let words = std::iter::once("allocate").chain(line.split_whitespace());
         let line = Line::try_parse_from(words).map_err(|error| error.to_string())?;
         line.args.shape()
@@ -237,7 +215,6 @@ mod tests {
             "--reservations 100",
             "--filtered --reservations 1",
             "--filtered --agents 2001 --frameworks 1000",
-            "--table --agents 5",
             "--masters 0",
             "--masters 3 --roles each",
         ] {

@@ -10,8 +10,7 @@
 //!
 //! - Every result is reported with its conditions and its number of values. Rates have one value per run.
 //! - A failed or timed-out attempt is counted and sets exit status 1. It is never left out.
-//! - The benchmarks do not evaluate results. Targets are in the design, and results with their conditions in
-//!   `ops/docs/reference/benchmarks.md`.
+//! - The benchmarks do not evaluate results. `ops/docs/reference/benchmarks.md` has results with their conditions.
 
 mod agent;
 mod allocate;
@@ -125,10 +124,7 @@ async fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     if cli.insecure {
         security::disable();
     }
-    match cli.bench {
-        Bench::Allocate(args) if args.is_table() && !cli.json => allocate::print_table(&args),
-        bench => measure(bench).await?.print(cli.json),
-    }
+    measure(cli.bench).await?.print(cli.json)
 }
 
 /// Runs a benchmark. If it fails, the masters' logs are kept and their directory is printed.
