@@ -289,11 +289,12 @@ fn notes(simulation: &Simulation, stack: &Stack, spec: &ServiceSpec, course: &Co
         ));
     }
     let reserved = template.resources.get("mem");
-    let has_higher_limit = template.memory_limit().is_some_and(|limit| limit > reserved.to_f64());
-    if has_higher_limit && is_memory_limited(state, &stack.role) {
-        notes.push(format!(
-            "memory is limited to the reservation of {reserved} MB, because the quota limits memory"
-        ));
+    if let Some(limit) = template.memory_limit().filter(|_| is_memory_limited(state, &stack.role)) {
+        notes.push(if limit > reserved.to_f64() {
+            format!("memory is limited to the reservation of {reserved} MB, because the quota limits memory")
+        } else {
+            format!("each instance reserves its limit of {reserved} MB, because the quota limits memory")
+        });
     }
     notes.extend(next_run(spec, simulation.wall).map(|(_, time)| format!("next run at {time}")));
     notes

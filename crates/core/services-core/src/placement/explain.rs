@@ -93,7 +93,16 @@ pub(crate) fn explain_wait(view: &ServiceView<'_>, slot: SlotId) -> Option<Strin
         WaitReason::NoUserNamespace => Some(format!("{reason}; {REMAPPING_HIDES}")),
         _ => None,
     };
-    Some(text.unwrap_or_else(|| reason.to_string()))
+    let mut text = text.unwrap_or_else(|| reason.to_string());
+    if matches!(reason, WaitReason::Resources | WaitReason::Quota) && starts_beside_predecessor(view, slot) {
+        text.push_str("; with `order: stop-first`, an update needs no room for a second instance");
+    }
+    Some(text)
+}
+
+fn starts_beside_predecessor(view: &ServiceView<'_>, slot: SlotId) -> bool {
+    let stops_first = view.spec.update.stop_first || view.spec.is_always_stop_first();
+    !stops_first && view.members(slot).any(|old| old.instance.is_ready() && !view.is_current(old.instance))
 }
 
 fn counted(agents: &[&Agent]) -> String {

@@ -1,6 +1,7 @@
 //! A slot holds its resources through crashes and updates.
 
-use mesarch_proto::stack as pb;
+use mesarch_proto::{mesos::v1, stack as pb};
+use mesarch_services_core::{plan, reserve_memory_limit};
 use mesarch_state::{
     Command,
     command::{MarkAgentGone, ReactivateAgent, SetQuota, StackChange},
@@ -366,6 +367,28 @@ fn rule_21_a_waiting_slot_names_what_it_lacks() {
             SlotId { run: 0, number: 1 },
         );
         assert!(text.as_ref().unwrap().starts_with(expected), "{text:?}");
+    }
+}
+
+#[test]
+fn a_plan_says_why_an_update_does_not_fit_into_the_quota() {
+    let web = |version, stop_first| {
+        let update = Some(pb::Update { stop_first: Some(stop_first), ..Default::default() });
+        let mut web = pb::Service { update, ..service("web", version, 2) };
+        let task = web.task.as_mut().unwrap();
+        task.limits.insert("mem".to_owned(), v1::value::Scalar { value: 256.0 });
+        reserve_memory_limit(task);
+        web
+    };
+    for stop_first in [false, true] {
+        let mut cluster = with_quota(3, "mem:600");
+        cluster.deploy(&[web("v1", stop_first)]).run(60);
+        let before = cluster.stack().clone();
+        cluster.deploy(&[web("v2", stop_first)]);
+        let plan = plan(Some(&before), cluster.simulation.clone(), SHOP).services.remove(0);
+        assert!(plan.notes.concat().contains("reserves its limit of 256 MB"), "{plan:?}");
+        assert_eq!(plan.obstacles.is_empty(), stop_first, "{plan:?}");
+        assert_eq!(plan.obstacles.concat().contains("`order: stop-first`"), !stop_first, "{plan:?}");
     }
 }
 
