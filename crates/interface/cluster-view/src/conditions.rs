@@ -39,7 +39,7 @@ impl View {
 }
 
 fn describe(condition: AgentCondition, agents: &str) -> Option<Problem> {
-    const NO_STARTS: &str = "No Docker container starts there, so stacks use other agents";
+    const NO_STARTS: &str = "No Docker container starts there, so stacks use other agents where possible";
     let (cause, consequence, remedy) = match condition {
         // The first two are no faults, and the third is the state `full`.
         AgentCondition::NoEngine | AgentCondition::RemapsUsers | AgentCondition::WorkDiskFull => return None,

@@ -249,6 +249,6 @@ async fn a_deploy_without_room_blames_the_disk(test: &Test) -> Result<()> {
     });
     let status = status.await?.split_whitespace().collect::<Vec<_>>().join(" ");
     ensure!(status.contains("the disk of the agent is full"), "{status}");
-    ensure!(status.contains("Free disk space") && !status.contains("corrected"), "{status}");
+    ensure!(status.contains("Free disk space") && !status.contains("Remove the cause"), "{status}");
     Ok(())
 }

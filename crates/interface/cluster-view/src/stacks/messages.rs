@@ -14,7 +14,9 @@ use mesarch_services_core::{explain, next_run, restart_time, template_task};
 use mesarch_state::model::stack::{
     Event, EventKind, Instance, Revision, Run, RunState, Slot, SlotId, Template, VolumeUse, WaitReason,
 };
-use mesarch_types::{AgentId, TaskId, TaskState, WallMillis, data::VolumeId, text::first_few};
+use mesarch_types::{
+    AgentCondition, AgentId, TaskId, TaskState, WallMillis, data::VolumeId, text::first_few,
+};
 
 use super::{ServiceRow, StackRow, instances_by_slot};
 use crate::{
@@ -351,6 +353,10 @@ impl View {
         let is_checked = instance.fingerprint == service.spec.template.fingerprint
             && task.is_some_and(|task| task.state == TaskState::Running);
         let is_awaited = !instance.is_reachable && service.awaits_end_of(instance);
+        let is_launching =
+            task.is_some_and(|task| matches!(task.state, TaskState::Staging | TaskState::Starting));
+        let conditions = self.conditions.get(instance.agent.as_str());
+        let has_hanging_engine = conditions.is_some_and(|all| all.contains(AgentCondition::EngineHangs));
         let reason = match (instance.retirement, slot.and_then(|slot| slot.wait)) {
             _ if state == SlotState::Silent && is_awaited => {
                 format!("may still run on {host}, which does not answer")
@@ -368,7 +374,10 @@ impl View {
             (Some((reason, _)), _) => reason.to_string(),
             (None, Some((reason, _))) if keeps_instance(reason) => reason.to_string(),
             _ if state == SlotState::Unhealthy => row.detail(task.map(reports::last_message)),
-            _ if task.is_some_and(|task| matches!(task.state, TaskState::Staging | TaskState::Starting)) => {
+            _ if is_launching && service.spec.template.image().is_some() && has_hanging_engine => {
+                format!("its program has not started, and the Docker Engine of {host} does not answer")
+            }
+            _ if is_launching => {
                 "its program has not started; its agent may download files or pull the image".to_owned()
             }
             _ => String::new(),

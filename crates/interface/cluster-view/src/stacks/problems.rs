@@ -127,10 +127,12 @@ impl View {
                         "Free disk space on the agent, and deploy the same file again".to_owned()
                     }
                     Some(_) => format!(
-                        "Deploy a corrected file, or the last good one with `mesarch stack rollback {stack}`"
+                        "Remove the cause and deploy again, or return to the last good revision with `mesarch stack rollback {stack}`"
                     ),
                     None => {
-                        format!("Deploy a corrected file, or try again with `mesarch stack resume {stack}`")
+                        format!(
+                            "Remove the cause, and deploy a corrected file or try again with `mesarch stack resume {stack}`"
+                        )
                     }
                 };
                 (problem(code, cause, row.with_detail(result, reason), remedy), Some(rollout.since))

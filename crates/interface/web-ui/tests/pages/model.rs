@@ -95,7 +95,7 @@ fn a_reinstalled_machine_is_found_and_is_no_problem_but_a_full_or_unresponsive_o
     assert_eq!(codes(&view_at(&cluster, NOW, &health), &healthy()), [Code::AgentsUnresponsive]);
 }
 
-fn with_condition(agent: &mesarch_types::AgentId, condition: AgentCondition) -> AgentHealth {
+pub(crate) fn with_condition(agent: &mesarch_types::AgentId, condition: AgentCondition) -> AgentHealth {
     AgentHealth { conditions: [(agent.to_string(), condition.into())].into(), ..AgentHealth::default() }
 }
 

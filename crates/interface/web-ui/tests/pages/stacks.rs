@@ -19,7 +19,8 @@ use mesarch_state::{
     },
 };
 use mesarch_types::{
-    AgentId, FrameworkCapabilities, FrameworkCapability, Millis, Role, TaskId, TaskState, WallMillis,
+    AgentCondition, AgentId, FrameworkCapabilities, FrameworkCapability, Millis, Role, TaskId, TaskState,
+    WallMillis,
 };
 use mesarch_web_ui::ProblemKind;
 use prost::Message;
@@ -27,7 +28,7 @@ use prost::Message;
 use crate::{
     allowing,
     cluster::{Cluster, NOW, resources},
-    model::{codes, healthy, named, view_at},
+    model::{codes, healthy, named, view_at, with_condition},
 };
 
 const FRAMEWORK: &str = "stack-0123456789abcdef0123456789abcdef";
@@ -212,6 +213,20 @@ impl Shop {
             (state, rollout, problems)
         );
     }
+}
+
+#[test]
+fn a_start_that_waits_for_a_hanging_engine_is_not_taken_for_a_pull() {
+    let mut task = v1::TaskInfo::default();
+    task.container.get_or_insert_default().docker.get_or_insert_default().image = "web:1".into();
+    let mut spec = service(1);
+    spec.template.task = task.encode_to_vec().into();
+    let mut shop = Shop::new(spec, false);
+    shop.stage();
+    assert_contains(&shop.web().slots[0].reason, "pull the image");
+    let view = view_at(&shop.cluster, NOW, &with_condition(&shop.agent, AgentCondition::EngineHangs));
+    let stack = view.get(&named(Kind::Stack, "shop"), &healthy()).expect("created").stacks.remove(0);
+    assert_contains(&stack.services[0].slots[0].reason, "Docker Engine of node1 does not answer");
 }
 
 #[test]
