@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rand::{Rng, rngs::StdRng};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{FaultContext, RunError, leading};
 use crate::history::{Event, Kind};
@@ -12,6 +12,8 @@ use crate::history::{Event, Kind};
 const AFTER_BACKUP_MS: std::ops::Range<u64> = 0..4000;
 /// Time in which clients read all answers of masters that have ended.
 const READ_WITHIN: Duration = Duration::from_secs(1);
+/// For 15 s after a restore, the masters do not answer the reconciliation of an unknown task, because its agent may still return.
+const ANSWERS_AFTER: Duration = Duration::from_secs(16);
 
 impl FaultContext<'_> {
     /// Saves a backup while tasks start and end, loses all masters some time later, and restores the cluster from the
@@ -30,10 +32,13 @@ impl FaultContext<'_> {
         self.cluster.restore_master_with(0, &backup, &flags).map_err(RunError::Cluster)?;
         let others = 1..self.cluster.masters.len();
         leading(self.cluster, &others.clone().collect::<Vec<_>>()).await?;
+        let answers_at = Instant::now() + ANSWERS_AFTER;
         for master in others {
             self.join_successor(master).await?;
         }
         self.wait_until_whole().await?;
+        // The frameworks reconcile only once after each fault.
+        sleep_until(answers_at).await;
         let name = self.name(0);
         Ok(format!("restored a backup from {} ms before the end of all masters as {name}", after.as_millis()))
     }
