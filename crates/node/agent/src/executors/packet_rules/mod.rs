@@ -298,6 +298,10 @@ mod tests {
         rules.add(&run, || Some(RunNetwork { ports, ..RunNetwork::default() }));
         assert!(rules.install(&run).await.unwrap_err().contains("another program listens"));
         assert!(rules.runs.borrow().is_empty());
+
+        let ports = vec![HostPort { number, is_udp: true, address: None }];
+        rules.add(&run, || Some(RunNetwork { ports, ..RunNetwork::default() }));
+        assert_eq!(rules.install(&run).now_or_never(), None, "only a port with an address is checked");
     }
 
     #[test]
