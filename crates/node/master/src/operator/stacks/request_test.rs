@@ -281,12 +281,11 @@ fn a_member_may_scale_but_not_resume_after_a_privileged_update_has_failed() {
     assert_eq!([StackChange::Scale("web".into(), 2), StackChange::Resume].map(is_allowed), [true, false]);
 }
 
+const SESSIONS: [&str; 2] =
+    ["launch_nested_container_sessions_as_user", "launch_nested_container_sessions_under_parent_with_user"];
+
 #[test]
 fn only_those_who_may_enter_an_instance_choose_its_command_or_variables() {
-    const SESSIONS: [&str; 2] = [
-        "launch_nested_container_sessions_as_user",
-        "launch_nested_container_sessions_under_parent_with_user",
-    ];
     let mut cluster = Cluster::new();
     cluster.expect(&Permissions::all(), "a", deploy("", Value::Null), "");
     let plain = Run { service: "web".into(), ..Run::default() };
@@ -302,6 +301,23 @@ fn only_those_who_may_enter_an_instance_choose_its_command_or_variables() {
     }
     cluster.expect(&Permissions::all(), "a", Change::RunJob(with_command), "command: a run of a job");
     cluster.expect(&Permissions::all(), "a", Change::RunOnce(plain), "command: must have");
+}
+
+#[test]
+fn the_right_to_enter_must_be_for_the_user_of_the_service() {
+    let mut cluster = Cluster::new();
+    let as_postgres = json!({"command": {"value": "true", "user": "postgres"}});
+    cluster.expect(&Permissions::all(), "a", deploy("", as_postgres), "");
+    let run = Run { service: "web".into(), command: vec!["env".into()], ..Run::default() };
+    for (allowed, error) in [("other", SESSIONS[0]), ("postgres", "")] {
+        let allow = |list: &str, objects| (list.to_owned(), vec![Rule { principals: Entity::Any, objects }]);
+        let lists = SESSIONS.map(|list| allow(list, Entity::Some([allowed.to_owned()].into())));
+        let others =
+            ["manage_stacks", "register_frameworks", "run_tasks"].map(|list| allow(list, Entity::Any));
+        let acls = Acls { permissive: false, lists: lists.into_iter().chain(others).collect() };
+        let user = acls.permissions_with(Some("user"), Rights { teams: Vec::new(), read_access: None });
+        cluster.expect(&Arc::new(user), "a", Change::RunOnce(run.clone()), error);
+    }
 }
 
 #[test]
@@ -724,6 +740,7 @@ fn the_plan_lists_what_a_stack_publishes() {
         web.ports.push(Port { target: 3001, host: 31_000, ..Port::default() });
         web.labels.insert("traefik.http.routers.web.rule".into(), "Host(`a.org`)".into());
         web.labels.insert("traefik.http.services.web.loadbalancer.server.port".into(), "3000".into());
+        web.labels.insert("backup.rule".into(), "daily".into());
     });
     cluster.expect(&Permissions::all(), "a", file, "");
     let stack = cluster.0.state.stack("a").unwrap();
@@ -731,6 +748,7 @@ fn the_plan_lists_what_a_stack_publishes() {
     for expected in ["published port 80", "host port 31000", "labels for Traefik", "route Host(`a.org`)"] {
         assert!(lines.contains(&format!("privilege {expected}, for web")), "{expected}: {lines:?}");
     }
+    assert_eq!(lines.concat().matches("route ").count(), 1, "other labels may be secret: {lines:?}");
 }
 
 #[test]
