@@ -8,29 +8,42 @@ use mesarch_testkit::secure::admin_config;
 use mesarch_testkit::{FaultyHost, cluster::binary, free_addresses};
 use tokio::net::UnixDatagram;
 use tokio::process::Command;
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::timeout;
 
 use super::command::{Running, WITHIN, finish, mesarch};
 
-/// Starts a service like systemd does, and returns it with its socket as soon as it is ready.
-async fn start(folder: &Path, host: &FaultyHost, arguments: &[&str]) -> Result<(Running, UnixDatagram)> {
+type Notifications = UnboundedReceiver<String>;
+
+/// Reads a socket all the time, like systemd. Its queue is short, and a full one would block a thread of the service.
+fn receive_all(socket: UnixDatagram) -> Notifications {
+    let (sender, receiver) = unbounded_channel();
+    tokio::spawn(async move {
+        let mut buffer = [0; 64];
+        while let Ok(length) = socket.recv(&mut buffer).await
+            && sender.send(String::from_utf8_lossy(&buffer[..length]).into_owned()).is_ok()
+        {}
+    });
+    receiver
+}
+
+/// Starts a service like systemd does, and returns it with its notifications as soon as it is ready.
+async fn start(folder: &Path, host: &FaultyHost, arguments: &[&str]) -> Result<(Running, Notifications)> {
     let path = folder.join(format!("{}.socket", arguments[0]));
-    let socket = UnixDatagram::bind(&path)?;
+    let mut notifications = receive_all(UnixDatagram::bind(&path)?);
     // The shell becomes the service, so it knows the process id.
     let mut command = Command::new("sh");
     command.args(["-c", r#"WATCHDOG_PID=$$ exec "$@""#, "sh"]).arg(binary()?);
     command.args(arguments).arg("--log=error").env("NOTIFY_SOCKET", path).env("WATCHDOG_USEC", "100000");
     command.envs(host.environment()).kill_on_drop(true);
     let service = Running::start(command)?;
-    expect(&socket, "READY=1").await?;
-    Ok((service, socket))
+    expect(&mut notifications, "READY=1").await?;
+    Ok((service, notifications))
 }
 
-async fn expect(socket: &UnixDatagram, message: &str) -> Result<()> {
-    let mut buffer = [0; 64];
-    let length =
-        timeout(WITHIN, socket.recv(&mut buffer)).await.with_context(|| format!("no {message}"))??;
-    let received = String::from_utf8_lossy(&buffer[..length]);
+async fn expect(notifications: &mut Notifications, message: &str) -> Result<()> {
+    let received = timeout(WITHIN, notifications.recv()).await.ok().flatten();
+    let received = received.with_context(|| format!("no {message}"))?;
     ensure!(received.trim() == message, "{received} instead of {message}");
     Ok(())
 }
@@ -59,8 +72,9 @@ async fn notifications() -> Result<()> {
     let join = format!("--join={}", created.out.trim());
     let work_dir = format!("--work-dir={}", folder.join("agent").display());
     let agent = start(folder, &host, &["agent", "--no-limits", &listen(2), &work_dir, &join]).await?;
-    for (_, socket) in [&master, &agent, &master, &agent] {
-        expect(socket, "WATCHDOG=1").await?;
+    for (_service, notifications) in &mut [master, agent] {
+        expect(notifications, "WATCHDOG=1").await?;
+        expect(notifications, "WATCHDOG=1").await?;
     }
     Ok(())
 }
