@@ -575,7 +575,10 @@ impl NodeTemplate<'_> {
         // Tests must not change the network of their machine.
         arguments.extend(host.is_none().then(|| "--no-packet-rules".to_owned()));
         arguments.extend(self.settings.agent_flags.iter().cloned());
-        self.node(name, address, arguments, host)
+        let mut node = self.node(name, address, arguments, host);
+        // Tests read the sandboxes of ended tasks, also on a machine with little free disk space. A test's flag overrides this.
+        node.add_environment([("MESARCH_AGENT_GC_DISK_HEADROOM".to_owned(), "0".to_owned())]);
+        node
     }
 
     fn node(

@@ -193,8 +193,8 @@ async fn expect_log(test: &mut Test, id: &str, parameters: &[(&str, &str)], expe
 #[ignore = "system: needs root and Docker"]
 fn old_images_make_room_on_a_small_disk() -> Result<()> {
     in_private_network(async {
-        let mut test =
-            Test::start(Engine::start(Some("190m")).await?, &["--disk-watch-interval=1days"]).await?;
+        let flags = ["--gc-disk-headroom=0.1", "--disk-watch-interval=1days"];
+        let mut test = Test::start(Engine::start(Some("190m")).await?, &flags).await?;
         let of_others = ["foreign", "tagged", "held"];
         for tag in of_others.into_iter().chain(["1", "2", "3", "4", "5"]) {
             test.push(tag, 20)?;
