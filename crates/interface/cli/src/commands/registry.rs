@@ -38,7 +38,7 @@ pub struct Arguments {
 enum Action {
     /// Adds or replaces a login, with the password from standard input
     Login {
-        /// HOST[:PORT], as in the names of its images; docker.io for Docker Hub
+        /// HOST or HOST:PORT, as in the names of its images; docker.io for Docker Hub
         registry: String,
         /// User at the registry
         #[arg(long, short)]
@@ -46,7 +46,7 @@ enum Action {
     },
     /// Removes a login; running tasks continue
     Logout {
-        /// HOST[:PORT]
+        /// HOST or HOST:PORT
         registry: String,
     },
 }
