@@ -13,7 +13,7 @@
 #   50 removed frameworks of a user                     within 20 minutes
 #   1,000 ended tasks of a framework or stack           within 50 minutes
 #   1,000 ended executors of an agent                   within 50 minutes
-#   4,096 ids of an agent's ended launches              at the end, so report.py tolerates their growth
+#   4,096 ids of an agent's ended launches              at the end; memory rises until about 8,000 launches, which can fail the check
 #   10,000 audit records, 100,000 ids of frameworks     never full; these records are small
 source "$(dirname "$0")/isolate.sh"
 

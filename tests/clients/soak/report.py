@@ -29,8 +29,6 @@ QUANTITIES = {
     "packet_rules": ("count", 4, NODES),
     "metric_series": ("count", 2, ["master1", "agent1"]),
 }
-# An agent remembers 4,096 ended launches. Its memory rises in steps for about 8,000 launches, and two hours have fewer.
-SLACKS = {("memory", "agent1"): 1}
 ACTIVITIES = ["write", "deploy", "crash", "job", "framework_task", "short_framework", "sign_in", "read_state"]
 
 folder = Path(sys.argv[1])
@@ -96,10 +94,7 @@ def main():
     checks = [check_orders(), *(check_activity(name, events[name]) for name in ACTIVITIES)]
     sections = [table(checks)]
     for quantity, (_, slack, judged) in QUANTITIES.items():
-        verdicts = [
-            (f"{quantity} of {subject}", *judge(series[quantity][subject], duration, SLACKS.get((quantity, subject), slack)))
-            for subject in judged
-        ]
+        verdicts = [(f"{quantity} of {subject}", *judge(series[quantity][subject], duration, slack)) for subject in judged]
         sections += [plot(quantity, series[quantity], events["fault"]), table(verdicts)]
         checks += verdicts
 
