@@ -246,8 +246,8 @@ for name in store db tasks.store; do check "$name is reached" reaches names_read
 check 'an instance reaches itself' reaches names_store store:8000
 check 'a hostname hides no service of another stack' prints '^198\.18\.' lookup shop_web db
 check 'the names of another stack do not resolve' test -z "$(lookup shop_web store)$(lookup names_reader web)"
-check 'a closed port refuses the handshake' prints "can't connect.*refused" get names_reader store:81 30 &
-refused=$!
+# No deploy may run meanwhile. When the agent replaces its rules, the kernel drops all queued SYNs, and the client must repeat its own.
+check 'a closed port refuses the handshake' prints "can't connect.*refused" get names_reader store:81 30
 address=$(lookup names_reader store)
 cat >>names.yml <<END
   pool:
@@ -269,7 +269,6 @@ check 'a container asks its own nameserver' test "$(lookup names_own public.exam
 deploy alice later <<<"  joined: { $server, networks: [back] }"
 check 'an external network links a later stack' reaches names_reader joined:8000
 check 'a network links only its services, and no teams' test -z "$(lookup names_store joined)$(lookup blog_box joined)"
-wait $refused
 
 : A stranger cannot connect in the name of a container.
 inspect() { docker inspect --format "$2" "$(docker ps --quiet --filter "label=com.docker.compose.service=$1")"; }
