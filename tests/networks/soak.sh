@@ -12,8 +12,8 @@
 #   10 revisions, 20 runs and 200 events of a stack     full within 20 minutes
 #   50 removed frameworks of a user                     within 20 minutes
 #   1,000 ended tasks of a framework or stack           within 50 minutes
-#   1,000 ended executors of an agent                   within 50 minutes
-#   4,096 ids of an agent's ended launches              at the end; memory rises until about 8,000 launches, which can fail the check
+#   1,000 ended executors of an agent                   within 10 minutes
+#   4,096 ids of an agent's ended launches              within 20 minutes; its memory rises until the 8,000 of the warm-up have ended
 #   10,000 audit records, 100,000 ids of frameworks     never full; these records are small
 source "$(dirname "$0")/isolate.sh"
 
@@ -48,7 +48,8 @@ power_off_worker() {
 kill_agent() { signal_agent 2 KILL; }
 faults=(kill_leader power_off_worker kill_leader kill_agent)
 
-start_load
+# In a short run, the warm-up must also end in the first half.
+WARM_UP_TASKS=$((duration < 7200 ? duration : 8000)) start_load
 end=$((SECONDS + duration))
 python3 "$clients/soak/sample.py" "$reader" "$duration" >"$report/samples" 2>sample.log &
 

@@ -1,11 +1,15 @@
 """A framework that stays subscribed, and launches short tasks. Prints `TIME framework_task ok|failed` for each task that ends.
 
-    framework.py TOKEN MASTER...
+    [WARM_UP_TASKS=N] framework.py TOKEN MASTER...
+
+The first N tasks on node1 are launched in batches, to fill the bounded histories of its agent early.
 """
 
+import collections
 import http.client
 import itertools
 import json
+import os
 import ssl
 import sys
 import time
@@ -14,6 +18,7 @@ import uuid
 # Minimum time between two launches on one agent.
 PAUSE_SECONDS = 1.5
 NEEDS = {"cpus": 0.1, "mem": 32}
+WARM_UP_BATCH = 10
 
 token, *masters = sys.argv[1:]
 # The CA changes during the run.
@@ -21,6 +26,7 @@ unverified = ssl._create_unverified_context()
 headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
 info = {"name": "batch", "user": "", "roles": ["shop"], "capabilities": [{"type": "MULTI_ROLE"}], "checkpoint": True, "failover_timeout": 3600}
 next_launch = {}
+warm_up_tasks = collections.Counter(node1=int(os.environ.get("WARM_UP_TASKS", 0)))
 
 
 def call(master, kind, **fields):
@@ -33,17 +39,22 @@ def call(master, kind, **fields):
     return response
 
 
-def launch(master, offer):
-    free = {part["name"]: part["scalar"]["value"] for part in offer["resources"] if "scalar" in part}
+def new_task(offer):
     resources = [{"name": name, "type": "SCALAR", "scalar": {"value": value}} for name, value in NEEDS.items()]
     task = {"name": "short", "task_id": {"value": str(uuid.uuid4())}, "agent_id": offer["agent_id"], "resources": resources}
-    task["command"] = {"value": "true"}
-    fits = all(free.get(name, 0) >= value for name, value in NEEDS.items())
-    is_due = time.monotonic() >= next_launch.get(offer["hostname"], 0)
+    return task | {"command": {"value": "true"}}
+
+
+def launch(master, offer):
+    host = offer["hostname"]
+    free = {part["name"]: part["scalar"]["value"] for part in offer["resources"] if "scalar" in part}
+    fitting = min(int(free.get(name, 0) / value) for name, value in NEEDS.items())
+    count = min(fitting, WARM_UP_BATCH if warm_up_tasks[host] > 0 else 1)
     operations = []
-    if fits and is_due:
-        next_launch[offer["hostname"]] = time.monotonic() + PAUSE_SECONDS
-        operations.append({"type": "LAUNCH", "launch": {"task_infos": [task]}})
+    if count > 0 and time.monotonic() >= next_launch.get(host, 0):
+        next_launch[host] = time.monotonic() + PAUSE_SECONDS
+        warm_up_tasks[host] -= count
+        operations.append({"type": "LAUNCH", "launch": {"task_infos": [new_task(offer) for _ in range(count)]}})
     call(master, "ACCEPT", offer_ids=[offer["id"]], operations=operations, filters={"refuse_seconds": 1})
 
 
