@@ -48,7 +48,7 @@ power_off_worker() {
 kill_agent() { signal_agent 2 KILL; }
 faults=(kill_leader power_off_worker kill_leader kill_agent)
 
-# In a short run, the warm-up must also end in the first half.
+# A shorter run gets one task for each of its seconds, so that these also end in its first half.
 WARM_UP_TASKS=$((duration < 7200 ? duration : 8000)) start_load
 end=$((SECONDS + duration))
 python3 "$clients/soak/sample.py" "$reader" "$duration" >"$report/samples" 2>sample.log &

@@ -18,6 +18,7 @@ import uuid
 # Minimum time between two launches on one agent.
 PAUSE_SECONDS = 1.5
 NEEDS = {"cpus": 0.1, "mem": 32}
+# Maximum number of tasks in one launch of the warm-up.
 WARM_UP_BATCH = 10
 
 token, *masters = sys.argv[1:]

@@ -82,3 +82,19 @@ fn simulations_cover_failovers_tasks_and_late_messages() {
     let ended = reports.iter().map(|report| report.operations_ended).sum::<u64>();
     assert!(ended > 10, "hardly an operation ended: {ended}");
 }
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn clusters_survive_more_random_faults() {
+        (4..200).for_each(play);
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn stacks_keep_their_rules_with_more_seeds() {
+        assert!((4..200).map(play_stacks).sum::<usize>() > 1000, "hardly an instance was replaced");
+    }
+}

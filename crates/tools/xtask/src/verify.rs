@@ -15,12 +15,8 @@ use crate::{nextest, packages};
 const FUZZ_SECONDS: &str = "15";
 /// Duration of all tests with random input in the part `fuzz`, in minutes.
 const FUZZ_MINUTES_FULL: u64 = 20;
-/// The name and the options of each run of the simulator with new seeds.
-const SIM_RUNS: [(&str, &[&str]); 3] = [
-    ("simulator with all checks", &["--seeds=200"]),
-    ("simulator with operators", &["--seeds=10000", "--quick", "--operators"]),
-    ("simulator with stacks", &["--seeds=10000", "--quick", "--operators", "--stacks"]),
-];
+/// Number of new seeds for the simulator, once with stacks and once without.
+const SIM_SEEDS: &str = "10000";
 /// Number of new seeds for masters in a simulated network.
 const TURMOIL_SEEDS: u64 = 100;
 
@@ -41,7 +37,7 @@ pub(crate) enum Part {
     Soak,
     /// The long tests of single crates, such as Raft with slow disks
     Crates,
-    /// The simulator with new seeds, and with known bugs that it must detect
+    /// The simulator with fixed and new seeds, and with known bugs that it must detect
     Simulator,
     /// Masters with real Raft and gRPC in a simulated network, with new seeds
     Turmoil,
@@ -183,11 +179,14 @@ fn run_part(run: &mut Run, part: Part, seed: u64, soak_minutes: u32) -> Result<(
             run.ignored_tests("crates", Profile::Dev, &[])?;
         }
         Part::Simulator => {
-            for (name, options) in SIM_RUNS {
-                let mut options = Vec::from_iter(options.iter().map(ToString::to_string));
-                options.push(format!("--first={seed}"));
-                run.step(name, || steps::sim(&options))?;
-            }
+            let long_tests =
+                ["test", "--release", "--package=mesarch-sim", "--test=seeds", "--", "--ignored"];
+            run.cargo("simulator with fixed seeds", &long_tests)?;
+            let options = ["--quick", "--operators", "--seeds", SIM_SEEDS, "--first", &seed.to_string()];
+            let mut options = options.map(str::to_owned).to_vec();
+            run.step("simulator with new seeds", || steps::sim(&options))?;
+            options.push("--stacks".to_owned());
+            run.step("simulator with stacks and new seeds", || steps::sim(&options))?;
             run.step("simulator with known bugs", steps::sim_with_faults)?;
         }
         Part::Turmoil => {
