@@ -2,8 +2,8 @@
 //! time.
 //!
 //! ```sh
-//! mesarch dev --agents 3        # prints the agents' addresses; in another terminal:
-//! cargo run -p mesarch-client --example delay_scheduling -- --input 127.0.0.1:PORT --wait 5s --tasks 4
+//! target/debug/mesarch dev --agents 3     # and in another terminal:
+//! cargo run --example delay_scheduling -- --input agent-2.localhost --wait 5s --tasks 4
 //! ```
 //!
 //! Reading from a local disk is faster than reading over the network. Agents become free all the time, so a framework
@@ -131,10 +131,9 @@ impl Job {
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let args = Args::parse();
-    let options = Options::new(
-        master_discovery::resolve(args.master.as_deref())?.addresses,
-        framework("delay scheduling"),
-    );
+    let masters = master_discovery::resolve(args.master.as_deref())?;
+    let options =
+        Options { access: masters.access, ..Options::new(masters.addresses, framework("delay scheduling")) };
     let mut scheduler = Scheduler::connect(options).await?;
     let calls = scheduler.calls();
     let mut job = Job { args, launched: 0, finished: 0, local: 0, waiting_since: None };

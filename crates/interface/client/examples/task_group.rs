@@ -20,8 +20,10 @@ const TASKS: [(&str, &str); 2] = [("first", "echo one"), ("second", "sleep 1; ec
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let masters = master_discovery::resolve(None)?.addresses;
-    let mut scheduler = Scheduler::connect(Options::new(masters, framework("task-group"))).await?;
+    let masters = master_discovery::resolve(None)?;
+    let options =
+        Options { access: masters.access, ..Options::new(masters.addresses, framework("task-group")) };
+    let mut scheduler = Scheduler::connect(options).await?;
     let calls = scheduler.calls();
     let mut is_launched = false;
     let mut finished = 0;

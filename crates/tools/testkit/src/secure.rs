@@ -64,8 +64,17 @@ pub async fn start(
 /// Returns a token with which `uses` machines of a role can join.
 pub fn create_token(program: &Path, config: &Path, role: &str, uses: usize) -> Result<String> {
     let mut command = Command::new(program);
-    command.args(["token", "create", role, &format!("--uses={uses}")]).env(CONFIG_VARIABLE, config);
-    let output = command.env_remove("MESARCH_MASTER").output().context("cannot run mesarch token create")?;
+    command.args(["token", "create", role, &format!("--uses={uses}")]);
+
+    // The user's variables may name another cluster and its credential. They would override `config`.
+    for (name, _) in std::env::vars_os() {
+        if name.to_string_lossy().starts_with("MESARCH_") {
+            command.env_remove(name);
+        }
+    }
+    command.env(CONFIG_VARIABLE, config);
+
+    let output = command.output().context("cannot run mesarch token create")?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }

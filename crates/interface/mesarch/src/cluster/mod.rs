@@ -129,9 +129,14 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Starts an additional agent with `flags` on a free port. Only for a cluster without security.
+    /// Starts an additional agent with `flags` on a free port.
     pub(crate) fn add_agent(&mut self, flags: &[String]) -> Result<()> {
         let mut agent = self.agent(free_address()?, flags)?;
+        if let Some(config) = &self.config {
+            let token = secure::create_token(&self.program, config, "agent", 1)?;
+            agent.add_environment([("MESARCH_JOIN".to_owned(), token)]);
+        }
+
         agent.start()?;
         self.agents.push(agent);
         Ok(())
@@ -157,6 +162,11 @@ impl Cluster {
         let log = self.dir().join(format!("{name}.log"));
         arguments.extend(self.config.is_none().then(|| "--insecure".to_owned()));
         Node::new(name, address, self.program.clone(), arguments, log)
+    }
+
+    /// The CA and the credential of the administrator.
+    pub(crate) fn access(&self) -> &Access {
+        &self.access
     }
 
     /// Returns a client that may do everything.

@@ -11,6 +11,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use crate::cluster::Cluster;
+
 /// Maximum time to wait for an event.
 const DEADLINE: Duration = Duration::from_secs(10);
 
@@ -25,11 +27,14 @@ pub(super) struct Framework {
 }
 
 impl Framework {
-    /// Subscribes to the leader among `masters`.
-    pub(super) async fn subscribe(name: &str, masters: Vec<String>) -> Result<Self> {
+    /// Subscribes to the leader of the cluster, as its administrator.
+    pub(super) async fn subscribe(name: &str, cluster: &Cluster) -> Result<Self> {
         let info = FrameworkInfo { failover_timeout: Some(60.0), ..builders::framework(name) };
-        let mut scheduler = Scheduler::connect(Options::new(masters, info)).await?;
+        let options =
+            Options { access: cluster.access().clone(), ..Options::new(cluster.master_addresses(), info) };
+        let mut scheduler = Scheduler::connect(options).await?;
         let calls = scheduler.calls();
+
         let (sender, events) = watch::channel(Events::new());
         let mut listener = JoinSet::new();
         listener.spawn(async move {

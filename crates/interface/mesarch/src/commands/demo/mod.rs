@@ -12,10 +12,10 @@ use anyhow::{Context, Result};
 use mesarch_cli::process::{StopSignals, command_runtime, print};
 
 const ABOUT: &str = "\
-Starts a temporary cluster of three masters and two agents on this machine. Two frameworks share the first agent's
-resources by offers. Then the demo kills the leader with SIGKILL and measures the failover. It takes about ten seconds and
-uses only the loopback network. It deletes its files at the end, or keeps them if it fails. PASS and exit status 0 mean
-that all checks succeeded.";
+Starts a temporary cluster of three masters and two agents on this machine, with TLS and credentials. Two frameworks share
+the first agent's resources by offers. Then the demo kills the leader with SIGKILL and measures the failover. It takes a
+few seconds and uses only the loopback network. It deletes its files at the end, or keeps them if it fails. PASS and exit
+status 0 mean that all checks succeeded.";
 
 const EXAMPLES: &str = "\
 Examples:
@@ -39,8 +39,12 @@ async fn play() -> Result<ExitCode> {
         outcome = scenario::play(folder.path()) => outcome,
         _ = signals.next() => return Ok(ExitCode::FAILURE),
     };
+
     match outcome {
-        Ok(()) => print("\nPASS\n").map(|()| ExitCode::SUCCESS),
+        Ok(()) => {
+            print(&format!("\nPASS\n\n{}", next_steps()))?;
+            Ok(ExitCode::SUCCESS)
+        }
         Err(why) => {
             let kept = folder.keep();
             print(&format!(
@@ -50,4 +54,20 @@ async fn play() -> Result<ExitCode> {
             Ok(ExitCode::FAILURE)
         }
     }
+}
+
+fn next_steps() -> String {
+    // After `cargo run`, the program is not in the PATH.
+    let program = std::env::args_os().next().unwrap_or_else(|| "mesarch".into());
+    let program = program.display();
+    format!(
+        "\
+Try next:
+   {program} dev               start a cluster with a web UI; it runs until Ctrl-C
+   {program} run echo hello    run a task in it, from a second terminal
+   {program} status            see its masters, agents and problems
+
+ops/docs/concepts/offers.md explains this demo, and ops/docs/how-to/write-a-framework.md has a framework to start from.
+"
+    )
 }

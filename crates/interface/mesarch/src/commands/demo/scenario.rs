@@ -5,14 +5,15 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use mesarch_client::MachineRole;
 use mesarch_client::builders::{TaskBuilder, total};
-use mesarch_client::operator::Operator;
+use mesarch_client::config::Config;
 use mesarch_client::v1::{Offer, TaskInfo, TaskState, offer};
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
 use super::framework::Framework;
-use crate::cluster::{Cluster, Plan};
+use crate::cluster::{Cluster, Plan, Ready};
 use mesarch_cli::process::print;
 
 /// Filter duration with which framework 1 declines the remaining resources.
@@ -40,13 +41,15 @@ fn check(statement: impl Display, holds: bool) -> Result<()> {
 
 /// Runs the scenario in a new cluster below `folder`.
 pub(super) async fn play(folder: &Path) -> Result<()> {
-    step("1. Three masters start; each writes its Raft log to disk, and they elect a leader.")?;
+    step(
+        "1. Three masters start. The first creates a certificate authority, and the others join it with a token.",
+    )?;
     let plan = Plan {
         masters: Some(3),
         agents: Some(0),
         dir: folder.join("cluster"),
         base_port: None,
-        secure: false,
+        secure: true,
     };
     let mut cluster = Cluster::spawn(&plan).await?;
     let outcome = with_cluster(&mut cluster, folder).await;
@@ -55,8 +58,10 @@ pub(super) async fn play(folder: &Path) -> Result<()> {
 }
 
 async fn with_cluster(cluster: &mut Cluster, folder: &Path) -> Result<()> {
-    let leader = cluster.ready().await?.leader;
-    print(&format!("   the masters are {}; {leader} leads\n", cluster.master_addresses().join(", ")))?;
+    let ready = cluster.ready().await?;
+    print(&format!("   the masters are {}; {} leads\n", ready.masters.join(", "), ready.leader))?;
+    check_security(&ready).await?;
+
     let one = start_framework_1(cluster, folder).await?;
     let (two, offer_2) = start_framework_2(cluster).await?;
 
@@ -97,11 +102,21 @@ async fn with_cluster(cluster: &mut Cluster, folder: &Path) -> Result<()> {
 /// The states of a successful task.
 const COMPLETE: [TaskState; 3] = [TaskState::TaskStarting, TaskState::TaskRunning, TaskState::TaskFinished];
 
+async fn check_security(ready: &Ready) -> Result<()> {
+    let admin_config = Config::read(ready.config.as_ref().context("the cluster has no security")?)?;
+    let anonymous = Config { secret: None, ..admin_config }.access()?;
+    let reply = anonymous.get(MachineRole::Master, &ready.leader, "/state").await?;
+    check(
+        "the leader uses TLS, and refuses a request without a credential",
+        anonymous.uses_tls() && reply.status == 401,
+    )
+}
+
 async fn start_framework_1(cluster: &mut Cluster, folder: &Path) -> Result<Framework> {
-    step("2. Agent 1 reports 4 CPUs and 4 GB of memory to the leader.")?;
+    step("2. Agent 1 joins, and reports 4 CPUs and 4 GB of memory to the leader.")?;
     cluster.add_agent(&["--resources=cpus:4;mem:4096".to_owned()])?;
     cluster.ready().await?;
-    let state = Operator::new(cluster.master_addresses()).state().await?;
+    let state = cluster.operator().state().await?;
     let resources = &state["slaves"][0]["resources"];
     check(
         "the leader knows an agent with 4 CPUs and 4096 MB",
@@ -110,7 +125,7 @@ async fn start_framework_1(cluster: &mut Cluster, folder: &Path) -> Result<Frame
 
     step("3. Framework 1 subscribes. The allocation policy offers it all of agent 1.")?;
     let since = Instant::now();
-    let one = Framework::subscribe("framework 1", cluster.master_addresses()).await?;
+    let one = Framework::subscribe("framework 1", cluster).await?;
     let (at, offer) = one.offer(since, |_| true).await?;
     took("from SUBSCRIBE to the offer", at - since)?;
     check("the offer is <4 CPUs, 4 GB>", holds(&offer, 4.0, 4096.0))?;
@@ -143,7 +158,7 @@ async fn start_framework_2(cluster: &Cluster) -> Result<(Framework, Offer)> {
         "5. Framework 2 subscribes. It is offered the remaining resources and declines them, because its data is not ready.",
     )?;
     let since = Instant::now();
-    let two = Framework::subscribe("framework 2", cluster.master_addresses()).await?;
+    let two = Framework::subscribe("framework 2", cluster).await?;
     let (_, offer) = two.offer(since, |_| true).await?;
     check("the offer is <1 CPU, 1 GB>", holds(&offer, 1.0, 1024.0))?;
     let declined = Instant::now();
@@ -206,7 +221,7 @@ async fn check_tasks(cluster: &Cluster, one: &Framework, folder: &Path, running:
     check(format_args!("task-2 still runs as process {running}"), now == running && is_running(&running))?;
     one.state("task-1", TaskState::TaskFinished).await?;
     check("task-1 reported STARTING, RUNNING, FINISHED", one.states("task-1") == COMPLETE)?;
-    let operator = Operator::new(cluster.master_addresses());
+    let operator = cluster.operator();
     let stored = wait("the new leader to store an acknowledgement", async || {
         let state = operator.state().await.ok()?;
         let frameworks = state["frameworks"].as_array()?.iter();
