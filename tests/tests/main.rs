@@ -18,6 +18,7 @@ mod frameworks;
 mod golden;
 mod groups;
 mod handover;
+mod installation;
 mod levels;
 mod lost_agents;
 mod monitoring;

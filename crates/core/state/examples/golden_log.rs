@@ -5,7 +5,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "this tool writes files; the crate does not")]
 
-#[path = "../tests/support/mod.rs"]
+#[path = "../tests/integration/support/mod.rs"]
 mod support;
 
 use std::{fs, io, path::Path};

@@ -3,7 +3,7 @@
 //! Run this example only when a format has a new version, after increasing `NEWEST`. Never run it to fix a failing
 //! test: files of released versions must not change.
 
-#[path = "../tests/support/mod.rs"]
+#[path = "../tests/integration/support.rs"]
 mod support;
 
 use std::collections::BTreeMap;

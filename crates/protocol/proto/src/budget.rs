@@ -31,16 +31,3 @@ pub(crate) fn spend(bytes: usize) -> Result<(), Exceeded> {
     BUDGET.set(Some((max, left.checked_sub(bytes).ok_or(Exceeded(max))?)));
     Ok(())
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn inner_limits_share_the_outer_one() {
-        let spent = within(10, || [(); 3].map(|()| within(5, || spend(4))));
-        assert_eq!(spent, [Ok(()), Ok(()), Err(Exceeded(10))]);
-        assert_eq!(within(10, || within(5, || spend(6))), Err(Exceeded(5)));
-        assert_eq!(spend(usize::MAX), Ok(()));
-    }
-}

@@ -69,8 +69,8 @@ const TARGETS: &[Target] = &[
     Target {
         group: "core",
         name: "types",
-        programs: &["--test=acl", "--test=team"],
-        tests: &[],
+        programs: &["--test=integration"],
+        tests: &["acl::", "team::"],
         functions: &[
             (
                 "acl.rs",
@@ -185,8 +185,8 @@ const TARGETS: &[Target] = &[
     Target {
         group: "interface",
         name: "compose",
-        programs: &["--test=deployer"],
-        tests: &[],
+        programs: &["--test=integration"],
+        tests: &["deployer::"],
         functions: &[("deployer.rs", "check_location check_content check_variable")],
         accepted: &[],
     },

@@ -77,7 +77,7 @@ pub(crate) fn sim(options: &[String]) -> Result<ExitCode> {
 /// Tests that the simulator detects known bugs.
 pub(crate) fn sim_with_faults() -> Result<ExitCode> {
     let mut cargo = cargo(&["test", "--release", "--package", "mesarch-sim", "--features", "faults"])?;
-    cargo.args(["--test", "faults", "--target-dir", crate::self_test::TARGET]);
+    cargo.args(["--test", "integration", "--target-dir", crate::self_test::TARGET, "faults::"]);
     finish(cargo)
 }
 

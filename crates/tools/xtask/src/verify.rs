@@ -172,7 +172,7 @@ fn run_part(run: &mut Run, part: Part, seed: u64, soak_minutes: u32) -> Result<(
         Part::Chaos => run.long_tests("chaos", &["--test=matrix"])?,
         Part::GrayFailures => run.long_tests("gray-failures", &["--test=matrix"])?,
         Part::Clients => run.long_tests("clients", &["--test=main"])?,
-        Part::Installation => run.long_tests("installation", &["--test=main", "--test=installation"])?,
+        Part::Installation => run.long_tests("installation", &["--test=main"])?,
         Part::Scenarios => run.long_tests("scenarios", &["--test=main"])?,
         Part::Soak => run.soak(soak_minutes)?,
         Part::Crates => {
@@ -180,7 +180,7 @@ fn run_part(run: &mut Run, part: Part, seed: u64, soak_minutes: u32) -> Result<(
         }
         Part::Simulator => {
             let long_tests =
-                ["test", "--release", "--package=mesarch-sim", "--test=seeds", "--", "--ignored"];
+                ["test", "--release", "--package=mesarch-sim", "--test=integration", "--", "--ignored"];
             run.cargo("simulator with fixed seeds", &long_tests)?;
             let options = ["--quick", "--operators", "--seeds", SIM_SEEDS, "--first", &seed.to_string()];
             let mut options = options.map(str::to_owned).to_vec();

@@ -1,6 +1,8 @@
 //! All tests of this crate in one program. Unit tests would compile all generated code a second time.
 
+mod budget;
 mod facts;
+mod fields;
 mod json;
 mod oracle;
 mod random;

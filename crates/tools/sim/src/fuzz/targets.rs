@@ -4,11 +4,11 @@ use std::{fs, path::Path};
 
 use crate::{keep, libprocess, zookeeper};
 
-#[path = "../../../../protocol/mesos-api/tests/calls/mod.rs"]
+#[path = "../../../../protocol/mesos-api/tests/integration/calls.rs"]
 mod calls;
-#[path = "../../../../core/allocator/tests/reading/mod.rs"]
+#[path = "../../../../core/allocator/tests/integration/reading.rs"]
 mod scenarios;
-#[path = "../../../../core/types/tests/texts/mod.rs"]
+#[path = "../../../../core/types/tests/integration/texts.rs"]
 mod texts;
 
 /// A parser to fuzz.
@@ -32,7 +32,7 @@ pub(crate) static TARGETS: [Target; 5] = [
         file: "text.txt",
         corpus: &["crates/core/types/tests/corpus"],
         home: "crates/core/types/tests/corpus",
-        test: "cargo test -p mesarch-types --test fuzz",
+        test: "cargo test -p mesarch-types --test integration fuzz::",
         pieces: &texts::PIECES,
         check: texts::read_all,
     },
@@ -41,7 +41,7 @@ pub(crate) static TARGETS: [Target; 5] = [
         file: "scenario.json",
         corpus: &["crates/core/allocator/tests/corpus", "tests/scenarios"],
         home: "crates/core/allocator/tests/corpus",
-        test: "cargo test -p mesarch-allocator --test reader",
+        test: "cargo test -p mesarch-allocator --test integration reader::",
         pieces: &scenarios::PIECES,
         check: scenarios::read_and_play,
     },
@@ -50,7 +50,7 @@ pub(crate) static TARGETS: [Target; 5] = [
         file: "request.latin1",
         corpus: &["crates/protocol/mesos-api/tests/corpus"],
         home: "crates/protocol/mesos-api/tests/corpus",
-        test: "cargo test -p mesarch-mesos-api --test fuzz",
+        test: "cargo test -p mesarch-mesos-api --test integration fuzz::",
         pieces: &calls::PIECES,
         check: calls::read_all,
     },

@@ -19,9 +19,9 @@ struct Recording {
 /// One recording for each supported level.
 const RECORDINGS: [Recording; 1] = [Recording {
     level: 1,
-    log: include_bytes!("golden/level-1.log"),
-    digests: include_str!("golden/level-1.digests"),
-    snapshot: include_bytes!("golden/level-1.snapshot"),
+    log: include_bytes!("../golden/level-1.log"),
+    digests: include_str!("../golden/level-1.digests"),
+    snapshot: include_bytes!("../golden/level-1.snapshot"),
 }];
 
 fn next_entry(log: &mut Bytes) -> (CommandStamp, Command) {

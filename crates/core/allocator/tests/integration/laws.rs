@@ -1,8 +1,5 @@
 //! Property tests of the allocator with random sequences of events. `PROPTEST_CASES=10000` runs more cases.
 
-mod reference;
-mod world;
-
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -15,8 +12,9 @@ use mesarch_types::{
     RefuseFilter, Resources, Role, Scalar, Selector, Weight,
 };
 use proptest::{collection::vec, prelude::*, sample::Index};
-use reference::Facts;
-use world::{Holding, MANY, agent, framework, r};
+
+use crate::reference::{self, Facts};
+use crate::world::{self, Holding, MANY, agent, framework, r};
 
 /// DRF without the number of allocations, which a rebuilt index does not know.
 #[derive(Debug)]

@@ -1,14 +1,13 @@
 //! Tests the guarantees of the policies: the properties of DRF, the balanced growth of shares, and random choices that
 //! follow weights and seeds.
 
-mod world;
-
 use std::collections::BTreeMap;
 
 use mesarch_allocator::{Allocator, Config, Drf, PlannedOffer, Policies, StrictPriority, WeightedRandom};
 use mesarch_types::{FrameworkId, Millis, Priority, Role, Weight};
 use proptest::{collection::vec, prelude::*};
-use world::{MANY, World, agent, framework, r};
+
+use crate::world::{self, MANY, World, agent, framework, r};
 
 /// Resources of the cluster. It has a single agent, so that no resources are lost between agents.
 const CPUS: i64 = 200;

@@ -1,5 +1,4 @@
 //! A small simulated cluster around the allocator. It accepts every plan immediately and records the offers.
-#![allow(dead_code, reason = "each test crate uses a part of it")]
 
 use std::collections::BTreeMap;
 
@@ -152,12 +151,6 @@ impl World {
 
     pub(crate) fn suppress(&mut self, id: &str) {
         self.update_framework(id, |view| view.suppressed = view.roles.clone());
-    }
-
-    pub(crate) fn revive(&mut self, id: &str) {
-        self.allocator.revive(&FrameworkId::from(id), &[]);
-        self.update_framework(id, |view| view.suppressed.clear());
-        self.allocate();
     }
 
     /// Turns offered resources into a task's resources. Nothing changes for the allocator.

@@ -4,8 +4,6 @@
 //! `cargo run -p mesarch-storage --example golden_dir` writes the files in the current formats.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-mod support;
-
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::Read;
@@ -17,7 +15,8 @@ use mesarch_storage::types::log_id;
 use mesarch_storage::{DataDir, Fatal, Identity, SnapshotStore};
 use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
-use support::{
+
+use crate::support::{
     DAMAGE, NEWEST, NODE, PEER, REMOVAL, STATE, archive, committed, entries, given_vote, nodes, purged,
     snapshot_meta,
 };

@@ -1,12 +1,11 @@
 //! Random and changed requests must be decoded or rejected, without a panic. `cargo xtask fuzz` runs the same checks
 //! for a longer time.
 
-mod calls;
-
 use std::{fs, path::Path};
 
-use calls::{PIECES, read_all};
 use proptest::{collection::vec, prelude::*, sample::select};
+
+use crate::calls::{PIECES, read_all};
 
 /// Returns every file of the corpus, and every single line.
 fn corpus() -> Vec<String> {

@@ -1,14 +1,13 @@
 //! Tests the scenario reader with arbitrary texts. It must return a runnable scenario, or an error with line and field.
 #![expect(clippy::disallowed_methods, reason = "tests read their files")]
 
-mod reading;
-mod world;
-
 use std::{fs, path::Path};
 
 use mesarch_allocator::scenario::{self, ReadError, TEXT_BYTES_MAX};
 use proptest::{collection::vec, prelude::*, sample::select};
-use reading::{PIECES, read_and_play};
+
+use crate::reading::{PIECES, read_and_play};
+use crate::world;
 
 fn texts() -> Vec<String> {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));

@@ -2,13 +2,12 @@
 //! run `cargo xtask fuzz` for a random search without a time limit.
 #![expect(clippy::disallowed_methods, reason = "tests read their files")]
 
-mod texts;
-
 use std::{fs, path::Path};
 
 use mesarch_types::{Priority, Quota, Role, Scalar, Weight, quota};
 use proptest::{collection::vec, prelude::*, sample::select};
-use texts::{PIECES, read_all};
+
+use crate::texts::{PIECES, read_all};
 
 const WEIGHT_MAX: f64 = quota::WEIGHT_MAX_THOUSANDTHS as f64 / 1000.0;
 const PRIORITY_MAX: i64 = quota::PRIORITY_MAX as i64;

@@ -1,9 +1,8 @@
 //! Tests quota over time: withheld resources, and their release.
 
-mod world;
-
 use mesarch_types::{AgentId, AgentView, FrameworkId, Millis, Quota, Role};
-use world::{MANY, World, agent, framework, r};
+
+use crate::world::{MANY, World, agent, framework, r};
 
 fn quota(role: &str, guarantees: &str, limits: &str) -> Quota {
     let parse = |text: &str| text.parse().expect("good");

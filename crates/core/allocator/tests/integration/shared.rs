@@ -1,11 +1,10 @@
 //! Tests the accounting of shared volumes: they are always free and count once.
 
-mod world;
-
 use std::sync::Arc;
 
 use mesarch_types::{Disk, FrameworkId, Reservation, ReservationKind, Resource, Resources, Role, Scalar};
-use world::{World, agent, r};
+
+use crate::world::{self, World, agent, r};
 
 fn shared_volume() -> Resource {
     let reservation = Reservation {

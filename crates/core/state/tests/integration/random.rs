@@ -1,7 +1,5 @@
 //! Property tests with random sequences of commands.
 
-mod support;
-
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_state::{
@@ -14,7 +12,8 @@ use mesarch_state::{
 };
 use mesarch_types::{AgentId, CommandStamp, FrameworkId, OfferId, TaskId, resource::Resources};
 use proptest::{prelude::*, strategy::ValueTree};
-use support::{Choice, Driver};
+
+use crate::support::{Choice, Driver};
 
 fn choices(commands_max: usize) -> impl Strategy<Value = Vec<Choice>> {
     proptest::collection::vec(any::<Choice>(), 1..commands_max)

@@ -1,13 +1,12 @@
 //! Tests the explanations for missing offers.
 
-mod world;
-
 use mesarch_allocator::{Config, Policies, Reason, StrictPriority, Why};
 use mesarch_types::{
     AgentCapabilities, AgentId, AgentView, BoundedRegex, Constraint, Constraints, FrameworkCapabilities,
     FrameworkCapability, FrameworkId, Millis, Predicate, Priority, Quota, Role, Selector,
 };
-use world::{World, agent, framework, r};
+
+use crate::world::{World, agent, framework, r};
 
 const WHOLE: &str = "cpus:4;mem:4096";
 

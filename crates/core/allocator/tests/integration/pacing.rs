@@ -1,13 +1,12 @@
 //! Tests when offers are repeated, when the allocator requests its next call, and the explanations that it gives
 //! meanwhile.
 
-mod world;
-
 use mesarch_allocator::{Allocator, Config, GiveBack};
 use mesarch_types::{
     AgentId, Attribute, AttributeValue, FrameworkCapabilities, FrameworkId, Millis, RefuseFilter, Role,
 };
-use world::{MANY, World, agent, framework, holding, r};
+
+use crate::world::{MANY, World, agent, framework, holding, r};
 
 const WHOLE: &str = "cpus:4;mem:4096";
 

@@ -1,0 +1,5 @@
+//! Runs of the simulator with fixed seeds.
+
+#[cfg(feature = "faults")]
+mod faults;
+mod seeds;

@@ -1,0 +1,6 @@
+//! Checks of the structure of the workspace.
+
+mod features;
+mod folders;
+mod layers;
+mod targets;

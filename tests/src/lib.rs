@@ -1,1 +1,0 @@
-//! Empty library. The end-to-end tests are in the folder `tests`.
