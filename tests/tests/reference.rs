@@ -137,7 +137,7 @@ async fn compare_metrics(address: &str) -> Result<()> {
     let (listed, missing): (Vec<_>, Vec<_>) = names.partition(|name| METRICS.contains(&format!("`{name}`")));
     ensure!(
         !listed.is_empty() && missing.is_empty(),
-        "add to crates/node/telemetry/src/names.rs: {missing:?}"
+        "add to crates/base/telemetry/src/names.rs: {missing:?}"
     );
     Ok(())
 }

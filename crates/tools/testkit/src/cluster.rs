@@ -7,12 +7,8 @@ use std::process::Command;
 use anyhow::{Context, Result, bail, ensure};
 use mesarch_client::operator::Operator;
 use mesarch_client::{Access, MachineRole, orphans, readiness};
+use mesarch_local_cluster::{Node, free_address, free_addresses, secure, wait_for};
 use tempfile::TempDir;
-
-use crate::node::Node;
-use crate::ports::free_addresses;
-use crate::secure;
-use crate::wait::wait_for;
 
 /// Options of a test cluster.
 #[derive(Clone, Debug, Default)]
@@ -571,7 +567,7 @@ impl NodeTemplate<'_> {
             format!("--work-dir={}", work_dir.display()),
         ];
         // Without a free port, the forwarder reports that the default one is in use.
-        arguments.extend(crate::free_address().map(|free| format!("--forwarder-port={}", free.port())));
+        arguments.extend(free_address().map(|free| format!("--forwarder-port={}", free.port())));
         // Tests must not change the network of their machine.
         arguments.extend(host.is_none().then(|| "--no-packet-rules".to_owned()));
         arguments.extend(self.settings.agent_flags.iter().cloned());

@@ -1,4 +1,4 @@
-//! Runs clusters of real master and agent processes on this machine, for tests, benchmarks and `mesarch dev`.
+//! Runs clusters of real master and agent processes on this machine, for tests and benchmarks.
 //!
 //! Main items:
 //! - [`Cluster`]: starts masters and agents on loopback; start reading at [`cluster`]
@@ -15,17 +15,11 @@
 pub mod cluster;
 pub mod faulty_host;
 pub mod file_fault;
-mod log_pipe;
-pub mod node;
-mod ports;
 pub mod raw_http;
-pub mod secure;
-mod wait;
 
 pub use cluster::{Cluster, Host, Settings, SpareMaster, Spares, Timers};
 pub use faulty_host::FaultyHost;
-pub use log_pipe::{BlockedLog, LogPipe};
-pub use node::Node;
-pub use ports::{free_address, free_addresses};
+pub use mesarch_local_cluster::{
+    BlockedLog, DEADLINE, LogPipe, Node, free_address, free_addresses, secure, wait_for, wait_for_within,
+};
 pub use raw_http::RawHttp;
-pub use wait::{DEADLINE, wait_for, wait_for_within};

@@ -67,7 +67,7 @@ const TARGETS: &[Target] = &[
         accepted: &[],
     },
     Target {
-        group: "core",
+        group: "base",
         name: "types",
         programs: &["--test=integration"],
         tests: &["acl::", "team::"],
@@ -82,7 +82,7 @@ const TARGETS: &[Target] = &[
         accepted: &[],
     },
     Target {
-        group: "protocol",
+        group: "base",
         name: "mesos-api",
         programs: &["--lib"],
         tests: &["scheduler::", "ports::", "privileges::", "registry::"],
@@ -183,7 +183,7 @@ const TARGETS: &[Target] = &[
         )],
     },
     Target {
-        group: "interface",
+        group: "protocol",
         name: "compose",
         programs: &["--test=integration"],
         tests: &["deployer::"],
@@ -191,7 +191,7 @@ const TARGETS: &[Target] = &[
         accepted: &[],
     },
     Target {
-        group: "interface",
+        group: "protocol",
         name: "client",
         programs: &["--lib"],
         tests: &["config::"],

@@ -20,7 +20,7 @@ pub(crate) fn fix() -> Result<ExitCode> {
     Ok(if good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Rewrites the generated pages. Their test does that, in `crates/interface/mesarch/src/reference`.
+/// Rewrites the generated pages. Their test does that, in `crates/program/mesarch/src/reference`.
 pub(crate) fn reference() -> Result<ExitCode> {
     let mut cargo = cargo(&["test", "--workspace", "--bin", "mesarch", "reference::"])?;
     cargo.env("MESARCH_UPDATE_REFERENCE", "1");

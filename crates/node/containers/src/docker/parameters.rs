@@ -253,7 +253,7 @@ mod tests {
     /// The Compose reader checks the first step of each line.
     #[test]
     fn the_parameters_of_compose_files_reach_the_request() {
-        for line in include_str!("../../../../interface/compose/tests/docker_fields.txt").lines() {
+        for line in include_str!("../../../../protocol/compose/tests/docker_fields.txt").lines() {
             let parts = Vec::from_iter(line.split(" => "));
             let (request, _) = applied(&[parts[1].split_once('=').unwrap()]).unwrap();
             let (pointer, expected) = parts[2].split_once(' ').unwrap();

@@ -10,7 +10,7 @@ mod cluster;
 #[path = "../../../../protocol/http-server/tests/bytes/mod.rs"]
 mod bytes;
 /// Generates random messages from a descriptor. Also used to test the generated code.
-#[path = "../../../../protocol/proto/tests/proto/random.rs"]
+#[path = "../../../../base/proto/tests/proto/random.rs"]
 mod random;
 
 mod agents_test;

@@ -4,11 +4,11 @@ use std::{fs, path::Path};
 
 use crate::{keep, libprocess, zookeeper};
 
-#[path = "../../../../protocol/mesos-api/tests/integration/calls.rs"]
+#[path = "../../../../base/mesos-api/tests/integration/calls.rs"]
 mod calls;
 #[path = "../../../../core/allocator/tests/integration/reading.rs"]
 mod scenarios;
-#[path = "../../../../core/types/tests/integration/texts.rs"]
+#[path = "../../../../base/types/tests/integration/texts.rs"]
 mod texts;
 
 /// A parser to fuzz.
@@ -30,8 +30,8 @@ pub(crate) static TARGETS: [Target; 5] = [
     Target {
         name: "resource texts",
         file: "text.txt",
-        corpus: &["crates/core/types/tests/corpus"],
-        home: "crates/core/types/tests/corpus",
+        corpus: &["crates/base/types/tests/corpus"],
+        home: "crates/base/types/tests/corpus",
         test: "cargo test -p mesarch-types --test integration fuzz::",
         pieces: &texts::PIECES,
         check: texts::read_all,
@@ -48,8 +48,8 @@ pub(crate) static TARGETS: [Target; 5] = [
     Target {
         name: "requests",
         file: "request.latin1",
-        corpus: &["crates/protocol/mesos-api/tests/corpus"],
-        home: "crates/protocol/mesos-api/tests/corpus",
+        corpus: &["crates/base/mesos-api/tests/corpus"],
+        home: "crates/base/mesos-api/tests/corpus",
         test: "cargo test -p mesarch-mesos-api --test integration fuzz::",
         pieces: &calls::PIECES,
         check: calls::read_all,

@@ -1,9 +1,23 @@
-//! Checks that crates depend only on crates in lower layers. `TABLE` defines the layers. `ARCHITECTURE.md` describes the
-//! crates.
+//! Checks that crates depend only on lower layers. `FOLDERS` orders the layers, and `TABLE` restricts each
+//! crate further. `ARCHITECTURE.md` describes both.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cargo_metadata::{DependencyKind, MetadataCommand};
+use cargo_metadata::camino::Utf8Path;
+use cargo_metadata::{Dependency, DependencyKind, MetadataCommand};
+
+/// The folders that contain crates, from the lowest layer up.
+const FOLDERS: &[&str] = &[
+    "crates/base",
+    "crates/core",
+    "crates/protocol",
+    "crates/view",
+    "crates/node",
+    "crates/program",
+    "crates/tools",
+    "jepsen",
+    "tests",
+];
 
 /// The crates of the workspace from the lowest layer up, each with the crates that it may use. Names have no prefix
 /// `mesarch-`. `*` allows all crates.
@@ -85,7 +99,8 @@ const TABLE: &[(&str, &[&str])] = &[
             "proto",
         ],
     ),
-    ("testkit", &["client", "security"]),
+    ("local-cluster", &["client"]),
+    ("testkit", &["client", "security", "local-cluster"]),
     ("mesarch", &["*"]),
     (
         "sim",
@@ -113,6 +128,34 @@ fn short(name: &str) -> &str {
     name.strip_prefix("mesarch-").unwrap_or(name)
 }
 
+fn is_testkit_for_tests(dependency: &Dependency) -> bool {
+    dependency.kind == DependencyKind::Development && short(&dependency.name) == "testkit"
+}
+
+/// Returns the position in `FOLDERS` of the folder that contains `path`.
+fn layer(root: &Utf8Path, path: &Utf8Path) -> usize {
+    let position = FOLDERS.iter().position(|folder| path.starts_with(root.join(folder)));
+    position.unwrap_or_else(|| panic!("{path} is in none of the folders {FOLDERS:?}"))
+}
+
+#[test]
+fn no_crate_depends_on_a_higher_folder() {
+    let metadata = MetadataCommand::new().no_deps().exec().expect("cargo metadata answers");
+    let root = &metadata.workspace_root;
+
+    let mut wrong = Vec::new();
+    for package in &metadata.packages {
+        for dependency in &package.dependencies {
+            // Only our own crates have a path.
+            let Some(path) = &dependency.path else { continue };
+            if layer(root, path) > layer(root, &package.manifest_path) && !is_testkit_for_tests(dependency) {
+                wrong.push(format!("{} may not use {path}", package.name));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
 #[test]
 fn dependencies_follow_the_layer_table() {
     let table: BTreeMap<&str, &[&str]> = TABLE.iter().copied().collect();
@@ -127,8 +170,7 @@ fn dependencies_follow_the_layer_table() {
         };
         for dependency in package.dependencies.iter().filter(|d| ours.contains(d.name.as_str())) {
             let to = short(&dependency.name);
-            let in_tests = dependency.kind == DependencyKind::Development;
-            let free = allowed.contains(&"*") || allowed.contains(&to) || (in_tests && to == "testkit");
+            let free = allowed.contains(&"*") || allowed.contains(&to) || is_testkit_for_tests(dependency);
             if !free {
                 wrong.push(format!("{from} may not use {to}"));
             }

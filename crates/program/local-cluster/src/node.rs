@@ -69,12 +69,12 @@ impl Node {
     }
 
     /// Sends the output of the next starts through a pipe to the log file.
-    pub(crate) fn pipe_log(&mut self) -> Result<()> {
+    pub fn pipe_log(&mut self) -> Result<()> {
         self.log_pipe = Some(LogPipe::new(&self.log).context("cannot create a pipe")?);
         Ok(())
     }
 
-    /// The pipe for the node's output, if the cluster has [`piped_logs`](crate::Settings::piped_logs).
+    /// The pipe for the node's output, after [`Node::pipe_log`].
     pub fn log_pipe(&self) -> Option<&LogPipe> {
         self.log_pipe.as_ref()
     }

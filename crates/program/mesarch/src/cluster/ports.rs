@@ -6,7 +6,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use anyhow::{Result, bail};
-use mesarch_testkit::free_addresses;
+use mesarch_local_cluster::free_addresses;
 use serde::{Deserialize, Serialize};
 
 use mesarch_cli::exit_status::usage;

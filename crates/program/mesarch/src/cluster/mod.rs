@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use mesarch_client::{Access, operator::Operator, orphans, readiness};
-use mesarch_testkit::{Node, free_address, secure};
+use mesarch_local_cluster::{Node, free_address, secure};
 use rustix::process::Signal;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
