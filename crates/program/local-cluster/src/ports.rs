@@ -18,8 +18,8 @@ use std::{
 use anyhow::{Context, ensure};
 use parking_lot::{Mutex, const_mutex};
 
-/// Range of ports: above common services, below the kernel's range for outgoing connections.
-const SEARCH: Range<u16> = 16_000..32_000;
+/// Range of ports: above common services, and below the ports that agents offer to tasks by default.
+const SEARCH: Range<u16> = 16_000..31_000;
 /// Distance between the first ports of two processes, so that parallel test processes start at different ports.
 const PROCESS_STEP: u32 = 7919;
 /// Number of ports that a process reserves at once.
