@@ -15,7 +15,10 @@ alice() { MESARCH_CONFIG=/root/alice.toml mesarch "$@"; }
 prints() { "${@:2}" | grep -- "$1"; }
 # Succeeds if the published port of `web` reaches `db`, and the volume has recorded $1 starts.
 serves() { [[ $(curl --silent --fail --max-time 20 "http://$address:8080/starts" | wc -l) = "$1" ]]; }
-has_no_containers() { [[ -z $(docker ps --all --quiet) ]]; }
+has_no_containers() {
+  local containers
+  containers=$(docker ps --all --quiet) && [[ -z $containers ]]
+}
 database() { pgrep --full '^sh /db.sh'; }
 database_file() { cat "/sys/fs/cgroup$(cut -d: -f3 "/proc/$(database)/cgroup")/$1"; }
 
@@ -96,9 +99,11 @@ check_backups() {
 }
 
 check_reboot() {
+  local unit
   # systemd waits 90 s for a process that does not end.
   (($(awk '$1 == "btime" { print $2 }' /proc/stat) - $(cat rebooted) < 85))
-  systemctl is-active mesarch-master mesarch-agent mesarch-backup.timer
+  # With several units, `is-active` succeeds if any of them is active.
+  for unit in mesarch-master mesarch-agent mesarch-backup.timer; do eventually systemctl is-active $unit; done
   mesarch run true
   eventually serves 3
   alice stack rm --yes shop

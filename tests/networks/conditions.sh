@@ -42,8 +42,6 @@ for slot in json.load(sys.stdin)["services"][0]["slots"]: print(slot["state"], s
 }
 is_ready_only_on() { [[ $(slots "$2" | sort --unique) == "ready $1" ]]; }
 runs_only() { [[ $(docker 1 ps --quiet --no-trunc) == "$1" ]]; }
-# Replicas that share node2 are a problem of their own.
-has_no_engine_fault() { prints '"problems"' mesarch status -o json && ! prints engine_fault mesarch status -o json; }
 # Without the condition, the two instances would run on different agents.
 containers_avoid_node1() {
   deploy "$step" "$container, deploy: { replicas: 2, $quickly }" --timeout=1m

@@ -98,7 +98,9 @@ survived() {
     [[ $found == "$rows" ]]
   done
   rows+=,$step
-  [[ $(mesarch get tasks --all) != *node2* && -z $(ls disk2/db) && -z $(docker 2 volume ls --quiet) ]]
+  lacks node2 mesarch get tasks --all
+  prints_nothing ls disk2/db
+  prints_nothing docker 2 volume ls --quiet
 }
 servers() { grep --files-with-matches --line-regexp postgres /proc/[0-9]*/comm 2>/dev/null | cut -d/ -f3 || true; }
 # A running server has this file, with the time of its start.
@@ -159,7 +161,8 @@ survived
 
 step=restore
 running=$(lock_files)
-kill -KILL "${pids[master]}" && { wait "${pids[master]}" || true; }
+kill -KILL "${pids[master]}"
+wait "${pids[master]}" || true
 mesarch snapshot restore backup --data-dir=m2 --member=2=10.0.0.1:5052/5050
 install -D -m 600 m1/security/cluster.key m2/security/cluster.key
 start_master 2
@@ -194,21 +197,24 @@ mesarch service scale shop/named 0
 eventually docker 1 volume rm shop_docker-data
 mesarch service scale shop/named 1 --detach
 eventually prints 'shop_docker-data.*--empty' mesarch stack status shop
-[[ $(slots) != *'named ready'* && $(docker 1 volume ls) != *shop_docker-data* && -z $(docker 2 volume ls --quiet) ]]
-if mesarch stack volume assign shop shop_docker-data node2 --yes; then false; fi
+lacks 'named ready' slots
+lacks shop_docker-data docker 1 volume ls
+prints_nothing docker 2 volume ls --quiet
+fails_with 'has no files on node2' mesarch stack volume assign shop shop_docker-data node2 --yes
 # An agent that has lost its work directory leaves such a container behind.
 docker 1 run --detach --interactive --rm --name=earlier --network=none --label=mesarch.data.agent=earlier \
   --volume=shop_docker-data:/var/lib/postgresql/data postgres:17 /bin/sh
 mesarch stack volume assign shop shop_docker-data node1 --empty --yes
 eventually prints 'docker stop earlier' mesarch stack status shop
-[[ $(slots) != *'named ready'* ]]
+lacks 'named ready' slots
 docker 1 kill earlier
 eventually prints 'named ready node1' slots
 prints 'relation "steps" does not exist' sql named 'TABLE steps'
 
 step=deletion
-if mesarch stack volume rm shop shop_docker-data --yes; then false; fi
+fails_with 'is in use on node1' mesarch stack volume rm shop shop_docker-data --yes
 mesarch stack rm shop --yes
 for volume in $(awk '/node1/ { print $1 }' volumes); do eventually mesarch stack volume rm shop "$volume" --yes; done
-[[ $(mesarch stack volume list) != *node1* && -z $(docker 1 volume ls --quiet) ]]
+lacks node1 mesarch stack volume list
+prints_nothing docker 1 volume ls --quiet
 [[ -z $(find disk1 a1 docker1/volumes -name PG_VERSION) ]]

@@ -83,7 +83,7 @@ eventually prints 'pass the HEALTHCHECK of its image' field late db.1 reason
 DELAY=never mesarch stack deploy shop.yml --yes --timeout=3m 2>&1 | tee deploy.log
 [[ $(grep --only-matching '[a-z]*: uses the HEALTHCHECK' deploy.log | cut -d: -f1 | sort | xargs) == 'runc web' ]]
 # The engine runs no check itself.
-[[ $(docker ps --format '{{.Status}}') != *health* ]]
+lacks health docker ps --format '{{.Status}}'
 declare -A tasks
 for slot in web.1 web.2 runc.1 http.1 proxy.1; do tasks[$slot]=$(field shop $slot task_id); done
 eventually all_answer

@@ -35,13 +35,13 @@ port_of() {
   mesarch stack status shop -o json | python3 -c 'import json, sys
 print(*[service["slots"][0]["ports"][0] for service in json.load(sys.stdin)["services"] if service["name"] == sys.argv[1]])' "$1"
 }
-# Requests a URL from a network namespace or from an instance, and prints the answer or "no answer".
+# Requests a URL from a network namespace or from an instance, and prints the answer or "wget failed".
 get() {
-  local request="busybox timeout ${3:-10} busybox wget -q -O - http://$2 || echo no answer"
+  local request="busybox timeout ${3:-10} busybox wget -q -O - http://$2 || echo wget failed"
   if [[ -e /run/netns/$1 ]]; then at "$1" sh -c "$request"; else mesarch exec --no-stdin "$1.1" -- sh -c "$request"; fi
 }
 reaches() { eventually prints 'a page' get "$@"; }
-misses() { prints 'no answer' get "$@" 3; }
+misses() { prints 'wget failed' get "$@" 3; }
 # Succeeds if a stranger finds exactly the ports $4 open at the address $1, from the port $2 to $3.
 scan_finds() {
   local open
@@ -242,10 +242,13 @@ deploy alice names <<END
 END
 # Prints the addresses that Docker's resolver, which nginx asks, gives an instance for a name.
 lookup() { mesarch exec --no-stdin "$1.1" -- nslookup -type=a "$2." 127.0.0.11 | sed -n '/^Name:/,$ s/^Address: //p'; }
+# Succeeds if an instance gets no address for a name. `nslookup` may exit with 1 then.
+cannot_resolve() { lacks Name: mesarch exec --no-stdin "$1.1" -- sh -c "nslookup -type=a $2. 127.0.0.11 || test \$? = 1"; }
 for name in store db tasks.store; do check "$name is reached" reaches names_reader $name:8000; done
 check 'an instance reaches itself' reaches names_store store:8000
 check 'a hostname hides no service of another stack' prints '^198\.18\.' lookup shop_web db
-check 'the names of another stack do not resolve' test -z "$(lookup shop_web store)$(lookup names_reader web)"
+check 'the names of a later stack do not resolve' cannot_resolve shop_web store
+check 'the names of an earlier stack do not resolve' cannot_resolve names_reader web
 # No deploy may run meanwhile. When the agent replaces its rules, the kernel drops all queued SYNs, and the client must repeat its own.
 check 'a closed port refuses the handshake' prints "can't connect.*refused" get names_reader store:81 30
 address=$(lookup names_reader store)
@@ -268,7 +271,8 @@ check 'the stub and the search domain apply' reaches names_reader wiki
 check 'a container asks its own nameserver' test "$(lookup names_own public.example),$(lookup names_own wiki.corp.example)" = 10.0.0.1,
 deploy alice later <<<"  joined: { $server, networks: [back] }"
 check 'an external network links a later stack' reaches names_reader joined:8000
-check 'a network links only its services, and no teams' test -z "$(lookup names_store joined)$(lookup blog_box joined)"
+check 'a network links only its services' cannot_resolve names_store joined
+check 'a network links no teams' cannot_resolve blog_box joined
 
 : A stranger cannot connect in the name of a container.
 inspect() { docker inspect --format "$2" "$(docker ps --quiet --filter "label=com.docker.compose.service=$1")"; }
@@ -276,7 +280,8 @@ count_connections() { awk '/^Tcp: [0-9]/ { print $7 }' "/proc/$(inspect store '{
 before=$(count_connections)
 at stranger $attack flood "$address" 8000 "$(inspect reader '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}')" 50
 reaches names_reader "$address:8000"
-check 'a forged SYN opens no connection' test $(($(count_connections) - before)) -lt 10
+after=$(count_connections)
+check 'a forged SYN opens no connection' test $((after - before)) -lt 10
 
 : A failed start leaves no network.
 docker network ls --quiet >networks
@@ -307,5 +312,4 @@ grep --quiet "packet rules have changed" a1.log
 mount --bind /bin/false /usr/sbin/nft
 eventually prints 'packet rules on node.* cannot be installed' mesarch status
 umount --lazy /usr/sbin/nft
-has_no_engine_fault() { prints '"problems"' mesarch status -o json && ! prints engine_fault mesarch status -o json; }
 eventually has_no_engine_fault

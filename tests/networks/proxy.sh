@@ -117,13 +117,13 @@ daily_work() {
   desk describe framework "$(desk get stacks run-web -o name)"
   desk events >/dev/null
   desk snapshot save - >/dev/null
-  prints 'answered' desk doctor --master 192.0.2.1:6000
+  prints 'reachability *4 machines answered' desk doctor --master 192.0.2.1:6000
   prints '^hello' desk run --quiet --master 192.0.2.1:6000 echo hello
 
   desk team add shop
   desk user add "$1" --team shop --config >user.toml
   config=user.toml prints '^hello' desk run --quiet echo hello
-  config=user.toml prints "$1" desk whoami
+  config=user.toml prints "^User: *$1$" desk whoami
   config=user.toml prints 'no task' desk logs web
   config=user.toml prints 'administrator' desk user add eve
   config=user.toml desk secret set "shop/$1" - <<<value
@@ -139,7 +139,7 @@ daily_work ann
 : Prometheus reaches an agent whose name does not resolve, and events pass the buffer of nginx.
 prints '"10.0.0.7:5051".*"instance":"node1:5051"' get https://10.0.0.2:5050/v1/service-discovery/prometheus
 get https://10.0.0.7:5051/metrics >/dev/null
-[[ $(openssl x509 -text -in a1/security/certificate.pem) != *10.0.0.254* ]]
+lacks 10.0.0.254 openssl x509 -text -in a1/security/certificate.pem
 prints '@192.0.2.1:5050,10.0.0.1' desk token create agent
 for _ in 1 2 3 4; do prints '"leader"' get --insecure https://127.0.0.1/mesos/state; done
 subscribe() {
@@ -193,7 +193,7 @@ for host in h{1..8}; do
   mesarch maintenance schedule "$host" --start 1h &
   editors+=($!)
 done
-wait "${editors[@]}"
+wait_for_all "${editors[@]}"
 [[ $(mesarch maintenance list | grep --count '^h[1-8]') == 8 ]]
 for host in h{1..4}; do mesarch maintenance down "$host" --yes; done
 editors=()
@@ -203,7 +203,7 @@ for number in {1..4}; do
   mesarch maintenance schedule "k$number" --start 1h &
   editors+=($!)
 done
-wait "${editors[@]}"
+wait_for_all "${editors[@]}"
 [[ $(mesarch maintenance list | grep --count '^[hk][1-8]') == 8 ]]
 prints 'ends in the past' mesarch maintenance schedule node1 --start 2020-01-01T00:00:00Z --duration 1h
 prints 'no agent has a number of "cpu"' mesarch quota set shop --limit cpu:1
@@ -221,7 +221,9 @@ eventually are_healthy
 
 : One master moves, but not while the original of a copy runs.
 mesarch members transfer --to 2
-kill -STOP "${pids[m3]}" && cp -a m3 clone && kill -CONT "${pids[m3]}"
+kill -STOP "${pids[m3]}"
+cp -a m3 clone
+kill -CONT "${pids[m3]}"
 ip netns exec clone mesarch master --node-id=3 --listen=10.0.0.9:5050 --data-dir=clone 2>clone.log &
 pids[clone]=$!
 eventually prints 'one process' mesarch members update 3=10.0.0.9:5052/5050
@@ -279,7 +281,9 @@ eventually are_healthy
 
 : SIGUSR1 retires an agent, which can return. One that is gone is not restarted.
 mesarch run --detach --name last sleep 987
-grep --files-with-matches mesarch-exec /proc/[0-9]*/comm | cut -d/ -f3 | xargs kill -HUP || true
+# Other processes may end meanwhile. The `kill` of Bash succeeds if at least one process gets the signal.
+mapfile -t executors < <(grep --files-with-matches mesarch-exec /proc/[0-9]*/comm | cut -d/ -f3 || true)
+kill -HUP "${executors[@]}"
 mesarch exec last true
 kill -USR1 "${pids[a1]}"
 wait "${pids[a1]}"

@@ -56,7 +56,8 @@ start_load() {
   pids[load]=$!
 }
 stop_load() {
-  kill -TERM "${pids[load]}" && wait "${pids[load]}"
+  kill -TERM "${pids[load]}"
+  wait "${pids[load]}"
   cut -d' ' -f1,2 requests.load | sort | uniq --count
   if grep --quiet failed requests.load; then false; fi
   (($(wc -l <requests.load) > 100))
@@ -64,7 +65,10 @@ stop_load() {
 forwarders() { grep --files-with-matches mesarch-forward /proc/[0-9]*/comm 2>/dev/null | cut -d/ -f3 || true; }
 is_clean() {
   [[ -z $(forwarders) ]] || return
-  for node in 1 2 3; do [[ $(at $node nft list tables) != *mesarch* && $(at $node iptables-save -t mangle 2>&1) != *NFQUEUE* && ! -e a$node/forwarder.socket ]] || return; done
+  for node in 1 2 3; do
+    lacks mesarch at $node nft list tables || return
+    [[ $(at $node iptables-save -t mangle 2>&1) != *NFQUEUE* && ! -e a$node/forwarder.socket ]] || return
+  done
 }
 
 start_master 1 --bootstrap --bootstrap-wait=0s
@@ -209,7 +213,7 @@ power_loss() {
 }
 
 forwarder_of() { comm -12 <(forwarders | sort) <(ip netns pids "a$1" | sort); }
-has_no_listener() { [[ $(at "$1" ss --listening --tcp --processes) != *pid=$2,* ]]; }
+has_no_listener() { lacks "pid=$2," at "$1" ss --listening --tcp --processes; }
 
 lost_forwarder() {
   deploy_echo web 8080 'placement: { constraints: [node.hostname == node1] }'
@@ -288,7 +292,8 @@ stopped_agent() {
   local node
   node=$(agents_of web echo)
   eventually serves "$node" 8080
-  kill -TERM "${pids[a$node]}" && wait "${pids[a$node]}"
+  kill -TERM "${pids[a$node]}"
+  wait "${pids[a$node]}"
 
   : No instance has moved, so the published port stays open.
   for _ in {1..30}; do
@@ -303,7 +308,8 @@ stopped_agent() {
   [[ $(mesarch get tasks --all -o name | wc -l) = 1 ]]
 
   : Systemd says that the machine shuts down. The deadline of this wait ends before that of the frameworks.
-  kill -TERM "${pids[a$node]}" && wait "${pids[a$node]}"
+  kill -TERM "${pids[a$node]}"
+  wait "${pids[a$node]}"
   fault=$EPOCHREALTIME
   eventually prints "^[^$node]$" agents_of web echo
   measured 'the replacement is ready'
@@ -343,11 +349,13 @@ with_docker() {
   IMAGE=shop:2 mesarch stack deploy $file
   drained=$(agents_of shop web | tr ' ' '\n' | grep -v "$database" | tail -n 1)
   mesarch drain "node$drained" --yes
-  eventually prints "^[^$drained]*$" agents_of shop web
+  eventually lacks "$drained" agents_of shop web
   eventually prints "web.* on node$drained: stopped" mesarch stack status shop
   mesarch reactivate "node$drained"
   for node in 1 2 3; do
-    stop "a$node" && sleep 1 && start_agent $node
+    stop "a$node"
+    sleep 1
+    start_agent $node
     eventually prints "node$node .*active" mesarch get agents
   done
   stop "m$(leader)"
@@ -369,7 +377,7 @@ END
     for block in $(at $node nft list tables | sed -n 's/.*mesarch_//p'); do
       docker $node run --rm shop:1 sh -c "for last in 2 3; do pg_isready -t 2 -h 198.18.$((block % 64 * 4)).\$last; done" >>stranger.out || true
     done
-    [[ $(at $node ss --listening --tcp --numeric) != *:5432* ]]
+    lacks :5432 at $node ss --listening --tcp --numeric
   done
   grep --quiet 'no response' stranger.out
   if grep accepting stranger.out; then false; fi

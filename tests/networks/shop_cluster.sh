@@ -235,8 +235,9 @@ start_load() {
 # Leaves the orders of the database in the file `stored`.
 stop_load() {
   touch stop
-  kill -TERM "${pids[load]}" "${pids[framework]}"
-  wait "${pids[load]}" "${pids[deploy]}"
+  kill -TERM "${pids[load]}"
+  kill -TERM "${pids[framework]}"
+  wait_for_all "${pids[load]}" "${pids[deploy]}"
   patiently is_serving
   sql 'TABLE orders' >"$report/stored"
 }

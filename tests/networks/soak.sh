@@ -34,13 +34,15 @@ source "$repository/tests/networks/shop_cluster.sh"
 kill_leader() {
   local node=$((2 + round / 2 % 2))
   eventually mesarch members transfer --to=$node
-  kill -KILL "${pids[m$node]}" && { wait "${pids[m$node]}" || true; }
+  kill -KILL "${pids[m$node]}"
+  wait "${pids[m$node]}" || true
   patiently master1_leads
   start_master $node
 }
 # `unshare` ends after the first process of the machine, and that one after all others.
 power_off_worker() {
-  kill -KILL $(first_process 2) && { wait "${pids[a2]}" || true; }
+  kill -KILL $(first_process 2)
+  wait "${pids[a2]}" || true
   # This outage is longer than `replace_after`.
   sleep 20
   boot 2

@@ -147,7 +147,7 @@ prints '^ *0  *[1-9][0-9]*  *65536$' inside 'cat /proc/self/uid_map'
 prints '^CapBnd: 00000000000005db NoNewPrivs: 1$' inside 'echo $(grep -e CapBnd -e NoNewPrivs /proc/self/status)'
 prints 'not permitted' inside 'touch $MESOS_SANDBOX/written && mknod $MESOS_SANDBOX/disk b 7 0'
 written=$(find "$work/a1" -name written)
-[[ $(stat --format=%u "$written") != 0 ]]
+[[ $(stat --format=%u "$written") -gt 0 ]]
 prints 'Permission denied' alice run ls "$written"
 alice run sh -c 'for process in /proc/[0-9]*; do test ! -e $process/root/device || exit 1; done'
 
@@ -189,7 +189,7 @@ alice service scale shop/db 1 --detach
 eventually prints 'the data of shop.shop_data is missing or empty' alice stack status shop
 alice stack rm shop --yes
 eventually alice stack volume rm shop data --yes
-[[ $(docker volume ls --quiet) != *shop_data* ]]
+lacks shop_data docker volume ls --quiet
 
 : A team runs an image that the engine also has from another repository of a registry without TLS.
 for stage in staging production; do

@@ -17,12 +17,29 @@ run() {
   [ $status = "$expect" ]
 }
 
+# Repeats a command for about 30 s until it succeeds.
+eventually() {
+  for _ in $(seq 30); do
+    if "$@"; then return 0; fi
+    sleep 1
+  done
+  return 1
+}
+
+# Only the status 1 means that no process has the name.
+has_no_process() {
+  pidof "$1"
+  [ $? = 1 ]
+}
+
+has_no_control_group() { groups=$(find /sys/fs/cgroup/mesarch -mindepth 1 -type d) && [ -z "$groups" ]; }
+
 run 137 --mem 48 -- sh -c 'head -c 200000000 /dev/zero | tail; sleep 1000'
 grep -q 'Memory limit exceeded: Requested: 48MB' /data/said
 
 run 0 -- sh -c 'setsid sleep 1000 & exit 0'
 step='everything has ended'
-! pidof sleep
+eventually has_no_process sleep
 
 # The groups of the processes, the task, all tasks of the executor, and its run are nested.
 run 0 --mem 64 --cpus 0.5 -- sh -c 'cd /sys/fs/cgroup$(cut -d: -f3 /proc/self/cgroup)/../..
@@ -33,8 +50,4 @@ run 137 --image box --mem 48 -- sh -c 'head -c 200000000 /dev/zero | tail'
 grep -q 'Memory limit exceeded: Requested: 48MB' /data/said
 
 step='no control group is left'
-for try in 1 2 3 4 5; do
-  [ -z "$(find /sys/fs/cgroup/mesarch -mindepth 1 -type d)" ] && exit
-  sleep 1
-done
-exit 1
+eventually has_no_control_group
