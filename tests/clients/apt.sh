@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 # Defines `apt_install PACKAGE…`, which installs the Debian packages that are missing.
 
 apt_install() {

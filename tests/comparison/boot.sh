@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 # The first process of a machine. Its arguments are the machine's program, and the current folder is its disk.
 set -euo pipefail
 

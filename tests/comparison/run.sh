@@ -23,7 +23,7 @@ bash "$here/../clients/nomad/setup.sh" "$tools/nomad"
 work=$(mktemp --directory /var/tmp/comparison.XXXXXX)
 clean_up() {
   # The kernel ends all processes of the namespaces with the first one, and `unshare` ends after that.
-  for job in $(jobs -pr); do kill -KILL $(<"/proc/$job/task/$job/children") || true; done
+  for job in $(jobs -pr); do kill -KILL "$(tr -d ' ' <"/proc/$job/task/$job/children")" || true; done
   wait
   rm -rf "$work"
   # The control groups of the machines have the name of the folder.

@@ -2,6 +2,7 @@
 # Functions for the scripts in this folder.
 
 here=$(dirname "$(realpath "${BASH_SOURCE[0]}")")
+# shellcheck disable=SC2034 # The calling script uses it.
 repository=$(realpath "$here/../..")
 
 # Reads a Markdown page from standard input, and prints the code blocks that are marked "run by" the calling script.

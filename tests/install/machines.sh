@@ -12,7 +12,7 @@ if [[ $$ != 1 ]]; then
   # Each systemd needs a control group of its own.
   groups=$(awk -v name="${work##*/}" '$3 == "cgroup2" || $4 ~ /name=systemd/ { print $2 "/" name }' /proc/mounts)
   export work groups
-  # shellcheck disable=SC2086
+  # shellcheck disable=SC2086 # Each word is a folder.
   trap 'rm -rf "$work"; find $groups -depth -type d -delete' EXIT
   unshare --net --mount --pid --fork --kill-child --mount-proc bash "$0" "$@"
   exit

@@ -2,6 +2,7 @@
 # Runs in the virtual machine of package.sh, and checks the package, its units, and a stack in Docker.
 # The machine reboots once, and the last line is PASSED.
 set -euxo pipefail
+# shellcheck source=functions.sh
 source /root/functions.sh
 cd /root
 trap '[[ $? = 0 ]] || journalctl --no-pager -n 40 -u "mesarch-*"' EXIT

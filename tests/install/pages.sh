@@ -15,6 +15,7 @@ trap '[[ $? = 0 ]] || for host in m1 m2 m3 a1 a2 mesos1 node7; do ssh -n $host j
 # Runs the script on standard input on the machine $1.
 follow() { ssh "$1" 'cat >/tmp/script && DEBIAN_FRONTEND=noninteractive timeout 600 bash -ex /tmp/script </dev/null'; }
 # Copies a file from DIST to the machine $1.
+# shellcheck disable=SC2029 # Only this machine knows the name.
 upload() { ssh "$1" "cat >${2##*/}" <"$2"; }
 
 upload m1 "$dist"/mesarch_*.deb

@@ -174,7 +174,9 @@ cd papers
 if [[ $compose ]]; then
   for version in 1 2; do
     # Unlike Mesarch, `up` runs each ended container again.
-    VERSION=$version "$compose" up --detach $( ((version == 1)) || echo --no-deps migrate app)
+    selection=()
+    ((version == 1)) || selection=(--no-deps migrate app)
+    VERSION=$version "$compose" up --detach "${selection[@]}"
     check $version
   done
   exit
@@ -237,6 +239,7 @@ for build in 1 2; do
   eventually prints "swarm_newest-1 on agent-node1 has build $build" mesarch service logs swarm/newest
 done
 prints "$registry/box@sha256:" cat deploy.log
+# shellcheck disable=SC2016 # The container expands the variable.
 prints 'has build 1' mesarch exec --no-stdin swarm_pinned.1 sh -c 'echo has build $BUILD'
 
 : A wrong tag leaves the old container running.

@@ -74,7 +74,7 @@ boot() {
   pids[a$1]=$!
 }
 # `unshare` ends after the first process of the machine, and that one after all others.
-power_off() { kill -KILL $(<"/proc/${pids[a$1]}/task/${pids[a$1]}/children") && { wait "${pids[a$1]}" || true; }; }
+power_off() { kill -KILL "$(tr -d ' ' <"/proc/${pids[a$1]}/task/${pids[a$1]}/children")" && { wait "${pids[a$1]}" || true; }; }
 deploy() { VERSION=$1 mesarch stack deploy shop.yml --yes --timeout=2m; }
 sql() { mesarch exec --no-stdin "shop_$1.1" psql --username=postgres --quiet --no-align --tuples-only --command="$2"; }
 # Prints the service, state, host and task of each slot.
@@ -139,7 +139,8 @@ rows=$step
 slots >slots.seen
 
 step=crash
-kill -KILL $(servers) || true
+mapfile -t processes < <(servers)
+kill -KILL "${processes[@]}" || true
 survived
 
 step=reboot
@@ -166,7 +167,8 @@ wait "${pids[master]}" || true
 mesarch snapshot restore backup --data-dir=m2 --member=2=10.0.0.1:5052/5050
 install -D -m 600 m1/security/cluster.key m2/security/cluster.key
 start_master 2
-for task in $(cut -d' ' -f4 slots.now); do eventually prints "$task" mesarch get tasks -o name; done
+tasks=$(cut -d' ' -f4 slots.now)
+for task in $tasks; do eventually prints "$task" mesarch get tasks -o name; done
 eventually prints 'node2 .*active' mesarch get agents
 prints paused mesarch stack list
 # The masters refuse changes while they wait for agents that the backup lacks.
@@ -214,7 +216,8 @@ prints 'relation "steps" does not exist' sql named 'TABLE steps'
 step=deletion
 fails_with 'is in use on node1' mesarch stack volume rm shop shop_docker-data --yes
 mesarch stack rm shop --yes
-for volume in $(awk '/node1/ { print $1 }' volumes); do eventually mesarch stack volume rm shop "$volume" --yes; done
+volumes=$(awk '/node1/ { print $1 }' volumes)
+for volume in $volumes; do eventually mesarch stack volume rm shop "$volume" --yes; done
 lacks node1 mesarch stack volume list
 prints_nothing docker 1 volume ls --quiet
 [[ -z $(find disk1 a1 docker1/volumes -name PG_VERSION) ]]

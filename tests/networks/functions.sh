@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 # Functions of the scenarios in this folder. File descriptor 9 has their trace.
 
 # Shows only the last attempt, so that a failure does not bury the earlier steps.
@@ -46,7 +47,7 @@ has_no_engine_fault() {
   [[ $status == *'"problems"'* && $status != *engine_fault* ]]
 }
 # Prints the code block in this language from a page of ops/docs.
-block() { awk -v start="\`\`\`$1" '/^```/ { inside = $0 == start; next } inside' "$repository/ops/docs/$2"; }
+block() { awk -v start="\`\`\`$1" '/^```/ { inside = $0 == start; next } inside' "${repository:?}/ops/docs/$2"; }
 # Adds a network namespace with this name and address. Its cable ends at the interface to-NAME.
 machine() {
   ip netns add "$1"

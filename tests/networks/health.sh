@@ -89,6 +89,7 @@ for slot in web.1 web.2 runc.1 http.1 proxy.1; do tasks[$slot]=$(field shop $slo
 eventually all_answer
 
 # The engine refuses commands in a paused container. A check that is frozen with it would delay the result by 30 s.
+# shellcheck disable=SC2016 # The container expands the variable.
 paused=$(mesarch exec --no-stdin shop_web.2 sh -c 'echo $MESOS_CONTAINER_NAME')
 read -r < <(timeout 30 docker events --filter "container=$paused" --filter event=exec_die)
 docker pause "$paused"

@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 # The start of each scenario in this folder: runs it again in namespaces of its own, in the empty folder $work, and with a trace.
 # The scenario's first argument is the folder with `mesarch`.
 set -euo pipefail
@@ -12,6 +13,7 @@ if [[ $$ != 1 ]]; then
 fi
 
 repository=$(realpath "$(dirname "$0")/../..")
+# shellcheck disable=SC2034 # Scenarios use it.
 callers_path=$PATH
 export PATH=$1:/usr/bin:/usr/sbin:/bin HOME=$work
 unset "${!MESARCH_@}" "${!XDG_@}" http_proxy https_proxy HTTP_PROXY HTTPS_PROXY

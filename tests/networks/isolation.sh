@@ -92,6 +92,7 @@ at a1 dockerd "--data-root=$work/docker" "--host=$DOCKER_HOST" >docker.log 2>&1 
 mesarch master --node-id=1 --listen=10.0.0.1:5050 --data-dir=m1 --bootstrap --bootstrap-wait=0s 2>master.log &
 bash "$repository/tests/docker/engine.sh" prepare "$work"
 mkdir root/www/cgi-bin
+# shellcheck disable=SC2016 # The generated script expands the variable.
 printf '#!/bin/sh\nprintf "Content-Type: text/plain\\r\\n\\r\\nclient $REMOTE_ADDR\\n"\n' >root/www/cgi-bin/client
 # The httpd of busybox listens only on a number.
 cat >root/www/on-own-name <<'END'
@@ -121,7 +122,7 @@ idle="image: box, command: sleep 900, $(on node1)"
 plain='echo a page >index.html; exec busybox httpd -f -p'
 # The users of teams may be unable to read the repository.
 install --mode=644 "$repository/tests/networks/attacks.py" /run/attacks.py
-attack='/usr/bin/python3 /run/attacks.py'
+attack=(/usr/bin/python3 /run/attacks.py)
 deploy alice shop >shop.out 2>&1 <<END || { cat shop.out; false; }
   db: { $server, ports: [8000] }
   web: { $server, ports: ["8080:8000"] }
@@ -131,7 +132,7 @@ deploy alice shop >shop.out 2>&1 <<END || { cat shop.out; false; }
   login: { command: '$plain 127.0.0.1:\$\$PORT0', ports: ["8081:8000"], $(on node1) }
   signup: { command: '$plain 127.0.0.1:\$\$PORT0', ports: ["8082:8000"], $(on node2) }
   picky: { command: '$plain 127.0.0.1:31951', ports: [{ target: 31951, published: 31951, mode: host }], $(on node2) }
-  shallow: { command: '$attack victim 0.0.0.0 31950', ports: [{ target: 31950, published: 31950, mode: host }], $(on node2) }
+  shallow: { command: '${attack[*]} victim 0.0.0.0 31950', ports: [{ target: 31950, published: 31950, mode: host }], $(on node2) }
 END
 db=$(port_of db) cache=$(port_of cache) login=$(port_of login) signup=$(port_of signup)
 deploy bob blog <<END &
@@ -139,9 +140,9 @@ deploy bob blog <<END &
   near: { command: sleep 900, $(on node1) }
   far: { command: sleep 900, $(on node2) }
   thief: { command: 'echo stolen >index.html; exec busybox httpd -f -p 10.0.0.11:$login', $(on node1) }
-  mute: { command: '$attack simultaneous 10.0.0.12 $signup', $(on node2) }
-  squatter: { command: '$attack cookies 0.0.0.0 9001', $(on node2) }
-  neighbor: { command: '$attack cookies 10.0.0.12 31951', $(on node2) }
+  mute: { command: '${attack[*]} simultaneous 10.0.0.12 $signup', $(on node2) }
+  squatter: { command: '${attack[*]} cookies 0.0.0.0 9001', $(on node2) }
+  neighbor: { command: '${attack[*]} cookies 10.0.0.12 31951', $(on node2) }
   unpublished: { command: '$plain 8099', $(on node1) }
 END
 blog=$!
@@ -161,7 +162,7 @@ check 'only published ports are open' scan_finds 203.0.113.11 1 65535 '8080 8081
 check 'internal ports are closed on the public network' scan_finds 10.0.0.11 31000 32000 31900
 check 'a port on loopback is open there' reaches a2 127.0.0.1:9000
 check 'a port on loopback is closed in the cluster' misses prometheus 10.0.0.12:9000
-check '`mode: host` needs the permission' prints publish_services deploy bob host <<<"  main: { $server, ports: [{ target: 8000, mode: host }] }"
+check 'the mode host needs the permission' prints publish_services deploy bob host <<<"  main: { $server, ports: [{ target: 8000, mode: host }] }"
 
 : Proxies reach internal ports.
 for caller in prometheus proxy_main; do
@@ -181,9 +182,9 @@ for caller in blog_box blog_near blog_far; do
 done
 check 'blog_box misses the internal port of a command' misses blog_box "10.0.0.11:$cache"
 for caller in blog_box blog_near proxy_main; do
-  loop="for address in $(echo $addresses); do busybox timeout 2 busybox wget -q -O - http://\$address:8000 & done; wait; echo done"
+  loop="for address in $(xargs <<<"$addresses"); do busybox timeout 2 busybox wget -q -O - http://\$address:8000 & done; wait; echo done"
   answers=$(mesarch exec --no-stdin $caller.1 -- sh -c "$loop" 2>/dev/null)
-  check "$caller misses the addresses of containers" test "$answers" = done
+  check "$caller misses the addresses of containers" test "$answers" = 'done'
 done
 for caller in blog_box blog_near; do check "$caller misses the metadata" misses $caller 169.254.169.254; done
 for caller in proxy_main blog_far; do reaches $caller 169.254.169.254; done
@@ -202,7 +203,7 @@ eventually prints 'tcp \. 9001' at a2 nft list ruleset
 reaches prometheus 10.0.0.12:31950
 floods=()
 for port in 9001 31950; do
-  nsenter --net=/run/netns/stranger $attack flood 203.0.113.12 $port &
+  nsenter --net=/run/netns/stranger "${attack[@]}" flood 203.0.113.12 $port &
   floods+=($!)
 done
 eventually prints SYN-RECV at a2 ss --all --tcp --numeric 'sport = 31950'
@@ -212,10 +213,10 @@ check 'a flood does not stop its local clients' prints 'a page' get a2 127.0.0.1
 for cookies in 1 2; do
   at a2 sh -c "echo $cookies >/proc/sys/net/ipv4/tcp_syncookies"
   for request in 'a2 127.0.0.1:31951' 'stranger 203.0.113.12:31950' 'stranger 203.0.113.12:8082'; do
-    check "the owner answers $request with tcp_syncookies=$cookies" prints 'a page' get $request
+    check "the owner answers $request with tcp_syncookies=$cookies" prints 'a page' get "${request% *}" "${request#* }"
   done
   for request in {a2,prometheus}' 10.0.0.12:'{31951,9001,$signup}; do
-    check "$request is refused with tcp_syncookies=$cookies" prints 'Connection refused' get $request 3
+    check "$request is refused with tcp_syncookies=$cookies" prints 'Connection refused' get "${request% *}" "${request#* }" 3
   done
 done
 
@@ -228,7 +229,7 @@ ip -n stranger address delete 127.0.0.1/8 dev lo
 at a1 sh -c 'echo 1 >/proc/sys/net/ipv4/conf/eth1/route_localnet'
 attempts=()
 for attempt in "remote 10.0.0.11:$db" {remote,stranger,blog_box}' 10.0.0.11:8099' 'stranger 127.0.0.1:31901'; do
-  check "no answer for $attempt" misses $attempt &
+  check "no answer for $attempt" misses "${attempt% *}" "${attempt#* }" &
   attempts+=($!)
 done
 wait "${attempts[@]}"
@@ -278,7 +279,7 @@ check 'a network links no teams' cannot_resolve blog_box joined
 inspect() { docker inspect --format "$2" "$(docker ps --quiet --filter "label=com.docker.compose.service=$1")"; }
 count_connections() { awk '/^Tcp: [0-9]/ { print $7 }' "/proc/$(inspect store '{{.State.Pid}}')/net/snmp"; }
 before=$(count_connections)
-at stranger $attack flood "$address" 8000 "$(inspect reader '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}')" 50
+at stranger "${attack[@]}" flood "$address" 8000 "$(inspect reader '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}')" 50
 reaches names_reader "$address:8000"
 after=$(count_connections)
 check 'a forged SYN opens no connection' test $((after - before)) -lt 10
@@ -295,8 +296,8 @@ bob stack remove typo --yes
 : Outside names resolve without a forwarder, and addresses outlast it.
 forwarder=$(for pid in $(ip netns pids a1); do [[ $(cat "/proc/$pid/comm") != mesarch-forward ]] || echo "$pid"; done 2>/dev/null)
 kill -STOP "$forwarder"
-nsenter --target "$(inspect reader '{{.State.Pid}}')" --net $attack burst "$address" 8000
-check 'the queue holds a burst of SYNs' test "$(at a1 awk '{ print $7 }' /proc/net/netfilter/nfnetlink_queue)" = 0
+nsenter --target "$(inspect reader '{{.State.Pid}}')" --net "${attack[@]}" burst "$address" 8000
+check 'the queue holds a burst of SYNs' test "$(at a1 cat /proc/net/netfilter/nfnetlink_queue | awk '{ print $7 }')" = 0
 check 'outside names resolve without a forwarder' prints 'a page' get names_reader public.example 20
 kill -KILL "$forwarder" || true
 check 'an address outlasts the forwarder' reaches names_reader "$address:8000"

@@ -107,9 +107,11 @@ eventually by_name
 daily_work() {
   eventually prints 'node1 .*active' desk get agents
   prints '^hello' desk run --quiet echo hello
+  # shellcheck disable=SC2016 # The task expands the variable.
   desk run --detach --name web sh -c 'i=0; while sleep 0.2; do i=$((i + 1)); echo line $i; done'
   eventually prints 'line 2' desk logs web
   head -c 3000000 /dev/urandom >input
+  # shellcheck disable=SC2094 # Both commands only read the file.
   desk exec web cat <input | cmp - input
   prints 'Sandbox .*/slaves/' desk describe task web
   eventually prints 'No problems' desk status

@@ -388,6 +388,7 @@ END
   at "$web" nft list tables | grep mesarch_ | xargs nsenter "--net=/run/netns/a$web" nft delete
   eventually prints mesarch_ at "$web" nft list tables
   cp /usr/sbin/nft real-nft
+  # shellcheck disable=SC2016 # The generated script expands the variables.
   printf '#!/bin/sh\n! grep --quiet mesarch-forward /proc/$PPID/comm && exec %s "$@"\n' "$work/real-nft" >failing-nft
   chmod +x failing-nft
   mount --bind failing-nft /usr/sbin/nft

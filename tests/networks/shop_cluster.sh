@@ -1,7 +1,11 @@
+# shellcheck shell=bash
 # The cluster and the load of soak.sh and upgrade.sh: three masters with security, and two machines with Docker that run a shop.
 #
 # The second, third and fifth argument of the scenario are POSTGRES, PROVIDER and REPORT. It defines `write_report`, which also runs
 # after a failure.
+
+# isolate.sh sets these variables.
+: "${repository:?}" "${work:?}" "${callers_path:?}"
 postgres=$2
 provider=$3
 report=$5
@@ -97,8 +101,8 @@ boot() {
     bash -ec "$(declare -f run_machine); run_machine \"\$@\"" machine "$@" 2>>"agent$1.log" &
   pids[a$1]=$!
 }
-first_process() { cat "/proc/${pids[a$1]}/task/${pids[a$1]}/children"; }
-signal_agent() { nsenter --pid --target $(first_process "$1") sh -c "kill -$2 $(<"agent$1.pid")"; }
+first_process() { tr -d ' ' <"/proc/${pids[a$1]}/task/${pids[a$1]}/children"; }
+signal_agent() { nsenter --pid --target "$(first_process "$1")" sh -c "kill -$2 $(<"agent$1.pid")"; }
 has_three_masters() { prints '"failures_tolerated": 1' mesarch members list -o json; }
 master1_leads() {
   mesarch members transfer --to=1 >&2 || true
@@ -214,6 +218,7 @@ patiently is_serving
 patiently master1_leads
 
 start_load() {
+  # shellcheck disable=SC2034 # soak.sh uses it.
   start=$EPOCHSECONDS
   record run start
   python3 "$clients/soak/framework.py" "$batch" 10.0.0.{1,2,3}:5050 >>"$report/events" 2>framework.log &

@@ -24,6 +24,7 @@ fault_pause=$((duration < 2400 ? duration / 16 : 150))
 
 write_report() {
   # On a small machine, the cluster would leave no CPU time for the plots.
+  # shellcheck disable=SC2046 # Each word is a process id.
   kill -KILL $(jobs -p) 2>/dev/null || true
   cp ./*.log "$report"
   "$python" "$clients/soak/report.py" "$report" "$duration"
@@ -41,7 +42,7 @@ kill_leader() {
 }
 # `unshare` ends after the first process of the machine, and that one after all others.
 power_off_worker() {
-  kill -KILL $(first_process 2)
+  kill -KILL "$(first_process 2)"
   wait "${pids[a2]}" || true
   # This outage is longer than `replace_after`.
   sleep 20

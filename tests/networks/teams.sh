@@ -4,6 +4,7 @@
 #   teams.sh PROGRAMS POSTGRES
 #
 # PROGRAMS has `mesarch`. POSTGRES is from setup.sh in tests/clients.
+# shellcheck disable=SC2016 # Containers and tasks expand the variables in their commands.
 source "$(dirname "$0")/isolate.sh"
 
 postgres=$2

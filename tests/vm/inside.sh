@@ -1,3 +1,4 @@
+# shellcheck shell=sh
 # Checks the isolation of tasks with control groups of version 2. The last line is PASSED, or names the line that failed.
 set -eu
 trap 'status=$?; [ $status = 0 ] && echo PASSED || { cat /data/*.log /data/said; echo "FAILED after: $step"; }' EXIT
@@ -42,6 +43,7 @@ step='everything has ended'
 eventually has_no_process sleep
 
 # The groups of the processes, the task, all tasks of the executor, and its run are nested.
+# shellcheck disable=SC2016 # The task runs the substitutions.
 run 0 --mem 64 --cpus 0.5 -- sh -c 'cd /sys/fs/cgroup$(cut -d: -f3 /proc/self/cgroup)/../..
   [ $(cat memory.max) = 67108864 ] && [ $(cat pids.max) = 10000 ] && [ $(cat ../cpu.weight) = 50 ]'
 

@@ -17,7 +17,11 @@ download() {
   server=$(apt-cache depends postgresql | sed -n 's/.*Depends: \(postgresql-[0-9]*\)$/\1/p')
   (cd packages && apt-get -q download "$server" "${server/-/-client-}" python3-psycopg2)
 }
-{ install && download || { apt-get -q update && install && download; }; } >&2
+if ! { install && download; }; then
+  apt-get -q update
+  install
+  download
+fi >&2
 for package in packages/*.deb; do dpkg --extract "$package" root; done
 rm -rf packages root/usr/lib/postgresql/*/lib/{bitcode,llvmjit*} root/usr/share/{doc,locale}
 
