@@ -108,7 +108,7 @@ def short_tasks(cluster):
     end = cluster.observer.started("batch")[TASKS - 1].start
     # The removal of the containers must not slow down the next scenario.
     for worker in cluster.system.workers:
-        wait_until("the end of the tasks", lambda: "task batch" not in worker.docker("ps", "--no-trunc"))
+        wait_until("the end of the tasks", lambda worker=worker: "task batch" not in worker.docker("ps", "--no-trunc"))
     return {f"Short tasks: until {TASKS} containers have run": end - start}
 
 

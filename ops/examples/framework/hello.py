@@ -1,5 +1,12 @@
 """A framework that runs one command: hello.py COMMAND [ROLE]. Needs Python 3.11."""
-import http.client, json, os, pathlib, ssl, sys, time, tomllib
+import http.client
+import json
+import os
+import pathlib
+import ssl
+import sys
+import time
+import tomllib
 
 if len(sys.argv) < 2 or "MESARCH_CONFIG" not in os.environ:
     sys.exit("usage: MESARCH_CONFIG=FILE hello.py COMMAND [ROLE]; `mesarch user add NAME --config` prints the file")

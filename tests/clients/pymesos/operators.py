@@ -111,7 +111,7 @@ class Calls:
             answer = self.answer(name, *arguments, **more)
         except RuntimeError as error:
             if "code=%d," % status not in str(error):
-                raise SystemExit("%s: %s, expected %d" % (name, error, status))
+                raise SystemExit("%s: %s, expected %d" % (name, error, status)) from error
         else:
             raise SystemExit("%s was not refused but answered %r" % (name, answer))
 

@@ -32,7 +32,7 @@ class Plateau(unittest.TestCase):
 
     def test_the_larger_of_slack_and_part_is_tolerated(self):
         for level, step, is_tolerated in [(5, 2, True), (5, 3, False), (1000, 29, True), (1000, 31, False)]:
-            self.assertEqual(passes(lambda time: level + step * (time >= 90), slack=2), is_tolerated, (level, step))
+            self.assertEqual(passes(lambda time, level=level, step=step: level + step * (time >= 90), slack=2), is_tolerated, (level, step))
 
     def test_a_broken_probe_fails(self):
         self.assertFalse(passes(lambda time: 0))

@@ -102,7 +102,7 @@ def metric_series(address):
 def sample():
     for subject, folder in processes().items():
         probe("memory", subject, memory, folder)
-        probe("descriptors", subject, lambda: len(os.listdir(folder / "fd")))
+        probe("descriptors", subject, lambda path: len(os.listdir(path)), folder / "fd")
         probe("threads", subject, status, folder, "Threads")
     for master in MASTERS:
         probe("disk", f"data-dir{master}", disk, f"m{master}")

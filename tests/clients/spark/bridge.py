@@ -7,7 +7,8 @@ spaces. An argument is a list of messages in Base64, separated by commas.
 import base64
 import sys
 
-from mesos.interface import Scheduler, mesos_pb2 as pb
+from mesos.interface import Scheduler
+from mesos.interface import mesos_pb2 as pb
 from mesos.scheduler import MesosSchedulerDriver
 
 
@@ -32,7 +33,8 @@ CALLS = {
 
 
 def report(name, *arguments):
-    encode = lambda item: base64.b64encode(item if isinstance(item, str) else item.SerializeToString())
+    def encode(item):
+        return base64.b64encode(item if isinstance(item, str) else item.SerializeToString())
     print(' '.join([name] + [','.join(map(encode, items)) for items in arguments]))
     sys.stdout.flush()
 

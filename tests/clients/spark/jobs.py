@@ -42,7 +42,7 @@ settings = {
 spark = SparkContext(f"mesos://{master}", "jobs", conf=SparkConf().setAll(settings.items()))
 driver = spark._jvm.org.apache.mesos.MesosSchedulerDriver
 for job in range(3):
-    wait_for("the next registration", lambda: driver.registrations > job)
+    wait_for("the next registration", lambda job=job: driver.registrations > job)
     if job > 0:
         assert spark._jsc.sc().killAndReplaceExecutor(str(job - 1))
     run_job()

@@ -32,7 +32,7 @@ class Swarm:
         for machine in self.masters + self.workers:
             machine.boot(docker=True)
         for machine in self.masters + self.workers:
-            wait_until(f"the engine of {machine.name}", lambda: machine.docker("version"))
+            wait_until(f"the engine of {machine.name}", lambda machine=machine: machine.docker("version"))
         first = self.masters[0]
         first.docker("swarm", "init", "--availability=drain", f"--advertise-addr={first.address}")
         for role, availability, machines in (("manager", "drain", self.masters[1:]), ("worker", "active", self.workers)):
