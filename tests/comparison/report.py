@@ -1,6 +1,6 @@
 """Writes results.md and chart.svg from results.json.
 
-    report.py FOLDER
+report.py FOLDER
 """
 
 import json

@@ -17,7 +17,10 @@ mount -t tmpfs run /run
 ip link set lo up
 dockerd --data-root="$work/data" --iptables=false --ip6tables=false >"$work/log" 2>&1 &
 unset DOCKER_HOST
-eventually command docker version >/dev/null 2>&1 || { cat "$work/log"; exit 1; }
+eventually command docker version >/dev/null 2>&1 || {
+  cat "$work/log"
+  exit 1
+}
 
 mkdir -p "$work/source/target"
 cp -r "$repository"/{ops,grafana} "$work/source"
@@ -35,7 +38,10 @@ EOF
 # Replaces `docker compose` in the page, because Debian 12 has Compose as a separate program. It also leaves Grafana out, and
 # checks the monitoring while all masters still run.
 docker() {
-  [[ $1 = compose ]] || { command docker "$@"; return; }
+  [[ $1 = compose ]] || {
+    command docker "$@"
+    return
+  }
   case $2 in
     up) docker-compose "${@:2}" master{1,2,3} agent{1,2} prometheus ;;
     kill) check_monitoring && docker-compose "${@:2}" ;;

@@ -69,7 +69,10 @@ EOF
 chmod +x /run/bin/ssh
 PATH=/run/bin:$PATH
 for machine in "${machines[@]}"; do
-  ssh -n -o ConnectionAttempts=60 "${machine%=*}" true || { cat "$work/${machine%=*}/console"; exit 1; }
+  ssh -n -o ConnectionAttempts=60 "${machine%=*}" true || {
+    cat "$work/${machine%=*}/console"
+    exit 1
+  }
 done
 "$@"
 exit

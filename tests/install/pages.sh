@@ -29,7 +29,10 @@ EOF
 # Another cluster answers for Mesos. It is installed from the archive.
 for host in mesos1 node7; do
   upload $host "$dist"/mesarch-*.tar.xz
-  { echo apt-get install --yes xz-utils; sed -n '/^## Without the package/,$p' "$install" | blocks; } | follow $host
+  {
+    echo apt-get install --yes xz-utils
+    sed -n '/^## Without the package/,$p' "$install" | blocks
+  } | follow $host
 done
 follow mesos1 <<'EOF'
 printf '[master]\nlisten = "10.0.0.11:5050"\nraft-listen = "10.0.0.11:5052"\ninsecure = true\nbootstrap = true\n' >/etc/mesarch/mesarch.toml

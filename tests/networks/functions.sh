@@ -5,7 +5,10 @@
 eventually() {
   local end=$((SECONDS + 60))
   until "$@" 2>attempt.out 9>/dev/null; do
-    ((SECONDS < end)) || { cat attempt.out >&2; return 1; }
+    ((SECONDS < end)) || {
+      cat attempt.out >&2
+      return 1
+    }
     sleep 0.2
   done 9>/dev/null
 }
@@ -13,7 +16,10 @@ eventually() {
 prints() {
   local output
   output=$("${@:2}" 2>&1) || true
-  grep --quiet -- "$1" <<<"$output" || { echo "$output" >&2; return 1; }
+  grep --quiet -- "$1" <<<"$output" || {
+    echo "$output" >&2
+    return 1
+  }
 }
 # Succeeds if a command succeeds, and its standard output does not have the text.
 lacks() {

@@ -51,7 +51,10 @@ def is_open(port):
         client.settimeout(2)
         return client.connect_ex((sys.argv[1], port)) == 0
 print(*filter(is_open, range(int(sys.argv[2]), int(sys.argv[3]) + 1)))' "$1" "$2" "$3")
-  [[ $open == "$4" ]] || { echo "open at $1: $open" >>holes; false; }
+  [[ $open == "$4" ]] || {
+    echo "open at $1: $open" >>holes
+    false
+  }
 }
 
 mount -t tmpfs run /run
@@ -123,7 +126,7 @@ plain='echo a page >index.html; exec busybox httpd -f -p'
 # The users of teams may be unable to read the repository.
 install --mode=644 "$repository/tests/networks/attacks.py" /run/attacks.py
 attack=(/usr/bin/python3 /run/attacks.py)
-deploy alice shop >shop.out 2>&1 <<END || { cat shop.out; false; }
+deploy alice shop >shop.out 2>&1 <<END || {
   db: { $server, ports: [8000] }
   web: { $server, ports: ["8080:8000"] }
   direct: { $server, ports: [{ target: 8000, published: 31900, mode: host }] }
@@ -134,6 +137,9 @@ deploy alice shop >shop.out 2>&1 <<END || { cat shop.out; false; }
   picky: { command: '$plain 127.0.0.1:31951', ports: [{ target: 31951, published: 31951, mode: host }], $(on node2) }
   shallow: { command: '${attack[*]} victim 0.0.0.0 31950', ports: [{ target: 31950, published: 31950, mode: host }], $(on node2) }
 END
+  cat shop.out
+  false
+}
 db=$(port_of db) cache=$(port_of cache) login=$(port_of login) signup=$(port_of signup)
 deploy bob blog <<END &
   box: { $idle, networks: [back] }

@@ -1,6 +1,6 @@
 """Sends requests until SIGTERM, and prints one line for each: `ok URL ID` or `failed URL ID ERROR`.
 
-    load.py METHOD HOST URL...     each request has this header Host, and a POST has its ID as the body
+load.py METHOD HOST URL...     each request has this header Host, and a POST has its ID as the body
 """
 
 import itertools

@@ -41,10 +41,17 @@ stop() { kill -KILL "${pids[$1]}" && { wait "${pids[$1]}" || true; }; }
 readdress() { ip -n "$1" address flush dev eth0 && ip -n "$1" address add "$2/16" dev eth0; }
 # The port 6000 stands for a tunnel to one master.
 start_proxies() {
-  { block haproxy how-to/networks.md; printf 'listen tunnel\n bind :6000\n server m2 10.0.0.2:5050\n'; } | sed "s/10\.0\.0\./$1./" >haproxy.cfg
+  {
+    block haproxy how-to/networks.md
+    printf 'listen tunnel\n bind :6000\n server m2 10.0.0.2:5050\n'
+  } | sed "s/10\.0\.0\./$1./" >haproxy.cfg
   haproxy -db -f haproxy.cfg 2>>haproxy.log &
   pids[haproxy]=$!
-  { echo "master_process off; daemon off; pid $work/nginx.pid; events {} http { access_log off;"; block nginx how-to/networks.md; echo "}"; } |
+  {
+    echo "master_process off; daemon off; pid $work/nginx.pid; events {} http { access_log off;"
+    block nginx how-to/networks.md
+    echo "}"
+  } |
     sed "s/10\.0\.0\./$1./; s|/etc/nginx|$work|" >nginx.conf
   nginx -e "$work/nginx.log" -c "$work/nginx.conf" &
   pids[nginx]=$!

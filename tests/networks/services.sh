@@ -248,7 +248,10 @@ lost_forwarder() {
   echo >>next/mesarch-executor
   exec 7<>/dev/tcp/10.0.0.11/8080
   echoes 7
-  while [[ ! -e replaced ]]; do serves 1 8080; serves 2 8080; done 9>/dev/null &
+  while [[ ! -e replaced ]]; do
+    serves 1 8080
+    serves 2 8080
+  done 9>/dev/null &
   local clients=$!
   stop a1
   PATH=$work/next:$PATH start_agent 1

@@ -26,8 +26,13 @@ HERE = os.path.dirname(os.path.abspath(__file__))
 TYPES = {"string": str, "object": dict, "array": list, "number": (int, float), "bool": bool}
 # What is there beside Mesos, and what is nowhere.
 OURS = {"/metrics", "/nothing", "/v1/members", "/master/v1/members", "/v1/service-discovery/prometheus"}
-APIS = {"master": "/api/v1", "scheduler": "/api/v1/scheduler", "agent": "/api/v1", "executor": "/api/v1/executor",
-        "resource_provider": "/api/v1/resource_provider"}
+APIS = {
+    "master": "/api/v1",
+    "scheduler": "/api/v1/scheduler",
+    "agent": "/api/v1",
+    "executor": "/api/v1/executor",
+    "resource_provider": "/api/v1/resource_provider",
+}
 
 
 class Wrong(Exception):
@@ -100,7 +105,8 @@ def judge(answer, status, fact, names):
         good = json.loads(answer.body) == {}
     else:
         good = fact == "-" or all(
-            one[1:] in answer.body if one[0] == "~" else holds(one, json.loads(answer.body)) for one in fact.split(" "))
+            one[1:] in answer.body if one[0] == "~" else holds(one, json.loads(answer.body)) for one in fact.split(" ")
+        )
     if not good:
         raise Wrong("not %s: %s %s" % (fact, answer.headers.get("location", ""), answer.body[:400]))
 
@@ -176,9 +182,16 @@ class Surface:
             raise SystemExit("other agents than %s: %s" % (agents, state["slaves"]))
         state = json.loads(curl("GET", "http://%s/state" % self.agent).body)
         (executor,) = next(it for it in state["frameworks"] if it["id"] == framework)["executors"]
-        self.names = {"framework": framework, "task": task["id"], "agent": agent["id"], "other": other["id"],
-                      "leader": self.leader, "executor": executor["id"], "container": executor["container"],
-                      "sandbox": executor["directory"]}
+        self.names = {
+            "framework": framework,
+            "task": task["id"],
+            "agent": agent["id"],
+            "other": other["id"],
+            "leader": self.leader,
+            "executor": executor["id"],
+            "container": executor["container"],
+            "sandbox": executor["directory"],
+        }
 
     def ask(self, what, status, fact, *arguments, **more):
         self.asked += 1
@@ -192,12 +205,19 @@ class Surface:
         rest, body = query(row["query"], self.names), form(row["body"], self.names)
         paths = [row["path"]]
         if known and known["alias"]:
-            paths.append(known["alias"] + row["path"][len(known["path"]):])
+            paths.append(known["alias"] + row["path"][len(known["path"]) :])
         status, fact, method = row["status"], row["fact"], row["method"]
 
         def at(address, path, status=status, fact=fact, **more):
-            self.ask("%s http://%s%s%s" % (method, address, path, rest), status, fact,
-                     method, "http://%s%s%s" % (address, path, rest), body, **more)
+            self.ask(
+                "%s http://%s%s%s" % (method, address, path, rest),
+                status,
+                fact,
+                method,
+                "http://%s%s%s" % (address, path, rest),
+                body,
+                **more,
+            )
 
         if row["where"] == "agent":
             return [at(self.agent, path) for path in paths]
@@ -228,9 +248,22 @@ class Subscription:
 
     def __init__(self, url, body):
         self.process = subprocess.Popen(
-            ["curl", "--silent", "--no-buffer", "--include", "--location", "--header", "Content-Type: application/json",
-             "--header", "Accept: application/json", "--data-binary", json.dumps(body), url],
-            stdout=subprocess.PIPE)
+            [
+                "curl",
+                "--silent",
+                "--no-buffer",
+                "--include",
+                "--location",
+                "--header",
+                "Content-Type: application/json",
+                "--header",
+                "Accept: application/json",
+                "--data-binary",
+                json.dumps(body),
+                url,
+            ],
+            stdout=subprocess.PIPE,
+        )
         # A redirect's head comes first.
         while True:
             head = self.head()

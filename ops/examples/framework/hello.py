@@ -1,4 +1,5 @@
 """A framework that runs one command: hello.py COMMAND [ROLE]. Needs Python 3.11."""
+
 import http.client
 import json
 import os
@@ -14,11 +15,22 @@ config = tomllib.loads(pathlib.Path(os.environ["MESARCH_CONFIG"]).read_text())
 masters = config["master"].split(",")
 tls = ssl.create_default_context(cadata=config["ca"])
 headers = {"Authorization": "Bearer " + config["secret"], "Content-Type": "application/json"}
-info = {"name": "hello", "user": "", "roles": sys.argv[2:] or ["*"], "capabilities": [{"type": "MULTI_ROLE"}],
-        "checkpoint": True, "failover_timeout": 60}
+info = {
+    "name": "hello",
+    "user": "",
+    "roles": sys.argv[2:] or ["*"],
+    "capabilities": [{"type": "MULTI_ROLE"}],
+    "checkpoint": True,
+    "failover_timeout": 60,
+}
 needs = {"cpus": 0.1, "mem": 32}
-task = {"name": "hello", "task_id": {"value": "hello"}, "command": {"value": sys.argv[1]},
-        "resources": [{"name": name, "type": "SCALAR", "scalar": {"value": needs[name]}} for name in needs]}
+task = {
+    "name": "hello",
+    "task_id": {"value": "hello"},
+    "command": {"value": sys.argv[1]},
+    "resources": [{"name": name, "type": "SCALAR", "scalar": {"value": needs[name]}} for name in needs],
+}
+
 
 def call(kind, **fields):
     connection = http.client.HTTPSConnection(master, context=tls, timeout=45)  # three heartbeats
@@ -32,6 +44,7 @@ def call(kind, **fields):
     if response.status >= 300:  # 307: another master leads; 503: none does
         raise ConnectionError(f"{response.status} {response.reason}")
     return response
+
 
 def handle(event):
     if event["type"] == "SUBSCRIBED":
@@ -54,6 +67,7 @@ def handle(event):
             call("ACKNOWLEDGE", agent_id=status["agent_id"], task_id=status["task_id"], uuid=status["uuid"])
     if event["type"] == "ERROR":
         sys.exit(event["error"]["message"])
+
 
 while True:
     masters.append(master := masters.pop(0))

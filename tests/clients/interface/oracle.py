@@ -37,17 +37,35 @@ JSON_ONLY = {"AgentInfo checkpoint"}
 
 # What 1.11 has and 1.7 has not; everything else must be the same, number by number.
 NEWER_MESSAGES = {
-    "CSIPluginEndpoint", "DrainConfig", "DrainInfo", "OfferFilters", "OfferFilters.MinAllocatableResources",
-    "OfferFilters.ResourceQuantities", "SeccompInfo", "Volume.Source.CSIVolume",
-    "Volume.Source.CSIVolume.StaticProvisioning", "Volume.Source.CSIVolume.VolumeCapability",
+    "CSIPluginEndpoint",
+    "DrainConfig",
+    "DrainInfo",
+    "OfferFilters",
+    "OfferFilters.MinAllocatableResources",
+    "OfferFilters.ResourceQuantities",
+    "SeccompInfo",
+    "Volume.Source.CSIVolume",
+    "Volume.Source.CSIVolume.StaticProvisioning",
+    "Volume.Source.CSIVolume.VolumeCapability",
     "Volume.Source.CSIVolume.VolumeCapability.AccessMode",
     "Volume.Source.CSIVolume.VolumeCapability.MountVolume",
 }
 NEWER_FIELDS = {
-    "CSIPluginInfo endpoints", "CSIPluginInfo target_path_exists", "CSIPluginInfo target_path_root",
-    "FrameworkInfo offer_filters", "LinuxInfo ipc_mode", "LinuxInfo seccomp", "LinuxInfo share_cgroups",
-    "LinuxInfo shm_size", "Offer.Operation.Reserve source", "ResourceProviderInfo.Storage reconciliation_interval_seconds",
-    "ResourceStatistics cpus_soft_limit", "Task health_check", "Task kill_policy", "Task limits", "TaskInfo limits",
+    "CSIPluginInfo endpoints",
+    "CSIPluginInfo target_path_exists",
+    "CSIPluginInfo target_path_root",
+    "FrameworkInfo offer_filters",
+    "LinuxInfo ipc_mode",
+    "LinuxInfo seccomp",
+    "LinuxInfo share_cgroups",
+    "LinuxInfo shm_size",
+    "Offer.Operation.Reserve source",
+    "ResourceProviderInfo.Storage reconciliation_interval_seconds",
+    "ResourceStatistics cpus_soft_limit",
+    "Task health_check",
+    "Task kill_policy",
+    "Task limits",
+    "TaskInfo limits",
     "Volume.Source csi_volume",
 }
 
@@ -83,19 +101,23 @@ def old_schema():
     for name, cls in CLASSES.items():
         for field in cls.DESCRIPTOR.fields:
             of = field.message_type or field.enum_type
-            kind = "mesos.v1" + renamed(of.full_name)[len("mesos"):] if of else scalars[field.type]
+            kind = "mesos.v1" + renamed(of.full_name)[len("mesos") :] if of else scalars[field.type]
             schema[name, renamed(field.name)] = (field.number, labels[field.label], kind)
     return schema
 
 
 def compare_schemas(table):
     old = old_schema()
-    new = {(message, field): row for message, fields in table.messages.items() if re.fullmatch(r"mesos\.v1\.[A-Z].*", message)
-           for field, row in fields.items()}
+    new = {
+        (message, field): row
+        for message, fields in table.messages.items()
+        if re.fullmatch(r"mesos\.v1\.[A-Z].*", message)
+        for field, row in fields.items()
+    }
     differences = set()
     more = set()
-    for (message, field) in old.keys() | new.keys():
-        was, now, short = old.get((message, field)), new.get((message, field)), message[len("mesos.v1."):]
+    for message, field in old.keys() | new.keys():
+        was, now, short = old.get((message, field)), new.get((message, field)), message[len("mesos.v1.") :]
         if was is None:
             more.add(short if message not in CLASSES else short + " " + field)
         elif now is None:
@@ -196,15 +218,16 @@ class Judge:
     def unknown(self, kind, message, path):
         for field in message.UnknownFields():
             name, (_, _, of) = next(
-                (item for item in self.table.messages[kind].items() if item[1][0] == field.field_number), (None, (0, "", "")))
-            newer = "%s %s" % (kind[len("mesos.v1."):], name) in NEWER_FIELDS
+                (item for item in self.table.messages[kind].items() if item[1][0] == field.field_number), (None, (0, "", ""))
+            )
+            newer = "%s %s" % (kind[len("mesos.v1.") :], name) in NEWER_FIELDS
             # A value that an enum has got since stands there like an unknown field.
             if not newer and field.data not in self.table.enums.get(of, {}).values():
                 raise SystemExit("%s has the unknown field %d" % (path, field.field_number))
         for descriptor, value in message.ListFields():
             if descriptor.message_type is None:
                 continue
-            within = "mesos.v1" + renamed(descriptor.message_type.full_name)[len("mesos"):]
+            within = "mesos.v1" + renamed(descriptor.message_type.full_name)[len("mesos") :]
             for one in value if descriptor.label == FieldDescriptor.LABEL_REPEATED else [value]:
                 self.unknown(within, one, path + "." + descriptor.name)
 
@@ -212,7 +235,7 @@ class Judge:
 def as_old(value, descriptor, path):
     """Our JSON of a message in the words of 1.7, without what came later."""
     fields = {renamed(field.name): field for field in descriptor.fields}
-    short = renamed(descriptor.full_name)[len("mesos."):]
+    short = renamed(descriptor.full_name)[len("mesos.") :]
     old = {}
     for name, item in value.items():
         if "%s %s" % (short, name) in JSON_ONLY:
@@ -255,8 +278,14 @@ def post(address, path, body, accept=PROTOBUF, sent=PROTOBUF, **headers):
     if answer.status == 307:
         answer.read()
         connection.close()
-        return post(answer.getheader("Location")[2:].split("/")[0], path, body, accept, sent,
-                    **{name.replace("-", "_"): value for name, value in headers.items() if name not in ("Content-Type", "Accept")})
+        return post(
+            answer.getheader("Location")[2:].split("/")[0],
+            path,
+            body,
+            accept,
+            sent,
+            **{name.replace("-", "_"): value for name, value in headers.items() if name not in ("Content-Type", "Accept")},
+        )
     # The connection lives as long as its answer.
     answer.connection = connection
     return answer
@@ -313,8 +342,9 @@ class Framework:
 
     def __init__(self, judge, master):
         self.judge, self.table, self.master = judge, judge.table, master
-        info = mesos_pb2.FrameworkInfo(user="root", name="generated-by-apache", roles=["oracle"], principal="oracle",
-                                       failover_timeout=60.0, checkpoint=True)
+        info = mesos_pb2.FrameworkInfo(
+            user="root", name="generated-by-apache", roles=["oracle"], principal="oracle", failover_timeout=60.0, checkpoint=True
+        )
         for kind in ("MULTI_ROLE", "PARTITION_AWARE", "RESERVATION_REFINEMENT"):
             info.capabilities.add(type=mesos_pb2.FrameworkInfo.Capability.Type.Value(kind))
         info.labels.labels.add(key="colour", value="gr\u00fcn")
@@ -335,8 +365,11 @@ class Framework:
 
     def launch(self, offer, name):
         role = mesos_pb2.Resource.AllocationInfo(role="oracle")
-        task = mesos_pb2.TaskInfo(name=name, slave_id=offer.slave_id, resources=[
-            scalar("cpus", 0.25, allocation_info=role), scalar("mem", 32.0, allocation_info=role)])
+        task = mesos_pb2.TaskInfo(
+            name=name,
+            slave_id=offer.slave_id,
+            resources=[scalar("cpus", 0.25, allocation_info=role), scalar("mem", 32.0, allocation_info=role)],
+        )
         task.task_id.value = name
         task.command.value = "sleep 1000"
         task.command.environment.variables.add(name="COLOUR", value="green")
@@ -347,8 +380,14 @@ class Framework:
         operation = mesos_pb2.Offer.Operation(type=mesos_pb2.Offer.Operation.LAUNCH)
         operation.launch.task_infos.add().CopyFrom(task)
         filters = mesos_pb2.Filters(refuse_seconds=0.5)
-        self.call("ACCEPT", accept={"offer_ids": [offer.id.SerializeToString()],
-                                    "operations": [operation.SerializeToString()], "filters": filters.SerializeToString()})
+        self.call(
+            "ACCEPT",
+            accept={
+                "offer_ids": [offer.id.SerializeToString()],
+                "operations": [operation.SerializeToString()],
+                "filters": filters.SerializeToString(),
+            },
+        )
         return task
 
     def status(self, state):
@@ -365,9 +404,14 @@ class Framework:
                 return status
 
     def acknowledge(self, status):
-        self.call("ACKNOWLEDGE", acknowledge={
-            "agent_id": status.slave_id.SerializeToString(), "task_id": status.task_id.SerializeToString(),
-            "uuid": status.uuid})
+        self.call(
+            "ACKNOWLEDGE",
+            acknowledge={
+                "agent_id": status.slave_id.SerializeToString(),
+                "task_id": status.task_id.SerializeToString(),
+                "uuid": status.uuid,
+            },
+        )
 
 
 def answer_in(address, kind, body, accept):
@@ -407,8 +451,13 @@ def changes(table, master, offer):
     disk = scalar("disk", 16.0)
     disk.reservations.add(type=mesos_pb2.Resource.ReservationInfo.DYNAMIC, role="kept", principal="oracle")
     agent = offer.slave_id.SerializeToString()
-    operate(table, master, "RESERVE_RESOURCES", 202, reserve_resources={
-        "agent_id": agent, "resources": [reserved.SerializeToString(), disk.SerializeToString()]})
+    operate(
+        table,
+        master,
+        "RESERVE_RESOURCES",
+        202,
+        reserve_resources={"agent_id": agent, "resources": [reserved.SerializeToString(), disk.SerializeToString()]},
+    )
     volume = mesos_pb2.Resource()
     volume.CopyFrom(disk)
     volume.disk.persistence.id = "volume-%s" % uuid.uuid4()
@@ -419,13 +468,21 @@ def changes(table, master, offer):
     outage = mesos_pb2.Unavailability()
     outage.start.nanoseconds = 4000000000 * 1000000000
     outage.duration.nanoseconds = 3600 * 1000000000
-    operate(table, master, "UPDATE_MAINTENANCE_SCHEDULE", 200, update_maintenance_schedule={"schedule": {"windows": [
-        {"machine_ids": [machine.SerializeToString()], "unavailability": outage.SerializeToString()}]}})
+    operate(
+        table,
+        master,
+        "UPDATE_MAINTENANCE_SCHEDULE",
+        200,
+        update_maintenance_schedule={
+            "schedule": {"windows": [{"machine_ids": [machine.SerializeToString()], "unavailability": outage.SerializeToString()}]}
+        },
+    )
     print("CHANGED", flush=True)
 
 
 def judge_the_judge(table):
     """What is wrong must be found: by the schema, by Apache's classes, and against JSON."""
+
     def check(complains, kind, value, other=None, more=b""):
         try:
             Judge(table).judge(kind, table.build(kind, value) + more, other)
@@ -475,8 +532,9 @@ def live(judge, master):
     expect("the task", (status.task_id.value, status.slave_id), ("killed", offer.slave_id))
     operators.next("TASK_ADDED")
     operators.next("TASK_UPDATED")
-    framework.call("RECONCILE", reconcile={"tasks": [
-        {"task_id": status.task_id.SerializeToString(), "agent_id": status.slave_id.SerializeToString()}]})
+    framework.call(
+        "RECONCILE", reconcile={"tasks": [{"task_id": status.task_id.SerializeToString(), "agent_id": status.slave_id.SerializeToString()}]}
+    )
     told = framework.status("TASK_RUNNING")
     expect("reason", told.reason, mesos_pb2.TaskStatus.REASON_RECONCILIATION)
     framework.call("KILL", kill={"task_id": status.task_id.SerializeToString(), "agent_id": status.slave_id.SerializeToString()})
@@ -500,12 +558,26 @@ def main():
     compare_reads(judge, "mesos.v1.master", master, MASTER_READS)
     compare_reads(judge, "mesos.v1.agent", agent, AGENT_READS)
     framework.call("TEARDOWN")
-    missing = {name for name in ("FrameworkInfo", "MasterInfo", "Offer", "TaskStatus", "Task", "AgentInfo", "Resource",
-                                 "ExecutorInfo", "WeightInfo", "VersionInfo", "MachineID", "Unavailability")
-               if not judge.parsed["mesos.v1." + name]}
+    missing = {
+        name
+        for name in (
+            "FrameworkInfo",
+            "MasterInfo",
+            "Offer",
+            "TaskStatus",
+            "Task",
+            "AgentInfo",
+            "Resource",
+            "ExecutorInfo",
+            "WeightInfo",
+            "VersionInfo",
+            "MachineID",
+            "Unavailability",
+        )
+        if not judge.parsed["mesos.v1." + name]
+    }
     expect("messages that were never met", missing, set())
-    print("PARSED", " ".join("%s=%d" % (kind[len("mesos.v1."):], count) for kind, count in sorted(judge.parsed.items())),
-          file=sys.stderr)
+    print("PARSED", " ".join("%s=%d" % (kind[len("mesos.v1.") :], count) for kind, count in sorted(judge.parsed.items())), file=sys.stderr)
     print("DONE", flush=True)
 
 

@@ -48,7 +48,7 @@ def split(data):
                 if kind != BYTES:
                     raise Wrong("wire type %d" % kind)
                 size, at = read_varint(data, at)
-            value = bytes(data[at:at + size])
+            value = bytes(data[at : at + size])
             if len(value) != size:
                 raise Wrong("cut short")
             at += size

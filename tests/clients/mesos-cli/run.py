@@ -2,6 +2,7 @@
 
 `task exec` of its only release uses the name `mesos` for its own package, without an import. This file provides the name.
 """
+
 import builtins
 import runpy
 

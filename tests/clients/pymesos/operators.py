@@ -29,8 +29,9 @@ def reserved(name, value, **more):
     return scalar(name, value, reservations=[{"type": "DYNAMIC", "role": ROLE, "principal": "op"}], **more)
 
 
-VOLUME = reserved("disk", 8, disk={
-    "persistence": {"id": "volume-1", "principal": "op"}, "volume": {"container_path": "kept", "mode": "RW"}})
+VOLUME = reserved(
+    "disk", 8, disk={"persistence": {"id": "volume-1", "principal": "op"}, "volume": {"container_path": "kept", "mode": "RW"}}
+)
 
 
 class Watcher(OperatorMaster):
@@ -68,7 +69,7 @@ class Watcher(OperatorMaster):
 
     def wait(self, *event):
         with self.changed:
-            if not self.changed.wait_for(lambda: event in [seen[:len(event)] for seen in self.seen], DEADLINE):
+            if not self.changed.wait_for(lambda: event in [seen[: len(event)] for seen in self.seen], DEADLINE):
                 raise SystemExit("no event %r among %r" % (event, self.seen))
 
 
@@ -84,9 +85,18 @@ class OneTask(Scheduler):
                 driver.declineOffer(offer["id"])
                 continue
             self.launched = True
-            driver.launchTasks(offer["id"], [{
-                "name": "seen", "task_id": {"value": "seen"}, "agent_id": offer["agent_id"],
-                "command": {"shell": True, "value": "sleep 1000"}, "resources": [scalar("cpus", 0.1), scalar("mem", 16)]}])
+            driver.launchTasks(
+                offer["id"],
+                [
+                    {
+                        "name": "seen",
+                        "task_id": {"value": "seen"},
+                        "agent_id": offer["agent_id"],
+                        "command": {"shell": True, "value": "sleep 1000"},
+                        "resources": [scalar("cpus", 0.1), scalar("mem", 16)],
+                    }
+                ],
+            )
 
 
 class Calls:
@@ -145,8 +155,11 @@ def common(calls):
     check("raised", calls.answer("setLoggingLevel", level + 1, 60 * SECOND), {})
     check("level", calls.get("getLoggingLevel", "get_logging_level")["level"], level + 1)
     calls.answer("setLoggingLevel", level, SECOND)
-    check("frameworks", [it["framework_info"]["name"] for it in calls.get("getFrameworks", "get_frameworks")["frameworks"]],
-          ["pymesos-operated"])
+    check(
+        "frameworks",
+        [it["framework_info"]["name"] for it in calls.get("getFrameworks", "get_frameworks")["frameworks"]],
+        ["pymesos-operated"],
+    )
     calls.get("getExecutors", "get_executors")
     state = calls.get("getState", "get_state")
     assert state["get_frameworks"]["frameworks"]
@@ -256,9 +269,11 @@ def main():
     driver = MesosOperatorMasterDriver(master, operator=watcher)
     driver.start()
     until("the stream", lambda: driver.connected)
-    framework = MesosSchedulerDriver(OneTask(), {
-        "user": "root", "name": "pymesos-operated", "roles": [ROLE], "failover_timeout": 60.0,
-        "capabilities": [{"type": "MULTI_ROLE"}]}, master)
+    framework = MesosSchedulerDriver(
+        OneTask(),
+        {"user": "root", "name": "pymesos-operated", "roles": [ROLE], "failover_timeout": 60.0, "capabilities": [{"type": "MULTI_ROLE"}]},
+        master,
+    )
     framework.start()
     watcher.wait("frameworkAdded", "pymesos-operated")
     watcher.wait("taskAdded", "seen")

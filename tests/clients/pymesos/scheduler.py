@@ -57,11 +57,13 @@ class Scenario(Scheduler):
     def registered(self, driver, framework_id, master_info):
         def change():
             self.framework_id = framework_id["value"]
+
         self.note(change)
 
     def reregistered(self, driver, master_info):
         def change():
             self.returned += 1
+
         self.note(change)
 
     def resourceOffers(self, driver, offers):
@@ -96,6 +98,7 @@ class Scenario(Scheduler):
                 self.reconciliation(status)
             elif self.update(status):
                 driver.acknowledgeStatusUpdate(status)
+
         self.note(change)
 
     def reconciliation(self, status):

@@ -58,7 +58,7 @@ pip=("$venv/bin/python" -m pip --quiet --disable-pip-version-check --no-input)
 "${pip[@]}" install 'Cython<3' 'setuptools<81' wheel
 if ! "$venv/bin/python" -W ignore -c 'import imp' 2>/dev/null; then
   mkdir "$venv/lent"
-  cat > "$venv/lent/imp.py" <<'PYTHON'
+  cat >"$venv/lent/imp.py" <<'PYTHON'
 """The one function of the former standard module that http-parser's setup uses."""
 import importlib.machinery
 import importlib.util

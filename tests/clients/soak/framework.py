@@ -25,7 +25,14 @@ token, *masters = sys.argv[1:]
 # The CA changes during the run.
 unverified = ssl._create_unverified_context()
 headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
-info = {"name": "batch", "user": "", "roles": ["shop"], "capabilities": [{"type": "MULTI_ROLE"}], "checkpoint": True, "failover_timeout": 3600}
+info = {
+    "name": "batch",
+    "user": "",
+    "roles": ["shop"],
+    "capabilities": [{"type": "MULTI_ROLE"}],
+    "checkpoint": True,
+    "failover_timeout": 3600,
+}
 next_launch = {}
 warm_up_tasks = collections.Counter(node1=int(os.environ.get("WARM_UP_TASKS", 0)))
 

@@ -1,6 +1,6 @@
 """Judges the files that soak.sh has left in a folder, and writes report.html there. Exits with 1 if a check fails.
 
-    report.py FOLDER DURATION
+report.py FOLDER DURATION
 """
 
 import html

@@ -8,9 +8,7 @@ from task_processing.task_processor import TaskProcessor
 master, directory = sys.argv[1:]
 processor = TaskProcessor()
 processor.load_plugin("task_processing.plugins.mesos")
-executor = processor.executor_from_config(
-    provider="mesos_task", provider_config={"secret": "unused", "mesos_address": master, "role": "*"}
-)
+executor = processor.executor_from_config(provider="mesos_task", provider_config={"secret": "unused", "mesos_address": master, "role": "*"})
 runner = Sync(executor=executor)
 
 
