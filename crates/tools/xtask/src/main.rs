@@ -7,6 +7,8 @@
 //! `verify` writes only to `target/`, so it checks the source tree as it is. It needs root, and installs the Debian
 //! packages that the tests need.
 
+mod conda;
+mod linters;
 mod mutants;
 mod nextest;
 mod packages;

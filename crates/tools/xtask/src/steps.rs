@@ -17,6 +17,7 @@ pub(crate) fn fix() -> Result<ExitCode> {
     {
         good &= finish(cargo(arguments)?)? == ExitCode::SUCCESS;
     }
+    good &= crate::linters::fix()? == ExitCode::SUCCESS;
     Ok(if good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 

@@ -8,7 +8,7 @@ use clap::ValueEnum;
 
 use crate::profile::Profile;
 use crate::steps::{self, cargo, finish, say, seed_from_clock};
-use crate::{nextest, packages};
+use crate::{linters, nextest, packages};
 
 /// Duration of the parser tests with random input in `verify`, in seconds. Their seed is fixed, because random failures would
 /// hide the effect of a change.
@@ -135,6 +135,10 @@ pub(crate) fn verify() -> Result<ExitCode> {
     packages::install()?;
     let mut run = Run::default();
     run.cargo("format", &["fmt", "--all", "--", "--check"])?;
+    run.step("ShellCheck", linters::shellcheck)?;
+    run.step("shfmt", linters::shfmt)?;
+    run.step("Ruff", linters::ruff)?;
+    run.step("actionlint", linters::actionlint)?;
     run.cargo("lints", &["clippy", "--all-targets", "--", "--deny=warnings"])?;
     if run.cargo("build", &["test", "--no-run"])? {
         run.cargo("cargo test", &["test", "--no-fail-fast"])?;
