@@ -27,9 +27,10 @@ jobs:
           - turmoil
           - properties
           - fuzz
+          - upgrade
           - self-test
           - mutants
-          - lints
+          - features
           - advisories
     uses: ./.github/workflows/debian.yml
     with:

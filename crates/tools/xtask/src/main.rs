@@ -110,7 +110,7 @@ enum Command {
         #[arg(long, value_name = "NAME")]
         only: Option<String>,
         /// Maximum number of seeds per bug.
-        #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
+        #[arg(long, default_value_t = self_test::SEEDS, value_parser = clap::value_parser!(u64).range(1..))]
         seeds: u64,
     },
     /// Checks that tests notice every change to a decision about identity or permission.

@@ -6,10 +6,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 
+use crate::packages;
 use crate::steps::{cargo, root, say};
 
 /// Target folder for the program with the known bugs. It is separate, so that no other build can be confused with it.
 pub(crate) const TARGET: &str = "target/faults";
+/// Default for the maximum number of seeds per bug.
+pub(crate) const SEEDS: u64 = 5;
 /// Default duration of a run, in seconds.
 const SECONDS: u64 = 15;
 /// Duration of a run in which the masters compare their states, in seconds.
@@ -80,6 +83,8 @@ struct Hunt {
 pub(crate) fn self_test(only: Option<&str>, seeds: u64) -> Result<ExitCode> {
     let bugs: Vec<&Bug> = BUGS.iter().filter(|bug| only.is_none_or(|only| is_of(bug, only))).collect();
     ensure!(!bugs.is_empty(), "--only {}: no such bug", only.unwrap_or_default());
+
+    packages::install()?;
     say("self-test: building the chaos suite, and a mesarch with known bugs")?;
     built(&["build", "--release", "--workspace", "--bins"])?;
     built(&[

@@ -8,7 +8,7 @@ use clap::ValueEnum;
 
 use crate::profile::Profile;
 use crate::steps::{self, cargo, finish, say, seed_from_clock};
-use crate::{linters, nextest, packages};
+use crate::{linters, mutants, nextest, packages, self_test, upgrade};
 
 /// Duration of the parser tests with random input in `verify`, in seconds. Their seed is fixed, because random failures would
 /// hide the effect of a change.
@@ -45,8 +45,14 @@ pub(crate) enum Part {
     Properties,
     /// Parsers and sockets with new random input
     Fuzz,
-    /// Lints of optional features, and links in doc comments
-    Lints,
+    /// Rolling upgrades from the release build, one of them under load
+    Upgrade,
+    /// Known bugs that the chaos suite must detect
+    SelfTest,
+    /// Changes to decisions about permissions and data, which tests must notice
+    Mutants,
+    /// Lints and unit tests of optional features
+    Features,
     /// Security advisories for third-party crates; needs the internet
     Advisories,
 }
@@ -133,13 +139,16 @@ impl Run {
 /// Runs the lints, `cargo test` and the system tests.
 pub(crate) fn verify() -> Result<ExitCode> {
     packages::install()?;
+
     let mut run = Run::default();
     run.cargo("format", &["fmt", "--all", "--", "--check"])?;
     run.step("ShellCheck", linters::shellcheck)?;
     run.step("shfmt", linters::shfmt)?;
     run.step("Ruff", linters::ruff)?;
     run.step("actionlint", linters::actionlint)?;
-    run.cargo("lints", &["clippy", "--all-targets", "--", "--deny=warnings"])?;
+    run.cargo("clippy", &["clippy", "--all-targets", "--", "--deny=warnings"])?;
+    run.step("rustdoc", rustdoc)?;
+
     if run.cargo("build", &["test", "--no-run"])? {
         run.cargo("cargo test", &["test", "--no-fail-fast"])?;
         run.step("parsers with random input", || {
@@ -150,6 +159,13 @@ pub(crate) fn verify() -> Result<ExitCode> {
         run.ignored_tests("system", Profile::Dev, &[])?;
     }
     run.summary()
+}
+
+/// Checks doc comments, above all their links.
+fn rustdoc() -> Result<ExitCode> {
+    let mut doc = cargo(&["doc", "--no-deps", "--document-private-items", "--keep-going"])?;
+    doc.env("RUSTDOCFLAGS", "--deny warnings");
+    finish(doc)
 }
 
 /// Runs the system tests with one of these texts in their name, or all of them.
@@ -203,7 +219,16 @@ fn run_part(run: &mut Run, part: Part, seed: u64, soak_minutes: u32) -> Result<(
         Part::Fuzz => {
             run.step("fuzz", || steps::fuzz_all(FUZZ_MINUTES_FULL, Some(seed)))?;
         }
-        Part::Lints => lint_features_and_docs(run)?,
+        Part::Upgrade => {
+            run.step("upgrade", || upgrade::upgrade_test(None))?;
+        }
+        Part::SelfTest => {
+            run.step("self-test", || self_test::self_test(None, self_test::SEEDS))?;
+        }
+        Part::Mutants => {
+            run.step("mutants", || mutants::mutants(&[]))?;
+        }
+        Part::Features => check_features(run)?,
         Part::Advisories => {
             run.ignored_tests("advisories", Profile::Dev, &["--test=main"])?;
         }
@@ -211,17 +236,13 @@ fn run_part(run: &mut Run, part: Part, seed: u64, soak_minutes: u32) -> Result<(
     Ok(())
 }
 
-fn lint_features_and_docs(run: &mut Run) -> Result<()> {
+fn check_features(run: &mut Run) -> Result<()> {
     let faults = ["--package=mesarch", "--package=mesarch-sim", "--features=faults"];
     let turmoil = ["--package=mesarch-consensus", "--features=turmoil", "--lib", "--test=turmoil"];
     for (name, selection) in [("lints with faults", &faults[..]), ("lints with turmoil", &turmoil[..])] {
         run.cargo(name, &[&["clippy"], selection, &["--", "--deny=warnings"]].concat())?;
     }
-    run.step("links in doc comments", || {
-        let mut doc = cargo(&["doc", "--no-deps", "--document-private-items"])?;
-        doc.env("RUSTDOCFLAGS", "--deny warnings");
-        finish(doc)
-    })?;
+    run.cargo("tests with faults", &["test", "--package=mesarch-fault-injection", "--features=on"])?;
     Ok(())
 }
 
@@ -230,6 +251,15 @@ mod tests {
     use anyhow::bail;
 
     use super::*;
+
+    #[test]
+    fn the_nightly_workflow_runs_every_part() {
+        let workflow = include_str!("../../../../.github/workflows/nightly.yml");
+        for part in Part::value_variants() {
+            let name = part.to_possible_value().unwrap().get_name().to_owned();
+            assert!(workflow.contains(&format!(" - {name}\n")), "nightly.yml lacks {name}");
+        }
+    }
 
     #[test]
     fn an_error_or_a_failed_command_fails_the_run() {
