@@ -23,17 +23,17 @@ use crate::{
 pub(crate) struct Holder {
     pub(crate) client: ClientIx,
     pub(crate) held: Resources,
-    /// Properties of `held`. Known only if `held` is the agent's complete resources and contains no shared ones. Then
-    /// the resources can be released without computing the properties again.
-    pub(crate) facts: Option<Arc<ResourceTraits>>,
+    /// Properties of `held`. Known only if `held` is the agent's complete resources and contains no shared
+    /// ones. Then the resources can be released without computing the properties again.
+    pub(crate) traits: Option<Arc<ResourceTraits>>,
 }
 
-/// Resources that a client declined. The declined resources are valid only for the client's current generation
-/// (`life`).
+/// Resources that a client declined. The declined resources are valid only for the client's current
+/// generation.
 #[derive(Clone, Debug)]
 pub(crate) struct Declined {
     pub(crate) client: ClientIx,
-    pub(crate) life: u32,
+    pub(crate) generation: u32,
     pub(crate) resources: Resources,
 }
 
@@ -43,20 +43,20 @@ pub(crate) struct HotFields {
     pub(crate) active: bool,
     pub(crate) gpus: bool,
     /// True if the agent is in another region than the masters.
-    pub(crate) away: bool,
+    pub(crate) is_remote: bool,
     pub(crate) multi_role: bool,
     pub(crate) hierarchical_role: bool,
 }
 
 /// An agent in the index.
 ///
-/// The struct is small and has no heap allocations in the usual case (one holder, one filter), because memory access
-/// dominates the time of a plan over many agents.
+/// The struct is small and has no heap allocations in the usual case (one holder, one filter), because memory
+/// access dominates the time of a plan over many agents.
 #[derive(Debug)]
 pub(crate) struct Agent {
     pub(crate) id: AgentId,
     pub(crate) version: u64,
-    pub(crate) traits: HotFields,
+    pub(crate) hot: HotFields,
     /// `None` if the agent is not known yet, but some of its resources are held.
     pub(crate) view: Option<Box<AgentView>>,
     /// Total resources of the agent.
@@ -70,8 +70,8 @@ pub(crate) struct Agent {
     declined_in: u64,
     /// Resources that clients declined in that interval and have not taken again.
     pub(crate) declined: SmallVec<[Declined; 1]>,
-    /// Clients that could get nothing from the free resources `blocked_for`. This stays true while the agent has no
-    /// more free resources than these.
+    /// Clients that could get nothing from the free resources `blocked_for`. This stays true while the agent
+    /// has no more free resources than these.
     pub(crate) blocked: BitSet,
     blocked_for: Resources,
     /// Number of client renewals that this agent has taken into account.
@@ -84,7 +84,7 @@ pub(crate) struct Agent {
 pub(crate) struct ColdFields {
     /// The agent's part of the cluster's totals, in which a shared resource counts once.
     total_amounts: Vec<Amount>,
-    pub(crate) asked: InverseOfferState,
+    pub(crate) inverse_offers: InverseOfferState,
 }
 
 /// All agents, and sets of agents.
@@ -92,8 +92,8 @@ pub(crate) struct ColdFields {
 pub(crate) struct Agents {
     pub(crate) slots: Slab<AgentIx, Agent>,
     by_id: Index<AgentId, AgentIx>,
-    /// Hash of the agent's id, by slot. Combined with the tick number, it determines the agent's position in a plan,
-    /// independently of events.
+    /// Hash of the agent's id, by slot. Combined with the tick number, it determines the agent's position in
+    /// a plan, independently of events.
     pub(crate) salts: Vec<u64>,
     /// Agents that the next plan visits.
     pub(crate) dirty: BitSet,
@@ -101,7 +101,8 @@ pub(crate) struct Agents {
     pub(crate) waiting: BitSet,
     /// Agents that may have free resources. All others have none.
     pub(crate) idle: BitSet,
-    /// Agents with resources that were withheld because of quota. They are visited again when quota may allow more.
+    /// Agents with resources that were withheld because of quota. They are visited again when quota may allow
+    /// more.
     pub(crate) held_back: BitSet,
     /// Number of allocation intervals that have ended, including those that ended before their tick.
     pub(crate) interval: u64,
@@ -113,7 +114,7 @@ impl Agent {
             id,
             view: None,
             version: 0,
-            traits: HotFields::default(),
+            hot: HotFields::default(),
             total: FreeResources::default(),
             holders: SmallVec::new(),
             free: None,
@@ -135,7 +136,7 @@ impl Agent {
     }
 
     pub(crate) fn is_active(&self) -> bool {
-        self.traits.active
+        self.hot.active
     }
 
     /// Returns true if the agent's host is on the whitelist, or if there is none.
@@ -155,14 +156,13 @@ impl Agent {
     }
 
     /// Returns the resources that can be offered: all that are not held, and always the shared ones.
-    pub(crate) fn free(&mut self, kinds: &mut ResourceKinds, least: &[Quantities]) -> FreeResources {
+    pub(crate) fn free(&mut self, kinds: &mut ResourceKinds, minimum: &[Quantities]) -> FreeResources {
         let total = &self.total;
         let holders = &self.holders;
         if holders.is_empty() {
             return total.clone();
         }
-        let find = || kinds.stock(free_of(&total.resources, holders), least);
-        self.free.get_or_insert_with(find).clone()
+        self.free.get_or_insert_with(|| kinds.stock(free_of(&total.resources, holders), minimum)).clone()
     }
 
     /// Returns the free resources without updating the cache.
@@ -179,8 +179,14 @@ impl Agent {
         if seen == self.renewals_seen {
             return;
         }
+
         match clients.renewals_after(seen) {
-            Some(renewed) => renewed.for_each(|client| self.blocked.clear(client.0)),
+            Some(renewed) => {
+                for client in renewed {
+                    self.blocked.clear(client.0);
+                }
+            }
+            // Some renewals are no longer stored, so any client may have changed.
             None => self.blocked.clear_all(),
         }
     }
@@ -202,8 +208,8 @@ impl Agent {
     /// Returns the agent's total resources if they equal `resources`, nothing is held and nothing is shared.
     pub(crate) fn whole(&self, resources: &Resources) -> Option<FreeResources> {
         let is_whole =
-            self.holders.is_empty() && !self.total.facts.shares && *resources == self.total.resources;
-        is_whole.then(|| self.total.clone())
+            self.holders.is_empty() && !self.total.traits.shares && *resources == self.total.resources;
+        if is_whole { Some(self.total.clone()) } else { None }
     }
 
     pub(crate) fn held_changed(&mut self) {
@@ -219,21 +225,25 @@ impl Agent {
 
     /// Records that the free resources contain nothing for these clients.
     pub(crate) fn block(&mut self, clients: impl IntoIterator<Item = ClientIx>, free: &Resources) {
-        // If fewer resources are free than before, earlier blocked clients stay blocked, but only up to this smaller
-        // amount.
+        // If fewer resources are free than before, earlier blocked clients stay blocked, but only up to this
+        // smaller amount.
         self.blocked_for = free.clone();
-        clients.into_iter().for_each(|client| self.blocked.set(client.0));
+        for client in clients {
+            self.blocked.set(client.0);
+        }
     }
 }
 
-/// Computes the free resources. The sum of the held resources is not cached, because nothing needs the intermediate
-/// sums while many offers of an agent are declined.
+/// Computes the free resources. The sum of the held resources is not cached, because nothing needs the
+/// intermediate sums while many offers of an agent are declined.
 fn free_of(total: &Resources, holders: &[Holder]) -> Resources {
     let held = Resources::sum(holders.iter().map(|holder| &holder.held));
     let is_shared = |resource: &Resource| resource.shared;
     if !held.iter().any(is_shared) {
         return total.saturating_sub(&held);
     }
+
+    // Shared resources stay free while they are held.
     total.non_shared().saturating_sub(&held.non_shared()).saturating_add(&total.shared())
 }
 
@@ -243,17 +253,19 @@ impl Agents {
     }
 
     pub(crate) fn find_or_new(&mut self, id: &AgentId) -> AgentIx {
-        self.by_id.get(id).unwrap_or_else(|| {
-            let slot = self.slots.insert(Agent::new(id.clone()));
-            self.by_id.insert(id.clone(), slot);
-            self.salts.resize(self.salts.len().max(slot.0 as usize + 1), 0);
-            self.salts[slot.0 as usize] = salt(id.as_str());
-            slot
-        })
+        if let Some(slot) = self.by_id.get(id) {
+            return slot;
+        }
+
+        let slot = self.slots.insert(Agent::new(id.clone()));
+        self.by_id.insert(id.clone(), slot);
+        self.salts.resize(self.salts.len().max(slot.0 as usize + 1), 0);
+        self.salts[slot.0 as usize] = salt(id.as_str());
+        slot
     }
 
     /// Loads the data of all these agents into the CPU cache at once.
-    pub(crate) fn fetch(&self, slots: &[AgentIx]) {
+    pub(crate) fn prefetch(&self, slots: &[AgentIx]) {
         let touch = |slot: &AgentIx| self.slots[*slot].touch();
         std::hint::black_box(slots.iter().map(touch).fold(0, usize::wrapping_add));
     }
@@ -295,6 +307,8 @@ impl Allocator {
             agent.view = Some(Box::new(view));
             return;
         }
+
+        // The new data may change the agent's free resources, and whether they count for quota.
         self.count_free(slot, -1);
         self.replace_view(slot, view);
         self.count_free(slot, 1);
@@ -302,14 +316,16 @@ impl Allocator {
 
     fn replace_view(&mut self, slot: AgentIx, view: AgentView) {
         let agent = &mut self.agents.slots[slot];
-        agent.traits = traits_of(&view, &self.config);
+        agent.hot = hot_fields_of(&view, &self.config);
         let old = agent.view.replace(Box::new(view));
         let Some(new) = &agent.view else { return };
+
         let old = old.as_deref();
         let same_outage =
             old.map_or(new.unavailability.is_none(), |old| old.unavailability == new.unavailability);
         let same_total = old.is_some_and(|old| old.total == new.total);
         let same_attributes = old.is_none_or(|old| old.attributes == new.attributes);
+
         if !same_total {
             self.kinds.subtract_total(&agent.cold.total_amounts);
             self.quotas.book_reservations(&mut self.kinds, &agent.total.resources, -1);
@@ -319,14 +335,17 @@ impl Allocator {
             agent.cold.total_amounts = amounts;
             agent.total = self.kinds.shared_stock(new.total.clone(), &self.config.min_allocatable);
             agent.free = None;
+            // Every share depends on the cluster's total.
             self.tree.mark_all_stale();
         }
+
         agent.blocked.clear_all();
         self.agents.idle.set(slot.0);
         self.agents.dirty.put(slot.0, agent.is_active());
         if !same_attributes {
             self.filters.forget_all(slot, agent);
         }
+
         if !same_outage {
             self.unavailability_changed(slot);
         } else if self.agents.slots[slot].is_active() {
@@ -339,10 +358,12 @@ impl Allocator {
         let Some(slot) = self.agents.find(id) else { return };
         self.offers.remove_agent(slot);
         self.reclaimed.remove(&slot);
+
         for holder in self.agents.slots[slot].holders.clone() {
             self.release(holder.client, slot, &holder.held);
             self.release_if_idle(holder.client);
         }
+
         self.filters.forget_all(slot, &mut self.agents.slots[slot]);
         self.count_free(slot, -1);
         if let Some(agent) = self.agents.forget(slot) {
@@ -354,12 +375,12 @@ impl Allocator {
     }
 }
 
-fn traits_of(view: &AgentView, config: &Config) -> HotFields {
+fn hot_fields_of(view: &AgentView, config: &Config) -> HotFields {
     HotFields {
         active: view.active,
         gpus: view.total.iter_counted().any(|(resource, _)| &*resource.name == "gpus"),
         // If the masters have no region, no agent counts as remote.
-        away: config.region.is_some() && view.region.is_some() && view.region != config.region,
+        is_remote: config.region.is_some() && view.region.is_some() && view.region != config.region,
         multi_role: view.capabilities.has(AgentCapability::MultiRole),
         hierarchical_role: view.capabilities.has(AgentCapability::HierarchicalRole),
     }

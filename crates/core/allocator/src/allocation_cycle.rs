@@ -29,14 +29,14 @@ pub struct PlannedOffer {
     pub agent_version: u64,
 }
 
-/// Number of agents that a plan visits for each allowed offer, and the minimum for the whole plan. This bounds the work
-/// of plans with few allowed offers.
-const LOOKS_PER_OFFER: usize = 4;
-const LOOKS_MIN: usize = 1024;
+/// Number of agents that a plan visits for each allowed offer, and the minimum for the whole plan. This
+/// bounds the work of plans with few allowed offers.
+const VISITS_PER_OFFER: usize = 4;
+const VISITS_MIN: usize = 1024;
 
-/// Number of agents that are loaded into the CPU cache together. Agents are visited in a random-looking order, so that
-/// a plan over a large cluster would otherwise mostly wait for memory.
-const FETCH: usize = 16;
+/// Number of agents that are loaded into the CPU cache together. Agents are visited in a random-looking
+/// order, so that a plan over a large cluster would otherwise mostly wait for memory.
+const PREFETCH_AGENTS: usize = 16;
 
 /// Working data of one plan.
 #[derive(Debug, Default)]
@@ -44,10 +44,14 @@ pub(crate) struct AllocationCycle {
     pub(crate) now: Millis,
     pub(crate) offers_max: usize,
     pub(crate) plans: Vec<PlannedOffer>,
-    /// Temporary allocations, which update shares and quota after each offer. They are undone at the end of the plan.
+    /// Temporary allocations, which update shares and quota after each offer. They are undone at the end of
+    /// the plan.
     pub(crate) booked: Vec<TentativeAllocation>,
+    /// The amounts of all entries of `booked`, in the same order.
     pub(crate) amounts: Vec<Amount>,
+    /// Reusable buffer for the clients that may get the next offer.
     pub(crate) candidates: BitSet,
+    /// Reusable buffer for the candidates that could get nothing from the current agent.
     pub(crate) newly_blocked: Vec<ClientIx>,
     /// Roles whose guarantees were unmet at the start of the plan. Some may be met by now.
     pub(crate) guaranteed: Vec<(QuotaIx, NodeIx)>,
@@ -55,11 +59,12 @@ pub(crate) struct AllocationCycle {
     pub(crate) exhausted: BitSet,
     /// True if the headroom is below the minimum offer, so that no client can get unreserved resources.
     pub(crate) no_headroom: bool,
+    /// Seed of this plan, for policies with random choices.
     pub(crate) draw: u64,
 }
 
-/// A temporary allocation: the part of the run's `amounts` up to `end`. The amounts from `countable` on count for
-/// quota, the others for the shares of `leaf`.
+/// A temporary allocation: the part of the cycle's `amounts` up to `end`. The amounts from `countable` on
+/// count for quota, the others for the shares of `leaf`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TentativeAllocation {
     leaf: NodeIx,
@@ -80,13 +85,13 @@ pub(crate) struct AgentRemainder {
 }
 
 impl AllocationCycle {
-    /// Creates a run that only determines the next client, for [`Allocator::explain`].
+    /// Creates a cycle that only determines the next client, for [`Allocator::explain`].
     pub(crate) fn for_explanation(now: Millis, draw: u64, guaranteed: Vec<(QuotaIx, NodeIx)>) -> Self {
         Self { now, draw, guaranteed, ..Self::default() }
     }
 
     /// Reserves memory for about one offer per agent.
-    fn expect(&mut self, agents: usize) {
+    fn reserve(&mut self, agents: usize) {
         let offers = agents.min(self.offers_max);
         self.plans.reserve(offers);
         self.booked.reserve(offers);
@@ -99,79 +104,90 @@ impl Allocator {
     pub(crate) fn run(&mut self, now: Millis, offers_max: usize) -> Vec<PlannedOffer> {
         self.advance_interval(now);
         self.revisit_for_renewed();
+
         let offers_max = offers_max.min(self.rate_limit.available(now));
-        let mut run = AllocationCycle {
+        let mut cycle = AllocationCycle {
             now,
             offers_max,
             draw: mix(self.config.seed ^ mix(self.sequence)),
             ..AllocationCycle::default()
         };
+
         if offers_max > 0 && !self.agents.dirty.is_empty() {
             self.sequence += 1;
             self.refresh_order();
-            self.find_exhausted(&mut run);
+            self.find_exhausted(&mut cycle);
             if self.quotas.has_unmet_guarantee() || self.may_defer() {
-                self.run_all_stages(&mut run);
+                self.run_all_stages(&mut cycle);
             } else {
-                self.run_one_stage(&mut run);
+                self.run_one_stage(&mut cycle);
             }
-            self.undo_bookings(&run);
+            // An offer only counts once the state has confirmed it.
+            self.undo_bookings(&cycle);
         }
-        self.rate_limit.spend(run.plans.len());
-        run.plans
+
+        self.rate_limit.spend(cycle.plans.len());
+        cycle.plans
     }
 
     /// Plans without unmet guarantees and deferred clients: visits each agent once.
-    fn run_one_stage(&mut self, run: &mut AllocationCycle) {
-        let order = self.dirty_in_order(run);
-        run.expect(order.len());
+    fn run_one_stage(&mut self, cycle: &mut AllocationCycle) {
+        let order = self.dirty_in_order(cycle);
+        cycle.reserve(order.len());
+
         for (position, slot) in order.iter().enumerate() {
-            if run.plans.len() >= run.offers_max {
+            if cycle.plans.len() >= cycle.offers_max {
                 return;
             }
-            if position % FETCH == 0 {
-                self.agents.fetch(&order[position..order.len().min(position + FETCH)]);
+            if position % PREFETCH_AGENTS == 0 {
+                self.agents.prefetch(&order[position..order.len().min(position + PREFETCH_AGENTS)]);
             }
+
             self.agents.dirty.clear(slot.0);
             if let Some(mut remainder) = self.remainder(*slot) {
-                self.serve_all(&mut remainder, None, run);
+                self.serve_all(&mut remainder, None, cycle);
             }
         }
     }
 
-    /// Serves unmet guarantees, then all roles, then deferred clients. Each stage ends on all agents before the next one
-    /// starts, because quota applies to the whole cluster.
-    fn run_all_stages(&mut self, run: &mut AllocationCycle) {
-        run.guaranteed = self.guaranteed_roles();
-        let order = self.dirty_in_order(run);
+    /// Serves unmet guarantees, then all roles, then deferred clients. Each stage ends on all agents before
+    /// the next one starts, because quota applies to the whole cluster.
+    fn run_all_stages(&mut self, cycle: &mut AllocationCycle) {
+        cycle.guaranteed = self.guaranteed_roles();
+        let order = self.dirty_in_order(cycle);
+
+        // First stage: unmet guarantees.
         let mut remainders = Vec::with_capacity(order.len());
         for slot in order {
-            if run.plans.len() >= run.offers_max {
+            if cycle.plans.len() >= cycle.offers_max {
                 return;
             }
-            match self.remainder(slot) {
-                None => self.agents.dirty.clear(slot.0),
-                Some(mut remainder) => {
-                    let preferred = self.preferred(slot);
-                    self.serve_guarantees(&mut remainder, preferred.as_ref(), run);
-                    remainders.push(remainder);
-                }
-            }
+            let Some(mut remainder) = self.remainder(slot) else {
+                self.agents.dirty.clear(slot.0);
+                continue;
+            };
+            let preferred = self.preferred(slot);
+            self.serve_guarantees(&mut remainder, preferred.as_ref(), cycle);
+            remainders.push(remainder);
         }
+
+        // Second stage: all roles. Agents that this stage does not reach stay dirty for the next plan.
         for remainder in &mut remainders {
-            if run.plans.len() >= run.offers_max {
+            if cycle.plans.len() >= cycle.offers_max {
                 break;
             }
             self.agents.dirty.clear(remainder.slot.0);
             let preferred = self.preferred(remainder.slot);
-            self.serve_all(remainder, preferred.as_ref(), run);
+            self.serve_all(remainder, preferred.as_ref(), cycle);
         }
+
+        // Deferred clients get the rest. Each one goes through both stages.
         for remainder in remainders.iter_mut().filter(|remainder| !remainder.stock.resources.is_empty()) {
             // The headroom has kept the guaranteed amounts for these clients.
             for client in self.deferred(remainder.slot) {
                 let only = BitSet::only(client.0);
-                self.serve_guarantees(remainder, Some(&only), run);
-                self.serve_all(remainder, Some(&only), run);
+                self.serve_guarantees(remainder, Some(&only), cycle);
+                self.serve_all(remainder, Some(&only), cycle);
                 if remainder.stock.resources.is_empty() {
                     break;
                 }
@@ -185,36 +201,40 @@ impl Allocator {
         if !self.is_offerable(slot) {
             return None;
         }
+
         let interval = self.agents.interval;
         let agent = &mut self.agents.slots[slot];
         agent.begin_interval(interval);
         agent.learn_renewals(&self.clients);
+
         let stock = agent.free(&mut self.kinds, &self.config.min_allocatable);
         agent.check_blocked(&stock.resources);
         if stock.resources.is_empty() {
             self.agents.idle.clear(slot.0);
             return None;
         }
+
         Some(AgentRemainder { slot, stock, whole: true, given: Vec::new() })
     }
 
-    /// Handles clients that were added, revived or changed. The next plan visits all agents with free resources, and
-    /// each visited agent unblocks these clients.
+    /// Handles clients that were added, revived or changed. The next plan visits all agents with free
+    /// resources, and each visited agent unblocks these clients.
     pub(crate) fn revisit_for_renewed(&mut self) {
         if self.clients.renewed.is_empty() {
             return;
         }
+
         let mut wanted = self.clients.take_renewed();
         for client in wanted.ones().map(ClientIx) {
+            // The current tick replaces `NOT_SEEN`. An earlier tick stays.
             let since = &mut self.clients.get_mut(client).unserved_since;
             *since = self.round.min(*since);
         }
+
         wanted.intersect(&self.clients.wanting);
         if !wanted.is_empty() {
             self.check_all_offers_soon();
-            let idle = &self.agents.idle;
-            let dirty = &mut self.agents.dirty;
-            dirty.unite(idle);
+            self.agents.dirty.unite(&self.agents.idle);
         }
     }
 
@@ -233,20 +253,22 @@ impl Allocator {
 
     /// The agents to visit, in an order that depends only on the tick and their ids.
     ///
-    /// If there are many more agents than allowed offers, only the first ones are returned. The others stay pending,
-    /// which avoids sorting all agents for each of many small plans.
-    fn dirty_in_order(&self, run: &AllocationCycle) -> Vec<AgentIx> {
+    /// If there are many more agents than allowed offers, only the first ones are returned. The others stay
+    /// pending, which avoids sorting all agents for each of many small plans.
+    fn dirty_in_order(&self, cycle: &AllocationCycle) -> Vec<AgentIx> {
         let key = |number: u32| (mix(self.agents.salts[number as usize] ^ self.round), AgentIx(number));
         let mut keyed: Vec<(u64, AgentIx)> = self.agents.dirty.ones().map(key).collect();
         let compare = |&(left_rank, left): &(u64, AgentIx), &(right_rank, right): &(u64, AgentIx)| {
             let by_id = || self.agents.slots[left].id.cmp(&self.agents.slots[right].id);
             left_rank.cmp(&right_rank).then_with(by_id)
         };
-        let first = run.offers_max.saturating_mul(LOOKS_PER_OFFER).max(LOOKS_MIN);
-        if first < keyed.len() {
-            keyed.select_nth_unstable_by(first, compare);
-            keyed.truncate(first);
+
+        let visits_max = cycle.offers_max.saturating_mul(VISITS_PER_OFFER).max(VISITS_MIN);
+        if visits_max < keyed.len() {
+            keyed.select_nth_unstable_by(visits_max, compare);
+            keyed.truncate(visits_max);
         }
+
         keyed.sort_unstable_by(compare);
         keyed.into_iter().map(|(_, slot)| slot).collect()
     }
@@ -257,105 +279,117 @@ impl Allocator {
         &mut self,
         remainder: &mut AgentRemainder,
         group: Option<&BitSet>,
-        run: &mut AllocationCycle,
+        cycle: &mut AllocationCycle,
     ) {
-        while run.plans.len() < run.offers_max
+        while cycle.plans.len() < cycle.offers_max
             && self.quotas.has_unmet_guarantee()
             && !remainder.stock.resources.is_empty()
         {
-            let Some((client, chunk)) = self.pick_guaranteed(remainder, group, run) else {
+            let Some((client, chunk)) = self.pick_guaranteed(remainder, group, cycle) else {
                 return;
             };
-            self.give(remainder, client, chunk.resources, run);
+            self.give(remainder, client, chunk.resources, cycle);
         }
     }
 
-    /// Second stage for one agent: serves all roles, as far as limits and unmet guarantees allow. With a `group`, only its
-    /// clients are served.
+    /// Second stage for one agent: serves all roles, as far as limits and unmet guarantees allow. With a
+    /// `group`, only its clients are served.
     fn serve_all(
         &mut self,
         remainder: &mut AgentRemainder,
         group: Option<&BitSet>,
-        run: &mut AllocationCycle,
+        cycle: &mut AllocationCycle,
     ) {
         while !remainder.stock.resources.is_empty() {
-            if run.plans.len() >= run.offers_max {
+            if cycle.plans.len() >= cycle.offers_max {
+                // The next plan offers the rest.
                 self.agents.dirty.set(remainder.slot.0);
                 return;
             }
-            let Some((client, chunk)) = self.pick(remainder, group, run) else {
+
+            let Some((client, chunk)) = self.pick(remainder, group, cycle) else {
                 return;
             };
             if chunk.withheld {
                 self.agents.held_back.set(remainder.slot.0);
             }
-            self.give(remainder, client, chunk.resources, run);
+            self.give(remainder, client, chunk.resources, cycle);
         }
     }
 
-    /// Adds an offer to the plan and removes its resources from `remainder`. Two parts for the same client form one
-    /// offer.
+    /// Adds an offer to the plan and removes its resources from `remainder`. Two parts for the same client
+    /// form one offer.
     fn give(
         &mut self,
         remainder: &mut AgentRemainder,
         client: ClientIx,
         chunk: Resources,
-        run: &mut AllocationCycle,
+        cycle: &mut AllocationCycle,
     ) {
-        self.book_for_run(client, &chunk, &remainder.stock, run);
+        self.book_tentatively(client, &chunk, &remainder.stock, cycle);
+
         let rest = remainder.stock.resources.saturating_sub(&chunk);
-        match remainder.given.iter().find(|(who, _)| *who == client) {
-            Some((_, place)) => run.plans[*place].resources += &chunk,
+        match remainder.given.iter().find(|(recipient, _)| *recipient == client) {
+            Some((_, index)) => cycle.plans[*index].resources += &chunk,
             None => {
                 if !rest.is_empty() {
-                    remainder.given.push((client, run.plans.len()));
+                    remainder.given.push((client, cycle.plans.len()));
                 }
-                run.plans.extend(self.plan_of(client, remainder.slot, chunk));
+                cycle.plans.extend(self.plan_of(client, remainder.slot, chunk));
             }
         }
+
         remainder.whole = false;
-        match rest.is_empty() {
-            true => remainder.stock.resources = rest,
-            false => remainder.stock = self.kinds.stock(rest, &self.config.min_allocatable),
+        if rest.is_empty() {
+            // No stage reads the traits of an empty remainder.
+            remainder.stock.resources = rest;
+        } else {
+            remainder.stock = self.kinds.stock(rest, &self.config.min_allocatable);
         }
     }
 
-    /// Records a temporary allocation. Shared resources are left out, because only the permanent accounting counts them
-    /// once.
-    fn book_for_run(
+    /// Records a temporary allocation. Shared resources are left out, because only the permanent accounting
+    /// counts them once.
+    fn book_tentatively(
         &mut self,
         client: ClientIx,
         chunk: &Resources,
         stock: &FreeResources,
-        run: &mut AllocationCycle,
+        cycle: &mut AllocationCycle,
     ) {
-        let begin = run.amounts.len();
+        // Update the shares.
+        let begin = cycle.amounts.len();
         if chunk.ptr_eq(&stock.resources) {
-            run.amounts.extend_from_slice(&stock.facts.amounts);
+            cycle.amounts.extend_from_slice(&stock.traits.amounts);
         } else {
-            self.kinds.amounts(chunk, &mut run.amounts, |resource| !resource.shared);
+            self.kinds.amounts(chunk, &mut cycle.amounts, |resource| !resource.shared);
         }
         let leaf = self.clients.get(client).leaf;
         let quota = self.clients.get(client).quota;
-        self.tree.add_held(leaf, &run.amounts[begin..]);
-        let countable = run.amounts.len();
+        self.tree.add_held(leaf, &cycle.amounts[begin..]);
+
+        // Update limits and headroom.
+        let countable = cycle.amounts.len();
         if !self.quotas.is_empty() {
-            self.kinds.amounts(chunk, &mut run.amounts, counts);
-            for (kind, amount) in &run.amounts[countable..] {
+            self.kinds.amounts(chunk, &mut cycle.amounts, counts);
+            for (kind, amount) in &cycle.amounts[countable..] {
                 self.quotas.give(quota, *kind, *amount);
             }
-            self.find_no_headroom(run);
-            quota.into_iter().for_each(|quota| self.note_if_exhausted(quota, run));
+            self.find_no_headroom(cycle);
+            if let Some(quota) = quota {
+                self.note_if_exhausted(quota, cycle);
+            }
         }
-        run.booked.push(TentativeAllocation { leaf, quota, countable, end: run.amounts.len() });
+
+        cycle.booked.push(TentativeAllocation { leaf, quota, countable, end: cycle.amounts.len() });
         self.refresh_order();
     }
 
-    fn undo_bookings(&mut self, run: &AllocationCycle) {
+    fn undo_bookings(&mut self, cycle: &AllocationCycle) {
         let mut begin = 0;
-        for TentativeAllocation { leaf, quota, countable, end } in &run.booked {
-            self.tree.undo_held(*leaf, &run.amounts[begin..*countable]);
-            for (kind, amount) in &run.amounts[*countable..*end] {
+        for TentativeAllocation { leaf, quota, countable, end } in &cycle.booked {
+            self.tree.undo_held(*leaf, &cycle.amounts[begin..*countable]);
+            for (kind, amount) in &cycle.amounts[*countable..*end] {
                 self.quotas.give(*quota, *kind, amount.wrapping_neg());
             }
             begin = *end;

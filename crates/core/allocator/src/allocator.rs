@@ -22,13 +22,14 @@ use crate::{
     settings::Whitelist,
 };
 
-/// Number of ticks without an offer after which a client counts as starving. The client must want offers and hold
-/// nothing.
+/// Number of ticks without an offer after which a client counts as starving. The client must want offers and
+/// hold nothing.
 pub(crate) const STARVING_TICKS: u64 = 10;
 
 /// The planner's index over agents, frameworks, held resources and offer filters.
 ///
-/// Changes may arrive in any order. For example, held resources may be recorded before their agent or framework.
+/// Changes may arrive in any order. For example, held resources may be recorded before their agent or
+/// framework.
 #[derive(Debug)]
 pub struct Allocator {
     pub(crate) config: Config,
@@ -76,7 +77,8 @@ pub enum GiveBack {
         /// Cluster time of the decline.
         now: Millis,
     },
-    /// A task ended, an offer was rescinded or a framework was removed. The resources can be offered immediately.
+    /// A task ended, an offer was rescinded or a framework was removed. The resources can be offered
+    /// immediately.
     Freed,
 }
 
@@ -134,46 +136,48 @@ impl Allocator {
 
     /// Adds an agent or replaces its data.
     ///
-    /// If more than the version has changed, the next plan visits the agent. New attributes remove the agent's offer
-    /// filters.
+    /// If more than the version has changed, the next plan visits the agent. New attributes remove the
+    /// agent's offer filters.
     pub fn set_agent(&mut self, view: AgentView) {
         self.replace_agent(view);
     }
 
-    /// Removes an agent and releases everything that is held on it. Later calls to give back these resources are
-    /// ignored.
+    /// Removes an agent and releases everything that is held on it. Later calls to give back these resources
+    /// are ignored.
     pub fn remove_agent(&mut self, id: &AgentId) {
         self.drop_agent(id);
     }
 
     /// Adds a framework or replaces its data.
     ///
-    /// If the framework now wants offers for a role or has new capabilities, the next plan visits all agents with free
-    /// resources. The filters of a role are removed when the framework disconnects, leaves the role or ends its
-    /// suppression.
+    /// If the framework now wants offers for a role or has new capabilities, the next plan visits all agents
+    /// with free resources. The filters of a role are removed when the framework disconnects, leaves the role
+    /// or ends its suppression.
     pub fn set_framework(&mut self, view: FrameworkView) {
         self.replace_framework(view);
     }
 
-    /// Removes a framework, which then gets no more offers. Its held resources still count until they are given back.
+    /// Removes a framework, which then gets no more offers. Its held resources still count until they are
+    /// given back.
     pub fn remove_framework(&mut self, id: &FrameworkId) {
         self.drop_framework(id);
     }
 
-    /// Records that resources of an agent are offered to or used by a framework in a role. Do not call this again when
-    /// an offer becomes a task.
+    /// Records that resources of an agent are offered to or used by a framework in a role. Do not call this
+    /// again when an offer becomes a task.
     pub fn take(&mut self, framework: &FrameworkId, role: &Role, agent: &AgentId, resources: &Resources) {
         let resources = resources.without_allocation();
         if resources.is_empty() {
             return;
         }
+
         let client = self.client_or_new(framework, role);
         let slot = self.agents.find_or_new(agent);
         self.hold(client, slot, &resources, true);
     }
 
-    /// Records that resources are free again. Resources that the framework does not hold are ignored, for example after
-    /// the removal of their agent.
+    /// Records that resources are free again. Resources that the framework does not hold are ignored, for
+    /// example after the removal of their agent.
     pub fn give_back(
         &mut self,
         framework: &FrameworkId,
@@ -185,26 +189,28 @@ impl Allocator {
         let Some((client, slot)) = self.pair(framework, role, agent) else {
             return;
         };
-        let given = self.release(client, slot, &resources.without_allocation());
-        if given.is_empty() {
+        let released = self.release(client, slot, &resources.without_allocation());
+        if released.is_empty() {
             return;
         }
+
         self.agents.idle.set(slot.0);
         match why {
             GiveBack::Freed => {
                 self.agents.dirty.set(slot.0);
                 if self.clients.hoarding.has(client.0) {
-                    // If other agents waited for the next tick, the client would take the released quota again.
-                    let Agents { dirty, held_back, .. } = &mut self.agents;
-                    dirty.unite(held_back);
+                    // If other agents waited for the next tick, the client would take the released quota
+                    // again.
+                    self.agents.dirty.unite(&self.agents.held_back);
                 }
             }
             GiveBack::Declined { now } => {
                 self.advance_interval(now);
-                let life = self.clients.get(client).life;
+                let generation = self.clients.get(client).generation;
                 let interval = self.agents.interval;
-                self.agents.slots[slot].note_declined(client, life, &given, interval);
+                self.agents.slots[slot].note_declined(client, generation, &released, interval);
                 self.agents.waiting.set(slot.0);
+
                 self.note_decline(client);
                 self.clients.note_answer(client);
                 if self.may_offer_declined(client, now) {
@@ -212,6 +218,7 @@ impl Allocator {
                 }
             }
         }
+
         self.release_if_idle(client);
         self.remove_if_unreferenced(slot);
     }
@@ -237,18 +244,19 @@ impl Allocator {
         from: &Resources,
         to: &Resources,
     ) {
-        if let Some((client, slot)) = self.pair(framework, role, agent) {
-            let given = self.release(client, slot, &from.without_allocation());
-            if !given.is_empty() {
-                self.hold(client, slot, &to.without_allocation(), false);
-                self.note_use(client);
-                self.clients.note_answer(client);
-            }
+        let Some((client, slot)) = self.pair(framework, role, agent) else { return };
+        let released = self.release(client, slot, &from.without_allocation());
+        if released.is_empty() {
+            return;
         }
+
+        self.hold(client, slot, &to.without_allocation(), false);
+        self.note_use(client);
+        self.clients.note_answer(client);
     }
 
-    /// Adds an offer filter of a framework for an agent. Has no effect if the framework does not have that role, or if
-    /// the agent is unknown.
+    /// Adds an offer filter of a framework for an agent. Has no effect if the framework does not have that
+    /// role, or if the agent is unknown.
     pub fn refuse(&mut self, framework: &FrameworkId, role: &Role, agent: &AgentId, filter: RefuseFilter) {
         if let Some((client, slot)) = self.pair(framework, role, agent) {
             let refused = filter.refused.without_allocation();
@@ -256,7 +264,8 @@ impl Allocator {
         }
     }
 
-    /// Removes the filters and declined resources of a framework in `roles`, or in all its roles if `roles` is empty.
+    /// Removes the filters and declined resources of a framework in `roles`, or in all its roles if `roles`
+    /// is empty.
     ///
     /// The next plan visits all agents with free resources. The end of a suppression arrives through
     /// [`Allocator::set_framework`].
@@ -264,15 +273,17 @@ impl Allocator {
         let Some(slot) = self.clients.framework(framework) else {
             return;
         };
+
         for client in self.clients.of(slot) {
             if roles.is_empty() || roles.contains(&self.clients.get(client).role) {
-                self.clients.begin_life(client);
+                self.clients.begin_generation(client);
             }
         }
         self.forget_inverse_refusals(slot);
     }
 
-    /// Makes the next plan visit an agent. Needed after an offer of this agent was rejected or could not be proposed.
+    /// Makes the next plan visit an agent. Needed after an offer of this agent was rejected or could not be
+    /// proposed.
     pub fn mark_dirty(&mut self, agent: &AgentId) {
         if let Some(slot) = self.agents.find(agent) {
             self.agents.idle.set(slot.0);
@@ -283,26 +294,28 @@ impl Allocator {
         }
     }
 
-    /// Ends the allocation interval immediately, as a tick does: waiting agents become due, recently declined resources
-    /// can be offered again, and the next plan visits every agent with free resources.
+    /// Ends the allocation interval immediately, as a tick does: waiting agents become due, recently declined
+    /// resources can be offered again, and the next plan visits every agent with free resources.
     pub fn end_interval(&mut self) {
         self.end_waits();
         self.interval_ended = true;
-        let Agents { dirty, idle, .. } = &mut self.agents;
-        dirty.unite(idle);
+        self.agents.dirty.unite(&self.agents.idle);
     }
 
-    /// Plans offers for these agents only, as if their interval had ended. Other pending agents stay pending. Used by
-    /// the scenario runner; otherwise the same as [`Allocator::plan`].
+    /// Plans offers for these agents only, as if their interval had ended. Other pending agents stay pending.
+    /// Used by the scenario runner; otherwise the same as [`Allocator::plan`].
     pub fn plan_only(&mut self, agents: &[AgentId], now: Millis, offers_max: usize) -> Vec<PlannedOffer> {
         self.advance_interval(now);
         self.revisit_for_renewed();
         self.end_old_filters(now);
+
+        // A plan visits all dirty agents, so the other agents leave that set until the plan is made.
         let later = std::mem::take(&mut self.agents.dirty);
         let slots: Vec<AgentIx> = agents.iter().filter_map(|id| self.agents.find(id)).collect();
         for slot in slots {
             self.agents.end_wait(slot);
         }
+
         let plans = self.run(now, offers_max);
         self.agents.dirty.unite(&later);
         plans
@@ -318,15 +331,19 @@ impl Allocator {
         if !self.agents.dirty.is_empty() || !self.clients.renewed.is_empty() {
             return Some(self.rate_limit.ready_at(now));
         }
+
         let next_tick = self.config.tick(self.round.saturating_add(1));
         let loosened = self.quotas.loosened && !self.agents.held_back.is_empty();
-        let waits = !self.agents.waiting.is_empty() || loosened;
-        let ticks =
-            self.filters.first_end().into_iter().map(|until| self.config.tick_from(until).max(next_tick));
-        ticks.chain(waits.then_some(next_tick)).min().map(|wake| wake.max(now))
+        if !self.agents.waiting.is_empty() || loosened {
+            return Some(next_tick.max(now));
+        }
+
+        let filter_end = self.filters.first_end()?;
+        Some(self.config.tick_from(filter_end).max(next_tick).max(now))
     }
 
-    /// Returns the offers to propose, at most `offers_max` and as many as the rate limit allows. `now` is cluster time.
+    /// Returns the offers to propose, at most `offers_max` and as many as the rate limit allows. `now` is
+    /// cluster time.
     ///
     /// The offers are not recorded as held: see the contract in the crate's documentation.
     pub fn plan(&mut self, now: Millis, offers_max: usize) -> Vec<PlannedOffer> {
@@ -342,6 +359,7 @@ impl Allocator {
             self.end_waits();
             self.interval_ended = true;
         }
+
         if std::mem::take(&mut self.interval_ended) {
             self.end_old_filters(now);
             self.reclaimed.retain(|_, until| *until > now);
@@ -349,14 +367,15 @@ impl Allocator {
         }
     }
 
+    /// Starts a new interval. The next plan visits the agents that have waited for it.
     fn end_waits(&mut self) {
         let waiting = std::mem::take(&mut self.agents.waiting);
         self.agents.dirty.unite(&waiting);
         self.agents.interval += 1;
         self.inverse.end_waits();
+
         if std::mem::take(&mut self.quotas.loosened) {
-            let Agents { dirty, held_back, .. } = &mut self.agents;
-            dirty.unite(held_back);
+            self.agents.dirty.unite(&self.agents.held_back);
         }
     }
 

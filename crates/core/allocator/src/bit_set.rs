@@ -32,8 +32,8 @@ impl BitSet {
         }
     }
 
-    pub(crate) fn put(&mut self, number: u32, there: bool) {
-        if there { self.set(number) } else { self.clear(number) }
+    pub(crate) fn put(&mut self, number: u32, is_member: bool) {
+        if is_member { self.set(number) } else { self.clear(number) }
     }
 
     pub(crate) fn has(&self, number: u32) -> bool {
@@ -79,20 +79,26 @@ impl BitSet {
     }
 
     pub(crate) fn subtract(&mut self, out: &Self) {
-        self.0.iter_mut().zip(&out.0).for_each(|(word, out)| *word &= !out);
+        for (word, out) in self.0.iter_mut().zip(&out.0) {
+            *word &= !out;
+        }
     }
 
     pub(crate) fn intersect(&mut self, other: &Self) {
-        let beyond = other.0.len().min(self.0.len());
-        self.0.truncate(beyond);
-        self.0.iter_mut().zip(&other.0).for_each(|(word, other)| *word &= other);
+        let common_words = other.0.len().min(self.0.len());
+        self.0.truncate(common_words);
+        for (word, other) in self.0.iter_mut().zip(&other.0) {
+            *word &= other;
+        }
     }
 
     pub(crate) fn unite(&mut self, other: &Self) {
         if self.0.len() < other.0.len() {
             self.0.resize(other.0.len(), 0);
         }
-        self.0.iter_mut().zip(&other.0).for_each(|(word, other)| *word |= other);
+        for (word, other) in self.0.iter_mut().zip(&other.0) {
+            *word |= other;
+        }
     }
 
     /// The members in ascending order.
@@ -100,7 +106,11 @@ impl BitSet {
         self.0.iter().zip(0u32..).flat_map(|(word, position)| {
             let mut rest = *word;
             std::iter::from_fn(move || {
-                let lowest = (rest != 0).then(|| rest.trailing_zeros())?;
+                if rest == 0 {
+                    return None;
+                }
+                let lowest = rest.trailing_zeros();
+                // Clear the lowest set bit.
                 rest &= rest - 1;
                 Some(position * WORD_BITS + lowest)
             })

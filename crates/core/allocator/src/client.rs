@@ -31,7 +31,7 @@ pub(crate) struct Client {
     pub(crate) role: Role,
     pub(crate) leaf: NodeIx,
     /// Generation of the client. Filters of earlier generations are invalid.
-    pub(crate) life: u32,
+    pub(crate) generation: u32,
     /// True if the client wants offers.
     pub(crate) wanting: bool,
     /// Number of agents on which the client holds resources.
@@ -52,14 +52,16 @@ pub(crate) struct Clients {
     pub(crate) frameworks: Slab<FrameworkIx, Framework>,
     by_id: Index<FrameworkId, FrameworkIx>,
     slots: Slab<ClientIx, Client>,
-    lives: u32,
+    /// The last generation that any client got. A client that reuses a slot therefore inherits no filters.
+    last_generation: u32,
+    /// The last result of [`Self::next_sequence`].
     sequence: u64,
     /// Clients that want offers.
     pub(crate) wanting: BitSet,
     /// Clients that accept revocable resources.
-    pub(crate) take_revocable: BitSet,
+    pub(crate) accept_revocable: BitSet,
     /// Clients with their own minimum offer.
-    pub(crate) own_least: BitSet,
+    pub(crate) with_own_minimum: BitSet,
     /// Clients that decline resources and use none.
     pub(crate) idle: BitSet,
     /// Clients whose framework has neither answered an offer nor let one expire.
@@ -74,11 +76,12 @@ pub(crate) struct Clients {
     renewals_before: u64,
 }
 
-/// Maximum number of stored renewals. An agent that has missed more than these clears all its blocked clients.
+/// Maximum number of stored renewals. An agent that has missed more than these clears all its blocked
+/// clients.
 const RENEWALS_MAX: usize = 1024;
 
-/// Value of [`Client::unserved_since`] until the first plan after the client has begun to want offers. Only plans know
-/// the time.
+/// Value of [`Client::unserved_since`] until the first plan after the client has begun to want offers. Only
+/// plans know the time.
 pub(crate) const NOT_SEEN: u64 = u64::MAX;
 
 impl Clients {
@@ -116,9 +119,9 @@ impl Clients {
     }
 
     /// Starts a new generation, which invalidates all filters of the client.
-    pub(crate) fn begin_life(&mut self, client: ClientIx) {
-        self.lives = self.lives.wrapping_add(1);
-        self.slots[client].life = self.lives;
+    pub(crate) fn begin_generation(&mut self, client: ClientIx) {
+        self.last_generation = self.last_generation.wrapping_add(1);
+        self.slots[client].generation = self.last_generation;
         self.idle.clear(client.0);
         self.renewed.set(client.0);
     }
@@ -127,9 +130,10 @@ impl Clients {
     pub(crate) fn take_renewed(&mut self) -> BitSet {
         let renewed = std::mem::take(&mut self.renewed);
         self.renewals.extend(renewed.ones().map(ClientIx));
-        let over = self.renewals.len().saturating_sub(RENEWALS_MAX);
-        self.renewals.drain(..over);
-        self.renewals_before += over as u64;
+
+        let excess = self.renewals.len().saturating_sub(RENEWALS_MAX);
+        self.renewals.drain(..excess);
+        self.renewals_before += excess as u64;
         renewed
     }
 
@@ -151,35 +155,39 @@ impl Clients {
     }
 
     fn framework_or_new(&mut self, id: &FrameworkId) -> FrameworkIx {
-        self.by_id.get(id).unwrap_or_else(|| {
-            let framework = Framework {
-                id: id.clone(),
-                view: None,
-                responsiveness: Responsiveness::Untested(Reverse(self.next_sequence())),
-                clients: BTreeMap::new(),
-            };
-            let slot = self.frameworks.insert(framework);
-            self.by_id.insert(id.clone(), slot);
-            slot
-        })
+        if let Some(slot) = self.by_id.get(id) {
+            return slot;
+        }
+
+        let framework = Framework {
+            id: id.clone(),
+            view: None,
+            responsiveness: Responsiveness::Untested(Reverse(self.next_sequence())),
+            clients: BTreeMap::new(),
+        };
+        let slot = self.frameworks.insert(framework);
+        self.by_id.insert(id.clone(), slot);
+        slot
     }
 }
 
 impl Allocator {
-    /// Returns the client, and creates it if it is unknown. Held resources may be recorded before their framework is
-    /// known.
+    /// Returns the client, and creates it if it is unknown. Held resources may be recorded before their
+    /// framework is known.
     pub(crate) fn client_or_new(&mut self, framework: &FrameworkId, role: &Role) -> ClientIx {
         let slot = self.clients.framework_or_new(framework);
         if let Some(client) = self.clients.find(slot, role) {
             return client;
         }
-        self.clients.lives = self.clients.lives.wrapping_add(1);
+
+        self.clients.last_generation = self.clients.last_generation.wrapping_add(1);
         let quota = self.quotas.of_role(role);
         let client = self.clients.slots.insert(Client {
             framework: slot,
             role: role.clone(),
+            // A placeholder: the tree needs the client's slot to create the leaf.
             leaf: self.tree.root(),
-            life: self.clients.lives,
+            generation: self.clients.last_generation,
             wanting: false,
             holds_on: 0,
             quota,
@@ -187,16 +195,19 @@ impl Allocator {
             has_used: false,
             busy_until: 0,
         });
+
         self.clients.idle.clear(client.0);
         self.clients.index_responsiveness(client, self.clients.frameworks[slot].responsiveness);
         if let Some(quota) = quota {
             self.quotas.add_client(quota, client);
         }
+
         let own = self.framework_preference(framework);
         let preferences = &self.preferences;
         let default = WeightAndPriority::default();
         let preference_of = |path: &str| preferences.get(path).copied().unwrap_or(default);
         self.clients.slots[client].leaf = self.tree.add_client(role, framework, client, own, preference_of);
+
         self.clients.frameworks[slot].clients.insert(role.clone(), client);
         self.clients.renewed.set(client.0);
         client
@@ -209,19 +220,22 @@ impl Allocator {
         if old.as_ref().is_some_and(|old| only_version_differs(old, &view)) {
             return;
         }
+
         for role in &view.roles {
             self.client_or_new(&view.id, role);
         }
-        let looks_alike = old.as_ref().is_some_and(|old| {
+
+        let same_requirements = old.as_ref().is_some_and(|old| {
             (old.capabilities, &old.min_allocatable, &old.constraints)
                 == (view.capabilities, &view.min_allocatable, &view.constraints)
         });
         if view.active && old.as_ref().is_none_or(|old| !old.active) {
             self.inverse.note_all();
         }
+
         for client in self.clients.of(slot) {
             self.update_client(client, old.as_ref(), Some(&view));
-            if !looks_alike {
+            if !same_requirements {
                 self.clients.renewed.set(client.0);
             }
             self.release_if_idle(client);
@@ -233,6 +247,7 @@ impl Allocator {
         let Some(slot) = self.clients.framework(id) else {
             return;
         };
+
         let old = self.clients.frameworks[slot].view.take();
         for client in self.clients.of(slot) {
             self.update_client(client, old.as_ref(), None);
@@ -243,31 +258,35 @@ impl Allocator {
 
     fn update_client(&mut self, client: ClientIx, old: Option<&FrameworkView>, new: Option<&FrameworkView>) {
         let role = self.clients.slots[client].role.clone();
-        let could =
+        let is_active_in_role =
             |view: Option<&FrameworkView>| view.is_some_and(|view| view.active && view.roles.contains(&role));
         let wants = |view: Option<&FrameworkView>| view.is_some_and(|view| view.wants(&role));
-        let disconnected_or_left = could(old) && !could(new);
-        let unsuppressed = could(old) && !wants(old) && wants(new);
+        let disconnected_or_left = is_active_in_role(old) && !is_active_in_role(new);
+        let unsuppressed = is_active_in_role(old) && !wants(old) && wants(new);
         if disconnected_or_left || unsuppressed {
-            self.clients.begin_life(client);
+            self.clients.begin_generation(client);
         }
-        let capable = |one| new.is_some_and(|view| view.capabilities.has(one));
-        self.clients.take_revocable.put(client.0, capable(FrameworkCapability::RevocableResources));
-        let own_least = new.is_some_and(|view| view.min_allocatable.contains_key(&role));
-        self.clients.own_least.put(client.0, own_least);
+
+        let takes_revocable =
+            new.is_some_and(|view| view.capabilities.has(FrameworkCapability::RevocableResources));
+        self.clients.accept_revocable.put(client.0, takes_revocable);
+        let has_own_minimum = new.is_some_and(|view| view.min_allocatable.contains_key(&role));
+        self.clients.with_own_minimum.put(client.0, has_own_minimum);
         self.set_wanting(client, wants(new));
     }
 
     fn set_wanting(&mut self, client: ClientIx, wanting: bool) {
         let entry = &mut self.clients.slots[client];
-        if entry.wanting != wanting {
-            entry.wanting = wanting;
-            entry.unserved_since = NOT_SEEN;
-            self.tree.set_wanting(entry.leaf, wanting);
-            self.clients.wanting.put(client.0, wanting);
-            if wanting {
-                self.clients.renewed.set(client.0);
-            }
+        if entry.wanting == wanting {
+            return;
+        }
+
+        entry.wanting = wanting;
+        entry.unserved_since = NOT_SEEN;
+        self.tree.set_wanting(entry.leaf, wanting);
+        self.clients.wanting.put(client.0, wanting);
+        if wanting {
+            self.clients.renewed.set(client.0);
         }
     }
 
@@ -283,6 +302,7 @@ impl Allocator {
         if view.is_some_and(|view| view.roles.contains(role)) {
             return;
         }
+
         self.tree.remove_client(entry.leaf);
         if let Some(quota) = entry.quota {
             self.quotas.remove_client(quota, client);
@@ -290,7 +310,9 @@ impl Allocator {
         self.clients.frameworks[slot].clients.remove(role);
         self.clients.slots.remove(client);
         self.clients.renewed.clear(client.0);
+        // This removes the client from the sets `untested` and `hoarding`.
         self.clients.index_responsiveness(client, Responsiveness::Answers);
+
         self.release_framework(slot);
     }
 
@@ -301,7 +323,7 @@ impl Allocator {
         if entry.view.is_none() && entry.clients.is_empty() {
             self.clients.by_id.remove(&entry.id);
             self.clients.frameworks.remove(slot);
-            self.forget_asked(slot);
+            self.forget_inverse_offers(slot);
         }
     }
 }

@@ -9,8 +9,8 @@ use crate::Policies;
 /// The allocator's options.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Time before declined resources are offered to the same framework again, at least 1 ms. Ticks are the multiples of this interval in
-    /// cluster time.
+    /// Time before declined resources are offered to the same framework again, at least 1 ms. Ticks are the
+    /// multiples of this interval in cluster time.
     pub allocation_interval: Millis,
     /// Minimum resources of an offer, as alternatives of which one must be met; empty for no minimum.
     pub min_allocatable: Vec<Quantities>,
@@ -18,12 +18,13 @@ pub struct Config {
     pub excluded_names: BTreeSet<Arc<str>>,
     /// Maximum number of offers planned per second of cluster time, and in one burst. At least 1.
     pub offers_per_second_max: u32,
-    /// Time after which an unanswered offer expires if another framework could get its resources; `None` for never.
+    /// Time after which an unanswered offer expires if another framework could get its resources; `None` for
+    /// never.
     pub offer_timeout: Option<Millis>,
     /// If true, agents with GPUs are offered only to frameworks with the capability GPU_RESOURCES.
     pub filter_gpus: bool,
-    /// The masters' region. Agents in other regions are offered only to region-aware frameworks. `None`: no agent is
-    /// remote.
+    /// The masters' region. Agents in other regions are offered only to region-aware frameworks. `None`: no
+    /// agent is remote.
     pub region: Option<Arc<str>>,
     /// Maximum number of stored offer filters. At the limit, the filter that expires first is removed.
     pub filters_max: usize,
@@ -35,10 +36,10 @@ pub struct Config {
 
 impl Default for Config {
     fn default() -> Self {
-        let least = |name: &str, amount| [(Arc::from(name), amount)].into_iter().collect();
+        let minimum = |name: &str, amount| [(Arc::from(name), amount)].into_iter().collect();
         Self {
             allocation_interval: Millis(1000),
-            min_allocatable: vec![least("cpus", Scalar(10)), least("mem", Scalar::from_units(32))],
+            min_allocatable: vec![minimum("cpus", Scalar(10)), minimum("mem", Scalar::from_units(32))],
             excluded_names: BTreeSet::new(),
             offers_per_second_max: 10_000,
             offer_timeout: Some(Millis::from_secs(10)),

@@ -2,7 +2,8 @@
 
 use crate::{Contender, Policy, Rank};
 
-/// Serves the contender with the smallest weighted dominant share first. Contenders with equal shares take turns.
+/// Serves the contender with the smallest weighted dominant share first. Contenders with equal shares take
+/// turns.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Drf;
 

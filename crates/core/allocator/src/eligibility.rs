@@ -1,11 +1,11 @@
-//! Decides whether an agent's free resources can be offered to a client, and which of them. The order of clients is
-//! decided elsewhere.
+//! Decides whether an agent's free resources can be offered to a client, and which of them. The order of
+//! clients is decided elsewhere.
 
 use std::cell::RefCell;
 
 use mesarch_types::{
-    Constraints, FrameworkCapability, FrameworkView, Millis, PatternCache, Resource, Resources, Role, Scalar,
-    can_handle, is_allocatable,
+    FrameworkCapability, FrameworkView, Millis, PatternCache, Resource, Resources, Role, Scalar, can_handle,
+    is_allocatable,
 };
 
 use crate::{
@@ -34,7 +34,8 @@ pub(crate) enum Refusal {
     JustDeclined,
 }
 
-/// The reason for no offer. If quota `withheld` resources, the answer can change without a change of the agent.
+/// The reason for no offer. If quota `withheld` resources, the answer can change without a change of the
+/// agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Ineligible {
     pub(crate) refusal: Refusal,
@@ -76,18 +77,16 @@ impl EligibilityContext<'_> {
         let (view, role) = self.admit(client).map_err(Ineligible::lasting)?;
         let fitting = fitting(view, role, stock);
         let quota = self.clients.get(client).quota;
-        let (resources, cut) = match self.quotas.is_empty() {
-            true => (fitting, None),
-            false => self.within_room(fitting, quota, stock),
-        };
+        let (resources, cut) =
+            if self.quotas.is_empty() { (fitting, None) } else { self.within_room(fitting, quota, stock) };
         self.check_offer(client, (view, role), resources, cut, stock)
     }
 
     /// Returns the resources that the first stage can offer to `client`, whose role has unmet guarantees.
     ///
-    /// The offer consists of the lacking resources, reserved resources, resources that quota does not count, and more
-    /// as far as limits and other guarantees allow. If the agent has nothing that the guarantees lack, the offer
-    /// contains only reserved resources.
+    /// The offer consists of the lacking resources, reserved resources, resources that quota does not count,
+    /// and more as far as limits and other guarantees allow. If the agent has nothing that the guarantees
+    /// lack, the offer contains only reserved resources.
     pub(crate) fn guaranteed_chunk(
         &self,
         client: ClientIx,
@@ -97,10 +96,14 @@ impl EligibilityContext<'_> {
         let (view, role) = self.admit(client).map_err(Ineligible::lasting)?;
         let fitting = fitting(view, role, stock);
         let lacking = self.quotas.lacking(quota);
-        let room = self.quotas.room(Some(quota));
-        if stock.facts.plain && owes_all(&lacking, &room, &stock.facts.amounts) {
+        let mut room = self.quotas.room(Some(quota));
+
+        // Fast path: the role gets all free resources, so nothing must be split.
+        if stock.traits.plain && guarantee_takes_all(&lacking, &room, &stock.traits.amounts) {
             return self.check_offer(client, (view, role), fitting, None, stock);
         }
+
+        // Take the part that the guarantees lack.
         let countable = fitting.filter(counts);
         let named = lacking.iter().map(|(kind, amount)| (self.kinds.name(*kind).clone(), Scalar(*amount)));
         let needed = countable.shrink_to(&named.collect());
@@ -108,16 +111,21 @@ impl EligibilityContext<'_> {
             let reserved = fitting.filter(|resource| !resource.reservations.is_empty());
             return self.check_offer(client, (view, role), reserved, Some(QuotaCut::Limit), stock);
         }
-        let mut room = room;
+
+        // Add as much of the rest as the remaining limit and the headroom allow.
         for (kind, left) in &mut room.limit {
             let given = needed.quantities().get(self.kinds.name(*kind)).0;
             *left = left.saturating_sub(given).max(0);
         }
         let rest = countable.saturating_sub(&needed);
-        let more =
-            room.target(self.kinds).map_or_else(|| rest.clone(), |target| rest.shrink_to_limits(&target));
-        let cut = (more != rest).then_some(QuotaCut::Limit);
-        let resources = &(&fitting.saturating_sub(&countable) + &needed) + &more;
+        let more = match room.target(self.kinds) {
+            Some(target) => rest.shrink_to_limits(&target),
+            None => rest.clone(),
+        };
+
+        let cut = if more == rest { None } else { Some(QuotaCut::Limit) };
+        let uncounted = fitting.saturating_sub(&countable);
+        let resources = &(&uncounted + &needed) + &more;
         self.check_offer(client, (view, role), resources, cut, stock)
     }
 
@@ -128,14 +136,17 @@ impl EligibilityContext<'_> {
         stock: &FreeResources,
     ) -> Result<OfferableResources, Ineligible> {
         let unmet = self.clients.get(client).quota.filter(|quota| self.quotas.has_unmet_guarantee_of(*quota));
-        match unmet {
-            Some(quota) => self
-                .guaranteed_chunk(client, quota, stock)
-                .or_else(|first| self.chunk(client, stock).map_err(|_| first)),
-            None => self.chunk(client, stock),
-        }
+        let Some(quota) = unmet else {
+            return self.chunk(client, stock);
+        };
+
+        // If both stages refuse, report the reason of the first stage.
+        self.guaranteed_chunk(client, quota, stock)
+            .or_else(|first| self.chunk(client, stock).map_err(|_| first))
     }
 
+    /// Shrinks `fitting` to the role's limit and the headroom. Also returns the bound that reduced it, if
+    /// any.
     fn within_room(
         &self,
         fitting: Resources,
@@ -143,9 +154,13 @@ impl EligibilityContext<'_> {
         stock: &FreeResources,
     ) -> (Resources, Option<QuotaCut>) {
         let room = self.quotas.room(quota);
-        if fitting.ptr_eq(&stock.resources) && stock.facts.plain && holds(&room, &stock.facts.amounts) {
+        if fitting.ptr_eq(&stock.resources)
+            && stock.traits.plain
+            && fits_in_room(&room, &stock.traits.amounts)
+        {
             return (fitting, None);
         }
+
         let Some(target) = room.target(self.kinds) else {
             return (fitting, None);
         };
@@ -154,6 +169,8 @@ impl EligibilityContext<'_> {
         if kept == countable {
             return (fitting, None);
         }
+
+        // If both bounds reduce the offer, report the limit.
         let limit = Headroom { headroom: Default::default(), ..room }.target(self.kinds);
         let by_limit = limit.is_some_and(|limit| countable.shrink_to_limits(&limit) != countable);
         let resources = &fitting.saturating_sub(&countable) + &kept;
@@ -169,27 +186,28 @@ impl EligibilityContext<'_> {
     }
 
     fn check_agent(&self, framework: &FrameworkView, role: &Role) -> Result<(), Refusal> {
-        let knows = |one| framework.capabilities.has(one);
-        let agent = self.agent.traits;
-        if self.config.filter_gpus && agent.gpus && !knows(FrameworkCapability::GpuResources) {
+        let framework_has = |capability| framework.capabilities.has(capability);
+        let agent = self.agent.hot;
+        if self.config.filter_gpus && agent.gpus && !framework_has(FrameworkCapability::GpuResources) {
             return Err(Refusal::NeedsGpuCapability);
         }
-        if agent.away && !knows(FrameworkCapability::RegionAware) {
+        if agent.is_remote && !framework_has(FrameworkCapability::RegionAware) {
             return Err(Refusal::OtherRegion);
         }
-        let lacks_multi_role = !agent.multi_role && knows(FrameworkCapability::MultiRole);
+
+        let lacks_multi_role = !agent.multi_role && framework_has(FrameworkCapability::MultiRole);
         let lacks_hierarchical_role = !agent.hierarchical_role && role.parent().is_some();
         if lacks_multi_role || lacks_hierarchical_role {
             return Err(Refusal::AgentTooOld);
         }
-        let excludes = |constraints: &Constraints| {
-            let view = self.agent.view.as_ref();
-            view.is_some_and(|view| !constraints.admit(view, &mut self.patterns.borrow_mut()))
-        };
-        match framework.constraints.get(role).is_some_and(excludes) {
-            true => Err(Refusal::Constraint),
-            false => Ok(()),
+
+        if let Some(constraints) = framework.constraints.get(role)
+            && let Some(view) = &self.agent.view
+            && !constraints.admit(view, &mut self.patterns.borrow_mut())
+        {
+            return Err(Refusal::Constraint);
         }
+        Ok(())
     }
 
     /// Checks that the resources meet the minimum offer and that no filter of the client blocks them.
@@ -202,48 +220,54 @@ impl EligibilityContext<'_> {
         stock: &FreeResources,
     ) -> Result<OfferableResources, Ineligible> {
         let withheld = cut.is_some();
-        let no = |refusal| Err(Ineligible { refusal, withheld });
-        let or_cut = |refusal| match cut {
-            Some(QuotaCut::Limit) => Refusal::OverLimit,
-            Some(QuotaCut::Headroom) => Refusal::Headroom,
-            None => refusal,
-        };
+        let refuse = |refusal| Err(Ineligible { refusal, withheld });
+
+        // If quota has reduced the offer, quota is the reason for an offer that is empty or too small.
+        let quota_refusal = cut.map(|cut| match cut {
+            QuotaCut::Limit => Refusal::OverLimit,
+            QuotaCut::Headroom => Refusal::Headroom,
+        });
         if resources.is_empty() {
-            return no(or_cut(Refusal::NothingForRole));
+            return refuse(quota_refusal.unwrap_or(Refusal::NothingForRole));
         }
         let enough = match view.min_allocatable.get(role) {
             Some(own) => is_allocatable(&resources, own),
-            None if resources.ptr_eq(&stock.resources) => stock.facts.enough,
+            None if resources.ptr_eq(&stock.resources) => stock.traits.enough,
             None => is_allocatable(&resources, &self.config.min_allocatable),
         };
         if !enough {
-            return no(or_cut(Refusal::TooSmall));
+            return refuse(quota_refusal.unwrap_or(Refusal::TooSmall));
         }
+
         if let Some(until) = blocked_until(self.agent, self.clients, client, &resources, self.now) {
-            return no(Refusal::Refused { until });
+            return refuse(Refusal::Refused { until });
         }
-        match just_declined(self.agent, self.clients, client, &resources) {
-            true => no(Refusal::JustDeclined),
-            false => Ok(OfferableResources { resources, withheld }),
+        if just_declined(self.agent, self.clients, client, &resources) {
+            return refuse(Refusal::JustDeclined);
         }
+
+        Ok(OfferableResources { resources, withheld })
     }
 }
 
 impl Ineligible {
+    /// Creates a refusal that does not depend on quota.
     fn lasting(refusal: Refusal) -> Self {
         Self { refusal, withheld: false }
     }
 }
 
-/// Returns the free resources that are unreserved or reserved for the role, and that the framework can handle.
+/// Returns the free resources that are unreserved or reserved for the role, and that the framework can
+/// handle.
 fn fitting(view: &FrameworkView, role: &Role, stock: &FreeResources) -> Resources {
     let fits =
         |resource: &Resource| resource.is_allocatable_to(role) && can_handle(view.capabilities, resource);
-    if stock.facts.plain { stock.resources.clone() } else { stock.resources.filter(fits) }
+    if stock.traits.plain { stock.resources.clone() } else { stock.resources.filter(fits) }
 }
 
-/// Returns true if the amounts include something that is lacking, and all other amounts are lacking too or not limited.
-fn owes_all(lacking: &[Amount], room: &Headroom, amounts: &[Amount]) -> bool {
+/// Returns true if the amounts include something that is lacking, and all other amounts are lacking too or
+/// not limited.
+fn guarantee_takes_all(lacking: &[Amount], room: &Headroom, amounts: &[Amount]) -> bool {
     let is_bounded = |kind: usize| room.limit.iter().chain(&room.headroom).any(|(named, _)| *named == kind);
     let fits = |kind: usize| match lacking.iter().find(|(named, _)| *named == kind) {
         Some((_, lack)) => sum_of(amounts, kind) <= *lack,
@@ -258,6 +282,6 @@ fn sum_of(amounts: &[Amount], kind: usize) -> i64 {
 }
 
 /// Returns true if all amounts fit into `room`.
-fn holds(room: &Headroom, amounts: &[Amount]) -> bool {
+fn fits_in_room(room: &Headroom, amounts: &[Amount]) -> bool {
     room.limit.iter().chain(&room.headroom).all(|(kind, room)| sum_of(amounts, *kind) <= *room)
 }

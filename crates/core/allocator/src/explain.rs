@@ -1,8 +1,9 @@
-//! Explains why a framework does or does not get an offer of an agent, with the same code that makes the decision.
+//! Explains why a framework does or does not get an offer of an agent, with the same code that makes the
+//! decision.
 
 use std::{collections::BTreeMap, fmt};
 
-use mesarch_types::{AgentId, FrameworkId, FrameworkView, Millis, Quantities, Resources, Role};
+use mesarch_types::{AgentId, FrameworkId, FrameworkView, Millis, Quantities, Role};
 use serde::{Serialize, Serializer};
 
 use crate::{
@@ -56,7 +57,8 @@ pub enum Reason {
     Holds { resources: String },
     /// Everything on the agent is offered or in use.
     NothingFree,
-    /// Another framework has an unanswered offer of resources or quota that this framework could get. The offer will expire.
+    /// Another framework has an unanswered offer of resources or quota that this framework could get. The
+    /// offer will expire.
     OfferedToOther { framework: String },
     /// The framework has let an offer expire. It comes last until it answers an offer.
     Hoards,
@@ -70,8 +72,8 @@ pub enum Reason {
     AgentTooOld,
     /// The framework's own offer constraints exclude the agent.
     Constraint,
-    /// The framework's offer constraints contain a pattern that this version cannot compile, and no other group of
-    /// constraints matches the agent.
+    /// The framework's offer constraints contain a pattern that this version cannot compile, and no other
+    /// group of constraints matches the agent.
     UnusablePattern { pattern: String },
     /// The free resources are reserved for other roles, or the framework cannot handle them.
     NothingForRole,
@@ -83,7 +85,8 @@ pub enum Reason {
     Headroom,
     /// An offer filter of the framework blocks these resources until this time.
     Refused { until_ms: u64 },
-    /// The framework declined these resources since the last tick. They can be offered again from the next tick on.
+    /// The framework declined these resources since the last tick. They can be offered again from the next
+    /// tick on.
     JustDeclined { until_ms: u64 },
     /// Another framework comes first in order.
     Behind { framework: String, role: String },
@@ -186,12 +189,12 @@ impl fmt::Display for Why {
 impl Allocator {
     /// Explains why `framework` has no offer of `agent`, or of any agent if `agent` is `None`.
     ///
-    /// Returns a reason for each of the framework's roles, or one for all roles. If several agents have the same
-    /// reason, they are counted together. `now` is cluster time.
+    /// Returns a reason for each of the framework's roles, or one for all roles. If several agents have the
+    /// same reason, they are counted together. `now` is cluster time.
     pub fn explain(&mut self, framework: &FrameworkId, agent: Option<&AgentId>, now: Millis) -> Vec<Why> {
         let about_all = |reason| vec![Why { role: None, agent: agent.cloned(), agents: 0, reason }];
         let view = self.clients.framework(framework);
-        let Some(view) = view.and_then(|slot| self.clients.frameworks[slot].view.clone()) else {
+        let Some(mut view) = view.and_then(|slot| self.clients.frameworks[slot].view.clone()) else {
             return about_all(Reason::FrameworkUnknown);
         };
         if !view.active {
@@ -200,8 +203,10 @@ impl Allocator {
         if view.roles.is_empty() {
             return about_all(Reason::NoRole);
         }
+
         self.now = self.now.max(now);
         self.refresh_order();
+
         let is_known = |slot: &AgentIx| self.agents.slots[*slot].view.is_some();
         let slots: Vec<AgentIx> = match agent {
             Some(id) => self.agents.find(id).filter(is_known).into_iter().collect(),
@@ -210,30 +215,36 @@ impl Allocator {
         if slots.is_empty() {
             return about_all(if agent.is_some() { Reason::AgentUnknown } else { Reason::NoAgents });
         }
-        let mut oversized = Vec::new();
-        let mut view = view;
+
+        // A role whose minimum offer fits no agent gets only this reason, and none for single agents.
+        let mut reasons = Vec::new();
         if agent.is_none() {
             for role in view.roles.clone() {
                 let Some(reason) = self.check_size(&view, &role, &slots) else { continue };
                 view.roles.remove(&role);
-                oversized.push(Why { role: Some(role), agent: None, agents: 0, reason });
+                reasons.push(Why { role: Some(role), agent: None, agents: 0, reason });
             }
         }
         if !view.roles.is_empty() {
-            oversized.extend(self.explain_agents(&view, slots, now));
+            reasons.extend(self.explain_agents(&view, slots, now));
         }
+
         let responsiveness =
             self.clients.framework(framework).map(|slot| self.clients.frameworks[slot].responsiveness);
         if matches!(responsiveness, Some(Responsiveness::Hoards(_))) {
-            oversized.push(Why { role: None, agent: None, agents: 0, reason: Reason::Hoards });
+            reasons.push(Why { role: None, agent: None, agents: 0, reason: Reason::Hoards });
         }
-        oversized
+        reasons
     }
 
     /// Returns a reason if none of the agents could ever meet the framework's own minimum offer.
     fn check_size(&self, view: &FrameworkView, role: &Role, slots: &[AgentIx]) -> Option<Reason> {
         let alternatives = view.min_allocatable.get(role).filter(|alternatives| !alternatives.is_empty())?;
-        let mut best = (-1, String::new(), String::new());
+
+        // The message names the agent's total and the alternative that come closest to each other.
+        let mut best_part = -1;
+        let mut best_needed = String::new();
+        let mut largest = String::new();
         for slot in slots {
             let total = self.agents.slots[*slot].total();
             let total = total.filter(|resource| resource.is_allocatable_to(role));
@@ -243,15 +254,18 @@ impl Allocator {
                 if total.contains(needed) {
                     return None;
                 }
+
                 let part = smallest_part(&total, needed);
-                if part > best.0 {
+                if part > best_part {
                     let amounts = needed.iter().map(|(name, _)| format!("{name}:{}", total.get(name)));
-                    best = (part, needed.to_string(), amounts.collect::<Vec<_>>().join(";"));
+                    best_part = part;
+                    best_needed = needed.to_string();
+                    largest = amounts.collect::<Vec<_>>().join(";");
                 }
             }
         }
-        let (_, needed, largest) = best;
-        Some(Reason::NoAgentLargeEnough { needed, largest })
+
+        Some(Reason::NoAgentLargeEnough { needed: best_needed, largest })
     }
 
     fn explain_agents(&mut self, view: &FrameworkView, slots: Vec<AgentIx>, now: Millis) -> Vec<Why> {
@@ -266,8 +280,9 @@ impl Allocator {
                 }
             }
         }
-        let listed = groups.into_iter();
-        listed
+
+        groups
+            .into_iter()
             .map(|((role, reason), (agents, agent))| Why { role, agent: Some(agent), agents, reason })
             .collect()
     }
@@ -280,16 +295,19 @@ impl Allocator {
     ) -> Vec<(Option<Role>, Reason)> {
         let mut reasons = self.holdings(view, slot);
         for role in view.roles.iter().filter(|role| view.wants(role)) {
-            let client = self.clients.by_names(&view.id, role);
-            for holder in client.map(|client| self.holders_before(client, slot)).unwrap_or_default() {
+            let Some(client) = self.clients.by_names(&view.id, role) else { continue };
+            for holder in self.holders_before(client, slot) {
                 reasons.push((Some(role.clone()), Reason::OfferedToOther { framework: holder.to_string() }));
             }
         }
+
+        // Update the agent as a plan does when it visits the agent.
         let interval = self.agents.interval;
         let agent = &mut self.agents.slots[slot];
         agent.begin_interval(interval);
         agent.learn_renewals(&self.clients);
         let stock = agent.free(&mut self.kinds, &self.config.min_allocatable);
+
         if !agent.is_active() {
             reasons.push((None, Reason::AgentInactive));
         } else if !agent.is_whitelisted(self.whitelist.as_ref()) {
@@ -297,22 +315,24 @@ impl Allocator {
         } else if stock.resources.is_empty() {
             reasons.push((None, Reason::NothingFree));
         } else {
-            let of_role =
-                |role: &Role| (Some(role.clone()), self.explain_role(view, role, slot, &stock, now));
-            reasons.extend(view.roles.iter().map(of_role));
+            for role in &view.roles {
+                reasons.push((Some(role.clone()), self.explain_role(view, role, slot, &stock, now)));
+            }
         }
         reasons
     }
 
     fn holdings(&self, view: &FrameworkView, slot: AgentIx) -> Vec<(Option<Role>, Reason)> {
-        let held = |role: &Role| -> Option<Resources> {
-            let client = self.clients.by_names(&view.id, role)?;
-            let holder = self.agents.slots[slot].holders.iter().find(|holder| holder.client == client)?;
-            Some(holder.held.clone())
-        };
-        let holds =
-            |role: &Role| Some((Some(role.clone()), Reason::Holds { resources: held(role)?.to_string() }));
-        view.roles.iter().filter_map(holds).collect()
+        let holders = &self.agents.slots[slot].holders;
+        let mut reasons = Vec::new();
+        for role in &view.roles {
+            if let Some(client) = self.clients.by_names(&view.id, role)
+                && let Some(holder) = holders.iter().find(|holder| holder.client == client)
+            {
+                reasons.push((Some(role.clone()), Reason::Holds { resources: holder.held.to_string() }));
+            }
+        }
+        reasons
     }
 
     fn explain_role(
@@ -329,11 +349,12 @@ impl Allocator {
         let Some(client) = self.clients.by_names(&view.id, role) else {
             return Reason::FrameworkUnknown;
         };
+
         let next_tick = self.config.tick(self.config.round(now) + 1);
-        match self.case(slot, now).chunk(client, stock) {
+        match self.eligibility(slot, now).chunk(client, stock) {
             Ok(_) => self.explain_order(client, slot, stock, now, next_tick),
             Err(Ineligible { refusal: Refusal::Constraint, .. }) => self.explain_constraint(view, role),
-            Err(no) => reason_of(no, next_tick),
+            Err(ineligible) => reason_of(ineligible, next_tick),
         }
     }
 
@@ -362,45 +383,53 @@ impl Allocator {
             let framework = self.clients.frameworks[framework].id.to_string();
             return Reason::Behind { framework, role: role.to_string() };
         }
+
         let ready = self.rate_limit.ready_at(now);
-        match () {
-            () if self.agents.waiting.has(slot.0) && !self.agents.dirty.has(slot.0) => {
-                Reason::WaitsForTick { until_ms: next_tick.0 }
-            }
-            () if ready > now => Reason::Paced { until_ms: ready.0 },
-            () => Reason::InTurn,
+        if self.agents.waiting.has(slot.0) && !self.agents.dirty.has(slot.0) {
+            Reason::WaitsForTick { until_ms: next_tick.0 }
+        } else if ready > now {
+            Reason::Paced { until_ms: ready.0 }
+        } else {
+            Reason::InTurn
         }
     }
 
     /// Returns the client that would get the next offer of the agent.
     fn first_in_order(&self, slot: AgentIx, stock: &FreeResources, now: Millis) -> Option<ClientIx> {
         let draw = mix(self.config.seed ^ mix(self.sequence));
-        let run = AllocationCycle::for_explanation(now, draw, self.guaranteed_roles());
+        let cycle = AllocationCycle::for_explanation(now, draw, self.guaranteed_roles());
         let remainder = AgentRemainder { slot, stock: stock.clone(), whole: false, given: Vec::new() };
         let preferred = self.preferred(slot).unwrap_or_else(|| self.clients.wanting.clone());
-        if let Some((client, _)) = self.pick_guaranteed(&remainder, Some(&preferred), &run) {
+
+        // Follow the stages of a plan: unmet guarantees, then all roles, then deferred clients.
+        if let Some((client, _)) = self.pick_guaranteed(&remainder, Some(&preferred), &cycle) {
             return Some(client);
         }
-        let case = self.case(slot, now);
-        let ranking = self.ranking_of(slot, run.draw);
+
+        let eligibility = self.eligibility(slot, now);
+        let ranking = self.ranking_of(slot, cycle.draw);
         let first = self.tree.first(self.tree.root(), &ranking, &mut |client: ClientIx| {
-            (preferred.has(client.0) && case.chunk(client, stock).is_ok()).then_some(client)
+            let is_eligible = preferred.has(client.0) && eligibility.chunk(client, stock).is_ok();
+            if is_eligible { Some(client) } else { None }
         });
-        first.or_else(|| {
-            self.deferred(slot).into_iter().find(|client| case.in_any_stage(*client, stock).is_ok())
-        })
+        if first.is_some() {
+            return first;
+        }
+
+        self.deferred(slot).into_iter().find(|client| eligibility.in_any_stage(*client, stock).is_ok())
     }
 }
 
-/// Returns how much of `needed` is in `total`, in millionths, for the resource of which the smallest part is there.
+/// Returns how much of `needed` is in `total`, in millionths, for the resource of which the smallest part is
+/// there.
 fn smallest_part(total: &Quantities, needed: &Quantities) -> i128 {
     let needed = needed.iter().filter(|(_, amount)| amount.0 > 0);
     let parts = needed.map(|(name, amount)| i128::from(total.get(name).0) * 1_000_000 / i128::from(amount.0));
     parts.min().unwrap_or(i128::MAX)
 }
 
-fn reason_of(no: Ineligible, next_tick: Millis) -> Reason {
-    match no.refusal {
+fn reason_of(ineligible: Ineligible, next_tick: Millis) -> Reason {
+    match ineligible.refusal {
         Refusal::FrameworkUnknown => Reason::FrameworkUnknown,
         Refusal::NeedsGpuCapability => Reason::NeedsGpuCapability,
         Refusal::OtherRegion => Reason::OtherRegion,

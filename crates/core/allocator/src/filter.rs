@@ -11,7 +11,8 @@ use crate::{
     index::{AgentIx, ClientIx},
 };
 
-/// Maximum number of filters of one client on one agent. At the limit, the filter that expires first is removed.
+/// Maximum number of filters of one client on one agent. At the limit, the filter that expires first is
+/// removed.
 const FILTERS_PER_PAIR_MAX: usize = 8;
 
 /// An offer filter of a client for an agent.
@@ -19,8 +20,15 @@ const FILTERS_PER_PAIR_MAX: usize = 8;
 pub(crate) struct Filter {
     pub(crate) client: ClientIx,
     /// The client's generation when it set the filter.
-    pub(crate) life: u32,
+    pub(crate) generation: u32,
     pub(crate) refusal: RefuseFilter,
+}
+
+impl Filter {
+    /// Returns true if this filter blocks all resources of `other` for at least as long.
+    fn covers(&self, other: &Self) -> bool {
+        self.refusal.until >= other.refusal.until && self.refusal.refused.contains(&other.refusal.refused)
+    }
 }
 
 /// Index of all filters by expiry time, with their number.
@@ -38,47 +46,45 @@ impl Filters {
 
     /// Adds a filter, unless the client already has one that covers the same resources for at least as long.
     fn insert(&mut self, slot: AgentIx, agent: &mut Agent, new: Filter) {
-        self.retain(slot, agent, new.client, |old| {
-            old.life == new.life
-                && (old.refusal.until > new.refusal.until
-                    || !new.refusal.refused.contains(&old.refusal.refused))
-        });
-        let mine = span(agent, new.client);
-        let says_as_much = |old: &Filter| {
-            old.refusal.until >= new.refusal.until && old.refusal.refused.contains(&new.refusal.refused)
-        };
-        if agent.filters[mine.clone()].iter().any(says_as_much) {
+        // Remove the filters of earlier generations, and those that the new filter makes redundant.
+        self.retain(slot, agent, new.client, |old| old.generation == new.generation && !new.covers(old));
+
+        let range = range_of(agent, new.client);
+        if agent.filters[range.clone()].iter().any(|old| old.covers(&new)) {
             return;
         }
-        if mine.len() >= FILTERS_PER_PAIR_MAX {
-            let soonest = agent.filters[mine.clone()].iter().map(|old| old.refusal.until).min();
+
+        if range.len() >= FILTERS_PER_PAIR_MAX {
+            let soonest = agent.filters[range.clone()].iter().map(|old| old.refusal.until).min();
             self.evicted += 1;
             self.retain(slot, agent, new.client, |old| Some(old.refusal.until) != soonest);
         }
+
         self.ends.insert((new.refusal.until, slot, new.client));
-        let end = span(agent, new.client).end;
+        let end = range_of(agent, new.client).end;
         agent.filters.insert(end, new);
         self.count += 1;
     }
 
     /// Removes the filters of `client` for which `keep` returns false.
     fn retain(&mut self, slot: AgentIx, agent: &mut Agent, client: ClientIx, keep: impl Fn(&Filter) -> bool) {
-        let mine = span(agent, client);
-        let gone = agent.filters[mine.clone()].iter().filter(|filter| !keep(filter));
-        let ends: Vec<Millis> = gone.map(|filter| filter.refusal.until).collect();
+        let range = range_of(agent, client);
+        let removed = agent.filters[range.clone()].iter().filter(|filter| !keep(filter));
+        let ends: Vec<Millis> = removed.map(|filter| filter.refusal.until).collect();
         if ends.is_empty() {
             return;
         }
+
         self.count -= ends.len();
         let kept: Vec<Filter> =
-            agent.filters[mine.clone()].iter().filter(|filter| keep(filter)).cloned().collect();
+            agent.filters[range.clone()].iter().filter(|filter| keep(filter)).cloned().collect();
         for until in ends {
             // Two filters of one client may expire at the same time and then share an index entry.
             if !kept.iter().any(|filter| filter.refusal.until == until) {
                 self.ends.remove(&(until, slot, client));
             }
         }
-        agent.filters.splice(mine, kept);
+        agent.filters.splice(range, kept);
     }
 
     /// Removes all filters of the agent.
@@ -93,7 +99,7 @@ impl Filters {
 }
 
 /// The range of the client's filters in the agent's list.
-fn span(agent: &Agent, client: ClientIx) -> std::ops::Range<usize> {
+fn range_of(agent: &Agent, client: ClientIx) -> std::ops::Range<usize> {
     let start = agent.filters.partition_point(|filter| filter.client < client);
     let length = agent.filters[start..].iter().take_while(|filter| filter.client == client).count();
     start..start + length
@@ -107,18 +113,24 @@ pub(crate) fn blocked_until(
     chunk: &Resources,
     now: Millis,
 ) -> Option<Millis> {
-    let life = clients.get(client).life;
-    let blocking = agent.filters[span(agent, client)]
+    let generation = clients.get(client).generation;
+    let blocking = agent.filters[range_of(agent, client)]
         .iter()
-        .filter(|filter| filter.life == life && filter.refusal.blocks(chunk, now));
+        .filter(|filter| filter.generation == generation && filter.refusal.blocks(chunk, now));
     blocking.map(|filter| filter.refusal.until).max()
 }
 
 /// Returns true if `client` has declined all of `chunk` since the last tick.
 pub(crate) fn just_declined(agent: &Agent, clients: &Clients, client: ClientIx, chunk: &Resources) -> bool {
-    let life = clients.get(client).life;
-    let mut own = agent.declined.iter().filter(|declined| (declined.client, declined.life) == (client, life));
+    let generation = clients.get(client).generation;
+    let mut own = agent.declined.iter().filter(|declined| declined.belongs_to(client, generation));
     own.any(|declined| declined.resources.contains(chunk))
+}
+
+impl Declined {
+    fn belongs_to(&self, client: ClientIx, generation: u32) -> bool {
+        self.client == client && self.generation == generation
+    }
 }
 
 impl Agent {
@@ -126,14 +138,14 @@ impl Agent {
     pub(crate) fn note_declined(
         &mut self,
         client: ClientIx,
-        life: u32,
+        generation: u32,
         resources: &Resources,
         interval: u64,
     ) {
         self.begin_interval(interval);
-        match self.declined.iter_mut().find(|declined| (declined.client, declined.life) == (client, life)) {
+        match self.declined.iter_mut().find(|declined| declined.belongs_to(client, generation)) {
             Some(declined) => declined.resources += resources,
-            None => self.declined.push(Declined { client, life, resources: resources.clone() }),
+            None => self.declined.push(Declined { client, generation, resources: resources.clone() }),
         }
     }
 
@@ -151,17 +163,19 @@ impl Allocator {
     pub(crate) fn add_filter(&mut self, client: ClientIx, slot: AgentIx, refusal: RefuseFilter) {
         // Handle earlier renewals first. Otherwise the next plan would clear the client's new blocked state.
         self.revisit_for_renewed();
-        let life = self.clients.get(client).life;
+
+        let generation = self.clients.get(client).generation;
         let agent = &mut self.agents.slots[slot];
         agent.learn_renewals(&self.clients);
         let free = agent.free(&mut self.kinds, &self.config.min_allocatable).resources;
         if !free.is_empty() && refusal.refused.contains(&free) {
-            // The client can be blocked here at low cost. A new leader that loads a million filters then need not
-            // evaluate them in its first plan.
+            // The client can be blocked here at low cost. A new leader that loads a million filters then need
+            // not evaluate them in its first plan.
             agent.check_blocked(&free);
             agent.block([client], &free);
         }
-        self.filters.insert(slot, agent, Filter { client, life, refusal });
+
+        self.filters.insert(slot, agent, Filter { client, generation, refusal });
         while self.filters.count > self.config.filters_max {
             let Some((until, agent, client)) = self.filters.ends.first().copied() else {
                 return;
@@ -173,8 +187,8 @@ impl Allocator {
 
     /// Removes the filters that have expired by `now`. The next plan visits their agents.
     pub(crate) fn end_old_filters(&mut self, now: Millis) {
-        while let Some((until, agent, client)) =
-            self.filters.ends.first().copied().filter(|(until, ..)| *until <= now)
+        while let Some((until, agent, client)) = self.filters.ends.first().copied()
+            && until <= now
         {
             self.end_filters(until, agent, client);
         }
@@ -184,6 +198,7 @@ impl Allocator {
         let agent = &mut self.agents.slots[slot];
         self.filters.retain(slot, agent, client, |filter| filter.refusal.until != until);
         agent.blocked.clear(client.0);
+
         if self.agents.idle.has(slot.0) && agent.is_active() && self.clients.wanting.has(client.0) {
             self.agents.dirty.set(slot.0);
         }

@@ -1,18 +1,20 @@
 //! Idle clients, and offers of declined resources.
 //!
-//! The first offer of an agent in an interval follows the policy's order alone. If it is declined, other clients get
-//! the resources at once. Clients that use what they get come first. Idle clients come last, and share a low rate
-//! limit: otherwise a thousand idle frameworks would pass every agent around between them. What they cannot get at once
-//! waits for the next tick.
+//! The first offer of an agent in an interval follows the policy's order alone. If it is declined, other
+//! clients get the resources at once. Clients that use what they get come first. Idle clients come last, and
+//! share a low rate limit: otherwise a thousand idle frameworks would pass every agent around between them.
+//! What they cannot get at once waits for the next tick.
 
 use mesarch_types::Millis;
 
 use crate::{allocator::Allocator, index::ClientIx};
 
-/// Number of ticks for which a client that has used resources counts as busy, beginning with its next decline.
+/// Number of ticks for which a client that has used resources counts as busy, beginning with its next
+/// decline.
 const BUSY_TICKS: u64 = 10;
 
-/// Maximum number of offers of declined resources to idle clients, per second of cluster time and in one burst.
+/// Maximum number of offers of declined resources to idle clients, per second of cluster time and in one
+/// burst.
 pub(crate) const IDLE_OFFERS_PER_SECOND_MAX: u32 = 100;
 
 impl Allocator {
@@ -36,9 +38,12 @@ impl Allocator {
     /// Returns true if another client may get resources that `client` has declined before the next tick.
     pub(crate) fn may_offer_declined(&mut self, client: ClientIx, now: Millis) -> bool {
         let wanting = &self.clients.wanting;
-        if wanting.count_to(2) <= u32::from(wanting.has(client.0)) {
+        let others_want_offers = wanting.count_to(2) > u32::from(wanting.has(client.0));
+        if !others_want_offers {
             return false;
         }
+
+        // Only idle clients are subject to the rate limit.
         self.idle_rate_limit.available(now) > 0 || !self.clients.wanting.is_within(&self.clients.idle)
     }
 }

@@ -47,9 +47,11 @@ impl Inverse {
     /// Handles a tick.
     pub(crate) fn advance_interval(&mut self, now: Millis) {
         self.end_waits();
-        while let Some((until, slot)) = self.ends.first().copied().filter(|(until, _)| *until <= now) {
+        while let Some((until, slot)) = self.ends.first().copied()
+            && until <= now
+        {
             self.ends.remove(&(until, slot));
-            self.due.put(slot.0, self.due.has(slot.0) || self.draining.has(slot.0));
+            self.note_now(slot);
         }
     }
 
@@ -65,8 +67,8 @@ impl Inverse {
         }
     }
 
-    /// Makes the next plan visit the agent. Called when a framework holds more of the agent, or when the state rejected
-    /// an inverse offer.
+    /// Makes the next plan visit the agent. Called when a framework holds more of the agent, or when the
+    /// state rejected an inverse offer.
     pub(crate) fn note_now(&mut self, slot: AgentIx) {
         if self.draining.has(slot.0) {
             self.due.set(slot.0);
@@ -86,10 +88,12 @@ impl Inverse {
 }
 
 impl Allocator {
-    /// Handles a change of the agent's planned maintenance. Earlier inverse offers and answers become invalid.
+    /// Handles a change of the agent's planned maintenance. Earlier inverse offers and answers become
+    /// invalid.
     pub(crate) fn unavailability_changed(&mut self, slot: AgentIx) {
         let agent = &mut self.agents.slots[slot];
-        agent.cold.asked = InverseOfferState::default();
+        agent.cold.inverse_offers = InverseOfferState::default();
+
         let draining = agent.view.as_ref().is_some_and(|view| view.unavailability.is_some());
         self.inverse.forget(slot);
         self.inverse.draining.put(slot.0, draining);
@@ -97,11 +101,11 @@ impl Allocator {
     }
 
     /// Removes all data about a framework, because its slot number may be reused.
-    pub(crate) fn forget_asked(&mut self, framework: FrameworkIx) {
+    pub(crate) fn forget_inverse_offers(&mut self, framework: FrameworkIx) {
         for number in self.inverse.draining.ones() {
-            let asked = &mut self.agents.slots[AgentIx::new(number)].cold.asked;
-            asked.outstanding.retain(|kept| *kept != framework);
-            asked.refusals.retain(|(kept, _)| *kept != framework);
+            let inverse_offers = &mut self.agents.slots[AgentIx::new(number)].cold.inverse_offers;
+            inverse_offers.outstanding.retain(|kept| *kept != framework);
+            inverse_offers.refusals.retain(|(kept, _)| *kept != framework);
         }
     }
 
@@ -110,22 +114,27 @@ impl Allocator {
         if !self.inverse.due.is_empty() {
             return Some(now);
         }
+
         let next_tick = self.config.tick(self.round.saturating_add(1));
-        let waits = (!self.inverse.later.is_empty()).then_some(next_tick);
-        let ends = self.inverse.ends.first().map(|(until, _)| self.config.tick_from(*until).max(next_tick));
-        waits.into_iter().chain(ends).min().map(|wake| wake.max(now))
+        if !self.inverse.later.is_empty() {
+            return Some(next_tick.max(now));
+        }
+
+        let (filter_end, _) = self.inverse.ends.first()?;
+        Some(self.config.tick_from(*filter_end).max(next_tick).max(now))
     }
 
     /// Returns the inverse offers to propose, at most `max`. `now` is cluster time.
     ///
-    /// A connected framework gets one inverse offer for each active agent with planned maintenance on which it holds
-    /// resources. There is none if an inverse offer is outstanding, or if the framework declined one and its filter has
-    /// not expired.
+    /// A connected framework gets one inverse offer for each active agent with planned maintenance on which
+    /// it holds resources. There is none if an inverse offer is outstanding, or if the framework declined one
+    /// and its filter has not expired.
     ///
-    /// The inverse offers are not recorded. As with [`Allocator::plan`], call this again only after all items were
-    /// applied ([`Allocator::ask_back`]) or rejected ([`Allocator::mark_dirty`]).
+    /// The inverse offers are not recorded. As with [`Allocator::plan`], call this again only after all items
+    /// were applied ([`Allocator::ask_back`]) or rejected ([`Allocator::mark_dirty`]).
     pub fn plan_inverse(&mut self, now: Millis, max: usize) -> Vec<InversePlan> {
         self.advance_interval(now);
+
         let mut due = std::mem::take(&mut self.inverse.due);
         let mut plans = Vec::new();
         for number in due.clone().ones() {
@@ -135,33 +144,41 @@ impl Allocator {
             due.clear(number);
             self.ask_holders(AgentIx(number), now, &mut plans);
         }
+
+        // Agents that the loop has not reached stay due for the next plan.
         self.inverse.due = due;
         plans
     }
 
     fn ask_holders(&self, slot: AgentIx, now: Millis, plans: &mut Vec<InversePlan>) {
         let agent = &self.agents.slots[slot];
-        let Some((view, unavailability)) = agent
-            .view
-            .as_ref()
-            .filter(|view| view.active)
-            .and_then(|view| Some((view, view.unavailability?)))
-        else {
+        let Some(view) = &agent.view else { return };
+        let Some(unavailability) = view.unavailability else { return };
+        if !view.active {
             return;
-        };
-        let holders = agent.holders.iter().map(|holder| self.clients.get(holder.client).framework);
-        let to_ask = holders.collect::<BTreeSet<FrameworkIx>>().into_iter().filter(|framework| {
-            let refused =
-                agent.cold.asked.refusals.iter().any(|(who, until)| who == framework && now < *until);
-            !refused && !agent.cold.asked.outstanding.contains(framework)
-        });
-        let mut asked: Vec<&FrameworkId> = to_ask
-            .filter_map(|framework| self.clients.frameworks[framework].view.as_ref())
-            .filter(|framework| framework.active)
-            .map(|framework| &framework.id)
-            .collect();
-        asked.sort();
-        plans.extend(asked.into_iter().map(|framework| InversePlan {
+        }
+
+        // A framework can hold resources in several roles, but gets only one inverse offer.
+        let holders: BTreeSet<FrameworkIx> =
+            agent.holders.iter().map(|holder| self.clients.get(holder.client).framework).collect();
+        let state = &agent.cold.inverse_offers;
+        let mut recipients: Vec<&FrameworkId> = Vec::new();
+        for holder in holders {
+            let has_filter =
+                state.refusals.iter().any(|(framework, until)| *framework == holder && now < *until);
+            if has_filter || state.outstanding.contains(&holder) {
+                continue;
+            }
+            if let Some(framework) = &self.clients.frameworks[holder].view
+                && framework.active
+            {
+                recipients.push(&framework.id);
+            }
+        }
+
+        // Slot numbers depend on the order of events, which must not influence a plan.
+        recipients.sort();
+        plans.extend(recipients.into_iter().map(|framework| InversePlan {
             framework: framework.clone(),
             agent: view.id.clone(),
             unavailability,
@@ -173,7 +190,7 @@ impl Allocator {
     pub fn ask_back(&mut self, framework: &FrameworkId, agent: &AgentId) {
         let pair = self.clients.framework(framework).zip(self.agents.find(agent));
         if let Some((framework, slot)) = pair {
-            let outstanding = &mut self.agents.slots[slot].cold.asked.outstanding;
+            let outstanding = &mut self.agents.slots[slot].cold.inverse_offers.outstanding;
             if !outstanding.contains(&framework) {
                 outstanding.push(framework);
             }
@@ -184,12 +201,12 @@ impl Allocator {
     pub fn is_asked_back(&self, framework: &FrameworkId, agent: &AgentId) -> bool {
         let pair = self.clients.framework(framework).zip(self.agents.find(agent));
         pair.is_some_and(|(framework, slot)| {
-            self.agents.slots[slot].cold.asked.outstanding.contains(&framework)
+            self.agents.slots[slot].cold.inverse_offers.outstanding.contains(&framework)
         })
     }
 
-    /// Records that an inverse offer was accepted, declined or withdrawn. The framework gets no new one before
-    /// `refused_until`, and not before the next tick.
+    /// Records that an inverse offer was accepted, declined or withdrawn. The framework gets no new one
+    /// before `refused_until`, and not before the next tick.
     pub fn answer_inverse(
         &mut self,
         framework: &FrameworkId,
@@ -199,12 +216,14 @@ impl Allocator {
         let Some((framework, slot)) = self.clients.framework(framework).zip(self.agents.find(agent)) else {
             return;
         };
-        let asked = &mut self.agents.slots[slot].cold.asked;
-        asked.outstanding.retain(|kept| *kept != framework);
-        asked.refusals.retain(|(kept, _)| *kept != framework);
+
+        let inverse_offers = &mut self.agents.slots[slot].cold.inverse_offers;
+        inverse_offers.outstanding.retain(|kept| *kept != framework);
+        inverse_offers.refusals.retain(|(kept, _)| *kept != framework);
         self.inverse.note_later(slot);
+
         if let Some(until) = refused_until {
-            asked.refusals.push((framework, until));
+            inverse_offers.refusals.push((framework, until));
             self.inverse.ends.insert((until, slot));
         }
     }
@@ -212,8 +231,8 @@ impl Allocator {
     /// Removes the filters that a framework set when it declined inverse offers.
     pub(crate) fn forget_inverse_refusals(&mut self, framework: FrameworkIx) {
         for number in self.inverse.draining.ones() {
-            let asked = &mut self.agents.slots[AgentIx::new(number)].cold.asked;
-            asked.refusals.retain(|(kept, _)| *kept != framework);
+            let inverse_offers = &mut self.agents.slots[AgentIx::new(number)].cold.inverse_offers;
+            inverse_offers.refusals.retain(|(kept, _)| *kept != framework);
         }
         self.inverse.note_all();
     }

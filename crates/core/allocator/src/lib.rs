@@ -1,74 +1,77 @@
 //! Decides which framework is offered which resources.
 //!
-//! [`Allocator`] is an index over agents, frameworks, held resources and offer filters. The leader updates it with each
-//! change of the replicated state, and can rebuild it from the state at any time. [`Allocator::plan`] returns the
-//! offers to propose.
+//! [`Allocator`] is an index over agents, frameworks, held resources and offer filters. The leader updates it
+//! with each change of the replicated state, and can rebuild it from the state at any time.
+//! [`Allocator::plan`] returns the offers to propose.
 //!
-//! Start reading at `allocator.rs` for the API, then `allocation_cycle.rs` for the two stages, `selection.rs` and
-//! `eligibility.rs` for the decision, `role_tree.rs` for the order and `quota.rs` for quota accounting. [`scenario`] runs
-//! what-if scenarios from files.
+//! Start reading at `allocator.rs` for the API, then `allocation_cycle.rs` for the two stages, `selection.rs`
+//! and `eligibility.rs` for the decision, `role_tree.rs` for the order and `quota.rs` for quota accounting.
+//! [`scenario`] runs what-if scenarios from files.
 //!
 //! # Contract
 //!
-//! - A plan changes no accounting. Only offers that the state confirms are recorded, by [`Allocator::take`] and
-//!   [`Allocator::give_back`].
-//! - At most one plan is in flight. The caller calls `plan` again only after every offer was either applied (and then
-//!   taken) or rejected (and then passed to [`Allocator::mark_dirty`]). Inverse offers have a separate plan with the
-//!   same rules.
-//! - Reservations, capabilities, constraints, quota, minimum offers, offer filters and rate limits are the same for
-//!   every [`Policy`]. A policy only orders roles among their siblings, and frameworks within their role. [`Drf`] is
-//!   the default. [`StrictPriority`] and [`WeightedRandom`] are also included, and a [`Registry`] accepts further
-//!   policies.
-//! - The cost of a plan depends on the number of changes. Bit sets exclude agents without free resources, agents that
-//!   no framework wants, and frameworks that suppress or decline offers, so that a plan does not visit them.
-//! - There is no I/O, no clock and no randomness. Neither the order of events nor the order of a hash table influences
-//!   who gets an offer. Only `share.rs` uses floating point.
+//! - A plan changes no accounting. Only offers that the state confirms are recorded, by [`Allocator::take`]
+//!   and [`Allocator::give_back`].
+//! - At most one plan is in flight. The caller calls `plan` again only after every offer was either applied
+//!   (and then taken) or rejected (and then passed to [`Allocator::mark_dirty`]). Inverse offers have a
+//!   separate plan with the same rules.
+//! - Reservations, capabilities, constraints, quota, minimum offers, offer filters and rate limits are the
+//!   same for every [`Policy`]. A policy only orders roles among their siblings, and frameworks within their
+//!   role. [`Drf`] is the default. [`StrictPriority`] and [`WeightedRandom`] are also included, and a
+//!   [`Registry`] accepts further policies.
+//! - The cost of a plan depends on the number of changes. Bit sets exclude agents without free resources,
+//!   agents that no framework wants, and frameworks that suppress or decline offers, so that a plan does not
+//!   visit them.
+//! - There is no I/O, no clock and no randomness. Neither the order of events nor the order of a hash table
+//!   influences who gets an offer. Only `share.rs` uses floating point.
 //!
 //! # One plan
 //!
-//! The order of the agents depends only on the number of the tick and on their ids. If any quota guarantee is unmet,
-//! the first stage offers what the guarantees lack, on all agents. The second stage offers the remaining resources of
-//! each agent to the first framework in order, as far as limits and the headroom for unmet guarantees allow. All
-//! resources of one agent for one framework in one role form one offer. Shares, limits and headroom are updated after
-//! each offer of the plan. Clients that are deferred because of an expired offer go through both stages afterwards.
+//! The order of the agents depends only on the number of the tick and on their ids. If any quota guarantee is
+//! unmet, the first stage offers what the guarantees lack, on all agents. The second stage offers the
+//! remaining resources of each agent to the first framework in order, as far as limits and the headroom for
+//! unmet guarantees allow. All resources of one agent for one framework in one role form one offer. Shares,
+//! limits and headroom are updated after each offer of the plan. Clients that are deferred because of an
+//! expired offer go through both stages afterwards.
 //!
-//! The *consumption* of a role with quota is the sum of two parts: everything reserved for the role or its descendants,
-//! held or not, and the unreserved, non-revocable resources that they hold. *Headroom* protects unmet guarantees: of
-//! each resource kind that they lack, other roles can only get what is free beyond the lacking amount. Quota does not
-//! apply to revocable resources, ports and other sets.
+//! The *consumption* of a role with quota is the sum of two parts: everything reserved for the role or its
+//! descendants, held or not, and the unreserved, non-revocable resources that they hold. *Headroom* protects
+//! unmet guarantees: of each resource kind that they lack, other roles can only get what is free beyond the
+//! lacking amount. Quota does not apply to revocable resources, ports and other sets.
 //!
 //! # Differences from Mesos
 //!
-//! - **Limits and guarantees apply to the whole subtree.** Mesos looks up limits for the exact role, so a framework in
-//!   `eng/web` is not limited by `eng`, and it serves guarantees only to frameworks in the exact role. Here the
-//!   consumption of `eng` and all its descendants limits a framework in `eng/web`, and an unmet guarantee of `eng` also
-//!   serves that framework. Only top-level roles can have quota, so the limit of the top-level role is the limit of
-//!   every ancestor.
-//! - **The first stage skips no role with an unmet guarantee.** If an agent has nothing that counts towards the
-//!   guarantee, Mesos leaves the role to the second stage. Here the first stage offers what the agent has reserved for
-//!   the role. Resources that are reserved for an ancestor are offered together with the guaranteed ones.
-//! - **Held resources count immediately**, even if their framework is not known yet. Mesos counts them from the
-//!   registration of the framework on.
-//! - **Shrinking is not random.** If only a part of several equivalent resources fits, the canonical order decides. An
-//!   indivisible disk that does not fit is left out completely.
-//! - **There is no random shuffle.** Equal inputs give equal offers on every leader. The order of the agents changes
-//!   with every tick, by a function of their ids.
-//! - **Freed and declined resources are offered immediately**, the latter to other frameworks (see `idle.rs`). Mesos
-//!   waits for the next tick. With as many idle frameworks as ticks in their offer filters, each tick then goes to one
-//!   of them, and a framework that runs tasks gets nothing. Resources that were withheld because of quota are considered
-//!   again at the first tick after a change that may release them.
-//! - **An unanswered offer expires only if another framework could get its resources**, and its holder then comes
-//!   last (see `offer_expiry.rs` and `responsiveness.rs`). Mesos has no timeout by default. With one, it gives the
-//!   resources back to the silent framework, whose share is the lowest.
-//! - **Ties** between equal shares are broken by the number of allocations, as in Mesos. If both stages contribute to
-//!   one offer, it counts as one allocation, not two.
-//! - **Mesos has no strict priority policy.** Under [`StrictPriority`], a framework with low priority gets only what
-//!   others decline, and starves if they decline nothing. Guarantees still come first. [`Allocator::starving`] counts
-//!   starving frameworks.
-//! - **Patterns in constraints** have the syntax of RE2 but run on another engine. `\C` means a character. Look-around
-//!   and back references are rejected, as in RE2. The limits are the number of steps (100, counted as in RE2) and bytes
-//!   (1024) instead of memory. If this version cannot compile a stored pattern, its constraint matches no agent, and
-//!   [`Allocator::explain`] names the pattern.
+//! - **Limits and guarantees apply to the whole subtree.** Mesos looks up limits for the exact role, so a
+//!   framework in `eng/web` is not limited by `eng`, and it serves guarantees only to frameworks in the exact
+//!   role. Here the consumption of `eng` and all its descendants limits a framework in `eng/web`, and an
+//!   unmet guarantee of `eng` also serves that framework. Only top-level roles can have quota, so the limit
+//!   of the top-level role is the limit of every ancestor.
+//! - **The first stage skips no role with an unmet guarantee.** If an agent has nothing that counts towards
+//!   the guarantee, Mesos leaves the role to the second stage. Here the first stage offers what the agent has
+//!   reserved for the role. Resources that are reserved for an ancestor are offered together with the
+//!   guaranteed ones.
+//! - **Held resources count immediately**, even if their framework is not known yet. Mesos counts them from
+//!   the registration of the framework on.
+//! - **Shrinking is not random.** If only a part of several equivalent resources fits, the canonical order
+//!   decides. An indivisible disk that does not fit is left out completely.
+//! - **There is no random shuffle.** Equal inputs give equal offers on every leader. The order of the agents
+//!   changes with every tick, by a function of their ids.
+//! - **Freed and declined resources are offered immediately**, the latter to other frameworks (see
+//!   `idle.rs`). Mesos waits for the next tick. With as many idle frameworks as ticks in their offer filters,
+//!   each tick then goes to one of them, and a framework that runs tasks gets nothing. Resources that were
+//!   withheld because of quota are considered again at the first tick after a change that may release them.
+//! - **An unanswered offer expires only if another framework could get its resources**, and its holder then
+//!   comes last (see `offer_expiry.rs` and `responsiveness.rs`). Mesos has no timeout by default. With one,
+//!   it gives the resources back to the silent framework, whose share is the lowest.
+//! - **Ties** between equal shares are broken by the number of allocations, as in Mesos. If both stages
+//!   contribute to one offer, it counts as one allocation, not two.
+//! - **Mesos has no strict priority policy.** Under [`StrictPriority`], a framework with low priority gets
+//!   only what others decline, and starves if they decline nothing. Guarantees still come first.
+//!   [`Allocator::starving`] counts starving frameworks.
+//! - **Patterns in constraints** have the syntax of RE2 but run on another engine. `\C` means a character.
+//!   Look-around and back references are rejected, as in RE2. The limits are the number of steps (100,
+//!   counted as in RE2) and bytes (1024) instead of memory. If this version cannot compile a stored pattern,
+//!   its constraint matches no agent, and [`Allocator::explain`] names the pattern.
 
 #![deny(clippy::float_arithmetic)]
 

@@ -1,8 +1,9 @@
 //! Decides when an unanswered offer expires.
 //!
-//! Some schedulers keep offers on purpose. An offer that is older than [`Config::offer_timeout`](crate::Config::offer_timeout)
-//! therefore expires only if it has a *competitor*: a client of another framework that could get its resources or its quota.
-//! `responsiveness.rs` decides who gets the resources afterwards.
+//! Some schedulers keep offers on purpose. An offer that is older than
+//! [`Config::offer_timeout`](crate::Config::offer_timeout) therefore expires only if it has a *competitor*: a
+//! client of another framework that could get its resources or its quota. `responsiveness.rs` decides who
+//! gets the resources afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,8 +19,8 @@ use crate::{
 
 /// Minimum time between two checks of all offers.
 const CHECK_ALL_INTERVAL: Millis = Millis(1000);
-/// Maximum number of agents, and of pairs of an agent and a client, in one batch of checks. Further agents wait for
-/// [`BATCH_PAUSE`].
+/// Maximum number of agents, and of pairs of an agent and a client, in one batch of checks. Further agents
+/// wait for [`BATCH_PAUSE`].
 const BATCH_AGENTS_MAX: usize = 1024;
 const BATCH_PAIRS_MAX: usize = 32_768;
 const BATCH_PAUSE: Millis = Millis(50);
@@ -58,9 +59,13 @@ struct AgentOffers {
 pub(crate) struct OutstandingOffers {
     agent_of: BTreeMap<OfferId, AgentIx>,
     by_agent: BTreeMap<AgentIx, AgentOffers>,
+    /// The time of each agent's next check, earliest first.
     checks: BTreeSet<(Millis, AgentIx)>,
+    /// The end of the pause after a full batch.
     next_batch: Millis,
+    /// The time of the next check of all offers, if one is scheduled.
     check_all_at: Option<Millis>,
+    /// The time of the last check of all offers.
     checked_all: Millis,
 }
 
@@ -85,7 +90,8 @@ struct Demand {
 impl OutstandingOffers {
     fn schedule(&mut self, slot: AgentIx, at: Millis) {
         if let Some(agent) = self.by_agent.get_mut(&slot) {
-            self.checks.remove(&(std::mem::replace(&mut agent.check_at, at), slot));
+            self.checks.remove(&(agent.check_at, slot));
+            agent.check_at = at;
             self.checks.insert((at, slot));
         }
     }
@@ -117,12 +123,14 @@ impl Allocator {
     pub fn offer_issued(&mut self, offer: IssuedOffer<'_>, now: Millis) {
         let Some(timeout) = self.config.offer_timeout else { return };
         let Some((client, slot)) = self.pair(offer.framework, offer.role, offer.agent) else { return };
+
         let deadline = now.saturating_add(timeout);
         self.offers.agent_of.insert(offer.id.clone(), slot);
         let empty = AgentOffers { offers: Vec::new(), check_at: Millis::FOREVER };
         let agent = self.offers.by_agent.entry(slot).or_insert(empty);
         let resources = offer.resources.clone();
         agent.offers.push(OutstandingOffer { id: offer.id.clone(), client, resources, deadline });
+
         let check_at = agent.check_at.min(deadline);
         self.offers.schedule(slot, check_at);
     }
@@ -142,14 +150,24 @@ impl Allocator {
     /// Returns the offers that have expired by `now`, each only once. The caller must rescind them.
     pub fn expire_offers(&mut self, now: Millis) -> Vec<OfferId> {
         let is_due = self.next_expiry_wake().is_some_and(|wake| wake <= now);
-        let Some(timeout) = self.config.offer_timeout.filter(|_| is_due) else { return Vec::new() };
+        if !is_due {
+            return Vec::new();
+        }
+        let Some(timeout) = self.config.offer_timeout else { return Vec::new() };
+
         self.advance_interval(now);
         self.revisit_for_renewed();
+
+        // A check of all offers makes every agent due now.
         if self.offers.check_all_at.take_if(|at| *at <= now).is_some() {
             self.offers.checked_all = now;
             let later: Vec<_> = self.offers.checks.iter().filter(|(at, _)| *at > now).copied().collect();
-            later.into_iter().for_each(|(_, slot)| self.offers.schedule(slot, now));
+            for (_, slot) in later {
+                self.offers.schedule(slot, now);
+            }
         }
+
+        // A check compares an agent with every client, so more clients mean fewer agents in a batch.
         let clients = self.clients.wanting.count().max(1) as usize;
         let mut expired = Vec::new();
         for _ in 0..(BATCH_PAIRS_MAX / clients).clamp(1, BATCH_AGENTS_MAX) {
@@ -159,6 +177,7 @@ impl Allocator {
             let next = self.check_offers_of(slot, timeout, &mut expired);
             self.offers.schedule(slot, next.max(now.saturating_add(BATCH_PAUSE)));
         }
+
         self.offers.next_batch = now.saturating_add(BATCH_PAUSE);
         expired
     }
@@ -175,19 +194,25 @@ impl Allocator {
     fn check_offers_of(&mut self, slot: AgentIx, timeout: Millis, expired: &mut Vec<OfferId>) -> Millis {
         let now = self.now;
         let mut offers = self.offers.of_agent(slot);
-        // Not every event that creates a competitor triggers a check: quota may grow, or a task of this agent may end.
+
+        // Not every event that creates a competitor triggers a check: quota may grow, or a task of this agent
+        // may end.
         let after_timeout = now.saturating_add(timeout);
         let deadlines = offers.iter().map(|offer| offer.deadline);
         let next = deadlines.filter(|deadline| *deadline > now).fold(after_timeout, Millis::min);
-        // A holder's newer offers of the agent expire too. Otherwise a competitor would only ever see parts of the agent.
+
+        // A holder's newer offers of the agent expire too. Otherwise a competitor would only ever see parts
+        // of the agent.
         let holder = |offer: &OutstandingOffer| self.clients.get(offer.client).framework;
         let overdue: BTreeSet<_> = offers.iter().filter(|offer| offer.deadline <= now).map(holder).collect();
         offers.retain(|offer| overdue.contains(&holder(offer)));
+
         let wanting = self.clients.wanting.clone();
         let Demand { wanted, filtered_until } = self.demand(slot, offers, &wanting);
         if wanted.is_empty() {
             return next.min(filtered_until);
         }
+
         // A competitor stays blocked until the tick after the end of its filter.
         self.agents.slots[slot].blocked.clear_all();
         self.reclaimed.insert(slot, after_timeout);
@@ -210,20 +235,26 @@ impl Allocator {
         if competitors.is_empty() {
             return Demand { wanted: Vec::new(), filtered_until };
         }
+
+        // Pretend that the offers are rescinded: their resources are free, and their quota is released.
         let interval = self.agents.interval;
         let spare = self.quotas.spare();
         let agent = &mut self.agents.slots[slot];
         agent.begin_interval(interval);
         let mut resources = agent.free_resources();
-        offers.iter().for_each(|offer| resources += &offer.resources.without_allocation().non_shared());
+        for offer in &offers {
+            resources += &offer.resources.without_allocation().non_shared();
+        }
         let stock = self.kinds.stock(resources, &self.config.min_allocatable);
         self.book_in_quota(&offers, -1);
         let frees_headroom = self.quotas.has_more_spare_than(&spare);
+
+        // Keep the clients that would gain resources or quota, unless they have declined the resources.
         let next_tick = self.config.tick(self.round.saturating_add(1));
-        let case = self.case(slot, self.now);
+        let eligibility = self.eligibility(slot, self.now);
         let is_offerable = self.is_offerable(slot);
         competitors.retain_mut(|competitor| {
-            let until = match case.in_any_stage(competitor.client, &stock) {
+            let until = match eligibility.in_any_stage(competitor.client, &stock) {
                 Err(Ineligible { refusal: Refusal::Refused { until }, .. }) => until,
                 Err(Ineligible { refusal: Refusal::JustDeclined, .. }) => next_tick,
                 result => {
@@ -235,7 +266,10 @@ impl Allocator {
             filtered_until = filtered_until.min(until);
             false
         });
+
+        // The offers are still outstanding, so they take their quota again.
         self.book_in_quota(&offers, 1);
+
         offers.retain(|offer| competitors.iter().any(|competitor| self.is_wanted_by(offer, competitor)));
         Demand { wanted: offers, filtered_until }
     }
@@ -247,13 +281,15 @@ impl Allocator {
         if self.quotas.is_empty() || self.agents.held_back.is_empty() {
             return competitor;
         }
+
         let entry = self.clients.get(client);
         let own = self.clients.view_of(client).and_then(|view| view.min_allocatable.get(&entry.role));
-        let least = own.map_or(&self.config.min_allocatable[..], |own| &own[..]);
+        let minimum = own.map_or(&self.config.min_allocatable[..], |own| &own[..]);
         let is_short = |room: Headroom| {
             room.limit.iter().chain(&room.headroom).any(|(_, left)| *left == 0)
-                || room.is_short_of(&self.kinds, least)
+                || room.is_short_of(&self.kinds, minimum)
         };
+
         let Headroom { limit, headroom } = self.quotas.room(entry.quota);
         let has_unmet_guarantee = entry.quota.is_some_and(|quota| self.quotas.has_unmet_guarantee_of(quota));
         Competitor {
@@ -277,22 +313,26 @@ impl Allocator {
     }
 
     fn is_wanted_by(&self, offer: &OutstandingOffer, competitor: &Competitor) -> bool {
-        let (holder, client) = (self.clients.get(offer.client), self.clients.get(competitor.client));
+        let holder = self.clients.get(offer.client);
+        let client = self.clients.get(competitor.client);
         let Some(view) = self.clients.view_of(competitor.client) else { return false };
+        if holder.framework == client.framework {
+            return false;
+        }
+
         let fits = |resource: &Resource| {
             !resource.shared
                 && resource.is_allocatable_to(&client.role)
                 && can_handle(view.capabilities, resource)
         };
-        holder.framework != client.framework
-            && (competitor.can_use_agent && offer.resources.iter().any(fits)
-                || self.keeps_quota_from(offer, competitor))
+        let can_use_resources = competitor.can_use_agent && offer.resources.iter().any(fits);
+        can_use_resources || self.keeps_quota_from(offer, competitor)
     }
 
     fn keeps_quota_from(&self, offer: &OutstandingOffer, competitor: &Competitor) -> bool {
         let shares_limit = self.clients.get(offer.client).quota == self.clients.get(competitor.client).quota;
-        (competitor.lacks_headroom || competitor.is_at_limit && shares_limit)
-            && offer.resources.iter().any(counts)
+        let needs_quota = competitor.lacks_headroom || (competitor.is_at_limit && shares_limit);
+        needs_quota && offer.resources.iter().any(counts)
     }
 
     /// Returns the other frameworks whose outstanding offers of an agent `client` is waiting for.
@@ -300,6 +340,7 @@ impl Allocator {
         let mut offers = self.offers.of_agent(slot);
         offers.retain(|offer| self.clients.get(offer.client).framework != self.clients.get(client).framework);
         let wanted = self.demand(slot, offers, &BitSet::only(client.0)).wanted;
+
         let holders: BTreeSet<_> =
             wanted.iter().map(|offer| self.clients.get(offer.client).framework).collect();
         holders.into_iter().map(|holder| self.clients.frameworks[holder].id.clone()).collect()

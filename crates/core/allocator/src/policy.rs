@@ -6,12 +6,12 @@ use mesarch_types::AgentView;
 
 use crate::{Drf, Share, Usage};
 
-/// A role or framework that competes with its siblings: roles with their sibling roles, frameworks with the other
-/// frameworks of their role.
+/// A role or framework that competes with its siblings: roles with their sibling roles, frameworks with the
+/// other frameworks of their role.
 #[derive(Clone, Copy, Debug)]
 pub struct Contender<'a> {
-    /// The role's path or the framework's id. The frameworks of a role form one additional child of that role with the
-    /// name `role/.`.
+    /// The role's path or the framework's id. The frameworks of a role form one additional child of that role
+    /// with the name `role/.`.
     pub name: &'a str,
     /// The role's weight in thousandths; 1000 for frameworks and for roles without a weight.
     pub weight_thousandths: u64,
@@ -23,8 +23,8 @@ pub struct Contender<'a> {
     pub allocations: u64,
     /// The agent to be offered. Set only for policies with [`Ranking::PerAgent`].
     pub agent: Option<&'a AgentView>,
-    /// Uniformly distributed bits that differ for each agent, plan and contender. They depend only on the seed, the
-    /// number of the plan and the names. Zero for policies without [`Ranking::PerAgent`].
+    /// Uniformly distributed bits that differ for each agent, plan and contender. They depend only on the
+    /// seed, the number of the plan and the names. Zero for policies without [`Ranking::PerAgent`].
     pub draw: u64,
 }
 
@@ -42,19 +42,19 @@ pub struct Rank {
 /// Validity of a rank.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Ranking {
-    /// The rank is valid until the contender's resources, weight or priority change, or the cluster's total. The
-    /// allocator keeps the order sorted.
+    /// The rank is valid until the contender's resources, weight or priority change, or the cluster's total.
+    /// The allocator keeps the order sorted.
     #[default]
     Cached,
-    /// The rank is valid for one agent in one plan. The allocator sorts the siblings again for each agent, so the cost
-    /// grows with their number.
+    /// The rank is valid for one agent in one plan. The allocator sorts the siblings again for each agent, so
+    /// the cost grows with their number.
     PerAgent,
 }
 
 /// An allocation policy, which orders contenders.
 ///
-/// A policy must be a pure function of its arguments: no clock, no random source (use [`Contender::draw`]) and no
-/// state.
+/// A policy must be a pure function of its arguments: no clock, no random source (use [`Contender::draw`])
+/// and no state.
 pub trait Policy: fmt::Debug + Send + Sync {
     /// Returns the rank of `contender` among its siblings.
     fn rank(&self, contender: &Contender<'_>) -> Rank;

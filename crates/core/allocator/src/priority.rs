@@ -1,9 +1,10 @@
 //! Strict priority: the contender with the highest priority is served first, however much it holds.
 //!
-//! A role's priority orders its whole subtree among the sibling roles. A framework's priority orders it within its
-//! role. Contenders with equal priority share by dominant share. Frameworks with low priority only get what others
-//! decline, and starve if they decline nothing ([`Allocator::starving`](crate::Allocator::starving) counts them). Quota
-//! guarantees are served before any priority.
+//! A role's priority orders its whole subtree among the sibling roles. A framework's priority orders it
+//! within its role. Contenders with equal priority share by dominant share. Frameworks with low priority only
+//! get what others decline, and starve if they decline nothing
+//! ([`Allocator::starving`](crate::Allocator::starving) counts them). Quota guarantees are served before any
+//! priority.
 
 use crate::{Contender, Drf, Policy, Rank};
 

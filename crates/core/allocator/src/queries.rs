@@ -14,17 +14,16 @@ impl Allocator {
     /// The free resources of an agent; `None` if it is unknown.
     pub fn free(&self, agent: &AgentId) -> Option<Resources> {
         let agent = &self.agents.slots[self.agents.find(agent)?];
-        agent.view.as_ref().map(|_| agent.free_resources())
+        if agent.view.is_some() { Some(agent.free_resources()) } else { None }
     }
 
     /// The resources that a framework holds in a role on an agent, offered or in use.
     pub fn held(&self, framework: &FrameworkId, role: &Role, agent: &AgentId) -> Resources {
-        let find = || {
-            let (client, slot) = self.pair(framework, role, agent)?;
-            let mut holders = self.agents.slots[slot].holders.iter();
-            holders.find(|holder| holder.client == client).map(|holder| holder.held.clone())
+        let Some((client, slot)) = self.pair(framework, role, agent) else {
+            return Resources::default();
         };
-        find().unwrap_or_default()
+        let holder = self.agents.slots[slot].holders.iter().find(|holder| holder.client == client);
+        holder.map(|holder| holder.held.clone()).unwrap_or_default()
     }
 
     /// The dominant share of a role and its descendants, without weights.
@@ -47,8 +46,8 @@ impl Allocator {
         self.tree.role_node(role.as_str()).is_some()
     }
 
-    /// The consumption of a role with quota: resources reserved for its subtree, and unreserved, non-revocable
-    /// resources that the subtree holds. `None` if the role has no quota.
+    /// The consumption of a role with quota: resources reserved for its subtree, and unreserved,
+    /// non-revocable resources that the subtree holds. `None` if the role has no quota.
     pub fn consumed(&self, role: &Role) -> Option<Quantities> {
         self.quotas.consumed(role, &self.kinds)
     }
@@ -58,19 +57,24 @@ impl Allocator {
         for node in nodes {
             let more = &self.tree.node(*node).held;
             held.resize(held.len().max(more.len()), 0);
-            held.iter_mut().zip(more).for_each(|(sum, more)| *sum = sum.wrapping_add(*more));
+            for (sum, amount) in held.iter_mut().zip(more) {
+                *sum = sum.wrapping_add(*amount);
+            }
         }
+
         self.kinds.usage(&held).dominant_share()
     }
 
-    /// Returns the number of frameworks that come last, because they have answered no offer since one expired.
+    /// Returns the number of frameworks that come last, because they have answered no offer since one
+    /// expired.
     pub fn hoarding_frameworks(&self) -> usize {
         let hoarding =
             self.clients.hoarding.ones().map(|client| self.clients.get(ClientIx(client)).framework);
         hoarding.collect::<BTreeSet<_>>().len()
     }
 
-    /// Returns the ids of the [`hoarding_frameworks`](Self::hoarding_frameworks), once for each of their roles.
+    /// Returns the ids of the [`hoarding_frameworks`](Self::hoarding_frameworks), once for each of their
+    /// roles.
     pub fn hoarding_ids(&self) -> impl Iterator<Item = &FrameworkId> {
         let clients = self.clients.hoarding.ones().map(|client| self.clients.get(ClientIx(client)));
         clients.map(|client| &self.clients.frameworks[client.framework].id)
@@ -91,9 +95,9 @@ impl Allocator {
         }
     }
 
-    /// Returns the number of clients (frameworks in one role) that want offers, hold nothing and have got nothing for ten
-    /// ticks, for example because a whitelist excludes all agents. Under strict priority, clients of low priority can
-    /// starve as well. `now` is cluster time.
+    /// Returns the number of clients (frameworks in one role) that want offers, hold nothing and have got
+    /// nothing for ten ticks, for example because a whitelist excludes all agents. Under strict priority,
+    /// clients of low priority can starve as well. `now` is cluster time.
     pub fn starving(&self, now: Millis) -> u32 {
         self.starving_clients(now).count() as u32
     }

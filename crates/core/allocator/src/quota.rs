@@ -1,8 +1,9 @@
-//! Quota accounting: the consumption of roles with quota, and the resources that must stay free for unmet guarantees.
+//! Quota accounting: the consumption of roles with quota, and the resources that must stay free for unmet
+//! guarantees.
 //!
-//! Quota belongs to top-level roles and applies to their whole subtree. The consumption of a role is the sum of
-//! everything reserved for its subtree, held or not, and the unreserved, non-revocable resources that the subtree
-//! holds. While no role has quota, nothing is counted.
+//! Quota belongs to top-level roles and applies to their whole subtree. The consumption of a role is the sum
+//! of everything reserved for its subtree, held or not, and the unreserved, non-revocable resources that the
+//! subtree holds. While no role has quota, nothing is counted.
 
 use mesarch_types::{Quantities, Quota, Resource, Resources, Role, Scalar};
 use smallvec::SmallVec;
@@ -68,11 +69,24 @@ fn add(amounts: &mut Vec<i64>, kind: usize, change: i64) {
     amounts[kind] = amounts[kind].wrapping_add(change);
 }
 
+/// Converts quantities by name to amounts by kind.
+fn numbered_amounts(kinds: &mut ResourceKinds, quantities: &Quantities) -> Vec<Amount> {
+    quantities.iter().map(|(name, amount)| (kinds.number(name), amount.0)).collect()
+}
+
 impl RoleQuota {
     /// Returns the amount that the guarantee for `kind` still lacks.
     fn lack(&self, kind: usize) -> i64 {
         let guarantee = self.guarantees.iter().find(|(named, _)| *named == kind);
         guarantee.map_or(0, |(_, amount)| amount.saturating_sub(at(&self.consumed, kind)).max(0))
+    }
+
+    /// Returns the amounts that the role may still consume, for each kind with a limit.
+    fn remaining_limits(&self) -> Amounts {
+        self.limits
+            .iter()
+            .map(|(kind, limit)| (*kind, limit.saturating_sub(at(&self.consumed, *kind)).max(0)))
+            .collect()
     }
 
     /// Returns true if a guarantee is unmet.
@@ -135,14 +149,9 @@ impl Quotas {
 
     /// Returns the upper bounds for an offer to a client with this quota, or without quota.
     pub(crate) fn room(&self, quota: Option<QuotaIx>) -> Headroom {
-        let left = |quota: &RoleQuota| -> Amounts {
-            let left =
-                |(kind, limit): &Amount| (*kind, limit.saturating_sub(at(&quota.consumed, *kind)).max(0));
-            quota.limits.iter().map(left).collect()
-        };
         let required = self.required.iter().enumerate().filter(|(_, amount)| **amount > 0);
         Headroom {
-            limit: quota.map(|quota| left(&self.slots[quota])).unwrap_or_default(),
+            limit: quota.map(|quota| self.slots[quota].remaining_limits()).unwrap_or_default(),
             headroom: required
                 .map(|(kind, need)| (kind, at(&self.free, kind).saturating_sub(*need).max(0)))
                 .collect(),
@@ -161,10 +170,12 @@ impl Quotas {
         earlier.iter().any(|(kind, amount)| spare(*kind) > *amount)
     }
 
+    /// Changes a role's consumption, and with it the amount that its guarantee lacks.
     fn consume(&mut self, quota: QuotaIx, kind: usize, change: i64) {
         let entry = &mut self.slots[quota];
         let before = entry.lack(kind);
         add(&mut entry.consumed, kind, change);
+
         let more = entry.lack(kind) - before;
         if more != 0 {
             self.unmet.put(quota.0, entry.lacks());
@@ -172,7 +183,8 @@ impl Quotas {
         }
     }
 
-    /// Records that a client gets an unreserved, non-revocable amount, or gives it back if `change` is negative.
+    /// Records that a client gets an unreserved, non-revocable amount, or gives it back if `change` is
+    /// negative.
     pub(crate) fn give(&mut self, quota: Option<QuotaIx>, kind: usize, change: i64) {
         add(&mut self.free, kind, change.wrapping_neg());
         if let Some(quota) = quota {
@@ -180,8 +192,8 @@ impl Quotas {
         }
     }
 
-    /// Records that a client takes (`sign` 1) or gives back (−1) resources of any kind. `is_offerable` says whether
-    /// their agent may be offered.
+    /// Records that a client takes (`sign` 1) or gives back (−1) resources of any kind. `is_offerable` says
+    /// whether their agent may be offered.
     pub(crate) fn book(
         &mut self,
         kinds: &mut ResourceKinds,
@@ -193,12 +205,14 @@ impl Quotas {
         if self.is_empty() {
             return;
         }
+
         for (kind, amount) in kinds.amounts_of(resources, counts) {
             let change = sign.wrapping_mul(amount);
-            match quota {
-                _ if is_offerable => self.give(quota, kind, change),
-                Some(quota) => self.consume(quota, kind, change),
-                None => {}
+            if is_offerable {
+                self.give(quota, kind, change);
+            } else if let Some(quota) = quota {
+                // The resources of this agent are not a part of `free`.
+                self.consume(quota, kind, change);
             }
         }
         self.loosened |= sign < 0;
@@ -206,6 +220,7 @@ impl Quotas {
 
     /// Adds (`sign` 1) or subtracts (−1) the free resources of an agent that may be offered.
     fn count_free(&mut self, kinds: &mut ResourceKinds, agent: &Agent, sign: i64) {
+        // The free resources are the total minus the held ones.
         let held = agent.holders.iter().map(|holder| (&holder.held, sign.wrapping_neg()));
         for (resources, sign) in held.chain([(agent.total(), sign)]) {
             for (kind, amount) in kinds.amounts_of(resources, counts) {
@@ -220,6 +235,7 @@ impl Quotas {
         if self.is_empty() {
             return;
         }
+
         for (resource, copies) in total.iter_counted() {
             let quota = resource.reserved_role().and_then(|role| self.of_role(role));
             if let (Some(quota), Some(amount)) = (quota, resource.value.as_scalar()) {
@@ -242,73 +258,85 @@ impl Quotas {
 }
 
 impl Headroom {
-    /// Returns the bounds as quantities; `None` if there are none. Resource kinds without an entry are unlimited.
+    /// Returns the bounds as quantities; `None` if there are none. Resource kinds without an entry are
+    /// unlimited.
     pub(crate) fn target(&self, kinds: &ResourceKinds) -> Option<Quantities> {
         let mut target = Quantities::default();
         for (kind, amount) in self.limit.iter().chain(&self.headroom) {
             let name = kinds.name(*kind);
-            let least = target.get_exact(name).map_or(*amount, |other| other.thousandths().min(*amount));
-            target.set(name.clone(), Scalar(least));
+            let lowest = target.get_exact(name).map_or(*amount, |other| other.thousandths().min(*amount));
+            target.set(name.clone(), Scalar(lowest));
         }
         if target.iter().len() > 0 { Some(target) } else { None }
     }
 
     /// Returns true if no offer within these bounds can meet the minimum offer.
-    pub(crate) fn is_short_of(&self, kinds: &ResourceKinds, least: &[Quantities]) -> bool {
-        let room = |name: &str| {
-            let named =
-                self.limit.iter().chain(&self.headroom).filter(|(kind, _)| &**kinds.name(*kind) == name);
-            named.map(|(_, amount)| *amount).min()
-        };
-        let is_short = |least: &Quantities| {
-            least.iter().any(|(name, amount)| room(name).is_some_and(|room| room < amount.0))
-        };
-        !least.is_empty() && least.iter().all(is_short)
+    pub(crate) fn is_short_of(&self, kinds: &ResourceKinds, minimum: &[Quantities]) -> bool {
+        !minimum.is_empty() && minimum.iter().all(|alternative| self.is_below(kinds, alternative))
+    }
+
+    /// Returns true if a bound is below one of the `needed` amounts.
+    fn is_below(&self, kinds: &ResourceKinds, needed: &Quantities) -> bool {
+        needed.iter().any(|(name, amount)| self.bound_of(kinds, name).is_some_and(|bound| bound < amount.0))
+    }
+
+    /// Returns the lowest bound of a resource kind; `None` if the kind is unlimited.
+    fn bound_of(&self, kinds: &ResourceKinds, name: &str) -> Option<i64> {
+        let bounds = self.limit.iter().chain(&self.headroom).filter(|(kind, _)| &**kinds.name(*kind) == name);
+        bounds.map(|(_, amount)| *amount).min()
     }
 }
 
 impl Allocator {
-    /// Adds (`sign` 1) or subtracts (−1) the free resources of an agent, unless it must not be offered. Guarantees can
-    /// only be met from agents that may be offered.
+    /// Adds (`sign` 1) or subtracts (−1) the free resources of an agent, unless it must not be offered.
+    /// Guarantees can only be met from agents that may be offered.
     pub(crate) fn count_free(&mut self, slot: AgentIx, sign: i64) {
         if !self.quotas.is_empty() && self.is_offerable(slot) {
             self.quotas.count_free(&mut self.kinds, &self.agents.slots[slot], sign);
         }
     }
 
-    /// Replaces the quotas of some roles. An empty quota removes the quota of its role. All clients and agents are
-    /// visited once, however many quotas change.
+    /// Replaces the quotas of some roles. An empty quota removes the quota of its role. All clients and
+    /// agents are visited once, however many quotas change.
     pub(crate) fn replace_quotas(&mut self, quotas: impl IntoIterator<Item = Quota>) {
-        let changed = quotas.into_iter().filter_map(|quota| self.replace_quota(quota)).count();
-        if changed > 0 {
+        let mut changed = false;
+        for quota in quotas {
+            changed |= self.replace_quota(quota);
+        }
+
+        if changed {
             self.assign_quotas();
             self.recount_quotas();
         }
     }
 
-    /// Replaces the quota of a role. Returns `None` if the quota is the same as before.
-    fn replace_quota(&mut self, quota: Quota) -> Option<()> {
+    /// Replaces the quota of a role. Returns false if the quota is the same as before.
+    fn replace_quota(&mut self, quota: Quota) -> bool {
         let role = quota.role().clone();
         let old = self.quotas.by_role.get(&role);
-        if old.is_some_and(|old| self.quotas.get(old).quota == quota) || (old.is_none() && quota.is_none()) {
-            return None;
+        let is_unchanged = match old {
+            Some(old) => self.quotas.get(old).quota == quota,
+            None => quota.is_none(),
+        };
+        if is_unchanged {
+            return false;
         }
+
         if let Some(old) = old {
             self.quotas.slots.remove(old);
             self.quotas.unmet.clear(old.0);
             self.quotas.by_role.remove(&role);
         }
+
         if !quota.is_none() {
-            let number = |(name, amount): (&std::sync::Arc<str>, Scalar)| (self.kinds.number(name), amount.0);
-            let guarantees = quota.guarantees().iter().map(number).collect();
-            let number = |(name, amount): (&std::sync::Arc<str>, Scalar)| (self.kinds.number(name), amount.0);
-            let limits = quota.limits().iter().map(number).collect();
+            let guarantees = numbered_amounts(&mut self.kinds, quota.guarantees());
+            let limits = numbered_amounts(&mut self.kinds, quota.limits());
             let entry =
                 RoleQuota { quota, guarantees, limits, consumed: Vec::new(), clients: BitSet::default() };
             let slot = self.quotas.slots.insert(entry);
             self.quotas.by_role.insert(role, slot);
         }
-        Some(())
+        true
     }
 
     /// Assigns the quotas to the clients in the subtrees of their roles.
@@ -323,25 +351,31 @@ impl Allocator {
         }
     }
 
-    /// Counts the free resources and the consumption of all roles again. Changes of quota and of the whitelist are rare,
-    /// so there is no accounting for roles without quota.
+    /// Counts the free resources and the consumption of all roles again. Changes of quota and of the
+    /// whitelist are rare, so there is no accounting for roles without quota.
     pub(crate) fn recount_quotas(&mut self) {
         let quotas = &mut self.quotas;
         let kinds = &mut self.kinds;
+
+        // Start as if the cluster were empty: every guarantee lacks its full amount.
         quotas.free.clear();
         quotas.required.clear();
         for (slot, quota) in quotas.slots.iter_mut() {
             quota.consumed.clear();
             quotas.unmet.put(slot.0, quota.lacks());
         }
-        let lacks: Vec<Amount> =
-            quotas.slots.iter().flat_map(|(_, quota)| quota.guarantees.clone()).collect();
-        lacks.into_iter().for_each(|(kind, amount)| add(&mut quotas.required, kind, amount));
+        for (_, quota) in quotas.slots.iter() {
+            for (kind, amount) in &quota.guarantees {
+                add(&mut quotas.required, *kind, *amount);
+            }
+        }
+
         for (_, agent) in self.agents.slots.iter() {
             quotas.book_reservations(kinds, agent.total(), 1);
             if agent.is_offerable(self.whitelist.as_ref()) {
                 quotas.count_free(kinds, agent, 1);
             }
+            // Book only the consumption: `count_free` has already left out the held resources.
             for holder in &agent.holders {
                 quotas.book(kinds, self.clients.get(holder.client).quota, &holder.held, 1, false);
             }

@@ -2,10 +2,11 @@
 
 use crate::{Contender, Policy, Rank, Ranking, Share};
 
-/// Chooses among siblings at each level of the role tree, separately for each agent. The probability is proportional to
-/// the weight.
+/// Chooses among siblings at each level of the role tree, separately for each agent. The probability is
+/// proportional to the weight.
 ///
-/// The choices depend on the allocator's seed and the number of the plan, so the same history gives the same offers.
+/// The choices depend on the allocator's seed and the number of the plan, so the same history gives the same
+/// offers.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WeightedRandom;
 

@@ -6,8 +6,8 @@ use crate::{Drf, Policies, StrictPriority, WeightedRandom};
 
 type Constructor = Arc<dyn Fn() -> Policies + Send + Sync>;
 
-/// Maps the names that operators configure to policies. A binary with its own policies registers them here and passes
-/// the registry to the master.
+/// Maps the names that operators configure to policies. A binary with its own policies registers them here
+/// and passes the registry to the master.
 #[derive(Clone)]
 pub struct Registry(BTreeMap<Arc<str>, Constructor>);
 
@@ -58,9 +58,11 @@ impl Registry {
 
     /// Creates the policy with this name.
     pub fn make(&self, name: &str) -> Result<Policies, UnknownPolicy> {
-        let unknown =
-            || UnknownPolicy { name: name.to_owned(), known: self.names().collect::<Vec<_>>().join(", ") };
-        self.0.get(name).map(|constructor| constructor()).ok_or_else(unknown)
+        let Some(constructor) = self.0.get(name) else {
+            let known = self.names().collect::<Vec<_>>().join(", ");
+            return Err(UnknownPolicy { name: name.to_owned(), known });
+        };
+        Ok(constructor())
     }
 
     /// All names in alphabetical order.

@@ -13,12 +13,13 @@ pub(crate) type Amount = (usize, i64);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FreeResources {
     pub(crate) resources: Resources,
-    pub(crate) facts: Arc<ResourceTraits>,
+    pub(crate) traits: Arc<ResourceTraits>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct ResourceTraits {
-    /// True if all resources are unreserved, not revocable and not shared, so that any framework can get them.
+    /// True if all resources are unreserved, not revocable and not shared, so that any framework can get
+    /// them.
     pub(crate) plain: bool,
     pub(crate) all_revocable: bool,
     /// True if some resources are shared.
@@ -30,23 +31,24 @@ pub(crate) struct ResourceTraits {
 }
 
 impl FreeResources {
-    fn new(resources: Resources, least: &[Quantities], amounts: Vec<Amount>) -> Self {
+    fn new(resources: Resources, minimum: &[Quantities], amounts: Vec<Amount>) -> Self {
         let is_plain =
             |resource: &Resource| resource.reservations.is_empty() && !resource.revocable && !resource.shared;
-        let facts = ResourceTraits {
+        let traits = ResourceTraits {
             plain: resources.iter_counted().all(|(resource, _)| is_plain(resource)),
             all_revocable: resources.iter_counted().all(|(resource, _)| resource.revocable),
             shares: resources.iter_counted().any(|(resource, _)| resource.shared),
-            enough: mesarch_types::is_allocatable(&resources, least),
+            enough: mesarch_types::is_allocatable(&resources, minimum),
             amounts,
         };
-        Self { resources, facts: Arc::new(facts) }
+        Self { resources, traits: Arc::new(traits) }
     }
 }
 
 /// Numbers of all scalar resource kinds seen so far, with the cluster's totals.
 ///
-/// Sums wrap on overflow. Therefore every added amount can be subtracted exactly, even if an agent reports huge values.
+/// Sums wrap on overflow. Therefore every added amount can be subtracted exactly, even if an agent reports
+/// huge values.
 #[derive(Debug)]
 pub(crate) struct ResourceKinds {
     names: Vec<Arc<str>>,
@@ -71,19 +73,21 @@ impl ResourceKinds {
         }
     }
 
-    /// Returns the number of a kind, and assigns one if needed. A linear search is faster than a map, because there are
-    /// few kinds.
+    /// Returns the number of a kind, and assigns one if needed. A linear search is faster than a map, because
+    /// there are few kinds.
     pub(crate) fn number(&mut self, name: &Arc<str>) -> usize {
         if let Some(number) = self.names.iter().position(|known| known == name) {
             return number;
         }
+
         self.names.push(name.clone());
         self.excluded.push(self.excluded_names.contains(name));
         self.totals.push(0);
         self.names.len() - 1
     }
 
-    /// Appends the scalar amounts of all resources for which `keep` returns true. A shared resource counts once.
+    /// Appends the scalar amounts of all resources for which `keep` returns true. A shared resource counts
+    /// once.
     pub(crate) fn amounts(
         &mut self,
         resources: &Resources,
@@ -120,36 +124,37 @@ impl ResourceKinds {
         named.map(|(name, amount)| (name.clone(), Scalar(*amount))).collect()
     }
 
-    /// Computes the properties of resources that are likely to occur again, such as an agent's total. Equal resources
-    /// share one value.
-    pub(crate) fn shared_stock(&mut self, resources: Resources, least: &[Quantities]) -> FreeResources {
-        if let Some(place) = self.recent.iter().position(|recent| recent.resources == resources) {
-            self.recent.swap(0, place);
+    /// Computes the properties of resources that are likely to occur again, such as an agent's total. Equal
+    /// resources share one value.
+    pub(crate) fn shared_stock(&mut self, resources: Resources, minimum: &[Quantities]) -> FreeResources {
+        if let Some(index) = self.recent.iter().position(|recent| recent.resources == resources) {
+            self.recent.swap(0, index);
             return self.recent[0].clone();
         }
-        let stock = self.stock(resources, least);
+
+        let stock = self.stock(resources, minimum);
         self.recent.truncate(RECENT_MAX - 1);
         self.recent.insert(0, stock.clone());
         stock
     }
 
-    /// Computes the properties of `resources`. `least` is the cluster's minimum offer.
-    pub(crate) fn stock(&mut self, resources: Resources, least: &[Quantities]) -> FreeResources {
+    /// Computes the properties of `resources`. `minimum` is the cluster's minimum offer.
+    pub(crate) fn stock(&mut self, resources: Resources, minimum: &[Quantities]) -> FreeResources {
         let mut amounts = Vec::with_capacity(resources.iter_counted().len());
         self.amounts(&resources, &mut amounts, |resource| !resource.shared);
-        FreeResources::new(resources, least, amounts)
+        FreeResources::new(resources, minimum, amounts)
     }
 
     pub(crate) fn add_total(&mut self, amounts: &[Amount]) {
-        amounts
-            .iter()
-            .for_each(|(kind, amount)| self.totals[*kind] = self.totals[*kind].wrapping_add(*amount));
+        for (kind, amount) in amounts {
+            self.totals[*kind] = self.totals[*kind].wrapping_add(*amount);
+        }
     }
 
     pub(crate) fn subtract_total(&mut self, amounts: &[Amount]) {
-        amounts
-            .iter()
-            .for_each(|(kind, amount)| self.totals[*kind] = self.totals[*kind].wrapping_sub(*amount));
+        for (kind, amount) in amounts {
+            self.totals[*kind] = self.totals[*kind].wrapping_sub(*amount);
+        }
     }
 
     pub(crate) fn usage<'a>(&'a self, held: &'a [i64]) -> Usage<'a> {

@@ -1,10 +1,12 @@
 //! Tracks which frameworks answer their offers, and orders those that the policy must not order.
 //!
-//! A framework that never answers uses nothing, so every policy would give the resources of its expired offer back to it,
-//! or to the next such framework. Two kinds of clients are therefore *deferred*: they only get what the others leave.
+//! A framework that never answers uses nothing, so every policy would give the resources of its expired offer
+//! back to it, or to the next such framework. Two kinds of clients are therefore *deferred*: they only get
+//! what the others leave.
 //!
 //! - A framework *hoards* from the expiry of an offer until its next answer. It is deferred on all agents.
-//! - For one timeout after an expiry, the agent is *reclaimed*. Frameworks that have never answered are deferred there.
+//! - For one timeout after an expiry, the agent is *reclaimed*. Frameworks that have never answered are
+//!   deferred there.
 
 use std::cmp::Reverse;
 
@@ -17,21 +19,26 @@ use crate::{
     index::{AgentIx, ClientIx, FrameworkIx},
 };
 
-/// The result of a framework's last offer. Deferred clients are served in the order of this type. The numbers come from
-/// [`Clients::next_sequence`].
+/// The result of a framework's last offer. Deferred clients are served in the order of this type. The numbers
+/// come from [`Clients::next_sequence`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Responsiveness {
     Answers,
-    /// No answer is known, and no offer has expired in this term. The newest framework is the most likely to work.
+    /// No answer is known, and no offer has expired in this term. The newest framework is the most likely to
+    /// work.
     Untested(Reverse<u64>),
-    /// Each expiry moves the framework to the end, so that a framework that has missed one offer gets another.
+    /// Each expiry moves the framework to the end, so that a framework that has missed one offer gets
+    /// another.
     Hoards(u64),
 }
 
 impl Clients {
     pub(crate) fn set_responsiveness(&mut self, framework: FrameworkIx, new: Responsiveness) {
-        if std::mem::replace(&mut self.frameworks[framework].responsiveness, new) != new {
-            self.of(framework).into_iter().for_each(|client| self.index_responsiveness(client, new));
+        let old = std::mem::replace(&mut self.frameworks[framework].responsiveness, new);
+        if old != new {
+            for client in self.of(framework) {
+                self.index_responsiveness(client, new);
+            }
         }
     }
 
@@ -53,7 +60,8 @@ impl Clients {
 }
 
 impl Allocator {
-    /// Records that a framework has answered an offer that no longer exists: a rescinded one, or one of an earlier leader.
+    /// Records that a framework has answered an offer that no longer exists: a rescinded one, or one of an
+    /// earlier leader.
     pub fn answered_late(&mut self, framework: &FrameworkId) {
         if let Some(framework) = self.clients.framework(framework) {
             self.clients.set_responsiveness(framework, Responsiveness::Answers);
@@ -70,6 +78,7 @@ impl Allocator {
         if !self.may_defer() {
             return None;
         }
+
         let mut preferred = self.clients.wanting.clone();
         preferred.subtract(&self.clients.hoarding);
         if self.reclaimed.contains_key(&slot) {
@@ -84,6 +93,7 @@ impl Allocator {
         let mut rest = self.clients.wanting.clone();
         rest.subtract(&preferred);
         rest.subtract(&self.agents.slots[slot].blocked);
+
         let mut deferred: Vec<ClientIx> = rest.ones().map(ClientIx).collect();
         deferred.sort_unstable_by_key(|client| {
             let client = self.clients.get(*client);

@@ -1,10 +1,11 @@
 //! The tree of roles and their frameworks. Each level is sorted in the order in which offers are made.
 //!
-//! A role competes with its sibling roles by the resources that its whole subtree holds. The frameworks of a role form
-//! one additional child of that role, named `role/.`. Within this child, the frameworks compete with each other.
+//! A role competes with its sibling roles by the resources that its whole subtree holds. The frameworks of a
+//! role form one additional child of that role, named `role/.`. Within this child, the frameworks compete
+//! with each other.
 //!
-//! The sorted lists contain only nodes with clients that want offers. [`Tree::refresh`] updates them lazily. For
-//! policies that rank per agent, the order is computed during each walk.
+//! The sorted lists contain only nodes with clients that want offers. [`Tree::refresh`] updates them lazily.
+//! For policies that rank per agent, the order is computed during each walk.
 
 use std::{
     cmp::{Ordering, Reverse},
@@ -133,7 +134,7 @@ impl Node {
         }
     }
 
-    fn place(&self, node: NodeIx) -> SortKey {
+    fn sort_key(&self, node: NodeIx) -> SortKey {
         SortKey { rank: self.rank, label: self.label, node }
     }
 }
@@ -162,7 +163,8 @@ impl Tree {
         self.nodes[node].wanting
     }
 
-    /// Adds a framework to a role, and creates missing parent nodes. `preference_of` returns the settings of a role.
+    /// Adds a framework to a role, and creates missing parent nodes. `preference_of` returns the settings of
+    /// a role.
     pub(crate) fn add_client(
         &mut self,
         role: &Role,
@@ -174,17 +176,19 @@ impl Tree {
         let mut node = self.root;
         for path in role.ancestors().chain([role.as_str()]) {
             node = self.by_role.get(path).unwrap_or_else(|| {
-                let made = self.add_child(node, Kind::Role, path.into(), preference_of(path));
-                self.by_role.insert(Role::from(path), made);
-                made
+                let child = self.add_child(node, Kind::Role, path.into(), preference_of(path));
+                self.by_role.insert(Role::from(path), child);
+                child
             });
         }
+
         let own = self.nodes[node].own.unwrap_or_else(|| {
-            let made =
+            let child =
                 self.add_child(node, Kind::Own, format!("{role}/.").into(), WeightAndPriority::default());
-            self.nodes[node].own = Some(made);
-            made
+            self.nodes[node].own = Some(child);
+            child
         });
+
         self.add_child(own, Kind::Client(client), framework.as_str().into(), preference)
     }
 
@@ -209,7 +213,8 @@ impl Tree {
         self.nodes[parent].by_name.partition_point(|child| *self.nodes[*child].name < *name)
     }
 
-    /// Assigns a label between the labels of the neighbours. If there is no free number, all siblings get new labels.
+    /// Assigns a label between the labels of the neighbours. If there is no free number, all siblings get new
+    /// labels.
     fn label(&mut self, parent: NodeIx, position: usize) {
         const STEP: u64 = 1 << 32;
         let children = &self.nodes[parent].by_name;
@@ -220,9 +225,11 @@ impl Tree {
             (Some(before), None) => before.checked_add(STEP),
             (None, Some(after)) => after.checked_sub(STEP),
             (Some(before), Some(after)) => {
-                Some(before + (after - before) / 2).filter(|middle| *middle > before)
+                let middle = before + (after - before) / 2;
+                if middle > before { Some(middle) } else { None }
             }
         };
+
         match between {
             Some(label) => {
                 let node = children[position];
@@ -235,12 +242,15 @@ impl Tree {
     fn spread_labels(&mut self, parent: NodeIx) {
         let children = self.nodes[parent].by_name.clone();
         let middle = children.len() as u64 / 2;
-        for (node, place) in children.iter().zip(0u64..) {
-            // The labels are spread around the middle of the range, with less than 2^31 children on either side.
-            self.nodes[*node].label = (1u64 << 63).wrapping_add(place.wrapping_sub(middle) << 32);
+        for (node, position) in children.iter().zip(0u64..) {
+            // The labels are spread around the middle of the range, with less than 2^31 children on either
+            // side.
+            self.nodes[*node].label = (1u64 << 63).wrapping_add(position.wrapping_sub(middle) << 32);
         }
+
+        // The sort keys contain the labels, so the order must be built again.
         let listed = children.into_iter().filter(|node| self.nodes[*node].wanting > 0);
-        let order = listed.map(|node| self.nodes[node].place(node)).collect();
+        let order = listed.map(|node| self.nodes[node].sort_key(node)).collect();
         self.nodes[parent].order = order;
     }
 
@@ -253,11 +263,12 @@ impl Tree {
             };
             let position = self.position(parent, &self.nodes[node].name);
             self.nodes[parent].by_name.remove(position);
-            let Some(gone) = self.nodes.remove(node) else {
+
+            let Some(removed) = self.nodes.remove(node) else {
                 return;
             };
-            match gone.kind {
-                Kind::Role => self.by_role.remove(&*gone.name),
+            match removed.kind {
+                Kind::Role => self.by_role.remove(&*removed.name),
                 Kind::Own => self.nodes[parent].own = None,
                 Kind::Client(_) => {}
             }
@@ -274,11 +285,13 @@ impl Tree {
             let Some(parent) = self.nodes[node].parent else {
                 return;
             };
-            let place = self.nodes[node].place(node);
+
+            // A parent lists a child only while a client in the child's subtree wants offers.
+            let sort_key = self.nodes[node].sort_key(node);
             if wanting && before == 0 {
-                self.nodes[parent].order.insert(place);
+                self.nodes[parent].order.insert(sort_key);
             } else if !wanting && before == 1 {
-                self.nodes[parent].order.remove(&place);
+                self.nodes[parent].order.remove(&sort_key);
             }
             node = parent;
         }
@@ -309,29 +322,39 @@ impl Tree {
 
     /// Adds newly allocated amounts to a client and all its ancestors.
     pub(crate) fn add_held(&mut self, leaf: NodeIx, amounts: &[Amount]) {
-        self.change_line(leaf, |node| {
+        self.change_path(leaf, |node| {
             node.allocations += 1;
-            amounts.iter().for_each(|amount| node.add(amount));
+            for amount in amounts {
+                node.add(amount);
+            }
         });
     }
 
     /// Adds amounts that replace others. This does not count as an allocation.
     pub(crate) fn replace_held(&mut self, leaf: NodeIx, amounts: &[Amount]) {
-        self.change_line(leaf, |node| amounts.iter().for_each(|amount| node.add(amount)));
+        self.change_path(leaf, |node| {
+            for amount in amounts {
+                node.add(amount);
+            }
+        });
     }
 
     /// Subtracts returned amounts from a client and all its ancestors.
     pub(crate) fn subtract_held(&mut self, leaf: NodeIx, amounts: &[Amount]) {
-        self.change_line(leaf, |node| {
-            amounts.iter().for_each(|(kind, amount)| node.add(&(*kind, amount.wrapping_neg())))
+        self.change_path(leaf, |node| {
+            for amount in amounts {
+                node.subtract(amount);
+            }
         });
     }
 
     /// Reverts [`Tree::add_held`], including the number of allocations.
     pub(crate) fn undo_held(&mut self, leaf: NodeIx, amounts: &[Amount]) {
-        self.change_line(leaf, |node| {
+        self.change_path(leaf, |node| {
             node.allocations -= 1;
-            amounts.iter().for_each(|(kind, amount)| node.add(&(*kind, amount.wrapping_neg())));
+            for amount in amounts {
+                node.subtract(amount);
+            }
         });
     }
 
@@ -341,13 +364,15 @@ impl Tree {
         self.mark_stale(node);
     }
 
-    fn change_line(&mut self, leaf: NodeIx, mut change: impl FnMut(&mut Node)) {
+    /// Changes a leaf and its ancestors below the root, and marks their ranks as outdated.
+    fn change_path(&mut self, leaf: NodeIx, mut change: impl FnMut(&mut Node)) {
         let mut node = leaf;
         loop {
             let entry = &mut self.nodes[node];
             let Some(parent) = entry.parent else { return };
             change(entry);
-            if !std::mem::replace(&mut entry.stale, true) {
+            if !entry.stale {
+                entry.stale = true;
                 self.stale.push(node);
             }
             node = parent;
@@ -374,7 +399,11 @@ impl Tree {
             stale.clear();
             stale.extend(self.nodes.iter().map(|(node, _)| node));
         }
-        stale.drain(..).for_each(|node| self.rerank(node, ranker));
+
+        for node in stale.drain(..) {
+            self.rerank(node, ranker);
+        }
+        // Keep the list's memory for the next changes.
         self.stale = stale;
     }
 
@@ -383,15 +412,17 @@ impl Tree {
         let Some(entry) = self.nodes.get_mut(node) else { return };
         let Some(parent) = entry.parent else { return };
         entry.stale = false;
+
         let policy = entry.policy(ranker.policies);
         if policy.ranking() == Ranking::PerAgent {
             return;
         }
+
         let rank = policy.rank(&entry.contender(ranker.kinds, None, 0));
-        let old = entry.place(node);
-        let listed = entry.wanting > 0 && rank != entry.rank;
+        let old = entry.sort_key(node);
+        let must_move = entry.wanting > 0 && rank != entry.rank;
         entry.rank = rank;
-        if listed {
+        if must_move {
             let order = &mut self.nodes[parent].order;
             order.remove(&old);
             order.insert(SortKey { rank, ..old });
@@ -410,12 +441,14 @@ impl Tree {
             return serve(client);
         }
         if ranking.ranking_below(entry.kind) == Ranking::Cached {
-            return entry.order.iter().find_map(|place| self.first(place.node, ranking, serve));
+            return entry.order.iter().find_map(|key| self.first(key.node, ranking, serve));
         }
-        let places = entry.order.iter().map(|place| Reverse(self.place_in(place.node, ranking)));
-        let mut heap: BinaryHeap<Reverse<SortKey>> = places.collect();
-        while let Some(Reverse(place)) = heap.pop() {
-            let found = self.first(place.node, ranking, serve);
+
+        // The ranks depend on the agent. A heap sorts only as many children as the search visits.
+        let keys = entry.order.iter().map(|key| Reverse(self.sort_key_in(key.node, ranking)));
+        let mut heap: BinaryHeap<Reverse<SortKey>> = keys.collect();
+        while let Some(Reverse(key)) = heap.pop() {
+            let found = self.first(key.node, ranking, serve);
             if found.is_some() {
                 return found;
             }
@@ -424,15 +457,17 @@ impl Tree {
     }
 
     /// The sort key of a node among its siblings.
-    pub(crate) fn place_in(&self, node: NodeIx, ranking: &AgentRanking<'_>) -> SortKey {
+    pub(crate) fn sort_key_in(&self, node: NodeIx, ranking: &AgentRanking<'_>) -> SortKey {
         let entry = &self.nodes[node];
-        SortKey { rank: ranking.rank(entry), ..entry.place(node) }
+        SortKey { rank: ranking.rank(entry), ..entry.sort_key(node) }
     }
 
     /// Compares two nodes, neither of which is an ancestor of the other.
     pub(crate) fn compare(&self, left: NodeIx, right: NodeIx, ranking: &AgentRanking<'_>) -> Ordering {
         let mut left = left;
         let mut right = right;
+
+        // Only siblings have comparable ranks. Move the deeper node up, or both, until they are siblings.
         loop {
             let a = &self.nodes[left];
             let b = &self.nodes[right];
@@ -440,8 +475,13 @@ impl Tree {
             if deeper.is_eq() && a.parent == b.parent {
                 return ranking.rank(a).cmp(&ranking.rank(b)).then_with(|| a.label.cmp(&b.label));
             }
-            left = a.parent.filter(|_| deeper.is_ge()).unwrap_or(left);
-            right = b.parent.filter(|_| deeper.is_le()).unwrap_or(right);
+
+            if deeper.is_ge() {
+                left = a.parent.unwrap_or(left);
+            }
+            if deeper.is_le() {
+                right = b.parent.unwrap_or(right);
+            }
         }
     }
 }
@@ -471,6 +511,10 @@ impl Node {
             self.held.resize(kind + 1, 0);
         }
         self.held[*kind] = self.held[*kind].wrapping_add(*amount);
+    }
+
+    fn subtract(&mut self, (kind, amount): &Amount) {
+        self.add(&(*kind, amount.wrapping_neg()));
     }
 
     fn policy<'a>(&self, policies: &'a Policies) -> &'a dyn Policy {

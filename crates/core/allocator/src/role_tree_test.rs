@@ -22,7 +22,9 @@ fn tree(clients: &[(&str, &str)]) -> (Tree, Vec<NodeIx>) {
             })
         })
         .collect::<Vec<_>>();
-    leaves.iter().for_each(|leaf| tree.set_wanting(*leaf, true));
+    for leaf in &leaves {
+        tree.set_wanting(*leaf, true);
+    }
     (tree, leaves)
 }
 

@@ -1,11 +1,11 @@
 //! Scenario files: simulations of the allocator in virtual time, for what-if questions and conformance tests.
 //!
-//! A scenario is a JSON text with steps: changes to a cluster, and the offers that are expected after them. [`read`]
-//! parses the steps, and [`play`] runs them against a real [`Allocator`](crate::Allocator) and reports the offers. This
-//! module does no I/O and reads no clock.
+//! A scenario is a JSON text with steps: changes to a cluster, and the offers that are expected after them.
+//! [`read`] parses the steps, and [`play`] runs them against a real [`Allocator`](crate::Allocator) and
+//! reports the offers. This module does no I/O and reads no clock.
 //!
-//! A step can fail, for example because too little is offered or a quota is below its guarantee. A scenario can expect
-//! such a failure. An invalid scenario text gives a [`ReadError`] with the field and the line.
+//! A step can fail, for example because too little is offered or a quota is below its guarantee. A scenario
+//! can expect such a failure. An invalid scenario text gives a [`ReadError`] with the field and the line.
 
 mod cluster;
 mod expect;
@@ -79,11 +79,12 @@ pub fn read(text: &str) -> Result<Scenario, ReadError> {
     if text.len() > TEXT_BYTES_MAX {
         return Err(ReadError::TooLong(text.len()));
     }
+
     let scenario: Scenario = parse(text)?;
-    match scenario.steps.len() {
-        steps if steps > STEPS_MAX => Err(ReadError::TooManySteps(steps)),
-        _ => Ok(scenario),
+    if scenario.steps.len() > STEPS_MAX {
+        return Err(ReadError::TooManySteps(scenario.steps.len()));
     }
+    Ok(scenario)
 }
 
 /// Parses JSON. Errors name the field.

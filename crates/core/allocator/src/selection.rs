@@ -1,9 +1,9 @@
-//! Selects the client that gets the next offer of an agent. Bit sets narrow down the candidates before the order is
-//! evaluated.
+//! Selects the client that gets the next offer of an agent. Bit sets narrow down the candidates before the
+//! order is evaluated.
 
 use std::{cmp::Reverse, collections::BinaryHeap};
 
-use mesarch_types::{Millis, Resource, Role};
+use mesarch_types::{Millis, Resource};
 
 use crate::{
     allocation_cycle::{AgentRemainder, AllocationCycle},
@@ -20,133 +20,153 @@ use crate::{
 const SORTED_MAX: u32 = 16;
 
 impl Allocator {
-    /// Returns the first client in order among roles with unmet guarantees, with its resources. With a `group`, only its
-    /// clients count.
+    /// Returns the first client in order among roles with unmet guarantees, with its resources. With a
+    /// `group`, only its clients count.
     pub(crate) fn pick_guaranteed(
         &self,
         remainder: &AgentRemainder,
         group: Option<&BitSet>,
-        run: &AllocationCycle,
+        cycle: &AllocationCycle,
     ) -> Option<(ClientIx, OfferableResources)> {
-        let ranking = self.ranking_of(remainder.slot, run.draw);
+        let ranking = self.ranking_of(remainder.slot, cycle.draw);
         // All roles with quota are top-level roles and therefore siblings, so their sort keys are comparable.
-        let place = |(quota, node): &(QuotaIx, NodeIx)| (self.tree.place_in(*node, &ranking), *node, *quota);
-        let has_unmet_guarantee =
-            |(quota, _): &&(QuotaIx, NodeIx)| self.quotas.has_unmet_guarantee_of(*quota);
-        let unmet = || run.guaranteed.iter().filter(has_unmet_guarantee).map(place);
-        let case = self.case(remainder.slot, run.now);
+        let unmet = cycle
+            .guaranteed
+            .iter()
+            .filter(|(quota, _)| self.quotas.has_unmet_guarantee_of(*quota))
+            .map(|(quota, node)| (self.tree.sort_key_in(*node, &ranking), *node, *quota));
+
+        let eligibility = self.eligibility(remainder.slot, cycle.now);
         let blocked = &self.agents.slots[remainder.slot].blocked;
         let serve = |node: NodeIx, quota: QuotaIx| {
             self.tree.first(node, &ranking, &mut |client: ClientIx| {
                 if blocked.has(client.0) || group.is_some_and(|group| !group.has(client.0)) {
                     return None;
                 }
-                Some((client, case.guaranteed_chunk(client, quota, &remainder.stock).ok()?))
+                Some((client, eligibility.guaranteed_chunk(client, quota, &remainder.stock).ok()?))
             })
         };
-        let (first, node, quota) = unmet().min()?;
-        serve(node, quota).or_else(|| {
-            // This case is rare, so the other roles are only sorted here.
-            let mut others: BinaryHeap<_> = unmet().filter(|other| other.0 > first).map(Reverse).collect();
-            std::iter::from_fn(|| others.pop()).find_map(|Reverse((_, node, quota))| serve(node, quota))
-        })
+
+        let (first, node, quota) = unmet.clone().min()?;
+        if let Some(picked) = serve(node, quota) {
+            return Some(picked);
+        }
+
+        // The first role rarely gets nothing, so the other roles are only sorted here.
+        let mut others: BinaryHeap<_> = unmet.filter(|(key, ..)| *key > first).map(Reverse).collect();
+        while let Some(Reverse((_, node, quota))) = others.pop() {
+            if let Some(picked) = serve(node, quota) {
+                return Some(picked);
+            }
+        }
+        None
     }
 
     /// Roles with unmet guarantees in which at least one client wants offers.
     pub(crate) fn guaranteed_roles(&self) -> Vec<(QuotaIx, NodeIx)> {
-        let wanting = |(quota, role): (QuotaIx, &Role)| {
-            let node = self.tree.role_node(role.as_str())?;
-            (self.tree.wanting(node) > 0).then_some((quota, node))
-        };
-        self.quotas.unmet().filter_map(wanting).collect()
+        let mut roles = Vec::new();
+        for (quota, role) in self.quotas.unmet() {
+            if let Some(node) = self.tree.role_node(role.as_str())
+                && self.tree.wanting(node) > 0
+            {
+                roles.push((quota, node));
+            }
+        }
+        roles
     }
 
-    /// Returns the first client in order that can get resources, with these resources. With a `group`, only its clients
-    /// count.
+    /// Returns the first client in order that can get resources, with these resources. With a `group`, only
+    /// its clients count.
     pub(crate) fn pick(
         &mut self,
         remainder: &AgentRemainder,
         group: Option<&BitSet>,
-        run: &mut AllocationCycle,
+        cycle: &mut AllocationCycle,
     ) -> Option<(ClientIx, OfferableResources)> {
-        self.find_candidates(remainder.slot, &remainder.stock.facts, run);
+        self.find_candidates(remainder.slot, &remainder.stock.traits, cycle);
         if let Some(group) = group {
-            run.candidates.intersect(group);
+            cycle.candidates.intersect(group);
         }
-        self.pick_busy_first(remainder, run)
+        self.pick_busy_first(remainder, cycle)
     }
 
-    /// Like [`Self::pick_candidate`]. If a client has declined resources of the agent in this interval, idle clients come
-    /// last.
+    /// Like [`Self::pick_candidate`]. If a client has declined resources of the agent in this interval, idle
+    /// clients come last.
     fn pick_busy_first(
         &mut self,
         remainder: &AgentRemainder,
-        run: &mut AllocationCycle,
+        cycle: &mut AllocationCycle,
     ) -> Option<(ClientIx, OfferableResources)> {
         if self.agents.slots[remainder.slot].declined.is_empty() {
-            return self.pick_candidate(remainder, run);
+            return self.pick_candidate(remainder, cycle);
         }
-        let mut idle = run.candidates.clone();
+
+        let mut idle = cycle.candidates.clone();
         idle.intersect(&self.clients.idle);
-        run.candidates.subtract(&idle);
-        let busy = self.pick_candidate(remainder, run);
-        if busy.is_some() || self.idle_rate_limit.available(run.now) == 0 {
+        cycle.candidates.subtract(&idle);
+        let busy = self.pick_candidate(remainder, cycle);
+        if busy.is_some() || self.idle_rate_limit.available(cycle.now) == 0 {
             return busy;
         }
-        run.candidates = idle;
-        let picked = self.pick_candidate(remainder, run)?;
+
+        cycle.candidates = idle;
+        let picked = self.pick_candidate(remainder, cycle)?;
         self.idle_rate_limit.spend(1);
         Some(picked)
     }
 
     /// Returns the first candidate in order that can get resources.
     ///
-    /// If the agent has not yet given anything in this plan, clients without a match are blocked, and are skipped until
-    /// something changes.
+    /// If the agent has not yet given anything in this plan, clients without a match are blocked, and are
+    /// skipped until something changes.
     fn pick_candidate(
         &mut self,
         remainder: &AgentRemainder,
-        run: &mut AllocationCycle,
+        cycle: &mut AllocationCycle,
     ) -> Option<(ClientIx, OfferableResources)> {
         let slot = remainder.slot;
         let stock = &remainder.stock;
-        let count = run.candidates.count_to(SORTED_MAX + 1);
+        let count = cycle.candidates.count_to(SORTED_MAX + 1);
         if count == 0 {
             return None;
         }
-        let case = self.case(slot, run.now);
-        let ranking = self.ranking_of(slot, run.draw);
-        let candidates = &run.candidates;
-        let newly_blocked = &mut run.newly_blocked;
+
+        let eligibility = self.eligibility(slot, cycle.now);
+        let ranking = self.ranking_of(slot, cycle.draw);
+        let candidates = &cycle.candidates;
+        let newly_blocked = &mut cycle.newly_blocked;
         let mut withheld = false;
         let mut serve = |client: ClientIx| {
             if !candidates.has(client.0) {
                 return None;
             }
-            match case.chunk(client, stock) {
+            match eligibility.chunk(client, stock) {
                 Ok(chunk) => return Some((client, chunk)),
-                Err(no) if no.withheld => withheld = true,
+                // Quota can change without a change of the agent, so this client must not be blocked.
+                Err(ineligible) if ineligible.withheld => withheld = true,
                 Err(_) => newly_blocked.push(client),
             }
             None
         };
+
         let picked = if count <= SORTED_MAX {
             self.sorted(candidates, &ranking).into_iter().find_map(&mut serve)
         } else {
             self.first_of(stock, &ranking, &mut serve)
         };
+
         if withheld {
             self.agents.held_back.set(slot.0);
         }
-        if remainder.whole && !run.newly_blocked.is_empty() {
-            self.agents.slots[slot].block(run.newly_blocked.iter().copied(), &stock.resources);
+        if remainder.whole && !cycle.newly_blocked.is_empty() {
+            self.agents.slots[slot].block(cycle.newly_blocked.iter().copied(), &stock.resources);
         }
-        run.newly_blocked.clear();
+        cycle.newly_blocked.clear();
         picked
     }
 
     /// Collects the inputs for decisions about one agent.
-    pub(crate) fn case(&self, slot: AgentIx, now: Millis) -> EligibilityContext<'_> {
+    pub(crate) fn eligibility(&self, slot: AgentIx, now: Millis) -> EligibilityContext<'_> {
         EligibilityContext {
             config: &self.config,
             clients: &self.clients,
@@ -159,50 +179,55 @@ impl Allocator {
     }
 
     /// Collects the clients that may get an offer, using bit sets only.
-    fn find_candidates(&mut self, slot: AgentIx, facts: &ResourceTraits, run: &mut AllocationCycle) {
-        let out = &mut run.candidates;
-        out.assign_difference(&self.clients.wanting, &self.agents.slots[slot].blocked);
-        if facts.all_revocable {
-            out.intersect(&self.clients.take_revocable);
+    fn find_candidates(&mut self, slot: AgentIx, traits: &ResourceTraits, cycle: &mut AllocationCycle) {
+        let candidates = &mut cycle.candidates;
+        candidates.assign_difference(&self.clients.wanting, &self.agents.slots[slot].blocked);
+        if traits.all_revocable {
+            candidates.intersect(&self.clients.accept_revocable);
         }
-        if !facts.enough {
-            out.intersect(&self.clients.own_least);
+        if !traits.enough {
+            candidates.intersect(&self.clients.with_own_minimum);
         }
-        if !facts.plain || self.quotas.is_empty() {
+
+        // Exhausted quota only excludes a client if nothing is reserved, revocable or shared.
+        if !traits.plain || self.quotas.is_empty() {
             return;
         }
-        let before = out.count();
-        if run.no_headroom {
-            out.intersect(&self.clients.own_least);
+        let before = candidates.count();
+        if cycle.no_headroom {
+            candidates.intersect(&self.clients.with_own_minimum);
         } else {
-            out.subtract(&run.exhausted);
+            candidates.subtract(&cycle.exhausted);
         }
-        if out.count() < before {
+        if candidates.count() < before {
             self.agents.held_back.set(slot.0);
         }
     }
 
     /// Finds the clients that cannot get unreserved resources because of quota.
-    pub(crate) fn find_exhausted(&self, run: &mut AllocationCycle) {
+    pub(crate) fn find_exhausted(&self, cycle: &mut AllocationCycle) {
         if self.quotas.is_empty() {
             return;
         }
-        self.find_no_headroom(run);
-        self.quotas.all().for_each(|quota| self.note_if_exhausted(quota, run));
+
+        self.find_no_headroom(cycle);
+        for quota in self.quotas.all() {
+            self.note_if_exhausted(quota, cycle);
+        }
     }
 
-    pub(crate) fn find_no_headroom(&self, run: &mut AllocationCycle) {
+    pub(crate) fn find_no_headroom(&self, cycle: &mut AllocationCycle) {
         let room = self.quotas.room(None);
-        run.no_headroom = room.is_short_of(&self.kinds, &self.config.min_allocatable);
+        cycle.no_headroom = room.is_short_of(&self.kinds, &self.config.min_allocatable);
     }
 
-    pub(crate) fn note_if_exhausted(&self, quota: QuotaIx, run: &mut AllocationCycle) {
+    pub(crate) fn note_if_exhausted(&self, quota: QuotaIx, cycle: &mut AllocationCycle) {
         // Headroom can grow during a plan, when a guarantee is met. The remaining limit can only shrink.
         let limit = Headroom { headroom: Default::default(), ..self.quotas.room(Some(quota)) };
         if limit.is_short_of(&self.kinds, &self.config.min_allocatable) {
             let mut clients = self.quotas.clients(quota).clone();
-            clients.subtract(&self.clients.own_least);
-            run.exhausted.unite(&clients);
+            clients.subtract(&self.clients.with_own_minimum);
+            cycle.exhausted.unite(&clients);
         }
     }
 
@@ -213,26 +238,32 @@ impl Allocator {
         sorted
     }
 
-    /// Returns the first client in order for which `serve` returns a result. If all resources are reserved, only the
-    /// subtrees of the roles with reservations are searched.
+    /// Returns the first client in order for which `serve` returns a result. If all resources are reserved,
+    /// only the subtrees of the roles with reservations are searched.
     fn first_of<T>(
         &self,
         stock: &FreeResources,
         ranking: &AgentRanking<'_>,
         serve: &mut impl FnMut(ClientIx) -> Option<T>,
     ) -> Option<T> {
-        let is_open = |(resource, _): (&Resource, u32)| resource.reservations.is_empty();
-        if stock.resources.iter_counted().any(is_open) {
+        let is_unreserved = |(resource, _): (&Resource, u32)| resource.reservations.is_empty();
+        if stock.resources.iter_counted().any(is_unreserved) {
             return self.tree.first(self.tree.root(), ranking, serve);
         }
+
         let mut visited = Vec::new();
-        let mut roles = stock.resources.iter_counted().filter_map(|(resource, _)| resource.reserved_role());
-        roles.find_map(|role| {
+        for role in stock.resources.iter_counted().filter_map(|(resource, _)| resource.reserved_role()) {
             if visited.contains(&role) {
-                return None;
+                continue;
             }
             visited.push(role);
-            self.tree.first(self.tree.role_node(role.as_str())?, ranking, serve)
-        })
+
+            if let Some(node) = self.tree.role_node(role.as_str())
+                && let Some(found) = self.tree.first(node, ranking, serve)
+            {
+                return Some(found);
+            }
+        }
+        None
     }
 }

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use mesarch_types::{FrameworkId, Priority, Quota, Role, Weight};
 
-use crate::{Policies, agent::Agents, allocator::Allocator, index::AgentIx, role_tree::WeightAndPriority};
+use crate::{Policies, allocator::Allocator, index::AgentIx, role_tree::WeightAndPriority};
 
 /// Hosts whose agents may be offered.
 pub(crate) type Whitelist = BTreeSet<Arc<str>>;
@@ -26,6 +26,7 @@ impl Allocator {
             0 => self.priorities.remove(framework),
             other => self.priorities.insert(framework.clone(), other),
         };
+
         let preference = self.framework_preference(framework);
         if let Some(slot) = self.clients.framework(framework) {
             for client in self.clients.of(slot) {
@@ -37,10 +38,12 @@ impl Allocator {
     fn change_preference(&mut self, role: &Role, change: impl FnOnce(&mut WeightAndPriority)) {
         let mut preference = self.preferences.get(role).copied().unwrap_or_default();
         change(&mut preference);
-        match preference == WeightAndPriority::default() {
-            true => self.preferences.remove(role),
-            false => self.preferences.insert(role.clone(), preference),
-        };
+
+        if preference == WeightAndPriority::default() {
+            self.preferences.remove(role);
+        } else {
+            self.preferences.insert(role.clone(), preference);
+        }
         self.tree.set_role_preference(role, preference);
     }
 
@@ -49,7 +52,8 @@ impl Allocator {
         WeightAndPriority { priority, ..WeightAndPriority::default() }
     }
 
-    /// Sets the quota of a role. An empty quota removes it. Changed limits and guarantees take effect at the next tick.
+    /// Sets the quota of a role. An empty quota removes it. Changed limits and guarantees take effect at the
+    /// next tick.
     pub fn set_quota(&mut self, quota: Quota) {
         self.set_quotas([quota]);
     }
@@ -59,13 +63,12 @@ impl Allocator {
         self.replace_quotas(quotas);
     }
 
-    /// Sets the hosts whose agents may be offered; `None` allows all hosts. Newly allowed agents are offered from the
-    /// next tick on.
+    /// Sets the hosts whose agents may be offered; `None` allows all hosts. Newly allowed agents are offered
+    /// from the next tick on.
     pub fn set_whitelist(&mut self, hosts: Option<Whitelist>) {
         if self.whitelist != hosts {
             self.whitelist = hosts;
-            let Agents { waiting, idle, .. } = &mut self.agents;
-            waiting.unite(idle);
+            self.agents.waiting.unite(&self.agents.idle);
             self.recount_quotas();
         }
     }

@@ -24,8 +24,8 @@ impl Share {
 
     /// Returns an exponentially distributed value with the rate `weight_thousandths`.
     ///
-    /// Among several such values, the probability of being the smallest is proportional to the weight. `draw` holds 64
-    /// uniformly distributed bits.
+    /// Among several such values, the probability of being the smallest is proportional to the weight. `draw`
+    /// holds 64 uniformly distributed bits.
     pub fn drawn(draw: u64, weight_thousandths: u64) -> Self {
         // A double represents 52 bits plus a half exactly. The half excludes the results zero and one.
         let part = ((draw >> 12) as f64 + 0.5) / (1u64 << 52) as f64;

@@ -7,8 +7,8 @@ const FEW_MAX: usize = 24;
 
 /// A sorted set of distinct values.
 ///
-/// A `BTreeSet` allocates and frees memory each time its only member is replaced. In a role with one framework this
-/// happens with every offer. A short list avoids it.
+/// A `BTreeSet` allocates and frees memory each time its only member is replaced. In a role with one
+/// framework this happens with every offer. A short list avoids it.
 #[derive(Debug)]
 pub(crate) struct SortedSet<T> {
     /// Sorted members. Empty while the members are in `many`.
@@ -20,8 +20,8 @@ impl<T: Ord> SortedSet<T> {
     pub(crate) fn insert(&mut self, value: T) {
         if !self.many.is_empty() {
             self.many.insert(value);
-        } else if let Err(place) = self.few.binary_search(&value) {
-            self.few.insert(place, value);
+        } else if let Err(index) = self.few.binary_search(&value) {
+            self.few.insert(index, value);
             if self.few.len() > FEW_MAX {
                 self.many.extend(self.few.drain(..));
             }
@@ -31,8 +31,8 @@ impl<T: Ord> SortedSet<T> {
     pub(crate) fn remove(&mut self, value: &T) {
         if !self.many.is_empty() {
             self.many.remove(value);
-        } else if let Ok(place) = self.few.binary_search(value) {
-            self.few.remove(place);
+        } else if let Ok(index) = self.few.binary_search(value) {
+            self.few.remove(index);
         }
     }
 
@@ -50,10 +50,11 @@ impl<T> Default for SortedSet<T> {
 
 impl<T: Ord> FromIterator<T> for SortedSet<T> {
     fn from_iter<I: IntoIterator<Item = T>>(values: I) -> Self {
-        values.into_iter().fold(Self::default(), |mut order, value| {
-            order.insert(value);
-            order
-        })
+        let mut set = Self::default();
+        for value in values {
+            set.insert(value);
+        }
+        set
     }
 }
 
@@ -70,15 +71,12 @@ mod tests {
             // The set grows for a while, then shrinks to nothing, and repeats.
             let value = mix(round) % 60;
             let grows = (round / 500) % 2 == 0;
-            match grows == (mix(round ^ 1) % 10 < 8) {
-                true => {
-                    order.insert(value);
-                    expect.insert(value);
-                }
-                false => {
-                    order.remove(&value);
-                    expect.remove(&value);
-                }
+            if grows == (mix(round ^ 1) % 10 < 8) {
+                order.insert(value);
+                expect.insert(value);
+            } else {
+                order.remove(&value);
+                expect.remove(&value);
             }
             assert!(order.iter().eq(&expect), "round {round}");
         }

@@ -1,9 +1,9 @@
 //! Synthetic clusters of any size for benchmarks. This module reads no clock; the caller measures the time.
 
 use mesarch_types::{
-    AgentCapabilities, AgentId, AgentView, FrameworkCapabilities, FrameworkCapability, FrameworkId,
-    FrameworkView, Millis, Quantities, Quota, RefuseFilter, Reservation, ReservationKind, Resource,
-    Resources, Role, Scalar, parse_resources,
+    AgentCapabilities, AgentId, AgentView, FrameworkCapability, FrameworkId, FrameworkView, Millis,
+    Quantities, Quota, RefuseFilter, Reservation, ReservationKind, Resource, Resources, Role, Scalar,
+    parse_resources,
 };
 
 use crate::{Allocator, Config, GiveBack, PlannedOffer};
@@ -19,7 +19,8 @@ pub struct Shape {
     pub roles: usize,
     /// Number of levels in the role hierarchy; zero counts as one.
     pub role_levels: usize,
-    /// Number of roles with quota. Together, their guarantees and limits are half of the cluster, in equal parts.
+    /// Number of roles with quota. Together, their guarantees and limits are half of the cluster, in equal
+    /// parts.
     pub quota_roles: usize,
     /// Number of reservations per agent, with distinct labels, assigned to roles in turn.
     pub reservations_per_agent: usize,
@@ -48,10 +49,18 @@ impl Load {
     pub fn new(shape: Shape) -> Self {
         let shape = Shape { roles: shape.roles.max(1), role_levels: shape.role_levels.max(1), ..shape };
         let mut allocator = Allocator::new(Config { offers_per_second_max: u32::MAX, ..Config::default() });
-        (0..shape.quota_roles).for_each(|number| allocator.set_quota(quota(shape, number)));
-        (0..shape.frameworks).for_each(|number| allocator.set_framework(framework(shape, number)));
+
+        for number in 0..shape.quota_roles {
+            allocator.set_quota(quota(shape, number));
+        }
+        for number in 0..shape.frameworks {
+            allocator.set_framework(framework(shape, number));
+        }
         let total = parse_resources(AGENT, &Role::any()).expect("a constant");
-        (0..shape.agents).for_each(|number| allocator.set_agent(agent(shape, number, &total)));
+        for number in 0..shape.agents {
+            allocator.set_agent(agent(shape, number, &total));
+        }
+
         Self { allocator, shape, offers: Vec::new(), tick: 0 }
     }
 
@@ -66,19 +75,20 @@ impl Load {
         self.allocator.plan(self.now(), usize::MAX)
     }
 
-    /// Records a plan as the state does: the resources are decoded from the log and share no memory with the plan.
-    /// Within one log command, equal neighbouring resources share their memory.
-    pub fn take(&mut self, plans: Vec<PlannedOffer>) {
+    /// Records a plan as the state does: the resources are decoded from the log and share no memory with the
+    /// plan. Within one log command, equal neighbouring resources share their memory.
+    pub fn take(&mut self, mut plans: Vec<PlannedOffer>) {
         let mut last_planned = Resources::default();
         let mut last_decoded = Resources::default();
-        let decoded = plans.into_iter().enumerate().map(|(number, plan)| {
+        for (number, plan) in plans.iter_mut().enumerate() {
             if number % PIECE_OFFERS_MAX == 0 || plan.resources != last_planned {
                 last_planned = plan.resources.clone();
                 last_decoded = decoded(&plan.resources);
             }
-            PlannedOffer { resources: last_decoded.clone(), ..plan }
-        });
-        self.take_as_it_is(decoded.collect());
+            plan.resources = last_decoded.clone();
+        }
+
+        self.take_as_it_is(plans);
     }
 
     /// Records a plan without copying its resources.
@@ -103,7 +113,8 @@ impl Load {
         }
     }
 
-    /// Ends a task with one CPU on the agent of the offer at index `number`. Does nothing if there are fewer offers.
+    /// Ends a task with one CPU on the agent of the offer at index `number`. Does nothing if there are fewer
+    /// offers.
     pub fn free_one(&mut self, number: usize) {
         let Some(plan) = self.offers.get_mut(number) else { return };
         let task = parse_resources("cpus:1;mem:1024", &Role::any()).expect("a constant");
@@ -186,6 +197,7 @@ fn agent(shape: Shape, number: usize, plain: &Resources) -> AgentView {
         ..Resource::new("cpus", Scalar::from_units(1))
     });
     let reserved = Resources::new(reserved).expect("amounts of one");
+
     AgentView {
         id: agent_id(number),
         hostname: format!("host-{number}").into(),
@@ -208,7 +220,7 @@ fn framework(shape: Shape, number: usize) -> FrameworkView {
         id: framework_id(number),
         suppressed: if is_suppressed { roles.clone() } else { Default::default() },
         roles,
-        capabilities: FrameworkCapabilities::from_iter(capabilities),
+        capabilities: capabilities.into_iter().collect(),
         active: true,
         min_allocatable: Default::default(),
         constraints: Default::default(),

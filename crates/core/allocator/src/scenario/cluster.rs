@@ -6,8 +6,8 @@ use std::{
 };
 
 use mesarch_types::{
-    AgentId, AgentView, Conversion, FrameworkCapabilities, FrameworkCapability, FrameworkId, FrameworkView,
-    Millis, Priority, Quota, Resources, Role, Unavailability, Weight,
+    AgentId, AgentView, Conversion, FrameworkCapability, FrameworkId, FrameworkView, Millis, Priority, Quota,
+    Resources, Role, Unavailability, Weight,
 };
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -120,6 +120,7 @@ impl Cluster {
             seed: options.seed,
             ..default
         };
+
         Self {
             allocator: Allocator::new(config),
             now: Millis::ZERO,
@@ -183,6 +184,7 @@ impl Cluster {
             | Step::ExpectShare(_)
             | Step::ExpectError { .. } => Scope::Nothing,
         };
+
         self.run(scope);
         Ok(())
     }
@@ -203,7 +205,10 @@ impl Cluster {
                 self.allocator.plan(self.now, usize::MAX)
             }
         };
-        plans.into_iter().for_each(|plan| self.take(plan));
+        for plan in plans {
+            self.take(plan);
+        }
+
         for plan in self.allocator.plan_inverse(self.now, usize::MAX) {
             self.allocator.ask_back(&plan.framework, &plan.agent);
             self.inverse_offers.push(InverseOffer { framework: plan.framework, agent: plan.agent });
@@ -242,18 +247,25 @@ impl Cluster {
         if count > AGENTS_PER_STEP_MAX {
             return refused(format_args!("cannot add {count} agents: the limit is {AGENTS_PER_STEP_MAX}"));
         }
+
+        // Check all ids first, because a rejected step must change nothing.
         let names: Vec<AgentId> =
             (1..=count).map(|number| AgentId::from(format!("{}{number}", step.id))).collect();
         if let Some(known) = names.iter().find(|id| self.agents.contains_key(*id)) {
             return refused(format_args!("agent {known} is there already"));
         }
-        names.into_iter().try_for_each(|id| self.add_agent(step, id))
+
+        for id in names {
+            self.add_agent(step, id)?;
+        }
+        Ok(())
     }
 
     fn add_agent(&mut self, step: &AddAgent, id: AgentId) -> Result<(), Refused> {
         if self.agents.contains_key(&id) {
             return refused(format_args!("agent {id} is there already"));
         }
+
         let view = AgentView {
             id: id.clone(),
             hostname: step.hostname.clone().unwrap_or_else(|| id.as_str().into()),
@@ -268,18 +280,20 @@ impl Cluster {
         };
         self.allocator.set_agent(view.clone());
         self.agents.insert(id.clone(), view);
+
         for (framework, by_role) in &step.used {
             for (role, resources) in by_role {
-                self.use_up((framework.clone(), role.clone(), id.clone()), resources);
+                self.record_used((framework.clone(), role.clone(), id.clone()), resources);
             }
         }
+
         self.run(Scope::Agent(id));
         Ok(())
     }
 
-    /// Records resources that were in use before the scenario. If both the agent and the framework report them, they
-    /// count once.
-    fn use_up(&mut self, holding: Holding, resources: &Resources) {
+    /// Records resources that were in use before the scenario. If both the agent and the framework report
+    /// them, they count once.
+    fn record_used(&mut self, holding: Holding, resources: &Resources) {
         let used = self.used.entry(holding.clone()).or_default();
         let new = resources.saturating_sub(used);
         *used += &new;
@@ -299,18 +313,22 @@ impl Cluster {
     fn update_agent(&mut self, step: &UpdateAgent) -> Result<Scope, Refused> {
         let old = self.known_agent(&step.id)?;
         let mut new = old.clone();
-        let fixed = step.resources.clone().unwrap_or_else(|| old.total.non_revocable());
-        let loose = step.oversubscribed.clone().unwrap_or_else(|| old.total.revocable());
-        if !fixed.revocable().is_empty() || !loose.non_revocable().is_empty() {
+
+        let non_revocable = step.resources.clone().unwrap_or_else(|| old.total.non_revocable());
+        let revocable = step.oversubscribed.clone().unwrap_or_else(|| old.total.revocable());
+        if !non_revocable.revocable().is_empty() || !revocable.non_revocable().is_empty() {
             return refused("resources are not revocable, oversubscribed ones are");
         }
-        new.total =
-            fixed.checked_add(&loose).ok_or_else(|| Refused(format!("{fixed} and {loose} do not add up")))?;
+        new.total = non_revocable
+            .checked_add(&revocable)
+            .ok_or_else(|| Refused(format!("{non_revocable} and {revocable} do not add up")))?;
+
         new.attributes = step.attributes.clone().unwrap_or(new.attributes);
         new.capabilities = step.capabilities.unwrap_or(new.capabilities);
         if let Some(from) = step.unavailable_from_ms {
             new.unavailability = from.map(outage);
         }
+
         if new == old {
             return Ok(Scope::Nothing);
         }
@@ -347,12 +365,13 @@ impl Cluster {
         if self.frameworks.contains_key(&step.id) {
             return refused(format_args!("framework {} is there already", step.id));
         }
+
         let capabilities = [FrameworkCapability::MultiRole, FrameworkCapability::ReservationRefinement];
         let view = FrameworkView {
             id: step.id.clone(),
             roles: BTreeSet::new(),
             suppressed: BTreeSet::new(),
-            capabilities: FrameworkCapabilities::from_iter(capabilities),
+            capabilities: capabilities.into_iter().collect(),
             active: true,
             min_allocatable: BTreeMap::new(),
             constraints: BTreeMap::new(),
@@ -382,16 +401,20 @@ impl Cluster {
             constraints: step.constraints.clone().unwrap_or(old.constraints),
             version: old.version + 1,
         };
+
         if view.roles.len() > 1 && !view.capabilities.has(FrameworkCapability::MultiRole) {
             return refused("a framework with several roles needs the capability MULTI_ROLE");
         }
         if let Some(other) = view.suppressed.iter().find(|role| !view.roles.contains(*role)) {
             return refused(format_args!("suppressed role {other} is not among the framework's roles"));
         }
-        step.used.keys().try_for_each(|agent| self.known_agent(agent).map(|_| ()))?;
+        for agent in step.used.keys() {
+            self.known_agent(agent)?;
+        }
+
         for (agent, by_role) in &step.used {
             for (role, resources) in by_role {
-                self.use_up((step.id.clone(), role.clone(), agent.clone()), resources);
+                self.record_used((step.id.clone(), role.clone(), agent.clone()), resources);
             }
         }
         self.put_framework(view);
@@ -400,13 +423,15 @@ impl Cluster {
 
     fn remove_framework(&mut self, id: &FrameworkId) -> Result<Scope, Refused> {
         self.known_framework(id)?;
-        for books in [&mut self.offered, &mut self.used] {
+
+        for holdings in [&mut self.offered, &mut self.used] {
             for ((framework, role, agent), resources) in
-                books.extract_if(.., |(framework, ..), _| framework == id)
+                holdings.extract_if(.., |(framework, ..), _| framework == id)
             {
                 self.allocator.give_back(&framework, &role, &agent, &resources, GiveBack::Freed);
             }
         }
+
         self.frameworks.remove(id);
         self.allocator.remove_framework(id);
         Ok(Scope::Nothing)
@@ -428,6 +453,7 @@ impl Cluster {
 
     fn revive(&mut self, id: &FrameworkId, roles: &BTreeSet<Role>) -> Result<Scope, Refused> {
         let mut view = self.with_roles(id, roles)?;
+        // An empty list means all roles.
         view.suppressed.retain(|role| !roles.is_empty() && !roles.contains(role));
         let named: Vec<Role> = roles.iter().cloned().collect();
         self.allocator.revive(id, &named);
@@ -435,6 +461,7 @@ impl Cluster {
         Ok(Scope::All)
     }
 
+    /// Returns the next version of a framework, or an error if the framework lacks one of the roles.
     fn with_roles(&self, id: &FrameworkId, roles: &BTreeSet<Role>) -> Result<FrameworkView, Refused> {
         let view = self.known_framework(id)?;
         match roles.iter().find(|role| !view.roles.contains(*role)) {

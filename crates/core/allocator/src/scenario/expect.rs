@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Write,
+    mem::take,
 };
 
 use mesarch_types::{FrameworkId, Resources, Role};
@@ -31,33 +32,34 @@ pub(super) struct Mismatch {
 
 type Offers = BTreeMap<Holding, Resources>;
 
-/// Checks an expectation, and removes the offers that it covers from `news`. Other steps expect nothing.
-pub(super) fn check(step: &Step, news: &mut NewOffers, cluster: &Cluster) -> Result<(), Mismatch> {
+/// Checks an expectation, and removes the offers that it covers from `new_offers`. Other steps expect
+/// nothing.
+pub(super) fn check(step: &Step, new_offers: &mut NewOffers, cluster: &Cluster) -> Result<(), Mismatch> {
     match step {
         Step::Expect(expected) => {
             let expected = merged(expected);
-            let got = merged(&take(&mut news.offers));
-            equal(expected == got, || (show_offers(&expected), show_offers(&got)))
+            let got = merged(&take(&mut new_offers.offers));
+            ensure(expected == got, || (show_offers(&expected), show_offers(&got)))
         }
         Step::ExpectOneOf(sets) => {
             let sets: Vec<Offers> = sets.iter().map(|set| merged(set)).collect();
-            let got = merged(&take(&mut news.offers));
+            let got = merged(&take(&mut new_offers.offers));
             let all = || sets.iter().map(show_offers).collect::<Vec<_>>().join(" or ");
-            equal(sets.contains(&got), || (format!("one of {}", all()), show_offers(&got)))
+            ensure(sets.contains(&got), || (format!("one of {}", all()), show_offers(&got)))
         }
         Step::ExpectTotal(expected) => {
-            let got = totals(&take(&mut news.offers));
+            let got = totals(&take(&mut new_offers.offers));
             let mut wanted = expected.clone();
             wanted.retain(|_, sum| !sum.is_empty());
-            equal(wanted == got, || (show_map(&wanted), show_map(&got)))
+            ensure(wanted == got, || (show_map(&wanted), show_map(&got)))
         }
         Step::ExpectFraction { resource, frameworks, tolerance } => {
-            let got = fractions_of(resource, frameworks, &totals(&take(&mut news.offers)));
+            let got = fractions_of(resource, frameworks, &totals(&take(&mut new_offers.offers)));
             near(frameworks, &got, *tolerance)
         }
         Step::ExpectInverse(expected) => {
-            let got = BTreeSet::from_iter(take(&mut news.inverse_offers));
-            equal(*expected == got, || (show_pairs(expected), show_pairs(&got)))
+            let got: BTreeSet<InverseOffer> = take(&mut new_offers.inverse_offers).into_iter().collect();
+            ensure(*expected == got, || (show_pairs(expected), show_pairs(&got)))
         }
         Step::ExpectShare(shares) => {
             let got = shares.keys().map(|name| (name.clone(), share_of(name, cluster))).collect();
@@ -67,15 +69,12 @@ pub(super) fn check(step: &Step, news: &mut NewOffers, cluster: &Cluster) -> Res
     }
 }
 
-fn take<T>(news: &mut Vec<T>) -> Vec<T> {
-    std::mem::take(news)
-}
-
-fn equal(is: bool, words: impl FnOnce() -> (String, String)) -> Result<(), Mismatch> {
-    if is {
+/// Returns a mismatch unless `is_met`. `describe` returns the texts of the expected and the actual result.
+fn ensure(is_met: bool, describe: impl FnOnce() -> (String, String)) -> Result<(), Mismatch> {
+    if is_met {
         return Ok(());
     }
-    let (expected, got) = words();
+    let (expected, got) = describe();
     Err(Mismatch { expected, got })
 }
 
@@ -84,10 +83,10 @@ fn near(
     got: &BTreeMap<String, f64>,
     tolerance: f64,
 ) -> Result<(), Mismatch> {
-    let is = expected
+    let is_met = expected
         .iter()
         .all(|(name, value)| got.get(name).is_some_and(|got| is_near(*got, *value, tolerance)));
-    equal(is, || (format!("{} within {tolerance}", show_map(expected)), show_map(got)))
+    ensure(is_met, || (format!("{} within {tolerance}", show_map(expected)), show_map(got)))
 }
 
 fn merged(list: &[Offer]) -> Offers {
@@ -98,9 +97,9 @@ fn merged(list: &[Offer]) -> Offers {
     offers
 }
 
-fn totals(news: &[Offer]) -> BTreeMap<FrameworkId, Resources> {
+fn totals(new_offers: &[Offer]) -> BTreeMap<FrameworkId, Resources> {
     let mut totals: BTreeMap<FrameworkId, Resources> = BTreeMap::new();
-    for offer in news {
+    for offer in new_offers {
         *totals.entry(offer.framework.clone()).or_default() += &offer.resources;
     }
     totals
@@ -113,17 +112,20 @@ fn fractions_of(
 ) -> BTreeMap<String, f64> {
     let amount = |resources: &Resources| resources.quantities().get(kind).thousandths();
     let whole = totals.values().fold(0, |sum: i64, resources| sum.saturating_add(amount(resources)));
-    let part = |who: &str| fraction(totals.get(who).map_or(0, amount), whole);
-    wanted.keys().map(|who| (who.clone(), part(who))).collect()
+    let part = |framework: &str| fraction(totals.get(framework).map_or(0, amount), whole);
+    wanted.keys().map(|framework| (framework.clone(), part(framework))).collect()
 }
 
 fn share_of(name: &str, cluster: &Cluster) -> f64 {
     let framework = FrameworkId::from(name);
     let role = Role::from(name);
     let allocator = &cluster.allocator;
-    match cluster.frameworks.contains_key(&framework) && !allocator.knows_role(&role) {
-        true => allocator.framework_share(&framework).as_f64(),
-        false => allocator.role_share(&role).as_f64(),
+
+    // If a role and a framework have the same name, the name means the role.
+    if cluster.frameworks.contains_key(&framework) && !allocator.knows_role(&role) {
+        allocator.framework_share(&framework).as_f64()
+    } else {
+        allocator.role_share(&role).as_f64()
     }
 }
 

@@ -16,7 +16,8 @@ use serde::{Deserialize, Deserializer, de::Error as _};
 
 use super::resource_json::resources_from_json;
 
-/// A type with a JSON format in scenarios. Fields name it as `#[serde(deserialize_with = "FromJson::from_json")]`.
+/// A type with a JSON format in scenarios. Fields name it as
+/// `#[serde(deserialize_with = "FromJson::from_json")]`.
 pub(super) trait FromJson: Sized {
     fn from_json<'de, D: Deserializer<'de>>(json: D) -> Result<Self, D::Error>;
 }
@@ -83,7 +84,7 @@ impl<T: FromJson> FromJson for Vec<T> {
 
 impl<T: FromJson + Ord> FromJson for BTreeSet<T> {
     fn from_json<'de, D: Deserializer<'de>>(json: D) -> Result<Self, D::Error> {
-        Vec::from_json(json).map(Self::from_iter)
+        Ok(Vec::<T>::from_json(json)?.into_iter().collect())
     }
 }
 

@@ -2,7 +2,7 @@
 
 use mesarch_types::{
     AgentId, AgentView, Conversion, FrameworkId, Millis, REFUSE_DEFAULT, REFUSE_MAX, RefuseFilter, Resources,
-    Role, Scalar, refuse_duration,
+    Scalar, refuse_duration,
 };
 
 use super::{
@@ -11,8 +11,8 @@ use super::{
 };
 use crate::GiveBack;
 
-/// Converts the API's filter duration from seconds. Negative values and NaN give the default, and values that are too
-/// large give the maximum.
+/// Converts the API's filter duration from seconds. Negative values and NaN give the default, and values that
+/// are too large give the maximum.
 fn refuse_ms(seconds: f64) -> Millis {
     match Scalar::from_f64(seconds) {
         Some(ms) => u64::try_from(ms.thousandths()).map_or(REFUSE_DEFAULT, Millis),
@@ -25,11 +25,13 @@ impl Cluster {
     pub(super) fn decline(&mut self, step: &Decline) -> Result<Scope, Refused> {
         self.known_framework(&step.framework)?;
         let declined = self.declined(step)?;
+
         for (holding, resources) in declined {
             self.take_off_offer(&holding, &resources);
             let (framework, role, agent) = &holding;
             let why = GiveBack::Declined { now: self.now };
             self.allocator.give_back(framework, role, agent, &resources, why);
+
             let refused_for = step.refuse_seconds.map(refuse_ms);
             if let Some(duration) = refused_for.and_then(|ms| refuse_duration(ms, self.interval)) {
                 let until = self.now.saturating_add(duration);
@@ -41,23 +43,33 @@ impl Cluster {
 
     /// Returns the declined resources for each affected offer.
     fn declined(&self, step: &Decline) -> Result<Vec<(Holding, Resources)>, Refused> {
-        let is_meant = |(framework, role, agent): &Holding| {
+        let is_matching = |(framework, role, agent): &Holding| {
             *framework == step.framework
                 && *agent == step.agent
                 && step.role.as_ref().is_none_or(|named| named == role)
         };
-        let meant: Vec<_> = self.offered.iter().filter(|(holding, _)| is_meant(holding)).collect();
-        let all = |(holding, offered): (&Holding, &Resources)| (holding.clone(), offered.clone());
-        match &step.resources {
-            _ if meant.is_empty() => {
-                refused(format_args!("framework {} has no offer of agent {}", step.framework, step.agent))
-            }
-            None => Ok(meant.into_iter().map(all).collect()),
-            Some(named) if named.is_empty() => refused("the list of declined resources is empty"),
-            Some(named) => match meant.into_iter().find(|(_, offered)| offered.contains(named)) {
-                Some((holding, _)) => Ok(vec![(holding.clone(), named.clone())]),
-                None => refused(format_args!("{named} was not offered")),
-            },
+        let matching: Vec<_> = self.offered.iter().filter(|(holding, _)| is_matching(holding)).collect();
+        if matching.is_empty() {
+            return refused(format_args!(
+                "framework {} has no offer of agent {}",
+                step.framework, step.agent
+            ));
+        }
+
+        // A step that names no resources declines the whole offers.
+        let Some(named) = &step.resources else {
+            return Ok(matching
+                .into_iter()
+                .map(|(holding, offered)| (holding.clone(), offered.clone()))
+                .collect());
+        };
+        if named.is_empty() {
+            return refused("the list of declined resources is empty");
+        }
+
+        match matching.into_iter().find(|(_, offered)| offered.contains(named)) {
+            Some((holding, _)) => Ok(vec![(holding.clone(), named.clone())]),
+            None => refused(format_args!("{named} was not offered")),
         }
     }
 
@@ -78,6 +90,7 @@ impl Cluster {
         {
             return refused(format_args!("{resources} was not offered"));
         }
+
         self.take_off_offer(&holding, resources);
         *self.used.entry(holding).or_default() += resources;
         Ok(Scope::Nothing)
@@ -91,10 +104,12 @@ impl Cluster {
         else {
             return refused(format_args!("{resources} is not in use"));
         };
+
         *used = used.saturating_sub(resources);
         if used.is_empty() {
             self.used.remove(&holding);
         }
+
         let (framework, role, agent) = &holding;
         self.allocator.give_back(framework, role, agent, resources, GiveBack::Freed);
         Ok(Scope::Nothing)
@@ -112,22 +127,25 @@ impl Cluster {
         let Some(view) = self.agents.get(agent).cloned() else {
             return refused(format_args!("there is no agent {agent}"));
         };
+
         let total = view.total.apply(operation)?;
         self.check_sharers(framework, agent, operation)?;
         match framework {
             Some(framework) => self.convert_offered(framework, agent, operation)?,
             None => {
+                // This only checks that the free resources suffice.
                 self.unheld(&view).apply(operation)?;
             }
         }
+
         self.put_agent(AgentView { total, version: view.version + 1, ..view });
         Ok(Scope::Nothing)
     }
 
     fn unheld(&self, agent: &AgentView) -> Resources {
-        let books = self.offered.iter().chain(&self.used);
-        let here = books.filter(|((_, _, host), _)| *host == agent.id);
-        here.fold(agent.total.clone(), |rest, (_, held)| rest.saturating_sub(held))
+        let holdings = self.offered.iter().chain(&self.used);
+        let on_agent = holdings.filter(|((_, _, host), _)| *host == agent.id);
+        on_agent.fold(agent.total.clone(), |rest, (_, held)| rest.saturating_sub(held))
     }
 
     /// Returns an error if other frameworks still hold a shared volume that is to be destroyed.
@@ -140,13 +158,16 @@ impl Cluster {
         let Conversion::Destroy(volumes) = operation else {
             return Ok(());
         };
+
         let shared = volumes.shared();
-        let others = self.offered.iter().filter(|((who, ..), _)| Some(who) != framework).chain(&self.used);
-        let mut here = others.filter(|((_, _, host), _)| host == agent);
-        match here.find(|(_, held)| held.shared().iter().any(|one| shared.iter().any(|gone| gone == one))) {
-            Some(((who, ..), _)) => refused(format_args!("framework {who} also uses the volume")),
-            None => Ok(()),
+        let others =
+            self.offered.iter().filter(|((holder, ..), _)| Some(holder) != framework).chain(&self.used);
+        for ((holder, ..), held) in others.filter(|((_, _, host), _)| host == agent) {
+            if held.shared().iter().any(|volume| shared.iter().any(|destroyed| destroyed == volume)) {
+                return refused(format_args!("framework {holder} also uses the volume"));
+            }
         }
+        Ok(())
     }
 
     fn convert_offered(
@@ -157,17 +178,20 @@ impl Cluster {
     ) -> Result<(), Refused> {
         self.known_framework(framework)?;
         let (from, to) = operation.sides()?;
-        let mut own = self.offered.iter_mut().filter(|((who, _, host), _)| who == framework && host == agent);
+        let mut own =
+            self.offered.iter_mut().filter(|((holder, _, host), _)| holder == framework && host == agent);
         let Some(((_, role, _), offered)) = own.find(|(_, offered)| offered.contains(&from)) else {
             return refused(format_args!("{from} was not offered"));
         };
-        let is_for_other =
-            |role: &Role, made: &Resources| made.iter().any(|one| one.reserved_role() != Some(role));
-        if matches!(operation, Conversion::Reserve(made) if is_for_other(role, made)) {
+
+        if let Conversion::Reserve(reserved) = operation
+            && reserved.iter().any(|resource| resource.reserved_role() != Some(role))
+        {
             return refused(format_args!(
                 "resources offered in role {role} can only be reserved for that role"
             ));
         }
+
         *offered = offered.apply(operation)?;
         let role = role.clone();
         self.allocator.convert(framework, &role, agent, &from, &to);
@@ -179,6 +203,7 @@ impl Cluster {
         if !self.allocator.is_asked_back(framework, agent) {
             return refused(format_args!("framework {framework} has no inverse offer of agent {agent}"));
         }
+
         let duration = refuse_seconds.map(refuse_ms).and_then(|ms| refuse_duration(ms, self.interval));
         let until = duration.map(|duration| self.now.saturating_add(duration));
         self.allocator.answer_inverse(framework, agent, until);

@@ -1,7 +1,7 @@
 //! Parses resources from the JSON format of the v1 API, or from the text format of flags.
 //!
-//! The parts of a disk's description are only compared. They are therefore stored as JSON with sorted keys, in the same
-//! fields in which a master stores their protobuf encoding.
+//! The parts of a disk's description are only compared. They are therefore stored as JSON with sorted keys,
+//! in the same fields in which a master stores their protobuf encoding.
 
 use std::sync::Arc;
 
@@ -150,6 +150,9 @@ impl ResourceJson {
         if !self.reservations.windows(2).all(refines) {
             return Err("each reservation must refine the one before it by a descendant role".to_owned());
         }
+
+        // `role` and `reservation` are the format without refinements. It cannot be mixed with
+        // `reservations`.
         match (self.role.as_deref().filter(|role| *role != "*"), &self.reservation) {
             (None, None) => Ok(self.reservations.clone()),
             (None, Some(_)) => Err("reservation without role".to_owned()),
@@ -193,6 +196,7 @@ impl DiskInfo {
         if self.persistence.is_some() && persistence_id.is_none() {
             return Err("disk.persistence has no id".to_owned());
         }
+
         let source = match kind.as_deref() {
             None if self.source.is_none() => DiskSource::Root,
             Some("PATH") => DiskSource::Path,
@@ -201,6 +205,7 @@ impl DiskInfo {
             Some("RAW") => DiskSource::Raw,
             _ => return Err("disk.source.type must be PATH, MOUNT, BLOCK or RAW".to_owned()),
         };
+
         let mut info = Vec::new();
         for (part, tag) in [self.persistence, self.volume, self.source].into_iter().zip(1..) {
             if let Some(part) = part {

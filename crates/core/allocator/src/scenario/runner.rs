@@ -36,8 +36,8 @@ pub struct Failure {
     pub got: String,
 }
 
-/// Result of a scenario. Its [`fmt::Display`] output is `PASS name` or `FAIL name: step N: expected …, got …`. Its JSON
-/// has the same data in fields.
+/// Result of a scenario. Its [`fmt::Display`] output is `PASS name` or
+/// `FAIL name: step N: expected …, got …`. Its JSON has the same data in fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verdict {
     /// Name of the scenario.
@@ -53,7 +53,8 @@ impl Verdict {
     }
 }
 
-/// Runs a scenario with the included policies. Calls `report` for every step that made offers or inverse offers.
+/// Runs a scenario with the included policies. Calls `report` for every step that made offers or inverse
+/// offers.
 pub fn play(scenario: &Scenario, report: &mut dyn FnMut(StepReport)) -> Verdict {
     play_with(&Registry::builtin(), scenario, report)
 }
@@ -69,11 +70,12 @@ pub fn play_with(registry: &Registry, scenario: &Scenario, report: &mut dyn FnMu
             return Verdict { name, failure: Some(failure) };
         }
     };
+
     let mut cluster = Cluster::new(scenario, policies);
-    let mut news = NewOffers::default();
+    let mut new_offers = NewOffers::default();
     for (step, number) in scenario.steps.iter().zip(1..) {
-        let outcome = run(step, &mut cluster, &mut news);
-        report_step(number, &mut cluster, &mut news, report);
+        let outcome = run(step, &mut cluster, &mut new_offers);
+        report_step(number, &mut cluster, &mut new_offers, report);
         if let Err(Mismatch { expected, got }) = outcome {
             return Verdict { name, failure: Some(Failure { step: number, expected, got }) };
         }
@@ -81,30 +83,38 @@ pub fn play_with(registry: &Registry, scenario: &Scenario, report: &mut dyn FnMu
     Verdict { name, failure: None }
 }
 
-fn run(step: &Step, cluster: &mut Cluster, news: &mut NewOffers) -> Result<(), Mismatch> {
+fn run(step: &Step, cluster: &mut Cluster, new_offers: &mut NewOffers) -> Result<(), Mismatch> {
     let Step::ExpectError { step } = step else {
         cluster.step(step).map_err(|Refused(why)| Mismatch {
             expected: "the step to be possible".to_owned(),
             got: format!("a refusal: {why}"),
         })?;
-        return check(step, news, cluster);
+        return check(step, new_offers, cluster);
     };
-    match step.as_ref().map(|step| cluster.step(step)) {
-        None | Some(Err(_)) => Ok(()),
-        Some(Ok(())) => {
-            Err(Mismatch { expected: "a refusal".to_owned(), got: "the step was done".to_owned() })
-        }
+
+    // A step with invalid values is `None`: the parser has already rejected it.
+    if let Some(step) = step
+        && cluster.step(step).is_ok()
+    {
+        return Err(Mismatch { expected: "a refusal".to_owned(), got: "the step was done".to_owned() });
     }
+    Ok(())
 }
 
-fn report_step(step: usize, cluster: &mut Cluster, news: &mut NewOffers, report: &mut dyn FnMut(StepReport)) {
+fn report_step(
+    step: usize,
+    cluster: &mut Cluster,
+    new_offers: &mut NewOffers,
+    report: &mut dyn FnMut(StepReport),
+) {
     let offers = std::mem::take(&mut cluster.offers);
     let inverse_offers = std::mem::take(&mut cluster.inverse_offers);
     if offers.is_empty() && inverse_offers.is_empty() {
         return;
     }
-    news.offers.extend_from_slice(&offers);
-    news.inverse_offers.extend_from_slice(&inverse_offers);
+
+    new_offers.offers.extend_from_slice(&offers);
+    new_offers.inverse_offers.extend_from_slice(&inverse_offers);
     report(StepReport { step, at_ms: cluster.now.0, offers, inverse_offers });
 }
 

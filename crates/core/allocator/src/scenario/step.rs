@@ -222,19 +222,19 @@ fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(json: D) -> Result<Op
     T::deserialize(json).map(Some)
 }
 
-/// Reads the step of an `expect_error`. Invalid values count as the expected error, but misspelt or missing fields do
-/// not.
+/// Reads the step of an `expect_error`. Invalid values count as the expected error, but misspelt or missing
+/// fields do not.
 fn rejected_step<'de, D: Deserializer<'de>>(json: D) -> Result<Option<Box<Step>>, D::Error> {
-    match parse(Box::<RawValue>::deserialize(json)?.get()) {
-        Ok(step) => Ok(Some(step)),
-        Err(error) => {
-            let message = error.inner().to_string();
-            // serde does not tell these errors apart in another way.
-            let structure = ["missing field", "unknown field", "unknown variant", "duplicate field"];
-            match structure.iter().any(|start| message.starts_with(start)) {
-                true => Err(D::Error::custom(format_args!("{error} of the step"))),
-                false => Ok(None),
-            }
-        }
+    let error = match parse(Box::<RawValue>::deserialize(json)?.get()) {
+        Ok(step) => return Ok(Some(step)),
+        Err(error) => error,
+    };
+
+    // serde tells these errors apart only by their messages.
+    let message = error.inner().to_string();
+    let structure = ["missing field", "unknown field", "unknown variant", "duplicate field"];
+    if structure.iter().any(|start| message.starts_with(start)) {
+        return Err(D::Error::custom(format_args!("{error} of the step")));
     }
+    Ok(None)
 }
