@@ -1,5 +1,5 @@
-//! Batches reports that need no immediate log entry: events delivered to frameworks, and acknowledgements stored by
-//! agents.
+//! Batches reports that need no immediate log entry: events delivered to frameworks, and acknowledgements
+//! stored by agents.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ pub(crate) type StoredAck = (FrameworkId, TaskId, LaunchId, UpdateUuid);
 pub(crate) struct AckBatcher {
     delivered: BTreeMap<FrameworkId, (Epoch, OutboxPosition)>,
     forgotten: BTreeMap<AgentId, AgentForgot>,
-    facts: usize,
+    reports: usize,
     due: Option<Millis>,
 }
 
@@ -49,14 +49,15 @@ impl AckBatcher {
         frameworks: Vec<FrameworkId>,
     ) {
         self.count(now, acknowledged.len() + frameworks.len());
+
         let empty = || AgentForgot { agent: agent.clone(), acknowledged: Vec::new(), frameworks: Vec::new() };
         let batch = self.forgotten.entry(agent.clone()).or_insert_with(empty);
         batch.acknowledged.extend(acknowledged);
         batch.frameworks.extend(frameworks);
     }
 
-    fn count(&mut self, now: Millis, facts: usize) {
-        self.facts += facts;
+    fn count(&mut self, now: Millis, reports: usize) {
+        self.reports += reports;
         self.due.get_or_insert(now.saturating_add(FLUSH_AFTER));
     }
 
@@ -65,12 +66,13 @@ impl AckBatcher {
         self.due
     }
 
-    /// Returns the commands of the batch if it is due or full: first those for frameworks, then those for agents, each
-    /// sorted by id.
+    /// Returns the commands of the batch if it is due or full: first those for frameworks, then those for
+    /// agents, each sorted by id.
     pub(crate) fn flush(&mut self, now: Millis) -> Vec<Command> {
-        if self.facts < FLUSH_AT && self.due.is_none_or(|due| due > now) {
+        if self.reports < FLUSH_AT && self.due.is_none_or(|due| due > now) {
             return Vec::new();
         }
+
         let batch = std::mem::take(self);
         let delivered = batch.delivered.into_iter().map(|(framework, (stream, up_to))| {
             Command::EventsDelivered(EventsDelivered { framework, stream, up_to })

@@ -1,4 +1,5 @@
-//! Proposes commands for the reports of attached agents, unless the state already contains the reported facts.
+//! Proposes commands for the reports of attached agents, unless the state already contains the reported
+//! facts.
 
 use mesarch_fault_injection::{Fault, on};
 use mesarch_state::{
@@ -25,6 +26,7 @@ impl Components {
             context.counters.ignored += 1;
             return;
         };
+
         match message {
             FromAgent::Updates(updates) => self.updates(context, agent, updates),
             FromAgent::Forgot { acknowledged, frameworks } => {
@@ -48,36 +50,37 @@ impl Components {
 
     /// Proposes status updates, except those that are already in the state.
     fn updates(&mut self, context: &mut StepContext<'_>, agent: AgentId, updates: Vec<StatusUpdate>) {
-        let (repeated, updates): (Vec<_>, Vec<_>) = updates
-            .into_iter()
-            .map(|update| match is_partition_unaware(context.state, &update.framework) {
-                true => update.for_partition_unaware(),
-                false => update,
-            })
-            .map(|update| (known(context.state, &agent, &update), update))
-            .partition(|(effect, _)| effect.is_some());
-        for effect in repeated.into_iter().filter_map(|(effect, _)| effect) {
-            context.counters.updates_repeated += 1;
-            self.effect(context, effect);
+        let mut new_updates = Vec::new();
+        for mut update in updates {
+            if is_partition_unaware(context.state, &update.framework) {
+                update = update.for_partition_unaware();
+            }
+            if let Some(effect) = effect_of_repetition(context.state, &agent, &update) {
+                context.counters.updates_repeated += 1;
+                self.send_effect(context, effect);
+            } else {
+                new_updates.push(update);
+            }
         }
+
         if on(Fault::UpdateAcknowledgedEarly) || on(Fault::DuplicateLaunch) {
-            updates.iter().for_each(|(_, update)| self.broken(context, &agent, update));
+            for update in &new_updates {
+                self.inject_faults(context, &agent, update);
+            }
         }
-        let updates = updates.into_iter().map(|(_, update)| update);
-        let updates: Vec<_> =
-            updates.filter_map(|update| without_waiting(context.state, &agent, update)).collect();
-        for updates in pieces(updates.into_iter()) {
-            let agent = agent.clone();
-            context
-                .proposals
-                .propose(ProposalKind::Once, Command::RecordUpdates(RecordUpdates { agent, updates }));
+
+        let state = context.state;
+        let to_record = new_updates.into_iter().filter_map(|update| without_waiting(state, &agent, update));
+        for updates in pieces(to_record) {
+            let command = RecordUpdates { agent: agent.clone(), updates };
+            context.proposals.propose(ProposalKind::Once, Command::RecordUpdates(command));
         }
     }
 
     /// Records acknowledgements that the agent has stored, if the state still holds them.
     ///
-    /// A returning agent repeats its latest reports, because the previous leader may not have received them. Usually
-    /// they are already committed.
+    /// A returning agent repeats its latest reports, because the previous leader may not have received them.
+    /// Usually they are already committed.
     fn forgot(
         &mut self,
         context: &StepContext<'_>,
@@ -94,12 +97,13 @@ impl Components {
     }
 
     /// Injects the configured faults for a status update.
-    fn broken(&self, context: &mut StepContext<'_>, agent: &AgentId, update: &StatusUpdate) {
+    fn inject_faults(&self, context: &mut StepContext<'_>, agent: &AgentId, update: &StatusUpdate) {
         let Some(link) = self.links.attached(agent) else { return };
         let agent = agent.clone();
         let framework = update.framework.clone();
         let task = update.task.clone();
         let launch = update.launch;
+
         // Injected fault: acknowledges the update before the framework's acknowledgement is committed.
         if on(Fault::UpdateAcknowledgedEarly) {
             let agent = agent.clone();
@@ -108,7 +112,9 @@ impl Components {
             let early = Effect::SendAcknowledgement { agent, framework, task, launch, uuid: update.uuid };
             context.proposals.send(link, ToAgent::Effect(early));
         }
-        // Repeating a launch is allowed at any time. The agent's part of the injected fault then starts the task twice.
+
+        // Repeating a launch is allowed at any time. The agent's part of the injected fault then starts the
+        // task twice.
         if on(Fault::DuplicateLaunch) && update.latest == TaskState::Running {
             let again = Effect::RunTask { agent, framework, task, launch };
             context.proposals.send(link, ToAgent::Effect(again));
@@ -124,23 +130,30 @@ impl Components {
     }
 }
 
-/// Returns true if the framework is known and lacks the capability PARTITION_AWARE. A framework can change its
-/// capabilities at any time, so agents always report the detailed states.
+/// Returns true if the framework is known and lacks the capability PARTITION_AWARE. A framework can change
+/// its capabilities at any time, so agents always report the detailed states.
 pub(crate) fn is_partition_unaware(state: &State, framework: &FrameworkId) -> bool {
     state.framework(framework).is_some_and(|framework| !framework.is_partition_aware())
 }
 
-/// Removes a status that must wait at its agent, so that its repetitions do not fill the log. Returns `None` if the state
-/// of the task is known, too.
+/// Removes a status that must wait at its agent, so that its repetitions do not fill the log. Returns `None`
+/// if the state of the task is known, too.
 fn without_waiting(state: &State, agent: &AgentId, update: StatusUpdate) -> Option<StatusUpdate> {
     if !state.must_wait(&update) {
         return Some(update);
     }
+
     let is_known = state.task(&update.framework, &update.task).is_some_and(|task| {
-        (&task.agent, task.launch, task.reported) == (agent, update.launch, true)
+        task.agent == *agent
+            && task.launch == update.launch
+            && task.reported
             && (task.state == update.latest || task.state.is_terminal())
     });
-    (!is_known).then(|| StatusUpdate { status: Default::default(), ..update })
+    if is_known {
+        return None;
+    }
+
+    Some(StatusUpdate { status: Default::default(), ..update })
 }
 
 /// Splits updates into commands that fit into log entries, and keeps their order.
@@ -149,12 +162,13 @@ fn pieces(updates: impl Iterator<Item = StatusUpdate>) -> Vec<Vec<StatusUpdate>>
     let mut bytes = 0;
     for update in updates {
         bytes += update.status.len();
-        match pieces.last_mut().filter(|_| bytes <= UPDATES_BYTES_MAX) {
-            Some(piece) => piece.push(update),
-            None => {
-                bytes = update.status.len();
-                pieces.push(vec![update]);
-            }
+        if let Some(piece) = pieces.last_mut()
+            && bytes <= UPDATES_BYTES_MAX
+        {
+            piece.push(update);
+        } else {
+            bytes = update.status.len();
+            pieces.push(vec![update]);
         }
     }
     pieces
@@ -164,27 +178,35 @@ fn pieces(updates: impl Iterator<Item = StatusUpdate>) -> Vec<Vec<StatusUpdate>>
 ///
 /// If the framework has not acknowledged the update, it gets the update again. Otherwise the agent gets the
 /// acknowledgement again.
-fn known(state: &State, agent: &AgentId, update: &StatusUpdate) -> Option<Effect> {
-    let acknowledged = || Effect::SendAcknowledgement {
-        agent: agent.clone(),
-        framework: update.framework.clone(),
-        task: update.task.clone(),
-        launch: update.launch,
-        uuid: update.uuid,
-    };
+fn effect_of_repetition(state: &State, agent: &AgentId, update: &StatusUpdate) -> Option<Effect> {
     let forgetting = (update.framework.clone(), update.task.clone(), update.launch);
     if state.agent(agent)?.forgetting.get(&forgetting) == Some(&update.uuid) {
-        return Some(acknowledged());
+        return Some(acknowledgement(agent, update));
     }
+
     let task = state.task(&update.framework, &update.task)?;
-    let is_news = task.state != update.latest && !task.state.is_terminal();
-    if task.launch != update.launch || task.agent != *agent || is_news {
+    let changes_state = task.state != update.latest && !task.state.is_terminal();
+    if task.launch != update.launch || task.agent != *agent || changes_state {
         return None;
     }
+
     if task.pending().is_some_and(|pending| pending.uuid == Some(update.uuid)) {
         let framework = update.framework.clone();
         let task = update.task.clone();
         return Some(Effect::SendUpdate { framework, task, uuid: update.uuid });
     }
-    (task.acknowledged == Some(update.uuid)).then(acknowledged)
+    if task.acknowledged == Some(update.uuid) {
+        return Some(acknowledgement(agent, update));
+    }
+    None
+}
+
+fn acknowledgement(agent: &AgentId, update: &StatusUpdate) -> Effect {
+    Effect::SendAcknowledgement {
+        agent: agent.clone(),
+        framework: update.framework.clone(),
+        task: update.task.clone(),
+        launch: update.launch,
+        uuid: update.uuid,
+    }
 }

@@ -1,7 +1,7 @@
 //! The planner's index: the allocator, updated by each change of the state.
 //!
-//! A new leader rebuilds the index from the state. Both ways give the same result, except for short offer filters and
-//! the order of turns. A test compares them.
+//! A new leader rebuilds the index from the state. Both ways give the same result, except for short offer
+//! filters and the order of turns. A test compares them.
 //!
 //! The planner and `apply` both count what an offer may take of a role's limit, and must agree.
 
@@ -11,7 +11,7 @@ use mesarch_allocator::{Allocator, GiveBack, IssuedOffer, Registry, Stats};
 use mesarch_fault_injection::{Fault, on};
 use mesarch_state::{
     Change, Holding, Released, ReplicatedFilter, State,
-    model::{Agent, Holder, Offer},
+    model::{Agent, Offer},
 };
 use mesarch_types::{
     AgentCondition, AgentConditions, AgentId, AgentView, Epoch, FrameworkId, Millis, Priority, Quantities,
@@ -56,6 +56,7 @@ impl AllocatorIndex {
             conditions: BTreeMap::new(),
         };
         index.set_allocation_settings(state);
+
         for framework in state.frameworks() {
             index.allocator.set_framework(framework.view());
             // Answers are not in the state, but each task proves one.
@@ -67,6 +68,7 @@ impl AllocatorIndex {
             index.set_agent(state, agent);
             index.take_all(agent);
         }
+
         for filter in state.filters() {
             index.refuse(&filter);
         }
@@ -103,7 +105,7 @@ impl AllocatorIndex {
             self.conditions.insert(id.clone(), conditions)
         };
         let has_changed = before.unwrap_or_default() != conditions;
-        if let Some(agent) = state.agent(id).filter(|_| has_changed) {
+        if has_changed && let Some(agent) = state.agent(id) {
             self.set_agent(state, agent);
         }
     }
@@ -116,8 +118,8 @@ impl AllocatorIndex {
 
     /// Applies one change to the index.
     ///
-    /// `state` may be newer than the change. If the changed object no longer exists, the change is skipped, because the
-    /// change that removes the object follows.
+    /// `state` may be newer than the change. If the changed object no longer exists, the change is skipped,
+    /// because the change that removes the object follows.
     pub(crate) fn fold(&mut self, change: &Change, state: &State, now: Millis) {
         match change {
             Change::Agent(id) => {
@@ -182,10 +184,10 @@ impl AllocatorIndex {
 }
 
 impl AllocatorIndex {
-    /// Returns the name of the configured policy if this leader does not know it. The leader then uses the default
-    /// policy.
+    /// Returns the name of the configured policy if this leader does not know it. The leader then uses the
+    /// default policy.
     pub(crate) fn unknown_policy(&self) -> Option<&str> {
-        self.applied.policy.as_deref().filter(|_| !self.applied.is_known)
+        if self.applied.is_known { None } else { self.applied.policy.as_deref() }
     }
 
     fn set_allocation_settings(&mut self, state: &State) {
@@ -204,6 +206,7 @@ impl AllocatorIndex {
         if self.applied.policy.as_deref() == Some(name) {
             return;
         }
+
         let policies = self.registry.make(name);
         self.applied.policy = Some(name.to_owned());
         self.applied.is_known = policies.is_ok();
@@ -212,8 +215,10 @@ impl AllocatorIndex {
 
     fn set_quotas(&mut self, state: &State) {
         let present: BTreeSet<Role> = state.quotas().map(|quota| quota.role().clone()).collect();
-        let none = |gone: &Role| Quota::stored(gone.clone(), &Quantities::default(), Quantities::default());
-        let gone = self.applied.quotas.difference(&present).map(none);
+
+        // A quota that was removed is replaced by an empty quota.
+        let empty = |role: &Role| Quota::stored(role.clone(), &Quantities::default(), Quantities::default());
+        let gone = self.applied.quotas.difference(&present).map(empty);
         self.allocator.set_quotas(gone.chain(state.quotas().cloned()));
         self.applied.quotas = present;
     }
@@ -223,7 +228,11 @@ impl AllocatorIndex {
         for gone in self.applied.roles.difference(&roles) {
             self.allocator.set_role_priority(gone, Priority::default());
         }
-        state.role_priorities().for_each(|(role, priority)| self.allocator.set_role_priority(role, priority));
+        for (role, priority) in state.role_priorities() {
+            self.allocator.set_role_priority(role, priority);
+        }
+        self.applied.roles = roles;
+
         let frameworks: BTreeSet<FrameworkId> =
             state.framework_priorities().map(|(framework, _)| framework.clone()).collect();
         for gone in self.applied.frameworks.difference(&frameworks) {
@@ -232,7 +241,7 @@ impl AllocatorIndex {
         for (framework, priority) in state.framework_priorities() {
             self.allocator.set_framework_priority(framework, priority);
         }
-        (self.applied.roles, self.applied.frameworks) = (roles, frameworks);
+        self.applied.frameworks = frameworks;
     }
 
     fn refuse(&mut self, filter: &ReplicatedFilter) {
@@ -246,6 +255,7 @@ impl AllocatorIndex {
             Released::Freed => GiveBack::Freed,
         };
         self.allocator.give_back(framework, role, agent, resources, why);
+
         if let Released::Refused { until } = how
             && until > now
         {
@@ -282,57 +292,63 @@ pub enum IndexError {
 }
 
 impl AllocatorIndex {
-    /// Compares the index with one that is rebuilt from `state`. All changes of `state` must have been applied to the
-    /// index.
+    /// Compares the index with one that is rebuilt from `state`. All changes of `state` must have been
+    /// applied to the index.
     ///
     /// The cost is that of a complete rebuild.
     pub(crate) fn check(&self, config: &Config, state: &State) -> Result<(), IndexError> {
-        let here = &self.allocator;
+        let actual = &self.allocator;
         let rebuilt = Self::rebuild(config, state).allocator;
-        let stats = here.stats();
-        let expect = rebuilt.stats();
+
+        let stats = actual.stats();
+        let expected = rebuilt.stats();
         if stats.mismatches > 0 {
             return Err(IndexError::Unbalanced(stats.mismatches));
         }
         let counts = |stats: &Stats| (stats.agents, stats.frameworks, stats.clients_wanting);
-        if counts(&stats) != counts(&expect) {
+        if counts(&stats) != counts(&expected) {
             return Err(IndexError::Counts);
         }
+
         for agent in state.agents() {
-            check_agent(here, &rebuilt, agent)?;
+            check_agent(actual, &rebuilt, agent)?;
         }
-        if let Some(quota) = state.quotas().find(|quota| consumption_differs(here, state, quota.role())) {
-            return Err(IndexError::Consumed(quota.role().clone()));
+        for quota in state.quotas() {
+            if consumption_differs(actual, state, quota.role()) {
+                return Err(IndexError::Consumed(quota.role().clone()));
+            }
         }
-        let mut asked = state.inverse_offers();
-        if let Some((who, about, _)) = asked.find(|(who, about, _)| !here.is_asked_back(who, about)) {
-            return Err(IndexError::Asked(who.clone(), about.clone()));
+        for (framework, agent, _) in state.inverse_offers() {
+            if !actual.is_asked_back(framework, agent) {
+                return Err(IndexError::Asked(framework.clone(), agent.clone()));
+            }
         }
-        let share_differs = |id: &FrameworkId| here.framework_share(id) != rebuilt.framework_share(id);
-        match state.frameworks().map(|framework| &framework.id).find(|id| share_differs(id)) {
-            Some(id) => Err(IndexError::Share(id.clone())),
-            None => Ok(()),
+        for framework in state.frameworks() {
+            if actual.framework_share(&framework.id) != rebuilt.framework_share(&framework.id) {
+                return Err(IndexError::Share(framework.id.clone()));
+            }
         }
+        Ok(())
     }
 }
 
 /// Returns true if the planner and `apply` count different consumption for a role.
-fn consumption_differs(here: &Allocator, state: &State, role: &Role) -> bool {
-    let mine = here.consumed(role).unwrap_or_default();
+fn consumption_differs(actual: &Allocator, state: &State, role: &Role) -> bool {
+    let indexed = actual.consumed(role).unwrap_or_default();
     let committed = state.consumed(role);
-    committed.is_none_or(|committed| !committed.contains(&mine) || !mine.contains(committed))
+    committed.is_none_or(|committed| !committed.contains(&indexed) || !indexed.contains(committed))
 }
 
-fn check_agent(here: &Allocator, rebuilt: &Allocator, agent: &Agent) -> Result<(), IndexError> {
-    if here.free(&agent.id) != rebuilt.free(&agent.id) {
+fn check_agent(actual: &Allocator, rebuilt: &Allocator, agent: &Agent) -> Result<(), IndexError> {
+    if actual.free(&agent.id) != rebuilt.free(&agent.id) {
         return Err(IndexError::Free(agent.id.clone()));
     }
+
     let holders = agent.ledger.used().keys().chain(agent.ledger.offered().keys());
-    let differs = |(framework, role): &&Holder| {
-        here.held(framework, role, &agent.id) != rebuilt.held(framework, role, &agent.id)
-    };
-    match holders.into_iter().find(differs) {
-        Some((framework, role)) => Err(IndexError::Held(framework.clone(), role.clone(), agent.id.clone())),
-        None => Ok(()),
+    for (framework, role) in holders {
+        if actual.held(framework, role, &agent.id) != rebuilt.held(framework, role, &agent.id) {
+            return Err(IndexError::Held(framework.clone(), role.clone(), agent.id.clone()));
+        }
     }
+    Ok(())
 }

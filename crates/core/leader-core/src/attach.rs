@@ -1,8 +1,8 @@
 //! Compares the tasks of a returning agent with the masters' state by a digest.
 //!
-//! The agent sends a sum of hashes over its tasks that have an acknowledged update and nothing else to report. It lists
-//! all other tasks by id. The state keeps the same sum over all tasks of the agent that have an acknowledged update.
-//! The leader subtracts the listed tasks from its sum and compares the results.
+//! The agent sends a sum of hashes over its tasks that have an acknowledged update and nothing else to
+//! report. It lists all other tasks by id. The state keeps the same sum over all tasks of the agent that have
+//! an acknowledged update. The leader subtracts the listed tasks from its sum and compares the results.
 
 use mesarch_state::{State, command::AgentSpec, model::Agent};
 use mesarch_types::{
@@ -26,13 +26,14 @@ pub(crate) enum AttachDecision {
 
 /// Compares the agent's tasks with the state. Returns an error if the agent must not attach to this leader.
 pub(crate) fn decide_attach(state: &State, hello: &Attach) -> Result<AttachDecision, CloseReason> {
-    misplaced(state, hello)?;
+    check_fencing_token(state, hello)?;
     if state.gone_agent(&hello.agent).is_some() {
         return Err(CloseReason::Gone);
     }
     if state.is_down(&hello.spec.hostname) {
         return Err(CloseReason::MachineDown);
     }
+
     let needed = |how| Ok(AttachDecision::InventoryNeeded(how));
     let Some(agent) = state.agent(&hello.agent) else {
         return needed(AttachMethod::Unknown);
@@ -46,32 +47,35 @@ pub(crate) fn decide_attach(state: &State, hello: &Attach) -> Result<AttachDecis
     if hello.inventory_wanted || hello.digest_form != DIGEST_FORM {
         return needed(AttachMethod::Wanted);
     }
-    if !agrees(state, agent, hello) {
+    if !digest_matches(state, agent, hello) {
         return needed(AttachMethod::Differed);
     }
-    Ok(AttachDecision::Agreed { spec: (*agent.spec != hello.spec).then(|| hello.spec.clone()) })
+
+    let spec = if *agent.spec == hello.spec { None } else { Some(hello.spec.clone()) };
+    Ok(AttachDecision::Agreed { spec })
 }
 
 /// Returns an error if the agent belongs to another cluster, or has already accepted a newer leader.
-fn misplaced(state: &State, hello: &Attach) -> Result<(), CloseReason> {
+fn check_fencing_token(state: &State, hello: &Attach) -> Result<(), CloseReason> {
     let Some(highest) = &hello.highest else {
         return Ok(());
     };
+
     if state.cluster().is_some_and(|cluster| cluster != highest.cluster) {
         return Err(CloseReason::ForeignCluster);
     }
-    match (highest.incarnation, highest.term) > (state.incarnation(), state.term()) {
-        true => Err(CloseReason::StaleLeader),
-        false => Ok(()),
+    if (highest.incarnation, highest.term) > (state.incarnation(), state.term()) {
+        return Err(CloseReason::StaleLeader);
     }
+    Ok(())
 }
 
 /// Returns true if the agent's list and digest match the state.
 ///
-/// The agent may or may not have deleted an ended task whose last acknowledgement is still on its way. Both cases are
-/// fine, because the acknowledgement is sent again after attaching. Therefore a digest without all of these tasks also
-/// matches.
-fn agrees(state: &State, agent: &Agent, hello: &Attach) -> bool {
+/// The agent may or may not have deleted an ended task whose last acknowledgement is still on its way. Both
+/// cases are fine, because the acknowledgement is sent again after attaching. Therefore a digest without all
+/// of these tasks also matches.
+fn digest_matches(state: &State, agent: &Agent, hello: &Attach) -> bool {
     let listed: Vec<_> =
         hello.listed.iter().map(|key| (key.framework.clone(), key.task.clone(), key.launch)).collect();
     let knows = |digest| state.knows_tasks_of(&agent.id, digest, &listed);
@@ -85,8 +89,8 @@ fn with_forgetting(
     listed: &[(FrameworkId, TaskId, LaunchId)],
     mut digest: SetHash,
 ) -> SetHash {
-    for ((framework, task, launch), uuid) in agent.forgetting.iter().filter(|(key, _)| !listed.contains(key))
-    {
+    let unlisted = agent.forgetting.iter().filter(|(key, _)| !listed.contains(key));
+    for ((framework, task, launch), uuid) in unlisted {
         digest.insert(task_hash(framework, task, *launch, Some(*uuid)));
     }
     digest

@@ -5,30 +5,32 @@ use std::{collections::BTreeSet, sync::Arc};
 use mesarch_allocator::Registry;
 use mesarch_types::{Millis, Quantities};
 
-/// Timeouts and limits of a leader. Start from [`Config::default`] and check the result with [`Config::validated`].
+/// Timeouts and limits of a leader. Start from [`Config::default`] and check the result with
+/// [`Config::validated`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct Config {
-    /// Time before declined resources are offered again. Also the minimum time between two offers of one agent to the
-    /// same framework and role.
+    /// Time before declined resources are offered again. Also the minimum time between two offers of one
+    /// agent to the same framework and role.
     pub allocation_interval: Millis,
     /// Maximum number of offers planned per second. A burst may use the tokens of one second at once.
     pub offers_per_second_max: u32,
     /// Minimum time after the start of a term before a framework that has not returned expires.
     pub framework_reregister_timeout: Millis,
-    /// Time without a sign of life after which a disconnected agent is marked unreachable. It continues when the leader
-    /// changes.
+    /// Time without a sign of life after which a disconnected agent is marked unreachable. It continues when
+    /// the leader changes.
     pub agent_reregister_timeout: Millis,
-    /// Time after the start of a term for previously attached agents to return. The time is extended while agents keep
-    /// returning at short intervals.
+    /// Time after the start of a term for previously attached agents to return. The time is extended while
+    /// agents keep returning at short intervals.
     pub agents_expected: Millis,
-    /// Time after the start of a term for which frameworks that have not returned keep their outstanding offers.
+    /// Time after the start of a term for which frameworks that have not returned keep their outstanding
+    /// offers.
     pub resume_grace: Millis,
     /// Time after the loss of a link before the agent is detached.
     pub detach_after: Millis,
     /// Time without a sign of life after which an agent is [silent](mesarch_state::model::Silence).
     pub unresponsive_after: Millis,
-    /// Maximum rate of pings to agents that answer, because 1,000 pings per second take a tenth of a core. In larger clusters, each
-    /// agent gets fewer pings, but at least one per `ping_timeout`.
+    /// Maximum rate of pings to agents that answer, because 1,000 pings per second take a tenth of a core. In
+    /// larger clusters, each agent gets fewer pings, but at least one per `ping_timeout`.
     pub pings_per_second_max: u32,
     /// Time for an agent to answer a ping.
     pub ping_timeout: Millis,
@@ -38,18 +40,19 @@ pub struct Config {
     pub agent_removals_per_second_max: u32,
     /// Maximum percentage of agents that may be disconnected while agents are marked unreachable.
     ///
-    /// Above this percentage, the fault is more likely in the masters' own network, and no agent is marked unreachable.
-    /// 100 disables the limit. It does not apply while at most [`REMOVAL_GUARD_FLOOR`](crate::REMOVAL_GUARD_FLOOR)
-    /// agents are disconnected.
+    /// Above this percentage, the fault is more likely in the masters' own network, and no agent is marked
+    /// unreachable. 100 disables the limit. It does not apply while at most
+    /// [`REMOVAL_GUARD_FLOOR`](crate::REMOVAL_GUARD_FLOOR) agents are disconnected.
     pub agent_removal_limit_percent: u32,
     /// Time for an agent to send its requested inventory before its link is closed.
     pub inventory_timeout: Millis,
-    /// Time after which an unanswered offer is rescinded if another framework could get its resources; `None` for never.
+    /// Time after which an unanswered offer is rescinded if another framework could get its resources; `None`
+    /// for never.
     pub offer_timeout: Option<Millis>,
     /// The allocation policies available by name. The log determines which one is in force.
     pub policies: Registry,
-    /// Minimum resources of an offer, as alternatives of which one must be met. Frameworks can override it. Empty: no
-    /// minimum.
+    /// Minimum resources of an offer, as alternatives of which one must be met. Frameworks can override it.
+    /// Empty: no minimum.
     pub min_allocatable: Vec<Quantities>,
     /// Resource names that do not count in fair shares.
     pub excluded_names: BTreeSet<Arc<str>>,
@@ -115,6 +118,7 @@ impl Config {
         if let Some((name, _)) = amounts.into_iter().find(|(_, amount)| *amount == 0) {
             return Err(ConfigError::Zero(name));
         }
+
         if !(1..=100).contains(&self.agent_removal_limit_percent) {
             return Err(ConfigError::Percent);
         }

@@ -19,8 +19,8 @@ pub struct Counters {
     pub detached: u64,
     /// Proposals to mark an agent unreachable.
     pub removed: u64,
-    /// Agents that should be marked unreachable but are held back, because too many agents are disconnected at once
-    /// (current value).
+    /// Agents that should be marked unreachable but are held back, because too many agents are disconnected
+    /// at once (current value).
     pub removals_held: u64,
     /// Proposed expirations of frameworks.
     pub expired: u64,
@@ -42,12 +42,12 @@ pub struct Counters {
 
 impl Counters {
     pub(crate) fn attached(&mut self, how: AttachMethod) {
-        *match how {
-            AttachMethod::Registered => &mut self.attached_registered,
-            AttachMethod::Digest => &mut self.attached_digest,
-            AttachMethod::Differed => &mut self.attached_differed,
-            AttachMethod::Wanted => &mut self.attached_wanted,
-            AttachMethod::Unknown => &mut self.attached_unknown,
-        } += 1;
+        match how {
+            AttachMethod::Registered => self.attached_registered += 1,
+            AttachMethod::Digest => self.attached_digest += 1,
+            AttachMethod::Differed => self.attached_differed += 1,
+            AttachMethod::Wanted => self.attached_wanted += 1,
+            AttachMethod::Unknown => self.attached_unknown += 1,
+        }
     }
 }

@@ -1,12 +1,14 @@
 //! Decides when a cluster rises to a higher feature level.
 
-/// Returns the next feature level of a cluster on level `now`: the highest level that every member supports, if it is
-/// higher.
+/// Returns the next feature level of a cluster on level `now`: the highest level that every member supports,
+/// if it is higher.
 ///
-/// `None` stands for a member that has not reported its level. Such a member keeps the cluster on its current level.
+/// `None` stands for a member that has not reported its level. Such a member keeps the cluster on its current
+/// level.
 ///
-/// The level rises automatically, like the cluster version of etcd, because masters can check reliably whether all
-/// members support it. To keep a downgrade possible, operators limit the level that a master reports.
+/// The level rises automatically, like the cluster version of etcd, because masters can check reliably
+/// whether all members support it. To keep a downgrade possible, operators limit the level that a master
+/// reports.
 pub fn next_level(now: u32, known: impl IntoIterator<Item = Option<u32>>) -> Option<u32> {
     // `None` sorts before all known levels.
     known.into_iter().min().flatten().filter(|level| *level > now)

@@ -15,8 +15,8 @@ use crate::{step_context::StepContext, timers::Timer};
 #[derive(Debug, Default)]
 pub(crate) struct Frameworks {
     streams: BTreeMap<FrameworkId, Epoch>,
-    /// Frameworks that had a stream in this term. Their own failover timeout applies; others also get the grace period
-    /// of the term.
+    /// Frameworks that had a stream in this term. Their own failover timeout applies; others also get the
+    /// grace period of the term.
     seen: BTreeSet<FrameworkId>,
     /// Disconnections for which a timer is set.
     watched: BTreeMap<FrameworkId, Epoch>,
@@ -67,8 +67,8 @@ impl Frameworks {
 
     /// Returns the time at which a disconnected framework expires.
     ///
-    /// Time without a leader does not count: a framework without a stream in this term gets at least the grace period
-    /// of the term.
+    /// Time without a leader does not count: a framework without a stream in this term gets at least the
+    /// grace period of the term.
     fn failover_end(&self, context: &StepContext<'_>, framework: &Framework, at: Millis) -> Millis {
         let own = at.saturating_add(framework.spec.failover_timeout);
         if self.seen.contains(&framework.id) {
@@ -77,39 +77,41 @@ impl Frameworks {
         own.max(context.after_term_began(context.config.framework_reregister_timeout))
     }
 
-    /// Postpones all expirations, because this master has refused clients. The frameworks get as much time to try again as
-    /// an agent may stay silent.
+    /// Postpones all expirations, because this master has refused clients. The frameworks get as much time to
+    /// try again as an agent may stay silent.
     pub(crate) fn postpone(&mut self, context: &StepContext<'_>) {
         self.postponed_until = context.after(context.config.silence_max());
     }
 
     /// Forgets a removed framework.
     pub(crate) fn removed(&mut self, context: &mut StepContext<'_>, framework: &FrameworkId) {
-        // A failover timeout can be years.
+        // Cancel the timer, because a failover timeout can be years.
         context.timers.at(Millis::FOREVER, Timer::FailoverEnd(framework.clone(), Epoch::default()));
         self.streams.remove(framework);
         self.seen.remove(framework);
         self.watched.remove(framework);
     }
 
-    /// Expires a framework that has not returned within its failover timeout. If this master refuses clients all the time,
-    /// the framework gets its failover timeout once more.
+    /// Expires a framework that has not returned within its failover timeout. If this master refuses clients
+    /// all the time, the framework gets its failover timeout once more.
     pub(crate) fn failover_due(&mut self, context: &mut StepContext<'_>, id: &FrameworkId, epoch: Epoch) {
         let Some(framework) = context.state.framework(id) else {
             return;
         };
-        let Connection::Disconnected { epoch: away, at, .. } = framework.connection else {
+        let Connection::Disconnected { epoch: current, at, .. } = framework.connection else {
             return;
         };
-        if away != epoch {
+        if current != epoch {
             return;
         }
-        let more = framework.spec.failover_timeout.max(context.config.silence_max());
-        let latest = self.failover_end(context, framework, at).saturating_add(more);
+
+        let extension = framework.spec.failover_timeout.max(context.config.silence_max());
+        let latest = self.failover_end(context, framework, at).saturating_add(extension);
         let until = self.postponed_until.min(latest);
         if context.now < until {
             return context.timers.at(until, Timer::FailoverEnd(id.clone(), epoch));
         }
+
         context.counters.expired += 1;
         let command = ExpireFailover { framework: id.clone(), disconnected: epoch };
         context.propose_with_retry(Command::ExpireFailover(command));
@@ -120,16 +122,17 @@ impl Frameworks {
         let Some(framework) = context.state.framework(id) else {
             return;
         };
+
         let is_current =
             matches!(framework.connection, Connection::Connected { epoch: current, .. } if current == epoch);
         if is_current && self.streams.get(id) != Some(&epoch) {
-            context
-                .propose_with_retry(Command::Disconnect(Disconnect { framework: id.clone(), stream: epoch }));
+            let command = Disconnect { framework: id.clone(), stream: epoch };
+            context.propose_with_retry(Command::Disconnect(command));
         }
     }
 
-    /// Disconnects the frameworks that were connected before this term and have not returned. They lose their offers
-    /// and get no new ones.
+    /// Disconnects the frameworks that were connected before this term and have not returned. They lose their
+    /// offers and get no new ones.
     pub(crate) fn expected_due(&mut self, context: &mut StepContext<'_>) {
         let state = context.state;
         for framework in state.frameworks() {

@@ -1,6 +1,7 @@
 //! Proposes the allocator's inverse offers, one plan at a time.
 //!
-//! As with offers, no new plan is made while a plan is in flight, from its proposal until its entry is applied.
+//! As with offers, no new plan is made while a plan is in flight, from its proposal until its entry is
+//! applied.
 
 use mesarch_allocator::InversePlan;
 use mesarch_state::{
@@ -9,7 +10,10 @@ use mesarch_state::{
 };
 use mesarch_types::{AgentId, Epoch, Millis};
 
-use crate::{allocator_index::AllocatorIndex, proposals::ProposalKind, step_context::StepContext};
+use crate::{
+    allocator_index::AllocatorIndex, offer_planner::was_issued, proposals::ProposalKind,
+    step_context::StepContext,
+};
 
 /// Maximum number of inverse offers in one plan.
 const PLAN_ITEMS_MAX: usize = 256;
@@ -20,9 +24,9 @@ const PAUSE_REFUSED: Millis = Millis(1000);
 #[derive(Debug, Default)]
 pub(crate) struct InversePlanner {
     /// The agent of each inverse offer in the plan in flight.
-    flight: Option<Vec<AgentId>>,
+    in_flight: Option<Vec<AgentId>>,
     /// Log index of the plan's entry, if known.
-    lands: Option<u64>,
+    entry_index: Option<u64>,
     /// Index of the last applied entry.
     applied: u64,
     not_before: Millis,
@@ -33,9 +37,10 @@ impl InversePlanner {
         Self { applied, ..Self::default() }
     }
 
-    /// The time at which [`Self::run`] must be called even without an event; `None` while a plan is in flight.
+    /// The time at which [`Self::run`] must be called even without an event; `None` while a plan is in
+    /// flight.
     pub(crate) fn next(&self, index: &AllocatorIndex, now: Millis) -> Option<Millis> {
-        if self.flight.is_some() {
+        if self.in_flight.is_some() {
             return None;
         }
         Some(index.allocator.next_inverse_wake(now)?.max(self.not_before))
@@ -46,16 +51,17 @@ impl InversePlanner {
         if self.next(index, context.now).is_none_or(|wake| wake > context.now) {
             return;
         }
+
         let plans = index.allocator.plan_inverse(context.now, PLAN_ITEMS_MAX);
         if plans.is_empty() {
             return;
         }
-        self.flight = Some(plans.iter().map(|plan| plan.agent.clone()).collect());
-        self.lands = None;
+
+        self.in_flight = Some(plans.iter().map(|plan| plan.agent.clone()).collect());
+        self.entry_index = None;
         let items = plans.into_iter().map(item).collect();
-        context
-            .proposals
-            .propose(ProposalKind::Inverse, Command::IssueInverseOffers(IssueInverseOffers { items }));
+        let command = Command::IssueInverseOffers(IssueInverseOffers { items });
+        context.proposals.propose(ProposalKind::Inverse, command);
     }
 
     /// Handles the result of `apply`. Agents with rejected inverse offers are planned again after a delay.
@@ -66,18 +72,15 @@ impl InversePlanner {
         outcome: &Outcome,
         at: u64,
     ) {
-        let agents = self.flight.as_deref().unwrap_or_default();
-        let was_issued = |position: usize| match outcome {
-            Outcome::Issued(results) => results.get(position).is_some_and(Result::is_ok),
-            _ => false,
-        };
+        let agents = self.in_flight.as_deref().unwrap_or_default();
         for (position, agent) in agents.iter().enumerate() {
-            if !was_issued(position) {
+            if !was_issued(outcome, position) {
                 index.allocator.mark_dirty(agent);
                 self.not_before = context.after(PAUSE_REFUSED);
             }
         }
-        self.lands = Some(at);
+
+        self.entry_index = Some(at);
         self.finish_plan();
     }
 
@@ -93,9 +96,9 @@ impl InversePlanner {
     }
 
     fn finish_plan(&mut self) {
-        if self.lands.is_some_and(|lands| lands <= self.applied) {
-            self.flight = None;
-            self.lands = None;
+        if self.entry_index.is_some_and(|entry_index| entry_index <= self.applied) {
+            self.in_flight = None;
+            self.entry_index = None;
         }
     }
 }

@@ -7,7 +7,7 @@ use mesarch_state::{
     model::Attachment,
     open_work_of_framework,
 };
-use mesarch_types::{AgentConditions, AgentId, CommandStamp, FrameworkId, Millis, Role};
+use mesarch_types::{AgentConditions, AgentId, CommandStamp, FrameworkId, LaunchId, Millis, Role};
 
 use crate::{
     ack_batcher::AckBatcher,
@@ -29,10 +29,11 @@ use crate::{
 /// Interval at which the final status of an operation is sent again until the framework acknowledges it.
 const OPERATIONS_REPEAT: Millis = Millis::from_secs(10);
 
-/// The leader's state machine for one term. It is dropped at the end of the term, and nothing in it must be saved.
+/// The leader's state machine for one term. It is dropped at the end of the term, and nothing in it must be
+/// saved.
 pub struct Leader {
-    base: SharedState,
-    parts: Components,
+    shared: SharedState,
+    components: Components,
 }
 
 /// State shared by all components.
@@ -46,7 +47,7 @@ struct SharedState {
 
 pub(crate) struct Components {
     /// Log index of the initial state. Changes up to this entry are already in the allocator's index.
-    begun: u64,
+    initial_index: u64,
     pub(crate) links: Links,
     pub(crate) silence: SilenceDetector,
     removals: RemovalLimiter,
@@ -60,36 +61,37 @@ pub(crate) struct Components {
 }
 
 impl Leader {
-    /// Starts the term of `state`. Call it after this leader's `BeginTerm` has been applied, and pass every later entry
-    /// as [`Input::Applied`].
+    /// Starts the term of `state`. Call it after this leader's `BeginTerm` has been applied, and pass every
+    /// later entry as [`Input::Applied`].
     ///
-    /// `index` is the log index of `state`, and `now` is the cluster time. No agent or framework is connected in this
-    /// term yet. Their pending messages are listed when they return.
+    /// `index` is the log index of `state`, and `now` is the cluster time. No agent or framework is connected
+    /// in this term yet. Their pending messages are listed when they return.
     pub fn begin(config: Config, state: &State, index: u64, now: Millis) -> (Self, Vec<Output>) {
-        let base = SharedState {
+        let shared = SharedState {
             now: now.max(state.now()),
             proposals: ProposalTracker::default(),
             timers: Timers::default(),
             counters: Counters::default(),
             config,
         };
-        let parts = Components {
-            begun: index,
+        let components = Components {
+            initial_index: index,
             links: Links::default(),
             silence: SilenceDetector::default(),
-            removals: RemovalLimiter::new(&base.config),
+            removals: RemovalLimiter::new(&shared.config),
             frameworks: Frameworks::default(),
             batch: AckBatcher::default(),
-            index: AllocatorIndex::rebuild(&base.config, state),
+            index: AllocatorIndex::rebuild(&shared.config, state),
             planner: Planner::new(index),
             inverse: InversePlanner::new(index),
             repeats_operations: false,
         };
-        let mut leader = Self { base, parts };
-        let mut context = leader.base.context(state);
-        leader.parts.begin(&mut context);
-        leader.parts.run_due(&mut context);
-        let outputs = leader.base.proposals.take();
+        let mut leader = Self { shared, components };
+
+        let mut context = leader.shared.context(state);
+        leader.components.begin(&mut context);
+        leader.components.run_due(&mut context);
+        let outputs = leader.shared.proposals.take();
         (leader, outputs)
     }
 
@@ -97,19 +99,21 @@ impl Leader {
     ///
     /// `state` is the newest published state, at least as new as the input. `now` is the cluster time.
     pub fn step(&mut self, state: &State, now: Millis, input: Input) -> Vec<Output> {
-        self.base.now = now.max(self.base.now);
-        let mut context = self.base.context(state);
-        self.parts.take(&mut context, input);
-        self.parts.run_due(&mut context);
-        self.base.proposals.take()
+        self.shared.now = now.max(self.shared.now);
+        let mut context = self.shared.context(state);
+        self.components.handle_input(&mut context, input);
+        self.components.run_due(&mut context);
+        self.shared.proposals.take()
     }
 
-    /// The cluster time at which [`Input::Wake`] is needed if there is no earlier input. It may be in the past.
+    /// The cluster time at which [`Input::Wake`] is needed if there is no earlier input. It may be in the
+    /// past.
     pub fn next_wake(&self) -> Option<Millis> {
-        let planner = self.parts.planner.next(&self.parts.index, self.base.now);
-        let others = [self.base.timers.next(), self.base.proposals.next_retry(), self.parts.batch.next()];
-        let inverse = self.parts.inverse.next(&self.parts.index, self.base.now);
-        let expiry = self.parts.index.allocator.next_expiry_wake();
+        let planner = self.components.planner.next(&self.components.index, self.shared.now);
+        let others =
+            [self.shared.timers.next(), self.shared.proposals.next_retry(), self.components.batch.next()];
+        let inverse = self.components.inverse.next(&self.components.index, self.shared.now);
+        let expiry = self.components.index.allocator.next_expiry_wake();
         others.into_iter().chain([planner, inverse, expiry]).flatten().min()
     }
 
@@ -117,62 +121,65 @@ impl Leader {
     ///
     /// Intended for tests, the simulator and debug builds: it costs as much as [`Leader::begin`].
     pub fn check_index(&self, state: &State) -> Result<(), IndexError> {
-        self.parts.index.check(&self.base.config, state)
+        self.components.index.check(&self.shared.config, state)
     }
 
-    /// Returns the number of frameworks that starve, see [`Allocator::starving`](mesarch_allocator::Allocator::starving).
+    /// Returns the number of frameworks that starve, see
+    /// [`Allocator::starving`](mesarch_allocator::Allocator::starving).
     pub fn starving(&self, now: Millis) -> u32 {
-        self.parts.index.allocator.starving(now)
+        self.components.index.allocator.starving(now)
     }
 
     /// The frameworks that [`starving`](Self::starving) counts, each with the role in which it starves.
     pub fn starving_clients(&self, now: Millis) -> Vec<(FrameworkId, Role)> {
-        let clients = self.parts.index.allocator.starving_clients(now);
+        let clients = self.components.index.allocator.starving_clients(now);
         clients.map(|(framework, role)| (framework.clone(), role.clone())).collect()
     }
 
-    /// Returns the number of frameworks that come last, because they have answered no offer since one expired.
+    /// Returns the number of frameworks that come last, because they have answered no offer since one
+    /// expired.
     pub fn hoarding_frameworks(&self) -> usize {
-        self.parts.index.allocator.hoarding_frameworks()
+        self.components.index.allocator.hoarding_frameworks()
     }
 
     /// Returns the ids of the [`hoarding_frameworks`](Self::hoarding_frameworks).
     pub fn hoarding_ids(&self) -> impl Iterator<Item = &FrameworkId> {
-        self.parts.index.allocator.hoarding_ids()
+        self.components.index.allocator.hoarding_ids()
     }
 
     /// Returns the agents that have conditions.
     pub fn agent_conditions(&self) -> impl Iterator<Item = (&AgentId, AgentConditions)> {
-        self.parts.index.conditions.iter().map(|(id, conditions)| (id, *conditions))
+        self.components.index.conditions.iter().map(|(id, conditions)| (id, *conditions))
     }
 
-    /// Returns the time at which each disconnected framework is removed. It may include frameworks that have returned.
+    /// Returns the time at which each disconnected framework is removed. It may include frameworks that have
+    /// returned.
     pub fn failover_ends(&self) -> impl Iterator<Item = (&FrameworkId, Millis)> {
-        self.base.timers.failover_ends()
+        self.shared.timers.failover_ends()
     }
 
     /// The offer plan in flight, if any. One step may end a plan and start the next one.
     pub fn plan_in_flight(&self) -> Option<PlanInFlight> {
-        self.parts.planner.in_flight()
+        self.components.planner.in_flight()
     }
 
     /// Explains why `framework` has no offer of `agent`, or of any agent if `agent` is `None`.
     ///
     /// The cost is proportional to the number of agents in question.
     pub fn explain(&mut self, framework: &FrameworkId, agent: Option<&AgentId>, now: Millis) -> Vec<Why> {
-        self.base.now = now.max(self.base.now);
-        self.parts.index.allocator.explain(framework, agent, self.base.now)
+        self.shared.now = now.max(self.shared.now);
+        self.components.index.allocator.explain(framework, agent, self.shared.now)
     }
 
-    /// Returns the name of the configured policy if this leader does not know it. The leader then uses the default
-    /// policy.
+    /// Returns the name of the configured policy if this leader does not know it. The leader then uses the
+    /// default policy.
     pub fn unknown_policy(&self) -> Option<&str> {
-        self.parts.index.unknown_policy()
+        self.components.index.unknown_policy()
     }
 
     /// The counters of this term.
     pub fn counters(&self) -> &Counters {
-        &self.base.counters
+        &self.shared.counters
     }
 }
 
@@ -194,21 +201,25 @@ impl Components {
         let state = context.state;
         self.links.expect_all(context);
         context.timers.at(context.after_term_began(context.config.resume_grace), Timer::ExpectedFrameworks);
+
+        // Handle everything in the state as if it had just changed.
         for agent in state.agents() {
             self.agent_changed(context, &agent.id);
         }
         for framework in state.frameworks() {
             self.frameworks.changed(context, framework);
-            let connected = framework.is_connected();
-            let open = connected.then(|| open_work_of_framework(state, &framework.id));
-            open.into_iter().flatten().for_each(|effect| context.proposals.perform(effect));
+            if framework.is_connected() {
+                for effect in open_work_of_framework(state, &framework.id) {
+                    context.proposals.perform(effect);
+                }
+            }
         }
         for offer in state.offers() {
             self.index.offer_issued(offer, context.now);
         }
     }
 
-    fn take(&mut self, context: &mut StepContext<'_>, input: Input) {
+    fn handle_input(&mut self, context: &mut StepContext<'_>, input: Input) {
         match input {
             Input::Applied { index, changes, effects } => self.applied(context, index, &changes, effects),
             Input::Answered { id, outcome, index } => self.answered(context, id, &outcome, index),
@@ -246,13 +257,16 @@ impl Components {
         while let Some(timer) = context.timers.pop_due(context.now) {
             self.handle_timer(context, timer);
         }
-        let links = &self.links;
-        let wanted =
-            |purpose: &ProposalKind| !matches!(purpose, ProposalKind::Attach(link) if !links.is_open(*link));
-        context.proposals.retry(context.now, wanted);
+
+        // An attachment is not proposed again after its link has closed.
+        context.proposals.retry(context.now, |purpose| match purpose {
+            ProposalKind::Attach(link) => self.links.is_open(*link),
+            _ => true,
+        });
         for command in self.batch.flush(context.now) {
             context.propose_with_retry(command);
         }
+
         self.removals.run(context, &self.links);
         rescind_expired(context, &mut self.index);
         self.planner.run(context, &mut self.index);
@@ -261,7 +275,7 @@ impl Components {
 
     fn handle_timer(&mut self, context: &mut StepContext<'_>, timer: Timer) {
         match timer {
-            Timer::AgentAway(agent) => self.links.away(context, &agent),
+            Timer::AgentAway(agent) => self.links.away_due(context, &agent),
             Timer::ExpectedAgents => self.links.expected_due(context),
             Timer::Reregister(agent, since) => self.removals.reregister_due(context, &agent, since),
             Timer::Ping(link) => {
@@ -294,15 +308,18 @@ impl Components {
         effects: Vec<Effect>,
     ) {
         for change in changes {
-            if index > self.begun {
+            if index > self.initial_index {
                 self.index.fold(change, context.state, context.now);
             }
             self.changed(context, change);
         }
-        let effects = launches_in_order(effects);
-        for effect in effects.into_iter().filter(|effect| !is_sent_later(context.state, index, effect)) {
-            self.effect(context, effect);
+
+        for effect in launches_in_order(effects) {
+            if !is_sent_later(context.state, index, &effect) {
+                self.send_effect(context, effect);
+            }
         }
+
         self.planner.applied(index, context.now);
         self.inverse.applied(index);
     }
@@ -355,8 +372,12 @@ impl Components {
 
     /// Rescinds the offers of an agent that cannot start tasks.
     fn rescind_if_unfit(&self, context: &mut StepContext<'_>, id: &AgentId) {
-        let agent = context.state.agent(id).filter(|_| self.index.is_unfit(id));
-        let offers: Vec<_> = agent.into_iter().flat_map(|agent| agent.offers.iter().cloned()).collect();
+        let Some(agent) = context.state.agent(id) else { return };
+        if !self.index.is_unfit(id) {
+            return;
+        }
+
+        let offers: Vec<_> = agent.offers.iter().cloned().collect();
         if !offers.is_empty() {
             context.propose_with_retry(Command::RescindOffers(RescindOffers { offers }));
         }
@@ -373,7 +394,10 @@ impl Components {
     }
 
     fn lost(&mut self, context: &mut StepContext<'_>, id: ProposalId, why: ProposalFailure) {
-        context.counters.too_large += u64::from(why == ProposalFailure::TooLarge);
+        if why == ProposalFailure::TooLarge {
+            context.counters.too_large += 1;
+        }
+
         match context.proposals.lost(id, why, context.now) {
             Some(ProposalKind::Plan) => self.planner.lost(context, &mut self.index, id),
             Some(ProposalKind::Inverse) => self.inverse.lost(context, &mut self.index),
@@ -386,9 +410,9 @@ impl Components {
 
     // Effects.
 
-    /// Sends an effect to its agent or framework if that is connected. Otherwise the effect is listed again from the
-    /// state when the agent or framework returns.
-    pub(crate) fn effect(&mut self, context: &mut StepContext<'_>, effect: Effect) {
+    /// Sends an effect to its agent or framework if that is connected. Otherwise the effect is listed again
+    /// from the state when the agent or framework returns.
+    pub(crate) fn send_effect(&mut self, context: &mut StepContext<'_>, effect: Effect) {
         match effect {
             Effect::CloseStream { .. } => context.proposals.perform(effect),
             Effect::SendOperation { ref framework, .. } => {
@@ -419,10 +443,11 @@ impl Components {
         }
     }
 
-    /// Sets the timer for repeating unacknowledged final statuses of operations. Agents do not repeat them, so the
-    /// leader must.
+    /// Sets the timer for repeating unacknowledged final statuses of operations. Agents do not repeat them,
+    /// so the leader must.
     fn repeat_operations(&mut self, context: &mut StepContext<'_>) {
-        if !std::mem::replace(&mut self.repeats_operations, true) {
+        if !self.repeats_operations {
+            self.repeats_operations = true;
             context.timers.at(context.after(OPERATIONS_REPEAT), Timer::Operations);
         }
     }
@@ -433,40 +458,45 @@ impl Components {
         for operation in state.operations().filter(|operation| operation.finished) {
             let framework = operation.framework.clone();
             let uuid = operation.uuid;
-            self.effect(context, Effect::SendOperation { framework, operation: operation.id.clone(), uuid });
+            let effect = Effect::SendOperation { framework, operation: operation.id.clone(), uuid };
+            self.send_effect(context, effect);
         }
     }
 }
 
 /// Sorts the launches among the effects by launch id. All other effects keep their position.
 ///
-/// An agent ignores launches up to the highest launch id that it has seen, so the ids must arrive in ascending order. A
-/// launch after a SHUTDOWN must stay after it.
+/// An agent ignores launches up to the highest launch id that it has seen, so the ids must arrive in
+/// ascending order. A launch after a SHUTDOWN must stay after it.
 fn launches_in_order(mut effects: Vec<Effect>) -> Vec<Effect> {
-    let launch = |effect: &Effect| match effect {
-        Effect::RunTask { launch, .. } | Effect::RunTaskGroup { launch, .. } => Some(*launch),
-        _ => None,
-    };
-    if effects.iter().filter_map(launch).is_sorted() {
+    if effects.iter().filter_map(launch_id).is_sorted() {
         return effects;
     }
+
     let (positions, mut launches): (Vec<usize>, Vec<Effect>) = effects
         .iter()
         .enumerate()
-        .filter(|(_, effect)| launch(effect).is_some())
+        .filter(|(_, effect)| launch_id(effect).is_some())
         .map(|(position, effect)| (position, effect.clone()))
         .unzip();
-    launches.sort_by_key(|effect| launch(effect));
+    launches.sort_by_key(launch_id);
     for (position, effect) in positions.into_iter().zip(launches) {
         effects[position] = effect;
     }
     effects
 }
 
+fn launch_id(effect: &Effect) -> Option<LaunchId> {
+    match effect {
+        Effect::RunTask { launch, .. } | Effect::RunTaskGroup { launch, .. } => Some(*launch),
+        _ => None,
+    }
+}
+
 /// Returns true if the effect's agent has attached in a later entry than `index`.
 ///
-/// `state` can be newer than the entry. When the agent attaches, all its pending effects are sent in order, and this
-/// effect would overtake older ones.
+/// `state` can be newer than the entry. When the agent attaches, all its pending effects are sent in order,
+/// and this effect would overtake older ones.
 fn is_sent_later(state: &State, index: u64, effect: &Effect) -> bool {
     let agent = effect.agent().and_then(|id| state.agent(id));
     let next = CommandStamp { index: index + 1, ..CommandStamp::default() }.epoch();
@@ -479,7 +509,8 @@ fn is_connected(state: &State, framework: &FrameworkId) -> bool {
     state.framework(framework).is_some_and(|framework| framework.is_connected())
 }
 
-/// Proposes an event if an agent reports other faults than the state has. The next pong repeats a lost proposal.
+/// Proposes an event if an agent reports other faults than the state has. The next pong repeats a lost
+/// proposal.
 fn record_conditions(context: &mut StepContext<'_>, agent: AgentId, conditions: AgentConditions) {
     let conditions = conditions.faults();
     if context.state.agent(&agent).is_some_and(|known| known.recorded_conditions != conditions.0) {
@@ -490,8 +521,6 @@ fn record_conditions(context: &mut StepContext<'_>, agent: AgentId, conditions: 
 
 #[cfg(test)]
 mod tests {
-    use mesarch_types::LaunchId;
-
     use super::*;
 
     #[test]

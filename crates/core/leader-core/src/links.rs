@@ -1,7 +1,8 @@
 //! Links of agents: the agent process behind each link, its attachment, and its answers to pings.
 //!
-//! The state determines which link of an agent is valid. This module tracks only what the state cannot know. A link is
-//! *attached* when the state names it as its agent's link. From then on it carries messages in both directions.
+//! The state determines which link of an agent is valid. This module tracks only what the state cannot know.
+//! A link is *attached* when the state names it as its agent's link. From then on it carries messages in both
+//! directions.
 
 mod addresses;
 mod challenge;
@@ -21,7 +22,7 @@ use mesarch_state::{
 use mesarch_types::{AgentId, Millis, ResourceVersion};
 
 use addresses::Addresses;
-use challenge::was_here_lately;
+use challenge::was_attached_recently;
 
 use crate::{
     agent_removal::RemovalLimiter,
@@ -35,7 +36,7 @@ use crate::{
 };
 
 /// Minimum delay before an agent without a link is checked again. It applies when links break repeatedly.
-const LOOK_AGAIN: Millis = Millis(100);
+const RECHECK_AFTER: Millis = Millis(100);
 
 /// An open link.
 #[derive(Debug)]
@@ -69,9 +70,9 @@ enum Phase {
     /// An older link claims the same agent from another process. The leader has sent a ping to that process.
     Challenging { older: Link, hello: LinkHandshake },
     /// The leader has requested the agent's inventory.
-    Awaiting { spec: AgentSpec, stored: ResourceVersion, how: AttachMethod },
+    AwaitingInventory { spec: AgentSpec, stored: ResourceVersion, how: AttachMethod },
     /// The agent's registration or attachment is proposed.
-    Asking { how: AttachMethod, spec: AgentSpec, stored: ResourceVersion },
+    Proposed { how: AttachMethod, spec: AgentSpec, stored: ResourceVersion },
     /// The link carries messages.
     Attached {
         /// Number of the last ping.
@@ -79,7 +80,7 @@ enum Phase {
         /// Number of the newest ping when the last answer arrived.
         answered: u64,
         /// Time of the last answer, or of the attachment.
-        heard: Millis,
+        answered_at: Millis,
     },
 }
 
@@ -97,11 +98,11 @@ struct LostAgent {
 pub(crate) struct Links {
     sessions: BTreeMap<Link, Session>,
     by_agent: BTreeMap<AgentId, Link>,
-    /// Registered agents that have lost their link in this term. Agents that were attached before this term and have not
-    /// returned are in `expected` instead.
+    /// Registered agents that have lost their link in this term. Agents that were attached before this term
+    /// and have not returned are in `expected` instead.
     away: BTreeMap<AgentId, LostAgent>,
-    /// Agents that were attached before this term and have not returned. Emptied when the time for their return is
-    /// over.
+    /// Agents that were attached before this term and have not returned. Emptied when the time for their
+    /// return is over.
     expected: BTreeSet<AgentId>,
     /// Time at which the last of these agents returned.
     last_return: Millis,
@@ -121,13 +122,14 @@ impl Links {
     /// Returns the agent of an attached link.
     pub(crate) fn agent_of(&self, link: Link) -> Option<&AgentId> {
         let session = self.sessions.get(&link)?;
-        session.agent.as_ref().filter(|_| session.is_attached())
+        if session.is_attached() { session.agent.as_ref() } else { None }
     }
 
     /// Returns the attached link of an agent.
     pub(crate) fn attached(&self, agent: &AgentId) -> Option<Link> {
         let link = *self.by_agent.get(agent)?;
-        self.sessions.get(&link).is_some_and(Session::is_attached).then_some(link)
+        let session = self.sessions.get(&link)?;
+        if session.is_attached() { Some(link) } else { None }
     }
 
     /// Returns the latest time at which an agent that has lost its link in this term may have been alive.
@@ -135,10 +137,13 @@ impl Links {
         self.away.get(agent).map(|lost| lost.last_seen)
     }
 
-    /// Returns true if the agent is back and its attachment has begun. The timeout for inventories limits how long this takes.
+    /// Returns true if the agent is back and its attachment has begun. The timeout for inventories limits how
+    /// long this takes.
     pub(crate) fn is_attaching(&self, agent: &AgentId) -> bool {
         let session = self.by_agent.get(agent).and_then(|link| self.sessions.get(link));
-        session.is_some_and(|session| matches!(session.phase, Phase::Awaiting { .. } | Phase::Asking { .. }))
+        session.is_some_and(|session| {
+            matches!(session.phase, Phase::AwaitingInventory { .. } | Phase::Proposed { .. })
+        })
     }
 
     /// Handles the first message of a new link.
@@ -152,11 +157,12 @@ impl Links {
         if let Some(older) = self.rival(context.state, &hello) {
             return self.challenge(context, older, link, hello);
         }
+
         let peer = Peer::new(&hello);
         match hello {
             LinkHandshake::Register { nonce, spec, .. } => {
                 let stored = ResourceVersion::default();
-                let phase = Phase::Asking { how: AttachMethod::Registered, spec: spec.clone(), stored };
+                let phase = Phase::Proposed { how: AttachMethod::Registered, spec: spec.clone(), stored };
                 self.sessions.insert(link, Session { agent: None, peer, phase });
                 let command = RegisterAgent { nonce, spec, link };
                 context.proposals.propose(ProposalKind::Attach(link), Command::RegisterAgent(command));
@@ -166,44 +172,43 @@ impl Links {
     }
 
     fn returned(&mut self, context: &mut StepContext<'_>, link: Link, hello: Attach, peer: Peer) {
-        let verdict = match decide_attach(context.state, &hello) {
-            Ok(verdict) => verdict,
+        let decision = match decide_attach(context.state, &hello) {
+            Ok(decision) => decision,
             Err(reason) => return context.dismiss(link, reason),
         };
-        if hello.process.has_moved && was_here_lately(context, &hello.agent) {
+        if hello.process.has_moved && was_attached_recently(context, &hello.agent) {
             return context.dismiss(link, CloseReason::Moved);
         }
+
+        // An agent keeps only its newest link.
         match self.by_agent.get(&hello.agent).copied() {
             Some(newer) if newer > link => return context.proposals.close(link, CloseReason::Replaced),
             Some(older) => self.close(context, older, CloseReason::Replaced),
             None => {}
         }
-        match verdict {
+
+        match decision {
             AttachDecision::Agreed { spec } => {
                 let Attach { agent, stored, spec: full, nonce, .. } = hello;
                 let nonce = Some(nonce);
-                self.ask(
-                    link,
-                    agent.clone(),
-                    peer,
-                    Phase::Asking { how: AttachMethod::Digest, spec: full, stored },
-                );
+                let phase = Phase::Proposed { how: AttachMethod::Digest, spec: full, stored };
+                self.set_session(link, agent.clone(), peer, phase);
                 let command = AttachAgent { agent, link, spec, inventory: None, stored, nonce };
                 context.proposals.propose(ProposalKind::Attach(link), Command::AttachAgent(command));
             }
             AttachDecision::InventoryNeeded(how) => {
-                let phase = Phase::Awaiting { spec: hello.spec, stored: hello.stored, how };
-                self.ask_inventory(context, link, hello.agent, peer, phase);
+                let phase = Phase::AwaitingInventory { spec: hello.spec, stored: hello.stored, how };
+                self.request_inventory(context, link, hello.agent, peer, phase);
             }
         }
     }
 
-    fn ask(&mut self, link: Link, agent: AgentId, peer: Peer, phase: Phase) {
+    fn set_session(&mut self, link: Link, agent: AgentId, peer: Peer, phase: Phase) {
         self.by_agent.insert(agent.clone(), link);
         self.sessions.insert(link, Session { agent: Some(agent), peer, phase });
     }
 
-    fn ask_inventory(
+    fn request_inventory(
         &mut self,
         context: &mut StepContext<'_>,
         link: Link,
@@ -211,7 +216,7 @@ impl Links {
         peer: Peer,
         phase: Phase,
     ) {
-        self.ask(link, agent, peer, phase);
+        self.set_session(link, agent, peer, phase);
         context.proposals.send(link, ToAgent::InventoryRequest);
         context.timers.at(context.after(context.config.inventory_timeout), Timer::Inventory(link));
     }
@@ -221,21 +226,25 @@ impl Links {
         let Some(session) = self.sessions.get(&link) else {
             return;
         };
-        let (Some(agent), Phase::Awaiting { spec, stored, how }) = (&session.agent, &session.phase) else {
+        let (Some(agent), Phase::AwaitingInventory { spec, stored, how }) = (&session.agent, &session.phase)
+        else {
             return;
         };
+
         let agent = agent.clone();
         let spec = spec.clone();
         let stored = *stored;
         let how = *how;
         let peer = session.peer.clone();
         let nonce = Some(peer.nonce);
-        self.ask(link, agent.clone(), peer, Phase::Asking { how, spec: spec.clone(), stored });
+        self.set_session(link, agent.clone(), peer, Phase::Proposed { how, spec: spec.clone(), stored });
+
         for task in &mut inventory.tasks {
             if is_partition_unaware(context.state, &task.framework) {
                 task.state = task.state.for_partition_unaware();
             }
         }
+
         let spec = Some(spec);
         let inventory = Some(inventory);
         let command = AttachAgent { agent, link, spec, inventory, stored, nonce };
@@ -244,17 +253,18 @@ impl Links {
 
     /// Closes the link if the requested inventory has not arrived in time.
     pub(crate) fn inventory_due(&mut self, context: &mut StepContext<'_>, link: Link) {
-        let waits = |session: &Session| matches!(session.phase, Phase::Awaiting { .. });
+        let waits = |session: &Session| matches!(session.phase, Phase::AwaitingInventory { .. });
         if self.sessions.get(&link).is_some_and(waits) {
             self.close(context, link, CloseReason::NoInventory);
         }
     }
 
-    /// Handles the result of a registration or attachment. The new state shows a success, so mainly rejections matter
-    /// here.
+    /// Handles the result of a registration or attachment. The new state shows a success, so mainly
+    /// rejections matter here.
     pub(crate) fn answered(&mut self, context: &mut StepContext<'_>, link: Link, outcome: &Outcome) {
         match outcome {
-            // A later command or the end of a drain has removed the agent again. No other event would close this link.
+            // A later command or the end of a drain has removed the agent again. No other event would close
+            // this link.
             Outcome::AgentAttached { agent } if context.state.agent(agent).is_none() => {
                 self.close(context, link, reason_of_removal(context.state, agent));
             }
@@ -268,18 +278,23 @@ impl Links {
         let Some(session) = self.sessions.get(&link) else {
             return;
         };
-        let Phase::Asking { how, spec, stored } = &session.phase else {
+        let Phase::Proposed { how, spec, stored } = &session.phase else {
             return;
         };
+
+        // If a digest was not enough for `apply`, the agent can still attach with its inventory.
         let may_send_inventory =
             matches!(refusal, CommandRejection::InventoryNeeded | CommandRejection::UnknownAgent);
         match (&session.agent, how) {
             (Some(agent), AttachMethod::Digest) if may_send_inventory => {
                 let agent = agent.clone();
                 let peer = session.peer.clone();
-                let phase =
-                    Phase::Awaiting { spec: spec.clone(), stored: *stored, how: AttachMethod::Unknown };
-                self.ask_inventory(context, link, agent, peer, phase);
+                let phase = Phase::AwaitingInventory {
+                    spec: spec.clone(),
+                    stored: *stored,
+                    how: AttachMethod::Unknown,
+                };
+                self.request_inventory(context, link, agent, peer, phase);
             }
             _ => self.close(context, link, reason_of(refusal)),
         }
@@ -300,17 +315,21 @@ impl Links {
         if self.expected.remove(&agent.id) {
             self.last_return = context.now;
         }
+
         let Some(session) = self.sessions.get_mut(&agent.link) else {
             // The link broke before its attachment was applied.
             return self.watch_away(context, agent.id.clone(), context.now);
         };
-        let Phase::Asking { how, .. } = session.phase else {
+        let Phase::Proposed { how, .. } = session.phase else {
             return;
         };
-        session.phase = Phase::Attached { sent: 0, answered: 0, heard: context.now };
+
+        session.phase = Phase::Attached { sent: 0, answered: 0, answered_at: context.now };
         session.agent = Some(agent.id.clone());
         self.away.remove(&agent.id);
         self.replaced.remove(&agent.id);
+
+        // A new agent replaces an earlier agent without a link at the same address.
         if how != AttachMethod::Registered {
             self.addresses.attached(agent);
         } else if let Some(earlier) = self.addresses.registered(context.state, agent)
@@ -319,23 +338,30 @@ impl Links {
             self.replaced.insert(earlier.clone());
             context.timers.at(context.now, Timer::AgentAway(earlier));
         }
-        let former = self.by_agent.insert(agent.id.clone(), agent.link);
-        if let Some(former) = former.filter(|former| *former != agent.link) {
+
+        if let Some(former) = self.by_agent.insert(agent.id.clone(), agent.link)
+            && former != agent.link
+        {
             self.end_challenges(context, former);
-            self.end(former);
+            self.remove_session(former);
             context.proposals.close(former, CloseReason::Replaced);
         }
+
         context.counters.attached(how);
         context.proposals.send(agent.link, ToAgent::Attached { agent: agent.id.clone(), how });
-        let first = context.after(spread(agent.link, context.config.ping_pause(self.sessions.len())));
-        context.timers.at(first, Timer::Ping(agent.link));
+
+        let pause = context.config.ping_pause(self.sessions.len());
+        context.timers.at(context.after(spread(agent.link, pause)), Timer::Ping(agent.link));
     }
 
-    /// Closes the link of an agent that was removed from the state. The agent must attach again with its inventory.
+    /// Closes the link of an agent that was removed from the state. The agent must attach again with its
+    /// inventory.
     pub(crate) fn agent_removed(&mut self, context: &mut StepContext<'_>, id: &AgentId) {
+        // The state can be newer than the change, so the agent may be back already.
         if context.state.agent(id).is_some() {
             return self.agent_changed(context, id);
         }
+
         self.away.remove(id);
         self.replaced.remove(id);
         if let Some(link) = self.attached(id) {
@@ -346,15 +372,16 @@ impl Links {
     /// Handles a link that was closed by the agent or by the network.
     pub(crate) fn closed(&mut self, context: &mut StepContext<'_>, link: Link) {
         self.end_challenges(context, link);
-        // A host that has failed closes no connection, so the loss of the link can be noticed long after its end. The
-        // agent has not answered the pings since then.
+
+        // A host that has failed closes no connection, so the loss of the link can be noticed long after its
+        // end. The agent has not answered the pings since then.
         let last_seen = match self.sessions.get(&link).map(|session| &session.phase) {
-            Some(Phase::Attached { heard, .. }) => {
-                context.now.min(heard.saturating_add(context.config.ping_timeout))
+            Some(Phase::Attached { answered_at, .. }) => {
+                context.now.min(answered_at.saturating_add(context.config.ping_timeout))
             }
             _ => context.now,
         };
-        if let Some(agent) = self.end(link) {
+        if let Some(agent) = self.remove_session(link) {
             self.watch_away(context, agent, last_seen);
         }
     }
@@ -366,14 +393,17 @@ impl Links {
         }
     }
 
-    /// Sets the timer for an agent without a link. Keeps the time of the loss if the agent was already disconnected.
+    /// Sets the timer for an agent without a link. Keeps the time of the loss if the agent was already
+    /// disconnected.
     fn watch_away(&mut self, context: &mut StepContext<'_>, agent: AgentId, last_seen: Millis) {
         if context.state.agent(&agent).is_none() {
             return;
         }
+
         let lost = LostAgent { since: context.now, last_seen };
         let lost = *self.away.entry(agent.clone()).or_insert(lost);
-        let check_at = lost.since.saturating_add(context.config.detach_after).max(context.after(LOOK_AGAIN));
+        let check_at =
+            lost.since.saturating_add(context.config.detach_after).max(context.after(RECHECK_AFTER));
         context.timers.at(check_at, Timer::AgentAway(agent));
     }
 
@@ -382,11 +412,12 @@ impl Links {
         context.dismiss(link, reason);
     }
 
-    fn end(&mut self, link: Link) -> Option<AgentId> {
+    fn remove_session(&mut self, link: Link) -> Option<AgentId> {
         let session = self.sessions.remove(&link)?;
         if let Phase::Challenging { older, .. } = session.phase {
             self.challenges.remove(&(older, link));
         }
+
         let agent = session.agent?;
         if self.by_agent.get(&agent) == Some(&link) {
             self.by_agent.remove(&agent);
@@ -394,12 +425,13 @@ impl Links {
         Some(agent)
     }
 
-    /// Detaches an agent whose link has been lost for too long, unless the agent is back. Marks it unreachable if a new
-    /// agent has taken its address.
+    /// Detaches an agent whose link has been lost for too long, unless the agent is back. Marks it
+    /// unreachable if a new agent has taken its address.
     ///
-    /// If the agent is attaching again, it gets the time limit for an inventory. After that the old attachment ends,
-    /// and the new one can still succeed. Time in which only this leader delays the attachment does not count.
-    pub(crate) fn away(&mut self, context: &mut StepContext<'_>, id: &AgentId) {
+    /// If the agent is attaching again, it gets the time limit for an inventory. After that the old
+    /// attachment ends, and the new one can still succeed. Time in which only this leader delays the
+    /// attachment does not count.
+    pub(crate) fn away_due(&mut self, context: &mut StepContext<'_>, id: &AgentId) {
         let Some(agent) = context.state.agent(id) else {
             self.away.remove(id);
             return;
@@ -407,23 +439,32 @@ impl Links {
         if self.attached(id) == Some(agent.link) {
             return;
         }
+
         let since = self.away.get(id).map_or_else(|| context.state.term_began(), |lost| lost.since);
         let returns_until = since.saturating_add(context.config.inventory_timeout);
         if self.is_attaching(id) || (self.by_agent.contains_key(id) && context.now < returns_until) {
-            return context
-                .timers
-                .at(context.after(context.config.detach_after), Timer::AgentAway(id.clone()));
+            let check_at = context.after(context.config.detach_after);
+            return context.timers.at(check_at, Timer::AgentAway(id.clone()));
         }
+
         let return_deadline = self.return_deadline(context);
-        match context.state.attachment(agent) {
-            Attachment::Expected if context.now < return_deadline => {}
-            _ if self.replaced.remove(id) => {
-                context.counters.removed += 1;
-                let agents = vec![(id.clone(), agent.link)];
-                context.propose_with_retry(Command::MarkUnreachable(MarkUnreachable { agents }));
-            }
+        let attachment = context.state.attachment(agent);
+        if attachment == Attachment::Expected && context.now < return_deadline {
+            // `expected_due` checks the agent again at the deadline.
+            return;
+        }
+
+        if self.replaced.remove(id) {
+            context.counters.removed += 1;
+            let agents = vec![(id.clone(), agent.link)];
+            return context.propose_with_retry(Command::MarkUnreachable(MarkUnreachable { agents }));
+        }
+
+        match attachment {
             Attachment::Attached { .. } | Attachment::Expected => context.detach(id, agent.link),
-            Attachment::Detached { .. } => drop(self.away.remove(id)),
+            Attachment::Detached { .. } => {
+                self.away.remove(id);
+            }
         }
     }
 
@@ -442,10 +483,13 @@ impl Links {
         else {
             return;
         };
+
         if sent > answered {
             silence.ping_missed(context, agent);
         }
-        removals.silent(context, agent, link, Millis((*sent - *answered) * context.config.ping_interval().0));
+        let unanswered_for = Millis((*sent - *answered) * context.config.ping_interval().0);
+        removals.silent(context, agent, link, unanswered_for);
+
         *sent += 1;
         context.proposals.send(link, ToAgent::Ping { number: *sent });
         context.timers.at(context.after(context.config.ping_interval()), Timer::Ping(link));
@@ -463,16 +507,20 @@ impl Links {
         if self.challenge_answered(context, link, number) {
             return;
         }
+
         let pause = context.config.ping_pause(self.sessions.len());
         let Some(session) = self.sessions.get_mut(&link) else {
             return;
         };
-        let (Some(agent), Phase::Attached { sent, answered, heard }) = (&session.agent, &mut session.phase)
+        let (Some(agent), Phase::Attached { sent, answered, answered_at }) =
+            (&session.agent, &mut session.phase)
         else {
             return;
         };
+
         if number > *answered && number <= *sent {
-            (*answered, *heard) = (*sent, context.now);
+            *answered = *sent;
+            *answered_at = context.now;
             removals.alive(context, agent);
             silence.heard(context, agent);
             context.timers.at(context.after(pause), Timer::Ping(link));
@@ -497,8 +545,8 @@ fn reason_of(refusal: CommandRejection) -> CloseReason {
 
 /// Returns the reason for which an agent was removed from the state.
 ///
-/// If the agent's machine is down for maintenance, the agent gets that reason when it attaches again. The machine is
-/// not known here, because the state no longer holds the agent.
+/// If the agent's machine is down for maintenance, the agent gets that reason when it attaches again. The
+/// machine is not known here, because the state no longer holds the agent.
 fn reason_of_removal(state: &State, id: &AgentId) -> CloseReason {
     match state.gone_agent(id) {
         Some(_) => CloseReason::Gone,
@@ -506,8 +554,8 @@ fn reason_of_removal(state: &State, id: &AgentId) -> CloseReason {
     }
 }
 
-/// Distributes the first pings of many links evenly over one interval, by multiplication with an odd constant near
-/// 2^64/φ.
+/// Distributes the first pings of many links evenly over one interval, by multiplication with an odd constant
+/// near 2^64/φ.
 fn spread(link: Link, interval: Millis) -> Millis {
     let mixed = link.serial.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
     Millis(1 + mixed % interval.0.max(1))

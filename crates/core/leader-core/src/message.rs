@@ -46,8 +46,8 @@ pub enum Input {
         /// Log index of the proposal's entry.
         index: u64,
     },
-    /// A proposal **is not and will never be** in the log. This is not used while the outcome of a proposal is unknown:
-    /// its outcome is reported later, or the term ends.
+    /// A proposal **is not and will never be** in the log. This is not used while the outcome of a proposal
+    /// is unknown: its outcome is reported later, or the term ends.
     Lost {
         /// The proposal.
         id: ProposalId,
@@ -112,8 +112,8 @@ pub enum Input {
         /// Position of the last written event.
         up_to: OutboxPosition,
     },
-    /// The master has refused clients because it lacks connections, space in its queue or another resource. They may
-    /// include absent agents and frameworks that wanted to return, so these get more time.
+    /// The master has refused clients because it lacks connections, space in its queue or another resource.
+    /// They may include absent agents and frameworks that wanted to return, so these get more time.
     ClientsRefused {
         /// True if no agent can be among the refused clients.
         only_frameworks: bool,
@@ -190,7 +190,8 @@ pub enum FromAgent {
     Restart,
     /// The agent has stored this version of its resources, and its volumes match it.
     ResourcesStored(ResourceVersion),
-    /// An executor has ended and will not return. The agent repeats this until it gets [`ToAgent::ExecutorExitNoted`].
+    /// An executor has ended and will not return. The agent repeats this until it gets
+    /// [`ToAgent::ExecutorExitNoted`].
     ExecutorExited {
         /// The executor's framework.
         framework: FrameworkId,
@@ -217,8 +218,8 @@ pub enum Output {
         /// The proposed command.
         command: Command,
     },
-    /// Send an event to a framework. Its content is read from the newest state. The event is skipped if it is out of
-    /// date.
+    /// Send an event to a framework. Its content is read from the newest state. The event is skipped if it is
+    /// out of date.
     Perform(Effect),
     /// Send a message to an agent. Messages of one link keep their order.
     Send {
@@ -238,8 +239,8 @@ pub enum Output {
 
 /// A message to an agent.
 ///
-/// The sender reads the message's body (`TaskInfo`, kill policy, `FrameworkInfo`) from the newest state. If the subject
-/// of a message no longer exists, the message is skipped.
+/// The sender reads the message's body (`TaskInfo`, kill policy, `FrameworkInfo`) from the newest state. If
+/// the subject of a message no longer exists, the message is skipped.
 #[derive(Clone, Debug, PartialEq, strum::Display)]
 #[strum(serialize_all = "snake_case")]
 pub enum ToAgent {

@@ -1,8 +1,9 @@
-//! Proposes the allocator's offers: one plan at a time, split into several commands. The allocator limits the rate.
+//! Proposes the allocator's offers: one plan at a time, split into several commands. The allocator limits the
+//! rate.
 //!
-//! A plan is in flight from its proposal until the entry of its last command is applied. Meanwhile no new plan is made,
-//! because the index does not contain the planned offers yet. No reply and no timeout ends a plan earlier. Changes that
-//! happen meanwhile are collected by the allocator for the next plan.
+//! A plan is in flight from its proposal until the entry of its last command is applied. Meanwhile no new
+//! plan is made, because the index does not contain the planned offers yet. No reply and no timeout ends a
+//! plan earlier. Changes that happen meanwhile are collected by the allocator for the next plan.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,7 @@ use mesarch_state::{
     Command, Outcome,
     command::{IssueOffers, OfferItem, RescindOffers},
 };
-use mesarch_types::{AgentId, Epoch, Millis, Resources, backoff::doubled_millis};
+use mesarch_types::{AgentId, Epoch, Millis, Resource, Value, backoff::doubled_millis};
 
 use crate::{
     allocator_index::AllocatorIndex, message::ProposalId, proposals::ProposalKind, step_context::StepContext,
@@ -25,7 +26,8 @@ pub(crate) const PIECE_OFFERS_MAX: usize = 256;
 const PIECE_BYTES_MAX: usize = 64 * 1024;
 /// Delay after a plan without offers.
 const PAUSE_EMPTY: Millis = Millis(1);
-/// Delay after a plan whose offers were all rejected. It doubles with each such plan, up to [`PAUSE_REFUSED_MAX`].
+/// Delay after a plan whose offers were all rejected. It doubles with each such plan, up to
+/// [`PAUSE_REFUSED_MAX`].
 const PAUSE_REFUSED: Millis = Millis(10);
 /// Maximum delay after rejected plans.
 const PAUSE_REFUSED_MAX: Millis = Millis(1000);
@@ -69,7 +71,8 @@ impl Planner {
         self.flight.as_ref().map(|flight| flight.plan)
     }
 
-    /// The time at which [`Self::run`] must be called even without an event; `None` while a plan is in flight.
+    /// The time at which [`Self::run`] must be called even without an event; `None` while a plan is in
+    /// flight.
     pub(crate) fn next(&self, index: &AllocatorIndex, now: Millis) -> Option<Millis> {
         if self.flight.is_some() {
             return None;
@@ -82,9 +85,11 @@ impl Planner {
         if self.next(index, context.now).is_none_or(|wake| wake > context.now) {
             return;
         }
+
         let plans = index.allocator.plan(context.now, PLAN_OFFERS_MAX);
         context.counters.plans += 1;
         context.counters.offers_planned += plans.len() as u64;
+
         if plans.is_empty() {
             self.not_before = context.after(PAUSE_EMPTY);
         } else {
@@ -106,12 +111,9 @@ impl Planner {
             return;
         };
         flight.last_index = flight.last_index.max(at);
-        let was_issued = |position: usize| match outcome {
-            Outcome::Issued(results) => results.get(position).is_some_and(Result::is_ok),
-            _ => false,
-        };
+
         for (position, agent) in agents.iter().enumerate() {
-            if was_issued(position) {
+            if was_issued(outcome, position) {
                 flight.issued += 1;
             } else {
                 flight.refused += 1;
@@ -119,6 +121,7 @@ impl Planner {
                 index.allocator.mark_dirty(agent);
             }
         }
+
         self.finish_plan(context.now);
     }
 
@@ -136,16 +139,26 @@ impl Planner {
 
     /// Ends the plan in flight after all its commands have been answered and applied.
     fn finish_plan(&mut self, now: Millis) {
-        let is_down = |flight: &mut InFlightPlan| flight.open.is_empty() && flight.last_index <= self.applied;
-        let Some(flight) = self.flight.take_if(is_down) else {
+        let is_done = |flight: &mut InFlightPlan| flight.open.is_empty() && flight.last_index <= self.applied;
+        let Some(flight) = self.flight.take_if(is_done) else {
             return;
         };
+
+        // Back off while all offers of each plan are rejected.
         if flight.issued > 0 || flight.refused == 0 {
             self.pause_refused = PAUSE_REFUSED;
         } else {
             self.not_before = self.not_before.max(now.saturating_add(self.pause_refused));
             self.pause_refused = doubled_millis(self.pause_refused, PAUSE_REFUSED_MAX);
         }
+    }
+}
+
+/// Returns true if `apply` has issued the offer or inverse offer at this position of its command.
+pub(crate) fn was_issued(outcome: &Outcome, position: usize) -> bool {
+    match outcome {
+        Outcome::Issued(results) => results.get(position).is_some_and(Result::is_ok),
+        _ => false,
     }
 }
 
@@ -171,19 +184,20 @@ fn propose(context: &mut StepContext<'_>, plans: Vec<PlannedOffer>, policy: Epoc
 
 /// Splits a plan into commands of limited length and approximately limited size.
 fn pieces(plans: Vec<PlannedOffer>) -> Vec<Vec<OfferItem>> {
-    let mut pieces = vec![Vec::new()];
+    let mut pieces: Vec<Vec<OfferItem>> = vec![Vec::new()];
     let mut bytes = 0;
     for plan in plans {
         let item = item(plan);
-        let more = size(&item);
-        let is_full = |piece: &Vec<OfferItem>| {
-            piece.len() == PIECE_OFFERS_MAX || (!piece.is_empty() && bytes + more > PIECE_BYTES_MAX)
-        };
-        if pieces.last().is_none_or(is_full) {
+        let item_bytes = size(&item);
+        let is_full = pieces.last().is_none_or(|piece| {
+            piece.len() == PIECE_OFFERS_MAX || (!piece.is_empty() && bytes + item_bytes > PIECE_BYTES_MAX)
+        });
+        if is_full {
             pieces.push(Vec::new());
             bytes = 0;
         }
-        bytes += more;
+
+        bytes += item_bytes;
         pieces.last_mut().expect("never empty: it begins with one piece").push(item);
     }
     pieces
@@ -203,36 +217,38 @@ fn item(plan: PlannedOffer) -> OfferItem {
 /// Approximate size of an item in the log, in bytes.
 fn size(item: &OfferItem) -> usize {
     let names = item.framework.as_str().len() + item.role.as_str().len() + item.agent.as_str().len();
-    names + 32 + resources_size(&item.resources)
+    let resources: usize = item.resources.iter().map(resource_size).sum();
+    names + 32 + resources
 }
 
-fn resources_size(resources: &Resources) -> usize {
-    let size = |resource: &mesarch_types::Resource| {
-        let reservations: usize = resource.reservations.iter().map(|one| 64 + one.labels.len()).sum();
-        let disk = resource.disk.as_ref().map_or(0, |disk| 64 + disk.info.len());
-        let value = match &resource.value {
-            mesarch_types::Value::Scalar(_) => 8,
-            mesarch_types::Value::Ranges(ranges) => ranges.iter().count() * 10,
-            mesarch_types::Value::Set(set) => set.iter().map(|name| name.len() + 2).sum(),
-        };
-        resource.name.len() + 8 + reservations + disk + value
+fn resource_size(resource: &Resource) -> usize {
+    let reservations: usize =
+        resource.reservations.iter().map(|reservation| 64 + reservation.labels.len()).sum();
+    let disk = resource.disk.as_ref().map_or(0, |disk| 64 + disk.info.len());
+    let value = match &resource.value {
+        Value::Scalar(_) => 8,
+        Value::Ranges(ranges) => ranges.iter().count() * 10,
+        Value::Set(set) => set.iter().map(|name| name.len() + 2).sum(),
     };
-    resources.iter().map(size).sum()
+    resource.name.len() + 8 + reservations + disk + value
 }
 
 #[cfg(test)]
 mod tests {
-    use mesarch_types::{Resource, Role, parse_resources};
+    use mesarch_types::{Resources, Role, parse_resources};
 
     use super::*;
 
-    /// The planner splits plans by estimated size, but the log limits the encoded size. The two must not differ much.
+    /// The planner splits plans by estimated size, but the log limits the encoded size. The two must not
+    /// differ much.
     #[test]
     fn the_estimated_size_of_an_offer_is_near_its_encoded_size() {
         let resources = |text| parse_resources(text, &Role::any()).expect("good resources");
         let labelled = |mut resource: Resource| {
             let mut reservations = resource.reservations.to_vec();
-            reservations.iter_mut().for_each(|reservation| reservation.labels = vec![b'l'; 1000].into());
+            for reservation in &mut reservations {
+                reservation.labels = vec![b'l'; 1000].into();
+            }
             resource.reservations = reservations.into();
             resource
         };

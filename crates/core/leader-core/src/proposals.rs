@@ -13,18 +13,19 @@ use crate::message::{CloseReason, Output, ProposalFailure, ProposalId, ToAgent};
 /// Delay before a proposal that did not get into the log is repeated.
 pub(crate) const RETRY_AFTER: Millis = Millis(250);
 
-/// Purpose of a proposal, which decides what its answer triggers and whether the proposal is repeated when lost.
+/// Purpose of a proposal, which decides what its answer triggers and whether the proposal is repeated when
+/// lost.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum ProposalKind {
     /// Nothing depends on the answer. If the proposal is lost, another event triggers a new one.
     Once,
-    /// Nothing depends on the answer, but a lost proposal is repeated. Valid only for commands that name what they end,
-    /// or that can be applied twice.
+    /// Nothing depends on the answer, but a lost proposal is repeated. Valid only for commands that name what
+    /// they end, or that can be applied twice.
     WithRetry,
     /// An agent on this link waits for its attachment. A lost proposal is repeated.
     Attach(Link),
-    /// An agent waits for confirmation of this executor's end, reported with this newest launch. A lost proposal is
-    /// repeated.
+    /// An agent waits for confirmation of this executor's end, reported with this newest launch. A lost
+    /// proposal is repeated.
     Exit(ExecutorKey, LaunchId),
     /// Part of the offer plan in flight. If it is lost, the planner makes new offers.
     Plan,
@@ -53,10 +54,12 @@ impl ProposalTracker {
     pub(crate) fn propose(&mut self, purpose: ProposalKind, command: Command) -> ProposalId {
         self.last += 1;
         let id = ProposalId(self.last);
-        let must =
+
+        let needs_retry =
             matches!(purpose, ProposalKind::WithRetry | ProposalKind::Attach(_) | ProposalKind::Exit(..));
-        let kept = must.then(|| command.clone());
-        self.open.insert(id, TrackedProposal { purpose, command: kept });
+        let copy = if needs_retry { Some(command.clone()) } else { None };
+        self.open.insert(id, TrackedProposal { purpose, command: copy });
+
         self.outputs.push(Output::Propose { id, command });
         id
     }
@@ -66,16 +69,16 @@ impl ProposalTracker {
         self.open.is_empty() && self.retries.is_empty()
     }
 
-    /// Removes a proposal that was applied, and returns its purpose. Returns `None` if another component made the
-    /// proposal.
+    /// Removes a proposal that was applied, and returns its purpose. Returns `None` if another component made
+    /// the proposal.
     pub(crate) fn answered(&mut self, id: ProposalId) -> Option<ProposalKind> {
         self.open.remove(&id).map(|open| open.purpose)
     }
 
     /// Removes a proposal that is not in the log.
     ///
-    /// If the proposal must get into the log, it is repeated after [`RETRY_AFTER`], unless it is too large for any
-    /// entry.
+    /// If the proposal must get into the log, it is repeated after [`RETRY_AFTER`], unless it is too large
+    /// for any entry.
     pub(crate) fn lost(&mut self, id: ProposalId, why: ProposalFailure, now: Millis) -> Option<ProposalKind> {
         let open = self.open.remove(&id)?;
         let purpose = open.purpose.clone();
@@ -91,7 +94,9 @@ impl ProposalTracker {
             let Some((_, open)) = self.retries.pop_front() else {
                 break;
             };
-            if let Some(command) = open.command.filter(|_| wanted(&open.purpose)) {
+            if let Some(command) = open.command
+                && wanted(&open.purpose)
+            {
                 self.propose(open.purpose, command);
             }
         }

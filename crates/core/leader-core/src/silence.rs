@@ -1,7 +1,7 @@
 //! Detects agents that give no sign of life, and records their [`Silence`] in the state.
 //!
-//! An agent becomes a *suspect* when it misses a ping or is detached. The time of a suspect advances by ticks, and not with the
-//! clock: a leader that was frozen could not have heard the agent.
+//! An agent becomes a *suspect* when it misses a ping or is detached. The time of a suspect advances by
+//! ticks, and not with the clock: a leader that was frozen could not have heard the agent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,8 +35,8 @@ pub(crate) struct SilenceDetector {
 }
 
 impl SilenceDetector {
-    /// Handles a change of an agent in the state. `last_seen` is the latest time at which it may have been alive, if it has lost its
-    /// link in this term.
+    /// Handles a change of an agent in the state. `last_seen` is the latest time at which it may have been
+    /// alive, if it has lost its link in this term.
     pub(crate) fn agent_changed(
         &mut self,
         context: &mut StepContext<'_>,
@@ -48,9 +48,11 @@ impl SilenceDetector {
         } else {
             self.silent.remove(&agent.id);
         }
+
         if self.suspects.get(&agent.id).is_some_and(|suspect| suspect.link != agent.link) {
             self.suspects.remove(&agent.id);
         }
+
         let is_missing = match context.state.attachment(agent) {
             Attachment::Attached { .. } => false,
             Attachment::Expected => agent.silence.is_some(),
@@ -60,6 +62,7 @@ impl SilenceDetector {
             let since = last_seen.unwrap_or(context.state.term_began());
             self.suspect(context, agent, context.now.saturating_sub(since));
         }
+
         self.propose(context, agent);
     }
 
@@ -92,9 +95,12 @@ impl SilenceDetector {
         }
     }
 
-    /// Handles [`Timer::Silence`]. `refuses_clients` is true if this master may have refused the agent's connection.
+    /// Handles [`Timer::Silence`]. `refuses_clients` is true if this master may have refused the agent's
+    /// connection.
     pub(crate) fn tick(&mut self, context: &mut StepContext<'_>, id: &AgentId, refuses_clients: bool) {
-        let Some((agent, suspect)) = context.state.agent(id).zip(self.suspects.get_mut(id)) else { return };
+        let Some(agent) = context.state.agent(id) else { return };
+        let Some(suspect) = self.suspects.get_mut(id) else { return };
+
         let limit = context.config.unresponsive_after;
         let earlier = suspect.silence;
         if earlier.is_some() || suspect.unheard_for >= limit {
@@ -109,11 +115,14 @@ impl SilenceDetector {
                     || refuses_clients,
             });
         }
+
+        // An excused silence stays excused, so it needs no further ticks.
         let interval = context.config.ping_interval();
         suspect.unheard_for = suspect.unheard_for.saturating_add(interval);
         if !suspect.silence.is_some_and(|silence| silence.is_excused) {
             context.timers.at(context.after(interval), Timer::Silence(id.clone()));
         }
+
         if suspect.silence != earlier {
             self.propose(context, agent);
         }
@@ -127,7 +136,8 @@ impl SilenceDetector {
         })
     }
 
-    /// Corrects the state if it differs. Proposals can overtake each other, so this is repeated at each change of the agent.
+    /// Corrects the state if it differs. Proposals can overtake each other, so this is repeated at each
+    /// change of the agent.
     fn propose(&self, context: &mut StepContext<'_>, agent: &Agent) {
         let silence = self.suspects.get(&agent.id).and_then(|suspect| suspect.silence);
         if silence != agent.silence {

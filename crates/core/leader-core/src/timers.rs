@@ -1,6 +1,7 @@
 //! Queue of all timers of the leader.
 //!
-//! A timer only triggers a check against the newest state. Therefore a late, duplicate or outdated timer does no harm.
+//! A timer only triggers a check against the newest state. Therefore a late, duplicate or outdated timer does
+//! no harm.
 
 use std::collections::BTreeMap;
 
@@ -78,13 +79,14 @@ impl Timers {
         })
     }
 
-    /// Sets `timer` to `when`, and replaces an earlier timer with the same subject. A time of [`Millis::FOREVER`] only
-    /// removes the earlier timer.
+    /// Sets `timer` to `when`, and replaces an earlier timer with the same subject. A time of
+    /// [`Millis::FOREVER`] only removes the earlier timer.
     pub(crate) fn at(&mut self, when: Millis, timer: Timer) {
         let subject = timer.subject();
         if let Some(key) = self.keys.remove(&subject) {
             self.queue.remove(&key);
         }
+
         if when < Millis::FOREVER {
             self.serial += 1;
             let key = (when, self.serial);
@@ -99,6 +101,7 @@ impl Timers {
         if when > now {
             return None;
         }
+
         let (_, timer) = self.queue.pop_first()?;
         self.keys.remove(&timer.subject());
         Some(timer)

@@ -1,8 +1,9 @@
 //! Detects reinstalled agents: a new agent registers at the address of an earlier one.
 //!
-//! If the earlier agent has no link, it is marked unreachable at once, without the time that other agents have for their
-//! return. An agent with a link stays, because two machines may have the same host name. If a work directory was only
-//! missing for a while, for example because a disk was not mounted, the earlier agent can still attach with its tasks.
+//! If the earlier agent has no link, it is marked unreachable at once, without the time that other agents
+//! have for their return. An agent with a link stays, because two machines may have the same host name. If a
+//! work directory was only missing for a while, for example because a disk was not mounted, the earlier agent
+//! can still attach with its tasks.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -27,10 +28,11 @@ impl Addresses {
             let others = state.agents().filter(|other| other.id != agent.id);
             self.0 = others.map(|other| (address(other), other.id.clone())).collect();
         }
+
         let earlier = self.0.insert(address(agent), agent.id.clone())?;
         // The earlier agent may have moved to another address.
         let is_here = state.agent(&earlier).is_some_and(|earlier| address(earlier) == address(agent));
-        (is_here && earlier != agent.id).then_some(earlier)
+        if is_here && earlier != agent.id { Some(earlier) } else { None }
     }
 }
 

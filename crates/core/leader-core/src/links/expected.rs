@@ -6,8 +6,8 @@ use mesarch_types::Millis;
 use super::Links;
 use crate::{step_context::StepContext, timers::Timer};
 
-/// Maximum time between two returning agents for which the leader keeps waiting for the others after a change of
-/// leader.
+/// Maximum time between two returning agents for which the leader keeps waiting for the others after a change
+/// of leader.
 ///
 /// With tens of thousands of agents, the last ones may need longer than the timeout for a single agent.
 const RETURNS_APART_MAX: Millis = Millis(1000);
@@ -33,8 +33,9 @@ impl Links {
         if context.now < return_deadline {
             return context.timers.at(return_deadline, Timer::ExpectedAgents);
         }
+
         for agent in std::mem::take(&mut self.expected) {
-            self.away(context, &agent);
+            self.away_due(context, &agent);
         }
     }
 }

@@ -21,8 +21,8 @@ use crate::metrics::CRASH_ELECTIONS;
 use crate::network::client::Dialer;
 use crate::state_machine::Raft;
 
-/// Maximum number of unapplied committed entries with which a node starts an election. Under load, some entries are
-/// always unapplied.
+/// Maximum number of unapplied committed entries with which a node starts an election. Under load, some
+/// entries are always unapplied.
 const LEFT_TO_APPLY: u64 = 32;
 /// Maximum time that a node waits to apply committed entries before it starts an election.
 const APPLY_WAIT: Duration = Duration::from_millis(500);
@@ -45,23 +45,37 @@ impl Campaign {
 
     async fn attempt(&self) -> Result<(), Fatal<Types>> {
         self.wait_until_due().await;
-        // This node could not serve clients before it has applied the log, and another node may be ready sooner.
+
+        // This node could not serve clients before it has applied the log, and another node may be ready
+        // sooner.
         let mut metrics = self.raft.metrics();
-        drop(timeout(APPLY_WAIT, metrics.wait_until(|now| left_to_apply(now) <= LEFT_TO_APPLY)).await);
-        // Raft does not respond while it waits for the disk. It would start the election much later, and depose a leader.
+        let has_applied = metrics.wait_until(|metrics| left_to_apply(metrics) <= LEFT_TO_APPLY);
+        drop(timeout(APPLY_WAIT, has_applied).await);
+
+        // Raft does not respond while it waits for the disk. It would start the election much later, and
+        // depose a leader.
         self.raft.with_raft_state(|_| ()).await?;
+
+        // A leader may have appeared during these waits.
         let now = Instant::now();
         if self.election.borrow().campaign_at(now).is_none_or(|at| at > now) {
             return Ok(());
         }
-        let is_won = match update(&self.election, |state| state.begin_pre_vote(now)) {
-            _ if on(Fault::RefusalTrusted) && self.election.borrow().crashed_term().is_some() => true,
-            Some(voters) => self.pre_vote(&voters).await,
-            None => false,
+
+        let voters = update(&self.election, |state| state.begin_pre_vote(now));
+        // Injected fault: one node's refused connection is enough for an election.
+        let skips_pre_vote = on(Fault::RefusalTrusted) && self.election.borrow().crashed_term().is_some();
+        let is_won = if skips_pre_vote {
+            true
+        } else if let Some(voters) = voters {
+            self.pre_vote(&voters).await
+        } else {
+            false
         };
         if !update(&self.election, |state| state.end_pre_vote(is_won, Instant::now())) {
             return Ok(());
         }
+
         self.report();
         self.raft.trigger().elect(false).await
     }
@@ -74,8 +88,12 @@ impl Campaign {
             // The channel stays open, because `self` holds a sender.
             match due {
                 Some(at) if at <= now => return,
-                Some(at) => drop(timeout_at(at, election.changed()).await),
-                None => drop(election.changed().await),
+                Some(at) => {
+                    let _ = timeout_at(at, election.changed()).await;
+                }
+                None => {
+                    let _ = election.changed().await;
+                }
             }
         }
     }
@@ -86,16 +104,21 @@ impl Campaign {
         let members = self.raft.metrics().borrow_watched().membership_config.clone();
         let raft = self.election.borrow().raft().clone();
         let request = VoteRequest::new(vote(raft.term + 1, me, false), self.log.last());
+
         let ask = async |node: &u64| {
             let peer = self.dialer.peer(NodeId(*node), members.get_node(node)?);
             let deadline = PRE_VOTE_DEADLINE + 2 * self.election.borrow().peers.round_trip(*node);
-            peer.pre_vote(&request, deadline).await.ok()?.then_some(*node)
+            let is_granted = peer.pre_vote(&request, deadline).await.ok()?;
+            if is_granted { Some(*node) } else { None }
         };
         let mut answers: FuturesUnordered<_> = others.iter().map(ask).collect();
+
         let mut granted = BTreeSet::from([me]);
         while !is_quorum(&raft.voters, |node| granted.contains(&node)) {
             let Some(answer) = answers.next().await else { return false };
-            granted.extend(answer);
+            if let Some(voter) = answer {
+                granted.insert(voter);
+            }
         }
         true
     }
@@ -106,13 +129,14 @@ impl Campaign {
         let round = state.round(Instant::now());
         let has_leader_crashed = state.crashed_term().is_some();
         drop(state);
+
         metrics::counter!(CRASH_ELECTIONS).increment(u64::from(has_leader_crashed));
         tracing::info!(term, has_leader_crashed, round_ms = round.as_millis(), "starting an election");
     }
 }
 
 fn left_to_apply(metrics: &RaftMetrics<Types>) -> u64 {
-    let [committed, applied] =
-        [&metrics.local_committed, &metrics.last_applied].map(|id| id.as_ref().map_or(0, |id| id.index));
+    let committed = metrics.local_committed.as_ref().map_or(0, |id| id.index);
+    let applied = metrics.last_applied.as_ref().map_or(0, |id| id.index);
     committed.saturating_sub(applied)
 }

@@ -1,12 +1,13 @@
 //! Detects within milliseconds that the process of a member has ended.
 //!
-//! A node keeps an idle TCP connection to each member. When the member's process is killed, its kernel closes the
-//! connection at once (`network/listener.rs`). The node then connects again. A *refused* connection is a sign that the
-//! process has ended, because a running master keeps its listener open until its Raft has ended.
+//! A node keeps an idle TCP connection to each member. When the member's process is killed, its kernel closes
+//! the connection at once (`network/listener.rs`). The node then connects again. A *refused* connection is a
+//! sign that the process has ended, because a running master keeps its listener open until its Raft has
+//! ended.
 //!
-//! A firewall can refuse connections too. The sign is therefore ignored if the member still sends heartbeats, and a leader
-//! is replaced early only if each voter of a quorum has seen the sign itself. A dead host or a network partition refuses no
-//! connection. In these cases, the election timeouts apply.
+//! A firewall can refuse connections too. The sign is therefore ignored if the member still sends heartbeats,
+//! and a leader is replaced early only if each voter of a quorum has seen the sign itself. A dead host or a
+//! network partition refuses no connection. In these cases, the election timeouts apply.
 
 use std::io;
 use std::time::Duration;
@@ -26,9 +27,9 @@ const FIRST_PAUSE: Duration = Duration::from_millis(1);
 
 /// Watches the process of `node` until the future is dropped.
 ///
-/// When a process is killed, its sockets close one after the other, and the listener may be the last. A new connection
-/// then ends at once, and the next one is refused. If connections end at once for another reason, the pauses between
-/// them grow up to [`PAUSE`].
+/// When a process is killed, its sockets close one after the other, and the listener may be the last. A new
+/// connection then ends at once, and the next one is refused. If connections end at once for another reason,
+/// the pauses between them grow up to [`PAUSE`].
 pub(super) async fn watch(election: &Election, node: u64, link: &Link) {
     let mut pause = Duration::ZERO;
     loop {
@@ -42,8 +43,10 @@ pub(super) async fn watch(election: &Election, node: u64, link: &Link) {
             sleep(PAUSE).await;
             continue;
         };
+
         let began = Instant::now();
         hold(stream).await;
+
         if began.elapsed() > PAUSE {
             pause = Duration::ZERO;
         }

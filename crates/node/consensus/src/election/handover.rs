@@ -1,7 +1,9 @@
-//! Moves the leadership to another voter: on request, or because the [`HandoverRule`] says that this node cannot work.
+//! Moves the leadership to another voter: on request, or because the [`HandoverRule`] says that this node
+//! cannot work.
 //!
-//! The leader stops appending, lets the successor catch up, and then resigns in its heartbeats. The successor runs for
-//! election at once. None of this needs the old leader's disk or its Raft. If no node takes over, the leader continues.
+//! The leader stops appending, lets the successor catch up, and then resigns in its heartbeats. The successor
+//! runs for election at once. None of this needs the old leader's disk or its Raft. If no node takes over,
+//! the leader continues.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,7 +43,8 @@ const MEASURE_EVERY: Duration = Duration::from_millis(100);
 
 /// Time of a write from which a disk is reported as slow.
 pub const SLOW_WRITE: Duration = Duration::from_millis(500);
-/// Time without a write after which a slow disk is measured again. A write that arrives meanwhile has to wait.
+/// Time without a write after which a slow disk is measured again. A write that arrives meanwhile has to
+/// wait.
 const MEASURE_SLOW_DISK_EVERY: Duration = Duration::from_secs(5);
 
 /// Returns the numbers of the agents that reach this master. Must not block.
@@ -87,7 +90,9 @@ impl RaftControl {
             if !began.is_self {
                 return Err(TransferError::NotLeader);
             }
-            let taken_over = leadership.wait_for(|now| now.leader.is_some() && now.leader != began.leader);
+
+            let taken_over =
+                leadership.wait_for(|current| current.leader.is_some() && current.leader != began.leader);
             tokio::select! {
                 biased;
                 taken_over = taken_over => taken_over.map(drop).map_err(|_| TransferError::Stopped),
@@ -100,6 +105,7 @@ impl RaftControl {
     async fn resign(&self, term: u64, to: Option<NodeId>) -> TransferError {
         let _one_at_a_time = self.transferring.lock().await;
         let _resume = ResumeOnDrop { election: &self.election, term };
+
         let round = self.election.borrow().round(Instant::now()).min(ROUND_MAX);
         let mut election = self.election.subscribe();
         let mut metrics = self.raft.metrics();
@@ -109,24 +115,29 @@ impl RaftControl {
                 Ok(target) => target,
                 Err(error) => return error,
             };
+
             let hand_over = async {
                 self.election.send_modify(|state| state.set_handover(term, Some(Handover::Preparing)));
-                let has_all =
-                    metrics.wait_until(|now| matched(now, target) >= self.log.last().map(|id| id.index));
+                let has_all = metrics
+                    .wait_until(|metrics| matched(metrics, target) >= self.log.last().map(|id| id.index));
                 drop(timeout(CATCH_UP_DEADLINE + 2 * round, has_all).await);
                 self.election.send_modify(|state| state.set_handover(term, Some(Handover::Resigned(target))));
                 sleep(TRANSFER_DEADLINE + TRANSFER_ROUNDS * round).await;
             };
+
             // Masters that shut down at the same time must not wait for each other.
             let has_ended = election.wait_for(|state| state.peers.dead_since(target).is_some()).map(drop);
             tokio::select! {
                 () = hand_over => return TransferError::TimedOut,
-                () = has_ended => drop(ended.insert(target)),
+                () = has_ended => {
+                    ended.insert(target);
+                }
             }
         }
     }
 
-    /// Selects the successor: `to`, or by default a fit voter with the longest log. Voters in `ended` are skipped.
+    /// Selects the successor: `to`, or by default a fit voter with the longest log. Voters in `ended` are
+    /// skipped.
     fn target(&self, to: Option<NodeId>, ended: &BTreeSet<u64>) -> Result<u64, TransferError> {
         if let Some(to) = to {
             if to.0 == *self.raft.node_id() || !self.members().voters.contains_key(&to) {
@@ -135,13 +146,14 @@ impl RaftControl {
             let has_ended = ended.contains(&to.0) || self.election.borrow().peers.dead_since(to.0).is_some();
             return if has_ended { Err(TransferError::NoTarget) } else { Ok(to.0) };
         }
+
         let own = self.election.borrow().vitals;
         let voters = self.other_voters();
         let all = || voters.iter().map(|(_, vitals)| vitals).chain([&own]);
-        let left = voters.iter().filter(|(node, _)| !ended.contains(&node.0));
-        left.min_by_key(|(_, vitals)| !vitals.is_fit(all()))
-            .map(|(node, _)| node.0)
-            .ok_or(TransferError::NoTarget)
+        let candidates = voters.iter().filter(|(node, _)| !ended.contains(&node.0));
+        // The first fit voter wins, or the first voter if none is fit.
+        let best = candidates.min_by_key(|(_, vitals)| !vitals.is_fit(all()));
+        best.map(|(node, _)| node.0).ok_or(TransferError::NoTarget)
     }
 
     /// Returns the vitals of this node and of the members that it hears.
@@ -159,6 +171,7 @@ impl RaftControl {
         let state = self.election.borrow();
         let reports = voters.keys().filter_map(|node| Some((*node, state.report_of(node.0, now)?.unreached)));
         let mut paths = reachability::blocked_paths(&reports.collect());
+
         // A report can be older than a change of the members.
         paths.retain(|path| voters.contains_key(&path.to));
         paths
@@ -173,6 +186,7 @@ impl RaftControl {
                 .map(|(node, answer)| (NodeId(node), answer.vitals))
                 .collect()
         };
+
         let metrics = self.raft.metrics();
         voters.sort_by_cached_key(|(node, _)| Reverse(matched(&metrics.borrow_watched(), node.0)));
         voters
@@ -189,9 +203,17 @@ struct StallTimer(Option<(u64, Instant)>);
 
 impl StallTimer {
     fn measure(&mut self, position: u64, goal: u64, now: Instant) -> Duration {
-        let since = self.0.filter(|(last, _)| *last == position).map_or(now, |(_, since)| since);
-        self.0 = (position < goal).then_some((position, since));
-        self.0.map_or(Duration::ZERO, |_| now.duration_since(since))
+        if position >= goal {
+            self.0 = None;
+            return Duration::ZERO;
+        }
+
+        let since = match self.0 {
+            Some((last_position, since)) if last_position == position => since,
+            _ => now,
+        };
+        self.0 = Some((position, since));
+        now.duration_since(since)
     }
 }
 
@@ -213,24 +235,28 @@ impl Supervisor {
         }
     }
 
-    /// Lets the leader send an empty append after each heartbeat interval, for its lease and the commit index. `asked_at`
-    /// has the time since which Raft has not responded.
+    /// Lets the leader send an empty append after each heartbeat interval, for its lease and the commit
+    /// index. `asked_at` has the time since which Raft has not responded.
     async fn tick_raft(&self, asked_at: &Mutex<Option<Instant>>) {
         let RaftControl { raft, election, .. } = &*self.control;
         loop {
             sleep(self.heartbeat).await;
             let now = Instant::now();
             *asked_at.lock() = Some(now);
-            // Without a quorum, appends would only make the state of followers look fresh. But they also tell Raft about a
-            // higher term.
+
+            // Without a quorum, appends would only make the state of followers look fresh. But they also tell
+            // Raft about a higher term.
             let sends = {
                 let state = election.borrow();
                 state.has_quorum(now)
                     || state.responsive_voters(now).any(|(_, answer)| answer.term > state.raft().term)
             };
-            if (sends && raft.trigger().heartbeat().await.is_err())
-                || raft.with_raft_state(|_| ()).await.is_err()
-            {
+            if sends && raft.trigger().heartbeat().await.is_err() {
+                return;
+            }
+
+            // This empty request returns as soon as Raft responds.
+            if raft.with_raft_state(|_| ()).await.is_err() {
                 return;
             }
             *asked_at.lock() = None;
@@ -240,18 +266,20 @@ impl Supervisor {
     async fn supervise(&self, asked_at: &Mutex<Option<Instant>>) {
         let began = Instant::now();
         let mut rule = HandoverRule::default();
-        let mut timers = Default::default();
+        let mut timers: [StallTimer; 2] = Default::default();
         let mut transfer = None;
-        let mut last = HandoverDecision::Lead;
+        let mut last_decision = HandoverDecision::Lead;
         let mut ticks = interval(MEASURE_EVERY);
         let mut last_delay = Duration::ZERO;
         let mut last_write_at = began;
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             tokio::select! {
                 _ = ticks.tick() => {}
                 Some(()) = OptionFuture::from(transfer.as_mut()) => transfer = None,
             }
+
             let now = Instant::now();
             let raft_delay = asked_at.lock().map_or(Duration::ZERO, |at| now.duration_since(at));
             let quorum_delay = self.control.election.borrow().quorum_delay(now);
@@ -266,16 +294,18 @@ impl Supervisor {
                 is_misplaced,
             };
             self.control.election.send_modify(|state| state.vitals = vitals);
+
             if vitals.delay != last_delay {
                 last_delay = vitals.delay;
                 last_write_at = now;
             }
             if vitals.delay > DELAY_MAX
-                || vitals.delay > SLOW_WRITE && now > last_write_at + MEASURE_SLOW_DISK_EVERY
+                || (vitals.delay > SLOW_WRITE && now > last_write_at + MEASURE_SLOW_DISK_EVERY)
             {
                 // In a quiet cluster, no other write would show that the disk has recovered.
                 self.control.log.sync_if_idle();
             }
+
             if transfer.is_some() || on(Fault::HandoverSkipped) {
                 continue;
             }
@@ -284,26 +314,30 @@ impl Supervisor {
                 HandoverDecision::HandOver(trouble, to) => {
                     transfer = Some(self.hand_over(trouble, to).boxed())
                 }
-                HandoverDecision::NoSuccessor(trouble) if decision != last => {
+                HandoverDecision::NoSuccessor(trouble) if decision != last_decision => {
                     tracing::warn!(
                         "keeping the leadership, although {trouble}: no other master would do better"
                     );
                 }
                 _ => {}
             }
-            last = decision;
+            last_decision = decision;
         }
     }
 
+    /// Returns the time for which committing or applying has made no progress, although entries wait.
     fn stall(&self, [commit, apply]: &mut [StallTimer; 2], now: Instant) -> Duration {
         let RaftControl { raft, log, applied, leadership, .. } = &*self.control;
         let committed = raft.metrics().borrow_watched().local_committed.map_or(0, |id| id.index);
         let appended = if leadership.borrow().is_self { log.last().map_or(0, |id| id.index) } else { 0 };
+
+        // The time that the network needs for the uncommitted entries is no stall.
         let mut uncommitted = commit.measure(committed, appended, now);
         if !uncommitted.is_zero() {
             let transfer = Duration::from_millis(log.bytes_after(committed) * 1000 / APPEND_RATE);
             uncommitted = uncommitted.saturating_sub(transfer);
         }
+
         uncommitted.max(apply.measure(*applied.borrow(), committed, now))
     }
 
@@ -314,6 +348,7 @@ impl Supervisor {
             (state.term_age(now), state.round(now))
         };
         let Some(term_age) = term_age else { return rule.decide(uptime, None) };
+
         let others = self.control.other_voters();
         rule.decide(uptime, Some(&LeaderView { term_age, own, others: &others, round }))
     }
@@ -322,9 +357,11 @@ impl Supervisor {
         self.control.election.send_modify(|state| state.trouble = Some(trouble));
         let transferred = self.control.transfer(Some(to)).await;
         self.control.election.send_modify(|state| state.trouble = None);
+
         // The new leader does not reach a misplaced node, which learns only that its own term has ended.
         let has_ended = trouble == Trouble::Misplaced && !self.control.leadership.borrow().is_self;
-        match if has_ended { Ok(()) } else { transferred } {
+        let result = if has_ended { Ok(()) } else { transferred };
+        match result {
             Ok(()) => {
                 metrics::counter!(HANDOVERS, "trouble" => trouble.label()).increment(1);
                 tracing::warn!(node = %to, "transferred the leadership, because {trouble}");

@@ -40,17 +40,22 @@ impl Heartbeats {
     pub(crate) async fn run(self, mut members: watch::Receiver<Members>) {
         let mut served: BTreeMap<(NodeId, String), BoxFuture<'_, ()>> = BTreeMap::new();
         loop {
-            let now = members.borrow_and_update().clone();
-            served
-                .retain(|(node, address), _| now.all().any(|(id, info)| id == node && info.raft == *address));
-            self.dialer.retain_links(&now);
-            self.election.send_modify(|state| state.peers.retain(|node| now.contains(NodeId(node))));
-            for (node, info) in now.all().filter(|(node, _)| **node != self.me) {
+            let current = members.borrow_and_update().clone();
+
+            // Drop the work for nodes that have left or have changed their address.
+            served.retain(|(node, address), _| {
+                current.all().any(|(id, info)| id == node && info.raft == *address)
+            });
+            self.dialer.retain_links(&current);
+            self.election.send_modify(|state| state.peers.retain(|node| current.contains(NodeId(node))));
+
+            for (node, info) in current.all().filter(|(node, _)| **node != self.me) {
                 served
                     .entry((*node, info.raft.clone()))
                     .or_insert_with(|| self.serve(*node, info.clone()).boxed());
             }
-            // No member is served to an end, but there may be none.
+
+            // `serve` never returns, but `join_all` returns at once if there is no other member.
             let serving = future::join_all(served.values_mut()).then(|_| future::pending::<()>());
             tokio::select! {
                 changed = members.changed() => if changed.is_err() { return },
@@ -71,20 +76,25 @@ impl Heartbeats {
         loop {
             let Err(error) = self.exchange(node, info).await;
             failures.increment(1);
+
             let answered = self.election.borrow().peers.answer(node.0).map_or(began, |answer| answer.at);
-            if answered.elapsed() > WARN_AFTER && warned_for.replace(answered) != Some(answered) {
+            if answered.elapsed() > WARN_AFTER && warned_for != Some(answered) {
+                warned_for = Some(answered);
                 tracing::warn!(%node, address = self.dialer.dialed(node, info), %error, "cannot reach a master");
             }
+
             sleep(RETRY_PAUSE).await;
         }
     }
 
     /// Sends heartbeats on one stream, and records the answers, until the stream fails.
     async fn exchange(&self, node: NodeId, info: &NodeInfo) -> Result<Infallible, CallError> {
+        // The channel holds the send times of the unanswered heartbeats. Answers arrive in the same order.
         let (sent, mut unanswered) = mpsc::channel(UNANSWERED_MAX);
         let heartbeats =
             self.heartbeats().take_while(move |_| future::ready(sent.try_send(Instant::now()).is_ok()));
         let mut answers = std::pin::pin!(self.dialer.peer(node, info).heartbeats(heartbeats).await?);
+
         let round_trip = metrics::histogram!(PEER_ROUND_TRIP, "node" => node.to_string());
         let receive = async {
             loop {
@@ -95,14 +105,15 @@ impl Heartbeats {
                     .send_modify(|state| state.peers.answered(node.0, &answer, sent, Instant::now()));
             }
         };
+
         tokio::select! {
             ended = receive => ended,
             never = self.probe(node, info) => match never {},
         }
     }
 
-    /// Keeps the connection for log entries open, so that a new leader need not wait for it, and checks that it carries large
-    /// packets. Heartbeats are too small to show that, and only a leader sends entries.
+    /// Keeps the connection for log entries open, so that a new leader need not wait for it, and checks that
+    /// it carries large packets. Heartbeats are too small to show that, and only a leader sends entries.
     async fn probe(&self, node: NodeId, info: &NodeInfo) -> Infallible {
         loop {
             self.election.send_modify(|state| state.peers.probe_sent(node.0, Instant::now()));
@@ -115,23 +126,27 @@ impl Heartbeats {
         }
     }
 
-    /// Returns this node's heartbeats: one after each interval, and one at once when its term, its claim or the
-    /// voters that it reaches change.
+    /// Returns this node's heartbeats: one after each interval, and one at once when its term, its claim or
+    /// the voters that it reaches change.
     fn heartbeats(&self) -> impl futures::Stream<Item = Heartbeat> + Send + use<> {
         let interval = self.interval;
         let next = move |(mut election, last): (watch::Receiver<ElectionState>, Option<Heartbeat>)| async move {
             if let Some(last) = last {
-                let is_news = |now: Heartbeat| {
-                    (now.term, now.claim, &now.unreached) != (last.term, last.claim, &last.unreached)
-                };
-                let news = election.wait_for(|state| is_news(state.heartbeat(Instant::now())));
-                if matches!(timeout(interval, news).await, Ok(Err(_))) {
+                let changed = election.wait_for(|state| is_urgent(&state.heartbeat(Instant::now()), &last));
+                // The stream ends when the election state is dropped.
+                if matches!(timeout(interval, changed).await, Ok(Err(_))) {
                     return None;
                 }
             }
+
             let heartbeat = election.borrow().heartbeat(Instant::now());
             Some((heartbeat.clone(), (election, Some(heartbeat))))
         };
         stream::unfold((self.election.subscribe(), None), next)
     }
+}
+
+/// Returns true if `next` must be sent without waiting for the interval.
+fn is_urgent(next: &Heartbeat, last: &Heartbeat) -> bool {
+    next.term != last.term || next.claim != last.claim || next.unreached != last.unreached
 }

@@ -1,8 +1,8 @@
 //! Decides when a leader is replaced, and by whom. openraft only counts the votes and replicates the log.
 //!
-//! openraft's own timers are fixed at its start. They also limit its requests, and its heartbeats wait for the disk of the
-//! follower. No setting is therefore both fast on a local network and safe with a slow disk or a long round trip. This
-//! module replaces them:
+//! openraft's own timers are fixed at its start. They also limit its requests, and its heartbeats wait for
+//! the disk of the follower. No setting is therefore both fast on a local network and safe with a slow disk
+//! or a long round trip. This module replaces them:
 //!
 //! | part | task |
 //! |---|---|
@@ -12,9 +12,10 @@
 //! | [`campaign`] | Runs for election: first a pre-vote, then Raft's vote |
 //! | [`handover`] | Measures the vitals, and hands the leadership over if this node cannot work |
 //!
-//! The safety of the log depends on none of this: openraft applies its rules for terms and logs to every vote. Reads that
-//! use the leader lease do depend on it. A voter states in its answer to each append for how long it will refuse all
-//! candidates, and the leader trusts its lease no longer. Masters can therefore have different timeouts.
+//! The safety of the log depends on none of this: openraft applies its rules for terms and logs to every
+//! vote. Reads that use the leader lease do depend on it. A voter states in its answer to each append for how
+//! long it will refuse all candidates, and the leader trusts its lease no longer. Masters can therefore have
+//! different timeouts.
 
 pub(crate) mod campaign;
 pub(crate) mod crash_detector;

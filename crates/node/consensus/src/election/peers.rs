@@ -12,8 +12,8 @@ use super::state::Heartbeat;
 
 /// Time for which heartbeats can still arrive from a process that has ended.
 const LATE_HEARTBEAT_MAX: Duration = Duration::from_millis(500);
-/// The estimate of a round trip rises by at most this time plus a quarter for each answer, and falls at once. Answers that
-/// were held up together therefore change it little.
+/// The estimate of a round trip rises by at most this time plus a quarter for each answer, and falls at once.
+/// Answers that were held up together therefore change it little.
 const ROUND_TRIP_STEP: Duration = Duration::from_millis(10);
 /// Number of round trips for a new connection and its first request.
 const CONNECT_ROUND_TRIPS: u32 = 4;
@@ -31,12 +31,15 @@ pub(super) fn lowest_of_quorum<T: Ord + Copy>(
     voters: &[BTreeSet<u64>],
     value: impl Fn(u64) -> Option<T>,
 ) -> Option<T> {
-    let of_set = |set: &BTreeSet<u64>| {
+    let mut highest = None;
+    for set in voters {
         let mut values: Vec<T> = set.iter().filter_map(|node| value(*node)).collect();
         values.sort();
-        values.get(set.len() / 2).copied()
-    };
-    voters.iter().map(of_set).collect::<Option<Vec<T>>>()?.into_iter().max()
+        // The values up to this position belong to a majority of the set.
+        let of_majority = *values.get(set.len() / 2)?;
+        highest = Some(of_majority).max(highest);
+    }
+    highest
 }
 
 /// The newest answer of a member to a heartbeat of this node.
@@ -92,14 +95,17 @@ impl Peers {
         self.0.entry(node).or_default().probed_since = None;
     }
 
-    /// Returns the messages of this node that the member has not answered for `silence_max` and some round trips.
+    /// Returns the messages of this node that the member has not answered for `silence_max` and some round
+    /// trips.
     pub(super) fn blockage(&self, node: u64, silence_max: Duration, now: Instant) -> Option<Blockage> {
         let is_overdue =
             |since: Instant| now > since + silence_max + CONNECT_ROUND_TRIPS * self.round_trip(node);
         if self.answer(node).is_none_or(|answer| is_overdue(answer.at)) {
             return Some(Blockage::All);
         }
-        self.0.get(&node)?.probed_since.is_some_and(is_overdue).then_some(Blockage::LargePackets)
+
+        let probed_since = self.0.get(&node)?.probed_since?;
+        if is_overdue(probed_since) { Some(Blockage::LargePackets) } else { None }
     }
 
     /// Returns the member's newest heartbeat or answer, and the time of its arrival.
@@ -117,13 +123,16 @@ impl Peers {
         self.0.entry(node).or_default().refused_since = None;
     }
 
-    /// Returns the time since which the member's process seems to have ended. A member that refuses connections but still
-    /// sends heartbeats runs behind a firewall.
+    /// Returns the time since which the member's process seems to have ended. A member that refuses
+    /// connections but still sends heartbeats runs behind a firewall.
     pub(crate) fn dead_since(&self, node: u64) -> Option<Instant> {
         let peer = self.0.get(&node)?;
         let since = peer.refused_since?;
         let is_alive = peer.newest.as_ref().is_some_and(|(at, _)| *at > since + LATE_HEARTBEAT_MAX);
-        (!is_alive || on(Fault::RefusalTrusted)).then_some(since)
+        if is_alive && !on(Fault::RefusalTrusted) {
+            return None;
+        }
+        Some(since)
     }
 
     pub(crate) fn answer(&self, node: u64) -> Option<Answer> {

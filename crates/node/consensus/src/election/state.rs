@@ -1,10 +1,12 @@
 //! The rules of elections on one node, without I/O. The current time is an argument.
 //!
-//! - A voter refuses all candidates for one lease after each heartbeat of a leader. It stops earlier if this leader resigns,
-//!   or if its process has ended.
+//! - A voter refuses all candidates for one lease after each heartbeat of a leader. It stops earlier if this
+//!   leader resigns, or if its process has ended.
 //! - A leader claims its leadership in heartbeats only while a quorum answers them.
-//! - Every election begins with a pre-vote, which changes no term. One node alone can therefore not depose a leader.
-//! - An election that is under way gets the time that the network and the disks need. Each failed one doubles the time.
+//! - Every election begins with a pre-vote, which changes no term. One node alone can therefore not depose a
+//!   leader.
+//! - An election that is under way gets the time that the network and the disks need. Each failed one doubles
+//!   the time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,18 +22,19 @@ use tokio::time::Instant;
 use super::peers::{Answer, Peers, Voters, is_quorum, lowest_of_quorum};
 use crate::options::Timing;
 
-/// Longest lease that a voter promises. A voter refuses all candidates for this time after its start, so that the promises
-/// of its last process hold even if its settings have changed.
+/// Longest lease that a voter promises. A voter refuses all candidates for this time after its start, so that
+/// the promises of its last process hold even if its settings have changed.
 const PROMISE_MAX: Duration = Duration::from_millis(500);
 /// Time between the candidacies of two followers of a crashed leader, in addition to one round trip.
 ///
-/// A pre-vote rarely takes longer, even while the clients and agents of the dead leader reconnect and load the processors.
+/// A pre-vote rarely takes longer, even while the clients and agents of the dead leader reconnect and load
+/// the processors.
 const RANK_WAIT: Duration = Duration::from_millis(80);
-/// Additional wait of a node that would not keep the leadership. It still runs for election, because it may be the only
-/// one with all entries.
+/// Additional wait of a node that would not keep the leadership. It still runs for election, because it may
+/// be the only one with all entries.
 const UNFIT_WAIT: Duration = Duration::from_secs(1);
-/// Time between the two pre-votes that a [misplaced](ElectionState::is_misplaced) node must win. Another node wins meanwhile
-/// if it can.
+/// Time between the two pre-votes that a [misplaced](ElectionState::is_misplaced) node must win. Another node
+/// wins meanwhile if it can.
 const MISPLACED_WAIT: Duration = Duration::from_secs(3);
 /// Pause after a lost pre-vote.
 const RETRY_PAUSE: Duration = Duration::from_millis(80);
@@ -39,15 +42,15 @@ const RETRY_PAUSE: Duration = Duration::from_millis(80);
 const ELECTION_TIME: Duration = Duration::from_millis(250);
 /// Maximum number of failed elections that each double [`ELECTION_TIME`].
 const DOUBLINGS_MAX: u32 = 3;
-/// Replication rounds that an election may take in addition. The candidate and then its voters store their votes, each
-/// after the write that is already running.
+/// Replication rounds that an election may take in addition. The candidate and then its voters store their
+/// votes, each after the write that is already running.
 const ELECTION_ROUNDS: u32 = 4;
 /// Maximum time for an election.
 pub(crate) const ELECTION_TIME_MAX: Duration = Duration::from_secs(15);
 /// Minimum time without an answer after which a member does not count as responsive.
 const RESPONSIVE_MIN: Duration = Duration::from_secs(1);
-/// Minimum time without an answer after which this node reports a voter as unreached. A voter that is down counts as unhealthy
-/// before that.
+/// Minimum time without an answer after which this node reports a voter as unreached. A voter that is down
+/// counts as unhealthy before that.
 const UNREACHED_MIN: Duration = Duration::from_secs(3);
 
 /// The position of a heartbeat's sender on the leadership of its term.
@@ -121,8 +124,9 @@ pub(crate) struct ElectionState {
     detects_crashes: bool,
     pub(crate) peers: Peers,
     pub(crate) vitals: Vitals,
-    /// True if this process runs at other addresses than those in the membership, so that agents and clients would not find it.
-    /// It still runs for election as the last resort, because only a leader can change the addresses.
+    /// True if this process runs at other addresses than those in the membership, so that agents and clients
+    /// would not find it. It still runs for election as the last resort, because only a leader can change the
+    /// addresses.
     pub(crate) is_misplaced: bool,
     /// The trouble because of which this node is handing over.
     pub(crate) trouble: Option<Trouble>,
@@ -141,13 +145,14 @@ pub(crate) struct ElectionState {
     /// The newest term in which another node has claimed to lead, and this node.
     newest_claim: Option<(u64, u64)>,
     handover: Option<Handover>,
-    /// Leases of lower terms are neither promised nor trusted: this node may have voted for a later leader, or has resigned.
+    /// Leases of lower terms are neither promised nor trusted: this node may have voted for a later leader,
+    /// or has resigned.
     leases_from: u64,
     candidacy: Candidacy,
     /// Start of the election, of any node, that may still be under way.
     election_began: Option<Instant>,
-    /// True if a pre-vote of another node has postponed this node's candidacy. This happens once between two own attempts,
-    /// so that a node that cannot win does not block one that can.
+    /// True if a pre-vote of another node has postponed this node's candidacy. This happens once between two
+    /// own attempts, so that a node that cannot win does not block one that can.
     has_deferred: bool,
     /// True if a candidate with a shorter log needed this node's vote, so that only this node can win.
     is_outrun: bool,
@@ -216,7 +221,9 @@ impl ElectionState {
         if (term, leader) == (old.term, old.leader) {
             return;
         }
-        (self.changed_at, self.handover) = (now, None);
+
+        self.changed_at = now;
+        self.handover = None;
         match leader {
             Some(node) if node == self.me => {
                 self.leader = None;
@@ -227,6 +234,7 @@ impl ElectionState {
             Some(node) if self.leader.is_none_or(|known| known.term < term) => self.follow(term, node, now),
             Some(_) => {}
             None if self.leader.is_some_and(|known| known.term >= term) => {}
+            // The term has no known leader, so an election is under way.
             None => {
                 self.failed_elections += 1;
                 self.election_began = Some(now);
@@ -237,10 +245,13 @@ impl ElectionState {
     /// Handles a heartbeat of `node`.
     pub(crate) fn heard(&mut self, node: u64, heartbeat: &Heartbeat, now: Instant) {
         self.peers.heard(node, heartbeat, now);
+
+        // Claims of earlier terms are out of date.
         let term = heartbeat.term;
         if term < self.raft.term || self.newest_claim.is_some_and(|(newest, _)| term < newest) {
             return;
         }
+
         match (heartbeat.claim, &mut self.leader) {
             (Claim::Leads, _) => {
                 self.newest_claim = Some((term, node));
@@ -249,7 +260,8 @@ impl ElectionState {
             (Claim::Resigns(successor), Some(leader))
                 if leader.term == term && leader.successor != Some(successor) =>
             {
-                (leader.lease_ends, leader.successor) = (now, Some(successor));
+                leader.lease_ends = now;
+                leader.successor = Some(successor);
                 leader.trouble = heartbeat.trouble;
             }
             _ => {}
@@ -257,6 +269,7 @@ impl ElectionState {
     }
 
     fn follow(&mut self, term: u64, node: u64, now: Instant) {
+        // A lease that was promised in this term is not shortened.
         let promised = self.leader.filter(|known| known.term == term).map_or(now, |known| known.lease_ends);
         let lease_ends = promised.max(now + self.timing.election_max);
         self.leader = Some(Leader { term, node, lease_ends, successor: None, trouble: None });
@@ -264,12 +277,16 @@ impl ElectionState {
     }
 
     fn end_election(&mut self) {
-        (self.candidacy, self.election_began, self.failed_elections) = (Candidacy::None, None, 0);
-        (self.has_deferred, self.is_outrun, self.has_won_pre_vote) = (false, false, false);
+        self.candidacy = Candidacy::None;
+        self.election_began = None;
+        self.failed_elections = 0;
+        self.has_deferred = false;
+        self.is_outrun = false;
+        self.has_won_pre_vote = false;
     }
 
-    /// Returns the newest term in which another node has claimed to lead, and this node. Raft learns it later, or not at all
-    /// while the disk hangs.
+    /// Returns the newest term in which another node has claimed to lead, and this node. Raft learns it
+    /// later, or not at all while the disk hangs.
     pub(crate) fn newest_claim(&self) -> Option<(u64, u64)> {
         self.newest_claim
     }
@@ -286,11 +303,10 @@ impl ElectionState {
     }
 
     fn claim(&self, now: Instant) -> Claim {
-        match self.handover {
-            Some(Handover::Resigned(successor)) => Claim::Resigns(successor),
-            _ if self.has_quorum(now) => Claim::Leads,
-            _ => Claim::None,
+        if let Some(Handover::Resigned(successor)) = self.handover {
+            return Claim::Resigns(successor);
         }
+        if self.has_quorum(now) { Claim::Leads } else { Claim::None }
     }
 
     // The leader.
@@ -298,20 +314,31 @@ impl ElectionState {
     /// Returns the time since the election, if this node leads and knows of no later leader.
     pub(crate) fn term_age(&self, now: Instant) -> Option<Duration> {
         let is_replaced = self.newest_claim.is_some_and(|(term, _)| term > self.raft.term);
-        (self.raft.leader == Some(self.me) && !is_replaced).then(|| now.duration_since(self.changed_at))
+        if self.raft.leader != Some(self.me) || is_replaced {
+            return None;
+        }
+        Some(now.duration_since(self.changed_at))
     }
 
     /// Returns the time by which the answers of a quorum are overdue, if this node leads.
     pub(crate) fn quorum_silence(&self, now: Instant) -> Option<Duration> {
         let age = self.term_age(now)?;
-        let silence = |node| match self.peers.answer(node) {
-            _ if node == self.me => Some(Duration::ZERO),
-            Some(answer) if answer.term <= self.raft.term => {
-                Some(now.duration_since(answer.at).saturating_sub(2 * answer.round_trip))
-            }
-            _ => None,
-        };
-        Some(lowest_of_quorum(&self.raft.voters, silence).map_or(age, |silence| silence.min(age)))
+        let silence = lowest_of_quorum(&self.raft.voters, |node| self.voter_silence(node, now));
+        Some(silence.map_or(age, |silence| silence.min(age)))
+    }
+
+    /// Returns the time by which a voter's answer is overdue; `None` if the voter has never answered, or
+    /// is in a later term.
+    fn voter_silence(&self, node: u64, now: Instant) -> Option<Duration> {
+        if node == self.me {
+            return Some(Duration::ZERO);
+        }
+
+        let answer = self.peers.answer(node)?;
+        if answer.term > self.raft.term {
+            return None;
+        }
+        Some(now.duration_since(answer.at).saturating_sub(2 * answer.round_trip))
     }
 
     /// Returns true if this node leads, and a quorum answers its heartbeats.
@@ -334,6 +361,7 @@ impl ElectionState {
         if (self.raft.term, self.raft.leader) != (term, Some(self.me)) {
             return;
         }
+
         if matches!(handover, Some(Handover::Resigned(_))) {
             // The resignation can reach a voter at any later time, so this also holds if the handover fails.
             self.leases_from = self.leases_from.max(term + 1);
@@ -345,10 +373,11 @@ impl ElectionState {
 
     /// Returns the time for which this node promises the leader of `term` to refuse all candidates.
     pub(crate) fn promise(&self, term: u64, now: Instant) -> Duration {
-        let leader = self
-            .leader
-            .filter(|leader| leader.term == term && self.trusts_lease(term) && self.has_leader(now));
-        leader.map_or(Duration::ZERO, |leader| leader.lease_ends.duration_since(now).min(PROMISE_MAX))
+        let Some(leader) = self.leader else { return Duration::ZERO };
+        if leader.term != term || !self.trusts_lease(term) || !self.has_leader(now) {
+            return Duration::ZERO;
+        }
+        leader.lease_ends.duration_since(now).min(PROMISE_MAX)
     }
 
     /// Returns true if this node refuses all candidates, because it has a leader or is one.
@@ -365,7 +394,7 @@ impl ElectionState {
     }
 
     fn crashed_at(&self, leader: Leader) -> Option<Instant> {
-        self.peers.dead_since(leader.node).filter(|_| self.detects_crashes)
+        if self.detects_crashes { self.peers.dead_since(leader.node) } else { None }
     }
 
     /// Answers the pre-vote of `candidate`. The log ids are those of the last entries of both nodes.
@@ -381,12 +410,15 @@ impl ElectionState {
         if self.has_leader(now) || is_candidate {
             return false;
         }
+
         if theirs < ours {
-            // With five voters, the candidate may win all the same. A second candidate could then split the vote.
+            // With five voters, the candidate may win all the same. A second candidate could then split the
+            // vote.
             let is_other = |node| node != self.me && self.leader.is_none_or(|leader| leader.node != node);
             self.is_outrun = !is_quorum(&self.raft.voters, is_other);
             return false;
         }
+
         if self.candidacy == Candidacy::PreVote {
             // Both nodes grant each other's pre-vote, and exactly one of them continues.
             if theirs == ours && candidate > self.me {
@@ -394,7 +426,10 @@ impl ElectionState {
             }
             self.candidacy = Candidacy::Withdrawn;
         }
-        if !std::mem::replace(&mut self.has_deferred, true) {
+
+        // Postpone this node's own candidacy, so that the candidate has time for its election.
+        if !self.has_deferred {
+            self.has_deferred = true;
             self.election_began = Some(now);
         }
         true
@@ -405,6 +440,7 @@ impl ElectionState {
         if self.has_leader(now) {
             return false;
         }
+
         self.leases_from = self.leases_from.max(term);
         if term > self.raft.term {
             self.election_began = Some(now);
@@ -412,8 +448,8 @@ impl ElectionState {
         true
     }
 
-    /// Returns false if another process has asked for a vote as this node in this term or a later one. Raft would repeat its
-    /// vote, so a node and a copy of its disk would both lead in one term.
+    /// Returns false if another process has asked for a vote as this node in this term or a later one. Raft
+    /// would repeat its vote, so a node and a copy of its disk would both lead in one term.
     pub(crate) fn admit_process(&mut self, node: u64, term: u64, process: u128) -> bool {
         let first = self.candidates.entry(node).or_insert((term, process));
         let (first_term, _) = *first;
@@ -425,16 +461,20 @@ impl ElectionState {
 
     // The candidate.
 
-    /// Returns the time at which this node runs for election, unless something happens before; `None` if it does not.
+    /// Returns the time at which this node runs for election, unless something happens before; `None` if it
+    /// does not.
     pub(crate) fn campaign_at(&self, now: Instant) -> Option<Instant> {
         if !self.raft.is_voter || self.raft.leader == Some(self.me) {
             return None;
         }
+
         let is_alone = is_quorum(&self.raft.voters, |node| node == self.me);
-        // Long timeouts protect a leader and its successor. Before the first leader, they would only delay the start.
+        // Long timeouts protect a leader and its successor. Before the first leader, they would only delay
+        // the start.
         let is_starting = self.leader.is_none() && !self.has_led;
         let timing = if is_starting { Timing::default() } else { self.timing };
         let timeout = if is_alone { Duration::ZERO } else { self.election_timeout(timing, now) };
+
         let due = match self.leader {
             _ if self.is_outrun => now,
             None => self.changed_at + timeout,
@@ -446,33 +486,50 @@ impl ElectionState {
                 after_crash.map_or(after_silence, |after_crash| after_crash.min(after_silence))
             }
         };
+        let due = due.max(self.retry_at);
+
+        // Wait for the election that is under way. A single voter waits only for its own election.
         let is_first = is_alone && self.candidacy == Candidacy::None;
-        let election_ends = self.election_ends(now).filter(|_| !is_first);
-        Some(due.max(self.retry_at).max(election_ends.unwrap_or(due)))
+        match self.election_ends(now) {
+            Some(election_ends) if !is_first => Some(due.max(election_ends)),
+            _ => Some(due),
+        }
     }
 
     /// Starts a pre-vote. Returns the voters to ask, or `None` if they are too few.
     pub(crate) fn begin_pre_vote(&mut self, now: Instant) -> Option<Vec<u64>> {
         self.attempts += 1;
-        (self.candidacy, self.has_deferred, self.is_outrun) = (Candidacy::PreVote, false, false);
+        self.candidacy = Candidacy::PreVote;
+        self.has_deferred = false;
+        self.is_outrun = false;
+
         let others: Vec<u64> = self.responsive_voters(now).map(|(node, _)| node).collect();
-        is_quorum(&self.raft.voters, |node| node == self.me || others.contains(&node)).then_some(others)
+        if !is_quorum(&self.raft.voters, |node| node == self.me || others.contains(&node)) {
+            return None;
+        }
+        Some(others)
     }
 
     /// Ends a pre-vote. Returns true if this node starts an election.
     pub(crate) fn end_pre_vote(&mut self, is_won: bool, now: Instant) -> bool {
+        // A misplaced node must win two pre-votes in a row, unless it is the only voter.
         let yields = self.is_misplaced && !is_quorum(&self.raft.voters, |node| node == self.me);
-        let is_confirmed = std::mem::replace(&mut self.has_won_pre_vote, is_won) || !yields;
-        let stands = is_won
-            && is_confirmed
-            && self.candidacy == Candidacy::PreVote
-            && self.admit_vote(self.raft.term + 1, now);
-        self.candidacy = if stands { Candidacy::Vote } else { Candidacy::None };
-        self.retry_at = now + if yields { MISPLACED_WAIT } else { RETRY_PAUSE } + self.jitter(RETRY_PAUSE);
-        if stands {
-            self.election_cause = self.cause_of_vacancy();
+        let is_confirmed = self.has_won_pre_vote || !yields;
+        self.has_won_pre_vote = is_won;
+
+        let pause = if yields { MISPLACED_WAIT } else { RETRY_PAUSE };
+        self.retry_at = now + pause + self.jitter(RETRY_PAUSE);
+
+        // `admit_vote` comes last, because it records the start of the election.
+        let may_run = is_won && is_confirmed && self.candidacy == Candidacy::PreVote;
+        if !may_run || !self.admit_vote(self.raft.term + 1, now) {
+            self.candidacy = Candidacy::None;
+            return false;
         }
-        stands
+
+        self.candidacy = Candidacy::Vote;
+        self.election_cause = self.cause_of_vacancy();
+        true
     }
 
     fn cause_of_vacancy(&self) -> ElectionCause {
@@ -514,13 +571,15 @@ impl ElectionState {
         if on(Fault::ElectionTimeFixed) {
             return Some(self.election_began? + ELECTION_TIME);
         }
+
         let base = ELECTION_TIME + self.jitter(ELECTION_TIME);
         let doubled = base * (1 << self.failed_elections.saturating_sub(1).min(DOUBLINGS_MAX));
         let round = self.round(now).max(self.vitals.delay);
         Some(self.election_began? + ELECTION_TIME_MAX.min(doubled + ELECTION_ROUNDS * round))
     }
 
-    /// Returns a time below `range` that differs between nodes and between attempts (multiplication with 2^64/φ).
+    /// Returns a time below `range` that differs between nodes and between attempts (multiplication with
+    /// 2^64/φ).
     fn jitter(&self, range: Duration) -> Duration {
         let mixed =
             self.me.wrapping_mul(self.attempts + self.raft.term + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -534,13 +593,15 @@ impl ElectionState {
         self.peers.answer(node).filter(|answer| self.is_current(node, answer.at, now))
     }
 
-    /// Returns the newest heartbeat of this node, or of a member that runs. One direction between the two is enough.
+    /// Returns the newest heartbeat of this node, or of a member that runs. One direction between the two is
+    /// enough.
     pub(crate) fn report_of(&self, node: u64, now: Instant) -> Option<Heartbeat> {
         if node == self.me {
             return Some(self.heartbeat(now));
         }
+
         let (at, heartbeat) = self.peers.newest(node)?;
-        self.is_current(node, *at, now).then(|| heartbeat.clone())
+        if self.is_current(node, *at, now) { Some(heartbeat.clone()) } else { None }
     }
 
     /// Returns true if a message that arrived at the time `at` shows that the member still runs.
@@ -565,20 +626,25 @@ impl ElectionState {
 
     /// Returns the value of [`Vitals::quorum_delay`].
     pub(crate) fn quorum_delay(&self, now: Instant) -> Duration {
-        let delay = |node| match self.responsive(node, now) {
-            _ if node == self.me => Some(self.vitals.delay),
-            answer => answer.map(|answer| answer.vitals.delay),
-        };
-        lowest_of_quorum(&self.raft.voters, delay).unwrap_or(Duration::MAX)
+        let delay = lowest_of_quorum(&self.raft.voters, |node| {
+            if node == self.me {
+                return Some(self.vitals.delay);
+            }
+            self.responsive(node, now).map(|answer| answer.vitals.delay)
+        });
+        delay.unwrap_or(Duration::MAX)
     }
 
-    /// Returns the expected time to store something on a quorum: one round trip and one sync. Zero without a quorum.
+    /// Returns the expected time to store something on a quorum: one round trip and one sync. Zero without a
+    /// quorum.
     pub(crate) fn round(&self, now: Instant) -> Duration {
-        let time = |node| match self.responsive(node, now) {
-            _ if node == self.me => Some(self.vitals.delay),
-            answer => answer.map(|answer| answer.round_trip + answer.vitals.delay),
-        };
-        lowest_of_quorum(&self.raft.voters, time).unwrap_or_default()
+        let time = lowest_of_quorum(&self.raft.voters, |node| {
+            if node == self.me {
+                return Some(self.vitals.delay);
+            }
+            self.responsive(node, now).map(|answer| answer.round_trip + answer.vitals.delay)
+        });
+        time.unwrap_or_default()
     }
 }
 
