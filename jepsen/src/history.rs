@@ -12,10 +12,10 @@ use std::{
 use mesarch_client::v1::{TaskState, TaskStatus, task_status::Reason};
 use parking_lot::Mutex;
 
-use crate::{
+use crate::checkers::{
     diagnosis::Diagnosis,
     liveness::Phase,
-    service_check::{Reply, WorkerFault},
+    service::{Reply, WorkerFault},
 };
 
 /// Outcome of an operation. The README says what a checker may conclude from each one.
@@ -56,7 +56,8 @@ pub(crate) enum Event {
     AgentEnds { node: String },
     /// An agent's machine reboots, which ends everything that runs on it.
     AgentReboots,
-    /// The framework's scheduler ends and loses everything that it did not write down. Another scheduler takes over.
+    /// The framework's scheduler ends and loses everything that it did not write down. Another scheduler
+    /// takes over.
     FrameworkEnds,
     /// Agents may be unable to reach the serving masters for longer than an election takes.
     AgentsAway,
@@ -78,16 +79,20 @@ pub(crate) enum Event {
     Term(u64),
     /// The commit probe sends no more requests.
     ProbeEnds,
-    /// A request of several steps during a fault, such as a backup. `took` is `None` if it failed or was given up.
+    /// A request of several steps during a fault, such as a backup. `took` is `None` if it failed or was
+    /// given up.
     Request { phase: String, what: &'static str, took: Option<Duration>, within: Duration },
-    /// Runs of `mesarch status`. `took` is `None` if none had the expected answer; `last` is the last other answer.
+    /// Runs of `mesarch status`. `took` is `None` if none had the expected answer; `last` is the last other
+    /// answer.
     Diagnosis { phase: String, expected: Diagnosis, took: Option<Duration>, last: String },
-    /// Operation on a role's weight or quota, used as a register. `by` is the master that answered; it is empty before.
+    /// Operation on a role's weight or quota, used as a register. `by` is the master that answered; it is
+    /// empty before.
     Register { key: String, op: Op, by: String },
     /// Change of the membership of a master that joins and leaves.
     Member { node: u64, step: Step },
-    /// Request for the list of members. In the answer, `members` maps each node id to true if the member votes.
-    Roster { members: Option<BTreeMap<u64, bool>> },
+    /// Request for the list of members. In the answer, `members` maps each node id to true if the member
+    /// votes.
+    MemberList { members: Option<BTreeMap<u64, bool>> },
     /// Change of a stack, from the request to the end of its rollout.
     Stack { what: String },
     /// A client's request to the published port of the agent `through` has ended.
@@ -99,7 +104,7 @@ pub(crate) enum Event {
     /// An operator's request that did not succeed in time.
     Stuck { what: String },
     /// Read of all weights from one master's local copy; `shown` is `None` without an answer.
-    StaleRead { master: String, shown: Option<Shown> },
+    StaleRead { master: String, shown: Option<StaleAnswer> },
 }
 
 /// Membership changes of a master that joins and leaves, in this order.
@@ -117,7 +122,7 @@ pub(crate) enum Step {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Op {
     /// Reads the register.
-    Read(Seen),
+    Read(ReadResult),
     /// Writes this value. Each value is written only once in a run.
     Write(u64),
     /// Writes this value if the register is empty, otherwise fails.
@@ -128,7 +133,7 @@ pub(crate) enum Op {
 
 /// Result of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Seen {
+pub(crate) enum ReadResult {
     /// There is no result: the read is open or failed.
     Unread,
     /// The register is empty.
@@ -139,7 +144,7 @@ pub(crate) enum Seen {
 
 /// Content of the answer to a stale read.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Shown {
+pub(crate) struct StaleAnswer {
     /// Log index of the last entry that the answer includes.
     pub(crate) index: u64,
     /// All registers that hold a value.
@@ -157,8 +162,9 @@ pub(crate) struct ReportedStatus {
     pub(crate) reason: Option<Reason>,
     /// The uuid in hexadecimal. Only updates with a uuid need an acknowledgement.
     pub(crate) uuid: Option<String>,
-    /// True if the update answers an ACCEPT that launched nothing, because the masters knew a live task with this id.
-    /// That is the same task, launched by an earlier ACCEPT, or after a restore the one that had the id before.
+    /// True if the update answers an ACCEPT that launched nothing, because the masters knew a live task with
+    /// this id. That is the same task, launched by an earlier ACCEPT, or after a restore the one that had the
+    /// id before.
     pub(crate) not_launched: bool,
 }
 
@@ -183,22 +189,23 @@ impl ReportedStatus {
 
     /// Returns true if the update says that a launch had no effect, because an earlier task still had its id.
     ///
-    /// This can happen only after a restore: the masters have forgotten that the earlier task's end was acknowledged.
+    /// This can happen only after a restore: the masters have forgotten that the earlier task's end was
+    /// acknowledged.
     pub(crate) fn is_id_in_use(&self) -> bool {
         self.uuid.is_none() && self.reason == Some(Reason::TaskInvalid) && self.state == TaskState::TaskError
     }
 
-    /// Returns true if the update says that the masters never sent the task, because its agent did not return to a new
-    /// leader in time.
+    /// Returns true if the update says that the masters never sent the task, because its agent did not return
+    /// to a new leader in time.
     pub(crate) fn is_unsent(&self) -> bool {
         self.state == TaskState::TaskDropped && self.reason == Some(Reason::AgentDisconnected)
     }
 
-    /// Returns true if the update reports the current state: the answer to RECONCILE, or to an ACCEPT for an existing
-    /// task.
+    /// Returns true if the update reports the current state: the answer to RECONCILE, or to an ACCEPT for an
+    /// existing task.
     ///
-    /// Mesos answers the second case with TASK_ERROR if the offers are valid. Here that is an anomaly, because the task
-    /// still runs.
+    /// Mesos answers the second case with TASK_ERROR if the offers are valid. Here that is an anomaly,
+    /// because the task still runs.
     pub(crate) fn is_answer(&self) -> bool {
         self.uuid.is_none() && self.reason == Some(Reason::Reconciliation)
     }
@@ -278,15 +285,15 @@ impl Marks {
     }
 }
 
-/// Added to the number of a process after an operation with an unknown outcome, because Jepsen treats that process as
-/// crashed.
-const NEXT_LIFE: u32 = 1000;
+/// Added to the number of a process after an operation with an unknown outcome, because Jepsen treats that
+/// process as crashed.
+const INCARNATION_STRIDE: u32 = 1000;
 
-/// Formats the history as one EDN map per line, in the form that Jepsen's checkers read. An unknown outcome becomes
-/// `:info`, and its process continues under another number.
+/// Formats the history as one EDN map per line, in the form that Jepsen's checkers read. An unknown outcome
+/// becomes `:info`, and its process continues under another number.
 pub(crate) fn to_edn(entries: &[Entry]) -> String {
     let mut text = String::new();
-    let mut lives: BTreeMap<u32, u32> = BTreeMap::new();
+    let mut incarnations: BTreeMap<u32, u32> = BTreeMap::new();
     for (index, entry) in entries.iter().enumerate() {
         let kind = match entry.kind {
             Kind::Invoke => "invoke",
@@ -294,16 +301,18 @@ pub(crate) fn to_edn(entries: &[Entry]) -> String {
             Kind::Fail => "fail",
             Kind::Unknown | Kind::Info => "info",
         };
-        let life = lives.entry(entry.process).or_default();
+
+        let incarnation = incarnations.entry(entry.process).or_default();
         let process = match (entry.process, entry.kind) {
             (0, _) => ":nemesis".to_owned(),
             // An event that a framework receives is not an operation of its process.
             (_, Kind::Info) => ":told".to_owned(),
-            (process, _) => (process + *life * NEXT_LIFE).to_string(),
+            (process, _) => (process + *incarnation * INCARNATION_STRIDE).to_string(),
         };
         if entry.kind == Kind::Unknown {
-            *life += 1;
+            *incarnation += 1;
         }
+
         let (name, value) = describe(&entry.event);
         let nanos = entry.at.as_nanos();
         writeln!(
@@ -320,10 +329,10 @@ fn describe(event: &Event) -> (&'static str, String) {
         Event::Accept { tasks } => ("accept", format!("{tasks:?}")),
         Event::Reconcile { tasks } => ("reconcile", format!("{tasks:?}")),
         Event::Acknowledge { task, uuid } => ("acknowledge", format!("[{task:?} {uuid:?}]")),
-        Event::StatusReceived(told) => {
-            let reason = told.reason.map_or("nil", |reason| reason.as_str_name());
-            let uuid = told.uuid.as_ref().map_or("nil".to_owned(), |uuid| format!("{uuid:?}"));
-            ("told", format!("[{:?} {} {reason} {uuid}]", told.task, told.state.as_str_name()))
+        Event::StatusReceived(status) => {
+            let reason = status.reason.map_or("nil", |reason| reason.as_str_name());
+            let uuid = status.uuid.as_ref().map_or("nil".to_owned(), |uuid| format!("{uuid:?}"));
+            ("told", format!("[{:?} {} {reason} {uuid}]", status.task, status.state.as_str_name()))
         }
         Event::Account { agent, resource, total, given } => {
             ("account", format!("[{agent:?} {resource:?} {total} {given}]"))
@@ -352,8 +361,8 @@ fn describe(event: &Event) -> (&'static str, String) {
         }
         Event::Register { key, op, .. } => describe_op(key, *op),
         Event::Member { node, step } => ("member", format!("[{node} {:?}]", format!("{step:?}"))),
-        Event::Roster { members: None } => ("roster", "nil".to_owned()),
-        Event::Roster { members: Some(members) } => {
+        Event::MemberList { members: None } => ("roster", "nil".to_owned()),
+        Event::MemberList { members: Some(members) } => {
             let members =
                 members.iter().fold(String::new(), |text, (node, votes)| text + &format!("{node} {votes} "));
             ("roster", format!("{{{}}}", members.trim_end()))
@@ -366,7 +375,7 @@ fn describe(event: &Event) -> (&'static str, String) {
         Event::WorkerBack => ("worker-back", "nil".to_owned()),
         Event::Stuck { what } => ("stuck", format!("{what:?}")),
         Event::StaleRead { master, shown: None } => ("stale-read", format!("[{master:?} nil]")),
-        Event::StaleRead { master, shown: Some(Shown { index, values }) } => {
+        Event::StaleRead { master, shown: Some(StaleAnswer { index, values }) } => {
             let values =
                 values.iter().fold(String::new(), |text, (key, value)| text + &format!("{key:?} {value} "));
             ("stale-read", format!("[{master:?} {index} {{{}}}]", values.trim_end()))
@@ -380,8 +389,8 @@ fn ms_or_nil(time: Option<Duration>) -> String {
 
 fn describe_op(key: &str, op: Op) -> (&'static str, String) {
     match op {
-        Op::Read(Seen::Holds(value)) => ("read", format!("[{key:?} {value}]")),
-        Op::Read(Seen::Unread | Seen::Absent) => ("read", format!("[{key:?} nil]")),
+        Op::Read(ReadResult::Holds(value)) => ("read", format!("[{key:?} {value}]")),
+        Op::Read(ReadResult::Unread | ReadResult::Absent) => ("read", format!("[{key:?} nil]")),
         Op::Write(value) => ("write", format!("[{key:?} {value}]")),
         Op::Create(value) => ("cas", format!("[{key:?} [nil {value}]]")),
         Op::Remove => ("remove", format!("[{key:?} nil]")),
@@ -403,8 +412,8 @@ mod tests {
         let history = [
             entry(Kind::Invoke, Op::Write(5)),
             entry(Kind::Unknown, Op::Write(5)),
-            entry(Kind::Invoke, Op::Read(Seen::Unread)),
-            entry(Kind::Ok, Op::Read(Seen::Holds(5))),
+            entry(Kind::Invoke, Op::Read(ReadResult::Unread)),
+            entry(Kind::Ok, Op::Read(ReadResult::Holds(5))),
         ];
         let expect = r#"{:index 0, :time 3000, :process 2, :type :invoke, :f :write, :value ["w" 5]}
 {:index 1, :time 3000, :process 2, :type :info, :f :write, :value ["w" 5]}

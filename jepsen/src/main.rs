@@ -1,65 +1,48 @@
 //! Chaos tests for clusters of real processes.
 //!
-//! A run starts a cluster, applies a workload to it, and injects faults meanwhile. All operations are recorded in a
-//! history. After the run, checkers search the history for broken guarantees.
+//! A run starts a cluster, applies a workload to it, and injects faults meanwhile. All operations are
+//! recorded in a history. After the run, checkers search the history for broken guarantees.
 //!
-//! Start reading at [`checker`], which lists the guarantees. [`run`] connects the parts, and [`nemesis`] lists the
-//! faults. The `README.md` of this crate defines the possible outcomes of an operation, on which all checkers rely.
+//! Start reading at [`checkers`], which lists the guarantees. The `README.md` of this crate defines the
+//! possible outcomes of an operation, on which all checkers rely.
 //!
-//! The exit status is 0 if the history is clean, 1 if it contains an anomaly, 2 if the run proves nothing, and 64 for
-//! invalid arguments.
+//! | module | content |
+//! |---|---|
+//! | [`run`] | one complete run, which connects the other modules |
+//! | [`cluster`] | the network, disks and clocks of the nodes, and clients for the masters |
+//! | [`workloads`] | the load on the cluster |
+//! | [`nemeses`] | the faults |
+//! | [`history`] | the record of all operations and faults |
+//! | [`checkers`] | the search for broken guarantees |
+//! | [`report`] | the verdict, as text and as an HTML page |
+//!
+//! The exit status is 0 if the history is clean, 1 if it contains an anomaly, 2 if the run proves nothing,
+//! and 64 for invalid arguments.
 //!
 //! # Invariants
 //!
 //! - A run whose fault did not take place is never reported as clean.
-//! - Nothing is checked while the run is recorded. The checkers read only the finished history, the start and end marks
-//!   that the tasks wrote, and the files that the masters left.
-//! - The seed determines which tasks are launched and when faults start. The timing of real processes still varies.
+//! - Nothing is checked while the run is recorded. The checkers read only the finished history, the start and
+//!   end marks that the tasks wrote, and the files that the masters left.
+//! - The seed determines which tasks are launched and when faults start. The timing of real processes still
+//!   varies.
 
-mod admin;
-mod boot_ids;
-mod checker;
-#[cfg(test)]
-mod checker_test;
-mod client;
-mod commit_probe;
-mod diagnosis;
-mod disk;
-mod disk_audit;
-mod dns;
-mod engines;
-mod faults;
-mod faulty_hosts;
-mod firewall;
+mod checkers;
+mod cluster;
 mod history;
-mod html_report;
-mod leak_check;
-mod linearizability;
-mod liveness;
-mod membership;
-mod nemesis;
-mod network;
-mod packet_proxy;
-mod partition;
-mod registers;
-mod registers_check;
+mod nemeses;
 mod report;
 mod run;
-mod service;
-mod service_check;
-mod sickness;
-mod stacks;
-mod stacks_check;
-mod stale_reads;
-mod workload;
+mod workloads;
 
 use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::{CommandFactory, Parser, builder::PossibleValue, error::ErrorKind};
 
-use nemesis::Nemesis;
+use cluster::network;
+use nemeses::{Nemesis, sickness};
 use report::Verdict;
-use workload::TaskVariant;
+use workloads::{service, stacks, tasks::TaskVariant};
 
 /// Exit status for invalid arguments.
 const STATUS_USAGE: u8 = 64;
@@ -103,7 +86,8 @@ struct Arguments {
     /// Binary that the nodes run [default: the mesarch next to this program]
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
-    /// Known bug to enable in all nodes, or only in NODE, which the run must detect; the binary must be built with it
+    /// Known bug to enable in all nodes, or only in NODE, which the run must detect; the binary must be built
+    /// with it
     #[arg(long = "fault", value_name = "NAME[@NODE]")]
     faults: Vec<String>,
     /// File for the recorded history [default: a new file in the temporary folder]
@@ -137,7 +121,7 @@ enum Workload {
 
 impl Workload {
     /// Number of agents, unless the user chooses another number.
-    fn agents_usual(self) -> u16 {
+    fn default_agents(self) -> u16 {
         if self == Self::Service { SERVICE_AGENTS_MIN } else { 2 }
     }
 }
@@ -212,21 +196,22 @@ enum NetworkKind {
     Loopback,
 }
 
-/// Moves the run into a private network if that is requested and available, and prints the result. Returns true for a
-/// private network.
+/// Moves the run into a private network if that is requested and available, and prints the result. Returns
+/// true for a private network.
 #[expect(clippy::print_stdout, reason = "part of the result")]
-fn settle_in(asked: NetworkKind, is_needed: bool) -> anyhow::Result<bool> {
-    let private = match asked {
+fn enter_network(requested: NetworkKind, is_needed: bool) -> anyhow::Result<bool> {
+    let private = match requested {
         NetworkKind::Loopback => Err(anyhow::anyhow!("--network loopback")),
         NetworkKind::Auto | NetworkKind::Private => network::enter(),
     };
+
     match private {
         Ok(()) => println!("network: a namespace for each node, clients on the bridge between them"),
-        Err(why) if asked == NetworkKind::Private || is_needed => {
-            return Err(why.context("there is no private network, which this workload or fault needs"));
+        Err(error) if requested == NetworkKind::Private || is_needed => {
+            return Err(error.context("there is no private network, which this workload or fault needs"));
         }
-        Err(why) => {
-            println!("network: loopback, without network faults: {why:#}");
+        Err(error) => {
+            println!("network: loopback, without network faults: {error:#}");
             return Ok(false);
         }
     }
@@ -234,15 +219,17 @@ fn settle_in(asked: NetworkKind, is_needed: bool) -> anyhow::Result<bool> {
 }
 
 fn main() -> ExitCode {
-    let arguments = match Arguments::try_parse().and_then(possible) {
+    let arguments = match Arguments::try_parse().and_then(validate) {
         Ok(arguments) => arguments,
-        Err(error) => return refuse(&error),
+        Err(error) => return print_usage(&error),
     };
+
     let needs_network = arguments.nemesis.is_private() || arguments.workload == Workload::Service;
-    let is_private = match settle_in(arguments.network, needs_network) {
+    let is_private = match enter_network(arguments.network, needs_network) {
         Ok(is_private) => is_private,
-        Err(error) => return end(&Verdict::of_harness(error)),
+        Err(error) => return finish(&Verdict::of_harness(error)),
     };
+
     let plan = run::Plan {
         is_private,
         workload: arguments.workload,
@@ -253,43 +240,45 @@ fn main() -> ExitCode {
         seed: arguments.seed,
         min_faults: arguments.min_faults,
         time: Duration::from_secs(arguments.time),
-        masters: arguments.masters.unwrap_or(arguments.nemesis.masters_usual()).into(),
-        agents: arguments.agents.unwrap_or(arguments.workload.agents_usual()).into(),
+        masters: arguments.masters.unwrap_or(arguments.nemesis.default_masters()).into(),
+        agents: arguments.agents.unwrap_or(arguments.workload.default_agents()).into(),
         binary: arguments.binary,
         faults: arguments.faults,
         history: arguments.history,
     };
+
     let verdict = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime.block_on(until_interrupted(plan)).unwrap_or_else(Verdict::of_harness),
         Err(error) => Verdict::of_harness(error.into()),
     };
-    end(&verdict)
+    finish(&verdict)
 }
 
 /// Executes the plan. Ctrl-C fails the run, and all processes that the run started end with it.
 async fn until_interrupted(plan: run::Plan) -> anyhow::Result<Verdict> {
     tokio::select! {
         verdict = run::run(plan) => verdict,
-        asked = tokio::signal::ctrl_c() => {
-            asked?;
+        signal = tokio::signal::ctrl_c() => {
+            signal?;
             anyhow::bail!("interrupted")
         }
     }
 }
 
-fn end(verdict: &Verdict) -> ExitCode {
+fn finish(verdict: &Verdict) -> ExitCode {
     report::print(verdict);
     ExitCode::from(verdict.status())
 }
 
 /// Rejects a fault that does not fit the number of masters, the workload or another flag.
-fn possible(arguments: Arguments) -> Result<Arguments, clap::Error> {
+fn validate(arguments: Arguments) -> Result<Arguments, clap::Error> {
     let nemesis = arguments.nemesis;
-    let masters = arguments.masters.unwrap_or(nemesis.masters_usual());
-    let least = nemesis.masters_min();
+    let masters = arguments.masters.unwrap_or(nemesis.default_masters());
+    let masters_min = nemesis.masters_min();
     let is_service = arguments.workload == Workload::Service;
-    let text = if masters < least {
-        format!("--masters {masters}: this fault needs at least {least}\n")
+
+    let text = if masters < masters_min {
+        format!("--masters {masters}: this fault needs at least {masters_min}\n")
     } else if nemesis == Nemesis::PauseSingleMaster
         && (masters > 1 || arguments.workload == Workload::Membership)
     {
@@ -305,7 +294,7 @@ fn possible(arguments: Arguments) -> Result<Arguments, clap::Error> {
         format!("--agents: the workload service needs at least {SERVICE_AGENTS_MIN}\n")
     } else if nemesis == Nemesis::None && arguments.min_faults > 0 {
         "--min-faults: this needs a --nemesis\n".to_owned()
-    } else if nemesis.takes_back() && !matches!(arguments.workload, Workload::Tasks(_)) {
+    } else if nemesis.loses_commits() && !matches!(arguments.workload, Workload::Tasks(_)) {
         "--workload: this fault takes back changes, so it needs a workload with tasks\n".to_owned()
     } else if nemesis.needs_security() && arguments.insecure {
         "--insecure: this fault needs TLS and credentials\n".to_owned()
@@ -316,10 +305,11 @@ fn possible(arguments: Arguments) -> Result<Arguments, clap::Error> {
     } else {
         return Ok(arguments);
     };
+
     Err(Arguments::command().error(ErrorKind::ValueValidation, text))
 }
 
-fn refuse(error: &clap::Error) -> ExitCode {
+fn print_usage(error: &clap::Error) -> ExitCode {
     // A closed terminal is the only possible error, and there is no other place to report it.
     let _ = error.print();
     match error.kind() {
@@ -349,13 +339,13 @@ mod tests {
             ("pause-single-master", "1", true),
             ("pause-single-master", "3", false),
         ] {
-            let asked = ["mesarch-jepsen", "--nemesis", nemesis, "--masters", masters];
-            let checked = Arguments::try_parse_from(asked).and_then(possible);
+            let requested = ["mesarch-jepsen", "--nemesis", nemesis, "--masters", masters];
+            let checked = Arguments::try_parse_from(requested).and_then(validate);
             assert_eq!(checked.is_ok(), good, "{nemesis} with {masters}");
         }
         for (workload, good) in [("launch", true), ("register", false)] {
-            let asked = ["mesarch-jepsen", "--nemesis", "restore", "--workload", workload];
-            assert_eq!(Arguments::try_parse_from(asked).and_then(possible).is_ok(), good, "{workload}");
+            let requested = ["mesarch-jepsen", "--nemesis", "restore", "--workload", workload];
+            assert_eq!(Arguments::try_parse_from(requested).and_then(validate).is_ok(), good, "{workload}");
         }
     }
 }

@@ -19,31 +19,34 @@ use tokio::{
 
 use crate::{
     Reads, Workload,
-    admin::Admin,
-    boot_ids::BootIds,
-    checker::{self, Anomaly, Promise},
-    commit_probe::CommitProbe,
-    diagnosis::{self, Diagnosis},
-    disk::{AgentDisks, Disks},
-    disk_audit,
-    dns::Dns,
-    engines::Engines,
-    faults::{FaultContext, RunError},
-    faulty_hosts::FaultyHosts,
+    checkers::{
+        self, Anomaly, Promise,
+        diagnosis::{self, Diagnosis},
+        disk_audit, leaks,
+        liveness::{self, Phase},
+    },
+    cluster::{
+        admin::Admin,
+        boot_ids::BootIds,
+        disk::{AgentDisks, Disks},
+        dns::Dns,
+        engines::Engines,
+        faulty_hosts::FaultyHosts,
+        network::Network,
+    },
     history::{self, Entry, Event, Kind, Marks, Recorder},
-    html_report::Page,
-    leak_check,
-    liveness::{self, Phase},
-    membership,
-    nemesis::Nemesis,
-    network::Network,
-    registers::Load,
-    registers_check,
-    report::{CheckedProperties, Verdict},
-    service, service_check,
-    sickness::Choices,
-    stacks, stacks_check, stale_reads, value_name,
-    workload::{Framework, FrameworkCommand},
+    nemeses::{
+        Nemesis,
+        faults::{FaultContext, RunError},
+        sickness::Choices,
+    },
+    report::{CheckedProperties, Page, Verdict},
+    value_name,
+    workloads::{
+        commit_probe::CommitProbe,
+        membership, registers, service, stacks,
+        tasks::{Framework, FrameworkCommand},
+    },
 };
 
 /// Resources of each agent.
@@ -57,8 +60,8 @@ const ACCOUNT_EVERY: Duration = Duration::from_millis(200);
 
 /// Maximum staleness of a lease read. No lease lasts longer than the longest election timeout.
 const LEASE: Duration = Duration::from_millis(600);
-/// Maximum time after the end of a fault until the cluster completes an operation. This is far longer than an election,
-/// because the tests also run on small, busy machines.
+/// Maximum time after the end of a fault until the cluster completes an operation. This is far longer than an
+/// election, because the tests also run on small, busy machines.
 const SERVES_WITHIN: Duration = Duration::from_secs(10);
 
 /// Settings of one run.
@@ -108,26 +111,36 @@ impl Plan {
 /// # Errors
 /// The harness failed, which says nothing about the cluster.
 pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
-    let make = if plan.nemesis.is_carried() { Network::carried } else { Network::bridged };
+    // Create only the simulated hardware that the nemesis needs.
+    let create_network = if plan.nemesis.needs_packet_proxy() { Network::proxied } else { Network::bridged };
     let spares = if plan.workload == Workload::Membership { membership::SPARES } else { 0 };
-    let network = plan.is_private.then(|| make(plan.masters + plan.agents + spares)).transpose();
-    let network = network.context("cannot create the network")?;
-    let disks = plan.nemesis.breaks_disks().then(|| Disks::mount(plan.masters)).transpose()?;
+    let network = if plan.is_private {
+        Some(create_network(plan.masters + plan.agents + spares).context("cannot create the network")?)
+    } else {
+        None
+    };
+    let disks = if plan.nemesis.breaks_disks() { Some(Disks::mount(plan.masters)?) } else { None };
+
     let mut hosts = network.as_ref().map(Network::hosts).unwrap_or_default();
     let spare_hosts = hosts.split_off(hosts.len().min(plan.masters + plan.agents));
     let has_machines = network.is_some() && plan.nemesis.reboots();
-    let boots = has_machines.then(|| BootIds::new(plan.agents)).transpose()?;
+    let boots = if has_machines { Some(BootIds::new(plan.agents)?) } else { None };
     if let Some(boots) = &boots {
-        hosts[plan.masters..].iter_mut().enumerate().for_each(|(agent, host)| boots.on(agent, host));
+        for (agent, host) in hosts[plan.masters..].iter_mut().enumerate() {
+            boots.install(agent, host);
+        }
     }
+
     let agent_disks = match plan.nemesis {
         Nemesis::AgentDiskFull => Some(AgentDisks::small(plan.agents)?),
         Nemesis::HungVolume => Some(AgentDisks::plain(plan.agents)?),
         _ => None,
     };
-    let needs_faulty_hosts = plan.nemesis.needs_faulty_hosts();
-    let faulty_hosts =
-        needs_faulty_hosts.then(|| FaultyHosts::build(plan.masters, plan.agents)).transpose()?;
+    let faulty_hosts = if plan.nemesis.needs_faulty_hosts() {
+        Some(FaultyHosts::build(plan.masters, plan.agents)?)
+    } else {
+        None
+    };
     let dns =
         if plan.nemesis.needs_names() { Some(Dns::start(&mut hosts[..plan.masters]).await?) } else { None };
     let mut engines = if plan.nemesis.needs_engines() {
@@ -135,6 +148,8 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
     } else {
         None
     };
+
+    // Start the cluster.
     let mut settings = Settings {
         node_environment: faulty_hosts.as_ref().map(FaultyHosts::environment).unwrap_or_default(),
         master_dirs: disks.as_ref().map(Disks::folders).unwrap_or_default(),
@@ -145,6 +160,9 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
     let mut cluster =
         Cluster::start(plan.masters, plan.agents, settings).await.context("cannot start the cluster")?;
     let admin = Admin::of(&cluster)?;
+
+    // Start the load. It notifies `begun` at the start of an operation, so that a fault can hit the
+    // operation.
     let recorder = Recorder::new();
     let marks = cluster.dir().join("marks");
     let begun = Arc::new(Notify::new());
@@ -169,7 +187,7 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
                 Reads::Linearizable => "?consistency=linearizable",
                 Reads::Lease => "",
             };
-            load = Some(Load::registers(&cluster, plan.seed, &recorder, &begun, query));
+            load = Some(registers::load(&cluster, plan.seed, &recorder, &begun, query));
         }
         Workload::Stacks => {
             load = Some(stacks::load(&cluster, plan.nemesis, plan.seed, marks.clone(), &recorder, &begun))
@@ -177,13 +195,15 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
         Workload::Service => {
             load = Some(service::load(&cluster, &admin, engines.is_some(), &recorder).await?)
         }
-        Workload::StaleReads => load = Some(Load::stale_reads(&cluster, &recorder, &begun)),
+        Workload::StaleReads => load = Some(registers::stale_reads_load(&cluster, &recorder, &begun)),
         Workload::Membership => {
             load = Some(membership::load(&cluster, &admin, &spare_hosts, &recorder, &begun)?)
         }
     }
     let accounts = watch_accounts(cluster.operator(), recorder.clone());
     let commit_probe = CommitProbe::start(&cluster, &recorder).await;
+
+    // Inject faults until the time is over.
     let mut faults = 0;
     let context = FaultContext {
         cluster: &mut cluster,
@@ -200,9 +220,9 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
         recorder: &recorder,
         rotations: 0,
     };
-    let struck = strike_until_over(&plan, context, &frameworks, &begun, &mut faults).await;
+    let injected = inject_faults(&plan, context, &frameworks, &begun, &mut faults).await;
     commit_probe.end().await;
-    let struck = match struck {
+    let injected = match injected {
         // A failure of the harness must not be reported as a broken guarantee.
         Err(RunError::Harness(error)) => {
             accounts.abort();
@@ -211,43 +231,56 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
         Err(RunError::Cluster(error)) => Err(error),
         Ok(()) => Ok(()),
     };
+
+    // Stop the load, and wait for the open operations and tasks.
     if let Some(load) = load {
         load.end().await.context("an operator task ended unexpectedly")?;
     }
     // The agent of `dead-agent` never returns.
-    if struck.is_ok() && plan.nemesis != Nemesis::DeadAgent {
+    if injected.is_ok() && plan.nemesis != Nemesis::DeadAgent {
         Diagnosis::Healthy.observe("the end of the run", &admin, &recorder).await;
     }
     let settled = settle(&frameworks).await;
     accounts.abort();
+
+    // Check the history, the processes and the disks. The audit stops the masters, so their memory is
+    // measured before it.
     let entries = recorder.entries();
     let (mut anomalies, checked) = run_checkers(&plan, &entries, &marks);
-    for outcome in [struck, settled, all_run(&mut cluster)] {
-        anomalies.extend(outcome.err().map(|error| not_whole(&error)));
+    for outcome in [injected, settled, ensure_all_running(&mut cluster)] {
+        if let Err(error) = outcome {
+            anomalies.push(recovery_anomaly(&error));
+        }
     }
-    anomalies.extend(leak_check::processes(&cluster).await);
-    let grown = leak_check::memory(&cluster);
-    let found =
+    anomalies.extend(leaks::processes(&cluster).await);
+    let usage = leaks::memory(&cluster);
+    let audit =
         disk_audit::audit(&mut cluster).await.context("cannot read the data directories of the masters")?;
-    anomalies.extend(found.anomalies.iter().cloned());
-    let grown =
-        grown.and(leak_check::disks(&cluster).context("cannot measure the data directories of the masters")?);
-    anomalies.extend(grown.anomalies());
+    anomalies.extend(audit.anomalies.iter().cloned());
+    let usage =
+        usage.and(leaks::disks(&cluster).context("cannot measure the data directories of the masters")?);
+    anomalies.extend(usage.anomalies());
+
+    // Write the history and the report. The files of the nodes are kept only after an anomaly.
     let file = write_history(plan.history.as_deref(), &history::to_edn(&entries))?;
     let mut kept = vec![file.clone(), file.with_extension("html")];
     if !anomalies.is_empty() {
         let folder = cluster.keep_files().to_owned();
-        disks.as_ref().map_or(Ok(()), |disks| disks.save(&folder))?;
-        agent_disks.as_ref().map_or(Ok(()), |disks| disks.save(&folder))?;
+        if let Some(disks) = &disks {
+            disks.save(&folder)?;
+        }
+        if let Some(disks) = &agent_disks {
+            disks.save(&folder)?;
+        }
         kept.push(folder);
     }
-    let verdict = Verdict::new(plan.nemesis, faults, anomalies, &entries, &checked, (&found, &grown), kept);
+    let verdict = Verdict::new(plan.nemesis, faults, anomalies, &entries, &checked, (&audit, &usage), kept);
     let page = Page {
         title: plan.title(),
-        verdict: verdict.word(),
+        verdict: verdict.summary(),
         counts: verdict.counts(),
         entries: &entries,
-        reigns: &found.reigns,
+        leader_terms: &audit.leader_terms,
         anomalies: verdict.anomalies(),
         begun_ms: recorder.begun_ms(),
     };
@@ -265,6 +298,7 @@ fn settings(plan: &Plan, hosts: Vec<Host>) -> Settings {
     let flags = |first: &str, more: &[&str]| {
         [first].iter().chain(more).map(|flag| (*flag).to_owned()).chain(common()).collect()
     };
+
     Settings {
         master_flags: flags("--allocation-interval=200ms", of_masters),
         agent_flags: flags(RESOURCES, of_agents),
@@ -280,64 +314,69 @@ fn settings(plan: &Plan, hosts: Vec<Host>) -> Settings {
 
 /// Runs the checkers of the workload. Returns the anomalies, and which data the checkers had.
 fn run_checkers(plan: &Plan, entries: &[Entry], marks: &Path) -> (Vec<Anomaly>, CheckedProperties) {
-    let mut anomalies: Vec<Anomaly> = entries.iter().filter_map(late).collect();
+    let mut anomalies: Vec<Anomaly> = entries.iter().filter_map(late_recovery).collect();
     anomalies.extend(liveness::check(entries));
     anomalies.extend(diagnosis::check(entries));
+
     let checked = match plan.workload {
         Workload::Tasks(variant) => {
-            anomalies.extend(checker::check(entries, &Marks::read(marks)));
+            anomalies.extend(checkers::tasks::check(entries, &Marks::read(marks)));
             CheckedProperties::Tasks(variant)
         }
         Workload::Register => {
             let lease = if plan.reads == Reads::Lease { LEASE } else { Duration::ZERO };
-            let found = registers_check::check(entries, lease);
-            anomalies.extend(found.anomalies);
-            CheckedProperties::Registers { registers: found.registers, undecided: found.undecided }
+            let results = checkers::registers::check(entries, lease);
+            anomalies.extend(results.anomalies);
+            CheckedProperties::Registers { registers: results.registers, undecided: results.undecided }
         }
         Workload::Stacks => {
             let (found, counts) =
-                stacks_check::check(entries, &std::fs::read_to_string(marks).unwrap_or_default());
+                checkers::stacks::check(entries, &std::fs::read_to_string(marks).unwrap_or_default());
             anomalies.extend(found);
             CheckedProperties::Stacks(counts)
         }
         Workload::Service => {
-            let (found, counts) = service_check::check(entries);
+            let (found, counts) = checkers::service::check(entries);
             anomalies.extend(found);
             CheckedProperties::Service(counts)
         }
         Workload::StaleReads => {
-            anomalies.extend(stale_reads::check(entries));
+            anomalies.extend(checkers::stale_reads::check(entries));
             CheckedProperties::StaleReads
         }
         Workload::Membership => {
-            anomalies.extend(membership::check(entries));
+            anomalies.extend(checkers::membership::check(entries));
             CheckedProperties::Members
         }
     };
+
     (anomalies, checked)
 }
 
 /// An anomaly if the cluster served again only after more than [`SERVES_WITHIN`].
-fn late(entry: &Entry) -> Option<Anomaly> {
+fn late_recovery(entry: &Entry) -> Option<Anomaly> {
     let Event::Serves { after } = entry.event else { return None };
+    if after <= SERVES_WITHIN {
+        return None;
+    }
+
     let seen = format!(
         "no operation completed for {} ms, although a majority of the masters was available",
         after.as_millis()
     );
-    let anomaly = Anomaly { promise: Promise::ComesBack, about: "the cluster".to_owned(), seen };
-    (after > SERVES_WITHIN).then_some(anomaly)
+    Some(Anomaly { promise: Promise::ComesBack, about: "the cluster".to_owned(), seen })
 }
 
-fn not_whole(error: &anyhow::Error) -> Anomaly {
+fn recovery_anomaly(error: &anyhow::Error) -> Anomaly {
     Anomaly { promise: Promise::ComesBack, about: "the cluster".to_owned(), seen: format!("{error:#}") }
 }
 
-/// Injects faults until the time of the run is over, and counts them in `faults`. After each fault, all open tasks are
-/// reconciled.
+/// Injects faults until the time of the run is over, and counts them in `faults`. After each fault, all open
+/// tasks are reconciled.
 ///
 /// # Errors
 /// The cluster did not recover from a fault, or the harness could not inject one.
-async fn strike_until_over(
+async fn inject_faults(
     plan: &Plan,
     mut context: FaultContext<'_>,
     frameworks: &[Framework],
@@ -347,34 +386,39 @@ async fn strike_until_over(
     let end = Instant::now() + plan.time;
     let mut random = StdRng::seed_from_u64(plan.seed);
     context.begin_rest();
+
     loop {
-        let rest = Nemesis::rest(&mut random);
+        let pause = Nemesis::random_pause(&mut random);
         if *faults < plan.min_faults {
-            // Shorter rests keep a run with many faults within minutes.
-            sleep(rest / 3).await;
+            // Shorter pauses keep a run with many faults within minutes.
+            sleep(pause / 3).await;
         } else {
-            sleep_until(end.min(Instant::now() + rest)).await;
+            sleep_until(end.min(Instant::now() + pause)).await;
             if Instant::now() >= end {
                 return Ok(());
             }
         }
+
         if plan.nemesis == Nemesis::None {
             continue;
         }
         if plan.workload == Workload::Stacks {
             stacks::aim_at_schedule(begun).await;
         }
+
         context.recorder.record(Kind::Info, Event::Fault { what: "begins".to_owned() });
         let fault = plan.nemesis.choose(&mut random, plan.is_private);
-        let what = fault.strike(&mut context, plan.choices, &mut random, begun).await?;
+        let what = fault.inject(&mut context, plan.choices, &mut random, begun).await?;
         context.recorder.record(Kind::Info, Event::Fault { what });
         *faults += 1;
-        context.serves(&[]).await?;
+
+        context.wait_until_serving(&[]).await?;
         context.commit_probe.record_terms().await;
         context.begin_rest();
+
         for framework in frameworks {
-            let asked = framework.orders.send(FrameworkCommand::Reconcile).await;
-            asked.map_err(|_| RunError::Cluster(framework.ended()))?;
+            let sent = framework.control.send(FrameworkCommand::Reconcile).await;
+            sent.map_err(|_| RunError::Cluster(framework.ended()))?;
         }
     }
 }
@@ -382,31 +426,34 @@ async fn strike_until_over(
 /// Stops the launch of new tasks, and waits until all open tasks have ended.
 ///
 /// # Errors
-/// Some tasks are still open after [`SETTLE_WITHIN`], or a framework ended by itself. The checkers report the details.
+/// Some tasks are still open after [`SETTLE_WITHIN`], or a framework ended by itself. The checkers report the
+/// details.
 async fn settle(frameworks: &[Framework]) -> anyhow::Result<()> {
     for framework in frameworks {
         framework.stop.send_replace(true);
     }
+
     wait_for_within(SETTLE_WITHIN, "all tasks to end", async || {
         let open: usize = frameworks.iter().map(|framework| *framework.open.borrow()).sum();
         (open == 0).then_some(())
     })
     .await?;
-    let ended = frameworks.iter().find(|framework| framework.task.is_finished());
-    ended.map_or(Ok(()), |framework| Err(framework.ended()))
+
+    if let Some(framework) = frameworks.iter().find(|framework| framework.task.is_finished()) {
+        return Err(framework.ended());
+    }
+    Ok(())
 }
 
-/// Records the used and offered resources of each agent at regular intervals. Failed requests are skipped, for example
-/// while there is no leader.
+/// Records the used and offered resources of each agent at regular intervals. Failed requests are skipped,
+/// for example while there is no leader.
 fn watch_accounts(operator: Operator, recorder: Recorder) -> JoinHandle<()> {
     tokio::spawn(async move {
         loop {
             if let Ok(state) = operator.state().await {
-                state["slaves"]
-                    .as_array()
-                    .into_iter()
-                    .flatten()
-                    .for_each(|agent| record_account(agent, &recorder));
+                for agent in state["slaves"].as_array().into_iter().flatten() {
+                    record_account(agent, &recorder);
+                }
             }
             sleep(ACCOUNT_EVERY).await;
         }
@@ -438,7 +485,7 @@ fn write_history(file: Option<&Path>, text: &str) -> anyhow::Result<PathBuf> {
 }
 
 /// Fails if a master or an agent ended by itself.
-fn all_run(cluster: &mut Cluster) -> anyhow::Result<()> {
+fn ensure_all_running(cluster: &mut Cluster) -> anyhow::Result<()> {
     for node in cluster.masters.iter_mut().chain(&mut cluster.agents) {
         let ended = node.ended();
         ensure!(ended.is_none(), "{} ended unexpectedly ({ended:?}):\n{}", node.name, node.log_tail());
