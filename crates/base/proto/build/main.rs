@@ -27,6 +27,8 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     let descriptors = compile(&root)?;
     write_descriptors(&descriptors, &out.join("descriptors.bin"))?;
+    fs::write(out.join("commented_descriptors.bin"), prost::Message::encode_to_vec(&descriptors))?;
+
     let schema = schema::Schema::of(&descriptors, "mesos.v1");
     fs::write(out.join("mesos_json.rs"), json::generate(&schema))?;
     fs::write(out.join("mesos_shapes.rs"), shapes::generate(&schema))?;

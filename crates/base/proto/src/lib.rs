@@ -29,6 +29,10 @@ pub mod wire;
 /// All compiled `.proto` files as an encoded `google.protobuf.FileDescriptorSet`, without comments.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
+/// [`FILE_DESCRIPTOR_SET`] with comments, from which a test generates the reference pages.
+pub const COMMENTED_FILE_DESCRIPTOR_SET: &[u8] =
+    include_bytes!(concat!(env!("OUT_DIR"), "/commented_descriptors.bin"));
+
 /// Output of the build script. The modules are nested like the proto packages.
 #[allow(missing_docs, unreachable_pub, clippy::all, rustdoc::all)]
 mod generated {

@@ -1,9 +1,7 @@
 //! The pages about error codes and gRPC services, from the comments in `proto/mesarch`.
 
-use std::path::Path;
-
 use mesarch_proto::cluster::ErrorCode;
-use protox::prost_reflect::{DescriptorPool, FileDescriptor, MethodDescriptor};
+use prost_reflect::{DescriptorPool, FileDescriptor, MethodDescriptor};
 
 use super::{prose, table};
 
@@ -16,11 +14,8 @@ const FILES: [&str; 5] = [
     "mesarch/api.proto",
 ];
 
-/// Compiles [`FILES`] again, because the descriptors in `mesarch_proto` have no comments.
-pub(super) fn compile(folder: &Path) -> DescriptorPool {
-    let mut compiler = protox::Compiler::new([folder]).unwrap();
-    compiler.include_source_info(true).open_files(FILES).unwrap();
-    compiler.descriptor_pool()
+pub(super) fn descriptors() -> DescriptorPool {
+    DescriptorPool::decode(mesarch_proto::COMMENTED_FILE_DESCRIPTOR_SET).unwrap()
 }
 
 /// Returns the comment above the item with this path, on one line.

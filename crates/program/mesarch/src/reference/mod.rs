@@ -62,7 +62,7 @@ fn metrics() -> String {
 fn the_reference_is_current() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
     let cli = crate::arguments::built(crate::Cli::command());
-    let protos = api::compile(&root.join("proto"));
+    let protos = api::descriptors();
     let page = |text: String| format!("{NOTICE}\n{}\n", text.trim_end());
     let files = [
         ("commands.md", page(commands::commands(&cli))),

@@ -2,7 +2,7 @@
 //!
 //! The schemas follow from the messages. The paths are listed here, and `tests/tests/reference.rs` compares both with a master.
 
-use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
+use prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value, json};
 
 use super::api::comment;

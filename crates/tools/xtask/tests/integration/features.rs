@@ -33,7 +33,7 @@ fn the_binary_enables_all_features_that_the_workspace_needs() {
     let shared = |package: &str| binary.get(package).zip(workspace.get(package));
     let compiled_again = binary.keys().filter(|package| {
         // These small crates are compiled again, but only for tests, tools, benchmarks and procedural macros.
-        let small = ["prost-reflect", "semver", "regex", "toml_datetime", "toml_parser", "winnow"];
+        let small = ["semver", "regex", "toml_datetime", "toml_parser", "winnow"];
         let is_small = package.split_once(' ').is_some_and(|(name, _)| small.contains(&name));
         !is_small && shared(package).is_none_or(|(binary, workspace)| !workspace.is_subset(binary))
     });
