@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A Docker Engine for tests, with everything in the folder $2. `cargo xtask system-tests` installs the Debian packages that it needs.
+# A Docker Engine for tests, with everything in the folder $2. `cargo xtask test` installs the Debian packages that it needs.
 #
 #   engine.sh prepare FOLDER   builds the root file system of an image
 #   engine.sh image FOLDER     creates the image `box` in the running engine

@@ -41,6 +41,7 @@ async fn dropped_lines(node: &Node) -> Option<u64> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn masters_and_agents_work_while_their_log_is_not_read() -> Result<()> {
     let mut cluster = Cluster::start(1, 1, Settings::default()).await?;
     let dir = cluster.dir().to_owned();

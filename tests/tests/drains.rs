@@ -140,11 +140,13 @@ async fn a_drain_survives_a_failover() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_gone_agent_ends_with_its_tasks_and_cannot_return() {
     end_a_gone_agent().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn waiting_for_a_drain_fails_at_its_timeout() {
     drain_with_timeout().await.unwrap();
 }

@@ -87,6 +87,7 @@ async fn accept_twice(kill_between: bool) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_repeated_accept_launches_once() {
     accept_twice(false).await.unwrap();
 }
@@ -129,6 +130,7 @@ async fn accept_twice_by_curl() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_repeated_accept_of_invalid_offers_does_not_affect_the_task() {
     accept_twice_by_curl().await.unwrap();
 }

@@ -102,6 +102,7 @@ async fn everything_is_answered_as_listed() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn endpoints_and_calls_respond_as_listed_in_the_tables() {
     everything_is_answered_as_listed().await.unwrap();
 }

@@ -145,16 +145,19 @@ async fn leave_before_a_failover() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn only_disconnections_by_the_framework_count_for_its_timeout() {
     leave_before_a_failover().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_framework_without_failover_timeout_survives_ten_failovers() {
     survive_failovers().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_disconnected_framework_expires_permanently() {
     expire_after_leaving().await.unwrap();
 }

@@ -110,6 +110,7 @@ async fn outlives_its_leader(executor: ExecutorInfo) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_task_group_of_a_custom_executor_survives_a_failover() {
     outlives_its_leader(custom_executor().unwrap()).await.unwrap();
 }
@@ -154,6 +155,7 @@ async fn a_task_group_shares_a_memory_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_task_that_fails_ends_its_group() {
     fails_together().await.unwrap();
 }

@@ -58,6 +58,7 @@ async fn hand_over_again_and_again() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn frameworks_do_not_notice_a_leader_transfer() {
     hand_over_again_and_again().await.unwrap();
 }

@@ -73,7 +73,7 @@ async fn rolling_upgrade() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(debug_assertions), ignore = "only a debug build has a next feature level")]
+#[ignore = "slow; only a debug build has a next feature level"]
 async fn the_feature_level_rises_after_the_last_master_is_upgraded() {
     rolling_upgrade().await.unwrap();
 }

@@ -33,6 +33,7 @@ async fn lose_an_agent_with_the_leader() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn tasks_of_a_missing_agent_are_unreachable_until_it_returns() {
     lose_an_agent_with_the_leader().await.unwrap();
 }

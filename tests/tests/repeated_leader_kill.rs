@@ -68,6 +68,25 @@ async fn three_leader_crashes_neither_lose_nor_repeat_tasks() {
     kill_the_leader_again_and_again(3).await.unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn five_masters_keep_all_tasks_when_two_leaders_stay_dead() -> Result<()> {
+    let mut cluster = Cluster::start(5, 1, Settings::default()).await?;
+    let load = TaskLoad::start(cluster.addresses(), &cluster.dir().join("marks"), "sleep 0.1").await?;
+    load.wait_for_more(2).await?;
+
+    for _ in 0..2 {
+        cluster.kill_leader().await?;
+        cluster.wait_for_leader().await?;
+        load.check_all_known().await?;
+        load.wait_for_more(2).await?;
+    }
+
+    load.stop_launching();
+    load.settle().await?;
+    check_allocation(&cluster.operator().state().await?)?;
+    load.check()
+}
+
 mod long {
     use super::*;
 

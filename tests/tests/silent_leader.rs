@@ -42,6 +42,7 @@ async fn pause_the_leader() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn frameworks_and_tasks_continue_when_the_leader_hangs() {
     pause_the_leader().await.unwrap();
 }
@@ -62,6 +63,7 @@ async fn pause_a_single_master() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_paused_single_master_does_not_remove_its_clients() {
     pause_a_single_master().await.unwrap();
 }
@@ -103,6 +105,7 @@ async fn pause_the_others() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_leader_without_quorum_closes_client_streams() {
     pause_the_others().await.unwrap();
 }
@@ -154,6 +157,7 @@ async fn next_offers(scheduler: &mut Scheduler) -> Result<Vec<Offer>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn declines_and_revives_without_quorum_are_applied_later() {
     revive_while_no_quorum_answers().await.unwrap();
 }
@@ -180,6 +184,7 @@ async fn change_while_no_quorum_answers() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_command_waits_until_the_leader_has_a_quorum_again() {
     change_while_no_quorum_answers().await.unwrap();
 }
@@ -208,6 +213,7 @@ async fn kill_the_leader_during_a_change() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_command_says_that_its_outcome_is_unknown_if_the_leader_dies() {
     kill_the_leader_during_a_change().await.unwrap();
 }

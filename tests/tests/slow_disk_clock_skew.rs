@@ -117,21 +117,25 @@ async fn suspended() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_suspended_leader_does_not_return_stale_data() {
     suspended().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_follower_with_a_slow_disk_does_not_delay_the_cluster() {
     slow_disk(false).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_leader_with_a_slow_disk_keeps_its_leadership() {
     slow_disk(true).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn wall_clock_jumps_end_no_frameworks_or_agents() {
     clock_jumps().await.unwrap();
 }

@@ -103,6 +103,7 @@ async fn catch_up_by_snapshot() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_master_restored_from_a_snapshot_returns_the_same_state() {
     catch_up_by_snapshot().await.unwrap();
 }

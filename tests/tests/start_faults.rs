@@ -265,16 +265,19 @@ async fn sweep(starts: &[Start], faults: &[FileFault], files: &str, step: usize)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_first_start_survives_a_kill_at_some_file_operations() {
     sweep(&[Start::Bootstrap, Start::Restore], &[FileFault::Kill], "", SAMPLE_STEP).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_failed_read_of_the_join_file_is_reported() {
     sweep(&[Start::Join], &[FileFault::Error], "/security/joining", 3).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn failed_reads_of_snapshots_are_not_corruption() {
     sweep(&[Start::FirstAfterRestore], &[FileFault::Error], "/snapshots/0", 2).await.unwrap();
 }

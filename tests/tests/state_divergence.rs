@@ -84,6 +84,7 @@ pub(crate) async fn stop_the_damaged(cluster: &mut Cluster) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_master_with_a_damaged_state_stops_and_logs_the_reason() {
     stop_the_damaged(&mut start().await.unwrap()).await.unwrap();
 }

@@ -25,6 +25,7 @@ async fn kill_and_restart() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_restarted_leader_gets_a_new_term() {
     kill_and_restart().await.unwrap();
 }

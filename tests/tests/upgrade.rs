@@ -204,6 +204,7 @@ async fn upgrade() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn rolling_upgrades_and_downgrades_work_under_load() {
     upgrade().await.unwrap();
 }

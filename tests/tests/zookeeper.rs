@@ -145,6 +145,7 @@ async fn follow_elections() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn all_masters_name_the_leader_while_they_have_a_quorum() {
     follow_elections().await.unwrap();
 }
@@ -199,6 +200,7 @@ async fn the_pid_has_the_address_of_an_advertised_name() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_leader_without_an_ipv4_address_is_reported_and_not_named() {
     let master = Master::start("::1").await.unwrap();
     master.wait_for_log("they need the IPv4 address of the leader ::1").await.unwrap();
@@ -207,6 +209,7 @@ async fn a_leader_without_an_ipv4_address_is_reported_and_not_named() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_write_is_refused_and_malformed_input_closes_only_its_connection() {
     let master = Master::start("127.0.0.1").await.unwrap();
     let mut bystander = master.client().await.unwrap();
@@ -225,6 +228,7 @@ async fn a_write_is_refused_and_malformed_input_closes_only_its_connection() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn connections_are_limited_for_each_address_and_for_all() {
     let master = Master::start("127.0.0.1").await.unwrap();
     let mut clients = Vec::new();
@@ -242,6 +246,7 @@ async fn connections_are_limited_for_each_address_and_for_all() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn clients_that_do_not_read_or_send_delay_nobody_and_are_disconnected() {
     let master = Master::start("127.0.0.1").await.unwrap();
     let mut flooding = master.client().await.unwrap();

@@ -135,6 +135,7 @@ async fn run_and_describe() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn run_prints_output_and_describe_explains_failures() {
     run_and_describe().await.unwrap();
 }
@@ -191,6 +192,7 @@ async fn parts_of_the_output() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn logs_finds_lines_and_times_across_rotations() {
     parts_of_the_output().await.unwrap();
 }
@@ -241,6 +243,7 @@ async fn stopping() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn stop_ends_attached_and_detached_runs_after_a_failover() {
     stopping().await.unwrap();
 }
@@ -278,6 +281,7 @@ async fn resources_and_input() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn run_gets_sizes_with_units_gpus_input_and_a_terminal() {
     resources_and_input().await.unwrap();
 }
@@ -326,6 +330,7 @@ async fn killed_client() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn stop_copes_with_killed_waiting_and_concurrent_clients() {
     killed_client().await.unwrap();
 }
@@ -372,6 +377,7 @@ async fn maintenance() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn an_administrator_moves_the_work_of_users_off_a_machine() {
     maintenance().await.unwrap();
 }
@@ -438,6 +444,7 @@ async fn stopping_for_others() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn owners_and_administrators_stop_tasks_and_the_history_names_them() {
     stopping_for_others().await.unwrap();
 }
@@ -489,6 +496,7 @@ async fn diagnosis() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn status_and_doctor_name_lost_machines() {
     diagnosis().await.unwrap();
 }
@@ -517,6 +525,7 @@ async fn states_agree(cluster: &Cluster, shell: &Shell, expected: [&str; 4]) -> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn commands_pages_and_metrics_agree_for_every_link_drain_and_deactivation() -> Result<()> {
     let (mut cluster, shell) = cluster(1, 4, &[]).await?;
     for number in [0, 1, 3] {
@@ -565,6 +574,7 @@ async fn partition() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn run_keeps_its_exit_status_and_its_kill_while_the_agent_is_unreachable() {
     partition().await.unwrap();
 }
@@ -605,6 +615,7 @@ async fn comfort() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn contexts_completions_and_man_pages_work() {
     comfort().await.unwrap();
 }

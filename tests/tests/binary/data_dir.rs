@@ -138,6 +138,7 @@ async fn its_own() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_directory_with_other_files_is_rejected_unchanged() {
     strangers().await.unwrap();
 }
@@ -160,6 +161,7 @@ async fn the_error_for_a_forbidden_directory_has_the_path() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_data_directory_serves_one_node_and_one_process() {
     its_own().await.unwrap();
 }

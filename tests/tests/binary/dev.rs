@@ -461,16 +461,19 @@ async fn dev_reports_readiness_and_leaves_no_files() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn dev_uses_the_given_ports_and_reports_a_killed_leader() {
     tells_of_a_kill_on_its_ports().await.unwrap();
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn dev_continues_the_cluster_of_an_earlier_run() {
     second_life().await.unwrap();
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn all_processes_end_when_dev_is_killed() {
     nobody_is_left_alone().await.unwrap();
 }
@@ -481,6 +484,7 @@ async fn run_exits_with_the_status_of_its_command() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn get_lists_the_entities_of_the_cluster() {
     get_tells_the_truth().await.unwrap();
 }

@@ -105,6 +105,7 @@ async fn run_all() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_commands_of_the_pages_for_users_succeed() {
     run_all().await.unwrap();
 }

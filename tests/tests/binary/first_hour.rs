@@ -61,6 +61,7 @@ fn assert_in_order(output: &str, texts: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_service_of_the_tutorial_survives_a_killed_leader() {
     let port = free_address().unwrap().port().to_string();
     let output = follow(&TUTORIAL.replace("8080", &port)).await.unwrap();
@@ -71,6 +72,7 @@ async fn the_service_of_the_tutorial_survives_a_killed_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_page_about_frameworks_runs_both_examples_as_a_member_of_a_team() {
     let output = follow(FRAMEWORKS).await.unwrap();
     let finished = "TASK_FINISHED\n";
@@ -120,6 +122,7 @@ async fn both_example_frameworks_keep_their_task_through_a_failover_and_report_a
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_python_framework_finds_a_leader_that_its_file_does_not_name() -> Result<()> {
     let cluster = Cluster::start(3, 1, secure()).await?;
     let follower = &cluster.masters[(cluster.wait_for_leader().await? + 1) % 3];

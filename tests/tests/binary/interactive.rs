@@ -14,6 +14,7 @@ const CLEANS_UP: &str =
     "trap 'trap : TERM; sleep 1 && echo cleaned up; exit 5' TERM; echo up; while :; do sleep 0.05; done";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_task_shows_the_command_and_ends_with_its_status() -> Result<()> {
     let (_cluster, shell) = cluster(1, 1, &[]).await?;
     shell.exits(3, "run -i --name broken", "exit 3").await?;
@@ -28,6 +29,7 @@ async fn the_task_shows_the_command_and_ends_with_its_status() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_command_gets_one_sigterm_when_its_task_is_killed() -> Result<()> {
     let (_cluster, shell) = cluster(1, 1, &[]).await?;
     let start = async |name: &str, script: &str| {
@@ -50,6 +52,7 @@ async fn the_command_gets_one_sigterm_when_its_task_is_killed() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_exit_status_and_sigterm_outlast_an_outage_of_the_masters() -> Result<()> {
     let mut cluster = Cluster::start(1, 1, Settings { secure: true, ..Settings::default() }).await?;
     let go = cluster.dir().join("go");
@@ -76,6 +79,7 @@ async fn the_exit_status_and_sigterm_outlast_an_outage_of_the_masters() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_command_gets_sigterm_and_the_run_ends_without_a_master() -> Result<()> {
     let (mut cluster, shell) = cluster(1, 1, &[]).await?;
     let go = cluster.dir().join("go");

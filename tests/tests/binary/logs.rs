@@ -15,6 +15,7 @@ async fn deploy(cluster: &Cluster, shell: &Shell, name: &str, services: &str) ->
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_name_of_a_service_means_only_its_instances() -> Result<()> {
     let (cluster, shell) = cluster(1, 1, &[]).await?;
     // An ended task does not hide the service.
@@ -38,6 +39,7 @@ async fn the_name_of_a_service_means_only_its_instances() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_change_of_health_does_not_move_the_time_of_a_line() -> Result<()> {
     let (cluster, shell) = cluster(1, 1, &[]).await?;
     let command = "date -u +%FT%TZ; sleep 2; date -u +%FT%TZ >&2; touch ok; sleep 600";
@@ -54,6 +56,7 @@ async fn a_change_of_health_does_not_move_the_time_of_a_line() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn an_agent_without_an_answer_is_asked_once_and_followed_when_it_returns() -> Result<()> {
     let (mut cluster, shell) = cluster(1, 1, &[]).await?;
     deploy(&cluster, &shell, "shop", "web: { command: 'echo page; sleep 600', deploy: { replicas: 2 } }")

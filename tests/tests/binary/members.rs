@@ -128,6 +128,7 @@ async fn replace(cluster: &mut Cluster, dead: usize, first: &str) -> Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn replacing_masters_does_not_affect_tasks() {
     grow_and_shrink().await.unwrap();
 }
@@ -216,6 +217,7 @@ async fn one_is_away() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn an_unavailable_master_is_reported_with_silence_and_lag() {
     one_is_away().await.unwrap();
 }
@@ -235,6 +237,7 @@ async fn elect_twice() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn events_say_who_was_elected_after_whom_and_why() {
     elect_twice().await.unwrap();
 }

@@ -120,6 +120,7 @@ async fn errors() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn errors_have_one_line_and_a_documented_exit_status() {
     errors().await.unwrap();
 }

@@ -193,6 +193,7 @@ async fn a_cluster_continues_from_a_backup_and_tasks_keep_running() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_cluster_without_quorum_recovers_from_one_master() {
     recover().await.unwrap();
 }

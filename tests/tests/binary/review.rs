@@ -136,6 +136,7 @@ async fn review() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn debug_shows_log_entries_and_states_of_stopped_masters() {
     review().await.unwrap();
 }

@@ -125,6 +125,7 @@ async fn start_by_the_page() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_cluster_starts_by_the_commands_of_the_page_about_its_setup() {
     start_by_the_page().await.unwrap();
 }

@@ -53,6 +53,7 @@ async fn each_source_overrides_the_next() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_flag_overrides_a_variable_and_a_variable_the_file() {
     each_source_overrides_the_next().await.unwrap();
 }
@@ -135,6 +136,7 @@ async fn wrong_settings() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn errors_name_the_setting_and_its_place() {
     wrong_settings().await.unwrap();
 }
@@ -158,6 +160,7 @@ async fn address_forms() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn addresses_may_have_any_form_with_one_meaning() {
     address_forms().await.unwrap();
 }

@@ -140,6 +140,7 @@ pub(super) async fn a_member_follows_the_page_with_docker(socket_flag: String) -
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_stack_outlasts_a_killed_leader_a_drain_and_a_broken_version() {
     let cluster =
         Cluster::start(3, 2, Settings { node_flags: separate_ports(32_200), ..Settings::default() })

@@ -80,6 +80,7 @@ async fn notifications() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn masters_and_agents_report_readiness_and_then_notify_the_watchdog() {
     notifications().await.unwrap();
 }

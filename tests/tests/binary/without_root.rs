@@ -97,6 +97,7 @@ async fn first_commands() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn commands_explain_what_needs_root_and_fit_a_narrow_terminal() {
     first_commands().await.unwrap();
 }

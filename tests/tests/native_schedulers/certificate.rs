@@ -57,6 +57,7 @@ async fn without_rights() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_driver_sees_a_certificate_of_the_ca_that_has_no_rights() {
     without_rights().await.unwrap();
 }

@@ -127,6 +127,7 @@ async fn single_calls() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn calls_that_share_a_commit_keep_their_order() {
     single_calls().await.unwrap();
 }
@@ -159,6 +160,7 @@ async fn change_of_leader() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_driver_keeps_its_framework_at_the_next_leader_and_gets_new_offers() {
     change_of_leader().await.unwrap();
 }
@@ -186,6 +188,7 @@ async fn lost_answer() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_first_subscription_that_is_repeated_in_the_next_term_creates_no_framework() {
     lost_answer().await.unwrap();
 }
@@ -212,6 +215,7 @@ async fn dead_connection() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_term_begins_again_once_for_a_driver_without_a_persistent_connection() {
     dead_connection().await.unwrap();
 }
@@ -231,6 +235,7 @@ async fn exit_during_failover() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn no_term_begins_again_for_a_scheduler_that_has_exited() {
     exit_during_failover().await.unwrap();
 }
@@ -284,6 +289,7 @@ async fn change_of_scheduler() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_scheduler_is_replaced_only_by_force_and_hears_of_the_end_of_its_subscription() {
     change_of_scheduler().await.unwrap();
 }
@@ -301,6 +307,7 @@ async fn end_without_failover() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_final_error_is_repeated_after_the_failover_timeout() {
     end_without_failover().await.unwrap();
 }
@@ -331,6 +338,7 @@ async fn failed_calls() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_refused_launch_gets_a_status_and_an_operation_with_an_id_an_error() {
     failed_calls().await.unwrap();
 }
@@ -388,6 +396,7 @@ async fn other_connections() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn forged_and_malformed_messages_do_not_affect_a_scheduler() {
     other_connections().await.unwrap();
 }
@@ -419,6 +428,7 @@ async fn lost_messages() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn no_lost_message_or_connection_leaves_a_scheduler_waiting() {
     lost_messages().await.unwrap();
 }
@@ -434,11 +444,13 @@ async fn unreachable_driver() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_driver_that_cannot_be_reached_creates_no_framework() {
     unreachable_driver().await.unwrap();
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_master_without_the_flag_names_it_in_its_log() {
     let cluster = Cluster::start(1, 0, Settings::default()).await.unwrap();
     let mut driver = Driver::connect(cluster.masters[0].address).await.unwrap();

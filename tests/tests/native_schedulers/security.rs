@@ -89,6 +89,7 @@ async fn refusals() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn each_refusal_reaches_the_scheduler_with_its_reason() {
     refusals().await.unwrap();
 }
@@ -114,6 +115,7 @@ async fn bound_to_connection() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_subscription_belongs_to_its_connection() {
     bound_to_connection().await.unwrap();
 }
@@ -134,6 +136,7 @@ async fn rate_limit() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn messages_above_the_rate_limit_wait() {
     rate_limit().await.unwrap();
 }
@@ -157,6 +160,7 @@ async fn many_drivers() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_program_can_start_any_number_of_drivers_one_after_the_other() {
     many_drivers().await.unwrap();
 }
@@ -180,6 +184,7 @@ async fn protected_connection() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_connection_is_protected_from_its_authentication_until_the_end_of_its_credential() {
     protected_connection().await.unwrap();
 }
@@ -198,6 +203,7 @@ async fn backlog_at_exit() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_subscription_lasts_until_the_last_calls_of_an_exited_scheduler_are_executed() {
     backlog_at_exit().await.unwrap();
 }

@@ -62,16 +62,19 @@ async fn download_by_user() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_failed_save_keeps_the_last_backup() {
     failed_save().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn only_administrators_download_the_state_also_if_it_may_be_stale() {
     download_by_user().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn backups_of_another_cluster_are_never_deleted() {
     second_cluster().await.unwrap();
 }

@@ -29,6 +29,7 @@ async fn wiped(masters: usize, settings: Settings) -> Result<()> {
 
 /// One of two masters cannot lead, but still holds elections.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_wiped_master_creates_no_cluster_while_the_old_one_runs() {
     for (masters, settings) in [(3, secure()), (2, secure()), (3, Settings::default())] {
         wiped(masters, settings).await.unwrap();

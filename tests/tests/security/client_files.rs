@@ -24,6 +24,7 @@ async fn settings_from_files() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn masters_and_tokens_can_come_from_files() {
     settings_from_files().await.unwrap();
 }
@@ -52,6 +53,7 @@ async fn driver_files() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn one_command_writes_the_files_of_a_native_driver() {
     driver_files().await.unwrap();
 }

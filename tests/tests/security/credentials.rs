@@ -175,11 +175,13 @@ async fn callers() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_join_token_needs_its_secret_and_its_ca() {
     join_tokens().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn an_agent_needs_the_key_with_which_it_has_joined() {
     agent_keys().await.unwrap();
 }
@@ -190,6 +192,7 @@ async fn wrong_proofs_passwords_and_certificates_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn one_agent_cannot_take_the_links_of_others() {
     links_of_one_agent().await.unwrap();
 }

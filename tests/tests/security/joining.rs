@@ -145,31 +145,37 @@ async fn new_disk_without_token() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_removed_learner_does_not_add_itself_again() {
     removed_while_joining().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn an_admitted_master_can_be_removed_before_it_is_a_member() {
     removed_after_admission().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn an_admitted_node_id_is_refused_for_another_data_directory() {
     wiped_after_admission().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn an_admitted_master_joins_only_while_its_token_is_valid() {
     token_removed().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_new_master_replaces_the_member_at_its_address() {
     new_disk().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn an_added_master_replaces_the_member_at_its_address_unless_that_runs() {
     new_disk_without_token().await.unwrap();
 }

@@ -551,56 +551,67 @@ async fn migration() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn machines_without_a_valid_token_or_certificate_stay_out() {
     strangers().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_ca_is_replaced_despite_lost_leaders_wrong_clocks_and_an_absent_agent() {
     rotation().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_restore_needs_the_cluster_key_and_keeps_agents_and_users() {
     restore().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_running_cluster_moves_to_security_with_its_tasks() {
     migration().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn executors_do_not_reconnect_to_the_port_of_their_agent() {
     false_agent().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_certificate_of_an_agent_has_only_its_own_names() {
     foreign_names().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_rotation_ends_the_open_requests_of_an_old_master_key() {
     stolen_key().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_restored_master_refuses_the_certificates_of_a_later_ca() {
     restore_with_newer_certificates().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_new_cluster_key_keeps_old_secrets_and_locks_later_backups() {
     new_cluster_key().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn an_agent_has_a_share_of_the_requests() {
     greedy_agent().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_tokens_of_ended_executors_have_one_limit_together() {
     ended_executors().await.unwrap();
 }

@@ -417,16 +417,19 @@ async fn own_services() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn each_call_of_mesos_needs_its_acl_in_every_protocol() {
     mesos_api().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn only_administrators_manage_masters_backups_and_users() {
     own_services().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn only_its_own_user_acts_as_a_framework_and_no_user_as_an_executor() {
     framework_apis().await.unwrap();
 }

@@ -65,11 +65,13 @@ async fn wrong_passwords(target: fn(&Cluster) -> &Node) -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn wrong_passwords_through_a_relay_to_a_master_lock_out_no_framework() {
     wrong_passwords(|cluster| &cluster.masters[0]).await.unwrap();
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn wrong_passwords_through_a_relay_to_an_agent_lock_out_no_framework() {
     wrong_passwords(|cluster| &cluster.agents[0]).await.unwrap();
 }

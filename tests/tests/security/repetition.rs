@@ -96,6 +96,7 @@ async fn repeat_all() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn administrative_commands_succeed_twice_and_take_effect_once() {
     repeat_all().await.unwrap();
 }
@@ -108,6 +109,7 @@ async fn frozen_leader() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_change_that_a_frozen_leader_has_not_received_goes_to_the_next_one() {
     frozen_leader().await.unwrap();
 }

@@ -164,6 +164,7 @@ async fn many_secrets() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_secrets_of_many_tasks_do_not_close_the_link_of_their_agent() {
     timeout(DEADLINE * 2, many_secrets()).await.unwrap().unwrap();
 }

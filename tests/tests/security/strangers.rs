@@ -83,6 +83,7 @@ async fn flood(connections: usize, input: &[u8]) -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn compressed_headers_do_not_fill_the_memory() {
     // Adds the field `a: b` to HPACK's table, and repeats it by its index.
     let fields = [&b"\x40\x01a\x01b"[..], &[0xbe; 1800]].concat();
@@ -91,6 +92,7 @@ async fn compressed_headers_do_not_fill_the_memory() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn unread_responses_do_not_fill_the_memory() {
     flood(96, &requests(1000, END_HEADERS | END_STREAM, &head(GET, "/state"))).await.unwrap();
 }

@@ -253,6 +253,7 @@ async fn removed_names() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn nobody_inherits_from_a_removed_team_or_user_by_accident() {
     removed_names().await.unwrap();
 }
@@ -305,6 +306,7 @@ async fn hostile_file() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_compose_file_takes_no_credentials_of_its_deployer_without_a_flag() {
     hostile_file().await.unwrap();
 }
@@ -437,6 +439,7 @@ async fn a_task_group_hides_its_sandbox_from_other_teams_and_the_token_of_its_ex
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_user_who_leaves_a_team_takes_none_of_its_tasks_along() {
     change_of_team().await.unwrap();
 }
@@ -448,16 +451,19 @@ async fn a_team_reads_its_sandboxes_after_the_agent_has_forgotten_their_runs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_member_does_her_daily_work_and_another_team_sees_nothing_of_it() {
     daily_work().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_read_only_user_changes_nothing_and_acls_that_defeat_teams_are_reported() {
     read_only().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn tokens_are_listed_and_harmful_changes_of_teams_and_keys_are_refused() {
     administration().await.unwrap();
 }

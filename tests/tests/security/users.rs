@@ -124,11 +124,13 @@ async fn a_framework_needs_a_user_and_belongs_to_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_audit_trail_names_who_drained_an_agent_after_a_failover() {
     audit().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn requests_per_user_and_failed_logins_are_limited() {
     limits().await.unwrap();
 }

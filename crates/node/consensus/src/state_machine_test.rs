@@ -94,6 +94,7 @@ fn applier_of(machine: Counter, snapshots: SnapshotStore, fatal: Fatal) -> Appli
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_openraft_test_suite_passes() {
     Suite::test_all(Stores).await.unwrap();
 }

@@ -394,6 +394,7 @@ mod tests {
         assert!(error.contains("/other") && error.contains("404"), "{error}");
     }
     #[test]
+    #[ignore = "slow"]
     fn a_server_that_never_answers_is_given_up() {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let settings = DownloadSettings { stall_timeout: Duration::from_secs(1), ..Default::default() };

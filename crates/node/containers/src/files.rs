@@ -89,6 +89,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn deeply_nested_directories_are_deleted() {
         let dir = tempfile::tempdir().unwrap();
         let sandbox = dir.path().join("sandbox");

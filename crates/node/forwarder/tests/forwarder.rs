@@ -211,6 +211,7 @@ async fn an_instance_does_not_take_its_clients_for_local_ones() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_silent_client_does_not_keep_a_connection_that_the_server_has_lost() {
     let (listener, address) = server().await;
     let public = on_agent();
@@ -360,6 +361,7 @@ async fn only_the_agent_of_a_caller_reaches_an_instance_and_only_at_its_ports() 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_forwarder_talks_only_to_the_agent_with_the_key_of_the_instance() {
     let (listener, address) = server().await;
     let (public, [mut first, second]) = publish(&[(State::Ready, address)]).await;
@@ -385,6 +387,7 @@ async fn keep_busy(stream: &mut (impl AsyncWriteExt + Unpin)) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_busy_connections_of_a_gone_agent_end() {
     let (_listener, address) = server().await;
     let [web, mut db, _] = internal(address).await;
@@ -395,6 +398,7 @@ async fn the_busy_connections_of_a_gone_agent_end() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_busy_connections_to_a_gone_agent_end() {
     let (listener, address) = server().await;
     let (public, [mut first, second]) = publish(&[(State::Ready, address)]).await;
@@ -461,11 +465,13 @@ async fn check_ports_of_cut_agent(has_instance: bool) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_cut_agent_learns_of_newer_routes_by_probes_in_either_direction_and_closes_its_ports() {
     tokio::join!(check_ports_of_cut_agent(false), check_ports_of_cut_agent(true));
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_idle_connection_ends_without_its_route() {
     let (listener, address) = server().await;
     let (public, [mut first, _second]) = publish(&[(State::Ready, address)]).await;
@@ -476,6 +482,7 @@ async fn an_idle_connection_ends_without_its_route() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_slow_client_gets_all_data_of_an_instance_that_has_ended() {
     let (listener, address) = server().await;
     let (public, [mut first, _second]) = publish(&[(State::Ready, address)]).await;
@@ -495,6 +502,7 @@ async fn a_slow_client_gets_all_data_of_an_instance_that_has_ended() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_slow_instance_gets_all_data_of_a_caller_that_has_ended() {
     let (listener, address) = server().await;
     let [web, mut db, _] = internal(address).await;
@@ -581,6 +589,7 @@ async fn a_port_with_an_address_is_open_only_there() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn ports_that_cannot_be_published_are_reported() {
     let address = on_agent();
     let owner = TcpListener::bind(address).await.unwrap();
@@ -604,6 +613,7 @@ async fn ports_that_cannot_be_published_are_reported() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_forwarder_exits_without_routes_without_its_agent_and_without_its_socket() {
     for cause in 0..3 {
         let mut agent = Agent::start("a", &Authority::generate().unwrap()).await;

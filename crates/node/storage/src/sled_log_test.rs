@@ -161,6 +161,7 @@ fn bytes_in(path: &Path) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn disk_use_is_proportional_to_the_live_log() {
     const ENTRY_BYTES: usize = 8_000;
     const LIVE: u64 = 512;

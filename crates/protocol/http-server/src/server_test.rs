@@ -274,6 +274,7 @@ async fn requests_get_the_expected_status_and_text() {
 
 /// Agents can share a connection. An agent whose messages are not read must not block the others.
 #[tokio::test]
+#[ignore = "slow"]
 async fn unread_messages_do_not_block_other_streams() {
     const MESSAGES: usize = 5000;
     let server = Server::start(LIMITS).await;

@@ -1,6 +1,6 @@
 //! Commands for developers and the CI, started with `cargo xtask`.
 //!
-//! The CI runs `verify`, which runs the lints, `cargo test` and the system tests. `fix` formats the code, and `dist` builds the
+//! The CI runs `verify`, which runs the lints and all tests except the long ones. `fix` formats the code, and `dist` builds the
 //! packages. The other commands run more random test cases, an upgrade test, or tests of the tests themselves. Each variant of
 //! `Command` describes one command.
 //!
@@ -31,7 +31,7 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Runs the lints, `cargo test` and the system tests.
+    /// Runs the lints and all tests except the long ones.
     ///
     /// Needs root on Debian, and micromamba. Names and installs the missing Debian packages first. The summary shows the
     /// result and the time of each step. Never changes a source file.
@@ -43,9 +43,9 @@ enum Command {
         #[arg(long, value_name = "N", default_value_t = 120, requires = "full")]
         soak_minutes: u32,
     },
-    /// Runs only the system tests of `verify`: those that need root, Docker, a browser or foreign clients.
-    SystemTests {
-        /// Run only tests with one of these texts in their name, for example `docker`.
+    /// Runs the tests of `verify`, without its lints. Needs root, like `verify`.
+    Test {
+        /// Run only the slow tests and system tests with one of these texts in their name, for example `docker`.
         #[arg(value_name = "TEXT")]
         filters: Vec<String>,
     },
@@ -137,7 +137,7 @@ fn main() -> anyhow::Result<ExitCode> {
     match Arguments::parse().command {
         Command::Verify { full, .. } if full.is_empty() => verify::verify(),
         Command::Verify { full, soak_minutes } => verify::verify_full(&full, soak_minutes),
-        Command::SystemTests { filters } => verify::system_tests(&filters),
+        Command::Test { filters } => verify::test(&filters),
         Command::Fix => steps::fix(),
         Command::Reference => steps::reference(),
         Command::Dist => steps::dist(),

@@ -136,7 +136,7 @@ impl Run {
     }
 }
 
-/// Runs the lints, `cargo test` and the system tests.
+/// Runs the lints, and all tests except the long ones.
 pub(crate) fn verify() -> Result<ExitCode> {
     packages::install()?;
 
@@ -150,13 +150,13 @@ pub(crate) fn verify() -> Result<ExitCode> {
     run.step("rustdoc", rustdoc)?;
 
     if run.cargo("build", &["test", "--no-run"])? {
-        run.cargo("cargo test", &["test", "--no-fail-fast"])?;
         run.step("parsers with random input", || {
             let mut fuzz = Command::new(Profile::Dev.program("mesarch-fuzz")?);
             fuzz.args(["--seconds", FUZZ_SECONDS, "--seed=1"]);
             finish(fuzz)
         })?;
-        run.ignored_tests("system", Profile::Dev, &[])?;
+        // One of these tests is `cargo test`; see `cargo_test_passes`.
+        run.ignored_tests("tests", Profile::Dev, &[])?;
     }
     run.summary()
 }
@@ -168,10 +168,10 @@ fn rustdoc() -> Result<ExitCode> {
     finish(doc)
 }
 
-/// Runs the system tests with one of these texts in their name, or all of them.
-pub(crate) fn system_tests(filters: &[String]) -> Result<ExitCode> {
+/// Runs the slow tests and system tests with one of these texts in their name, or all of them.
+pub(crate) fn test(filters: &[String]) -> Result<ExitCode> {
     packages::install()?;
-    let mut nextest = nextest::command("system", Profile::Dev)?;
+    let mut nextest = nextest::command("tests", Profile::Dev)?;
     nextest.args(filters);
     finish(nextest)
 }
@@ -251,6 +251,18 @@ mod tests {
     use anyhow::bail;
 
     use super::*;
+
+    /// Runs the README's test command as one job in the pool of nextest, so that it computes while the slow
+    /// tests wait. nextest could run these tests itself, but in one process each. It would then miss tests
+    /// that disturb each other in `cargo test`.
+    #[test]
+    #[ignore = "slow"]
+    fn cargo_test_passes() {
+        let mut cargo_test = cargo(&["test", "--no-fail-fast"]).unwrap();
+        // This job has two slots of the pool; see `tests/nextest.toml`.
+        cargo_test.env("RUST_TEST_THREADS", "2").env("CARGO_TERM_QUIET", "true");
+        assert_eq!(finish(cargo_test).unwrap(), ExitCode::SUCCESS);
+    }
 
     #[test]
     fn the_nightly_workflow_runs_every_part() {

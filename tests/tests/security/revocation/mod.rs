@@ -300,6 +300,7 @@ async fn check_table() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn every_session_stream_and_cached_answer_ends_with_its_right() {
     LocalSet::new().run_until(check_table()).await.unwrap();
 }

@@ -118,6 +118,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn ten_thousand_patterns_stay_compiled() {
         let mut cache = PatternCache::default();
         assert_eq!(use_all(&mut cache, 0..10_000), 0);

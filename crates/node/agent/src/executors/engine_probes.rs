@@ -212,6 +212,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn an_engine_is_stopped_only_if_it_has_answered_this_or_an_earlier_process() {
         let folder = tempfile::tempdir().unwrap();
         std::fs::create_dir(folder.path().join("meta")).unwrap();

@@ -107,6 +107,7 @@ async fn a_fork_bomb_ends_with_its_task() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_output_of_a_task_does_not_fill_the_disk() {
     let dir = tempfile::tempdir().unwrap();
     let mut master = Master::leading(1).await;

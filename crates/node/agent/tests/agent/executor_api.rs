@@ -218,6 +218,7 @@ async fn invalid_updates_of_a_resubscribing_executor_are_dropped() {
 
 /// libmesos opens two connections at once, and kills the task if one of them closes.
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_idle_connection_of_a_subscribed_executor_stays_open() {
     const IDLE_TIMEOUT_MS: u64 = 1000;
     let dir = tempfile::tempdir().unwrap();
@@ -375,6 +376,7 @@ async fn state(agent: std::net::SocketAddr) -> Value {
 
 /// An unanswered SUBSCRIBE does not prove that the agent works.
 #[tokio::test]
+#[ignore = "slow"]
 async fn command_executors_end_when_their_agent_hangs() {
     // A server that accepts connections and never answers.
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

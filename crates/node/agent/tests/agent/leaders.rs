@@ -64,6 +64,7 @@ async fn a_broken_link_is_opened_again_and_pings_are_answered() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_agent_of_another_cluster_ends_with_instructions() {
     let dir = tempfile::tempdir().unwrap();
     let mut master = Master::leading(1).await;
@@ -147,6 +148,7 @@ async fn an_unanswered_registration_is_repeated_with_the_same_nonce() {
 const SOON: Duration = Duration::from_secs(15);
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_link_on_a_stuck_connection_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let mut master = Master::leading(1).await;
@@ -159,6 +161,7 @@ async fn a_link_on_a_stuck_connection_is_replaced() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_stuck_leader_connection_is_detected_through_another_master() {
     let dir = tempfile::tempdir().unwrap();
     let mut first = Master::start().await;

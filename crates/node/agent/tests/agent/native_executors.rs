@@ -331,6 +331,7 @@ async fn an_old_driver_that_does_not_read_delays_nobody_and_is_asked_to_reconnec
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_connection_of_an_old_driver_has_no_idle_timeout() {
     let (_dir, mut master, agent, mut driver) = start(|options| {
         native(options);

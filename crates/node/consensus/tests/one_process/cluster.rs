@@ -79,6 +79,7 @@ async fn five_nodes_tolerate_two_failures() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_leader_slows_down_for_slower_followers() {
     let mut cluster = Cluster::start(3, plain).await;
     cluster.commit(0).await;
@@ -142,6 +143,7 @@ async fn an_outdated_follower_does_not_prevent_an_election() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn restarts_lose_no_commands() {
     let mut cluster = Cluster::start_on_sled(3, plain).await;
     let mut expected: Vec<u64> = (0..30).collect();
@@ -189,6 +191,7 @@ async fn a_lagging_node_receives_a_snapshot_and_restarts_from_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn commands_of_an_isolated_leader_resolve_to_not_committed() {
     let mut cluster = Cluster::start_wired(3, plain).await;
     cluster.commit(1).await;
@@ -217,6 +220,7 @@ async fn commands_commit_after_the_leader_regains_its_quorum() {
 
 /// The leader still leads its term, but its lease has expired.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn an_isolated_leader_reports_lost_commands() {
     let mut cluster = Cluster::start_wired(3, plain).await;
     // A leader that has not got its first lease yet would look as if its lease had ended.
@@ -337,6 +341,7 @@ async fn a_stopping_leader_transfers_to_the_available_follower() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn masters_that_stop_together_do_not_wait_for_each_other() {
     let mut cluster = Cluster::start(3, slow_timers).await;
     cluster.commit(1).await;
@@ -402,6 +407,7 @@ async fn an_interrupted_bootstrap_is_finished_at_the_next_start() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_node_of_another_cluster_rejects_messages() {
     let mut ours = Cluster::start(1, plain).await;
     let mut theirs = Cluster::plan(2, plain).await;
@@ -486,6 +492,7 @@ fn no_disk_at_the_first(options: &mut Options) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_leader_with_low_disk_space_transfers_its_leadership() {
     let mut cluster = Cluster::start(3, no_disk_at_the_first).await;
     // The first leader may be the node without disk space, but the cluster must soon accept proposals.

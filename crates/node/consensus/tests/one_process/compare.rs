@@ -74,6 +74,7 @@ async fn an_isolated_divergent_node_stops_after_reconnecting() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_node_restored_from_a_snapshot_has_the_same_digests() {
     let mut cluster = Cluster::start(3, small_log).await;
     cluster.commit(0).await;

@@ -54,6 +54,7 @@ async fn commit_until_replaced(cluster: &Cluster, old: u64, term: u64) -> Vec<u6
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_leader_with_a_hanging_disk_loses_no_commands() {
     let mut cluster = Cluster::start(3, plain).await;
     cluster.commit(0).await;
@@ -73,6 +74,7 @@ async fn a_leader_with_a_hanging_disk_loses_no_commands() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_leader_with_a_hanging_disk_is_not_healthy() {
     // One of two voters cannot be elected without the other, so this leader stays.
     let mut cluster = Cluster::start(2, slow_timers).await;
@@ -260,6 +262,7 @@ async fn a_directory_of_another_cluster_exchanges_no_data() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn an_isolated_leader_rejects_reads_and_later_follows() {
     let mut cluster = Cluster::start_wired(3, plain).await;
     cluster.commit(1).await;

@@ -123,6 +123,7 @@ async fn faults(seed: u64, rounds: usize, mut cluster: Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn faults_with_a_small_log() {
     let tune = |options: &mut Options| {
         production_timers(options);
@@ -132,6 +133,7 @@ async fn faults_with_a_small_log() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn faults_on_sled() {
     faults(2, 12, Cluster::plan_on_sled(3, production_timers).await.boot_over(None).await).await;
 }

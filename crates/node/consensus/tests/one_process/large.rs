@@ -54,6 +54,7 @@ async fn commit_in_turns(cluster: &Cluster, first: u64, lengths: &[usize]) -> Ve
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn large_commands_survive_restarts_in_order() {
     let _alone = ONE_AT_A_TIME.lock().await;
     let mut cluster = Cluster::start_on_sled(3, plain).await;
@@ -100,6 +101,7 @@ fn shared_disk(options: &mut Options) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn heartbeats_are_not_delayed_by_a_large_entry() {
     let _alone = ONE_AT_A_TIME.lock().await;
     let mut cluster = Cluster::start_slow(3, shared_disk, SLOW_BYTES_PER_SECOND).await;

@@ -31,6 +31,7 @@ async fn ended(cluster: &mut Cluster, id: u64) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn members_can_be_added_and_removed_members_stop() {
     let mut cluster = Cluster::start(1, plain).await;
     cluster.commit(1).await;
@@ -57,6 +58,7 @@ async fn members_can_be_added_and_removed_members_stop() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_node_whose_addition_was_not_committed_is_not_removed() {
     let mut cluster = Cluster::start_wired(3, plain).await;
     cluster.commit(1).await;
@@ -106,6 +108,7 @@ async fn a_node_removed_while_down_learns_it_at_its_next_start() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_reused_node_id_is_rejected_by_every_leader() {
     let mut cluster = Cluster::start(3, plain).await;
     cluster.commit(1).await;
@@ -126,6 +129,7 @@ async fn a_reused_node_id_is_rejected_by_every_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_change_that_would_lose_the_quorum_is_rejected() {
     let mut cluster = Cluster::start(3, plain).await;
     cluster.commit(1).await;
@@ -164,6 +168,7 @@ async fn a_change_that_would_lose_the_quorum_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_leader_transfers_its_leadership_before_its_removal() {
     let mut cluster = Cluster::start(3, plain).await;
     cluster.commit(1).await;
@@ -191,6 +196,7 @@ async fn a_leader_transfers_its_leadership_before_its_removal() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn the_same_initial_members_on_all_nodes_create_one_cluster() {
     let mut cluster = Cluster::plan(3, plain).await;
     let members = cluster.infos.clone();

@@ -36,6 +36,7 @@ fn newest_term(cluster: &Cluster) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn an_election_opens_no_connection() {
     let mut cluster = Cluster::start_wired(3, plain).await;
     let (leader, _) = settled(&cluster).await;
@@ -74,6 +75,7 @@ fn long_lease_on_node_1(options: &mut Options) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_leader_trusts_its_lease_no_longer_than_its_voters() {
     let mut cluster = Cluster::start_wired(3, long_lease_on_node_1).await;
     let (leader, _) = settled(&cluster).await;
@@ -88,6 +90,7 @@ async fn a_leader_trusts_its_lease_no_longer_than_its_voters() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn an_idle_leader_with_a_hanging_disk_hands_over_and_knows_its_successor() {
     let mut cluster = Cluster::start(3, slow_timers).await;
     let (old, _) = settled(&cluster).await;
@@ -108,6 +111,7 @@ async fn an_idle_leader_with_a_hanging_disk_hands_over_and_knows_its_successor()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_leader_with_a_hanging_disk_hands_over_although_it_reaches_only_one_follower() {
     let mut cluster = Cluster::start_wired(3, plain).await;
     let (old, _) = settled(&cluster).await;
@@ -121,6 +125,7 @@ async fn a_leader_with_a_hanging_disk_hands_over_although_it_reaches_only_one_fo
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_leader_hands_over_if_its_only_quorum_has_a_hanging_disk() {
     let mut cluster = Cluster::start_wired(5, plain).await;
     let (old, term) = settled(&cluster).await;
@@ -135,6 +140,7 @@ async fn a_leader_hands_over_if_its_only_quorum_has_a_hanging_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn one_slow_sync_does_not_keep_a_node_from_taking_over_later() {
     let mut cluster = Cluster::start(3, slow_timers).await;
     let (old, _) = settled(&cluster).await;
@@ -170,6 +176,7 @@ async fn a_leader_continues_after_a_failed_transfer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn the_leader_stays_if_all_disks_hang() {
     let mut cluster = Cluster::start(3, slow_timers).await;
     let (leader, term) = settled(&cluster).await;
@@ -184,6 +191,7 @@ async fn the_leader_stays_if_all_disks_hang() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_leader_whose_entries_do_not_arrive_hands_over_despite_its_heartbeats() {
     let mut cluster = Cluster::plan(3, slow_timers).await.boot_over(Some(Speed::FAST)).await;
     let (old, term) = settled(&cluster).await;
@@ -194,6 +202,7 @@ async fn a_leader_whose_entries_do_not_arrive_hands_over_despite_its_heartbeats(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn the_leadership_moves_to_a_node_that_the_agents_reach() {
     let mut cluster = Cluster::start(3, slow_timers).await;
     let (old, term) = settled(&cluster).await;
@@ -215,6 +224,7 @@ async fn knows_blocked(cluster: &Cluster, observer: u64, from: u64, to: &[u64], 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_one_way_firewall_is_known_with_and_without_a_leader() {
     let mut cluster = Cluster::start_wired(3, slow_timers).await;
     let (leader, _) = settled(&cluster).await;
@@ -232,6 +242,7 @@ async fn a_one_way_firewall_is_known_with_and_without_a_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_follower_that_loses_large_packets_is_known_until_they_arrive_again() {
     let mut cluster = Cluster::plan(3, slow_timers).await.boot_over(Some(Speed::FAST)).await;
     let (leader, _) = settled(&cluster).await;

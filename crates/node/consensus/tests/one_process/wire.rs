@@ -92,6 +92,7 @@ async fn messages_with_a_wrong_header_are_rejected_before_the_body() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn strangers_cannot_vote_under_any_node_id() {
     let (mut cluster, _) = start(3).await;
     let leader = cluster.leader().await;

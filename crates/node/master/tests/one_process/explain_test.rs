@@ -184,6 +184,7 @@ async fn only_a_suppress_with_an_effect_creates_a_log_entry() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_silent_framework_loses_its_offers_to_a_working_one() {
     let mut cluster = Cluster::start_with(3, |options| options.offer_timeout_ms = 2000).await;
     let old = cluster.leader().await;

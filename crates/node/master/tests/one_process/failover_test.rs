@@ -145,6 +145,7 @@ async fn a_restarted_single_master_keeps_its_state() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_master_at_which_the_agents_check_in_becomes_the_leader() {
     let cluster = Cluster::start(3).await;
     let follower = cluster.follower().await;

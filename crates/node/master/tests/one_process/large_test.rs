@@ -38,6 +38,7 @@ async fn tasks_known(cluster: &Cluster, node: usize) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn large_accepts_survive_restarts_and_snapshots() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -115,6 +116,7 @@ fn inventory(agent: &FakeAgent, framework: &str, count: u32, length: usize) -> l
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn large_inventories_are_accepted_up_to_the_limit() {
     // Unoptimised code applies such an entry for seconds. One of several masters would count as stalled, and hand over.
     let cluster = Cluster::start(1).await;
@@ -167,6 +169,7 @@ async fn an_executor_with_a_shortened_description_gets_further_tasks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_large_reconciliation_is_ordered_and_does_not_block_others() {
     const ASKED: usize = 100_000;
     let cluster = Cluster::start(1).await;

@@ -32,6 +32,7 @@ fn unpacked(bytes: &[u8]) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn shared_and_compressed_responses_have_the_same_content() {
     let (_cluster, address, _schedulers) = full().await;
     let plain = get(address, "/state").await;

@@ -96,6 +96,7 @@ async fn a_client_that_expects_another_cluster_is_rejected() {
 
 /// libmesos opens two connections at once and subscribes again if one of them is closed.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn the_idle_connection_of_a_subscribed_scheduler_stays_open() {
     const IDLE_TIMEOUT_MS: u64 = 1000;
     let cluster = Cluster::start_with(1, |options| {

@@ -91,6 +91,7 @@ fn an_incomplete_last_write_loses_no_synced_entries() {
 /// If the page tree of a log has grown between two syncs, sled can find references to pages that were never written,
 /// and panics.
 #[test]
+#[ignore = "slow"]
 fn panics_on_damaged_files_become_errors() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = SledLog::open(dir.path()).unwrap();

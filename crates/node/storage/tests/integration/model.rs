@@ -70,6 +70,7 @@ fn apply(log: &mut dyn LogBackend, step: &Step, records: &[Record], at: u64) {
 /// Tests entry sizes around each limit: a sled chunk and its parts, sled's limit for inline values, a group of the
 /// storage thread, a segment of sled's file, and the largest entry that a master writes.
 #[test]
+#[ignore = "slow"]
 fn entries_of_all_boundary_sizes_are_restored() {
     let chunk = mesarch_storage::sled_log::CHUNK_BYTES;
     let boundaries = [chunk, 2 * chunk, 100 * chunk, 256 << 10, 4 << 20, 16 << 20, 32 << 20];

@@ -97,6 +97,7 @@ impl Drop for Dev {
 }
 
 #[test]
+#[ignore = "slow"]
 fn allocation_settings_change_from_the_command_line() {
     let dev = Dev::start();
     dev.changes(
@@ -154,6 +155,7 @@ fn allocation_settings_change_from_the_command_line() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn commands_accept_the_names_that_stacks_print() {
     let dev = Dev::start();
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -174,6 +176,7 @@ fn commands_accept_the_names_that_stacks_print() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn ended_runs_are_not_counted_and_their_name_means_the_last() {
     let dev = Dev::start();
     for _ in 0..2 {

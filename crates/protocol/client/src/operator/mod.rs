@@ -366,6 +366,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_master_that_hangs_does_not_delay_the_others() {
         let hung = node("").await;
         let follower =

@@ -33,6 +33,7 @@ fn play_stacks(seed: u64) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn equal_seeds_produce_equal_logs() {
     for seed in 1..3 {
         let options = Options { seed, stacks: seed == 2, quick: true, ..Options::default() };
@@ -53,11 +54,13 @@ fn clusters_survive_random_faults() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stacks_keep_their_rules_and_converge() {
     assert!((1..4).map(play_stacks).sum::<usize>() > 10, "hardly an instance was replaced");
 }
 
 #[test]
+#[ignore = "slow"]
 fn seeds_that_failed_before_pass() {
     for seed in FAILED_ONCE {
         play_with(Options { seed: *seed, ..Options::default() });
@@ -70,6 +73,7 @@ fn a_scheduler_subscribes_again_after_its_framework_was_removed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn simulations_cover_failovers_tasks_and_late_messages() {
     let reports: Vec<_> =
         (0..20).map(|seed| play_with(Options { seed, quick: true, ..Options::default() })).collect();
