@@ -433,3 +433,72 @@ async fn dial(source: Source, ip: IpAddr, port: u32, deadline: Instant) -> Resul
     };
     connect.await.map_err(|error| DialError::NotAccepted { address, error })
 }
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        net::TcpListener,
+        pin::pin,
+        process::{Command, Stdio},
+    };
+
+    use futures::FutureExt;
+    use mesarch_proto::forwarder::{Container, Settings};
+
+    use super::*;
+
+    const LOOPBACK: &str = "127.0.0.1";
+
+    /// Creates a forwarder with one local instance, whose container has this first process.
+    fn forwarder_with(name: &InstanceName, pid: u32) -> Shared {
+        let shared = Shared::new();
+        let settings = Settings {
+            ip: LOOPBACK.into(),
+            publish_ip: LOOPBACK.into(),
+            cluster_ip: LOOPBACK.into(),
+            ..Settings::default()
+        };
+        shared.config.send_replace(Some(Arc::new(Config::load(settings, None).unwrap())));
+
+        let instance = Instance { has_own_network: true, ..Instance::default() };
+        let mut route = Route::default();
+        route.instances.insert(name.task.as_str().into(), Arc::new(instance));
+        let mut table = Table::default();
+        table.services.insert(name.service.as_str().into(), Arc::new(route));
+        shared.set_table(table);
+
+        let container = Container {
+            instance: Some(name.clone()),
+            ip: LOOPBACK.into(),
+            pid: Some(pid.cast_signed()),
+            ..Container::default()
+        };
+        let registration = Arc::new(Registration::new(container, &[]).unwrap());
+        shared.containers.send_modify(|containers| containers.insert(registration));
+        shared
+    }
+
+    /// Another container may have got the address, and accepted the connection.
+    #[tokio::test]
+    async fn a_connection_is_dropped_if_its_container_ends_during_the_handshake() {
+        let listener = TcpListener::bind((LOOPBACK, 0)).unwrap();
+        let mut process = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+        let name = InstanceName { service: "shop/db".into(), task: "db.1".into() };
+        let shared = forwarder_with(&name, process.id());
+        let request = ConnectRequest {
+            caller: Some(name.clone()),
+            target: Some(name),
+            port: listener.local_addr().unwrap().port().into(),
+            ..ConnectRequest::default()
+        };
+        assert!(open_local(&shared, &request).await.is_ok());
+
+        // The runtime has one thread, so it notices the end of the handshake only at the next `await`.
+        let mut opening = pin!(open_local(&shared, &request));
+        assert!(opening.as_mut().now_or_never().is_none());
+        process.kill().unwrap();
+        process.wait().unwrap();
+
+        assert!(matches!(opening.await, Err(DialError::NotRunning)));
+    }
+}
