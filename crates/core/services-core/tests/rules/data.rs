@@ -190,6 +190,22 @@ fn rule_11_the_only_writer_of_shared_data_is_replaced_only_on_request() {
 }
 
 #[test]
+fn rule_11_the_only_writer_of_shared_data_is_not_replaced_while_its_agent_is_silent() {
+    for (replicas, replace_after_ms, expected) in
+        [(1, None, &[][..]), (1, Some(30_000), &["25 +db.1 v1"]), (2, None, &["5 +db.1 v1"])]
+    {
+        let mut cluster = Cluster::new(2);
+        cluster.finds(PATH, 0, shared()).finds(PATH, 1, shared());
+        let db =
+            pb::Service { replace_after_ms, ..with_path("RW", "/srv/db", service("db", "v1", replicas)) };
+        cluster.deploy(&[db]).run(60);
+
+        cluster.silence(&cluster.task("db.1").agent, false);
+        assert_eq!(cluster.run(70), expected);
+    }
+}
+
+#[test]
 fn rule_12_the_volume_of_an_image_binds_a_single_replica_and_outlasts_its_stack() {
     let image = |version: &str| {
         let mut db = in_docker(db("mute"), json!([]));
