@@ -1,7 +1,10 @@
 //! Reports the members of the cluster and their health to operators.
 
 use mesarch_consensus::{Handle, Health, Members};
-use mesarch_consensus_core::reachability;
+use mesarch_consensus_core::{
+    handover::Vitals,
+    reachability::{self, BlockedPath},
+};
 use mesarch_types::NodeId;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -70,7 +73,8 @@ impl MembershipReport {
         let status = consensus.status();
         let health = consensus.health();
         let leader = status.leader;
-        let failures_tolerated = (!health.is_empty()).then(|| tolerated(consensus, &status.members, &health));
+        let failures_tolerated = (!health.is_empty())
+            .then(|| tolerated(&status.members, &health, &consensus.blocked_paths(), consensus.vitals()));
         let mut members: Vec<MemberView> = status
             .members
             .all()
@@ -104,12 +108,43 @@ impl MembershipReport {
     }
 }
 
-fn tolerated(consensus: &Handle<CommandResult>, members: &Members, health: &BTreeMap<NodeId, Health>) -> u32 {
+fn tolerated(
+    members: &Members,
+    health: &BTreeMap<NodeId, Health>,
+    blocked_paths: &[BlockedPath],
+    mut vitals: BTreeMap<NodeId, Vitals>,
+) -> u32 {
     let is_healthy = |node: &&NodeId| health.get(node).is_some_and(|known| known.healthy);
     let healthy = BTreeSet::from_iter(members.voters.keys().filter(is_healthy).copied());
-    let for_election =
-        reachability::failures_tolerated(members.voters.len(), &healthy, &consensus.blocked_paths());
-    let mut vitals = consensus.vitals();
+    let for_election = reachability::failures_tolerated(members.voters.len(), &healthy, blocked_paths);
     vitals.retain(|node, _| healthy.contains(node));
     for_election.unwrap_or(0).min(reachability::spare_leaders(&Vec::from_iter(vitals.into_values())))
+}
+
+#[cfg(test)]
+mod tests {
+    use mesarch_consensus_core::reachability::Blockage;
+
+    use super::*;
+
+    fn of_three_voters<T: Clone>(value: T) -> BTreeMap<NodeId, T> {
+        (1..=3).map(|node| (NodeId(node), value.clone())).collect()
+    }
+
+    #[test]
+    fn none_of_three_healthy_voters_may_fail_while_a_path_is_blocked() {
+        let members = Members { voters: of_three_voters(Default::default()), ..Members::default() };
+        let health = of_three_voters(Health {
+            healthy: true,
+            for_ms: 0,
+            silent_ms: Some(0),
+            lag: Some(0),
+            snapshot: None,
+        });
+        let vitals = of_three_voters(Vitals::default());
+        let blocked = BlockedPath { from: NodeId(2), to: NodeId(3), blockage: Blockage::All };
+
+        assert_eq!(tolerated(&members, &health, &[], vitals.clone()), 1);
+        assert_eq!(tolerated(&members, &health, &[blocked], vitals), 0);
+    }
 }

@@ -28,6 +28,7 @@ use super::{
     inputs::describe,
     request::{Prepared, Translator},
     volume_list::merge,
+    volumes::{check_has_files, check_unused},
 };
 use crate::security::{
     KeyRing,
@@ -467,6 +468,33 @@ fn only_its_team_deletes_a_volume_and_needs_the_right_to_mount_it() {
     ] {
         let allowed = check_may_delete(&cluster.user(&[team], lists), &id.into(), &"shop".into());
         assert_eq!(allowed.is_ok(), is_allowed, "{team} {lists:?} {id}");
+    }
+}
+
+#[test]
+fn a_volume_that_another_stack_will_mount_is_not_deleted() {
+    let mut cluster = Cluster::new();
+    let alice = cluster.user(&["shop"], &[]);
+    let agent = cluster.0.state.agents().next().unwrap().id.clone();
+    let id = VolumeId::from("shop.data");
+
+    // The agent has no CPUs, so no instance starts.
+    cluster.expect(&alice, "a", deploy("", with_volume()), "");
+    check_unused(&cluster.0.state, &id, &agent, "a").unwrap();
+
+    cluster.expect(&alice, "b", deploy_external("shop.data"), "");
+    let refusal = check_unused(&cluster.0.state, &id, &agent, "a").unwrap_err().to_string();
+    assert!(refusal.contains("is also a mount of the stack b"), "{refusal}");
+}
+
+#[test]
+fn a_copy_without_files_is_assigned_only_with_consent() {
+    let empty = VolumeInfo { exists: true, ..Default::default() };
+    let filled = VolumeInfo { has_files: true, ..empty.clone() };
+
+    for (info, needs_consent) in [(None, true), (Some(&empty), true), (Some(&filled), false)] {
+        assert_eq!(check_has_files(&"data".into(), "node", info, false).is_err(), needs_consent, "{info:?}");
+        check_has_files(&"data".into(), "node", info, true).unwrap();
     }
 }
 

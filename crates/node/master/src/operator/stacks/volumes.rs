@@ -6,7 +6,7 @@ use futures::StreamExt;
 use mesarch_cluster_view::sees_volumes;
 use mesarch_proto::{
     cluster::VolumeCopies,
-    link::volume_request::Action,
+    link::{VolumeInfo, volume_request::Action},
     stack::{ListVolumesRequest, RemoveVolumeReply, RemoveVolumeRequest},
 };
 use mesarch_services_core::{end_conflict, future_users, running_users};
@@ -81,11 +81,7 @@ impl Operator<'_> {
         let volumes = BTreeSet::from([id.clone()]);
         let info =
             self.volume_client().ask(agent, Action::Inspect, &volumes).await.map_err(failed)?.remove(id);
-        if !accepts_empty && !info.as_ref().is_some_and(|info| info.has_files) {
-            return Err(ApiError::Conflict(format!(
-                "{id} has no files on {host}; copy the data there first, or add --empty to start without it"
-            )));
-        }
+        check_has_files(id, host, info.as_ref(), accepts_empty)?;
         check_not_revoked(&self.context.caller)?;
         self.volume_client().ask(agent, Action::Accept, &volumes).await.map_err(failed)?;
         if !needs_location {
@@ -181,8 +177,28 @@ impl Operator<'_> {
     }
 }
 
+/// Fails if the users of a volume would start without data, unless the caller accepts that.
+pub(super) fn check_has_files(
+    id: &VolumeId,
+    host: &str,
+    info: Option<&VolumeInfo>,
+    accepts_empty: bool,
+) -> Result<(), ApiError> {
+    if !accepts_empty && !info.is_some_and(|info| info.has_files) {
+        return Err(ApiError::Conflict(format!(
+            "{id} has no files on {host}; copy the data there first, or add --empty to start without it"
+        )));
+    }
+    Ok(())
+}
+
 /// Fails if an instance mounts a copy, or if a stack other than its owner would start without it.
-fn check_unused(state: &State, id: &VolumeId, agent: &AgentId, owner: &str) -> Result<(), ApiError> {
+pub(super) fn check_unused(
+    state: &State,
+    id: &VolumeId,
+    agent: &AgentId,
+    owner: &str,
+) -> Result<(), ApiError> {
     let host = state.host_of(agent);
     let running = running_users(state, id, agent);
     if !running.is_empty() {

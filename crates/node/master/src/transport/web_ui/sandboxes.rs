@@ -18,7 +18,10 @@ use mesarch_proto::mesos::v1::{
     agent::{self, Call, call},
 };
 use mesarch_security::{MachineRole, SandboxUser};
-use mesarch_types::{WallMillis, acl::Action};
+use mesarch_types::{
+    WallMillis,
+    acl::{Action, Permissions},
+};
 use mesarch_web_ui::{
     Content, FileEntry, FilePart, InstanceUsage, OUTPUT_FILES, PART_BYTES, Problem, ProblemKind,
     RunningInstance, SandboxContent, TaskAddress, TaskSandbox, UsageSample, View,
@@ -105,6 +108,15 @@ fn refused(response: &Response<Bytes>) -> Problem {
         _ => ProblemKind::Unavailable,
     };
     Problem::new(kind, format!("The agent has answered: {}", reason(response)))
+}
+
+/// Returns the headers that limit a read to the sandboxes of one Unix user. A caller who may read all sandboxes needs none.
+fn user_restriction(permissions: &Permissions, action: Action, user: &str) -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    if action == Action::AccessSandbox && !permissions.allows_all(action) {
+        headers.insert(header::AUTHORIZATION, SandboxUser(user.to_owned()).header());
+    }
+    headers
 }
 
 async fn in_time<T>(work: impl Future<Output = Result<T, Problem>>) -> Result<T, Problem> {
@@ -246,9 +258,7 @@ impl UiRequest<'_> {
         })?;
         let connection =
             Connection::open(&self.server.keys, MachineRole::Agent, &address).await.map_err(silent)?;
-        let restriction = (action == Action::AccessSandbox && !permissions.allows_all(action))
-            .then(|| SandboxUser(sandbox.user.clone()).header());
-        let headers = restriction.map(|value| (header::AUTHORIZATION, value)).into_iter().collect();
+        let headers = user_restriction(permissions, action, &sandbox.user);
         Ok(SandboxReader { sandbox, connection, headers, permit })
     }
 
@@ -342,5 +352,23 @@ impl UiRequest<'_> {
         });
         let content = part.await.and_then(|part| Ok(Content::File(Box::new(sandbox.clone()?), part)));
         self.page(content.unwrap_or_else(Content::Problem)).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesarch_types::acl::Acls;
+
+    use super::*;
+
+    #[test]
+    fn a_read_is_restricted_to_the_user_of_the_sandbox_unless_the_caller_may_read_all() {
+        let limited = Acls { permissive: false, lists: Default::default() }.permissions_of(Some("alice"));
+
+        let headers = user_restriction(&limited, Action::AccessSandbox, "shop");
+        assert_eq!(headers.get(header::AUTHORIZATION), Some(&SandboxUser("shop".to_owned()).header()));
+
+        assert!(user_restriction(&Permissions::all(), Action::AccessSandbox, "shop").is_empty());
+        assert!(user_restriction(&limited, Action::ViewContainer, "shop").is_empty());
     }
 }
