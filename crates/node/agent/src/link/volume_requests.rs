@@ -106,12 +106,7 @@ async fn answer(
         set_login(&mut task, pull.registry_login);
         return pull_image(settings, task).await.map(|()| Vec::new());
     }
-    // The core may know a newer leader than the one that has attached this link.
-    let is_newest =
-        fence.zip(snapshot.core.durable().fence).is_some_and(|(own, highest)| own.admits_after(&highest));
-    if matches!(action, Action::Accept | Action::Delete) && !is_newest {
-        return Err(io::Error::other("the agent is not attached to this leader"));
-    }
+    check_fence(action, fence, snapshot.core.durable().fence)?;
     let in_use = volumes_in_use(&snapshot);
     let volumes = AgentVolumes::new(snapshot.settings.clone());
     drop(snapshot);
@@ -143,6 +138,15 @@ async fn answer(
     Ok(infos)
 }
 
+/// Refuses the changes of a former leader. The core may know a newer leader than the one that has attached this link.
+fn check_fence(action: Action, fence: Option<FencingToken>, highest: Option<FencingToken>) -> io::Result<()> {
+    let is_newest = fence.zip(highest).is_some_and(|(own, highest)| own.admits_after(&highest));
+    if matches!(action, Action::Accept | Action::Delete) && !is_newest {
+        return Err(io::Error::other("the agent is not attached to this leader"));
+    }
+    Ok(())
+}
+
 /// The volumes of the tasks that have not ended.
 fn volumes_in_use(snapshot: &AgentSnapshot) -> BTreeSet<VolumeId> {
     let mut in_use = BTreeSet::new();
@@ -162,5 +166,24 @@ fn reply(link: &mpsc::WeakSender<FromAgent>, number: u64, result: io::Result<Vec
     if let Some(link) = link.upgrade() {
         // The leader treats a missing reply as a failure.
         let _ = link.try_send(FromAgent { kind: Some(from_agent::Kind::VolumeReply(reply)) });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesarch_types::ClusterId;
+
+    use super::*;
+
+    #[test]
+    fn only_the_newest_leader_deletes_or_accepts_a_volume() {
+        let of_term = |term| Some(FencingToken { cluster: ClusterId([1; 16]), incarnation: 1, term });
+
+        for action in [Action::Accept, Action::Delete] {
+            assert!(check_fence(action, of_term(2), of_term(2)).is_ok());
+            assert!(check_fence(action, of_term(1), of_term(2)).is_err());
+            assert!(check_fence(action, None, of_term(2)).is_err());
+        }
+        assert!(check_fence(Action::Inspect, of_term(1), of_term(2)).is_ok());
     }
 }
