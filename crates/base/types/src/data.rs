@@ -159,4 +159,23 @@ mod tests {
         let paths = ["/", "/var/run/docker.sock", "/tmp", "/tmpdata", "/etc/app", "/srv"];
         assert_eq!(paths.map(is_system_path), [true, true, true, false, false, false]);
     }
+
+    #[test]
+    fn a_path_is_no_name_of_a_volume() {
+        assert_eq!(
+            ["shop.db_1-a", "/srv", "a:b", "..", ""].map(is_volume_name),
+            [true, false, false, false, false]
+        );
+    }
+
+    #[test]
+    fn the_driver_and_its_options_tell_where_the_data_is() {
+        assert_eq!(Storage::of(Some("plugin"), None), Storage::Shared);
+        let of_local_driver = ["nfs", "tmpfs", "ext4"].map(|name| Storage::of(Some("local"), Some(name)));
+        assert_eq!(of_local_driver, [Storage::Shared, Storage::Memory, Storage::Local]);
+
+        for (flags, directory) in [("ro,bind", Some("/srv")), ("ro", None)] {
+            assert_eq!(bound_directory(|key| Some(if key == "o" { flags } else { "/srv" })), directory);
+        }
+    }
 }

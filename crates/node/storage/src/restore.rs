@@ -247,6 +247,20 @@ mod tests {
     }
 
     #[test]
+    fn a_restore_deletes_only_the_files_of_an_interrupted_restore() {
+        for names in [&["log/entries"][..], &[MARKER, "letter"]] {
+            let folder = tempfile::tempdir().unwrap();
+            fs::create_dir(folder.path().join("log")).unwrap();
+            for name in names {
+                fs::write(folder.path().join(name), "data").unwrap();
+            }
+
+            assert!(matches!(claim(folder.path()), Err(SeedError::NotEmpty { .. })), "{names:?}");
+            assert!(folder.path().join("log").exists());
+        }
+    }
+
+    #[test]
     fn an_incomplete_restore_is_not_a_data_directory() {
         let folder = tempfile::tempdir().unwrap();
         write(folder.path(), &seed(), |_| Err(io::Error::other("the disk is gone"))).unwrap_err();

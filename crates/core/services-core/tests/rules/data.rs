@@ -26,26 +26,26 @@ use crate::{
     cluster::*,
 };
 
-const PATH: &str = "shop:/srv/db";
+pub(crate) const PATH: &str = "shop:/srv/db";
 
-fn db(program: &str) -> pb::Service {
+pub(crate) fn db(program: &str) -> pb::Service {
     service("db", program, 1)
 }
 
-fn with_path(mode: &str, path: &str, service: pb::Service) -> pb::Service {
+pub(crate) fn with_path(mode: &str, path: &str, service: pb::Service) -> pb::Service {
     in_docker(service, json!([{"mode": mode, "container_path": "/data", "host_path": path}]))
 }
 
-fn files() -> Finding {
+pub(crate) fn files() -> Finding {
     Finding { exists: true, has_data: true, ..Finding::default() }
 }
 
-fn shared() -> Finding {
+pub(crate) fn shared() -> Finding {
     Finding { is_shared: true, ..files() }
 }
 
 impl Cluster {
-    fn finds(&mut self, volume: &str, agent: usize, finding: Finding) -> &mut Self {
+    pub(crate) fn finds(&mut self, volume: &str, agent: usize, finding: Finding) -> &mut Self {
         let findings = self.simulation.survey.findings.entry(volume.into()).or_default();
         findings.insert(self.agents[agent].clone(), finding);
         self
@@ -66,7 +66,7 @@ impl Cluster {
     }
 
     /// Starts the instances of `mute`, with an image that has a VOLUME. Returns the later starts and kills.
-    fn start_with_image_volume(&mut self) -> Vec<String> {
+    pub(crate) fn start_with_image_volume(&mut self) -> Vec<String> {
         for task in self.tasks("").iter().filter(|task| task.state == TaskState::Staging) {
             let label = Label { key: ANONYMOUS_VOLUMES_LABEL.into(), value: Some("/var/lib/db".into()) };
             let labels = Some(Labels { labels: vec![label] });
@@ -85,7 +85,7 @@ impl Cluster {
         explain(self.state(), &self.simulation.conditions, self.stack(), "db", slot).unwrap_or_default()
     }
 
-    fn data_labels(&self, prefix: &str) -> Vec<String> {
+    pub(crate) fn data_labels(&self, prefix: &str) -> Vec<String> {
         let labels = info(&self.task(prefix)).labels.unwrap().labels;
         labels
             .iter()
@@ -257,7 +257,7 @@ fn rule_3_a_single_replica_whose_image_has_no_volume_starts_first() {
 }
 
 /// Returns a backup with the volume on the first agent, and the cluster after its move to the second one.
-fn moved_after_backup() -> [Cluster; 2] {
+pub(crate) fn moved_after_backup() -> [Cluster; 2] {
     let mut present = Cluster::new(3);
     present.finds("data", 0, files()).deploy(&[with_volume(db("v1"))]).run(60);
     let mut backup = present.clone();

@@ -16,3 +16,4 @@ mod properties;
 mod rollouts;
 mod silence;
 mod stale_steps;
+mod volumes;

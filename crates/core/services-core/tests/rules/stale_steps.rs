@@ -9,6 +9,7 @@ use mesarch_state::{
     outcome::{CommandRejection, StackError},
 };
 use mesarch_types::{Epoch, TaskState};
+use serde_json::json;
 
 use crate::cluster::*;
 
@@ -74,6 +75,20 @@ fn a_launch_is_refused_if_its_volume_has_moved_or_its_predecessor_has_returned()
         )));
     cluster.attach(&other, inventory);
     assert_refused(&cluster, step, "the slot has too many instances");
+}
+
+#[test]
+fn a_launch_is_refused_if_its_anonymous_volumes_have_moved() {
+    let mut cluster = Cluster::new(2);
+    let step = launching(cluster.deploy(&[in_docker(service("db", "v1", 1), json!([]))]));
+    let other = cluster.agents.iter().find(|agent| **agent != step.launches[0].agent).unwrap().clone();
+
+    cluster.change(StackChange::AssignVolume(cluster.stack().slot_volume("db"), Location::Local(other)));
+    let mut step = StepStack { version: cluster.stack().version, ..step };
+    assert_refused(&cluster, step.clone(), "a volume is on another agent");
+
+    step.launches[0].keeps_anonymous_volumes = false;
+    assert_eq!(cluster.apply(Command::StepStack(step)), Outcome::Done);
 }
 
 #[test]

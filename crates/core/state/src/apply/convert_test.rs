@@ -56,21 +56,21 @@ fn a_reservation_rescinds_only_the_offers_it_needs() {
     let mut world = World::new();
     let agent = world.agent(1);
     let framework = world.framework();
-    let offers: Vec<OfferId> = ["cpus:3", "mem:64", "cpus:3"]
+    let offers: Vec<OfferId> = ["mem:64", "cpus:3", "cpus:3"]
         .into_iter()
         .map(|text| world.offer(&framework, &agent, text))
         .collect();
     let applied = convert(&mut world, &agent, reserve("cpus(ops,op):4"));
     assert_eq!(applied.outcome, Outcome::Changed { rescinded: 1 });
     let left: Vec<bool> = offers.iter().map(|offer| world.state.offer(offer).is_some()).collect();
-    assert_eq!(left, [false, true, true]);
+    assert_eq!(left, [true, false, true]);
     let released = without_entities(&applied.changes);
     let until = world.state.now().saturating_add(mesarch_types::Millis::from_secs(5));
     assert!(
         matches!(&released[..], [Change::Released { how: Released::Refused { until: delivered_updates }, .. }] if *delivered_updates == until)
     );
     let outbox = &world.state.framework(&framework).expect("known").outbox;
-    assert_eq!(**outbox.values().next().expect("told"), OutboxItem::Rescind(offers[0].clone()));
+    assert_eq!(**outbox.values().next().expect("told"), OutboxItem::Rescind(offers[1].clone()));
 }
 
 #[test]

@@ -297,6 +297,17 @@ fn masters_adopt_newer_resources_stored_by_the_agent() {
 }
 
 #[test]
+fn masters_adopt_that_the_agent_has_no_reservations_left() {
+    let (mut world, agent, _) = reserved();
+    let known = owed_version(&world, &agent);
+    let version = ResourceVersion { incarnation: known.incarnation + 1, ..known };
+    let empty = StoredResources { version, taken: Resources::default(), made: Resources::default() };
+
+    attach(&mut world, &agent, version, Some(empty));
+    assert_eq!(world.state.agent(&agent).expect("known").converted, None);
+}
+
+#[test]
 fn operations_survive_the_absence_of_their_agent() {
     let (mut world, agent, framework) = reserved();
     let version = owed_version(&world, &agent);

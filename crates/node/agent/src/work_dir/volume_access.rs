@@ -81,3 +81,31 @@ impl VolumeAccess {
         timeout(ANSWER_WITHIN, done).await.map_err(missing).flatten()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_task_gets_its_volume_only_after_the_wiping_of_an_earlier_one() {
+        let text = r#"{"name":"disk","type":"SCALAR","scalar":{"value":9},"reservations":[{"type":"DYNAMIC","role":"eng"}],
+            "disk":{"persistence":{"id":"v"},"volume":{"container_path":"data","mode":"RW"}}}"#;
+        let resources = [mesarch_mesos_api::json::decode(text.as_bytes()).unwrap()];
+        let work_dir = tempfile::tempdir().unwrap();
+        let volume = work_dir.path().join("volumes/roles/eng/v");
+        let access = VolumeAccess::default();
+
+        access.set_wiping([volume.clone()].into());
+        let mut opening = pin!(access.open_all(work_dir.path(), &resources));
+        assert!(opening.as_mut().now_or_never().is_none());
+        assert!(access.locks.lock().is_empty(), "the creation has begun");
+
+        access.set_wiping(BTreeSet::new());
+        opening.await.unwrap();
+        assert!(volume.is_dir());
+    }
+}

@@ -461,6 +461,16 @@ mod tests {
         assert!(!has_other_options(&mount(Scope::Local), &plain));
         assert!(has_other_options(&mount(Scope::Local), &tmpfs));
         assert!(!has_other_options(&mount(Scope::External), &tmpfs));
+
+        let unused = Mark {
+            id: "data".into(),
+            stack: String::new(),
+            role: String::new(),
+            sources: Vec::new(),
+            held: Vec::new(),
+        };
+        let reason = refusal(&Settings::default(), "shop", &mount(Scope::Local), &unused, &tmpfs).unwrap();
+        assert!(reason.contains("other `driver_opts`"), "{reason}");
     }
 
     #[test]

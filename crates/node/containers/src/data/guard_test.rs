@@ -6,7 +6,7 @@ use std::{
     os::unix::{fs::symlink, net::UnixListener},
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use mesarch_mesos_api::command_exit::CommandExit;
@@ -15,6 +15,8 @@ use mesarch_types::data::{
     ANONYMOUS_VOLUME_LABEL, EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, STACK_LABEL, USED_LABEL, VolumeId,
     VolumeKind,
 };
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
 use super::{AgentVolumes, Store, anonymous, directory, prepare, source::Source, watch::DataWatch};
 use crate::{Container, ContainerKind, Ending, RunContainers, Running, Settings, Started};
@@ -31,8 +33,12 @@ impl Machine {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().canonicalize().unwrap();
         let shared_paths = vec![root.join("nfs")];
-        let settings =
-            Arc::new(Settings { work_dir: root.join("work"), shared_paths, ..Settings::default() });
+        let settings = Arc::new(Settings {
+            work_dir: root.join("work"),
+            shared_paths,
+            docker_socket: root.join("docker.sock"),
+            ..Settings::default()
+        });
         Self { _dir: dir, root, volumes: AgentVolumes::new(settings.clone()), settings }
     }
 
@@ -143,7 +149,9 @@ async fn files_are_recorded_while_the_task_runs() {
         watch.attach(Started { running: Running::default(), wait: Box::pin(std::future::pending()) });
     let _task = tokio::spawn(started.wait);
     fs::write(path.join("rows"), "1").unwrap();
+    let deadline = Instant::now() + Duration::from_secs(60);
     while !machine.volumes.inspect(&id).await.unwrap().had_files {
+        assert!(Instant::now() < deadline, "the file is not recorded");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     assert!(machine.volumes.delete(&id, &BTreeSet::new()).await.is_err(), "the task holds its lock");
@@ -210,6 +218,11 @@ async fn another_runtime_does_not_start_without_the_data() {
     machine.volumes.marks.update(&id, |mark| mark.entry(source).had_files = true).await.unwrap();
     assert!(machine.refusal(LOCAL_LABEL, &id).await.unwrap().contains("is in Docker"));
     assert!(machine.delete(&id).await.unwrap_err().contains("Docker Engine"));
+
+    let copy = directory::of_volume(&machine.settings, "data");
+    directory::create(&copy).unwrap();
+    fs::write(directory::content(&copy).join("rows"), "1").unwrap();
+    assert_eq!(machine.refusal(LOCAL_LABEL, &id).await, None, "the operator has copied the data");
 }
 
 #[tokio::test]
@@ -311,4 +324,85 @@ fn only_a_mount_at_the_same_path_covers_a_volume_of_the_image() {
     assert_eq!(anonymous::paths(&container, &[], &[]), ["/cache"]);
     container.kind = ContainerKind::GroupTask("nested".into());
     assert!(anonymous::paths(&container, &[], &[]).is_empty());
+}
+
+#[tokio::test]
+async fn a_volume_that_never_had_files_may_stay_empty() {
+    let machine = Machine::new();
+    let (id, _) = machine.host_path("db");
+    end(machine.start(&[(LOCAL_LABEL, &id)]).await.unwrap(), 0).await;
+    assert_eq!(machine.refusal(LOCAL_LABEL, &id).await, None);
+}
+
+#[tokio::test]
+async fn files_from_before_the_first_use_must_stay() {
+    let machine = Machine::new();
+    let (id, path) = machine.host_path("db");
+    fs::create_dir(&path).unwrap();
+    fs::write(path.join("rows"), "1").unwrap();
+    assert_eq!(machine.refusal(LOCAL_LABEL, &id).await, None);
+
+    fs::remove_dir_all(&path).unwrap();
+    assert!(machine.refusal(LOCAL_LABEL, &id).await.unwrap().contains("is missing or empty"));
+}
+
+#[tokio::test]
+async fn the_mark_of_a_missing_volume_is_deleted_unless_a_task_uses_the_volume() {
+    let machine = Machine::new();
+    let (of_path, path) = machine.host_path("db");
+    let in_docker = Source::Named(Store::Docker, "data".into());
+
+    for (id, source) in [(of_path, Source::HostPath(path)), ("data".into(), in_docker)] {
+        machine.volumes.marks.update(&id, |mark| mark.entry(source).began_empty = true).await.unwrap();
+        assert!(machine.volumes.delete(&id, &[id.clone()].into()).await.is_err());
+
+        machine.volumes.delete(&id, &["other".into()].into()).await.unwrap();
+        assert!(machine.volumes.list().await.unwrap().is_empty());
+    }
+}
+
+#[tokio::test]
+async fn a_task_may_give_up_a_volume_if_it_gets_no_new_one() {
+    let machine = Machine::new();
+    let slot = VolumeId::of_slot("shop", "db", 7);
+    let path = directory::content(&directory::of_volume(&machine.settings, &anonymous::name(&slot, "/data")));
+    machine.write(&slot, &path).await;
+
+    let container = Arc::new(machine.container(&[(LOCAL_LABEL, &slot)]));
+    let paths = ["/data", "/logs"].map(str::to_owned);
+    prepare(&container, Store::WorkDir, &paths, &[]).await.unwrap();
+    prepare(&container, Store::WorkDir, &paths[1..], &[]).await.unwrap();
+}
+
+/// Plays a Docker Engine that only tells its version and lists these containers.
+async fn serve_docker(listener: tokio::net::UnixListener, containers: Value) {
+    let version = json!({"ApiVersion": "1.44"});
+    while let Ok((mut stream, _)) = listener.accept().await {
+        let mut lines = BufReader::new(&mut stream).lines();
+        let request = lines.next_line().await.unwrap().unwrap();
+        while lines.next_line().await.unwrap().is_some_and(|header| !header.is_empty()) {}
+
+        let body = if request.contains("/containers/") { &containers } else { &version };
+        let response = format!("HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n{body}");
+        stream.write_all(response.as_bytes()).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn no_task_starts_while_a_container_of_another_agent_writes_its_data() {
+    // The agent of the task has an empty id.
+    for (agent, writes, is_refused) in [("other", true, true), ("other", false, false), ("", true, false)] {
+        let machine = Machine::new();
+        let (id, path) = machine.host_path("db");
+        let running = json!([{
+            "Names": ["/old"], "Labels": {"mesarch.data.agent": agent}, "Mounts": [{"Source": path, "RW": writes}],
+        }]);
+        let listener = tokio::net::UnixListener::bind(&machine.settings.docker_socket).unwrap();
+        let _engine = tokio::spawn(serve_docker(listener, running));
+
+        let container = Arc::new(machine.container(&[(LOCAL_LABEL, &id)]));
+        let refusal = prepare(&container, Store::Docker, &[], &[]).await.err();
+        assert_eq!(refusal.is_some(), is_refused, "{refusal:?}");
+        assert!(refusal.is_none_or(|error| error.to_string().contains("`docker stop old`")));
+    }
 }

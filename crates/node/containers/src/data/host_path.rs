@@ -90,3 +90,39 @@ fn mount_points() -> io::Result<Vec<PathBuf>> {
         |path: &str| ESCAPES.iter().fold(path.to_owned(), |path, &(code, letter)| path.replace(code, letter));
     Ok(table.lines().filter_map(|line| line.split(' ').nth(1)).map(unescape).map(PathBuf::from).collect())
 }
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn a_path_is_not_deleted_if_another_volume_links_to_it() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().canonicalize().unwrap().join("db");
+        let link = folder.path().join("link");
+        fs::create_dir(&path).unwrap();
+        symlink(&path, &link).unwrap();
+
+        assert_eq!(
+            deletion_refusal(&Settings::default(), &path, &[path.with_file_name("db2")]).unwrap(),
+            None
+        );
+        let refusal = deletion_refusal(&Settings::default(), &path, &[link]).unwrap().unwrap();
+        assert!(refusal.contains("overlaps"), "{refusal}");
+    }
+
+    #[test]
+    fn a_path_is_not_deleted_if_it_contains_another_mount_point() {
+        let inner = mount_points().unwrap().into_iter().find(|path| path != Path::new("/")).unwrap();
+        let refusal = deletion_refusal(&Settings::default(), Path::new("/"), &[]).unwrap().unwrap();
+        assert!(refusal.starts_with(&format!("it contains {},", inner.display())), "{refusal}");
+    }
+
+    #[test]
+    fn an_error_does_not_tell_whether_a_path_is_mounted() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        assert!(is_mounted(file.path()).is_err());
+    }
+}

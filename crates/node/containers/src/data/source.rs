@@ -171,3 +171,22 @@ impl AgentVolumes {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lock_files_and_recovered_fragments_are_no_data() {
+        for (name, is_data) in
+            [("a/rows.db", true), ("a.lock", false), ("a.pid", false), ("lost+found/1", false)]
+        {
+            let folder = tempfile::tempdir().unwrap();
+            let file = folder.path().join(name);
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            fs::write(file, "1").unwrap();
+
+            assert_eq!(has_files(folder.path()).unwrap(), is_data, "{name}");
+        }
+    }
+}

@@ -265,4 +265,16 @@ mod tests {
         assert_eq!(["data", "/srv/db/", "db", "outside"].map(select), ids);
         assert_eq!(select("d"), "");
     }
+
+    #[test]
+    fn only_the_copies_of_the_named_volume_of_a_team_are_selected() {
+        let ids = ["team.shop_logs", "team.shop_data"];
+        let copies = ids.map(|id| VolumeCopy { name: id.to_owned(), ..Default::default() });
+
+        for volume in ["data", "shop_data"] {
+            let name = VolumeName { stack: StackName { name: "shop".to_owned() }, volume: volume.to_owned() };
+            let (_, selected) = name.select(copies.to_vec()).unwrap();
+            assert_eq!(selected, copies[1..]);
+        }
+    }
 }
