@@ -113,10 +113,10 @@ enum Command {
         #[arg(long, default_value_t = self_test::SEEDS, value_parser = clap::value_parser!(u64).range(1..))]
         seeds: u64,
     },
-    /// Checks that tests notice every change to a decision about identity or permission.
+    /// Checks that tests notice every change to a decision about permissions or data.
     ///
-    /// Installs `cargo-mutants` in `target/tools` first. Changes one source file at a time and restores it, so do not edit
-    /// or build meanwhile.
+    /// Covers the functions that check an identity or a permission, delete data, or start a writer on data. Installs
+    /// `cargo-mutants` in `target/tools` first. Changes and builds only a copy of the sources in `target/mutants`.
     Mutants {
         /// Crates to check, for example `security`. By default, all crates with such decisions.
         #[arg(value_name = "CRATE")]

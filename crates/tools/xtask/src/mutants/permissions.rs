@@ -1,37 +1,8 @@
-//! Checks with `cargo-mutants` that tests notice every change to a decision about identity or permission.
-//!
-//! A refusal that is missing breaks no feature, so ordinary tests do not notice it. [`TARGETS`] lists the functions that
-//! decide, and the mutants that may survive. Only the fast tests of the function's own crate count.
+//! The decisions about identity or permission.
 
-use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use super::Target;
 
-use anyhow::{Context, Result, ensure};
-
-use crate::steps::{cargo, finish, hide_package_variables, root, say};
-
-/// Version of `cargo-mutants`. Other versions create other mutants.
-const VERSION: &str = "27.1.0";
-/// Time after which the tests of a mutant count as hanging, in seconds.
-const TEST_SECONDS_MAX: &str = "120";
-
-/// The decisions of one crate.
-struct Target {
-    /// The folder below `crates/` that contains the crate.
-    group: &'static str,
-    /// The folder of the crate.
-    name: &'static str,
-    /// Arguments of `cargo test` that select the test programs.
-    programs: &'static [&'static str],
-    /// Parts of the names of the tests to run. Empty for all tests.
-    tests: &'static [&'static str],
-    /// Files below `src/`, each with the names of its functions, separated by spaces.
-    functions: &'static [(&'static str, &'static str)],
-    /// Mutants that may survive: the end of the name that `cargo-mutants` prints, and the reason. An entry is for one mutant.
-    accepted: &'static [(&'static str, &'static str)],
-}
-
-const TARGETS: &[Target] = &[
+pub(super) const TARGETS: &[Target] = &[
     Target {
         group: "protocol",
         name: "security",
@@ -249,7 +220,14 @@ const TARGETS: &[Target] = &[
         group: "node",
         name: "master",
         programs: &["--lib"],
-        tests: &["security::", "stream_id", "operator_streams", "agent_resource_limits", "operator::stacks"],
+        tests: &[
+            "security::",
+            "stream_id",
+            "operator_streams",
+            "agent_resource_limits",
+            "operator::stacks",
+            "web_ui::sandboxes",
+        ],
         functions: &[
             (
                 "security/authenticator.rs",
@@ -281,6 +259,7 @@ const TARGETS: &[Target] = &[
             ("leader/operator_streams.rs", "check_share"),
             ("scheduler/agent_resource_limits.rs", "for_caller"),
             ("scheduler/mod.rs", "check_stream_id"),
+            ("transport/web_ui/sandboxes.rs", "user_restriction"),
         ],
         accepted: &[(
             "replace match guard user == known.user && !is_due(&known) with false in Cache::renew_users",
@@ -288,145 +267,3 @@ const TARGETS: &[Target] = &[
         )],
     },
 ];
-
-/// Tests the mutants of the crates in `only`, or of all targets if `only` is empty.
-pub(crate) fn mutants(only: &[String]) -> Result<ExitCode> {
-    let names: Vec<&str> = TARGETS.iter().map(|target| target.name).collect();
-    for name in only {
-        ensure!(names.contains(&name.as_str()), "{name} has no mutants; choose from {}", names.join(", "));
-    }
-    let program = install()?;
-    let mut problems = Vec::new();
-    for target in
-        TARGETS.iter().filter(|target| only.is_empty() || only.iter().any(|name| name == target.name))
-    {
-        say(&format!("mutants: {}", target.name))?;
-        problems.extend(review(target, &survivors(&program, target)?));
-    }
-    if problems.is_empty() {
-        return say("mutants: no mutant survives without a reason").map(|()| ExitCode::SUCCESS);
-    }
-    say(&format!("{}\nmutants: FAILED; target/mutants has the changes and the logs", problems.join("\n")))?;
-    Ok(ExitCode::FAILURE)
-}
-
-/// Tests the mutants of one crate, and returns the names of the survivors, one per line.
-fn survivors(program: &Path, target: &Target) -> Result<String> {
-    let output = root()?.join("target/mutants").join(target.name);
-    std::fs::create_dir_all(&output)?;
-    let status = command(program, target, &output)?.status().context("cannot start cargo-mutants")?;
-    // The code 2 reports survivors, and 3 reports tests that hang. A test that hangs has noticed its mutant.
-    ensure!(matches!(status.code(), Some(0 | 2 | 3)), "cargo-mutants failed in {} ({status})", target.name);
-    std::fs::read_to_string(output.join("mutants.out/missed.txt")).context("cannot read the survivors")
-}
-
-/// Returns a message for each survivor without a reason, and for each reason without a survivor.
-fn review(target: &Target, survivors: &str) -> Vec<String> {
-    let mut unused = target.accepted.to_vec();
-    let mut problems = Vec::new();
-    for survivor in survivors.lines().filter(|survivor| target.is_decision(survivor)) {
-        match unused.iter().position(|(change, _reason)| survivor.ends_with(change)) {
-            Some(position) => drop(unused.remove(position)),
-            None => problems.push(format!("survives without a reason: {survivor}")),
-        }
-    }
-    problems.extend(
-        unused.iter().map(|(change, _reason)| format!("is accepted, but does not survive: {change}")),
-    );
-    problems
-}
-
-impl Target {
-    /// Returns true if the mutant is in a listed function. `cargo-mutants` deletes fields also in the other functions of a
-    /// file, because it does not apply `--re` to these mutants.
-    fn is_decision(&self, mutant: &str) -> bool {
-        let function = mutant.rsplit([' ', ':']).next().unwrap_or_default();
-        let is_listed = |(file, functions): &(&str, &str)| {
-            mutant.contains(&format!("/src/{file}:")) && functions.split(' ').any(|name| name == function)
-        };
-        !mutant.contains(": delete field ") || self.functions.iter().any(is_listed)
-    }
-}
-
-/// Installs `cargo-mutants` below `target/` if it is missing, and returns the path of the program.
-fn install() -> Result<PathBuf> {
-    let folder = root()?.join(format!("target/tools/cargo-mutants-{VERSION}"));
-    let program = folder.join("bin/cargo-mutants");
-    if !program.exists() {
-        // The program mostly waits for cargo, so optimizing it would only cost time.
-        let mut install = cargo(&["install", "cargo-mutants", "--locked", "--debug", "--version", VERSION])?;
-        install.arg("--root").arg(folder);
-        ensure!(finish(install)? == ExitCode::SUCCESS, "cannot install cargo-mutants {VERSION}");
-    }
-    Ok(program)
-}
-
-fn command(program: &Path, target: &Target, output: &Path) -> Result<Command> {
-    let mut command = Command::new(program);
-    // In a copy of the source tree, cargo would build all dependencies again.
-    command.current_dir(root()?).args(["mutants", "--in-place", "--timeout", TEST_SECONDS_MAX]);
-    hide_package_variables(&mut command);
-    // A property test that fails would leave a file in the source tree.
-    command.env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "1");
-    command.arg("--output").arg(output).arg(format!("--package=mesarch-{}", target.name));
-    for (file, functions) in target.functions {
-        let path = format!("crates/{}/{}/src/{file}", target.group, target.name);
-        command.arg(format!("--file={path}")).arg(format!("--re={}", pattern(&path, functions)));
-    }
-    command.args(target.programs.iter().map(|program| format!("--cargo-arg={program}")));
-    command.args(["--", "--"]).args(target.tests);
-    Ok(command)
-}
-
-/// Returns a regular expression for the mutants of these functions. Their names have the forms `FILE:1:2: replace TYPE::FUNCTION
-/// -> RESULT with VALUE` and `FILE:1:2: CHANGE in TYPE::FUNCTION`.
-fn pattern(path: &str, functions: &str) -> String {
-    let function = format!("(.*::)?({})", functions.replace(' ', "|"));
-    format!("^{path}:[0-9:]+ (replace {function} (->|with) .*|.* in {function})$")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_survivor_in_a_listed_function_needs_its_own_reason() {
-        let target = Target {
-            functions: &[("a.rs", "check")],
-            accepted: &[("delete ! in A::check", "a reason")],
-            ..TARGETS[0]
-        };
-        let accepted = "crates/x/src/a.rs:1:2: delete ! in A::check\n";
-        let field = |function| {
-            format!(
-                "{accepted}crates/x/src/a.rs:3:4: delete field f from struct A expression in A::{function}"
-            )
-        };
-        for (survivors, problems) in [
-            (accepted.to_owned(), 0),
-            (accepted.repeat(2), 1),
-            (String::new(), 1),
-            (field("check"), 1),
-            (field("other"), 0),
-        ] {
-            assert_eq!(review(&target, &survivors).len(), problems, "{survivors}");
-        }
-    }
-
-    /// A function that was renamed or moved would silently have no mutants.
-    #[test]
-    fn all_listed_functions_exist() {
-        for target in TARGETS {
-            for (file, functions) in target.functions {
-                let path =
-                    root().unwrap().join(format!("crates/{}/{}/src/{file}", target.group, target.name));
-                let source = std::fs::read_to_string(&path).unwrap_or_default();
-                for function in functions.split(' ') {
-                    let exists =
-                        ['(', '<'].iter().any(|next| source.contains(&format!("fn {function}{next}")));
-                    assert!(exists, "{} has no function {function}; update TARGETS", path.display());
-                }
-            }
-        }
-    }
-}

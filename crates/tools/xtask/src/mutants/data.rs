@@ -1,0 +1,183 @@
+//! The decisions that delete data, or that start a writer on data.
+//!
+//! Data means volumes, snapshots and backups. Sandboxes, images and caches expire by design, so they are not listed.
+
+use super::Target;
+
+pub(super) const TARGETS: &[Target] = &[
+    Target {
+        group: "base",
+        name: "types",
+        programs: &["--lib"],
+        tests: &["data::"],
+        functions: &[("data.rs", "is_system_path is_volume_name bound_directory of")],
+        accepted: &[],
+    },
+    Target {
+        group: "core",
+        name: "agent-core",
+        programs: &["--lib"],
+        tests: &["resources_test"],
+        functions: &[(
+            "resources.rs",
+            "store_resources volumes_wiped confirm_resources confirmed_resources volumes_gone \
+                 align_volumes has_converted volume_key",
+        )],
+        accepted: &[],
+    },
+    Target {
+        group: "core",
+        name: "state",
+        programs: &["--lib"],
+        tests: &["convert_test", "operation_test", "shared_volume_test"],
+        functions: &[
+            ("apply/convert.rs", "convert_resources offers_with overlaps check_unused"),
+            ("apply/operation.rs", "note_leaving adopt_resources"),
+            ("model/agent.rs", "check_left"),
+        ],
+        accepted: &[(
+            "replace || with && in ApplyContext<'_>::adopt_resources",
+            "both sides have equal quantities, so both are empty or neither is",
+        )],
+    },
+    // The tests of the scheduler of stacks run on the real state machine.
+    Target {
+        group: "core",
+        name: "state",
+        programs: &["--package=mesarch-services-core", "--test=rules"],
+        tests: &[
+            "agents::",
+            "conditions::",
+            "data::",
+            "jobs::a_one_off",
+            "places::rule_4_a_rollback",
+            "stale_steps::",
+            "volumes::",
+        ],
+        functions: &[
+            ("apply/stack/instances.rs", "is_failed_start"),
+            ("apply/stack/step.rs", "add_instance"),
+            (
+                "apply/stack/volumes.rs",
+                "assign_volume forget_volume record_survey plan_volumes may_use_on planned_volumes \
+                 confirm_volumes record_use unplan_volumes record_anonymous_volumes is_bound_by",
+            ),
+            ("model/stack/definition.rs", "is_always_stop_first"),
+            ("model/stack/volume.rs", "admits"),
+        ],
+        accepted: &[],
+    },
+    Target {
+        group: "core",
+        name: "services-core",
+        programs: &["--test=rules"],
+        tests: &["agents::", "conditions::", "data::", "health::", "silence::", "volumes::"],
+        functions: &[
+            ("classify.rs", "is_bound must_leave stops_first awaits_return must_return start"),
+            (
+                "data.rs",
+                "located_volumes keeps_anonymous_volumes binding has_moved is_only_shared_writer \
+                 used_volumes stack_volumes possible_user may_be_bound_by_image awaited_agent \
+                 may_start_elsewhere awaits_handover",
+            ),
+            ("mounts.rs", "mount host_path of used_by writes_data"),
+            ("placement/filter.rs", "agents_with_data"),
+            ("placement/mod.rs", "check_other_writers"),
+            ("service.rs", "awaited remove"),
+            ("survey.rs", "locate judge distinct_copies"),
+            ("task.rs", "data_labels"),
+            (
+                "unknown.rs",
+                "has_data keeps_using replaced_tasks awaits_rollout will_use can_hand_over has_writer \
+                 conflict end_conflict",
+            ),
+            ("users.rs", "running_users future_users mounted_parts"),
+        ],
+        accepted: &[],
+    },
+    Target {
+        group: "node",
+        name: "storage",
+        programs: &["--lib"],
+        tests: &["restore::", "snapshot::"],
+        functions: &[("restore.rs", "claim"), ("snapshot.rs", "remove_all_but take has")],
+        accepted: &[],
+    },
+    Target {
+        group: "node",
+        name: "containers",
+        programs: &["--lib"],
+        tests: &["data::"],
+        functions: &[
+            ("data/anonymous.rs", "slot"),
+            (
+                "data/guard.rs",
+                "prepare check_shared_roots check check_other_agents has_other_options refusal is_lost \
+                 record",
+            ),
+            ("data/host_path.rs", "overlaps is_mounted deletion_refusal delete"),
+            ("data/requests.rs", "accept delete delete_host_path shares_files"),
+            ("data/seed.rs", "fill_once"),
+            ("data/source.rs", "has_files"),
+            ("data/watch.rs", "hold look"),
+            ("docker/volumes.rs", "written_by_other_agents"),
+        ],
+        accepted: &[
+            (
+                "ErrorKind::PermissionDenied with false in is_mounted",
+                "only refuses more starts; a test that runs as root cannot cause this error",
+            ),
+            (
+                "replace != with == in delete",
+                "concerns only the content of a mount point, which no test without root can create",
+            ),
+            (
+                "replace > with == in has_files",
+                "only bounds memory; the limit of the loop gives the same answer",
+            ),
+            (
+                "replace > with >= in has_files",
+                "only bounds memory; the limit of the loop gives the same answer",
+            ),
+        ],
+    },
+    Target {
+        group: "node",
+        name: "agent",
+        programs: &["--lib"],
+        tests: &["link::volume_requests", "work_dir::volume"],
+        functions: &[
+            ("link/volume_requests.rs", "check_fence"),
+            ("work_dir/volume_access.rs", "set_wiping open_all"),
+            ("work_dir/volumes.rs", "refusal_of_mount wipe undeleted"),
+        ],
+        accepted: &[],
+    },
+    Target {
+        group: "node",
+        name: "master",
+        programs: &["--lib"],
+        tests: &["operator::stacks"],
+        functions: &[
+            ("operator/stacks/request.rs", "check_no_duplicate"),
+            ("operator/stacks/volumes.rs", "check_has_files check_unused"),
+        ],
+        accepted: &[],
+    },
+    Target {
+        group: "program",
+        name: "cli",
+        programs: &["--lib"],
+        tests: &["stack::volume::"],
+        functions: &[("commands/stack/volume.rs", "select")],
+        accepted: &[],
+    },
+    Target {
+        group: "program",
+        name: "mesarch",
+        programs: &["--bin=mesarch"],
+        tests: &["snapshot::retention"],
+        functions: &[("commands/snapshot/retention.rs", "suffix list delete_oldest delete_abandoned files")],
+        accepted: &[("replace > with >= in delete_abandoned", "the limit moves by one nanosecond")],
+    },
+];
