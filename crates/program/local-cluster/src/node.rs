@@ -102,6 +102,9 @@ impl Node {
         let child = Command::new(first)
             .args(words)
             .args(&self.arguments)
+            // The caller decides about security, and not the user's shell.
+            .env_remove("MESARCH_INSECURE")
+            .env_remove("MESARCH_JOIN")
             .envs(self.environment.iter().map(|(name, value)| (name, value)))
             .arg(format!("--exit-with-parent={}", std::process::id()))
             .stdin(Stdio::null())
