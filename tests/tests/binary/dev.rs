@@ -236,8 +236,9 @@ fn is_free_base(base: u16) -> bool {
 }
 
 async fn tells_of_a_kill_on_its_ports() -> Result<()> {
-    let first = 20_000 + u16::try_from(std::process::id() % 8_000)?;
-    let base = (first..31_000).find(|base| is_free_base(*base)).context("no free ports")?;
+    // Other tests reserve their ports from 16000 on.
+    let first = 11_000 + u16::try_from(std::process::id() % 3_000)?;
+    let base = (first..15_000).find(|base| is_free_base(*base)).context("no free ports")?;
     let flags = ["--masters", "3", "--agents", "1", "--base-port", &base.to_string()];
     let (dev, mut told) = Dev::start_told(&flags).await?;
     let at = |offset: u16| format!("127.0.0.1:{}", base + offset);

@@ -21,6 +21,8 @@ impl Dev {
         let mut child = Command::new(env!("CARGO_BIN_EXE_mesarch"))
             .args(["dev", "--masters", "3", "--agents", "1", "--dir"])
             .arg(folder.path().join("cluster"))
+            // The commands of other tests must not discover this cluster.
+            .env("XDG_RUNTIME_DIR", folder.path())
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
