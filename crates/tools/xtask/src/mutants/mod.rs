@@ -149,7 +149,9 @@ fn review(target: &Target, survivors: &str) -> Vec<String> {
     let mut problems = Vec::new();
     for survivor in survivors.lines().filter(|survivor| target.is_decision(survivor)) {
         match unused.iter().position(|(change, _reason)| survivor.ends_with(change)) {
-            Some(position) => drop(unused.remove(position)),
+            Some(position) => {
+                unused.remove(position);
+            }
             None => problems.push(format!("survives without a reason: {survivor}")),
         }
     }
