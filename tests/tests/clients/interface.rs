@@ -13,7 +13,7 @@ async fn check_with_apaches_messages() -> Result<()> {
     let place = installed("interface", "1.7.2").await?;
     let cluster = Cluster::start(3, 1, Settings::default()).await?;
     let follower = (cluster.wait_for_leader().await? + 1) % 3;
-    let tables = Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/protocol/proto/tests/proto/data");
+    let tables = Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/base/proto/tests/proto/data");
     let mut command = Command::new(place.join("bin/python"));
     command
         .env("PYTHONPATH", &place)
