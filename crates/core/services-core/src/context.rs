@@ -1,10 +1,6 @@
-//! The facts that all stages of a decision read. The stages change nothing here but the time of the next decision,
-//! and the pulls that it needs.
+//! The facts that all stages of a decision read. Reading them has no side effects.
 
-use std::{
-    cell::{Cell, RefCell},
-    collections::{BTreeMap, BTreeSet},
-};
+use std::{cell::RefCell, collections::BTreeMap};
 
 use mesarch_state::{
     State,
@@ -14,8 +10,6 @@ use mesarch_state::{
     },
 };
 use mesarch_types::{AgentId, ConditionsByAgent, Millis, PatternCache, TaskId, WallMillis};
-
-use crate::placement::pull::{Pull, PullResults};
 
 /// Time in which agents return to a new leader. After a time without any master, they try to connect every ten seconds.
 const RETURN_TIME: Millis = Millis::from_secs(15);
@@ -36,6 +30,20 @@ pub struct Inputs<'a> {
     pub pulls: Option<&'a PullResults>,
 }
 
+/// The request that an agent pulls the image of a service.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Pull {
+    /// Name of the service.
+    pub service: String,
+    /// The revision that names the image.
+    pub revision: u32,
+    /// The agent of the next instance.
+    pub agent: AgentId,
+}
+
+/// The pulls that have ended, each with the reason of its failure.
+pub type PullResults = BTreeMap<Pull, Result<(), String>>;
+
 /// The facts about one stack.
 pub(crate) struct Context<'a> {
     pub(crate) state: &'a State,
@@ -43,14 +51,8 @@ pub(crate) struct Context<'a> {
     pub(crate) inputs: Inputs<'a>,
     /// See [`State::unknown_instances`].
     pub(crate) unknown: Vec<&'a Task>,
+    /// Cache of the compiled regular expressions of constraints.
     pub(crate) patterns: RefCell<PatternCache>,
-    pub(crate) pulls: RefCell<BTreeSet<Pull>>,
-    pub(crate) timer: Cell<Option<Millis>>,
-    pub(crate) poll: Cell<Option<Millis>>,
-}
-
-fn lower(time: &Cell<Option<Millis>>, to: Millis) {
-    time.set(Some(time.get().map_or(to, |time| time.min(to))));
 }
 
 impl<'a> Context<'a> {
@@ -61,17 +63,11 @@ impl<'a> Context<'a> {
             inputs,
             unknown: state.unknown_instances(stack).collect(),
             patterns: RefCell::default(),
-            pulls: RefCell::default(),
-            timer: Cell::default(),
-            poll: Cell::default(),
         }
     }
 
-    /// Returns true if this cluster time has come. Otherwise sets a timer for it.
+    /// Returns true if this cluster time has come. `wakeup.rs` must list each time for which a stage waits.
     pub(crate) fn is_due(&self, at: Millis) -> bool {
-        if at > self.inputs.now && at < Millis::FOREVER {
-            lower(&self.timer, at);
-        }
         at <= self.inputs.now
     }
 
@@ -80,11 +76,11 @@ impl<'a> Context<'a> {
         self.stack.resumed_at.max(self.inputs.last_shortage.unwrap_or_default())
     }
 
-    /// Like [`Self::is_due`], for a deadline. If it has passed without a leader or in a pause, agents first get time to
-    /// deliver their updates.
-    pub(crate) fn has_expired(&self, deadline: Millis) -> bool {
+    /// The cluster time at which a deadline takes effect. If the deadline has passed without a leader or in a
+    /// pause, agents first get time to deliver their updates.
+    pub(crate) fn effective_deadline(&self, deadline: Millis) -> Millis {
         let resumed_at = self.state.term_began().max(self.resumed_at());
-        self.is_due(if deadline < resumed_at { resumed_at.saturating_add(RETURN_TIME) } else { deadline })
+        if deadline < resumed_at { resumed_at.saturating_add(RETURN_TIME) } else { deadline }
     }
 
     /// Cluster time by which all living agents have found this leader.
@@ -92,37 +88,24 @@ impl<'a> Context<'a> {
         self.state.term_began().saturating_add(RETURN_TIME)
     }
 
-    /// Returns true shortly after the return of an excused agent. Other excused agents may have had the same cause, and follow.
-    pub(crate) fn awaits_excused_agents(&self) -> bool {
-        self.state.last_excused_return().is_some_and(|at| !self.is_due(at.saturating_add(RETURN_TIME)))
+    /// Cluster time shortly after the last return of an excused agent. Other excused agents may have been
+    /// silent for the same reason, and return by then.
+    pub(crate) fn excused_agents_back_at(&self) -> Option<Millis> {
+        self.state.last_excused_return().map(|at| at.saturating_add(RETURN_TIME))
     }
 
-    /// Asks for another decision soon, because this one depends on agents whose changes do not wake the stack.
-    pub(crate) fn poll_agents(&self) {
-        const AGENTS_POLL: Millis = Millis(500);
-        lower(&self.poll, self.inputs.now.saturating_add(AGENTS_POLL));
-    }
-
-    /// Asks for another decision at a time of day, or earlier, because the clock may jump.
-    pub(crate) fn poll_at(&self, wall: WallMillis) {
-        const CLOCK_CHECK: Millis = Millis::from_secs(10);
-        let delay = Millis(wall.0.saturating_sub(self.inputs.wall.0)).min(CLOCK_CHECK);
-        lower(&self.poll, self.inputs.now.saturating_add(delay));
+    /// Returns true while the masters lack disk space or memory.
+    pub(crate) fn has_shortage(&self) -> bool {
+        self.inputs.last_shortage.is_some_and(|at| at >= self.inputs.now)
     }
 
     pub(crate) fn is_paused(&self) -> bool {
-        const SHORTAGE_POLL: Millis = Millis::from_secs(1);
-        let has_shortage = self.inputs.last_shortage >= Some(self.inputs.now);
-        if has_shortage {
-            lower(&self.poll, self.inputs.now.saturating_add(SHORTAGE_POLL));
-        }
-        (has_shortage || self.stack.pause.is_some()) && !self.stack.is_removing
+        (self.has_shortage() || self.stack.pause.is_some()) && !self.stack.is_removing
     }
 
     /// Returns true after a restore, while agents that the backup lacks have time to return, and while agents end the tasks of
     /// replaced frameworks.
     pub(crate) fn awaits_agents(&self) -> bool {
-        self.poll_agents();
         self.state.awaits_unknown_agents_at(self.inputs.now) || self.state.is_ending_replaced_framework()
     }
 
@@ -130,10 +113,19 @@ impl<'a> Context<'a> {
         self.state.agent(agent).is_some_and(|agent| agent.administration.drain.is_some())
     }
 
+    pub(crate) fn drain_deadline(&self, agent: &AgentId) -> Option<Millis> {
+        Some(self.state.agent(agent)?.administration.drain?.deadline)
+    }
+
     /// Returns true if the agent's drain has reached its deadline.
     pub(crate) fn is_drain_overdue(&self, agent: &AgentId) -> bool {
-        let drain = self.state.agent(agent).and_then(|agent| agent.administration.drain);
-        drain.is_some_and(|drain| self.is_due(drain.deadline))
+        self.drain_deadline(agent).is_some_and(|deadline| self.is_due(deadline))
+    }
+
+    /// Returns true if a task of the stack has not ended, and has no request to stop.
+    pub(crate) fn is_killable(&self, id: &TaskId) -> bool {
+        let task = self.state.task(&self.stack.framework, id);
+        task.is_some_and(|task| task.kill.is_none() && !task.state.is_terminal())
     }
 }
 
@@ -170,6 +162,7 @@ impl<'a> ServiceView<'a> {
     pub(crate) fn new(context: &'a Context<'a>, name: &'a str) -> Option<Self> {
         let service = context.stack.services.get(name)?;
         let spec = context.stack.current_spec(name)?;
+
         let mut by_slot = BTreeMap::<_, Vec<_>>::new();
         let mut by_agent = BTreeMap::<_, Vec<_>>::new();
         for (task, instance) in &service.instances {
@@ -182,12 +175,22 @@ impl<'a> ServiceView<'a> {
                 by_agent.entry(&place.agent).or_default().push(*id);
             }
         }
+
         Some(Self { context, name, service, spec, by_slot, by_agent })
     }
 
     /// All instances of a slot.
     pub(crate) fn members(&self, slot: SlotId) -> impl Iterator<Item = Member<'a>> + '_ {
         self.by_slot.get(&slot).into_iter().flatten().copied()
+    }
+
+    pub(crate) fn has_ready_instance(&self, slot: SlotId) -> bool {
+        self.members(slot).any(|member| member.instance.is_ready())
+    }
+
+    /// Returns true if a slot has no reachable instance.
+    pub(crate) fn is_vacant(&self, slot: SlotId) -> bool {
+        self.members(slot).all(|member| !member.instance.is_reachable)
     }
 
     /// The reachable instances of the service.
@@ -230,25 +233,34 @@ impl<'a> ServiceView<'a> {
     pub(crate) fn target(&self, id: SlotId) -> Option<Target<'a>> {
         let service = self.service;
         let slot = service.slots.get(&id)?;
+
         let of_run = service.active_runs().find(|run| run.number == id.run).map(|run| run.revision);
-        let after_failure = service.completed.filter(|_| service.rollout.phase == Phase::Failed);
-        let own = slot.revision.filter(|_| !slot.is_updating);
+        let after_failure = if service.rollout.phase == Phase::Failed { service.completed } else { None };
+        let own = if slot.is_updating { None } else { slot.revision };
         let revision = of_run.or(own).or(after_failure).or(service.revision)?;
         Some(Target { id, slot, revision, spec: self.spec_in(revision) })
     }
 
-    /// Returns true if the deadline has passed since this progress. A pause starts it again.
-    pub(crate) fn is_past_deadline(&self, progress_at: Millis) -> bool {
+    /// The cluster time by which the next progress must follow this one. A pause restarts the period.
+    pub(crate) fn deadline_after(&self, progress_at: Millis) -> Millis {
         let start = progress_at.max(self.context.resumed_at());
-        self.context.has_expired(start.saturating_add(self.spec.update.deadline))
+        self.context.effective_deadline(start.saturating_add(self.spec.update.deadline))
     }
 
     /// Returns true if the instance has been ready for the time `monitor`, and its agent could report a failure.
     pub(crate) fn is_stable(&self, instance: &Instance) -> bool {
-        let stable_at = instance.ready_since.map(|since| since.saturating_add(self.spec.update.monitor));
+        self.stable_at(instance).is_some_and(|at| self.context.is_due(at))
+    }
+
+    /// The cluster time from which an instance is stable; `None` if it is not ready or its agent is detached.
+    pub(crate) fn stable_at(&self, instance: &Instance) -> Option<Millis> {
         let state = self.context.state;
         let is_attached = state.agent(&instance.agent).is_some_and(|agent| state.is_attached(agent));
-        instance.is_ready() && is_attached && stable_at.is_some_and(|at| self.context.is_due(at))
+        if !instance.is_ready() || !is_attached {
+            return None;
+        }
+
+        Some(instance.ready_since?.saturating_add(self.spec.update.monitor))
     }
 
     /// Returns true if the instance has the template that is in force.

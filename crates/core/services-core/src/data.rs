@@ -32,12 +32,17 @@ pub(crate) fn located_volumes(
     if spec.is_global {
         return Vec::new();
     }
+
     let mounted = stack.mounted_volumes(spec).filter(|(id, usage)| match usage {
         VolumeUse::Own | VolumeUse::External => true,
         VolumeUse::Shared => false,
         VolumeUse::Ephemeral => state.volume(id).is_none_or(|volume| volume.location.agent().is_none()),
     });
-    mounted.chain(keeps_anonymous.then(|| (stack.slot_volume(service), VolumeUse::Own))).collect()
+    let mut volumes: Vec<_> = mounted.collect();
+    if keeps_anonymous {
+        volumes.push((stack.slot_volume(service), VolumeUse::Own));
+    }
+    volumes
 }
 
 /// Returns true if the anonymous volumes of a slot outlast its instances. The first slot keeps its data if replicas are added.
@@ -50,37 +55,24 @@ pub(crate) fn keeps_anonymous_volumes(
 ) -> bool {
     let is_single = || stack.services.get(service).is_some_and(|service| service.replicas == 1);
     let has_data = || state.volume(&stack.slot_volume(service)).is_some();
-    spec.template.may_keep_anonymous_volumes && (spec.is_global || slot == 1 && (is_single() || has_data()))
+    spec.template.may_keep_anonymous_volumes && (spec.is_global || (slot == 1 && (is_single() || has_data())))
 }
 
-impl ServiceView<'_> {
-    pub(crate) fn keeps_anonymous_volumes(&self, target: Target<'_>) -> bool {
-        keeps_anonymous_volumes(
-            self.context.state,
-            self.context.stack,
-            self.name,
-            target.spec,
-            target.id.number,
-        )
-    }
+/// Returns true if the next instance of a slot keeps its anonymous volumes.
+pub(crate) fn slot_keeps_anonymous_volumes(view: &ServiceView<'_>, target: Target<'_>) -> bool {
+    keeps_anonymous_volumes(view.context.state, view.context.stack, view.name, target.spec, target.id.number)
+}
 
-    /// The volumes with a location that the next instance of a slot uses.
-    pub(crate) fn volumes(&self, target: Target<'_>) -> Vec<(VolumeId, VolumeUse)> {
-        located_volumes(
-            self.context.state,
-            self.context.stack,
-            self.name,
-            target.spec,
-            self.keeps_anonymous_volumes(target),
-        )
-    }
+/// The volumes with a location that the next instance of a slot uses.
+pub(crate) fn slot_volumes(view: &ServiceView<'_>, target: Target<'_>) -> Vec<(VolumeId, VolumeUse)> {
+    let keeps_anonymous = slot_keeps_anonymous_volumes(view, target);
+    located_volumes(view.context.state, view.context.stack, view.name, target.spec, keeps_anonymous)
 }
 
 fn locations<'a>(state: &'a State, stack: &Stack, service: &str, instance: &Instance) -> Vec<&'a Location> {
-    let spec = stack.spec(service, instance.revision);
-    let volumes =
-        spec.map(|spec| located_volumes(state, stack, service, spec, instance.keeps_anonymous_volumes));
-    volumes.iter().flatten().filter_map(|(id, _)| Some(&state.volume(id)?.location)).collect()
+    let Some(spec) = stack.spec(service, instance.revision) else { return Vec::new() };
+    let volumes = located_volumes(state, stack, service, spec, instance.keeps_anonymous_volumes);
+    volumes.iter().filter_map(|(id, _)| Some(&state.volume(id)?.location)).collect()
 }
 
 pub(crate) fn binding(state: &State, stack: &Stack, service: &str, instance: &Instance) -> Binding {
@@ -95,6 +87,11 @@ pub(crate) fn binding(state: &State, stack: &Stack, service: &str, instance: &In
     } else {
         Binding::Free
     }
+}
+
+/// Returns true if the instance cannot move to another agent.
+pub(crate) fn is_bound(view: &ServiceView<'_>, instance: &Instance) -> bool {
+    binding(view.context.state, view.context.stack, view.name, instance) > Binding::Free
 }
 
 /// Returns true if a volume of the instance is on another agent, so that it writes to an old copy.
@@ -131,7 +128,7 @@ fn used_volumes(
 pub(crate) fn stack_volumes(state: &State, stack: &Stack) -> BTreeMap<VolumeId, VolumeUse> {
     let mut volumes = BTreeMap::new();
     for (name, service) in stack.services.iter().filter(|(name, _)| !stack.is_removing_service(name)) {
-        let revisions = BTreeSet::from_iter(service.revisions_in_use());
+        let revisions: BTreeSet<_> = service.revisions_in_use().collect();
         let specs = revisions.into_iter().filter_map(|revision| stack.spec(name, revision));
         for (id, usage) in specs.flat_map(|spec| used_volumes(state, stack, name, spec, 1)) {
             // A rollout may return to a definition that needs the local data.
@@ -160,7 +157,7 @@ pub(crate) fn possible_user<'a>(
         }
         None => usage != VolumeUse::Ephemeral,
     };
-    is_doubtful.then_some(unheard)
+    if is_doubtful { Some(unheard) } else { None }
 }
 
 /// Returns true if a VOLUME of its image, of which the masters have no record, may decide the agent of a service. An image that was
@@ -169,10 +166,10 @@ fn may_be_bound_by_image(stack: &Stack, name: &str) -> bool {
     let Some(service) = stack.services.get(name) else { return false };
     let template = |revision: Option<u32>| stack.spec(name, revision?).map(|spec| &spec.template);
     let stable = service.slots.get(&SlotId { run: 0, number: 1 }).and_then(|slot| slot.revision);
-    template(service.next.or(service.revision)).is_some_and(|new| {
-        let has_run = template(stable).is_some_and(|old| old.image_key == new.image_key);
-        !has_run && !new.volumes.values().any(|usage| usage.binds())
-    })
+    let Some(new) = template(service.next.or(service.revision)) else { return false };
+
+    let has_run = template(stable).is_some_and(|old| old.image_key == new.image_key);
+    !has_run && !new.volumes.values().any(|usage| usage.binds())
 }
 
 /// Returns the agent for which the data of a slot waits after a restore.
@@ -200,10 +197,12 @@ pub(crate) fn awaits_handover(view: &ServiceView<'_>, target: Target<'_>) -> boo
     if volumes.is_empty() {
         return false;
     }
+
     stack.services.iter().filter(|(name, _)| *name != view.name).any(|(name, service)| {
-        let next = service.next.or(service.revision).filter(|_| !stack.is_removing_service(name));
+        let next = if stack.is_removing_service(name) { None } else { service.next.or(service.revision) };
         let next = next.and_then(|revision| stack.spec(name, revision));
         let gives_up = |volume: &String| next.is_none_or(|next| !next.template.volumes.contains_key(volume));
+
         let running = service.instances.values().filter_map(|instance| stack.spec(name, instance.revision));
         let mut written =
             running.filter(|spec| spec.template.writes_data).flat_map(|spec| spec.template.volumes.keys());

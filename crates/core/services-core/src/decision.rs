@@ -1,23 +1,25 @@
-//! Combines the decisions about all services of a stack into one step.
+//! Runs the stages for all services of a stack, and combines their results into one step.
 
 use std::collections::BTreeSet;
 
 use mesarch_state::{
     State,
     command::{ServiceAction, StepStack},
-    model::stack::{Stack, StopReason},
+    model::stack::{Stack, StopReason, WaitReason},
 };
 use mesarch_types::{AgentId, Millis, Resources, TaskId, data::VolumeId};
 
 use crate::{
-    context::{Context, Inputs, ServiceView},
-    placement::{Supply, place, pull::Pull},
-    service, survey,
+    budget::budget,
+    classify::classify,
+    context::{Context, Inputs, Pull, ServiceView},
+    job,
+    orders::{ACTIONS_MAX, Orders, empty_step},
+    placement::{place, supply::Supply},
+    rollout, survey, transition,
     unknown::replaced_tasks,
+    wakeup::Wakeup,
 };
-
-/// Maximum number of actions, of kills, and of changes of places, in one step. The others follow in the next one.
-pub(crate) const ACTIONS_MAX: usize = 500;
 
 /// The result of one look at a stack.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -30,7 +32,7 @@ pub struct Decision {
     pub poll: Option<Millis>,
     /// The resources that the stack would accept at once.
     pub wanted: Vec<(AgentId, Resources)>,
-    /// The volumes about which the agents should be asked, for [`locate`](crate::locate). Each decision repeats them while a
+    /// The volumes about which the agents should be asked, for [`locate`](survey::locate). Each decision repeats them while a
     /// location stays unclear.
     pub questions: BTreeSet<VolumeId>,
     /// The images that agents should pull, for [`Inputs::pulls`]. Each decision repeats them while it needs their results.
@@ -44,40 +46,44 @@ impl Decision {
     }
 }
 
-/// Returns a step that changes nothing.
-pub(crate) fn empty_step(stack: &Stack) -> StepStack {
-    StepStack { stack: stack.name.to_string(), version: stack.version, ..StepStack::default() }
-}
-
 /// Decides the next step of a stack.
 pub fn decide(state: &State, stack: &Stack, inputs: Inputs<'_>) -> Decision {
     let context = Context::new(state, stack, inputs);
     let mut supply = Supply::new(state, stack);
     let mut step = empty_step(stack);
+    let mut wakeup = Wakeup::of_stack(&context);
+
     // A service that may run anywhere must not take the only agent of another one.
-    let mut names = Vec::from_iter(stack.services.keys());
+    let mut names: Vec<_> = stack.services.keys().collect();
     names.sort_by_key(|name| {
         stack.current_spec(name).is_some_and(|spec| spec.placement.constraints.is_empty())
     });
     for name in names {
-        let actions = match ServiceView::new(&context, name) {
-            Some(view) => decide_service(&view, &mut supply, &mut step),
-            None => vec![ServiceAction::Remove],
+        let Some(view) = ServiceView::new(&context, name) else {
+            step.actions.push((name.clone(), ServiceAction::Remove));
+            continue;
         };
+        let actions = decide_service(&view, &mut supply, &mut step);
         step.actions.extend(actions.into_iter().map(|action| (name.clone(), action)));
+        wakeup.add_service(&view);
     }
-    step.kills = retired_tasks(&context).chain(replaced_tasks(&context)).take(ACTIONS_MAX).cloned().collect();
+
+    let kills = retired_tasks(&context).into_iter().chain(replaced_tasks(&context));
+    step.kills = kills.take(ACTIONS_MAX).cloned().collect();
+
+    // In a full step, the reasons for waits are left out first.
     step.actions.sort_by_key(|(_, action)| matches!(action, ServiceAction::SetWait(..)));
     step.actions.truncate(ACTIONS_MAX);
+
+    let pulls = std::mem::take(&mut supply.pulls);
     let wanted = supply.answer_offers(&mut step);
-    let questions = survey::questions(&context);
     Decision {
-        step: (step != empty_step(stack)).then_some(step),
-        timer: context.timer.get(),
-        poll: context.poll.get(),
+        step: if step == empty_step(stack) { None } else { Some(step) },
+        timer: wakeup.timer,
+        poll: wakeup.poll,
         wanted,
-        questions,
-        pulls: context.pulls.take(),
+        questions: survey::questions(&context),
+        pulls,
     }
 }
 
@@ -87,13 +93,15 @@ fn decide_service<'a>(
     supply: &mut Supply<'a>,
     step: &mut StepStack,
 ) -> Vec<ServiceAction> {
-    let mut actions = service::transition(view);
+    let mut actions = transition::transition(view);
     if !actions.is_empty() || view.context.is_paused() {
         return actions;
     }
-    let mut orders = service::orders(view);
+
+    let mut orders = slot_orders(view);
     place(view, &mut orders, supply, step);
     actions.append(&mut orders.actions);
+
     for (id, slot) in &view.service.slots {
         let reason = orders.waits.get(id).copied();
         if reason != slot.wait.map(|(known, _)| known) {
@@ -103,16 +111,40 @@ fn decide_service<'a>(
     actions
 }
 
+/// Returns what the slots should do while there is no transition.
+fn slot_orders<'a>(view: &ServiceView<'a>) -> Orders<'a> {
+    if view.context.stack.is_removing_service(view.name) {
+        let waits =
+            transition::awaited(view).map(|instance| (instance.slot, WaitReason::Unreachable)).collect();
+        return Orders { waits, ..Orders::default() };
+    }
+    if let Some(job) = &view.spec.job {
+        return job::orders(view, job);
+    }
+
+    // A slot that the rollout reaches now gets a new target, so the next decision classifies it.
+    let reached = rollout::reached_slots(view);
+    let open = view.service.slots.iter().filter(|(id, slot)| !slot.is_complete && !reached.contains(id));
+    let diagnoses =
+        open.filter_map(|(id, _)| view.target(*id)).map(|target| classify(view, target)).collect();
+
+    let mut orders = budget(view, diagnoses);
+    orders.actions.extend(rollout::completed_slots(view).into_iter().map(ServiceAction::CompleteSlot));
+    orders.actions.extend(reached.into_iter().map(ServiceAction::UpdateSlot));
+    orders
+}
+
 /// The retired instances whose shutdown delay is over. In a pause, only requests of users and drains stop instances.
-fn retired_tasks<'a>(context: &'a Context<'a>) -> impl Iterator<Item = &'a TaskId> {
-    let instances = context.stack.services.values().flat_map(|service| &service.instances);
-    instances.filter_map(move |(id, instance)| {
-        let (reason, kill_at) = instance.retirement?;
-        let task = context.state.task(&context.stack.framework, id)?;
+fn retired_tasks<'a>(context: &Context<'a>) -> Vec<&'a TaskId> {
+    let mut tasks = Vec::new();
+    for (id, instance) in context.stack.services.values().flat_map(|service| &service.instances) {
+        let Some((reason, kill_at)) = instance.retirement else { continue };
         let is_requested =
             matches!(reason, StopReason::RunEnded | StopReason::ScaledDown | StopReason::ServiceStopped);
-        let may_stop = !context.is_paused() || is_requested || context.is_drain_overdue(&task.agent);
-        let runs = task.kill.is_none() && !task.state.is_terminal();
-        (runs && context.is_due(kill_at) && may_stop).then_some(id)
-    })
+        let may_stop = !context.is_paused() || is_requested || context.is_drain_overdue(&instance.agent);
+        if may_stop && context.is_due(kill_at) && context.is_killable(id) {
+            tasks.push(id);
+        }
+    }
+    tasks
 }

@@ -18,7 +18,7 @@ use mesarch_state::model::stack::{
 };
 use mesarch_types::{Constraint, Constraints, Resource, Role, START_INTERVAL_LABEL};
 
-use crate::{definition::compile_unchecked, mounts, template_task};
+use crate::{definition::compile_unchecked, mounts, template::template_task};
 
 /// Returns a definition that compiles to `spec` in a stack with this role. Its secrets are still sealed.
 pub fn decompile(name: &str, spec: &ServiceSpec, role: &Role) -> pb::Service {
@@ -37,6 +37,7 @@ pub fn decompile(name: &str, spec: &ServiceSpec, role: &Role) -> pb::Service {
         published_addresses,
         aliases,
     } = spec;
+
     let minimal = pb::Service {
         name: name.to_owned(),
         is_global: *is_global,
@@ -45,6 +46,7 @@ pub fn decompile(name: &str, spec: &ServiceSpec, role: &Role) -> pb::Service {
         job: job.as_ref().map(|_| pb::Job::default()),
         ..of_template(template, job.is_some(), role)
     };
+
     // Some defaults depend on the fields above.
     let defaults = compile_unchecked(&minimal);
     pb::Service {
@@ -53,15 +55,15 @@ pub fn decompile(name: &str, spec: &ServiceSpec, role: &Role) -> pb::Service {
         spread: spread.clone(),
         max_replicas_per_node: max_replicas_per_node.unwrap_or(0),
         update: Some(update_of(update, &defaults.update)),
-        restart_delay_ms: unless(delay.0, defaults.restart.delay.0),
-        backoff_max_ms: unless(backoff_max.0, defaults.restart.backoff_max.0),
+        restart_delay_ms: non_default(delay.0, defaults.restart.delay.0),
+        backoff_max_ms: non_default(backoff_max.0, defaults.restart.backoff_max.0),
         restart_only_on_failure: *only_on_failure,
         replace_after_ms: replace_after.map(|time| time.0),
-        replace_unhealthy_after_ms: unless(
+        replace_unhealthy_after_ms: non_default(
             replace_unhealthy_after.0,
             defaults.restart.replace_unhealthy_after.0,
         ),
-        shutdown_delay_ms: unless(shutdown_delay.0, defaults.shutdown_delay.0),
+        shutdown_delay_ms: non_default(shutdown_delay.0, defaults.shutdown_delay.0),
         job: job.as_ref().zip(defaults.job.as_ref()).map(|(job, defaults)| job_of(job, defaults)),
         labels: labels.clone(),
         aliases: aliases.iter().cloned().collect(),
@@ -69,8 +71,8 @@ pub fn decompile(name: &str, spec: &ServiceSpec, role: &Role) -> pb::Service {
     }
 }
 
-fn unless<T: PartialEq>(value: T, default: T) -> Option<T> {
-    (value != default).then_some(value)
+fn non_default<T: PartialEq>(value: T, default: T) -> Option<T> {
+    if value == default { None } else { Some(value) }
 }
 
 fn of_template(template: &Template, is_job: bool, role: &Role) -> pb::Service {
@@ -91,13 +93,17 @@ fn of_template(template: &Template, is_job: bool, role: &Role) -> pb::Service {
         needs_user_namespace: _,
         lacks_names: _,
     } = template;
+
     let mut task = template_task(template);
-    task.command.iter_mut().for_each(|command| team::unmark(command, role.top_level()));
+    if let Some(command) = &mut task.command {
+        team::unmark(command, role.top_level());
+    }
     task.limits.retain(|_, limit| limit.value.is_finite());
     task.resources = resources
         .iter()
         .filter_map(|(name, amount)| resource_to_v1(&Resource::new(name.clone(), amount), ResourceForm::New))
         .collect();
+
     let has_image = template.image().is_some();
     let gets_default_check = !is_job && (has_image || ports.iter().any(|port| !port.is_udp));
     let disable_check = gets_default_check && task.health_check.is_none();
@@ -138,7 +144,8 @@ fn ports(ports: &[Port], published: &BTreeMap<u16, u16>, addresses: &BTreeMap<u1
         address: text(addresses.get(&number).copied()),
         ..pb::Port::default()
     };
-    let mut unjoined = Vec::from_iter(published.iter().map(|(number, target)| (*number, *target)));
+
+    let mut unjoined: Vec<_> = published.iter().map(|(number, target)| (*number, *target)).collect();
     let mut all = Vec::new();
     for port in ports {
         let leads_here = |(number, target): &(u16, u16)| {
@@ -156,6 +163,7 @@ fn ports(ports: &[Port], published: &BTreeMap<u16, u16>, addresses: &BTreeMap<u1
             },
         });
     }
+
     all.extend(unjoined.into_iter().map(on_every_agent));
     all
 }
@@ -177,13 +185,13 @@ fn constraints_of(constraints: &[Constraint]) -> Vec<AttributeConstraint> {
 fn update_of(update: &UpdatePolicy, defaults: &UpdatePolicy) -> pb::Update {
     let UpdatePolicy { parallelism, delay, monitor, stop_first, pause_on_failure, deadline } = *update;
     pb::Update {
-        parallelism: unless(parallelism, defaults.parallelism)
+        parallelism: non_default(parallelism, defaults.parallelism)
             .map(|slots| if slots == REPLICAS_MAX { 0 } else { slots }),
         delay_ms: delay.0,
-        monitor_ms: unless(monitor.0, defaults.monitor.0),
-        stop_first: unless(stop_first, defaults.stop_first),
+        monitor_ms: non_default(monitor.0, defaults.monitor.0),
+        stop_first: non_default(stop_first, defaults.stop_first),
         pause_on_failure,
-        deadline_ms: unless(deadline.0, defaults.deadline.0),
+        deadline_ms: non_default(deadline.0, defaults.deadline.0),
     }
 }
 
@@ -196,10 +204,10 @@ fn job_of(job: &JobSpec, defaults: &JobSpec) -> pb::Job {
     };
     pb::Job {
         schedule: schedule.clone().unwrap_or_default(),
-        time_zone: unless(time_zone, &defaults.time_zone).cloned().unwrap_or_default(),
+        time_zone: non_default(time_zone, &defaults.time_zone).cloned().unwrap_or_default(),
         overlap: overlap.into(),
-        start_within_ms: unless(start_within.0, defaults.start_within.0),
+        start_within_ms: non_default(start_within.0, defaults.start_within.0),
         timeout_ms: timeout.map(|time| time.0),
-        max_attempts: unless(*max_attempts, defaults.max_attempts),
+        max_attempts: non_default(*max_attempts, defaults.max_attempts),
     }
 }

@@ -30,8 +30,8 @@ use mesarch_state::{
     },
 };
 use mesarch_types::{
-    FrameworkCapabilities, FrameworkCapability, Millis, Quantities, Resource, Role, START_INTERVAL_LABEL,
-    Scalar, cbor,
+    FrameworkCapabilities, FrameworkCapability, Millis, Quantities, Resource, Resources, Role,
+    START_INTERVAL_LABEL, Scalar, cbor,
 };
 use prost::Message;
 
@@ -39,7 +39,7 @@ use crate::{
     diff::duration,
     mounts::{self, StackData},
     schedule::Schedule,
-    task::has_own_network,
+    template::has_own_network,
     traefik,
 };
 
@@ -100,6 +100,7 @@ pub fn framework_spec(name: &str, role: &Role, user: &str) -> FrameworkSpec {
         TaskKillingState,
     ]);
     let principal = format!("{PRINCIPAL_PREFIX}{name}");
+
     let info = v1::FrameworkInfo {
         name: name.to_owned(),
         user: user.to_owned(),
@@ -113,6 +114,7 @@ pub fn framework_spec(name: &str, role: &Role, user: &str) -> FrameworkSpec {
             .collect(),
         ..v1::FrameworkInfo::default()
     };
+
     FrameworkSpec {
         info: info.encode_to_vec().into(),
         name: name.into(),
@@ -135,23 +137,8 @@ pub fn compile(
     services: &[pb::Service],
     mut prepare: impl FnMut(&str, &mut TaskInfo) -> Result<(), String>,
 ) -> Result<Services, Vec<String>> {
-    if !(1..=SERVICES_MAX).contains(&services.len()) {
-        return Err(vec![format!(
-            "services: a stack has from 1 to {SERVICES_MAX}, and not {}",
-            services.len()
-        )]);
-    }
-    let patterns: Vec<_> =
-        services.iter().flat_map(|service| &service.constraints).filter_map(pattern).collect();
-    // With the flag `i`, a short pattern can take seconds to compile. The compiler drops empty quotations.
-    let has_flags =
-        |pattern: &str| pattern.replace(r"\Q\E", "").split("(?").skip(1).any(|group| !group.starts_with(':'));
-    if patterns.len() > PATTERNS_MAX || patterns.iter().any(|pattern| has_flags(pattern)) {
-        return Err(vec![format!(
-            "constraints: at most {PATTERNS_MAX} regular expressions are allowed, with no flags such as (?i)"
-        )]);
-    }
-    traefik::check_count(services.iter().map(|service| &service.labels)).map_err(|error| vec![error])?;
+    check_stack_limits(services).map_err(|error| vec![error])?;
+
     let data = StackData::of(services);
     let mut compiled = Services::new();
     let mut errors = Vec::new();
@@ -166,6 +153,7 @@ pub fn compile(
         let is_new = !compiled.keys().any(|other| other.eq_ignore_ascii_case(&service.name));
         compiler.require(is_new, "name", "is used twice, perhaps in another case");
         compiler.check_dependencies(services);
+
         let mut spec = compiler.spec(&mut prepare);
         if lacks_names(service, services) {
             spec.template.lacks_names = true;
@@ -173,10 +161,10 @@ pub fn compile(
         }
         compiled.insert(service.name.clone(), Arc::new(spec));
     }
-    errors.extend(
-        first_in_cycle(&compiled)
-            .map(|name| format!("services.{name:.64}: depends_on: the dependencies have a cycle")),
-    );
+
+    if let Some(name) = first_in_cycle(&compiled) {
+        errors.push(format!("services.{name:.64}: depends_on: the dependencies have a cycle"));
+    }
     errors.extend(published_twice(&compiled));
     errors.extend(traefik::conflicts(&compiled));
     let bytes: usize = compiled.values().map(|spec| cbor::encoded_len(&**spec)).sum();
@@ -185,7 +173,28 @@ pub fn compile(
             "services: {bytes} bytes with files and secrets exceed the limit of {REVISION_BYTES_MAX}"
         ));
     }
+
     if errors.is_empty() { Ok(compiled) } else { Err(errors) }
+}
+
+/// Checks the limits that apply to all services together, before any expensive work.
+fn check_stack_limits(services: &[pb::Service]) -> Result<(), String> {
+    if !(1..=SERVICES_MAX).contains(&services.len()) {
+        return Err(format!("services: a stack has from 1 to {SERVICES_MAX}, and not {}", services.len()));
+    }
+
+    let patterns: Vec<_> =
+        services.iter().flat_map(|service| &service.constraints).filter_map(pattern).collect();
+    // With the flag `i`, a short pattern can take seconds to compile. The compiler drops empty quotations.
+    let has_flags =
+        |pattern: &str| pattern.replace(r"\Q\E", "").split("(?").skip(1).any(|group| !group.starts_with(':'));
+    if patterns.len() > PATTERNS_MAX || patterns.iter().any(|pattern| has_flags(pattern)) {
+        return Err(format!(
+            "constraints: at most {PATTERNS_MAX} regular expressions are allowed, with no flags such as (?i)"
+        ));
+    }
+
+    traefik::check_count(services.iter().map(|service| &service.labels))
 }
 
 /// Returns true for a global service in containers that has no other service to call. Jobs need no mark, because each run has new
@@ -228,6 +237,7 @@ pub fn carry_over(stack: Option<&Stack>, services: &mut Services, pull: bool) {
             let service = stack.services.get(name)?;
             Some(&stack.spec(name, service.next.or(service.revision)?)?.template)
         });
+
         let is_resolved_again = template.always_pulls() || (pull && template.image().is_some());
         template.pulled_in = match known {
             _ if is_resolved_again => stack.map_or(0, Stack::revision) + 1,
@@ -269,6 +279,14 @@ fn pattern(constraint: &v1::scheduler::AttributeConstraint) -> Option<&str> {
     }
 }
 
+fn condition(number: i32) -> Condition {
+    match pb::Condition::try_from(number).unwrap_or_default() {
+        pb::Condition::Started => Condition::Started,
+        pb::Condition::Healthy => Condition::Healthy,
+        pb::Condition::Completed => Condition::Completed,
+    }
+}
+
 fn given_address(port: &pb::Port) -> Option<IpAddr> {
     port.address.parse::<IpAddr>().ok().map(|address| address.to_canonical())
 }
@@ -279,7 +297,10 @@ fn host_address(port: &pb::Port) -> Option<IpAddr> {
         // A service on loopback must not be open to the cluster's network at its second port.
         return given_address(port).filter(IpAddr::is_loopback);
     }
-    given_address(port).or((port.host != 0).then_some(Ipv4Addr::UNSPECIFIED.into()))
+    match given_address(port) {
+        None if port.host != 0 => Some(Ipv4Addr::UNSPECIFIED.into()),
+        given => given,
+    }
 }
 
 fn published_addresses(service: &pb::Service) -> BTreeMap<u16, IpAddr> {
@@ -290,21 +311,21 @@ fn published_addresses(service: &pb::Service) -> BTreeMap<u16, IpAddr> {
 fn published_twice(services: &Services) -> Vec<String> {
     let mut owners = BTreeMap::new();
     let mut errors = Vec::new();
-    for (name, port) in
-        services.iter().flat_map(|(name, spec)| spec.published.keys().map(move |port| (name, port)))
-    {
-        errors.extend(
-            owners
-                .insert(port, name)
-                .map(|other| format!("services.{name:.64}: ports: {other:.64} publishes {port} too")),
-        );
+    for (name, spec) in services {
+        for port in spec.published.keys() {
+            if let Some(other) = owners.insert(port, name) {
+                errors.push(format!("services.{name:.64}: ports: {other:.64} publishes {port} too"));
+            }
+        }
     }
+
     for (name, spec) in services {
         let conflict = spec.fixed_tcp_ports().find_map(|port| Some((port, owners.get(&port)?)));
-        errors.extend(conflict.map(|(port, other)| {
-            format!("services.{name:.64}: ports: {other:.64} publishes {port} on every agent")
-        }));
+        if let Some((port, other)) = conflict {
+            errors.push(format!("services.{name:.64}: ports: {other:.64} publishes {port} on every agent"));
+        }
     }
+
     if owners.len() > PUBLISHED_MAX {
         errors.push(format!(
             "services: {} published ports exceed the limit of {PUBLISHED_MAX}; {MANY_PORTS_ADVICE}",
@@ -340,6 +361,7 @@ impl Compiler<'_> {
         self.errors.push(line.replace(char::is_control, " "));
     }
 
+    /// Records an error unless a condition holds. Returns the condition.
     fn require(&mut self, holds: bool, field: &str, otherwise: impl Display) -> bool {
         if !holds {
             self.fail(format_args!("{field}: {otherwise}"));
@@ -352,7 +374,8 @@ impl Compiler<'_> {
     }
 
     fn duration(&mut self, field: &str, millis: u64, min: u64, max: u64) -> Millis {
-        let [from, to] = [min, max].map(|limit| duration(Millis(limit)));
+        let from = duration(Millis(min));
+        let to = duration(Millis(max));
         self.require((min..=max).contains(&millis), field, format_args!("must be from {from} to {to}"));
         Millis(millis)
     }
@@ -369,6 +392,7 @@ impl Compiler<'_> {
         if !self.at_most("depends_on", self.service.depends_on.len(), SERVICES_MAX) {
             return;
         }
+
         for (name, condition) in &self.service.depends_on {
             let job = all.iter().find(|other| other.name == *name).map(|other| other.job.as_ref());
             let problem = match (job, pb::Condition::try_from(*condition)) {
@@ -393,15 +417,12 @@ impl Compiler<'_> {
             "deploy.replicas",
             "is not possible in a global mode",
         );
-        let condition = |number: i32| match pb::Condition::try_from(number).unwrap_or_default() {
-            pb::Condition::Started => Condition::Started,
-            pb::Condition::Healthy => Condition::Healthy,
-            pb::Condition::Completed => Condition::Completed,
-        };
+
         let template = self.template(prepare);
         let update = self.update(stops_first_by_default(service.is_global, service.replicas, &template));
         let gets_requests = !template.ports.is_empty() && service.job.is_none();
         let shutdown_delay = service.shutdown_delay_ms.unwrap_or(if gets_requests { 10 * SECOND } else { 0 });
+
         ServiceSpec {
             template,
             published: self.published(),
@@ -417,33 +438,38 @@ impl Compiler<'_> {
                 .collect(),
             placement: self.placement(),
             update,
-            restart: RestartPolicy {
-                delay: self.duration(
-                    "deploy.restart_policy.delay",
-                    service.restart_delay_ms.unwrap_or(SECOND),
-                    0,
-                    DURATION_MAX,
-                ),
-                // Instances that crash at once must not fill the log.
-                backoff_max: self.duration(
-                    "x-mesarch.backoff_max",
-                    service.backoff_max_ms.unwrap_or(60 * SECOND),
-                    SECOND,
-                    DURATION_MAX,
-                ),
-                // A server that exits with 0 has not completed anything.
-                only_on_failure: service.restart_only_on_failure && !gets_requests,
-                replace_after: service
-                    .replace_after_ms
-                    .map(|millis| self.duration_or_never("x-mesarch.replace_after", millis)),
-                replace_unhealthy_after: self.duration_or_never(
-                    "x-mesarch.replace_unhealthy_after",
-                    service.replace_unhealthy_after_ms.unwrap_or(REPLACE_UNHEALTHY_AFTER_DEFAULT),
-                ),
-            },
+            restart: self.restart(gets_requests),
             shutdown_delay: self.duration("x-mesarch.shutdown_delay", shutdown_delay, 0, 3600 * SECOND),
             job: service.job.as_ref().map(|job| self.job(job)),
             labels: service.labels.clone(),
+        }
+    }
+
+    fn restart(&mut self, gets_requests: bool) -> RestartPolicy {
+        let service = self.service;
+        RestartPolicy {
+            delay: self.duration(
+                "deploy.restart_policy.delay",
+                service.restart_delay_ms.unwrap_or(SECOND),
+                0,
+                DURATION_MAX,
+            ),
+            // Instances that crash at once must not fill the log.
+            backoff_max: self.duration(
+                "x-mesarch.backoff_max",
+                service.backoff_max_ms.unwrap_or(60 * SECOND),
+                SECOND,
+                DURATION_MAX,
+            ),
+            // A server that exits with 0 has not completed anything.
+            only_on_failure: service.restart_only_on_failure && !gets_requests,
+            replace_after: service
+                .replace_after_ms
+                .map(|millis| self.duration_or_never("x-mesarch.replace_after", millis)),
+            replace_unhealthy_after: self.duration_or_never(
+                "x-mesarch.replace_unhealthy_after",
+                service.replace_unhealthy_after_ms.unwrap_or(REPLACE_UNHEALTHY_AFTER_DEFAULT),
+            ),
         }
     }
 
@@ -463,6 +489,7 @@ impl Compiler<'_> {
             "x-mesarch.deadline",
             format_args!("must be longer than `monitor`, which is {}", duration(monitor)),
         );
+
         UpdatePolicy {
             parallelism: update
                 .parallelism
@@ -478,6 +505,7 @@ impl Compiler<'_> {
     fn placement(&mut self) -> Placement {
         let service = self.service;
         self.at_most("deploy.placement.preferences", service.spread.len(), SPREAD_MAX);
+
         let mut constraints = Vec::new();
         if !service.constraints.is_empty()
             && self.at_most("deploy.placement.constraints", service.constraints.len(), CONSTRAINTS_MAX)
@@ -492,6 +520,7 @@ impl Compiler<'_> {
                 Err(error) => self.fail(format_args!("deploy.placement.constraints: {error}")),
             }
         }
+
         let max_replicas_per_node = Some(service.max_replicas_per_node).filter(|limit| *limit > 0);
         Placement { constraints, spread: service.spread.clone(), max_replicas_per_node }
     }
@@ -508,6 +537,7 @@ impl Compiler<'_> {
         }
         self.require(job.max_attempts != Some(0), "deploy.restart_policy.max_attempts", "must be at least 1");
         self.require(pb::job::Overlap::try_from(job.overlap).is_ok(), "x-mesarch.overlap", "is unknown");
+
         JobSpec {
             schedule,
             time_zone: time_zone.to_owned(),
@@ -541,22 +571,29 @@ impl Compiler<'_> {
             "image",
             "it and the name of the task must have at most 1024 bytes",
         );
+
         let ports = self.ports();
         let resources = self.resources(&mut task);
         self.complete_check(&mut task, &ports, image_bytes > 0);
         if let Err(error) = prepare(&self.service.name, &mut task) {
             self.fail(error);
         }
+        // Each launch sets these fields.
         (task.task_id, task.agent_id, task.resources) = Default::default();
 
         let service = self.service;
-        let has_valid_mounts =
-            mounts::check(service).inspect_err(|error| self.fail(format_args!("volumes: {error}"))).is_ok();
+        let volumes = match mounts::check(service) {
+            Ok(()) => self.data.used_by(service),
+            Err(error) => {
+                self.fail(format_args!("volumes: {error}"));
+                BTreeMap::new()
+            }
+        };
         let mut template = Template {
             task: task.encode_to_vec().into(),
             resources,
             ports,
-            volumes: if has_valid_mounts { self.data.used_by(service) } else { BTreeMap::new() },
+            volumes,
             writes_data: mounts::writes_data(service),
             may_keep_anonymous_volumes: image_bytes > 0 && service.job.is_none() && !service.is_ephemeral,
             needs_user_namespace: needs_user_namespace(&task),
@@ -577,22 +614,24 @@ impl Compiler<'_> {
             "ports",
             format_args!("{count} exceed the limit of {PORTS_MAX}; {MANY_PORTS_ADVICE}"),
         );
+
         for port in self.service.ports.iter().take(PORTS_MAX) {
             self.require(port.target.max(port.host) <= u16::MAX.into(), "ports", "must be from 1 to 65535");
-            self.require(
-                port.host == 0 || fixed.insert((port.host, port.is_udp)),
-                "ports",
-                format_args!("{} is published twice", port.host),
-            );
-            let [target, host] = [port.target, port.host]
-                .map(|number| u16::try_from(number).ok().filter(|number| *number > 0));
+            if port.host != 0 {
+                let is_new = fixed.insert((port.host, port.is_udp));
+                self.require(is_new, "ports", format_args!("{} is published twice", port.host));
+            }
             self.require(
                 port.address.is_empty() || given_address(port).is_some(),
                 "ports",
                 format_args!("{:.64} is no IP address", port.address),
             );
+
+            let target = u16::try_from(port.target).ok().filter(|number| *number > 0);
+            let host = u16::try_from(port.host).ok().filter(|number| *number > 0);
             ports.push(Port { target, host, is_udp: port.is_udp, address: host_address(port) });
         }
+
         for target in self.traefik_ports(&ports) {
             if !ports.iter().any(|port| !port.is_udp && port.target == Some(target) && !port.is_on_loopback())
             {
@@ -609,9 +648,12 @@ impl Compiler<'_> {
         if !self.at_most(FIELD, service.labels.len(), LABELS_MAX) {
             return Vec::new();
         }
+
         let config = traefik::Config::parse(&service.name, &service.labels, ports, service.job.is_some());
-        let targets = Vec::from_iter(config.unwrap_or_default().targets());
-        self.at_most("ports", if targets.is_empty() { 0 } else { ports.len().max(targets.len()) }, PORTS_MAX);
+        let targets: Vec<_> = config.unwrap_or_default().targets().collect();
+        if !targets.is_empty() {
+            self.at_most("ports", ports.len().max(targets.len()), PORTS_MAX);
+        }
         targets
     }
 
@@ -622,8 +664,10 @@ impl Compiler<'_> {
             let problem = match (u16::try_from(port.published), u16::try_from(port.target)) {
                 _ if service.job.is_some() => "is not possible in a job",
                 _ if port.is_udp || port.host != 0 => "works only with TCP, and not with `mode: host`",
-                (Ok(number), Ok(target @ 1..)) if published.insert(number, target).is_none() => continue,
-                (Ok(_), Ok(1..)) => "is published twice",
+                (Ok(number), Ok(target @ 1..)) => match published.insert(number, target) {
+                    None => continue,
+                    Some(_) => "is published twice",
+                },
                 _ => "and its target must be from 1 to 65535",
             };
             self.fail(format_args!("ports: the port {} on every agent {problem}", port.published));
@@ -673,6 +717,7 @@ impl Compiler<'_> {
             FIELD,
             "only Docker containers on the bridge get names",
         );
+
         let mut checked = BTreeMap::new();
         for (alias, service) in links.iter().take(LINKS_MAX) {
             let is_valid = alias.len() <= NAME_BYTES_MAX
@@ -695,13 +740,18 @@ impl Compiler<'_> {
     fn resources(&mut self, task: &mut TaskInfo) -> Quantities {
         const FIELD: &str = "deploy.resources";
         self.at_most(FIELD, task.resources.len(), RESOURCES_MAX);
-        let given = requested_resources_from_v1(&task.resources)
-            .inspect_err(|error| self.fail(format_args!("{FIELD}: {error}")))
-            .unwrap_or_default();
+        let given = match requested_resources_from_v1(&task.resources) {
+            Ok(given) => given,
+            Err(error) => {
+                self.fail(format_args!("{FIELD}: {error}"));
+                Resources::default()
+            }
+        };
         let is_plain = |resource: &Resource| {
             resource.counts_in_quota() && resource.disk.is_none() && resource.name.len() <= NAME_BYTES_MAX
         };
         self.require(given.iter().all(is_plain), FIELD, "must be plain amounts, without roles and disks");
+
         let mut amounts = given.quantities();
         for (name, default) in RESERVATION_DEFAULT {
             let limit =
@@ -712,6 +762,7 @@ impl Compiler<'_> {
                 amounts.set(name.into(), lower_limit.unwrap_or(default));
             }
         }
+
         task.resources = amounts
             .iter()
             .filter_map(|(name, amount)| {
@@ -733,6 +784,7 @@ impl Compiler<'_> {
         if may_choose {
             task.health_check.get_or_insert_default();
         }
+
         let is_mapped = has_own_network(task);
         let Some(check) = &mut task.health_check else { return };
         check.delay_seconds = Some(0.0);
@@ -742,6 +794,7 @@ impl Compiler<'_> {
             "healthcheck",
             "has no type",
         );
+
         // Each change of the result is a log entry, and nothing replaces an unhealthy instance of a job.
         let seconds_min = if service.job.is_some() { 1.0 } else { 0.1 };
         self.require(
@@ -749,6 +802,7 @@ impl Compiler<'_> {
             "healthcheck.interval",
             format_args!("must be at least {seconds_min}s"),
         );
+
         if let Some(port) = check.http.as_ref().map(|http| http.port).or(check.tcp.map(|tcp| tcp.port)) {
             let is_known = tcp_targets().any(|target| target == port)
                 || (is_mapped && (1..=u16::MAX.into()).contains(&port));
@@ -758,6 +812,7 @@ impl Compiler<'_> {
                 format_args!("{port} is not among the TCP ports of the service"),
             );
         }
+
         let interval = service
             .start_interval_ms
             .map(|millis| self.duration("healthcheck.start_interval", millis, 10, DURATION_MAX));

@@ -9,7 +9,7 @@ use mesarch_types::{
     duration::{UnitStyle, format_exact},
 };
 
-use crate::task::template_task;
+use crate::template::template_task;
 
 /// Maximum length of a value in a difference, in characters. Longer values are only reported as changed.
 const VALUE_CHARS_MAX: usize = 120;
@@ -25,17 +25,22 @@ fn duration_or_never(time: Millis) -> String {
 
 /// Returns one line for each field that differs.
 pub(crate) fn differences(old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
-    let [old_fields, new_fields] = [old, new].map(Fields::of);
+    let old_fields = Fields::of(old);
+    let new_fields = Fields::of(new);
     let names: BTreeSet<_> = old_fields.0.keys().chain(new_fields.0.keys()).collect();
-    let line = |name: &String| match (old_fields.0.get(name), new_fields.0.get(name)) {
-        (old, new) if old == new => None,
-        (Some(Value::Shown(old)), Some(Value::Shown(new))) => Some(format!("{name} {old} -> {new}")),
-        (None, Some(Value::Shown(new))) => Some(format!("{name} added: {new}")),
-        (None, _) => Some(format!("{name} added")),
-        (_, None) => Some(format!("{name} removed")),
-        _ => Some(format!("{name} changed")),
-    };
-    let mut lines: Vec<_> = names.into_iter().filter_map(line).collect();
+
+    let mut lines = Vec::new();
+    for name in names {
+        lines.push(match (old_fields.0.get(name), new_fields.0.get(name)) {
+            (old, new) if old == new => continue,
+            (Some(Value::Shown(old)), Some(Value::Shown(new))) => format!("{name} {old} -> {new}"),
+            (None, Some(Value::Shown(new))) => format!("{name} added: {new}"),
+            (None, _) => format!("{name} added"),
+            (_, None) => format!("{name} removed"),
+            _ => format!("{name} changed"),
+        });
+    }
+
     if new.template.pulled_in > old.template.pulled_in {
         let cause = if new.template.always_pulls() {
             ", as at each deploy with this `pull_policy`; `missing` keeps the instances"
@@ -70,6 +75,7 @@ impl Fields {
         fields.hide("depends_on", &spec.depends_on);
         fields.hide("placement", &spec.placement);
         fields.hide("deploy.labels", &spec.labels);
+
         for (port, target) in &spec.published {
             let address = spec.published_addresses.get(port).map(|address| format!(" from {address}"));
             fields.show(
@@ -77,7 +83,10 @@ impl Fields {
                 format!("leads to {target}{}", address.unwrap_or_default()),
             );
         }
-        spec.aliases.iter().for_each(|alias| fields.hide(&format!("alias {alias}"), ()));
+        for alias in &spec.aliases {
+            fields.hide(&format!("alias {alias}"), ());
+        }
+
         fields.show("parallelism", update.parallelism);
         fields.show("order", if update.stop_first { "stop-first" } else { "start-first" });
         fields.show("failure_action", if update.pause_on_failure { "pause" } else { "rollback" });
@@ -86,6 +95,7 @@ impl Fields {
             fields.show("replace_after", duration_or_never(time));
         }
         fields.show("replace_unhealthy_after", duration_or_never(restart.replace_unhealthy_after));
+
         let durations = [
             ("update_config.delay", update.delay),
             ("monitor", update.monitor),
@@ -94,7 +104,10 @@ impl Fields {
             ("backoff_max", restart.backoff_max),
             ("shutdown_delay", spec.shutdown_delay),
         ];
-        durations.into_iter().for_each(|(name, value)| fields.show(name, duration(value)));
+        for (name, value) in durations {
+            fields.show(name, duration(value));
+        }
+
         if let Some(job) = &spec.job {
             fields.show("schedule", job.schedule.as_deref().unwrap_or("none"));
             fields.show("time_zone", &job.time_zone);
@@ -119,32 +132,41 @@ impl Fields {
     fn template(&mut self, template: &Template) {
         let task = template_task(template);
         self.show("image", template.image().unwrap_or("none"));
-        self.show("ports", format!("[{}]", Vec::from_iter(template.ports.iter().map(port)).join(", ")));
-        template
-            .resources
-            .iter()
-            .for_each(|(name, amount)| self.show(&format!("reservation of {name}"), amount));
+        let ports: Vec<_> = template.ports.iter().map(port).collect();
+        self.show("ports", format!("[{}]", ports.join(", ")));
+        for (name, amount) in template.resources.iter() {
+            self.show(&format!("reservation of {name}"), amount);
+        }
         for (name, limit) in task.limits.iter().filter(|(_, limit)| limit.value.is_finite()) {
             self.show(&format!("limit of {name}"), limit.value);
         }
+
         self.hide("data", (&template.volumes, template.may_keep_anonymous_volumes));
-        template.links.iter().for_each(|(alias, link)| self.show(&format!("link {alias}"), &link.service));
-        template.networks.iter().for_each(|name| self.hide(&format!("network {name}"), ()));
+        for (alias, link) in &template.links {
+            self.show(&format!("link {alias}"), &link.service);
+        }
+        for name in &template.networks {
+            self.hide(&format!("network {name}"), ());
+        }
         self.show("names of other services", if template.lacks_names { "none" } else { "resolved" });
         self.hide("healthcheck", &task.health_check);
         self.hide("stop_grace_period", task.kill_policy);
-        task.command.iter().for_each(|command| self.command(command));
-        task.container.iter().for_each(|container| self.container(container));
+
+        if let Some(command) = &task.command {
+            self.command(command);
+        }
+        if let Some(container) = &task.container {
+            self.container(container);
+        }
     }
 
     fn command(&mut self, command: &CommandInfo) {
         let program = command.value.iter().filter(|value| command.arguments.first() != Some(value));
-        self.show(
-            "command",
-            format!("`{}`", Vec::from_iter(program.chain(&command.arguments).cloned()).join(" ")),
-        );
+        let words: Vec<_> = program.chain(&command.arguments).cloned().collect();
+        self.show("command", format!("`{}`", words.join(" ")));
         // URLs can contain passwords.
         self.hide("fetch", &command.uris);
+
         for variable in command.environment.iter().flat_map(|environment| &environment.variables) {
             let name = format!("variable {:.64}", variable.name);
             match &variable.secret {
@@ -163,19 +185,21 @@ impl Fields {
                 );
                 continue;
             }
+
             let is_file = volume.source.as_ref().is_some_and(|source| source.secret.is_some());
             self.hide(
                 &format!("{} {:.255}", if is_file { "file" } else { "volume" }, volume.container_path),
                 volume,
             );
         }
+
         let mut parameters = BTreeMap::<_, Vec<_>>::new();
         for parameter in container.docker.iter().flat_map(|docker| &docker.parameters) {
             parameters.entry(&parameter.key).or_default().push(parameter.value.as_str());
         }
-        parameters
-            .into_iter()
-            .for_each(|(key, values)| self.show(&format!("Docker's {key:.64}"), values.join(", ")));
+        for (key, values) in parameters {
+            self.show(&format!("Docker's {key:.64}"), values.join(", "));
+        }
     }
 }
 

@@ -44,20 +44,26 @@ pub fn ready_instances<'a>(
 ) -> impl Iterator<Item = Endpoint<'a>> {
     let instances = stack.services.get(service).into_iter().flat_map(|service| &service.instances);
     let has_ready = instances.clone().any(|(_, instance)| instance.is_ready());
-    let is_listed = move |task: &TaskId, instance: &Instance| {
-        if has_ready {
-            return instance.is_ready();
+
+    instances.filter_map(move |(task, instance)| {
+        let is_listed = if has_ready { instance.is_ready() } else { was_ready(state, stack, task, instance) };
+        if !is_listed || instance.ports.is_empty() {
+            return None;
         }
-        let runs = state.task(&stack.framework, task).is_some_and(|task| task.state == TaskState::Running);
-        runs && instance.is_healthy == Some(true) && instance.retirement.is_none()
-    };
-    instances
-        .filter(move |(task, instance)| is_listed(task, instance) && !instance.ports.is_empty())
-        .filter_map(move |(task, instance)| {
-            let (spec, agent) =
-                (stack.effective_spec(service, instance.revision)?, state.agent(&instance.agent)?);
-            is_plain_host(agent.spec.host()).then_some(Endpoint { task, instance, spec, agent: &agent.spec })
-        })
+
+        let spec = stack.effective_spec(service, instance.revision)?;
+        let agent = state.agent(&instance.agent)?;
+        if !is_plain_host(agent.spec.host()) {
+            return None;
+        }
+        Some(Endpoint { task, instance, spec, agent: &agent.spec })
+    })
+}
+
+/// Returns true if the last report about an instance says that it is ready.
+fn was_ready(state: &State, stack: &Stack, task: &TaskId, instance: &Instance) -> bool {
+    let runs = state.task(&stack.framework, task).is_some_and(|task| task.state == TaskState::Running);
+    runs && instance.is_healthy == Some(true) && instance.retirement.is_none()
 }
 
 /// Returns true for an IP address or a DNS name. An agent chooses its own host name, and could break the documents of all.

@@ -10,11 +10,11 @@ use mesarch_state::{
 use mesarch_types::{Millis, WallMillis};
 
 use crate::{
-    budget::{Orders, Request},
-    classify::restart_time,
+    agents::filter,
     context::ServiceView,
     diff::duration,
-    placement::filter,
+    orders::{Orders, Request},
+    replacement::restart_time,
     rollout::obstacle,
     schedule::Schedule,
 };
@@ -23,18 +23,26 @@ use crate::{
 const CLOCK_ERROR_MAX: Millis = Millis::from_secs(86_400);
 
 /// Time for which the job of a one-off command stays after its end, so that its caller can read the result.
-const ONE_OFF_KEPT: Millis = Millis::from_secs(60);
+const ONE_OFF_RETENTION: Millis = Millis::from_secs(60);
 
 /// Removes the job of a one-off command that has ended.
 pub(crate) fn remove_one_off(view: &ServiceView<'_>) -> Vec<ServiceAction> {
-    let run = view.service.runs.last().filter(|_| view.service.one_off.is_some());
-    let Some(end) = run.and_then(|run| run.end_time) else { return Vec::new() };
-    let due = WallMillis(end.0.saturating_add(ONE_OFF_KEPT.0));
-    if view.context.inputs.wall < due {
-        view.context.poll_at(due);
+    let is_due = removal_time(view).is_some_and(|time| time <= view.context.inputs.wall);
+    if !is_due || view.reachable().next().is_some() {
         return Vec::new();
     }
-    Vec::from_iter(view.reachable().next().is_none().then_some(ServiceAction::Remove))
+
+    vec![ServiceAction::Remove]
+}
+
+/// The time of day from which the job of a one-off command may be removed; `None` for other jobs.
+pub(crate) fn removal_time(view: &ServiceView<'_>) -> Option<WallMillis> {
+    let end = view.service.runs.last()?.end_time?;
+    if view.service.one_off.is_some() {
+        Some(WallMillis(end.0.saturating_add(ONE_OFF_RETENTION.0)))
+    } else {
+        None
+    }
 }
 
 /// Ends the runs that are over, and gives new runs of a global job their slots.
@@ -52,6 +60,7 @@ pub(crate) fn orders<'a>(view: &ServiceView<'a>, job: &JobSpec) -> Orders<'a> {
     for run in view.service.active_runs() {
         let may_overlap = job.overlap == Overlap::Allow || on(Fault::OverlapRuns);
         let is_blocked = !may_overlap && view.with_task().any(|other| other.instance.slot.run != run.number);
+
         let open = slots_of(view, run)
             .filter(|(id, slot)| is_open(view, slot, job) && view.members(*id).next().is_none());
         for target in open.filter_map(|(id, _)| view.target(id)) {
@@ -79,11 +88,13 @@ fn is_open(view: &ServiceView<'_>, slot: &Slot, job: &JobSpec) -> bool {
 }
 
 fn slots_of<'a>(view: &ServiceView<'a>, run: &Run) -> impl Iterator<Item = (SlotId, &'a Slot)> + use<'a> {
-    let [first, last] = [0, u32::MAX].map(|number| SlotId { run: run.number, number });
+    let first = SlotId { run: run.number, number: 0 };
+    let last = SlotId { run: run.number, number: u32::MAX };
     view.service.slots.range(first..=last).map(|(id, slot)| (*id, &**slot))
 }
 
-fn lacks_agents(view: &ServiceView<'_>, run: &Run) -> bool {
+/// Returns true for a run of a global job that has no slots yet.
+pub(crate) fn lacks_agents(view: &ServiceView<'_>, run: &Run) -> bool {
     view.spec.is_global && slots_of(view, run).next().is_none()
 }
 
@@ -92,7 +103,7 @@ fn add_global_slots(view: &ServiceView<'_>, run: &Run) -> Option<ServiceAction> 
     if !lacks_agents(view, run) {
         return None;
     }
-    view.context.poll_agents();
+
     let agents = view
         .context
         .state
@@ -102,29 +113,27 @@ fn add_global_slots(view: &ServiceView<'_>, run: &Run) -> Option<ServiceAction> 
         .zip(agents)
         .map(|(number, agent)| (SlotId { run: run.number, number }, agent.id.clone()))
         .collect();
-    (!slots.is_empty()).then_some(ServiceAction::AddSlots(slots))
+    if slots.is_empty() { None } else { Some(ServiceAction::AddSlots(slots)) }
 }
 
 fn end_run(view: &ServiceView<'_>, run: &Run, job: &JobSpec) -> Option<ServiceAction> {
     let fail = |reason| Some(ServiceAction::EndRun(run.number, RunState::Failed, reason));
-    let has_instances = slots_of(view, run).any(|(id, _)| view.members(id).next().is_some());
-    if !has_instances
-        && !lacks_agents(view, run)
-        && slots_of(view, run).all(|(_, slot)| !is_open(view, slot, job))
-    {
+
+    let has_open_slots = slots_of(view, run).any(|(_, slot)| is_open(view, slot, job));
+    if !has_instances(view, run) && !lacks_agents(view, run) && !has_open_slots {
         return match slots_of(view, run).find(|(_, slot)| !slot.is_complete) {
             Some((id, slot)) => fail(failure_of(view, run, id, slot)),
             None => Some(ServiceAction::EndRun(run.number, RunState::Succeeded, String::new())),
         };
     }
-    if let Some(timeout) =
-        job.timeout.filter(|timeout| view.context.has_expired(run.started.saturating_add(*timeout)))
+
+    if let Some(timeout) = job.timeout
+        && view.context.is_due(timeout_at(view, run, timeout))
     {
         return fail(format!("it has exceeded its timeout of {}", duration(timeout)));
     }
-    let ends = slots_of(view, run)
-        .filter_map(|(_, slot)| Some(slot.last_end.as_ref()?.at.max(restart_time(&view.spec.restart, slot))));
-    if !has_instances && view.is_past_deadline(ends.fold(run.started, Millis::max)) {
+
+    if start_deadline(view, run).is_some_and(|deadline| view.context.is_due(deadline)) {
         let obstacle = obstacle(view).unwrap_or_else(|| WaitReason::Constraints.to_string());
         return fail(format!(
             "no instance could start for {} ({obstacle})",
@@ -134,11 +143,36 @@ fn end_run(view: &ServiceView<'_>, run: &Run, job: &JobSpec) -> Option<ServiceAc
     None
 }
 
+fn has_instances(view: &ServiceView<'_>, run: &Run) -> bool {
+    slots_of(view, run).any(|(id, _)| view.members(id).next().is_some())
+}
+
+/// The cluster time at which a run exceeds its timeout.
+pub(crate) fn timeout_at(view: &ServiceView<'_>, run: &Run, timeout: Millis) -> Millis {
+    view.context.effective_deadline(run.started.saturating_add(timeout))
+}
+
+/// The cluster time by which a run must start an instance; `None` while it has one.
+pub(crate) fn start_deadline(view: &ServiceView<'_>, run: &Run) -> Option<Millis> {
+    if has_instances(view, run) {
+        return None;
+    }
+
+    let mut waits_since = run.started;
+    for (_, slot) in slots_of(view, run) {
+        if let Some(end) = &slot.last_end {
+            waits_since = waits_since.max(end.at).max(restart_time(&view.spec.restart, slot));
+        }
+    }
+    Some(view.deadline_after(waits_since))
+}
+
 /// Explains why a slot of a run has not succeeded.
 fn failure_of(view: &ServiceView<'_>, run: &Run, id: SlotId, slot: &Slot) -> String {
     let Some(end) = &slot.last_end else {
         return "a slot has not run: its agent has left, or the cluster was restored".to_owned();
     };
+
     let host = view.context.state.host_of(&end.agent);
     if slots_of(view, run).nth(1).is_some() {
         format!("slot {} on {host}: {}", id.number, end.message)
@@ -156,14 +190,13 @@ pub(crate) fn follow_rollout(view: &ServiceView<'_>) -> Vec<ServiceAction> {
     let rollout = &service.rollout;
     let run = service.runs.last().filter(|run| run.number >= rollout.first_run);
     let has_succeeded = service.succeeded.last() == Some(&view.spec.template.fingerprint);
+
     match (rollout.phase, run) {
         (Phase::Updating, _) if view.spec.schedule().is_some() => vec![ServiceAction::CompleteRollout],
         (Phase::Updating, _) if has_succeeded || is_switched_off(view) => {
             let outdated = service.active_runs().filter(|run| !view.has_current_template(Some(run.revision)));
-            let stop = |run: &Run| {
-                ServiceAction::EndRun(run.number, RunState::Stopped, StopReason::Outdated.to_string())
-            };
-            outdated.map(stop).chain([ServiceAction::CompleteRollout]).collect()
+            let stops = outdated.map(|run| stop_run(run, StopReason::Outdated.to_string()));
+            stops.chain([ServiceAction::CompleteRollout]).collect()
         }
         (Phase::Updating, None) => replace_runs(view, None),
         (Phase::Updating | Phase::Failed, Some(run)) if run.state == RunState::Succeeded => {
@@ -177,23 +210,27 @@ pub(crate) fn follow_rollout(view: &ServiceView<'_>) -> Vec<ServiceAction> {
 }
 
 fn replace_runs(view: &ServiceView<'_>, scheduled: Option<WallMillis>) -> Vec<ServiceAction> {
-    let stop = |run: &Run| {
-        ServiceAction::EndRun(run.number, RunState::Stopped, "replaced by a newer run".to_owned())
-    };
-    view.service.active_runs().map(stop).chain([ServiceAction::StartRun(scheduled)]).collect()
+    let stops = view.service.active_runs().map(|run| stop_run(run, "replaced by a newer run".to_owned()));
+    stops.chain([ServiceAction::StartRun(scheduled)]).collect()
+}
+
+fn stop_run(run: &Run, reason: String) -> ServiceAction {
+    ServiceAction::EndRun(run.number, RunState::Stopped, reason)
 }
 
 /// Fails a run that waits only for unreachable agents, so that it does not block the next one.
 fn give_up_run(view: &ServiceView<'_>, run: &Run) -> Option<ServiceAction> {
-    let members = Vec::from_iter(slots_of(view, run).flat_map(|(id, _)| view.members(id)));
+    let members: Vec<_> = slots_of(view, run).flat_map(|(id, _)| view.members(id)).collect();
     let host = view.context.state.host_of(&members.first()?.instance.agent);
-    members.iter().all(|member| view.task(*member).is_none()).then(|| {
-        let reason =
-            format!("{host} was still unreachable at the next scheduled time; the result is unknown");
-        ServiceAction::EndRun(run.number, RunState::Failed, reason)
-    })
+    if members.iter().any(|member| view.task(*member).is_some()) {
+        return None;
+    }
+
+    let reason = format!("{host} was still unreachable at the next scheduled time; the result is unknown");
+    Some(ServiceAction::EndRun(run.number, RunState::Failed, reason))
 }
 
+/// Starts the run for the newest scheduled time that has come, and records the missed times.
 pub(crate) fn follow_schedule(view: &ServiceView<'_>) -> Vec<ServiceAction> {
     let Some((schedule, job)) = Schedule::of(view.spec).zip(view.spec.job.as_ref()) else {
         return Vec::new();
@@ -203,43 +240,44 @@ pub(crate) fn follow_schedule(view: &ServiceView<'_>) -> Vec<ServiceAction> {
     if last.0.saturating_sub(wall.0) > CLOCK_ERROR_MAX.0 {
         return vec![ServiceAction::ResetSchedule];
     }
+
     let Some(first) = schedule.next_after(last) else { return Vec::new() };
     if first > wall {
-        view.context.poll_at(first);
         return Vec::new();
     }
+
     let newest = schedule.last_until(wall).unwrap_or(first).max(first);
-    let omit = |time, state, reason| vec![ServiceAction::OmitRun(time, state, reason)];
     if newest > first {
-        let previous = schedule
-            .last_until(WallMillis(newest.0 - 1))
-            .unwrap_or(first)
-            .clamp(first, WallMillis(newest.0 - 1));
-        return omit(
-            previous,
-            RunState::Missed,
-            format!("of the times since {}, only the newest runs", schedule.format(first)),
-        );
+        let before_newest = WallMillis(newest.0 - 1);
+        let previous = schedule.last_until(before_newest).unwrap_or(first).clamp(first, before_newest);
+        let reason = format!("of the times since {}, only the newest runs", schedule.format(first));
+        return vec![ServiceAction::OmitRun(previous, RunState::Missed, reason)];
     }
     if wall.0 - newest.0 > job.start_within.0 {
-        return omit(
-            newest,
-            RunState::Missed,
-            format!("it could not start within {}", duration(job.start_within)),
-        );
+        let reason = format!("it could not start within {}", duration(job.start_within));
+        return vec![ServiceAction::OmitRun(newest, RunState::Missed, reason)];
     }
-    let lost = Vec::from_iter(view.service.active_runs().filter_map(|run| give_up_run(view, run)));
+
+    start_scheduled_run(view, job, newest)
+}
+
+/// Starts or skips the run for a scheduled time, depending on the runs that are still active.
+fn start_scheduled_run(view: &ServiceView<'_>, job: &JobSpec, time: WallMillis) -> Vec<ServiceAction> {
+    let lost: Vec<_> = view.service.active_runs().filter_map(|run| give_up_run(view, run)).collect();
     if !lost.is_empty() {
         return lost;
     }
+
     let active: Vec<_> = view.service.active_runs().collect();
     let runs_max = if job.overlap == Overlap::Allow { ACTIVE_RUNS_MAX } else { 1 };
-    match job.overlap {
-        _ if is_switched_off(view) => omit(newest, RunState::Skipped, "the job has 0 replicas".to_owned()),
-        Overlap::Replace => replace_runs(view, Some(newest)),
-        _ if active.len() >= runs_max => {
-            omit(newest, RunState::Skipped, format!("run {} has not ended", active[0].number))
-        }
-        _ => vec![ServiceAction::StartRun(Some(newest))],
+    let skip = |reason| vec![ServiceAction::OmitRun(time, RunState::Skipped, reason)];
+    if is_switched_off(view) {
+        skip("the job has 0 replicas".to_owned())
+    } else if job.overlap == Overlap::Replace {
+        replace_runs(view, Some(time))
+    } else if active.len() >= runs_max {
+        skip(format!("run {} has not ended", active[0].number))
+    } else {
+        vec![ServiceAction::StartRun(Some(time))]
     }
 }

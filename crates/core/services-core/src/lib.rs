@@ -2,7 +2,7 @@
 //! with their reasons. The leader commits them as one log entry. `ops/docs/reference/stack-rules.md` lists the rules.
 //!
 //! - [`compile`] checks a definition, and fills in its defaults. [`decompile()`] is its inverse.
-//! - [`decide`] returns the next step of one stack. [`explain`] says why a slot waits.
+//! - [`decide`] returns the next step of one stack. [`explain()`] says why a slot waits.
 //! - [`locate`] turns the answers of agents into the locations of volumes.
 //! - [`plan()`] repeats `decide` on a [`Simulation`] to predict the effect of a change.
 //! - [`RouteIndex`] has the table of each agent's forwarder. [`ready_instances`] and [`traefik`] serve discovery.
@@ -13,19 +13,32 @@
 //! counts as used with or without an instance. A restart therefore needs no offer, and no other tenant can take the room of a
 //! database. The scheduler keeps no account of its own.
 //!
-//! Repairs, updates, drains and returning agents are one case, which passes four stages with plain data between them:
+//! Repairs, updates, drains and returning agents are one case, which passes the numbered stages below with
+//! plain data between them. **A file uses only the files before it in this table.** The test `layers.rs` of
+//! `xtask` reads the table, and checks that.
 //!
-//! | stage | file | question | result |
-//! |---|---|---|---|
-//! | classify | `classify.rs` | What does this slot need? | a `Diagnosis` for each slot |
-//! | budget | `budget.rs` | Which starts and stops keep the service available? | `Orders` |
-//! | filter | `placement/filter.rs` | Which agents can take the instance? | agents, or the reason why there is none |
-//! | score | `placement/score.rs` | Which of them is the best? | an order of agents |
+//! | part | files | question |
+//! |---|---|---|
+//! | templates | `template.rs`, `schedule.rs`, `mounts.rs`, `users.rs`, `diff.rs` | What does a service use? |
+//! | network | `discovery.rs`, `traefik/mod.rs`, `routes.rs` | Where do requests go? |
+//! | definitions | `definition.rs`, `decompile.rs` | Is a definition valid, and what are its defaults? |
+//! | shared data | `context.rs`, `orders.rs` | What do the stages read and pass on? |
+//! | instances | `data.rs`, `replacement.rs`, `pull.rs`, `task.rs` | What does a new instance need? |
+//! | agents | `agents/conditions.rs`, `agents/resources.rs`, `agents/filter.rs`, `agents/mod.rs` | Which agents suit it? |
+//! | restores | `unknown.rs` | When may the tasks stop that a restored backup lacks? |
+//! | reasons | `explain.rs` | Why does a slot wait? |
+//! | 1. transition | `rollout.rs`, `job.rs`, `transition.rs` | Does a rollout, run or slot begin or end? |
+//! | 2. classify | `classify.rs` | What does each slot need? |
+//! | 3. budget | `budget.rs` | Which starts and stops keep the service available? |
+//! | 4. place | `placement/score.rs`, `placement/supply.rs`, `placement/mod.rs` | Which agent is the best? |
+//! | 5. survey | `survey.rs` | Which volumes must the agents look for? |
+//! | 6. wake up | `wakeup.rs` | When is the next decision due? |
+//! | callers | `decision.rs`, `simulation.rs`, `plan.rs` | What is the next step, and what follows it? |
 //!
-//! Before these stages, `service.rs` looks for a *transition*: a change such as the start of a rollout, which gives the other records a
-//! new meaning. A transition ends the decision about its service, and the next decision reads the result from the state. Rollouts
-//! (`rollout.rs`) only change the revision that a slot should run. Jobs (`job.rs`) need no budget, and write their orders directly.
-//! `data.rs` says which agents have the data of a slot, and `unknown.rs` when the tasks that a restored backup lacks may stop.
+//! Start reading at `decision.rs`. A *transition* is a change, such as the start of a rollout, that gives the
+//! other records a new meaning. Its service skips stages 2 to 4, and the next decision reads the result from
+//! the state. Rollouts only change the revision that a slot should run. Jobs skip stages 2 and 3, and write
+//! their orders directly.
 //!
 //! The scheduler is a part of the leader, and not a framework of its own. A separate process would launch everybody's tasks with
 //! its own rights, need two commits for a launch and its record, and need its own election and storage.
@@ -36,6 +49,7 @@
 //! - The scheduler has no memory. Each decision follows from the replicated state and its [`Inputs`], so a failover only repeats pulls.
 //! - A stack with nothing to do returns no step, and so writes nothing to the log.
 
+mod agents;
 mod budget;
 mod classify;
 mod context;
@@ -45,37 +59,40 @@ mod decompile;
 mod definition;
 mod diff;
 mod discovery;
+mod explain;
 mod job;
 mod mounts;
+mod orders;
 mod placement;
 mod plan;
+mod pull;
+mod replacement;
 mod rollout;
 mod routes;
 mod schedule;
-mod service;
 mod simulation;
 mod survey;
 mod task;
+mod template;
 pub mod traefik;
+mod transition;
 mod unknown;
 mod users;
+mod wakeup;
 
-pub use classify::restart_time;
-pub use context::Inputs;
+pub use context::{Inputs, Pull, PullResults};
 pub use decision::{Decision, decide};
 pub use decompile::decompile;
 pub use definition::{carry_over, compile, framework_spec, is_stack_name, reserve_memory_limit};
 pub use discovery::{Endpoint, ready_instances};
-pub use placement::{
-    explain,
-    pull::{Pull, PullResults},
-    single_point_of_failure,
-};
+pub use explain::{explain, single_point_of_failure};
 pub use plan::plan;
-pub use routes::{Affected, RouteFeed, RouteIndex, StackRoutes, needs_names, overfull_networks};
+pub use replacement::restart_time;
+pub use routes::{Affected, RouteFeed, RouteIndex, StackRoutes, overfull_networks};
 pub use schedule::next_run;
 pub use simulation::Simulation;
 pub use survey::{Finding, Survey, locate, unlocated_volumes};
-pub use task::{has_own_network, is_memory_limited, pull_task, template_task};
+pub use task::pull_task;
+pub use template::{has_own_network, is_memory_limited, needs_names, template_task};
 pub use unknown::end_conflict;
 pub use users::{future_users, running_users};

@@ -8,10 +8,12 @@ use std::{
 use mesarch_mesos_api::convert::driver_option;
 use mesarch_proto::{mesos::v1, stack as pb};
 use mesarch_state::model::stack::{Template, VolumeUse};
-use mesarch_types::archive::ARCHIVE_LABEL_PREFIX;
-use mesarch_types::data::{Storage, bound_directory, is_system_path, is_volume_name};
+use mesarch_types::{
+    archive::ARCHIVE_LABEL_PREFIX,
+    data::{Storage, bound_directory, is_system_path, is_volume_name},
+};
 
-use crate::task::template_task;
+use crate::template::template_task;
 
 /// Maximum number of named volumes and host paths of a service.
 const MOUNTS_MAX: usize = 64;
@@ -42,6 +44,7 @@ fn mount(volume: &v1::Volume, external: &[String]) -> Option<Mount> {
         let path = volume.host_path.as_ref().or_else(|| Some(&source?.host_path.as_ref()?.path))?;
         return host_path(path, is_writable);
     };
+
     let option = |key: &str| driver_option(named, key);
     let usage = match Storage::of(named.driver.as_deref(), option("type")) {
         Storage::Memory => return None,
@@ -49,19 +52,28 @@ fn mount(volume: &v1::Volume, external: &[String]) -> Option<Mount> {
         Storage::Local if external.contains(&named.name) => VolumeUse::External,
         Storage::Local => VolumeUse::Own,
     };
-    let directory = bound_directory(option).filter(|_| usage == VolumeUse::Own);
-    let bound = directory.and_then(|path| host_path(path, is_writable));
+    if usage == VolumeUse::Own
+        && let Some(directory) = bound_directory(option)
+        && let Some(bound) = host_path(directory, is_writable)
+    {
+        return Some(bound);
+    }
+
     let server = option("o").and_then(|flags| flags.split(',').find_map(|flag| flag.strip_prefix("addr=")));
-    let device = option("device").filter(|_| usage == VolumeUse::Shared);
+    let device = if usage == VolumeUse::Shared { option("device") } else { None };
     let remote =
         device.map(|device| format!("{}{}", server.unwrap_or_default(), device.trim_end_matches('/')));
-    bound.or_else(|| Some(Mount { source: named.name.clone(), usage, is_writable, remote }))
+    Some(Mount { source: named.name.clone(), usage, is_writable, remote })
 }
 
 fn host_path(path: &str, is_writable: bool) -> Option<Mount> {
-    let source = PathBuf::from_iter(Path::new(path).components()).display().to_string();
     let has_data = path.starts_with('/') && (has_parent(path) || !is_system_path(path));
-    has_data.then_some(Mount { source, usage: VolumeUse::Own, is_writable, remote: None })
+    if !has_data {
+        return None;
+    }
+
+    let normalized: PathBuf = Path::new(path).components().collect();
+    Some(Mount { source: normalized.display().to_string(), usage: VolumeUse::Own, is_writable, remote: None })
 }
 
 fn has_parent(path: &str) -> bool {
@@ -76,6 +88,7 @@ pub(crate) fn check(service: &pb::Service) -> Result<(), String> {
             mount.source
         ));
     }
+
     let volumes =
         service.task.iter().flat_map(|task| &task.container).flat_map(|container| &container.volumes);
     let mut named = volumes.filter_map(|volume| volume.source.as_ref()?.docker_volume.as_ref());
@@ -85,6 +98,7 @@ pub(crate) fn check(service: &pb::Service) -> Result<(), String> {
             invalid.name
         ));
     }
+
     let is_invalid =
         |path: &str| path.len() > PATH_BYTES_MAX || path.contains(char::is_control) || has_parent(path);
     if let Some(invalid) = mounts(service).find(|mount| is_invalid(&mount.source)) {
@@ -93,6 +107,7 @@ pub(crate) fn check(service: &pb::Service) -> Result<(), String> {
             invalid.source
         ));
     }
+
     let count = mounts(service).count().max(service.external_volumes.len());
     if count > MOUNTS_MAX { Err(format!("{count} exceed the limit of {MOUNTS_MAX}")) } else { Ok(()) }
 }
@@ -116,9 +131,12 @@ impl StackData {
             let sources =
                 Path::new(&mount.source).ancestors().filter_map(|source| self.0.get(source.to_str()?));
             volumes.extend(sources.map(|source| (source.clone(), mount.usage)));
-            // `0` is the character after `/`.
-            let below = self.0.range(format!("{}/", mount.source)..format!("{}0", mount.source));
-            volumes.extend(below.filter(|_| !service.is_global).map(|source| (source.clone(), mount.usage)));
+            if !service.is_global {
+                // `0` is the character after `/`.
+                let below = self.0.range(format!("{}/", mount.source)..format!("{}0", mount.source));
+                volumes.extend(below.map(|source| (source.clone(), mount.usage)));
+            }
+
             if mount.usage != VolumeUse::Own {
                 volumes.insert(mount.source, mount.usage);
             } else if mount.is_writable {
@@ -141,7 +159,8 @@ pub(crate) fn seeded(template: &Template) -> Vec<String> {
     let task = template_task(template);
     let labels = task.labels.unwrap_or_default().labels;
     let archives = labels.iter().filter(|label| label.key.starts_with(ARCHIVE_LABEL_PREFIX));
-    let targets = BTreeSet::from_iter(archives.map(|label| label.value()));
+    let targets: BTreeSet<_> = archives.map(|label| label.value()).collect();
+
     let volumes = task.container.unwrap_or_default().volumes;
     let filled = volumes.iter().filter(|volume| targets.contains(volume.container_path.as_str()));
     filled.filter_map(|volume| mount(volume, &[])).map(|mount| mount.source).collect()
@@ -152,6 +171,7 @@ pub(crate) fn written(template: &Template) -> BTreeSet<String> {
     if !template.writes_data {
         return BTreeSet::new();
     }
+
     let volumes = template_task(template).container.unwrap_or_default().volumes;
     let writable = volumes.iter().filter_map(|volume| mount(volume, &[])).filter(|mount| mount.is_writable);
     writable.map(|mount| mount.remote.unwrap_or(mount.source)).collect()

@@ -11,9 +11,10 @@ use mesarch_proto::cluster::{ServicePlan, StackPlan, service_plan::Change};
 use mesarch_state::{
     State,
     command::{ServiceAction, StepStack},
-    model::stack::{Location, RunState, ServiceSpec, SlotId, Stack, StopReason, VolumeUse},
+    model::stack::{
+        Instance, Location, RunState, Service, ServiceSpec, SlotId, Stack, StopReason, VolumeUse,
+    },
 };
-
 use mesarch_types::{
     AgentCondition,
     data::{VolumeId, VolumeKind},
@@ -21,13 +22,17 @@ use mesarch_types::{
 };
 
 use crate::{
-    Simulation, data,
+    data,
+    decision::Decision,
     definition::stops_first_by_default,
     diff::differences,
-    explain, is_memory_limited, mounts, next_run,
-    placement::pull,
+    explain::{REMAPPING_HIDES, explain},
+    mounts, pull,
     routes::ExternalNetworks,
-    template_task, traefik, unknown,
+    schedule::next_run,
+    simulation::Simulation,
+    template::{is_memory_limited, template_task},
+    traefik, unknown,
     users::{Writers, only_agent},
 };
 
@@ -39,13 +44,9 @@ const BYTES_PER_WORK: usize = 32;
 /// Maximum number of starts and stops that a plan lists.
 const LINES_MAX: usize = 200;
 
-/// Warning that follows the advice to set `userns-remap`.
-pub(crate) const REMAPPING_HIDES: &str =
-    "this hides the present images, containers and volumes of the engine";
-
-/// The course of one service in the simulation.
+/// The events of one service in the simulation.
 #[derive(Default)]
-struct Course {
+struct ServiceTrace {
     starts: u32,
     stops: u32,
     replaced: u32,
@@ -61,7 +62,7 @@ struct Course {
 
 #[derive(Default)]
 struct Recorder {
-    courses: BTreeMap<String, Course>,
+    traces: BTreeMap<String, ServiceTrace>,
     lines: Vec<String>,
 }
 
@@ -71,45 +72,49 @@ pub fn plan(before: Option<&Stack>, mut simulation: Simulation, name: &str) -> S
     let start = simulation.clone();
     let mut recorder = Recorder::default();
     let is_complete = recorder.simulate(&mut simulation, name);
-    let names: BTreeSet<_> = changed.services.keys().chain(recorder.courses.keys()).cloned().collect();
+
+    let names: BTreeSet<_> = changed.services.keys().chain(recorder.traces.keys()).cloned().collect();
     let mut conflicts = conflicts(before, &changed, &simulation.state);
     let networks = ExternalNetworks::around(&start.state, name, &changed.role);
-    let describe = |service: &String| {
-        let course = recorder.courses.remove(service).unwrap_or_default();
+
+    let mut services = Vec::new();
+    for service in &names {
+        let trace = recorder.traces.remove(service).unwrap_or_default();
         let (change, differences) = compare(before, &changed, service);
-        let obstacles = match &course.failure {
+        let obstacles = match &trace.failure {
             Some(failure) => vec![failure.clone()],
-            None => obstacles(&simulation, name, service).filter(|_| is_complete).unwrap_or_default(),
+            None if is_complete => obstacles(&simulation, name, service).unwrap_or_default(),
+            None => Vec::new(),
         };
-        if change == Change::Unchanged && course.starts + course.stops == 0 && obstacles.is_empty() {
-            return None;
+        if change == Change::Unchanged && trace.starts + trace.stops == 0 && obstacles.is_empty() {
+            continue;
         }
-        let mut notes = target(&changed, service).map_or_else(Vec::new, |spec| {
-            [
-                notes(&start, &changed, spec, &course),
-                Vec::from_iter(late_pull(before.and_then(|before| target(before, service)), spec, &course)),
-                data_notes(&start, &simulation.state, &changed, service, spec),
-                Vec::from_iter(traefik::warning(service, spec)),
-                Vec::from_iter(spec.template.networks.iter().map(|network| networks.describe(network))),
-            ]
-            .concat()
-        });
-        notes.extend(
-            before.into_iter().flat_map(|before| unused_data(&start.state, before, &changed, service)),
-        );
-        Some(ServicePlan {
+
+        let mut notes = Vec::new();
+        if let Some(spec) = target(&changed, service) {
+            notes.extend(rollout_notes(&start, &changed, spec, &trace));
+            notes.extend(late_pull(before.and_then(|before| target(before, service)), spec, &trace));
+            notes.extend(data_notes(&start, &simulation.state, &changed, service, spec));
+            notes.extend(traefik::warning(service, spec));
+            notes.extend(spec.template.networks.iter().map(|network| networks.describe(network)));
+        }
+        if let Some(before) = before {
+            notes.extend(unused_data(&start.state, before, &changed, service));
+        }
+
+        services.push(ServicePlan {
             name: service.clone(),
             change: change.into(),
             differences,
             notes,
             obstacles,
-            starts: course.starts,
-            stops: course.stops,
+            starts: trace.starts,
+            stops: trace.stops,
             conflicts: conflicts.remove(service).unwrap_or_default(),
-        })
-    };
-    let mut services = Vec::from_iter(names.iter().filter_map(describe));
+        });
+    }
     add_notes_about_users(&start, &changed, &mut services);
+
     StackPlan {
         services,
         steps: recorder.lines,
@@ -122,10 +127,35 @@ pub fn plan(before: Option<&Stack>, mut simulation: Simulation, name: &str) -> S
 
 fn kept_images(stack: &Stack) -> Vec<String> {
     let templates = stack.services.keys().filter_map(|name| target(stack, name)).map(|spec| &spec.template);
-    let kept = templates.filter(|template| !template.always_pulls()).filter_map(|template| {
+    let pinned = templates.filter(|template| !template.always_pulls()).filter_map(|template| {
         Some(format!("{}@{}", template.tag()?, stack.digests.get(&template.image_key)?.as_ref()?))
     });
-    BTreeSet::from_iter(kept).into_iter().collect()
+    let distinct: BTreeSet<_> = pinned.collect();
+    distinct.into_iter().collect()
+}
+
+/// Estimates the cost of a decision, in the unit of [`WORK_MAX`].
+fn work_of(state: &State, stack: &Stack, decision: &Decision) -> usize {
+    let slots: usize = stack.services.values().map(|service| service.slots.len()).sum();
+    let agents = state.counts().agents * (1 + decision.wanted.len() / STEP_WORK);
+    let launches = decision.step.iter().flat_map(|step| &step.launches);
+    let launched = launches.filter_map(|launch| stack.spec(&launch.service, launch.revision));
+    let templates: usize = launched.map(|spec| spec.template.task.len() / BYTES_PER_WORK).sum();
+    STEP_WORK + slots + agents + templates
+}
+
+impl ServiceTrace {
+    /// Records the stop of an outdated instance. `ready` is the number of ready instances after the step.
+    fn record_replacement(&mut self, service: &Service, instance: &Instance, ready: Option<usize>) {
+        self.replaced += 1;
+        self.keeps_anonymous_volumes |= instance.keeps_anonymous_volumes;
+        self.least_ready = self.least_ready.into_iter().chain(ready).min();
+
+        let is_alone = service.instances.values().filter(|other| other.slot == instance.slot).count() == 1;
+        if is_alone && instance.is_ready() {
+            self.has_stopped_first = true;
+        }
+    }
 }
 
 impl Recorder {
@@ -135,17 +165,11 @@ impl Recorder {
         while work < WORK_MAX {
             let Some(stack) = simulation.state.stack(name).cloned() else { return true };
             let (decision, has_changed) = simulation.step(name);
-            decision.step.iter().for_each(|step| self.record(&simulation.state, &stack, step));
-            let slots: usize = stack.services.values().map(|service| service.slots.len()).sum();
-            work += STEP_WORK
-                + slots
-                + simulation.state.counts().agents * (1 + decision.wanted.len() / STEP_WORK);
-            let launched = decision
-                .step
-                .iter()
-                .flat_map(|step| &step.launches)
-                .filter_map(|launch| stack.spec(&launch.service, launch.revision));
-            work += launched.map(|spec| spec.template.task.len() / BYTES_PER_WORK).sum::<usize>();
+            if let Some(step) = &decision.step {
+                self.record(&simulation.state, &stack, step);
+            }
+            work += work_of(&simulation.state, &stack, &decision);
+
             if !has_changed && !simulation.run_programs(name) {
                 let Some(timer) = decision.timer else { return true };
                 simulation.now = timer;
@@ -157,27 +181,16 @@ impl Recorder {
     /// `stack` is from before the step.
     fn record(&mut self, state: &State, stack: &Stack, step: &StepStack) {
         for (name, action) in &step.actions {
-            let course = self.courses.entry(name.clone()).or_default();
+            let trace = self.traces.entry(name.clone()).or_default();
             let service = &stack.services[name];
             match action {
-                _ if course.failure.is_some() => {}
+                _ if trace.failure.is_some() => {}
                 ServiceAction::Retire(task, reason) => {
                     let instance = &service.instances[task];
-                    course.stops += 1;
+                    trace.stops += 1;
                     if *reason == StopReason::Outdated {
-                        let ready = state
-                            .stack(&stack.name)
-                            .and_then(|after| after.services.get(name))
-                            .map(|after| after.ready());
-                        let is_alone =
-                            service.instances.values().filter(|other| other.slot == instance.slot).count()
-                                == 1;
-                        course.replaced += 1;
-                        course.keeps_anonymous_volumes |= instance.keeps_anonymous_volumes;
-                        if is_alone && instance.is_ready() {
-                            course.has_stopped_first = true;
-                        }
-                        course.least_ready = course.least_ready.into_iter().chain(ready).min();
+                        let after = state.stack(&stack.name).and_then(|after| after.services.get(name));
+                        trace.record_replacement(service, instance, after.map(|after| after.ready()));
                     }
                     self.lines.push(format!(
                         "stop {name}.{} on {}, because {reason}",
@@ -189,15 +202,16 @@ impl Recorder {
                 | ServiceAction::FailRollout(reason)
                 | ServiceAction::CancelRollout(reason)
                 | ServiceAction::EndRun(_, RunState::Failed, reason) => {
-                    course.failure = Some(format!("would fail: {reason}"))
+                    trace.failure = Some(format!("would fail: {reason}"))
                 }
                 _ => {}
             }
         }
+
         for launch in &step.launches {
-            let course = self.courses.entry(launch.service.clone()).or_default();
-            if course.failure.is_none() {
-                course.starts += 1;
+            let trace = self.traces.entry(launch.service.clone()).or_default();
+            if trace.failure.is_none() {
+                trace.starts += 1;
                 self.lines.push(format!(
                     "start {}.{} on {}",
                     launch.service,
@@ -206,21 +220,27 @@ impl Recorder {
                 ));
             }
         }
+
         for task in step.kills.iter().filter(|task| stack.instance(task).is_none()) {
             let name = stack.parse_task_id(task).map_or(task.as_str(), |(name, ..)| name);
-            let course = self.courses.entry(name.to_owned()).or_default();
-            course.stops += 1;
-            course.unknown_writers +=
-                usize::from(state.task(&stack.framework, task).is_some_and(unknown::has_data));
+            let trace = self.traces.entry(name.to_owned()).or_default();
+            trace.stops += 1;
+            if state.task(&stack.framework, task).is_some_and(unknown::has_data) {
+                trace.unknown_writers += 1;
+            }
             self.lines.push(format!("stop {task}, because the masters have no record of it"));
         }
+
         self.lines.truncate(LINES_MAX);
     }
 }
 
 /// The definition that a service has or is about to get.
 fn target<'a>(stack: &'a Stack, name: &str) -> Option<&'a ServiceSpec> {
-    let service = stack.services.get(name).filter(|_| !stack.is_removing_service(name))?;
+    if stack.is_removing_service(name) {
+        return None;
+    }
+    let service = stack.services.get(name)?;
     stack.spec(name, service.next.or(service.revision)?).map(|spec| &**spec)
 }
 
@@ -232,29 +252,36 @@ fn compare(before: Option<&Stack>, after: &Stack, name: &str) -> (Change, Vec<St
     let Some((before, old)) = before.and_then(|before| Some((before, target(before, name)?))) else {
         return (Change::Added, Vec::new());
     };
+
     let mut lines = differences(old, new);
-    let [old_replicas, new_replicas] = [before, after].map(|stack| stack.services[name].replicas);
-    lines
-        .extend((old_replicas != new_replicas).then(|| format!("replicas {old_replicas} -> {new_replicas}")));
+    let old_replicas = before.services[name].replicas;
+    let new_replicas = after.services[name].replicas;
+    if old_replicas != new_replicas {
+        lines.push(format!("replicas {old_replicas} -> {new_replicas}"));
+    }
     (if lines.is_empty() { Change::Unchanged } else { Change::Changed }, lines)
 }
 
+/// Describes the slots that still wait at the end of the simulation, the most severe reason first.
 fn obstacles(simulation: &Simulation, stack: &str, name: &str) -> Option<Vec<String>> {
     let state = &simulation.state;
     let stack = state.stack(stack)?;
     let service = stack.services.get(name)?;
-    let mut waiting = BTreeMap::<_, Vec<_>>::new();
+
+    let mut waiting = BTreeMap::<u8, Vec<SlotId>>::new();
     for (id, slot) in &service.slots {
-        slot.wait.inspect(|(reason, _)| waiting.entry(*reason).or_default().push(*id));
+        if let Some((reason, _)) = slot.wait {
+            waiting.entry(reason.severity()).or_default().push(*id);
+        }
     }
-    let describe = |slots: Vec<SlotId>| {
-        Some(format!(
-            "{} of {} slots: {}",
-            slots.len(),
-            service.slots.len(),
-            explain(state, &simulation.conditions, stack, name, slots[0])?
-        ))
-    };
+
+    let mut lines = Vec::new();
+    for slots in waiting.values().rev() {
+        if let Some(text) = explain(state, &simulation.conditions, stack, name, slots[0]) {
+            lines.push(format!("{} of {} slots: {text}", slots.len(), service.slots.len()));
+        }
+    }
+
     // A run waits for such an instance, and a global service has no slot for it.
     let lost = service
         .instances
@@ -263,53 +290,72 @@ fn obstacles(simulation: &Simulation, stack: &str, name: &str) -> Option<Vec<Str
             !instance.is_reachable && (instance.slot.run > 0) == service.slots.contains_key(&instance.slot)
         })
         .count();
-    let lost = (lost > 0).then(|| format!("instances on unreachable agents without a replacement: {lost}"));
-    Some(waiting.into_values().rev().filter_map(describe).chain(lost).collect())
+    if lost > 0 {
+        lines.push(format!("instances on unreachable agents without a replacement: {lost}"));
+    }
+    Some(lines)
 }
 
-fn notes(simulation: &Simulation, stack: &Stack, spec: &ServiceSpec, course: &Course) -> Vec<String> {
+/// Describes the pace of the update, the limit of memory, and the next run.
+fn rollout_notes(
+    simulation: &Simulation,
+    stack: &Stack,
+    spec: &ServiceSpec,
+    trace: &ServiceTrace,
+) -> Vec<String> {
     let state = &simulation.state;
     let template = &spec.template;
+
     let mut notes = Vec::new();
-    if let Some(least_ready) = course.least_ready {
+    if let Some(least_ready) = trace.least_ready {
         let pace = match spec.update.parallelism {
             1 => "one by one".to_owned(),
-            slots => format!("{} at a time", slots.min(course.replaced)),
+            slots => format!("{} at a time", slots.min(trace.replaced)),
         };
         notes.push(format!(
             "{} replaced {pace}, {}; at least {least_ready} stay ready",
-            course.replaced,
-            order(spec, course)
+            trace.replaced,
+            order(spec, trace)
         ));
     }
-    if course.unknown_writers > 1 {
+    if trace.unknown_writers > 1 {
         notes.push(format!(
             "{} instances that the backup lacks stop at once, before their successors start",
-            course.unknown_writers
+            trace.unknown_writers
         ));
     }
+
     let reserved = template.resources.get("mem");
-    if let Some(limit) = template.memory_limit().filter(|_| is_memory_limited(state, &stack.role)) {
+    if let Some(limit) = template.memory_limit()
+        && is_memory_limited(state, &stack.role)
+    {
         notes.push(if limit > reserved.to_f64() {
             format!("memory is limited to the reservation of {reserved} MB, because the quota limits memory")
         } else {
             format!("each instance reserves its limit of {reserved} MB, because the quota limits memory")
         });
     }
-    notes.extend(next_run(spec, simulation.wall).map(|(_, time)| format!("next run at {time}")));
+
+    if let Some((_, time)) = next_run(spec, simulation.wall) {
+        notes.push(format!("next run at {time}"));
+    }
     notes
 }
 
 /// Warns if a service is down while its agent pulls the new image.
-fn late_pull(old: Option<&ServiceSpec>, new: &ServiceSpec, course: &Course) -> Option<String> {
-    let is_late = course.has_stopped_first
+fn late_pull(old: Option<&ServiceSpec>, new: &ServiceSpec, trace: &ServiceTrace) -> Option<String> {
+    let is_late = trace.has_stopped_first
         && pull::has_new_image(&old?.template, &new.template)
         && !pull::can_pull_early(&new.template);
-    is_late.then(|| {
+    if !is_late {
+        return None;
+    }
+
+    Some(
         "an instance stops before the new image is pulled, because a fetched file may have the registry's login; without \
          `x-mesarch.fetch`, the pull comes first"
-            .to_owned()
-    })
+            .to_owned(),
+    )
 }
 
 /// Adds each note of [`user_in_container`] only to the first service to which it applies, because these notes are long.
@@ -321,6 +367,7 @@ fn add_notes_about_users(simulation: &Simulation, stack: &Stack, services: &mut 
             by_note.entry(note).or_default().push(service);
         }
     }
+
     for (note, mut affected) in by_note {
         let others = first_few(affected.iter().skip(1).map(|service| &service.name));
         affected[0].notes.push(if others.is_empty() { note } else { format!("{note} (also for {others})") });
@@ -334,6 +381,7 @@ fn user_in_container(simulation: &Simulation, spec: &ServiceSpec) -> Option<Stri
     if !is_docker || spec.template.needs_user_namespace {
         return None;
     }
+
     let is_confined = is_confined(&task);
     let unsuited = simulation.state.agents().filter(|agent| {
         let conditions = simulation.conditions.get(agent.id.as_str()).copied().unwrap_or_default();
@@ -344,6 +392,7 @@ fn user_in_container(simulation: &Simulation, spec: &ServiceSpec) -> Option<Stri
     if hosts.is_empty() {
         return None;
     }
+
     Some(if is_confined {
         format!(
             "on {hosts} it runs as the team's Unix user, which fails with images that start as root; an administrator sets \
@@ -362,6 +411,7 @@ fn data_notes(start: &Simulation, end: &State, stack: &Stack, name: &str, spec: 
     let keeps_anonymous = data::keeps_anonymous_volumes(end, stack, name, spec, 1);
     let silent = first_few(start.survey.silent.iter().map(|agent| start.state.host_of(agent)));
     let seeded = mounts::seeded(&spec.template);
+
     let mut notes = Vec::new();
     for (id, usage) in data::located_volumes(end, stack, name, spec, keeps_anonymous) {
         let before = start.state.volume(&id).map(|volume| &volume.location);
@@ -378,6 +428,7 @@ fn data_notes(start: &Simulation, end: &State, stack: &Stack, name: &str, spec: 
             None if id.kind() == VolumeKind::Slot || usage == VolumeUse::Ephemeral => continue,
             None => format!("its data {id} has no agent yet"),
         };
+
         let is_certain =
             silent.is_empty() || matches!(before, Some(Location::Local(_) | Location::Shared(_)));
         notes.push(if is_certain {
@@ -397,11 +448,15 @@ fn unused_data(state: &State, before: &Stack, after: &Stack, name: &str) -> Vec<
         })
     };
     let earlier = target(before, name).into_iter().flat_map(|spec| before.volumes_of(name, spec));
-    let describe = |id: VolumeId| {
-        let host = state.host_of(state.volume(&id)?.location.agent()?);
-        Some(format!("its data {id} stays on {host}, and no service uses it any more"))
-    };
-    earlier.filter(|id| !is_used(id)).filter_map(describe).collect()
+
+    let mut notes = Vec::new();
+    for id in earlier.filter(|id| !is_used(id)) {
+        if let Some(agent) = state.volume(&id).and_then(|volume| volume.location.agent()) {
+            let host = state.host_of(agent);
+            notes.push(format!("its data {id} stays on {host}, and no service uses it any more"));
+        }
+    }
+    notes
 }
 
 /// Names, by service, the data that a stack begins to write although other stacks write it. `end` has the agents of that data.
@@ -409,8 +464,9 @@ fn conflicts(before: Option<&Stack>, after: &Stack, end: &State) -> BTreeMap<Str
     let earlier_specs = before
         .into_iter()
         .flat_map(|before| before.services.keys().filter_map(move |name| target(before, name)));
-    let earlier = BTreeSet::from_iter(earlier_specs.flat_map(|spec| mounts::written(&spec.template)));
+    let earlier: BTreeSet<_> = earlier_specs.flat_map(|spec| mounts::written(&spec.template)).collect();
     let writers = LazyCell::new(|| Writers::of(end));
+
     let mut conflicts = BTreeMap::<String, Vec<String>>::new();
     for name in after.services.keys() {
         let Some(spec) = target(after, name) else { continue };
@@ -426,15 +482,15 @@ fn conflicts(before: Option<&Stack>, after: &Stack, end: &State) -> BTreeMap<Str
     conflicts
 }
 
-fn order(spec: &ServiceSpec, course: &Course) -> &'static str {
-    if spec.template.writes_data || course.keeps_anonymous_volumes {
+fn order(spec: &ServiceSpec, trace: &ServiceTrace) -> &'static str {
+    if spec.template.writes_data || trace.keeps_anonymous_volumes {
         "stop first because of its volumes"
     } else if spec.update.stop_first && stops_first_by_default(spec.is_global, spec.replicas, &spec.template)
     {
         "stop first, as a single instance with no ports or a fixed one does unless it has `order: start-first`"
     } else if spec.update.stop_first {
         "stop first"
-    } else if !course.has_stopped_first {
+    } else if !trace.has_stopped_first {
         "start first"
     } else if spec.template.ports.iter().any(|port| port.host.is_some()) {
         "stop first because no spare agent has its host ports"

@@ -13,12 +13,12 @@ use mesarch_state::{
 use mesarch_types::{Millis, TaskState};
 
 use crate::{
-    classify::is_misplaced,
+    agents::{conditions::is_deferred, filter},
     context::{Member, ServiceView},
     data,
     diff::duration,
-    placement::{conditions, explain_wait, pull},
-    unknown,
+    explain::explain_wait,
+    pull, unknown,
 };
 
 /// Number of failed new instances after which an update fails.
@@ -35,35 +35,39 @@ enum Dependency {
 
 /// Begins or cancels the rollout that waits, as its dependencies demand.
 pub(crate) fn begin(view: &ServiceView<'_>) -> Vec<ServiceAction> {
-    Vec::from_iter(next_rollout(view))
-}
+    let Some(next) = view.service.next else { return Vec::new() };
+    let spec = view.spec_in(next);
 
-fn next_rollout(view: &ServiceView<'_>) -> Option<ServiceAction> {
-    let next = view.service.next?;
-    let template = &view.spec_in(next).template;
-    if view.service.revision.is_some()
-        && template.restarted_in == next
-        && template.runs_like(&view.spec.template)
-    {
-        // A restart needs nothing new from other services.
-        return Some(ServiceAction::BeginRollout);
+    // A restart needs nothing new from other services.
+    let is_restart = view.service.revision.is_some()
+        && spec.template.restarted_in == next
+        && spec.template.runs_like(&view.spec.template);
+    if is_restart {
+        return vec![ServiceAction::BeginRollout];
     }
+
     let mut is_waiting = false;
-    for (name, condition) in &view.spec_in(next).depends_on {
+    for (name, condition) in &spec.depends_on {
         let cancel =
-            |problem| Some(ServiceAction::CancelRollout(format!("it depends on {name}, which {problem}")));
+            |problem| vec![ServiceAction::CancelRollout(format!("it depends on {name}, which {problem}"))];
         match dependency(view, name, *condition) {
             Dependency::Satisfied => {}
             // A cancellation would also end the rollout of the earlier revision.
             _ if view.service.rollout.phase.is_active() => is_waiting = true,
             Dependency::Failed => return cancel("has failed"),
-            Dependency::Down if view.is_past_deadline(view.service.rollout.progress_at) => {
+            Dependency::Down if view.context.is_due(dependency_deadline(view)) => {
                 return cancel("is not ready");
             }
             Dependency::Down | Dependency::RollingOut => is_waiting = true,
         }
     }
-    (!is_waiting).then_some(ServiceAction::BeginRollout)
+
+    if is_waiting { Vec::new() } else { vec![ServiceAction::BeginRollout] }
+}
+
+/// The cluster time until which a rollout waits for a dependency that is down.
+pub(crate) fn dependency_deadline(view: &ServiceView<'_>) -> Millis {
+    view.deadline_after(view.service.rollout.progress_at)
 }
 
 fn dependency(view: &ServiceView<'_>, name: &str, condition: Condition) -> Dependency {
@@ -78,6 +82,7 @@ fn dependency(view: &ServiceView<'_>, name: &str, condition: Condition) -> Depen
     if other.rollout.failure.is_some() {
         return Dependency::Failed;
     }
+
     let mut current =
         other.instances.iter().filter(|(_, instance)| instance.fingerprint == spec.template.fingerprint);
     let is_met = current.any(|(id, instance)| match condition {
@@ -87,6 +92,7 @@ fn dependency(view: &ServiceView<'_>, name: &str, condition: Condition) -> Depen
         Condition::Healthy => instance.is_ready(),
         Condition::Completed => false,
     });
+
     if !is_met && other.rollout.phase.is_active() {
         Dependency::RollingOut
     } else if !is_met && condition == Condition::Healthy && other.desired() > 0 {
@@ -113,50 +119,65 @@ pub(crate) fn completed_slots(view: &ServiceView<'_>) -> Vec<SlotId> {
 /// Ends the rollout of a service if it has succeeded or failed.
 pub(crate) fn end(view: &ServiceView<'_>) -> Vec<ServiceAction> {
     // A slot that is about to complete is progress.
-    Vec::from_iter(completed_slots(view).is_empty().then(|| result(view)).flatten())
-}
+    if !completed_slots(view).is_empty() {
+        return Vec::new();
+    }
 
-fn result(view: &ServiceView<'_>) -> Option<ServiceAction> {
     let service = view.service;
     let rollout = &service.rollout;
-    let revision = service.revision?;
+    let Some(revision) = service.revision else { return Vec::new() };
     let may_recover = rollout.phase == Phase::Failed
         && rollout.failure.as_ref().is_some_and(|(failed, _)| *failed == revision);
     if (rollout.phase.is_active() || may_recover) && is_rolled_out(view) {
-        return Some(ServiceAction::CompleteRollout);
+        return vec![ServiceAction::CompleteRollout];
     }
     if !rollout.phase.is_active() {
-        return None;
+        return Vec::new();
     }
-    let is_update = service.completed.is_some() && !view.has_current_template(service.completed);
+
+    let Some(reason) = failure(view) else { return Vec::new() };
+    let has_moved =
+        service.completed.is_some_and(|completed| view.spec_in(completed).placement != view.spec.placement);
+    let may_roll_back = rollout.phase == Phase::Updating && !view.spec.update.pause_on_failure;
+    if may_roll_back && (is_update(view) || has_moved) {
+        vec![ServiceAction::RollBack(reason)]
+    } else {
+        vec![ServiceAction::FailRollout(reason)]
+    }
+}
+
+/// Returns true if the last completed rollout had another template.
+fn is_update(view: &ServiceView<'_>) -> bool {
+    view.service.completed.is_some() && !view.has_current_template(view.service.completed)
+}
+
+/// Returns the reason why the active rollout has failed.
+fn failure(view: &ServiceView<'_>) -> Option<String> {
+    if let Some(failure) = pull::failure(view) {
+        return Some(failure);
+    }
+
+    let rollout = &view.service.rollout;
     // Several slots may have failed once on the same broken agent.
-    let keeps_failing =
-        rollout.failures >= FAILURES_MAX && service.slots.values().any(|slot| slot.failures >= FAILURES_MAX);
-    let with_obstacle = |problem: String| {
-        obstacle(view).map_or_else(|| problem.clone(), |obstacle| format!("{problem} ({obstacle})"))
-    };
-    let reason = if let Some(failure) = pull::failure(view) {
-        failure
-    } else if (is_update || rollout.phase == Phase::RollingBack) && keeps_failing {
-        with_obstacle(format!("{} new instances have failed", rollout.failures))
-    } else if view.is_past_deadline(rollout.progress_at.saturating_add(intended_pause(view))) {
-        with_obstacle(format!("no new stable instance for {}", duration(view.spec.update.deadline)))
+    let keeps_failing = rollout.failures >= FAILURES_MAX
+        && view.service.slots.values().any(|slot| slot.failures >= FAILURES_MAX);
+    let problem = if (is_update(view) || rollout.phase == Phase::RollingBack) && keeps_failing {
+        format!("{} new instances have failed", rollout.failures)
+    } else if view.context.is_due(progress_deadline(view)) {
+        format!("no new stable instance for {}", duration(view.spec.update.deadline))
     } else {
         return None;
     };
-    let has_moved =
-        service.completed.is_some_and(|completed| view.spec_in(completed).placement != view.spec.placement);
-    let rolls_back =
-        rollout.phase == Phase::Updating && !view.spec.update.pause_on_failure && (is_update || has_moved);
-    Some(if rolls_back { ServiceAction::RollBack(reason) } else { ServiceAction::FailRollout(reason) })
+
+    match obstacle(view) {
+        Some(obstacle) => Some(format!("{problem} ({obstacle})")),
+        None => Some(problem),
+    }
 }
 
-/// Returns true for a global slot whose agent cannot start an instance now. A rollout leaves it out, and its instance is replaced later.
-pub(crate) fn is_deferred(view: &ServiceView<'_>, slot: &Slot) -> bool {
-    let agent = slot.agent.as_ref().and_then(|agent| view.context.state.agent(agent));
-    agent.is_some_and(|agent| {
-        !agent.accepts_tasks() || conditions::is_unfit(view, &agent.id, &view.spec.template)
-    })
+/// The cluster time at which the active rollout fails unless it makes progress.
+pub(crate) fn progress_deadline(view: &ServiceView<'_>) -> Millis {
+    view.deadline_after(view.service.rollout.progress_at.saturating_add(intended_pause(view)))
 }
 
 fn is_rolled_out(view: &ServiceView<'_>) -> bool {
@@ -166,12 +187,13 @@ fn is_rolled_out(view: &ServiceView<'_>) -> bool {
     let is_proven = slots.is_empty()
         || view.has_current_template(view.service.completed)
         || slots.values().any(|slot| is_done(slot));
+
     is_proven
         && slots.values().all(|slot| is_deferred(view, slot) || is_done(slot))
         && view.reachable().all(|Member { instance, .. }| {
             let is_current = view.is_current(instance);
             view.service.slots.get(&instance.slot).is_some_and(|slot| is_current || is_deferred(view, slot))
-                && !is_misplaced(view, instance, view.spec)
+                && !filter::is_misplaced(view, instance, view.spec)
                 && !data::has_moved(view, instance)
         })
 }
@@ -182,53 +204,71 @@ fn intended_pause(view: &ServiceView<'_>) -> Millis {
     let tasks = stopping.filter_map(|member| view.task(member));
     let grace_ns = tasks
         .filter_map(|task| Some(fields::TaskInfo(&task.spec.info).kill_policy()?.grace_period?.nanoseconds));
-    view.spec
-        .update
-        .delay
-        .saturating_add(Millis(grace_ns.max().unwrap_or_default().unsigned_abs() / 1_000_000))
+    let grace = Millis(grace_ns.max().unwrap_or_default().unsigned_abs() / 1_000_000);
+    view.spec.update.delay.saturating_add(grace)
 }
 
-/// The most telling reason why slots make no progress.
+/// The most informative reason why slots make no progress.
 pub(crate) fn obstacle(view: &ServiceView<'_>) -> Option<String> {
     let slots = &view.service.slots;
-    let wait = slots.iter().filter_map(|(id, slot)| Some((slot.wait?.0, *id))).max();
-    let ends = slots.values().filter(|slot| slot.failures > 0).filter_map(|slot| slot.last_end.as_ref());
-    let failure =
-        ends.max_by_key(|end| end.at).filter(|_| wait.is_none_or(|(reason, _)| reason < WaitReason::NoAgent));
-    failure.map(|end| end.message.clone()).or_else(|| explain_wait(view, wait?.1))
+    let waits = slots.iter().filter_map(|(id, slot)| Some((slot.wait?.0, *id)));
+    let worst_wait = waits.max_by_key(|(reason, id)| (reason.severity(), *id));
+    let is_unplaceable = worst_wait.is_some_and(|(reason, _)| reason.is_unplaceable());
+
+    let failures = slots.values().filter(|slot| slot.failures > 0).filter_map(|slot| slot.last_end.as_ref());
+    if !is_unplaceable && let Some(last_failure) = failures.max_by_key(|end| end.at) {
+        return Some(last_failure.message.clone());
+    }
+
+    let (_, slot) = worst_wait?;
+    explain_wait(view, slot)
 }
 
 /// The slots that the rollout reaches now, those without a ready instance first.
 pub(crate) fn reached_slots(view: &ServiceView<'_>) -> BTreeSet<SlotId> {
-    let slots = &view.service.slots;
-    let rollout = &view.service.rollout;
-    let policy = &view.spec.update;
-    if !rollout.phase.is_active() {
+    if !view.service.rollout.phase.is_active() {
         return BTreeSet::new();
     }
-    let is_delay_over =
-        rollout.slot_completed_at.is_none_or(|at| view.context.is_due(at.saturating_add(policy.delay)));
-    let is_outdated = |slot: &Slot| {
-        !slot.is_updating
-            && !is_deferred(view, slot)
-            && slot.revision.is_some()
-            && !view.has_current_template(slot.revision)
-    };
-    let is_served = |id: SlotId| view.members(id).any(|member| member.instance.is_ready());
-    let outdated: BTreeSet<_> =
-        slots.iter().filter(|(_, slot)| is_outdated(slot)).map(|(id, _)| (is_served(*id), *id)).collect();
+
+    // The revision of these slots is from a backup, and a newer one may have written their data.
+    let slots = &view.service.slots;
+    let mut reached = unknown::vacant_slots(view);
+    reached.retain(|id| slots.get(id).is_some_and(|slot| awaits_update(view, slot)));
+    if !view.context.is_due(next_slot_at(view)) {
+        return reached;
+    }
+
     let updating = || slots.values().filter(|slot| slot.is_updating);
+    let in_progress = updating().count();
     // These slots wait for a broken one, which only the new revision may be able to repair.
     let blocked = updating().filter(|slot| matches!(slot.wait, Some((WaitReason::Availability, _)))).count();
-    let in_progress = updating().count();
-    // The revision of these slots is from a backup, and a newer one may have written their data.
-    let mut reached = unknown::vacant_slots(view);
-    reached.retain(|id| slots.get(id).is_some_and(|slot| is_outdated(slot)));
-    for (is_served, id) in outdated {
-        let limit = policy.parallelism as usize + if is_served { 0 } else { blocked };
-        if is_delay_over && in_progress + reached.len() < limit {
+
+    let outdated: BTreeSet<_> = slots
+        .iter()
+        .filter(|(_, slot)| awaits_update(view, slot))
+        .map(|(id, _)| (view.has_ready_instance(*id), *id))
+        .collect();
+    for (is_ready, id) in outdated {
+        let limit = view.spec.update.parallelism as usize + if is_ready { 0 } else { blocked };
+        if in_progress + reached.len() < limit {
             reached.insert(id);
         }
     }
     reached
+}
+
+/// The cluster time at which the delay after the last completed slot ends.
+pub(crate) fn next_slot_at(view: &ServiceView<'_>) -> Millis {
+    view.service
+        .rollout
+        .slot_completed_at
+        .map_or(Millis::ZERO, |at| at.saturating_add(view.spec.update.delay))
+}
+
+/// Returns true if a slot has an old template, and the rollout has yet to reach it.
+fn awaits_update(view: &ServiceView<'_>, slot: &Slot) -> bool {
+    !slot.is_updating
+        && !is_deferred(view, slot)
+        && slot.revision.is_some()
+        && !view.has_current_template(slot.revision)
 }

@@ -25,7 +25,7 @@ use mesarch_types::{AgentId, Role, TaskState, text::first_few};
 use prost::Message;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::task::{has_own_network, template_task};
+use crate::template::{has_own_network, needs_names, template_task};
 
 /// Number of gone agents that a table lists.
 const GONE_AGENTS_MAX: usize = 64;
@@ -33,18 +33,6 @@ const GONE_AGENTS_MAX: usize = 64;
 const NETWORK_SERVICES_MAX: usize = 256;
 
 type Name = Arc<str>;
-
-/// Returns true if the instances of a service are containers with their own network, and have a service to call.
-pub fn needs_names(stack: &Stack, service: &str, spec: &ServiceSpec) -> bool {
-    // For its own name alone, each instance of a log shipper would need the routes to all others.
-    let is_target = |name: &String| {
-        !(spec.is_global && name == service)
-            && stack.current_spec(name).is_some_and(|spec| spec.job.is_none())
-    };
-    let calls_other_stacks = !spec.template.links.is_empty() || !spec.template.networks.is_empty();
-    has_own_network(&template_task(&spec.template))
-        && (calls_other_stacks || stack.services.keys().any(is_target))
-}
 
 /// The external networks of a role, as its other stacks name them in their newest revisions.
 pub(crate) struct ExternalNetworks<'a> {
@@ -74,7 +62,8 @@ impl<'a> ExternalNetworks<'a> {
                 self.role
             );
         };
-        format!("network {network} links it to services of {}", first_few(BTreeSet::from_iter(stacks)))
+        let distinct: BTreeSet<_> = stacks.iter().collect();
+        format!("network {network} links it to services of {}", first_few(distinct))
     }
 }
 
@@ -83,17 +72,18 @@ pub fn overfull_networks(state: &State, stack: &str, role: &Role, revision: &Rev
     let others = ExternalNetworks::around(state, stack, role).members;
     let mut counts = BTreeMap::<&str, usize>::new();
     for network in revision.services.values().flat_map(|spec| &spec.template.networks) {
-        *counts
-            .entry(network.as_str())
-            .or_insert_with(|| others.get(network.as_str()).map_or(0, Vec::len)) += 1;
+        let in_other_stacks = others.get(network.as_str()).map_or(0, Vec::len);
+        *counts.entry(network.as_str()).or_insert(in_other_stacks) += 1;
     }
-    let describe = |(network, count): (&str, usize)| {
+
+    let overfull = counts.into_iter().filter(|(_, count)| *count > NETWORK_SERVICES_MAX);
+    let errors = overfull.map(|(network, count)| {
         format!(
             "networks: {network} would have {count} services, and the limit is {NETWORK_SERVICES_MAX}; use several networks, or \
              `external_links`"
         )
-    };
-    counts.into_iter().filter(|(_, count)| *count > NETWORK_SERVICES_MAX).map(describe).collect()
+    });
+    errors.collect()
 }
 
 /// The routes of one stack, by `STACK/SERVICE`.
@@ -104,12 +94,14 @@ impl StackRoutes {
     /// Computes the routes of a stack, which may not exist. They share what has not changed with `old`.
     pub fn of(state: &State, stack: &str, old: &Self) -> Self {
         let Some(stack) = state.stack(stack) else { return Self::default() };
-        let with_name = |service: &String| {
+        let mut routes = BTreeMap::new();
+        for service in stack.services.keys() {
             let name = Name::from(format!("{}/{service}", stack.name));
-            let route = route(state, stack, service, old.0.get(&name))?;
-            Some((name, route))
-        };
-        Self(stack.services.keys().filter_map(with_name).collect())
+            if let Some(route) = route(state, stack, service, old.0.get(&name)) {
+                routes.insert(name, route);
+            }
+        }
+        Self(routes)
     }
 
     fn has_callers(&self) -> bool {
@@ -119,24 +111,28 @@ impl StackRoutes {
 
 /// Returns `None` for a job that calls nothing.
 fn route(state: &State, stack: &Stack, name: &str, old: Option<&Arc<Route>>) -> Option<Arc<Route>> {
-    let (record, current) = (stack.services.get(name)?, stack.current_spec(name)?);
-    let revisions = BTreeSet::from_iter(record.instances.values().map(|instance| instance.revision));
-    let with_spec = |revision| {
-        let spec = stack.effective_spec(name, revision)?;
-        Some((revision, (&**spec, has_own_network(&template_task(&spec.template)))))
-    };
-    let specs: BTreeMap<_, _> = revisions.into_iter().filter_map(with_spec).collect();
+    let record = stack.services.get(name)?;
+    let current = stack.current_spec(name)?;
+    let revisions: BTreeSet<_> = record.instances.values().map(|instance| instance.revision).collect();
+    let mut specs = BTreeMap::<u32, (&ServiceSpec, bool)>::new();
+    for revision in revisions {
+        if let Some(spec) = stack.effective_spec(name, revision) {
+            specs.insert(revision, (&**spec, has_own_network(&template_task(&spec.template))));
+        }
+    }
+
     // The definition in force comes last, and so decides the meaning of an alias and the address of a port.
     let all = || specs.values().map(|(spec, _)| *spec).chain([&**current]);
     let links = all().flat_map(|spec| &spec.template.links).map(|(alias, link)| {
         (alias.clone(), pb::Link { service: link.service.clone(), role: link.role.to_string() })
     });
-    let networks = BTreeSet::from_iter(all().flat_map(|spec| &spec.template.networks));
+    let networks: BTreeSet<_> = all().flat_map(|spec| &spec.template.networks).collect();
     let mut published = BTreeMap::<u32, Option<&IpAddr>>::new();
     for spec in all() {
         published
             .extend(spec.published.keys().map(|port| (u32::from(*port), spec.published_addresses.get(port))));
     }
+
     let mut service = pb::Service {
         framework: stack.framework.to_string(),
         role: stack.role.to_string(),
@@ -156,33 +152,43 @@ fn route(state: &State, stack: &Stack, name: &str, old: Option<&Arc<Route>>) -> 
     if current.job.is_some() && !service.is_caller {
         return None;
     }
+
     let mut instances = old.map(|old| old.instances.clone()).unwrap_or_default();
-    let mut ended = BTreeSet::from_iter(instances.keys().cloned());
+    let mut ended: BTreeSet<_> = instances.keys().cloned().collect();
     service.digest = xxh3_64(&service.encode_to_vec());
     service.location_digest = service.digest;
+
     let ready = record.instances.values().filter(|instance| instance.is_reachable && instance.is_ready());
-    let ready_slots = BTreeSet::from_iter(ready.map(|instance| instance.slot));
+    let ready_slots: BTreeSet<_> = ready.map(|instance| instance.slot).collect();
     for (id, record) in &record.instances {
         let Some((spec, has_own_network)) = specs.get(&record.revision) else { continue };
-        let Some(instance) = instance(state, record, [spec, current]) else { continue };
+        let Some(instance) = instance(state, record, spec, current) else { continue };
         // An agent that has only lost the masters still runs its instances.
         let may_run = state.task(&stack.framework, id).is_none_or(|task| task.state == TaskState::Running);
         let may_serve = may_run && spec.job.is_none();
         let mut instance = pb::Instance { has_own_network: *has_own_network, ..instance };
+
         let seed = xxh3_64_with_seed(id.as_str().as_bytes(), u64::from(may_serve));
         let location = xxh3_64_with_seed(&instance.encode_to_vec(), seed);
         service.location_digest = service.location_digest.wrapping_add(location);
         instance.set_state(instance_state(record, may_serve, ready_slots.contains(&record.slot)));
         let hash = xxh3_64_with_seed(&instance.state.to_le_bytes(), location);
         service.digest = service.digest.wrapping_add(hash);
+
         ended.remove(id.as_str());
         if instances.get(id.as_str()).is_none_or(|known| **known != instance) {
             instances.insert(id.as_str().into(), Arc::new(instance));
         }
     }
-    ended.iter().for_each(|id| drop(instances.remove(id)));
+    for id in &ended {
+        instances.remove(id);
+    }
+
     let route = Route { service, instances };
-    Some(old.filter(|old| ***old == route).cloned().unwrap_or_else(|| Arc::new(route)))
+    match old {
+        Some(old) if **old == route => Some(Arc::clone(old)),
+        _ => Some(Arc::new(route)),
+    }
 }
 
 fn instance_state(record: &Instance, may_serve: bool, is_slot_ready: bool) -> InstanceState {
@@ -200,7 +206,12 @@ fn instance_state(record: &Instance, may_serve: bool, is_slot_ready: bool) -> In
 }
 
 /// Returns the agent and the ports of an instance.
-fn instance(state: &State, record: &Instance, [own, current]: [&ServiceSpec; 2]) -> Option<pb::Instance> {
+fn instance(
+    state: &State,
+    record: &Instance,
+    own: &ServiceSpec,
+    current: &ServiceSpec,
+) -> Option<pb::Instance> {
     let agent = state.remembered_agent(&record.agent)?;
     // Of two ports with one target, the first one counts.
     let tcp = own.template.ports.iter().zip(&record.ports).filter(|(port, _)| !port.is_udp).rev();
@@ -210,6 +221,7 @@ fn instance(state: &State, record: &Instance, [own, current]: [&ServiceSpec; 2])
         current.published.iter().filter(|(_, target)| host_ports.contains_key(&(**target).into()));
     let published =
         still_possible.chain(&own.published).map(|(port, target)| ((*port).into(), (*target).into()));
+
     Some(pb::Instance {
         agent: agent.id.to_string(),
         address: authority(agent.spec.host(), agent.spec.forwarder_port),
@@ -245,12 +257,13 @@ impl RouteFeed {
     /// Returns the update that brings the agent to `table`.
     pub fn next(&mut self, state: &State, table: Table) -> pb::TableUpdate {
         let held = held_routes(state, self.held.iter());
-        let released = Vec::from_iter(self.held.difference(&held).cloned());
+        let released: Vec<_> = self.held.difference(&held).cloned().collect();
         self.held = held;
         // The update then replaces these routes as a whole.
         for name in &released {
             self.sent.services.remove(name.as_str());
         }
+
         let table = self.additions(state, table);
         let mut update = self.without_removals(table.changes_since(&self.sent));
         update.removed.extend(released.into_iter().filter(|name| table.route(name).is_none()));
@@ -272,6 +285,7 @@ impl RouteFeed {
             let Some(mut route) = route.filter(|route| !is_paused && !route.instances.is_empty()) else {
                 continue;
             };
+
             // The agent's route has further instances, so a later stream must not take it for the masters' one.
             let service = &mut Arc::make_mut(&mut route).service;
             service.digest = !service.digest;
@@ -300,14 +314,15 @@ fn held_routes<'a>(state: &State, services: impl Iterator<Item = &'a String>) ->
     let may_run = |orphan: &Framework| {
         !orphan.unreachable.is_empty() || state.tasks_of(&orphan.id).any(|task| !task.state.is_terminal())
     };
-    let is_held = |name: &&String| {
+
+    let held = services.filter(|name| {
         let (stack, service) = name.split_once('/').unwrap_or_default();
         match state.stack(stack) {
             Some(stack) => is_paused_by_restore(stack) || awaits_successor(state, stack, service),
             None => *lacks_agent || state.orphaned_stack(stack).is_some_and(may_run),
         }
-    };
-    services.filter(is_held).cloned().collect()
+    });
+    held.cloned().collect()
 }
 
 /// Returns true if only instances without a record can serve the requests of a service.
@@ -400,6 +415,7 @@ impl RouteIndex {
         if !old.0.iter().chain(&new.0).any(|item| has_changed(&item)) {
             return;
         }
+
         let is_shared = old.has_callers() || new.has_callers();
         for (_, route) in old.0.iter().chain(&new.0).filter(|item| is_shared || has_changed(item)) {
             affected.agents.extend(agents_of(route));
@@ -411,24 +427,12 @@ impl RouteIndex {
             affected.agents.extend(self.linked(name, route).flat_map(|(_, other)| agents_of(other)));
         }
         affected.agents.extend(self.members(&networks).flat_map(|(_, member)| agents_of(member)));
+
         for (name, route) in old.0.iter().filter(has_changed) {
-            networks_of(route).for_each(|network| _ = self.by_network.remove(&(network, name.clone())));
-            self.published.services.remove(name);
-            agents_of(route).for_each(|agent| _ = self.by_agent.remove(&(agent, name.clone())));
-            route
-                .service
-                .links
-                .values()
-                .for_each(|link| _ = self.by_link.remove(&(link.service.clone(), name.clone())));
+            self.unindex_route(name, route);
         }
         for (name, route) in new.0.iter().filter(has_changed) {
-            if !route.service.published.is_empty() {
-                self.published.services.insert(name.clone(), route.clone());
-            }
-            self.by_network.extend(networks_of(route).map(|network| (network, name.clone())));
-            self.by_agent.extend(agents_of(route).map(|agent| (agent, name.clone())));
-            self.by_link
-                .extend(route.service.links.values().map(|link| (link.service.clone(), name.clone())));
+            self.index_route(name, route);
         }
         if new.0.is_empty() {
             self.stacks.remove(stack);
@@ -437,28 +441,57 @@ impl RouteIndex {
         }
     }
 
+    fn index_route(&mut self, name: &Name, route: &Arc<Route>) {
+        if !route.service.published.is_empty() {
+            self.published.services.insert(name.clone(), route.clone());
+        }
+        self.by_network.extend(networks_of(route).map(|network| (network, name.clone())));
+        self.by_agent.extend(agents_of(route).map(|agent| (agent, name.clone())));
+        self.by_link.extend(route.service.links.values().map(|link| (link.service.clone(), name.clone())));
+    }
+
+    fn unindex_route(&mut self, name: &Name, route: &Route) {
+        self.published.services.remove(name);
+        for network in networks_of(route) {
+            self.by_network.remove(&(network, name.clone()));
+        }
+        for agent in agents_of(route) {
+            self.by_agent.remove(&(agent, name.clone()));
+        }
+        for link in route.service.links.values() {
+            self.by_link.remove(&(link.service.clone(), name.clone()));
+        }
+    }
+
     /// Updates the gone agents of all tables.
     pub fn set_gone_agents(&mut self, state: &State, affected: &mut Affected) {
-        let gone = Vec::from_iter(state.newest_gone_agents().take(GONE_AGENTS_MAX).map(AgentId::to_string));
+        let gone: Vec<_> = state.newest_gone_agents().take(GONE_AGENTS_MAX).map(AgentId::to_string).collect();
         affected.is_everybody |= *self.published.gone_agents != gone;
         self.published.gone_agents = gone.into();
     }
 
     /// The table of an agent.
     pub fn table(&self, agent: &str) -> Table {
-        let (mut table, mut stacks) =
-            (Table { agent: agent.into(), ..self.published.clone() }, BTreeSet::new());
-        let mut add =
-            |(name, route): (&Name, &Arc<Route>)| drop(table.services.insert(name.clone(), route.clone()));
+        let mut table = Table { agent: agent.into(), ..self.published.clone() };
+        let mut stacks = BTreeSet::new();
         let mut networks = BTreeSet::new();
         for (name, route) in lookup(&self.by_agent, agent).filter_map(|name| self.route(name)) {
             networks.extend(networks_of(route));
             stacks.insert(stack_of(name));
-            self.linked(name, route).flat_map(|other| [other, (name, route)]).for_each(&mut add);
+            for (linked_name, linked_route) in self.linked(name, route) {
+                table.services.insert(linked_name.clone(), linked_route.clone());
+                table.services.insert(name.clone(), route.clone());
+            }
         }
-        self.members(&networks).for_each(&mut add);
+
+        for (name, route) in self.members(&networks) {
+            table.services.insert(name.clone(), route.clone());
+        }
+
         let stacks = stacks.into_iter().filter_map(|stack| self.stacks.get(stack));
-        stacks.filter(|routes| routes.has_callers()).flat_map(|routes| &routes.0).for_each(add);
+        for (name, route) in stacks.filter(|routes| routes.has_callers()).flat_map(|routes| &routes.0) {
+            table.services.insert(name.clone(), route.clone());
+        }
         table
     }
 }

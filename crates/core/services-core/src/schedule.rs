@@ -32,14 +32,15 @@ impl Schedule {
 
     /// The error begins with the name of the field.
     pub(crate) fn parse(expression: &str, zone: &str) -> Result<Self, String> {
-        let unknown =
-            |_| format!("x-mesarch.time_zone: {zone:.64} is no IANA time zone such as Europe/Berlin");
-        let zone = zone.parse().map_err(unknown)?;
+        let zone = zone.parse().map_err(|_| {
+            format!("x-mesarch.time_zone: {zone:.64} is no IANA time zone such as Europe/Berlin")
+        })?;
         if expression.len() > EXPRESSION_BYTES_MAX || !expression.is_ascii() {
             return Err(format!(
                 "x-mesarch.schedule: must have at most {EXPRESSION_BYTES_MAX} ASCII characters"
             ));
         }
+
         let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed);
         let cron = parser.fixed_time_rule(FixedTimeRule::NoWildcard).build().parse(expression).map_err(|error| {
             format!("x-mesarch.schedule: expected five cron fields such as \"30 2 * * *\", or @daily ({error})")

@@ -14,7 +14,11 @@ use mesarch_types::{
 };
 use prost::Message;
 
-use crate::{Decision, Inputs, Survey, decide, locate};
+use crate::{
+    context::Inputs,
+    decision::{Decision, decide},
+    survey::{Survey, locate},
+};
 
 /// A state with a log and clocks of its own.
 #[derive(Clone, Debug)]
@@ -52,8 +56,11 @@ impl Simulation {
     pub fn step(&mut self, name: &str) -> (Decision, bool) {
         let Some(stack) = self.state.stack(name).cloned() else { return Default::default() };
         let decision = self.decide(&stack);
-        let has_stepped =
-            decision.step.clone().is_some_and(|step| self.apply(Command::StepStack(step)) == Outcome::Done);
+
+        let has_stepped = match &decision.step {
+            Some(step) => self.apply(Command::StepStack(step.clone())) == Outcome::Done,
+            None => false,
+        };
         let has_offers = self.offer(&stack, &decision.wanted);
         let has_answers = self.answer(name, &decision.questions);
         (decision, has_stepped || has_offers || has_answers)
@@ -61,27 +68,28 @@ impl Simulation {
 
     /// Makes one decision, and changes nothing.
     pub fn decide(&self, stack: &Stack) -> Decision {
-        decide(
-            &self.state,
-            stack,
-            Inputs {
-                now: self.now,
-                wall: self.wall,
-                conditions: &self.conditions,
-                last_shortage: None,
-                pulls: None,
-            },
-        )
+        let inputs = Inputs {
+            now: self.now,
+            wall: self.wall,
+            conditions: &self.conditions,
+            last_shortage: None,
+            pulls: None,
+        };
+        decide(&self.state, stack, inputs)
     }
 
     /// Returns true if the answers were new.
     fn answer(&mut self, name: &str, questions: &BTreeSet<VolumeId>) -> bool {
-        let Some(stack) = self.state.stack(name).filter(|_| !questions.is_empty()) else { return false };
+        if questions.is_empty() {
+            return false;
+        }
+        let Some(stack) = self.state.stack(name) else { return false };
+
         for id in questions {
             self.survey.findings.entry(id.clone()).or_default();
         }
-        locate(&self.state, stack, &self.survey)
-            .is_some_and(|step| self.apply(Command::StepStack(step)) == Outcome::Done)
+        let Some(step) = locate(&self.state, stack, &self.survey) else { return false };
+        self.apply(Command::StepStack(step)) == Outcome::Done
     }
 
     /// Returns true if an offer was possible. Other frameworks lose their offers, as they would after some time.
@@ -89,10 +97,12 @@ impl Simulation {
         if wanted.is_empty() {
             return false;
         }
+
         self.apply(Command::RescindOffers(RescindOffers {
             offers: self.state.offers().map(|offer| offer.id.clone()).collect(),
         }));
-        let item = |(agent, resources): &(AgentId, Resources)| {
+
+        let items = wanted.iter().filter_map(|(agent, resources)| {
             Some(OfferItem {
                 framework: stack.framework.clone(),
                 role: stack.role.clone(),
@@ -101,12 +111,10 @@ impl Simulation {
                 framework_version: self.state.framework(&stack.framework)?.version,
                 agent_version: self.state.agent(agent)?.version,
             })
-        };
-        let issue = IssueOffers {
-            policy: self.state.policy_version(),
-            items: wanted.iter().filter_map(item).collect(),
-        };
-        matches!(self.apply(Command::IssueOffers(issue)), Outcome::Issued(results) if results.iter().any(Result::is_ok))
+        });
+        let issue = IssueOffers { policy: self.state.policy_version(), items: items.collect() };
+        let outcome = self.apply(Command::IssueOffers(issue));
+        matches!(outcome, Outcome::Issued(results) if results.iter().any(Result::is_ok))
     }
 
     /// Records an update of a task. `status` has its further fields.
@@ -130,8 +138,10 @@ impl Simulation {
 
     /// Lets each task of a stack do what a good program does next. Returns true if any had something to do.
     pub fn run_programs(&mut self, name: &str) -> bool {
-        let (state, before) = (self.state.clone(), self.index);
+        let state = self.state.clone();
+        let before = self.index;
         let Some(stack) = state.stack(name) else { return false };
+
         for task in state.tasks_of(&stack.framework) {
             let instance = stack.instance(&task.spec.id).map(|(_, instance)| instance);
             let next = match task.state {

@@ -6,14 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesarch_state::{
     State,
     command::{StepStack, SurveyResult},
-    model::stack::{Location, Pause, Stack, VolumeUse, WaitReason},
+    model::stack::{Location, Pause, Service, Stack, VolumeUse, WaitReason},
 };
 use mesarch_types::{AgentId, data::VolumeId};
 
 use crate::{
     context::Context,
     data::{possible_user, stack_volumes},
-    decision::empty_step,
+    orders::empty_step,
     unknown,
 };
 
@@ -59,27 +59,39 @@ fn location<'a>(state: &'a State, id: &VolumeId) -> Option<&'a Location> {
     state.volume(id).map(|volume| &volume.location)
 }
 
-/// Asks for all unlocated volumes as soon as one of them matters.
-pub(crate) fn questions(context: &Context<'_>) -> BTreeSet<VolumeId> {
-    let Context { state, stack, .. } = context;
+/// Returns true if the location of an unlocated volume matters now. The survey then asks for all of them.
+pub(crate) fn is_needed(context: &Context<'_>) -> bool {
     let has_unknown_data = context.unknown.iter().any(|task| task.kill.is_none() && unknown::has_data(task));
-    let needs_survey = stack.services.iter().any(|(name, service)| {
-        let waits =
-            Vec::from_iter(service.slots.values().filter_map(|slot| slot.wait).map(|(reason, _)| reason));
-        let mut volumes = stack.current_spec(name).into_iter().flat_map(|spec| stack.volumes_of(name, spec));
-        let is_doubtful = |id: VolumeId| match location(state, &id) {
-            Some(Location::Restored(_)) => true,
-            Some(Location::Shared(_)) => waits.iter().any(|reason| *reason >= WaitReason::Volume),
-            _ => false,
-        };
-        let is_unclear = |reason: &WaitReason| {
-            matches!(reason, WaitReason::Survey | WaitReason::VolumeMissing | WaitReason::VolumeCopies)
-                || (*reason == WaitReason::Unreachable && state.unheard_agent().is_some())
-        };
-        waits.iter().any(is_unclear) || volumes.any(is_doubtful)
+    has_unknown_data
+        || context.stack.services.iter().any(|(name, service)| is_needed_by(context, name, service))
+}
+
+fn is_needed_by(context: &Context<'_>, name: &str, service: &Service) -> bool {
+    let Context { state, stack, .. } = context;
+    let waits: Vec<_> =
+        service.slots.values().filter_map(|slot| slot.wait).map(|(reason, _)| reason).collect();
+    let waits_for_location = waits.iter().any(|reason| match reason {
+        WaitReason::Survey | WaitReason::VolumeMissing | WaitReason::VolumeCopies => true,
+        WaitReason::Unreachable => state.unheard_agent().is_some(),
+        _ => false,
     });
-    if (needs_survey || has_unknown_data) && !context.awaits_agents() {
-        unlocated_volumes(state, stack)
+    if waits_for_location {
+        return true;
+    }
+
+    let mut volumes = stack.current_spec(name).into_iter().flat_map(|spec| stack.volumes_of(name, spec));
+    volumes.any(|id| match location(state, &id) {
+        Some(Location::Restored(_)) => true,
+        // Further agents may have mounted the volume since the last survey.
+        Some(Location::Shared(_)) => waits.iter().any(|reason| reason.rules_out_agents_with_data()),
+        _ => false,
+    })
+}
+
+/// The volumes about which the agents should be asked now.
+pub(crate) fn questions(context: &Context<'_>) -> BTreeSet<VolumeId> {
+    if is_needed(context) && !context.awaits_agents() {
+        unlocated_volumes(context.state, context.stack)
     } else {
         BTreeSet::new()
     }
@@ -87,28 +99,35 @@ pub(crate) fn questions(context: &Context<'_>) -> BTreeSet<VolumeId> {
 
 /// Returns the step that records the results of a survey; `None` if they are not new.
 pub fn locate(state: &State, stack: &Stack, survey: &Survey) -> Option<StepStack> {
-    let unanswered =
-        Vec::from_iter(state.unknown_instances(stack).filter(|task| survey.silent.contains(&task.agent)));
-    let results = unlocated(state, stack).into_iter().filter_map(|(id, usage)| {
-        let known = location(state, &id);
-        let findings = survey.findings.get(&id)?;
+    let unanswered: Vec<_> =
+        state.unknown_instances(stack).filter(|task| survey.silent.contains(&task.agent)).collect();
+
+    let mut volumes = Vec::new();
+    for (id, usage) in unlocated(state, stack) {
+        let Some(findings) = survey.findings.get(&id) else { continue };
+
         // An agent that is away may return with a newer copy. Nothing starts in the pause, so those that the backup lacks have time too.
         let waits = stack.pause == Some(Pause::Restore) || possible_user(state, stack, &id, usage).is_some();
         let is_in_use = findings.values().any(|finding| finding.exists && finding.is_in_use);
         if (waits && !is_in_use) || unanswered.iter().any(|task| unknown::keeps_using(task, &id)) {
-            return None;
+            continue;
         }
-        let result = judge(state, known, usage, findings, &survey.silent)?;
+
+        let known = location(state, &id);
+        let Some(result) = judge(state, known, usage, findings, &survey.silent) else { continue };
         let is_new = match &result {
             SurveyResult::Located(location) => known != Some(location),
             SurveyResult::Copies(agents) => stack.unlocated.get(&id) != Some(agents),
         };
-        is_new.then_some((id, result))
-    });
-    let volumes = Vec::from_iter(results);
-    (!volumes.is_empty()).then(|| StepStack { volumes, ..empty_step(stack) })
+        if is_new {
+            volumes.push((id, result));
+        }
+    }
+
+    if volumes.is_empty() { None } else { Some(StepStack { volumes, ..empty_step(stack) }) }
 }
 
+/// Derives the location of one volume from the findings.
 /// Returns `None` if the answer that matters is missing.
 fn judge(
     state: &State,
@@ -119,11 +138,12 @@ fn judge(
 ) -> Option<SurveyResult> {
     let is_silent = |agent: &AgentId| silent.contains(agent) || state.unreachable_agent(agent).is_some();
     let sharing = findings.iter().filter(|(_, finding)| finding.is_shared);
-    let mut shared = BTreeSet::from_iter(sharing.map(|(agent, _)| agent.clone()));
+    let mut shared: BTreeSet<_> = sharing.map(|(agent, _)| agent.clone()).collect();
     if let Some(Location::Shared(earlier)) = known {
         shared.extend(earlier.iter().filter(|agent| is_silent(agent)).cloned());
         return Some(SurveyResult::Located(Location::Shared(shared)));
     }
+
     if usage == VolumeUse::Ephemeral {
         let is_local = shared.is_empty();
         return Some(if is_local {
@@ -132,6 +152,7 @@ fn judge(
             SurveyResult::Located(Location::Shared(shared))
         });
     }
+
     let earlier = known.and_then(Location::agent);
     let copies = |test: fn(&Finding) -> bool| distinct_copies(state, findings, earlier, test);
     let local = |agent: &AgentId| Some(SurveyResult::Located(Location::Local(agent.clone())));
@@ -142,15 +163,18 @@ fn judge(
     if earlier.is_some_and(is_silent) {
         return None;
     }
+
     let mut with_data = copies(|finding| finding.has_data);
     match (&with_data[..], shared.first()) {
         ([], Some(_)) => Some(SurveyResult::Located(Location::Shared(shared))),
         ([agent], None) => local(agent),
         ([], None) => {
             let empty = copies(|finding| finding.exists);
-            let external = empty.first().filter(|_| usage == VolumeUse::External);
-            let earlier = earlier.filter(|agent| empty.contains(agent));
-            earlier.or(external).map_or(Some(SurveyResult::Copies(Vec::new())), local)
+            match (earlier, empty.first()) {
+                (Some(agent), _) if empty.contains(agent) => local(agent),
+                (_, Some(agent)) if usage == VolumeUse::External => local(agent),
+                _ => Some(SurveyResult::Copies(Vec::new())),
+            }
         }
         (_, first_shared) => {
             with_data.extend(first_shared.cloned());
@@ -166,12 +190,19 @@ fn distinct_copies(
     earlier: Option<&AgentId>,
     test: fn(&Finding) -> bool,
 ) -> Vec<AgentId> {
-    let mut copies =
-        Vec::from_iter(findings.iter().filter(|(_, finding)| !finding.is_shared && test(finding)));
+    let mut copies: Vec<_> =
+        findings.iter().filter(|(_, finding)| !finding.is_shared && test(finding)).collect();
     copies.sort_by_key(|(id, _)| {
         (earlier != Some(*id), !state.agent(id).is_some_and(|agent| agent.accepts_tasks()))
     });
+
     let mut identities = BTreeSet::new();
-    copies.retain(|(_, finding)| finding.identity.is_empty() || identities.insert(&finding.identity));
-    copies.into_iter().map(|(agent, _)| agent.clone()).collect()
+    let mut distinct = Vec::new();
+    for (agent, finding) in copies {
+        let is_first = identities.insert(&finding.identity);
+        if is_first || finding.identity.is_empty() {
+            distinct.push(agent.clone());
+        }
+    }
+    distinct
 }

@@ -24,10 +24,10 @@ use mesarch_types::{
 };
 
 use crate::{
+    agents::conditions,
     context::{Context, ServiceView, Target},
     data,
-    decision::empty_step,
-    rollout, service,
+    orders::empty_step,
 };
 
 /// The volumes of a task, with those that its image may lack.
@@ -53,28 +53,42 @@ pub(crate) fn replaced_tasks<'a>(context: &'a Context<'a>) -> Vec<&'a TaskId> {
     if context.unknown.is_empty() {
         return Vec::new();
     }
+
     let stack = context.stack;
     let service_of = |task: &'a Task| stack.parse_task_id(&task.spec.id).map(|(name, ..)| name);
-    let mut starting = BTreeSet::from_iter(context.unknown.iter().copied().filter_map(service_of));
+    let mut starting: BTreeSet<_> = context.unknown.iter().copied().filter_map(service_of).collect();
     let mut outdated = starting.clone();
-    starting.retain(|name| ServiceView::new(context, name).is_some_and(|view| service::is_starting(&view)));
+    starting.retain(|name| ServiceView::new(context, name).is_some_and(|view| is_starting(&view)));
     outdated.retain(|name| ServiceView::new(context, name).is_some_and(|view| awaits_rollout(&view)));
     let volumes = data::stack_volumes(context.state, stack);
-    let is_needed = |task: &'a Task| {
-        let name = service_of(task).unwrap_or_default();
-        if !has_data(task) {
-            return starting.contains(name);
-        }
-        let is_scaled_to_zero = stack.services.get(name).is_some_and(|service| service.replicas == 0);
-        outdated.contains(name) || (!is_scaled_to_zero && !can_hand_over(context, &volumes, task))
-    };
+
     let mut replaced = Vec::new();
     for task in context.unknown.iter().copied().filter(|task| task.kill.is_none()) {
-        if !(is_needed(task) || context.is_paused()) || context.is_drain_overdue(&task.agent) {
+        let name = service_of(task).unwrap_or_default();
+        let is_needed = if has_data(task) {
+            let is_scaled_to_zero = stack.services.get(name).is_some_and(|service| service.replicas == 0);
+            outdated.contains(name) || (!is_scaled_to_zero && !can_hand_over(context, &volumes, task))
+        } else {
+            starting.contains(name)
+        };
+
+        let may_stop = !is_needed && !context.is_paused();
+        if may_stop || context.is_drain_overdue(&task.agent) {
             replaced.push(&task.spec.id);
         }
     }
     replaced
+}
+
+/// Returns true while a start-first service has room for its instances, but not all of them are stable.
+fn is_starting(view: &ServiceView<'_>) -> bool {
+    let service = view.service;
+    let stops_first = view.spec.is_always_stop_first() || view.context.stack.is_removing_service(view.name);
+    let lacks_room =
+        service.slots.values().any(|slot| slot.wait.is_some_and(|(reason, _)| reason.is_unplaceable()));
+    let stable = view.in_service().filter(|member| view.is_stable(member.instance)).count();
+    let is_done = service.next.is_none() && !service.rollout.phase.is_active() && stable >= service.desired();
+    !(stops_first || lacks_room || is_done)
 }
 
 /// The slots without a reachable instance, if the service has tasks without a record.
@@ -85,20 +99,22 @@ pub(crate) fn vacant_slots(view: &ServiceView<'_>) -> BTreeSet<SlotId> {
     if !view.context.unknown.iter().any(is_own) {
         return BTreeSet::new();
     }
-    let is_vacant = |id: &SlotId| view.members(*id).all(|member| !member.instance.is_reachable);
-    view.service.slots.keys().copied().filter(|id| id.run == 0).filter(is_vacant).collect()
+
+    view.service.slots.keys().copied().filter(|id| id.run == 0 && view.is_vacant(*id)).collect()
 }
 
 /// Returns true if a vacant slot would start another template than the one that a rollout is about to give it.
 fn awaits_rollout(view: &ServiceView<'_>) -> bool {
     let service = view.service;
-    let coming = service.next.or(service.revision.filter(|_| service.rollout.phase.is_active()));
-    let Some(coming) = coming.filter(|_| !view.context.stack.is_removing_service(view.name)) else {
+    if view.context.stack.is_removing_service(view.name) {
         return false;
-    };
+    }
+
+    let rolling_out = if service.rollout.phase.is_active() { service.revision } else { None };
+    let Some(coming) = service.next.or(rolling_out) else { return false };
     let fingerprint = view.spec_in(coming).template.fingerprint;
     vacant_slots(view).into_iter().filter_map(|id| view.target(id)).any(|target| {
-        target.spec.template.fingerprint != fingerprint && !rollout::is_deferred(view, target.slot)
+        target.spec.template.fingerprint != fingerprint && !conditions::is_deferred(view, target.slot)
     })
 }
 
@@ -127,19 +143,26 @@ fn can_hand_over(context: &Context<'_>, volumes: &BTreeMap<VolumeId, VolumeUse>,
 /// Returns true if a task without a record may still write the data of a slot's next instance.
 pub(crate) fn has_writer(view: &ServiceView<'_>, target: Target<'_>) -> bool {
     let context = view.context;
-    let stack = context.stack;
-    let uses_data = !target.spec.template.volumes.is_empty() || view.keeps_anonymous_volumes(target);
-    let is_predecessor = |task: &&Task| {
-        let owner = stack.parse_task_id(&task.spec.id).map(|(name, ..)| name).unwrap_or_default();
-        let is_own = owner == view.name;
+    let uses_data =
+        !target.spec.template.volumes.is_empty() || data::slot_keeps_anonymous_volumes(view, target);
+    context.unknown.iter().any(|task| is_predecessor(view, target, task))
+        || (uses_data && context.awaits_agents())
+}
+
+/// Returns true if a task without a record must end before the next instance of a slot starts.
+fn is_predecessor(view: &ServiceView<'_>, target: Target<'_>, task: &Task) -> bool {
+    let stack = view.context.stack;
+    let owner = stack.parse_task_id(&task.spec.id).map(|(name, ..)| name).unwrap_or_default();
+    let is_own = owner == view.name;
+    if is_own && view.spec.is_always_stop_first() {
+        return true;
+    }
+
+    volumes_of(task).any(|id| {
+        let is_needed = stack.volumes_of(view.name, target.spec).any(|own| own == id);
         // Another service that shares the volume may wait for this one, and its task runs until then.
-        let is_needed = |id: VolumeId| {
-            stack.volumes_of(view.name, target.spec).any(|own| own == id)
-                && (is_own || !will_use(stack, owner, &id))
-        };
-        (is_own && view.spec.is_always_stop_first()) || volumes_of(task).any(is_needed)
-    };
-    context.unknown.iter().any(is_predecessor) || (uses_data && context.awaits_agents())
+        is_needed && (is_own || !will_use(stack, owner, &id))
+    })
 }
 
 /// A local volume that a task without a record uses on one agent, while it is also on another.
@@ -155,12 +178,14 @@ pub(crate) fn conflict<'a>(view: &ServiceView<'a>, target: Target<'_>) -> Option
     if context.unknown.is_empty() {
         return None;
     }
-    view.volumes(target).into_iter().find_map(|(volume, _)| {
+
+    data::slot_volumes(view, target).into_iter().find_map(|(volume, _)| {
         let copies = match context.state.volume(&volume).map(|record| &record.location) {
             Some(Location::Planned(agent) | Location::Local(agent)) => std::slice::from_ref(agent),
             Some(Location::Shared(_)) => return None,
             Some(Location::Restored(_)) | None => context.stack.unlocated.get(&volume)?.as_slice(),
         };
+
         let mut writers = context.unknown.iter().copied().filter(|task| keeps_using(task, &volume));
         writers.find_map(|writer| {
             let other = copies.iter().find(|agent| **agent != writer.agent)?;
@@ -173,6 +198,6 @@ pub(crate) fn conflict<'a>(view: &ServiceView<'a>, target: Target<'_>) -> Option
 /// `None` if there are none.
 pub fn end_conflict(state: &State, stack: &Stack, id: &VolumeId, chosen: &AgentId) -> Option<StepStack> {
     let losers = state.unknown_instances(stack).filter(|task| task.agent != *chosen && keeps_using(task, id));
-    let kills = Vec::from_iter(losers.map(|task| task.spec.id.clone()));
-    (!kills.is_empty()).then(|| StepStack { kills, ..empty_step(stack) })
+    let kills: Vec<_> = losers.map(|task| task.spec.id.clone()).collect();
+    if kills.is_empty() { None } else { Some(StepStack { kills, ..empty_step(stack) }) }
 }

@@ -20,13 +20,16 @@ use crate::mounts;
 pub fn running_users<'a>(state: &'a State, id: &VolumeId, agent: &AgentId) -> BTreeSet<&'a str> {
     let tasks = state.agent(agent).into_iter().flat_map(|agent| agent.tasks.iter());
     let mounting = tasks.filter_map(|(framework, task)| {
-        state.task(framework, task).filter(|task| !task.state.is_terminal())?;
+        if state.task(framework, task)?.state.is_terminal() {
+            return None;
+        }
+
         let stack = state.stack_of(framework)?;
         let (service, instance) = stack.instance(task)?;
         let spec = stack.spec(service, instance.revision)?;
         let is_mounted = !mounted_parts(stack, spec, id).is_empty()
-            || instance.keeps_anonymous_volumes && stack.slot_volume(service) == *id;
-        is_mounted.then_some(&*stack.name)
+            || (instance.keeps_anonymous_volumes && stack.slot_volume(service) == *id);
+        if is_mounted { Some(&*stack.name) } else { None }
     });
     mounting.collect()
 }
@@ -37,6 +40,7 @@ pub fn future_users<'a>(state: &'a State, id: &VolumeId, agent: &AgentId) -> BTr
         let location = state.volume(part).map(|volume| &volume.location);
         matches!(location, Some(Location::Local(home)) if home != agent)
     };
+
     let mut users = BTreeSet::new();
     for stack in state.stacks() {
         for spec in stack.services.keys().filter_map(|service| stack.current_spec(service)) {
@@ -82,7 +86,10 @@ pub(crate) fn only_agent<'a>(
     spec: &ServiceSpec,
     source: &str,
 ) -> Option<&'a AgentId> {
-    state.volume(&VolumeId::of_source(&stack.name, source))?.location.agent().filter(|_| !spec.is_global)
+    if spec.is_global {
+        return None;
+    }
+    state.volume(&VolumeId::of_source(&stack.name, source))?.location.agent()
 }
 
 /// The ids under which a definition mounts a named volume, a host path, or a path below it.

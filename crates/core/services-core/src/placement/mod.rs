@@ -4,12 +4,8 @@
 //! the allocator offers, like any framework. But it sees all agents, so it picks the best one first, and asks for offers of only that
 //! host. If the offer does not come in time, any suitable one is taken.
 
-pub(crate) mod conditions;
-mod explain;
-pub(crate) mod filter;
-pub(crate) mod pull;
 mod score;
-mod supply;
+pub(crate) mod supply;
 
 use std::collections::BTreeMap;
 
@@ -17,27 +13,23 @@ use mesarch_state::{
     command::{InstanceLaunch, PlaceChange, StepStack},
     model::{
         Agent,
-        stack::{Location, Place, ServiceSpec, StopReason, VolumeUse, WaitReason},
+        stack::{Location, Place, ServiceSpec, Slot, StopReason, VolumeUse, WaitReason},
     },
 };
 use mesarch_types::{AgentId, Millis, Quantities, Resources};
 
-pub(crate) use explain::explain_wait;
-pub use explain::{explain, single_point_of_failure};
-use score::Spread;
-pub(crate) use supply::Supply;
-use supply::{Allocation, Held, find_port, taken_port};
-
 use crate::{
-    budget::{Orders, Request},
+    agents::{
+        conditions, filter,
+        resources::{Allocation, Held, find_port, taken_port},
+    },
     context::{ServiceView, Target},
     data,
-    decision::ACTIONS_MAX,
-    task, unknown,
+    orders::{ACTIONS_MAX, LAUNCHES_MAX, Orders, Request},
+    placement::{score::Spread, supply::Supply},
+    pull, task, unknown,
 };
 
-/// Maximum number of launches in one step.
-const LAUNCHES_MAX: usize = 100;
 /// Maximum number of a service's slots for which one step chooses an agent: its launches, and those of the next step.
 const CHOICES_MAX: usize = 2 * LAUNCHES_MAX;
 /// Time for which a slot waits for an offer of its best agent.
@@ -99,11 +91,13 @@ pub(crate) fn place<'a>(
 ) {
     let room = ACTIONS_MAX.saturating_sub(step.places.len());
     step.places.extend(orders.places.drain(..).take(room));
+
     let mut requests = std::mem::take(&mut orders.requests);
     if requests.is_empty() {
         return;
     }
     requests.sort_by_key(|request| request.target.slot.place.is_none());
+
     let mut chosen = Chosen::new(view, &requests);
     for request in requests {
         let target = request.target;
@@ -116,7 +110,9 @@ pub(crate) fn place<'a>(
                 carry_out(view, request, choice, orders, step);
             }
             Err(reason) => {
-                chosen.blocked.extend(is_interchangeable(view, target).then_some((target.revision, reason)));
+                if is_interchangeable(view, target) {
+                    chosen.blocked.insert(target.revision, reason);
+                }
                 orders.waits.insert(target.id, reason);
             }
         }
@@ -125,16 +121,23 @@ pub(crate) fn place<'a>(
 
 /// Returns true if a slot has no place, agent or data of its own.
 fn is_interchangeable(view: &ServiceView<'_>, target: Target<'_>) -> bool {
-    target.slot.place.is_none() && target.slot.agent.is_none() && !view.keeps_anonymous_volumes(target)
+    target.slot.place.is_none()
+        && target.slot.agent.is_none()
+        && !data::slot_keeps_anonymous_volumes(view, target)
 }
 
 /// Fails if the results of earlier requests make a slot wait.
 fn check_turn(view: &ServiceView<'_>, target: Target<'_>, chosen: &Chosen<'_>) -> Result<(), WaitReason> {
-    match chosen.blocked.get(&target.revision).filter(|_| is_interchangeable(view, target)) {
-        Some(reason) => Err(*reason),
-        None if chosen.resolving.contains(&target.revision) => Err(WaitReason::Digest),
-        None if chosen.count >= CHOICES_MAX => Err(WaitReason::OtherSlots),
-        None => Ok(()),
+    if let Some(reason) = chosen.blocked.get(&target.revision)
+        && is_interchangeable(view, target)
+    {
+        Err(*reason)
+    } else if chosen.resolving.contains(&target.revision) {
+        Err(WaitReason::Digest)
+    } else if chosen.count >= CHOICES_MAX {
+        Err(WaitReason::OtherSlots)
+    } else {
+        Ok(())
     }
 }
 
@@ -155,6 +158,7 @@ fn carry_out(
         step.launches.push(launch(view, request, agent, allocation, step.launches.len()));
         return;
     };
+
     let resources = held(view, request, agent, false).resources.saturating_add(&allocation.lacking);
     let place =
         Place { agent: agent.id.clone(), resources: resources.allocated_to(&view.context.stack.role) };
@@ -178,16 +182,25 @@ fn record_choice<'a>(
     let target = request.target;
     let agent = choice.agent;
     chosen.count += 1;
+
     // A slot whose offer is overdue must not keep the others from resolving the image.
     let is_stuck = view.spec.is_global && choice.allocation.is_none() && takes_any_offer(view, request);
-    chosen.resolving.extend((lacks_digest(view, target.spec) && !is_stuck).then_some(target.revision));
+    if lacks_digest(view, target.spec) && !is_stuck {
+        chosen.resolving.push(target.revision);
+    }
+
     chosen.spread.add(agent);
     supply.choose_ports(agent, &target.spec.template);
+
+    // A vacant place, or a predecessor that stops first, already counts for the limit per agent.
     let positions = view.slots_on(&agent.id).iter().filter(|slot| **slot == target.id).count();
     let staying = view
         .members(target.id)
         .filter(|member| request.predecessor.is_none() && member.instance.agent == agent.id);
-    *chosen.added.entry(&agent.id).or_default() += usize::from(positions == staying.count());
+    if positions == staying.count() {
+        *chosen.added.entry(&agent.id).or_default() += 1;
+    }
+
     let own = view.context.stack.mounted_volumes(target.spec).filter(|(_, usage)| *usage == VolumeUse::Own);
     if !target.spec.is_global {
         supply.planned.extend(own.map(|(id, _)| (id, Location::Planned(agent.id.clone()))));
@@ -206,23 +219,32 @@ fn choose<'a>(
     let template = &target.spec.template;
     check_other_writers(view, request)?;
     let mut agents = candidates(view, request, chosen, supply)?;
+
     let task_bytes = template.task.len() + TASK_OVERHEAD_BYTES + template.ports.len() * PORT_OVERHEAD_BYTES;
     supply.free_task_bytes = supply.free_task_bytes.checked_sub(task_bytes).ok_or(WaitReason::TeamShare)?;
+
     let takes_any = takes_any_offer(view, request);
     let mut search = |moves| best_fit(view, request, &chosen.spread, supply, &mut agents, moves);
     let should_move = score::should_move(target.slot) && !takes_any;
     let found = if should_move { search(true).or_else(|_| search(false)) } else { search(false) };
-    // The stack asks for offers even if nothing is free, so that it gets its share of what becomes free.
-    let best = found.inspect_err(|_| {
-        supply.ask(view.name, target, least_lacking(view, request, &agents), &agents, false);
-    })?;
-    pull::check(view, request, &best.agent.id)?;
+    let best = match found {
+        Ok(best) => best,
+        Err(reason) => {
+            // The stack asks for offers even if nothing is free, so that it gets its share of what
+            // becomes free.
+            supply.ask(view.name, target, least_lacking(view, request, &agents), &agents, false);
+            return Err(reason);
+        }
+    };
+    pull::check(view, request, &best.agent.id, &mut supply.pulls)?;
+
     let has_drawback = |agent: &Agent| filter::drawback(view, target, agent).is_some();
     let is_as_good = |agent: &Agent| has_drawback(best.agent) || !has_drawback(agent);
-    agents.retain(|agent| agent.id == best.agent.id || takes_any && is_as_good(agent));
+    agents.retain(|agent| agent.id == best.agent.id || (takes_any && is_as_good(agent)));
     if may_launch && let Some(choice) = take_offered(view, request, supply, &agents, best.moves) {
         return Ok(choice);
     }
+
     if !best.lacking.is_empty() {
         supply.ask(view.name, target, best.lacking.scalars_only().quantities(), &agents, true);
         supply.expect(best.agent, best.lacking);
@@ -233,9 +255,9 @@ fn choose<'a>(
 /// Fails if a task outside of a slot may still write its data.
 fn check_other_writers(view: &ServiceView<'_>, request: Request<'_>) -> Result<(), WaitReason> {
     if data::awaited_agent(view, request.target).is_some() {
-        view.context.poll_agents();
         return Err(WaitReason::Unreachable);
     }
+
     // Two services that exchange their volumes must both be able to stop.
     let awaits_handover = request.predecessor.is_none() && data::awaits_handover(view, request.target);
     if awaits_handover || unknown::has_writer(view, request.target) {
@@ -257,11 +279,13 @@ fn best_fit<'a>(
     let target = request.target;
     let is_avoided = |agent: &Agent| is_own(view, request, agent) == moves;
     score::rank(view, target, spread, agents, is_avoided, |agent| supply.has_offer(agent));
+
     let mut nearest = WaitReason::Resources;
     for agent in agents.iter().copied() {
         match supply.fit(agent, &target.spec.template, &held(view, request, agent, moves)) {
             Ok(allocation) => return Ok(Fit { agent, lacking: allocation.lacking, moves }),
-            Err(reason) => nearest = nearest.max(reason),
+            Err(reason) if reason.severity() > nearest.severity() => nearest = reason,
+            Err(_) => {}
         }
     }
     Err(nearest)
@@ -283,10 +307,12 @@ fn take_offered<'a>(
     moves: bool,
 ) -> Option<Choice<'a>> {
     let template = &request.target.spec.template;
-    agents.iter().copied().find_map(|agent| {
-        let allocation = supply.take(agent, template, &held(view, request, agent, moves))?;
-        Some(Choice { agent, allocation: Some(allocation) })
-    })
+    for &agent in agents {
+        if let Some(allocation) = supply.take(agent, template, &held(view, request, agent, moves)) {
+            return Some(Choice { agent, allocation: Some(allocation) });
+        }
+    }
+    None
 }
 
 /// Applies all filters. Returns at least one agent.
@@ -298,11 +324,12 @@ fn candidates<'a>(
 ) -> Result<Vec<&'a Agent>, WaitReason> {
     let target = request.target;
     let eligible = || filter::eligible(view, target, &supply.planned);
-    let agents = if target.slot.agent.is_none() && view.volumes(target).is_empty() {
+    let agents = if target.slot.agent.is_none() && data::slot_volumes(view, target).is_empty() {
         chosen.eligible.entry(target.revision).or_insert_with(eligible).clone()?
     } else {
         eligible()?
     };
+
     // An instance that leaves because of a drawback stays until it has a better place.
     let must_leave = request.defect.is_some_and(StopReason::is_drawback);
     let agents = filter::narrow(agents, WaitReason::NoAgent, |agent| {
@@ -329,28 +356,42 @@ fn held(view: &ServiceView<'_>, request: Request<'_>, agent: &Agent, moves: bool
     if !is_own(view, request, agent) {
         return Held::default();
     }
+
     let stack = view.context.stack;
-    let vacant = view.context.state.vacant_resources(stack, view.name, request.target.id, agent);
+    let vacant = if agent.ledger.is_overcommitted() {
+        None
+    } else {
+        view.context.state.vacant_resources(stack, view.name, request.target.id, agent)
+    };
     let old = request
         .predecessor
         .and_then(|old| view.task(old.member))
         .filter(|task| task.agent == agent.id && !task.state.is_terminal());
     let released = old.map(|task| task.spec.resources.without_allocation());
-    let resources =
-        Resources::sum(vacant.filter(|_| !agent.ledger.is_overcommitted()).into_iter().chain(&released));
+    let resources = Resources::sum(vacant.into_iter().chain(&released));
+
     // Another service may wait for a fixed port that this one has left.
     let specs = stack.revisions.values().filter_map(|revision| revision.services.get(view.name));
     let fixed = specs
         .flat_map(|spec| &spec.template.ports)
         .filter_map(|port| find_port(&resources, Some(port.host?), 0));
-    let ports = if moves { Resources::default() } else { resources.non_scalars() };
-    Held { dynamic_ports: fixed.fold(ports, |ports, (_, fixed)| ports.saturating_sub(&fixed)), resources }
+    let mut dynamic_ports = if moves { Resources::default() } else { resources.non_scalars() };
+    for (_, port) in fixed {
+        dynamic_ports = dynamic_ports.saturating_sub(&port);
+    }
+
+    Held { resources, dynamic_ports }
 }
 
 /// Returns true if the slot has waited long enough for its best agent.
 fn takes_any_offer(view: &ServiceView<'_>, request: Request<'_>) -> bool {
-    let wait = request.target.slot.wait;
-    matches!(wait, Some((WaitReason::Offer, since)) if view.context.is_due(since.saturating_add(BEST_AGENT_WAIT)))
+    best_offer_deadline(request.target.slot).is_some_and(|deadline| view.context.is_due(deadline))
+}
+
+/// The cluster time until which a slot accepts only an offer of its best agent.
+pub(crate) fn best_offer_deadline(slot: &Slot) -> Option<Millis> {
+    let Some((WaitReason::Offer, since)) = slot.wait else { return None };
+    Some(since.saturating_add(BEST_AGENT_WAIT))
 }
 
 fn launch(
@@ -369,8 +410,9 @@ fn launch(
         resources: allocation.resources.allocated_to(&view.context.stack.role),
         ports: allocation.ports,
         overlay: Default::default(),
-        keeps_anonymous_volumes: view.keeps_anonymous_volumes(target),
+        keeps_anonymous_volumes: data::slot_keeps_anonymous_volumes(view, target),
     };
+
     let position = u8::try_from(position).expect("a step has at most 100 launches");
     launch.overlay = task::overlay(view.context, target.spec, &launch, position).into();
     launch

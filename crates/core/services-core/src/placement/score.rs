@@ -1,4 +1,4 @@
-//! The last stage: orders the agents that can take an instance.
+//! Ranks the agents that can take an instance.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,10 +6,10 @@ use mesarch_state::model::{Agent, stack::Slot};
 use mesarch_types::{AgentId, AttributeValue};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::filter::drawback;
 use crate::{
-    budget::Request,
+    agents::filter::drawback,
     context::{ServiceView, Target},
+    orders::Request,
 };
 
 /// Number of failures in a row after which a slot may leave its place.
@@ -52,6 +52,7 @@ impl<'a> Spread<'a> {
             by_value: BTreeMap::new(),
             by_agent: BTreeMap::new(),
         };
+
         let looking: BTreeSet<_> = requests.iter().map(|request| request.target.id).collect();
         let places = view
             .service
@@ -59,7 +60,9 @@ impl<'a> Spread<'a> {
             .iter()
             .filter(|(id, _)| !looking.contains(id))
             .flat_map(|(_, slot)| &slot.place);
-        places.filter_map(|place| view.context.state.agent(&place.agent)).for_each(|agent| spread.add(agent));
+        for agent in places.filter_map(|place| view.context.state.agent(&place.agent)) {
+            spread.add(agent);
+        }
         spread
     }
 
@@ -74,7 +77,9 @@ impl<'a> Spread<'a> {
     }
 
     pub(super) fn add(&mut self, agent: &'a Agent) {
-        self.values(agent).for_each(|value| *self.by_value.entry(value).or_default() += 1);
+        for value in self.values(agent) {
+            *self.by_value.entry(value).or_default() += 1;
+        }
         *self.by_agent.entry(&agent.id).or_default() += 1;
     }
 }
@@ -98,6 +103,7 @@ pub(super) fn rank<'a>(
     let slot = target.slot;
     let seed = xxh3_64_with_seed(view.name.as_bytes(), xxh3_64(stack.name.as_bytes()));
     let ignores_spread = should_move(slot) && slot.failures.is_multiple_of(2);
+
     agents.sort_by_cached_key(|agent| {
         let hash = |seed| xxh3_64_with_seed(agent.id.as_str().as_bytes(), seed);
         let has_reservation = slot.place.as_ref().is_some_and(|place| place.agent == agent.id)
@@ -107,7 +113,7 @@ pub(super) fn rank<'a>(
         Score {
             has_drawback: drawback(view, target, agent).is_some(),
             is_avoided: is_avoided(agent),
-            shuffled: ignores_spread.then(|| hash(seed ^ u64::from(slot.failures))),
+            shuffled: if ignores_spread { Some(hash(seed ^ u64::from(slot.failures))) } else { None },
             sharing_attributes: spread
                 .values(agent)
                 .map(|value| spread.by_value.get(&value).copied().unwrap_or_default())

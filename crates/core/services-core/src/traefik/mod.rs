@@ -5,7 +5,7 @@
 //! service, because it may have been the one that protects a route. In that file, `*` is a name,
 //! `[]` an index, and braces hold alternatives. The middleware `chain` is left out: Traefik expands nested ones without a limit.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use mesarch_mesos_api::url::authority;
 use mesarch_state::{
@@ -14,7 +14,7 @@ use mesarch_state::{
 };
 use serde_json::{Value, json};
 
-use crate::{Endpoint, definition::Services, ready_instances};
+use crate::discovery::{Endpoint, ready_instances};
 
 const PREFIX: &str = "traefik.";
 const KEYS: &str = include_str!("keys.txt");
@@ -77,12 +77,16 @@ enum Step {
 
 /// Returns the path that a key has according to a line of [`KEYS`]. Traefik ignores the case of fields.
 fn path(pattern: &str, key: &str) -> Option<Vec<Step>> {
-    let (mut parts, mut path) = (key.split('.'), Vec::new());
+    let mut parts = key.split('.');
+    let mut path = Vec::new();
     for expected in pattern.split('.') {
         let part = parts.next()?;
         let lower = part.to_ascii_lowercase();
         if expected == "*" {
-            path.push(Step::Field(is_name(part).then(|| part.to_owned())?));
+            if !is_name(part) {
+                return None;
+            }
+            path.push(Step::Field(part.to_owned()));
         } else if let Some(field) = expected.strip_suffix("[]") {
             let index = lower.strip_prefix(field)?.strip_prefix('[')?.strip_suffix(']')?.parse().ok();
             path.extend([
@@ -94,18 +98,15 @@ fn path(pattern: &str, key: &str) -> Option<Vec<Step>> {
             path.push(Step::Field(lower));
         }
     }
-    parts.next().is_none().then_some(path)
+
+    if parts.next().is_none() { Some(path) } else { None }
 }
 
 /// Converts a value of the type `kind`, or returns the expected form. `None` leaves the key out.
 fn value(kind: &str, text: &str) -> Result<Option<Value>, &'static str> {
     let items = || text.split(',').map(str::trim).filter(|item| !item.is_empty());
     let switch = || text.to_ascii_lowercase().parse::<bool>().map_err(|_| "true or false");
-    let reference = |name: &str| match name.split_once('@') {
-        Some((own, "docker" | "swarm" | "marathon")) => format!("{OWN_STACK}{own}"),
-        Some(_) => name.to_owned(),
-        None => format!("{OWN_STACK}{name}"),
-    };
+
     // Traefik reads the document as YAML, which forbids some characters. One of these symbols marks its own lists.
     if text.len() > VALUE_BYTES_MAX
         || text.contains(|letter: char| {
@@ -114,6 +115,7 @@ fn value(kind: &str, text: &str) -> Result<Option<Value>, &'static str> {
     {
         return Err("one line of at most 8 KiB");
     }
+
     Ok(Some(match kind {
         "number" => json!(text.parse::<i32>().map_err(|_| "a number below 2^31")?),
         "scheme" if !["http", "https", "h2c"].contains(&text) => return Err("http, https or h2c"),
@@ -122,10 +124,10 @@ fn value(kind: &str, text: &str) -> Result<Option<Value>, &'static str> {
         "section" => return Ok(None),
         "duration" => {
             let digits = ["ms", "s", "m", "h", ""].into_iter().find_map(|unit| text.strip_suffix(unit));
-            digits
-                .filter(|it| it.parse::<u16>().is_ok())
-                .map(|_| json!(text))
-                .ok_or("a time such as 500ms, 10s or 5m")?
+            if digits.is_none_or(|digits| digits.parse::<u16>().is_err()) {
+                return Err("a time such as 500ms, 10s or 5m");
+            }
+            json!(text)
         }
         _ if items().next().is_none() && kind != "text" => return Err("a name or a list"),
         "list" => items().collect(),
@@ -137,6 +139,15 @@ fn value(kind: &str, text: &str) -> Result<Option<Value>, &'static str> {
     }))
 }
 
+/// Marks a name that refers to an object of the same stack.
+fn reference(name: &str) -> String {
+    match name.split_once('@') {
+        Some((own, "docker" | "swarm" | "marathon")) => format!("{OWN_STACK}{own}"),
+        Some(_) => name.to_owned(),
+        None => format!("{OWN_STACK}{name}"),
+    }
+}
+
 impl Config {
     /// Reads the labels of a service with these ports.
     pub(crate) fn parse(
@@ -145,20 +156,26 @@ impl Config {
         ports: &[Port],
         is_job: bool,
     ) -> Result<Self, Vec<String>> {
-        let (mut config, mut errors) = (Self::default(), Vec::new());
+        let mut config = Self::default();
+        let mut errors = Vec::new();
         for (key, text) in own_labels(labels) {
-            errors.extend(config.set(key, text).err().map(|error| format!("{PREFIX}{key:.200}: {error}")));
+            if let Err(error) = config.set(key, text) {
+                errors.push(format!("{PREFIX}{key:.200}: {error}"));
+            }
         }
         errors.extend(config.missing_users());
+
         let first_port = ports.iter().find(|port| !port.is_udp).and_then(|port| port.target);
         if errors.is_empty() {
-            errors.extend(
-                config.complete_routers(service).and_then(|()| config.complete_services(first_port)).err(),
-            );
+            let result = config.complete_routers(service).and_then(|()| config.complete_services(first_port));
+            if let Err(error) = result {
+                errors.push(error);
+            }
         }
         if is_job && config.targets().next().is_some() {
             errors.push("Traefik cannot route to a job".to_owned());
         }
+
         if errors.is_empty() { Ok(config) } else { Err(errors) }
     }
 
@@ -166,6 +183,7 @@ impl Config {
         if key.eq_ignore_ascii_case("enable") {
             return Err("expected true or false".to_owned());
         }
+
         // The last field alone excludes most lines.
         let last = key.rsplit('.').next().unwrap_or_default().to_ascii_lowercase();
         let lines = KEYS.lines().filter(|line| line.contains(&last) || line.contains("* "));
@@ -180,21 +198,23 @@ impl Config {
         let Some(value) = value(kind, text).map_err(|form| format!("expected {form}"))? else {
             return Ok(());
         };
-        let mut place = self.0.entry([protocol, group, name].map(String::clone)).or_default();
+
+        let mut node = self.0.entry([protocol, group, name].map(String::clone)).or_default();
         for step in inner {
-            place = match step {
-                Step::Field(field) => &mut place[field],
+            node = match step {
+                Step::Field(field) => &mut node[field],
                 Step::Index(index) => {
-                    let mut items = place.as_array().cloned().unwrap_or_default();
+                    let mut items = node.as_array().cloned().unwrap_or_default();
                     items.resize(items.len().max(index + 1), json!({ "main": "" }));
-                    *place = items.into();
-                    &mut place[index]
+                    *node = items.into();
+                    &mut node[index]
                 }
             };
         }
+
         // A section keeps the keys inside it.
-        if !place.is_object() {
-            *place = value;
+        if !node.is_object() {
+            *node = value;
         }
         Ok(())
     }
@@ -204,16 +224,15 @@ impl Config {
         self.0.iter().flat_map(|(name, object)| {
             let lacking = ["basicauth", "digestauth"]
                 .into_iter()
-                .filter(|kind| object.get(kind).is_some_and(|it| it.get("users").is_none()));
+                .filter(|kind| object.get(kind).is_some_and(|settings| settings.get("users").is_none()));
             lacking.map(|kind| format!("{PREFIX}{}.{kind}.users: is missing", name.join(".")))
         })
     }
 
     /// Gives routers without a service the only one, which is named like the stack's service by default.
     fn complete_routers(&mut self, own: &str) -> Result<(), String> {
-        for name @ [protocol, _, router] in
-            &Vec::from_iter(self.0.keys().filter(|[_, kind, _]| kind == "routers").cloned())
-        {
+        let routers: Vec<_> = self.0.keys().filter(|[_, kind, _]| kind == "routers").cloned().collect();
+        for name @ [protocol, _, router] in &routers {
             let key = format!("{PREFIX}{protocol}.routers.{router}");
             if self.0[name].get("rule").is_none() {
                 return Err(format!("{key}.rule: is missing"));
@@ -221,8 +240,10 @@ impl Config {
             if self.0[name].get("service").is_some() {
                 continue;
             }
+
             let services = self.0.keys().filter(|[other, kind, _]| other == protocol && kind == "services");
-            let service = match Vec::from_iter(services.map(|[.., name]| name.as_str()))[..] {
+            let names: Vec<_> = services.map(|[.., name]| name.as_str()).collect();
+            let service = match names[..] {
                 [] => own.to_owned(),
                 [only] => only.to_owned(),
                 _ => {
@@ -240,13 +261,13 @@ impl Config {
         {
             let port = &mut service["loadbalancer"]["server"]["port"];
             let number =
-                if port.is_null() { first_port } else { port.as_u64().and_then(|it| it.try_into().ok()) };
-            let wrong = || {
-                format!(
+                if port.is_null() { first_port } else { port.as_u64().and_then(|port| port.try_into().ok()) };
+            let Some(number) = number.filter(|number| *number > 0) else {
+                return Err(format!(
                     "{PREFIX}{protocol}.services.{name}.loadbalancer.server.port: needs a port from 1 to 65535"
-                )
+                ));
             };
-            *port = json!(number.filter(|number| *number > 0).ok_or_else(wrong)?);
+            *port = json!(number);
         }
         Ok(())
     }
@@ -277,8 +298,9 @@ pub(crate) fn check_count<'a>(
 }
 
 /// Returns an error for each name that two services of a stack define. Equal middlewares may repeat.
-pub(crate) fn conflicts(services: &Services) -> Vec<String> {
-    let (mut defined, mut errors) = (BTreeMap::new(), Vec::new());
+pub(crate) fn conflicts(services: &BTreeMap<String, Arc<ServiceSpec>>) -> Vec<String> {
+    let mut defined = BTreeMap::new();
+    let mut errors = Vec::new();
     for (service, spec) in services {
         for (name, object) in Config::of(service, spec).0 {
             match defined.insert(name.clone(), (service, object.clone())) {
@@ -302,11 +324,12 @@ pub fn document<'a>(state: &State, stacks: impl Iterator<Item = &'a Stack>) -> V
         for (name, mut object) in Config::of(service, spec).0 {
             add_servers(&mut object, &name, service, ready_instances(state, stack, service));
             name_stack(&mut object, &stack.name);
+
             let [protocol, kind, name] = name;
-            let place = &mut document[protocol][kind][format!("{}_{name}", stack.name)];
+            let node = &mut document[protocol][kind][format!("{}_{name}", stack.name)];
             // A service that is being removed may share the name with its successor.
-            if place.is_null() || !stack.is_removing_service(service) {
-                *place = object;
+            if node.is_null() || !stack.is_removing_service(service) {
+                *node = object;
             }
         }
     }
@@ -326,9 +349,10 @@ fn add_servers<'a>(
     };
     let server = balancer.remove("server").unwrap_or_default();
     let scheme = server["scheme"].as_str().unwrap_or("http");
+
     // During a rollout, old instances may have another port.
     let mut old_targets = BTreeMap::new();
-    let server = |endpoint: Endpoint<'_>| {
+    let servers = ready.filter_map(|endpoint| {
         let port = endpoint.host_port(target, false).or_else(|| {
             let old = || Config::of(service, endpoint.spec).0.get(name).and_then(self::target);
             endpoint.host_port((*old_targets.entry(endpoint.instance.revision).or_insert_with(old))?, false)
@@ -339,15 +363,23 @@ fn add_servers<'a>(
         } else {
             json!({ "url": format!("{scheme}://{address}") })
         })
-    };
-    balancer.insert("servers".to_owned(), ready.filter_map(server).collect());
+    });
+    balancer.insert("servers".to_owned(), servers.collect());
 }
 
 fn name_stack(value: &mut Value, stack: &str) {
     match value {
         Value::String(text) if text.starts_with(OWN_STACK) => *text = format!("{stack}_{}", &text[1..]),
-        Value::Array(items) => items.iter_mut().for_each(|item| name_stack(item, stack)),
-        Value::Object(fields) => fields.values_mut().for_each(|field| name_stack(field, stack)),
+        Value::Array(items) => {
+            for item in items {
+                name_stack(item, stack);
+            }
+        }
+        Value::Object(fields) => {
+            for field in fields.values_mut() {
+                name_stack(field, stack);
+            }
+        }
         _ => {}
     }
 }

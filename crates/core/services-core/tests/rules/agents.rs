@@ -242,7 +242,7 @@ fn a_quota_limits_instances_and_their_memory_even_if_it_is_newer_than_the_revisi
     cluster.change(StackChange::Scale("web".into(), 3)).run(5);
     assert_eq!(cluster.waits("web"), [WaitReason::Quota]);
     assert_eq!(
-        Vec::from_iter(cluster.tasks("web").iter().map(|task| info(task).limits["mem"].value)),
+        cluster.tasks("web").iter().map(|task| info(task).limits["mem"].value).collect::<Vec<_>>(),
         [f64::INFINITY, 128.0]
     );
 }
@@ -250,7 +250,9 @@ fn a_quota_limits_instances_and_their_memory_even_if_it_is_newer_than_the_revisi
 /// Restores `backup`, and attaches the agents with what they run in `present`.
 pub(crate) fn restore(backup: Cluster, present: &Cluster) -> Cluster {
     let mut restored = restore_without_agents(backup, present);
-    present.agents.iter().for_each(|agent| restored.attach(agent, present.inventory(agent)));
+    for agent in &present.agents {
+        restored.attach(agent, present.inventory(agent));
+    }
     restored
 }
 

@@ -100,7 +100,9 @@ impl Cluster {
         };
         let mut cluster = Self { simulation, agents: Vec::new(), log: Vec::new(), fails_over: false };
         cluster.begin_term(1);
-        (0..agents).for_each(|_| cluster.add_agent());
+        for _ in 0..agents {
+            cluster.add_agent();
+        }
         cluster
     }
 
@@ -358,7 +360,8 @@ impl Cluster {
             snapshot::encode(self.state(), &mut bytes).unwrap();
             self.simulation.state = snapshot::decode(&mut &bytes[..]).unwrap();
             self.begin_term(1);
-            for agent in Vec::from_iter(self.state().agents().map(|agent| agent.id.clone())) {
+            let agents: Vec<_> = self.state().agents().map(|agent| agent.id.clone()).collect();
+            for agent in agents {
                 self.attach(&agent, self.inventory(&agent));
             }
         }

@@ -95,7 +95,7 @@ fn the_plan_has_the_note_about_remapped_users_once() {
         .set_condition(&agent, RemapsUsers)
         .deploy(&["api", "db", "web"].map(|name| container(name, "v1", 1)));
     let services = plan(None, cluster.simulation.clone(), SHOP).services;
-    let notes = Vec::from_iter(services.into_iter().flat_map(|service| service.notes));
+    let notes: Vec<_> = services.into_iter().flat_map(|service| service.notes).collect();
     assert!(notes.len() == 1 && notes[0].ends_with("(also for db, web)"), "{notes:?}");
 }
 

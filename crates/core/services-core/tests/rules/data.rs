@@ -289,12 +289,9 @@ fn rule_19_after_a_restore_no_instance_starts_on_a_doubtful_copy() {
 
     let mut cluster = restore(backup, &present);
     cluster.simulation.survey.silent = [present.agents[0].clone()].into();
-    cluster
-        .simulation
-        .survey
-        .findings
-        .values_mut()
-        .for_each(|findings| drop(findings.remove(&present.agents[0])));
+    for findings in cluster.simulation.survey.findings.values_mut() {
+        findings.remove(&present.agents[0]);
+    }
     assert_eq!(cluster.change(StackChange::Resume).run(60), [""; 0]);
 }
 
@@ -658,7 +655,7 @@ fn rule_19_an_unknown_instance_with_data_runs_while_its_rollout_waits_for_a_depe
         vec![app, with_volume(db(version))]
     });
     let log = cluster.run(120);
-    let events = Vec::from_iter(log.iter().map(|line| line.split_once(' ').unwrap().1));
+    let events: Vec<_> = log.iter().map(|line| line.split_once(' ').unwrap().1).collect();
     assert_eq!(events, ["-db.1 v2", "+db.1 v2", "-app.1 v2", "+app.1 v2"]);
 }
 

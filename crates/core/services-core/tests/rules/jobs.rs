@@ -269,8 +269,8 @@ fn the_command_and_the_variables_of_a_run_replace_those_of_the_file_only_once() 
         cluster.change(StackChange::RunJob(request)).run(5);
         let command = info(&cluster.task("report")).command.unwrap();
         let variables = command.environment.unwrap().variables;
-        let days =
-            Vec::from_iter(variables.iter().filter(|variable| variable.name == "DAY").map(Variable::value));
+        let days: Vec<_> =
+            variables.iter().filter(|variable| variable.name == "DAY").map(Variable::value).collect();
         assert_eq!(command.arguments, arguments);
         assert_eq!(days, [day]);
         cluster.change(StackChange::StopRuns("report".into(), None)).run(5);
@@ -296,7 +296,10 @@ fn a_one_off_command_runs_beside_the_data_with_the_entry_point_and_without_ports
     assert_eq!((command.value(), &command.arguments[..]), ("--", &["vacuum".to_owned()][..]));
     assert!(task.health_check.is_none() && docker.port_mappings.is_empty());
     let labels = docker.parameters.iter().filter_map(|label| label.value.strip_prefix(COMPOSE_LABEL_PREFIX));
-    assert_eq!(Vec::from_iter(labels), ["project=shop", "service=db", "container-number=1", "oneoff=True"]);
+    assert_eq!(
+        labels.collect::<Vec<_>>(),
+        ["project=shop", "service=db", "container-number=1", "oneoff=True"]
+    );
 
     let job = cluster.stack().services.keys().next_back().unwrap().clone();
     cluster.report(&one_off, TaskState::Failed, None).run(50);

@@ -42,7 +42,9 @@ fn labelled(service: pb::Service, labels: &str) -> pb::Service {
 pub(crate) fn create(cluster: &mut Cluster, name: &str, services: &[pb::Service]) -> Outcome {
     let mut services = compile(services, |_, _| Ok(())).unwrap();
     for spec in services.values_mut() {
-        std::sync::Arc::make_mut(spec).template.links.values_mut().for_each(|link| link.role = SHOP.into());
+        for link in std::sync::Arc::make_mut(spec).template.links.values_mut() {
+            link.role = SHOP.into();
+        }
     }
     let revision = Revision { services, ..Revision::default() };
     let change = StackChange::Create {
@@ -86,9 +88,11 @@ impl Router {
 
     /// The services in the table of each agent, sorted.
     fn services(&self) -> Vec<String> {
-        let mut all = Vec::from_iter(
-            self.tables.values().map(|it| Vec::from_iter(it.services.keys().cloned()).join(" ")),
-        );
+        let mut all: Vec<_> = self
+            .tables
+            .values()
+            .map(|it| it.services.keys().cloned().collect::<Vec<_>>().join(" "))
+            .collect();
         all.sort();
         all
     }
@@ -220,7 +224,7 @@ fn routes_end_with_the_last_instance_of_a_stack_that_the_backup_lacks() {
         let task = cluster.tasks("web").into_iter().find(|task| task.agent == *agent).unwrap();
         feed.next(cluster.report(&task, TaskState::Failed, None).state(), empty.clone()).removed.len()
     });
-    assert_eq!(Vec::from_iter(removals), [0, 1]);
+    assert_eq!(removals.collect::<Vec<_>>(), [0, 1]);
 }
 
 #[test]
@@ -252,7 +256,7 @@ fn the_routes_of_a_silent_agent_are_outdated_only_when_an_instance_has_moved() {
 #[test]
 fn all_agents_learn_of_the_newest_gone_agents() {
     let (mut cluster, mut router) = (Cluster::new(66), Router::default());
-    let gone = Vec::from_iter(cluster.agents[1..].iter().map(ToString::to_string));
+    let gone: Vec<_> = cluster.agents[1..].iter().map(ToString::to_string).collect();
     for agent in cluster.agents.split_off(1) {
         cluster.apply(Command::MarkAgentGone(MarkAgentGone { agent }));
         router.refresh(&cluster);
@@ -334,7 +338,7 @@ fn a_published_port_has_ready_instances_while_its_target_changes() {
         router.refresh(&cluster);
         let route = router.tables.values().next().unwrap().route("shop/web").unwrap();
         let ready = route.instances.values().filter(|instance| instance.state() == InstanceState::Ready);
-        let ready = Vec::from_iter(ready.filter(|it| it.host_ports.contains_key(&it.published[&80])));
+        let ready: Vec<_> = ready.filter(|it| it.host_ports.contains_key(&it.published[&80])).collect();
         assert!(ready.len() >= 3);
         targets.extend(ready.iter().map(|instance| instance.published[&80]));
     }
@@ -442,8 +446,8 @@ fn invalid_ports_links_and_labels_are_refused() {
     let with_port = |port| pb::Service { ports: vec![port], ..web("run") };
     let with_link =
         |base, alias: &str, to: &str| pb::Service { links: [(alias.into(), to.into())].into(), ..base };
-    let many =
-        String::from_iter((0..1001).map(|number| format!("http.middlewares.m{number}.compress=true\n")));
+    let many: String =
+        (0..1001).map(|number| format!("http.middlewares.m{number}.compress=true\n")).collect();
     let with_labels = |labels| vec![labelled(published(web("run"), 0, 3000), labels)];
     let router = |name| labelled(published(service(name, "run", 1), 0, 1), "http.routers.a.rule=x");
     for (services, expected) in [

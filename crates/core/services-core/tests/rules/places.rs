@@ -136,7 +136,9 @@ fn an_instance_stays_on_its_reservation_and_leaves_it_only_with_enough_quota() {
         cluster.add_agent_with("cpus(shop):2;mem:4096");
         let reserved = cluster.agents[0].clone();
         cluster.deploy(&[stopping_first("db", 1, 1.0, 0)]).run(60);
-        (0..9).for_each(|_| cluster.add_agent());
+        for _ in 0..9 {
+            cluster.add_agent();
+        }
         cluster.deploy(&[stopping_first("db", 1, 2.0, 0)]).run(60);
         assert_eq!(cluster.task("db").agent, reserved);
         cluster.drain(&reserved).run(60);
@@ -151,7 +153,9 @@ fn places_do_not_exceed_the_limit_per_agent() {
     cluster.deploy(&[pb::Service { max_replicas_per_node: 1, ..service("a", "v1", 2) }]).run(60);
     cluster.crash("a.1").run(60);
     assert!(!cluster.tasks("a").is_empty());
-    cluster.tasks("a").iter().for_each(|task| _ = cluster.report(task, TaskState::Failed, None));
+    for task in &cluster.tasks("a") {
+        cluster.report(task, TaskState::Failed, None);
+    }
     cluster.run(60);
     assert_eq!(cluster.tasks("a").len(), 1);
 }
@@ -191,7 +195,7 @@ fn the_place_returns_to_the_instance_that_outlives_its_successor() {
     cluster.deploy(&[in_rack("2", service("db", "crash", 1))]).run(120);
     let places =
         cluster.stack().services["db"].slots.values().map(|slot| Some(slot.place.as_ref()?.agent.clone()));
-    assert_eq!(Vec::from_iter(places), [Some(cluster.agents[0].clone())]);
+    assert_eq!(places.collect::<Vec<_>>(), [Some(cluster.agents[0].clone())]);
 }
 
 #[test]
@@ -274,7 +278,9 @@ fn rule_4_another_stack_never_gets_the_place_of_a_database() {
     cluster.deploy(&db("v1")).run(60);
     create(&mut cluster, "blog", &[service("site", "v1", 4)]);
     let assert_kept = |cluster: &mut Cluster| {
-        (0..5).for_each(|_| drop(cluster.simulation.step("blog")));
+        for _ in 0..5 {
+            cluster.simulation.step("blog");
+        }
         let tasks = cluster.state().tasks().filter(|task| task.spec.id.as_str().starts_with("blog"));
         assert_eq!((tasks.count(), free_cpus(cluster)), (3, vec![0]));
     };

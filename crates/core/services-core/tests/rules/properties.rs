@@ -25,9 +25,11 @@ fn definition(program: &str, is_global: bool, options: u8) -> [pb::Service; 2] {
     };
     let web = pb::Service {
         update: Some(update),
-        ports: Vec::from_iter(
-            has(3).then(|| pb::Port { host: if has(4) { 80 } else { 0 }, ..Default::default() }),
-        ),
+        ports: if has(3) {
+            vec![pb::Port { host: if has(4) { 80 } else { 0 }, ..Default::default() }]
+        } else {
+            Vec::new()
+        },
         max_replicas_per_node: has(5).into(),
         replace_after_ms: (!has(6)).then_some(u64::MAX),
         ..service("web", program, 2 + u32::from(has(7)))
@@ -62,7 +64,9 @@ fn play(cluster: &mut Cluster, is_global: bool, events: &[[u8; 3]]) {
         }
         cluster.run([0, 1, 5, 12, 30, 100][usize::from(*pause) % 6]);
     }
-    lost.into_iter().for_each(|(agent, inventory)| cluster.attach(&agent, inventory));
+    for (agent, inventory) in lost {
+        cluster.attach(&agent, inventory);
+    }
     cluster.run(0);
     for agent in cluster.agents.clone() {
         cluster.apply(Command::ReactivateAgent(ReactivateAgent { agent }));
@@ -82,7 +86,7 @@ proptest! {
         play(&mut cluster, is_global, &events);
         let last = definition("good", is_global, options);
         cluster.deploy(&last).run(300);
-        let story = Vec::from_iter(cluster.stack().events.iter().filter(|event| event.service == "web").map(|event| event.message.as_str())).join("\n");
+        let story = cluster.stack().events.iter().filter(|event| event.service == "web").map(|event| event.message.as_str()).collect::<Vec<_>>().join("\n");
         prop_assert_eq!(cluster.programs("web"), vec!["good"; last[0].replicas.unwrap_or(3) as usize], "{}", story);
         prop_assert_eq!(cluster.phase("web"), Phase::Done, "{}", story);
     }

@@ -210,7 +210,7 @@ fn rule_8_an_old_revision_that_breaks_does_not_block_its_fix() {
 #[test]
 fn rule_9_restart_delays_double_and_reset() {
     let seconds = |log: Vec<String>| {
-        Vec::from_iter(log.iter().map(|line| line.split(' ').next().unwrap().parse::<u32>().unwrap()))
+        log.iter().map(|line| line.split(' ').next().unwrap().parse::<u32>().unwrap()).collect::<Vec<_>>()
     };
     assert_eq!(
         seconds(Cluster::new(1).deploy(&[service("web", "crash", 1)]).run(200)),
@@ -497,7 +497,7 @@ fn at_the_limit_of_bytes_a_stack_drops_its_history() {
         let description = "x".repeat(STACKS_BYTES_MAX / 4);
         cluster.change(StackChange::Deploy(Revision { description, ..revision })).run(0);
     }
-    assert_eq!(Vec::from_iter(cluster.stack().revisions.keys().copied()), [5, 6, 7]);
+    assert_eq!(cluster.stack().revisions.keys().copied().collect::<Vec<_>>(), [5, 6, 7]);
 }
 
 #[test]

@@ -73,23 +73,24 @@ pub(super) const TARGETS: &[Target] = &[
         programs: &["--test=rules"],
         tests: &["agents::", "conditions::", "data::", "health::", "silence::", "volumes::"],
         functions: &[
-            ("classify.rs", "is_bound must_leave stops_first awaits_return must_return start"),
+            ("agents/filter.rs", "agents_with_data"),
+            ("classify.rs", "must_leave awaits_return start excludes_successor"),
             (
                 "data.rs",
                 "located_volumes keeps_anonymous_volumes binding has_moved is_only_shared_writer \
                  used_volumes stack_volumes possible_user may_be_bound_by_image awaited_agent \
-                 may_start_elsewhere awaits_handover",
+                 may_start_elsewhere awaits_handover slot_keeps_anonymous_volumes is_bound",
             ),
             ("mounts.rs", "mount host_path of used_by writes_data"),
-            ("placement/filter.rs", "agents_with_data"),
             ("placement/mod.rs", "check_other_writers"),
-            ("service.rs", "awaited remove"),
+            ("replacement.rs", "stops_first must_return awaited_until"),
             ("survey.rs", "locate judge distinct_copies"),
             ("task.rs", "data_labels"),
+            ("transition.rs", "awaited remove"),
             (
                 "unknown.rs",
                 "has_data keeps_using replaced_tasks awaits_rollout will_use can_hand_over has_writer \
-                 conflict end_conflict",
+                 is_predecessor conflict end_conflict",
             ),
             ("users.rs", "running_users future_users mounted_parts"),
         ],

@@ -1,7 +1,9 @@
 //! Checks that crates depend only on lower layers. `FOLDERS` orders the layers, and `TABLE` restricts each
-//! crate further. `ARCHITECTURE.md` describes both.
+//! crate further. `ARCHITECTURE.md` describes both. The last test checks the order of the modules of
+//! `services-core`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 
 use cargo_metadata::camino::Utf8Path;
 use cargo_metadata::{Dependency, DependencyKind, MetadataCommand};
@@ -188,4 +190,73 @@ fn the_layer_table_has_no_upward_dependencies() {
             assert!(of_lower < position, "{name} is listed before {lower}");
         }
     }
+}
+
+/// Expands the path or `use` tree at the start of `code`: `a::{b, c::D}` becomes `a/b` and `a/c/D`.
+fn expand_paths(code: &str) -> Vec<String> {
+    let mut paths = Vec::new();
+    let mut prefixes = Vec::<String>::new();
+    let mut path = String::new();
+    for letter in code.replace("::", "/").chars() {
+        match letter {
+            '{' => prefixes.push(path.clone()),
+            _ if letter.is_alphanumeric() || "_/*".contains(letter) => path.push(letter),
+            _ => {
+                if !path.is_empty() && !path.ends_with('/') {
+                    paths.push(path);
+                }
+                if letter == '}' {
+                    prefixes.pop();
+                }
+                let Some(prefix) = prefixes.last() else { break };
+                path = prefix.clone();
+            }
+        }
+    }
+    paths
+}
+
+/// The order is that of the table in the crate's `lib.rs`.
+#[test]
+fn a_module_of_services_core_uses_only_earlier_ones() {
+    let metadata = MetadataCommand::new().no_deps().exec().expect("cargo metadata answers");
+    let src = metadata.workspace_root.join("crates/core/services-core/src");
+    let read = |file: &str| fs::read_to_string(src.join(file)).expect("the table names existing files");
+    let lib = read("lib.rs");
+    let rows = lib.lines().filter(|line| line.starts_with("//! |"));
+    let mut files: Vec<&str> =
+        rows.flat_map(|row| row.split('`')).filter(|cell| cell.ends_with(".rs")).collect();
+    files.push("lib.rs");
+    let modules: Vec<&str> =
+        files.iter().map(|file| file.trim_end_matches("/mod.rs").trim_end_matches(".rs")).collect();
+
+    let mut wrong = Vec::new();
+    for (position, &file) in files.iter().enumerate() {
+        let text = read(file);
+        let without_tests = text.lines().take_while(|line| *line != "#[cfg(test)]");
+        let lines: Vec<&str> = without_tests.filter(|line| !line.trim_start().starts_with("//")).collect();
+        let code = lines.join("\n");
+
+        if code.contains("super::") {
+            wrong.push(format!("{file} must write `crate::` instead of `super::`"));
+        }
+
+        // The path of a re-export of `lib.rs` begins with no module, and so fails too.
+        for path in code.split("crate::").skip(1).flat_map(expand_paths) {
+            if !modules[..position].iter().any(|module| Utf8Path::new(&path).starts_with(module)) {
+                wrong.push(format!("{file} uses {path}, which is in no earlier module"));
+            }
+        }
+
+        for line in lines {
+            let Some(statement) = line.strip_suffix(';') else { continue };
+            let words: Vec<&str> = statement.split(' ').collect();
+            let [.., "mod", name] = words[..] else { continue };
+            let child = Utf8Path::new(file).with_file_name(name);
+            if !modules[..position].contains(&child.as_str()) {
+                wrong.push(format!("the table must list {child} before {file}"));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }

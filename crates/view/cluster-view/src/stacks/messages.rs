@@ -68,7 +68,7 @@ impl StackRow {
                 let delay = restart_time(&service.spec.restart, slot).saturating_sub(end.at);
                 format!("{} of {}; {failure}", WaitReason::RestartDelay, precise_duration(delay.0))
             }
-            (Some(reason), _) if self.shows_instances && reason >= WaitReason::Unreachable => {
+            (Some(reason), _) if self.shows_instances && !reason.is_routine() => {
                 explain(&view.state, &view.conditions, &self.stack, &service.name, id)
                     .unwrap_or_else(|| reason.to_string())
             }
@@ -204,8 +204,11 @@ impl View {
         if service.rollout == Rollout::Removing {
             return vec![format!("being removed; {} left", counted(record.instances.len(), "instance"))];
         }
-        let mut parts = Vec::from_iter(self.rollout_text(row, service));
-        parts.extend(record.is_stopped.then(|| "stopped; `mesarch service start` starts it".to_owned()));
+        let mut parts: Vec<String> = Vec::new();
+        parts.extend(self.rollout_text(row, service));
+        if record.is_stopped {
+            parts.push("stopped; `mesarch service start` starts it".to_owned());
+        }
         let result = |run: &Run| {
             Some(row.with_detail(format!("{} {}", run.state, self.ago(run.end_time?)), &run.reason))
         };
@@ -293,9 +296,9 @@ impl View {
         let by_slot = instances_by_slot(&service.record);
         let check = check_text(&service.spec.template);
         let instances = record.instances.iter();
-        let mut messages = Vec::from_iter(
-            instances.map(|(id, instance)| self.instance_message(row, service, id, instance, &check)),
-        );
+        let mut messages: Vec<_> = instances
+            .map(|(id, instance)| self.instance_message(row, service, id, instance, &check))
+            .collect();
         // An explanation looks at all agents, so slots in the same situation share one.
         let mut texts = BTreeMap::new();
         for (id, slot) in record.slots.iter().filter(|_| service.rollout != Rollout::Removing) {
@@ -307,9 +310,9 @@ impl View {
             let lacks_successor = slot.wait.is_some_and(|(reason, _)| !keeps_instance(reason));
             if !is_filled || lacks_successor {
                 let text = || row.wait_text(self, service, *id, slot);
-                let wait = match slot.wait.filter(|(reason, _)| *reason >= WaitReason::NoAgent) {
+                let wait = match slot.wait.filter(|(reason, _)| reason.is_unplaceable()) {
                     Some((reason, _)) => {
-                        let situation = (reason, &slot.agent, slot.is_updating, id.number == 1);
+                        let situation = (reason.severity(), &slot.agent, slot.is_updating, id.number == 1);
                         texts.entry(situation).or_insert_with(text).clone()
                     }
                     None => text(),
@@ -437,7 +440,7 @@ impl View {
     fn volume_messages(&self, row: &StackRow) -> Vec<StackVolume> {
         let mut users = BTreeMap::<VolumeId, Vec<String>>::new();
         for service in row.services.iter().filter(|service| !service.spec.is_global) {
-            let mounted = BTreeMap::from_iter(row.stack.mounted_volumes(&service.spec));
+            let mounted: BTreeMap<_, _> = row.stack.mounted_volumes(&service.spec).collect();
             let has_data = |id: &VolumeId| {
                 mounted.get(id).is_some_and(|usage| *usage != VolumeUse::Ephemeral)
                     || self.state.volume(id).is_some()
@@ -476,7 +479,7 @@ fn check_text(template: &Template) -> String {
         return "runs, but its health check has not passed".to_owned();
     }
     let addresses = tcp_ports().map(|(index, port)| address(Some(index), port.target.unwrap_or(0).into()));
-    let addresses = Vec::from_iter(addresses).join(" or ");
+    let addresses = addresses.collect::<Vec<_>>().join(" or ");
     let demand = if template.image().is_none() {
         format!("answer on {addresses}")
     } else if addresses.is_empty() {

@@ -387,9 +387,8 @@ impl StopReason {
     }
 }
 
-/// Reason why a slot gets no new instance, or keeps an old one. It has no numbers, because each change is a log entry. Later
-/// variants are more serious.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Serialize, thiserror::Error)]
+/// Reason why a slot gets no new instance, or keeps an old one. It has no numbers, because each change is a log entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode, Serialize, thiserror::Error)]
 #[cbor(index_only)]
 #[expect(missing_docs, reason = "the text says it")]
 pub enum WaitReason {
@@ -473,4 +472,135 @@ pub enum WaitReason {
     #[error("the descriptions of the team's tasks have reached their size limit")]
     #[n(20)]
     TeamShare,
+}
+
+impl WaitReason {
+    /// Returns true if the wait is a normal part of a start.
+    pub fn is_routine(self) -> bool {
+        match self {
+            Self::Offer
+            | Self::OtherSlots
+            | Self::RestartDelay
+            | Self::Predecessor
+            | Self::Digest
+            | Self::Pull => true,
+            Self::Unreachable
+            | Self::Availability
+            | Self::DrainOrder
+            | Self::Survey
+            | Self::NoAgent
+            | Self::Constraints
+            | Self::Volume
+            | Self::NoEngine
+            | Self::Full
+            | Self::EngineDown
+            | Self::EngineDiskFull
+            | Self::NoUserNamespace
+            | Self::VolumeMissing
+            | Self::VolumeCopies
+            | Self::VolumesApart
+            | Self::LimitPerAgent
+            | Self::Resources
+            | Self::Ports
+            | Self::Quota
+            | Self::TeamShare => false,
+        }
+    }
+
+    /// Returns true if no agent can take the slot's next instance.
+    pub fn is_unplaceable(self) -> bool {
+        match self {
+            Self::Offer
+            | Self::OtherSlots
+            | Self::RestartDelay
+            | Self::Predecessor
+            | Self::Digest
+            | Self::Pull
+            | Self::Unreachable
+            | Self::Availability
+            | Self::DrainOrder
+            | Self::Survey => false,
+            Self::NoAgent
+            | Self::Constraints
+            | Self::Volume
+            | Self::NoEngine
+            | Self::Full
+            | Self::EngineDown
+            | Self::EngineDiskFull
+            | Self::NoUserNamespace
+            | Self::VolumeMissing
+            | Self::VolumeCopies
+            | Self::VolumesApart
+            | Self::LimitPerAgent
+            | Self::Resources
+            | Self::Ports
+            | Self::Quota
+            | Self::TeamShare => true,
+        }
+    }
+
+    /// Returns true if none of the agents that are known to reach the slot's data can take its next instance.
+    pub fn rules_out_agents_with_data(self) -> bool {
+        match self {
+            Self::Offer
+            | Self::OtherSlots
+            | Self::RestartDelay
+            | Self::Predecessor
+            | Self::Digest
+            | Self::Pull
+            | Self::Unreachable
+            | Self::Availability
+            | Self::DrainOrder
+            | Self::Survey
+            | Self::NoAgent
+            | Self::Constraints => false,
+            Self::Volume
+            | Self::NoEngine
+            | Self::Full
+            | Self::EngineDown
+            | Self::EngineDiskFull
+            | Self::NoUserNamespace
+            | Self::VolumeMissing
+            | Self::VolumeCopies
+            | Self::VolumesApart
+            | Self::LimitPerAgent
+            | Self::Resources
+            | Self::Ports
+            | Self::Quota
+            | Self::TeamShare => true,
+        }
+    }
+
+    /// Ranks the reasons for reports: the highest one explains best why a service makes no progress. No two
+    /// reasons have the same rank.
+    pub fn severity(self) -> u8 {
+        match self {
+            Self::Offer => 0,
+            Self::OtherSlots => 1,
+            Self::RestartDelay => 2,
+            Self::Predecessor => 3,
+            Self::Digest => 4,
+            Self::Pull => 5,
+            Self::Unreachable => 6,
+            Self::Availability => 7,
+            Self::DrainOrder => 8,
+            Self::Survey => 9,
+            Self::NoAgent => 10,
+            Self::Constraints => 11,
+            Self::Volume => 12,
+            Self::NoEngine => 13,
+            Self::Full => 14,
+            Self::EngineDown => 15,
+            Self::EngineDiskFull => 16,
+            Self::NoUserNamespace => 17,
+            Self::VolumeMissing => 18,
+            Self::VolumeCopies => 19,
+            Self::VolumesApart => 20,
+            Self::LimitPerAgent => 21,
+            Self::Resources => 22,
+            Self::Ports => 23,
+            Self::Quota => 24,
+            Self::TeamShare => 25,
+        }
+    }
 }

@@ -12,16 +12,19 @@ use mesarch_types::{
     WallMillis, text::first_few,
 };
 
-use super::{
-    filter::{self, Planned},
-    supply::{could_fit, free_quota, free_resources, lacking_port},
-};
 use crate::{
+    agents::{
+        filter::{self, Planned},
+        resources::{could_fit, free_quota, free_resources, lacking_port},
+    },
     context::{Context, Inputs, ServiceView, Target},
-    data,
-    plan::REMAPPING_HIDES,
+    data, replacement,
     unknown::{self, Conflict},
 };
+
+/// Warning that follows the advice to set `userns-remap`.
+pub(crate) const REMAPPING_HIDES: &str =
+    "this hides the present images, containers and volumes of the engine";
 
 /// Returns the reason why a slot waits, with what it lacks and the way out; `None` if it does not wait. The text may name agents.
 pub fn explain(
@@ -48,11 +51,12 @@ pub fn single_point_of_failure(
     if !is_settled || first.slot.run > 0 || instances.any(|other| other.agent != first.agent) {
         return None;
     }
+
     with_view(state, conditions, stack, service, |view| {
         let target = view.target(*record.slots.keys().next_back()?)?;
         let agents = filter::eligible(view, target, &Planned::new()).ok()?;
         let has_other = agents.iter().any(|agent| agent.id != first.agent && could_fit(view, target, agent));
-        has_other.then(|| first.agent.clone())
+        if has_other { Some(first.agent.clone()) } else { None }
     })
 }
 
@@ -73,6 +77,7 @@ fn with_view<T>(
 pub(crate) fn explain_wait(view: &ServiceView<'_>, slot: SlotId) -> Option<String> {
     let target = view.target(slot)?;
     let (reason, _) = target.slot.wait?;
+
     let agents = || filter::eligible(view, target, &Planned::new()).ok();
     let text = match reason {
         WaitReason::Constraints => absent_match(view, target).or_else(|| constraints(view, target)),
@@ -83,7 +88,7 @@ pub(crate) fn explain_wait(view: &ServiceView<'_>, slot: SlotId) -> Option<Strin
         WaitReason::VolumeMissing | WaitReason::VolumeCopies | WaitReason::VolumesApart => {
             conflict(view, target).or_else(|| unclear_data(view, target, reason))
         }
-        WaitReason::LimitPerAgent => agents().map(|agents| format!("{reason} ({})", counted(&agents))),
+        WaitReason::LimitPerAgent => agents().map(|agents| format!("{reason} ({})", agent_count(&agents))),
         WaitReason::Resources => agents().map(|agents| resources(view, target, &agents)),
         WaitReason::Ports => agents().map(|agents| ports(view, target, &agents)),
         WaitReason::Pull => {
@@ -93,6 +98,7 @@ pub(crate) fn explain_wait(view: &ServiceView<'_>, slot: SlotId) -> Option<Strin
         WaitReason::NoUserNamespace => Some(format!("{reason}; {REMAPPING_HIDES}")),
         _ => None,
     };
+
     let mut text = text.unwrap_or_else(|| reason.to_string());
     if matches!(reason, WaitReason::Resources | WaitReason::Quota) && starts_beside_predecessor(view, slot) {
         text.push_str("; with `order: stop-first`, an update needs no room for a second instance");
@@ -105,7 +111,7 @@ fn starts_beside_predecessor(view: &ServiceView<'_>, slot: SlotId) -> bool {
     !stops_first && view.members(slot).any(|old| old.instance.is_ready() && !view.is_current(old.instance))
 }
 
-fn counted(agents: &[&Agent]) -> String {
+fn agent_count(agents: &[&Agent]) -> String {
     format!("{} agent{}", agents.len(), if agents.len() == 1 { "" } else { "s" })
 }
 
@@ -141,10 +147,10 @@ fn absence(state: &State, id: &AgentId) -> Option<String> {
 }
 
 fn constraints(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
-    let mut agents =
-        Vec::from_iter(view.context.state.agents().filter(|agent| filter::is_usable(view, agent)));
+    let mut agents: Vec<_> =
+        view.context.state.agents().filter(|agent| filter::is_usable(view, agent)).collect();
     for constraint in filter::constraints(view, target.spec) {
-        let before = counted(&agents);
+        let before = agent_count(&agents);
         agents.retain(|agent| filter::satisfies(view, agent, std::slice::from_ref(constraint)));
         if agents.is_empty() {
             let constraint = constraint_text(constraint);
@@ -176,8 +182,9 @@ fn constraint_text(Constraint { selector, predicate }: &Constraint) -> String {
 fn absent_data(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
     let state = view.context.state;
     let stack = &view.context.stack.name;
-    let volumes = view.volumes(target);
+    let volumes = data::slot_volumes(view, target);
     let (id, home) = volumes.iter().find_map(|(id, _)| Some((id, state.volume(id)?.location.agent()?)))?;
+
     let other_agent =
         format!("`mesarch stack volume assign {stack} {id} HOST` names another agent, but moves no data");
     // The advice to choose another agent would lose the data of an agent that can return.
@@ -202,7 +209,11 @@ fn absent_data(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
 /// Returns true if an agent does not answer, and a later one has its address.
 fn is_replaced(state: &State, id: &AgentId) -> bool {
     let is_away = state.agent(id).is_none_or(|agent| !agent.is_present() || agent.silence.is_some());
-    let Some(old) = state.remembered_agent(id).filter(|_| is_away) else { return false };
+    if !is_away {
+        return false;
+    }
+
+    let Some(old) = state.remembered_agent(id) else { return false };
     let has_same_address =
         |new: &Agent| new.spec.hostname == old.spec.hostname && new.spec.port == old.spec.port;
     state.agents().any(|new| has_same_address(new) && new.registered > old.registered)
@@ -219,6 +230,7 @@ fn unheard_agent(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
 fn silent_agent(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
     let instance = view.members(target.id).find(|member| !member.instance.is_reachable)?.instance;
     let agent = view.context.state.agent(&instance.agent)?;
+
     let outlook = if view.spec.is_global {
         "its slot stays until the agent is unreachable"
     } else if view.spec.restart.replace_after.is_none() && data::is_only_shared_writer(view, instance) {
@@ -246,7 +258,7 @@ fn conflict(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
 fn unclear_data(view: &ServiceView<'_>, target: Target<'_>, reason: WaitReason) -> Option<String> {
     let Context { state, stack, .. } = view.context;
     let name = &stack.name;
-    let volumes = view.volumes(target);
+    let volumes = data::slot_volumes(view, target);
     let hosts = |agents: &[AgentId]| first_few(agents.iter().map(|agent| state.host_of(agent)));
     if reason == WaitReason::VolumesApart {
         let located = volumes.iter().filter_map(|(id, _)| {
@@ -254,6 +266,7 @@ fn unclear_data(view: &ServiceView<'_>, target: Target<'_>, reason: WaitReason) 
         });
         return Some(format!("{reason}: {}", first_few(located)));
     }
+
     volumes.iter().find_map(|(id, usage)| match (reason, &stack.unlocated.get(id)?[..]) {
         (WaitReason::VolumeMissing, []) if *usage == VolumeUse::External && state.volume(id).is_none() => {
             Some(format!(
@@ -279,8 +292,7 @@ fn unclear_data(view: &ServiceView<'_>, target: Target<'_>, reason: WaitReason) 
 /// The resources that the next instance of a slot could have on an agent.
 fn available(view: &ServiceView<'_>, target: Target<'_>, agent: &Agent) -> Resources {
     let Context { state, stack, .. } = view.context;
-    let leaving =
-        view.members(target.id).filter(|member| crate::classify::stops_first(view, member.instance));
+    let leaving = view.members(target.id).filter(|member| replacement::stops_first(view, member.instance));
     let tasks = leaving.filter_map(|member| view.task(member)).filter(|task| task.agent == agent.id);
     let vacant = state.vacant_resources(stack, view.name, target.id, agent);
     let released = Resources::sum(tasks.map(|task| &task.spec.resources)).without_allocation();
@@ -292,6 +304,7 @@ fn resources(view: &ServiceView<'_>, target: Target<'_>, agents: &[&Agent]) -> S
         agents.iter().map(|agent| available(view, target, agent).quantities()).collect();
     let needs = &target.spec.template.resources;
     let most = |name: &str| free.iter().map(|free| free.get(name)).max().unwrap_or_default();
+
     let problem = match needs.iter().find(|(name, needed)| *needed > most(name)) {
         Some((name, needed)) => {
             format!(
@@ -307,16 +320,16 @@ fn resources(view: &ServiceView<'_>, target: Target<'_>, agents: &[&Agent]) -> S
             format!("resources: no agent has {} free together", first_few(amounts))
         }
     };
-    format!("{problem} ({}); reserve less in `deploy.resources`, or make room", counted(agents))
+    format!("{problem} ({}); reserve less in `deploy.resources`, or make room", agent_count(agents))
 }
 
 fn ports(view: &ServiceView<'_>, target: Target<'_>, agents: &[&Agent]) -> String {
     let lacking =
         agents.iter().find_map(|agent| lacking_port(view, target, agent, &available(view, target, agent)));
-    let fixed = Vec::from_iter(target.spec.template.ports.iter().map(|port| port.host));
+    let fixed: Vec<_> = target.spec.template.ports.iter().map(|port| port.host).collect();
     match (lacking, &fixed[..]) {
-        (Some(port), _) | (None, &[Some(port)]) => format!("port {port}: in use ({})", counted(agents)),
-        _ => format!("ports: too few of those in the agents' --resources are free ({})", counted(agents)),
+        (Some(port), _) | (None, &[Some(port)]) => format!("port {port}: in use ({})", agent_count(agents)),
+        _ => format!("ports: too few of those in the agents' --resources are free ({})", agent_count(agents)),
     }
 }
 

@@ -1,13 +1,13 @@
 //! The effects of the conditions of agents on instances.
 
 use mesarch_proto::{fields, mesos::v1::container_info::docker_info::Network};
-use mesarch_state::model::stack::{Instance, Template, WaitReason};
+use mesarch_state::model::stack::{Instance, Slot, Template, WaitReason};
 use mesarch_types::{AgentCondition, AgentConditions, AgentId};
 
 use crate::context::ServiceView;
 
 /// The conditions under which an instance of this template cannot start, in the order of the filters.
-pub(super) fn obstacles(template: &Template) -> &'static [(AgentCondition, WaitReason)] {
+pub(crate) fn obstacles(template: &Template) -> &'static [(AgentCondition, WaitReason)] {
     const OF_ALL: &[(AgentCondition, WaitReason)] = &[(AgentCondition::WorkDiskFull, WaitReason::Full)];
     const OF_DOCKER: &[(AgentCondition, WaitReason)] = &[
         (AgentCondition::NoEngine, WaitReason::NoEngine),
@@ -23,7 +23,7 @@ fn docker_network(template: &Template) -> Option<Network> {
     fields::TaskInfo(&template.task).docker().map(|docker| docker.network())
 }
 
-pub(super) fn of_agent(view: &ServiceView<'_>, agent: &AgentId) -> AgentConditions {
+pub(crate) fn of_agent(view: &ServiceView<'_>, agent: &AgentId) -> AgentConditions {
     view.context.inputs.conditions.get(agent.as_str()).copied().unwrap_or_default()
 }
 
@@ -35,12 +35,18 @@ pub(crate) fn is_unfit(view: &ServiceView<'_>, agent: &AgentId, template: &Templ
     is_faulty || lacks_user_namespace(view, agent, template)
 }
 
-pub(super) fn lacks_user_namespace(view: &ServiceView<'_>, agent: &AgentId, template: &Template) -> bool {
+/// Returns true for a global slot whose agent cannot start an instance now. A rollout leaves it out, and its instance is replaced later.
+pub(crate) fn is_deferred(view: &ServiceView<'_>, slot: &Slot) -> bool {
+    let agent = slot.agent.as_ref().and_then(|agent| view.context.state.agent(agent));
+    agent.is_some_and(|agent| !agent.accepts_tasks() || is_unfit(view, &agent.id, &view.spec.template))
+}
+
+pub(crate) fn lacks_user_namespace(view: &ServiceView<'_>, agent: &AgentId, template: &Template) -> bool {
     template.needs_user_namespace && !of_agent(view, agent).contains(AgentCondition::RemapsUsers)
 }
 
 /// Returns true if an instance of this template reaches no other machine from an agent. It still serves through the forwarder.
-pub(super) fn lacks_packet_rules(view: &ServiceView<'_>, agent: &AgentId, template: &Template) -> bool {
+pub(crate) fn lacks_packet_rules(view: &ServiceView<'_>, agent: &AgentId, template: &Template) -> bool {
     of_agent(view, agent).contains(AgentCondition::PacketRulesMissing)
         && matches!(docker_network(template), Some(Network::Bridge | Network::User))
 }
@@ -52,7 +58,7 @@ pub(crate) fn is_stranded(view: &ServiceView<'_>, instance: &Instance) -> bool {
     if instance.has_run {
         return false;
     }
-    view.context.poll_agents();
+
     let conditions = of_agent(view, &instance.agent);
     obstacles(&view.spec_in(instance.revision).template)
         .iter()

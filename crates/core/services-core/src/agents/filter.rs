@@ -1,7 +1,7 @@
-//! The third stage: finds the agents that can take an instance.
+//! Finds the agents that can take an instance.
 //!
 //! The filters apply in this order: data, availability, constraints, conditions, and the limit per agent. The first one that leaves no
-//! agent gives the slot its [`WaitReason`]. Resources, ports and quota are last, in `supply.rs`.
+//! agent gives the slot its [`WaitReason`]. Resources, ports and quota are last, in `placement/supply.rs`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,17 +15,20 @@ use mesarch_state::model::{
 };
 use mesarch_types::{AgentId, Attribute, AttributeValue, Constraint, Millis, WallMillis, data::VolumeId};
 
-use super::{conditions, supply::could_fit};
-use crate::context::{ServiceView, Target};
+use crate::{
+    agents::{conditions, resources::could_fit},
+    context::{Member, ServiceView, Target},
+    data,
+};
 
 /// Time before a maintenance window from which instances leave its machines.
 const MAINTENANCE_LEAD: Millis = Millis::from_secs(600);
 
 /// The agents that this decision has chosen for new volumes.
-pub(super) type Planned = BTreeMap<VolumeId, Location>;
+pub(crate) type Planned = BTreeMap<VolumeId, Location>;
 
 /// Keeps the agents that pass a test. Fails with `reason` if none does.
-pub(super) fn narrow<'a>(
+pub(crate) fn narrow<'a>(
     mut agents: Vec<&'a Agent>,
     reason: WaitReason,
     test: impl Fn(&'a Agent) -> bool,
@@ -35,18 +38,19 @@ pub(super) fn narrow<'a>(
 }
 
 /// Applies all filters but the limit per agent. Returns at least one agent.
-pub(super) fn eligible<'a>(
+pub(crate) fn eligible<'a>(
     view: &ServiceView<'a>,
     target: Target<'a>,
     planned: &Planned,
 ) -> Result<Vec<&'a Agent>, WaitReason> {
-    view.context.poll_agents();
     let state = view.context.state;
     let companions = companions(view, target, planned);
     let matching = |agent| matches(view, agent, target.spec);
     let fits = |agent| is_usable(view, agent) && matching(agent);
+
     let agents = if let Some(own) = &target.slot.agent {
-        narrow(Vec::from_iter(state.agent(own)), WaitReason::Constraints, fits)?
+        let agent = state.agent(own).ok_or(WaitReason::Constraints)?;
+        narrow(vec![agent], WaitReason::Constraints, fits)?
     } else if let Some(with_data) = agents_with_data(view, target, &companions, planned)? {
         narrow(with_data.into_iter().filter_map(|id| state.agent(id)).collect(), WaitReason::Volume, fits)?
     } else {
@@ -54,6 +58,7 @@ pub(super) fn eligible<'a>(
         narrow(active, WaitReason::Constraints, matching)?
     };
     let agents = without_obstacles(view, agents, target.spec)?;
+
     // The first user of a volume chooses the agent for the others too.
     let suits_all = |agent| companions.iter().all(|companion| matches(view, agent, companion));
     Ok(narrow(agents.clone(), WaitReason::Constraints, suits_all).unwrap_or(agents))
@@ -72,7 +77,8 @@ fn agents_with_data<'p>(
 ) -> Result<Option<BTreeSet<&'p AgentId>>, WaitReason> {
     let stack = view.context.stack;
     let mut allowed: Option<BTreeSet<_>> = None;
-    for (id, usage) in view.volumes(target).into_iter().filter(|_| !on(Fault::IgnoreVolumeLocation)) {
+    let volumes = if on(Fault::IgnoreVolumeLocation) { Vec::new() } else { data::slot_volumes(view, target) };
+    for (id, usage) in volumes {
         let mut agents = match (location(view, &id, planned), stack.unlocated.get(&id)) {
             (Some(Location::Planned(agent) | Location::Local(agent)), _) => BTreeSet::from([agent]),
             (Some(Location::Shared(agents)), _) => agents.iter().collect(),
@@ -86,6 +92,7 @@ fn agents_with_data<'p>(
             (None, Some(_)) if usage == VolumeUse::External => return Err(WaitReason::VolumeMissing),
             (None, Some(_)) => continue,
         };
+
         if let Some(earlier) = &allowed {
             agents.retain(|agent| earlier.contains(agent));
             if agents.is_empty() {
@@ -94,30 +101,33 @@ fn agents_with_data<'p>(
         }
         allowed = Some(agents);
     }
-    let mut of_companions = companions.iter().flat_map(|companion| stack.mounted_volumes(companion));
-    let followed =
-        of_companions.find_map(|(id, usage)| location(view, &id, planned)?.agent().filter(|_| usage.binds()));
-    let followed = followed.filter(|agent| allowed.as_ref().is_none_or(|allowed| allowed.contains(agent)));
-    Ok(followed.map(|agent| BTreeSet::from([agent])).or(allowed))
+
+    // A new volume goes to the agent that has the data of a companion.
+    let companion_agent = companions
+        .iter()
+        .flat_map(|companion| stack.mounted_volumes(companion))
+        .filter(|(_, usage)| usage.binds())
+        .find_map(|(id, _)| location(view, &id, planned)?.agent());
+    if let Some(agent) = companion_agent
+        && allowed.as_ref().is_none_or(|allowed| allowed.contains(agent))
+    {
+        return Ok(Some(BTreeSet::from([agent])));
+    }
+    Ok(allowed)
 }
 
 /// If a slot has a new volume, the definitions that must run on one agent with it: they share local data with it, directly or through
 /// each other.
 fn companions<'a>(view: &ServiceView<'a>, target: Target<'a>, planned: &Planned) -> Vec<&'a ServiceSpec> {
     let stack = view.context.stack;
-    let local = |spec: &ServiceSpec| {
-        let own = stack.mounted_volumes(spec).filter(|(_, usage)| !spec.is_global && usage.binds());
-        let is_local =
-            |id: &VolumeId| location(view, id, planned).is_none_or(|location| location.agent().is_some());
-        BTreeSet::from_iter(own.map(|(id, _)| id).filter(is_local))
-    };
-    let mut volumes = local(target.spec);
+    let mut volumes = local_volumes(view, target.spec, planned);
     if volumes.iter().all(|id| location(view, id, planned).is_some()) {
         return Vec::new();
     }
+
     let newest =
         stack.revisions.values().next_back().into_iter().flat_map(|revision| revision.services.values());
-    let mut rest = Vec::from_iter(newest.map(|spec| (&**spec, local(spec))));
+    let mut rest: Vec<_> = newest.map(|spec| (&**spec, local_volumes(view, spec, planned))).collect();
     let mut companions = Vec::new();
     while let Some(position) = rest.iter().position(|(_, own)| !own.is_disjoint(&volumes)) {
         let (spec, own) = rest.swap_remove(position);
@@ -125,6 +135,19 @@ fn companions<'a>(view: &ServiceView<'a>, target: Target<'a>, planned: &Planned)
         volumes.extend(own);
     }
     companions
+}
+
+/// The volumes that bind a definition to one agent, or will do so after their first use.
+fn local_volumes(view: &ServiceView<'_>, spec: &ServiceSpec, planned: &Planned) -> BTreeSet<VolumeId> {
+    if spec.is_global {
+        return BTreeSet::new();
+    }
+
+    let binding = view.context.stack.mounted_volumes(spec).filter(|(_, usage)| usage.binds());
+    binding
+        .map(|(id, _)| id)
+        .filter(|id| location(view, id, planned).is_none_or(|location| location.agent().is_some()))
+        .collect()
 }
 
 /// Returns true if the allocator can offer the agent to the stack at all.
@@ -136,19 +159,20 @@ pub(crate) fn is_usable(view: &ServiceView<'_>, agent: &Agent) -> bool {
 }
 
 /// The constraints in force. An older template keeps its own, because it may not work elsewhere.
-pub(super) fn constraints<'s>(view: &ServiceView<'s>, spec: &'s ServiceSpec) -> &'s [Constraint] {
+pub(crate) fn constraints<'s>(view: &ServiceView<'s>, spec: &'s ServiceSpec) -> &'s [Constraint] {
     let is_current = spec.template.fingerprint == view.spec.template.fingerprint;
-    &if is_current { view.spec } else { spec }.placement.constraints
+    if is_current { &view.spec.placement.constraints } else { &spec.placement.constraints }
 }
 
 pub(crate) fn matches(view: &ServiceView<'_>, agent: &Agent, spec: &ServiceSpec) -> bool {
     satisfies(view, agent, constraints(view, spec))
 }
 
-pub(super) fn satisfies(view: &ServiceView<'_>, agent: &Agent, constraints: &[Constraint]) -> bool {
+pub(crate) fn satisfies(view: &ServiceView<'_>, agent: &Agent, constraints: &[Constraint]) -> bool {
     if constraints.is_empty() {
         return true;
     }
+
     // In Mesos, a number satisfies every condition on text. Here, `rack == 1` must not match rack 2.
     let as_text = |attribute: &Attribute| Attribute {
         name: attribute.name.clone(),
@@ -162,6 +186,7 @@ pub(super) fn satisfies(view: &ServiceView<'_>, agent: &Agent, constraints: &[Co
     .map(|(name, value)| Attribute { name: name.into(), value: AttributeValue::Text(value.into()) });
     let mut agent = agent.view();
     agent.attributes = of_swarm.into_iter().chain(agent.attributes.iter().map(as_text)).collect();
+
     let patterns = &mut view.context.patterns.borrow_mut();
     constraints.iter().all(|constraint| constraint.holds(&agent, patterns))
 }
@@ -187,8 +212,30 @@ pub(crate) fn accepts(view: &ServiceView<'_>, spec: &ServiceSpec, agent: &Agent)
         && !conditions::is_unfit(view, &agent.id, &spec.template)
 }
 
+/// Returns true if the agent of an instance breaks the constraints, or has too many instances.
+pub(crate) fn is_misplaced(view: &ServiceView<'_>, instance: &Instance, spec: &ServiceSpec) -> bool {
+    exceeds_limit_per_agent(view, instance)
+        || view.context.state.agent(&instance.agent).is_some_and(|agent| !matches(view, agent, spec))
+}
+
+/// Returns true if lower slots fill `max_replicas_per_node` on the agent of a current instance.
+fn exceeds_limit_per_agent(view: &ServiceView<'_>, instance: &Instance) -> bool {
+    let Some(limit) = view.spec.placement.max_replicas_per_node else { return false };
+
+    let mut lower: Vec<_> =
+        view.slots_on(&instance.agent).iter().filter(|slot| **slot < instance.slot).collect();
+    lower.dedup();
+    lower.retain(|slot| {
+        view.members(**slot).any(|Member { instance: other, .. }| {
+            other.agent == instance.agent && view.is_current(other) && other.retirement.is_none()
+        })
+    });
+
+    view.is_current(instance) && lower.len() >= limit as usize
+}
+
 /// The number of instances that an agent may get besides those of the slot that stay there.
-pub(super) fn free_positions(
+pub(crate) fn free_positions(
     view: &ServiceView<'_>,
     target: Target<'_>,
     agent: &AgentId,
@@ -213,11 +260,12 @@ pub(crate) fn lacks_spare_agent<'a>(view: &ServiceView<'a>, target: Target<'a>, 
 /// Returns true if the next instance of an empty slot can start in its place, or if only that agent has its data.
 pub(crate) fn may_keep_place(view: &ServiceView<'_>, target: Target<'_>, place: &Place) -> bool {
     let state = view.context.state;
-    let volumes = view.volumes(target);
-    let homes = Vec::from_iter(volumes.iter().filter_map(|(id, _)| state.volume(id)?.location.agent()));
+    let volumes = data::slot_volumes(view, target);
+    let homes: Vec<_> = volumes.iter().filter_map(|(id, _)| state.volume(id)?.location.agent()).collect();
     if homes.iter().any(|home| **home != place.agent) {
         return false;
     }
+
     let is_bound = target.slot.agent.is_some() || !homes.is_empty();
     let Some(agent) = state.agent(&place.agent) else { return is_bound };
     !agent.ledger.is_overcommitted()
@@ -226,7 +274,7 @@ pub(crate) fn may_keep_place(view: &ServiceView<'_>, target: Target<'_>, place: 
 }
 
 /// The time for which instances avoid an agent: from shortly before its maintenance window until the end.
-fn leaving_time(agent: &Agent) -> Option<Range<WallMillis>> {
+pub(crate) fn leaving_time(agent: &Agent) -> Option<Range<WallMillis>> {
     let window = agent.unavailability?;
     let millis = |nanos: i64| u64::try_from(nanos / 1_000_000).unwrap_or_default();
     let end =
@@ -235,11 +283,14 @@ fn leaving_time(agent: &Agent) -> Option<Range<WallMillis>> {
 }
 
 /// Returns the reason why an agent is only the last resort for a slot.
-pub(super) fn drawback(view: &ServiceView<'_>, target: Target<'_>, agent: &Agent) -> Option<StopReason> {
+pub(crate) fn drawback(view: &ServiceView<'_>, target: Target<'_>, agent: &Agent) -> Option<StopReason> {
     if leaving_time(agent).is_some_and(|time| time.contains(&view.context.inputs.wall)) {
-        return Some(StopReason::Maintenance);
+        Some(StopReason::Maintenance)
+    } else if conditions::lacks_packet_rules(view, &agent.id, &target.spec.template) {
+        Some(StopReason::PacketRules)
+    } else {
+        None
     }
-    conditions::lacks_packet_rules(view, &agent.id, &target.spec.template).then_some(StopReason::PacketRules)
 }
 
 /// Returns the drawback of the instance's agent, if a suitable agent has none.
@@ -248,16 +299,15 @@ pub(crate) fn avoidable_drawback<'a>(
     target: Target<'a>,
     instance: &Instance,
 ) -> Option<StopReason> {
-    let context = view.context;
-    let own = context.state.agent(&instance.agent)?;
-    if let Some(time) = leaving_time(own).filter(|time| context.inputs.wall < time.start) {
-        context.poll_at(time.start);
-    }
+    let own = view.context.state.agent(&instance.agent)?;
     let reason = drawback(view, target, own)?;
-    let is_refuge =
-        |agent: &&Agent| drawback(view, target, agent).is_none() && could_fit(view, target, agent);
-    // The slot asks for its data only when it needs a successor.
-    eligible(view, target, &Planned::new())
-        .map_or_else(|wait| wait == WaitReason::Survey, |agents| agents.iter().any(is_refuge))
-        .then_some(reason)
+
+    let is_avoidable = match eligible(view, target, &Planned::new()) {
+        Ok(agents) => agents
+            .iter()
+            .any(|agent| drawback(view, target, agent).is_none() && could_fit(view, target, agent)),
+        // The agents look for the data of a slot only when the slot needs a successor.
+        Err(wait) => wait == WaitReason::Survey,
+    };
+    if is_avoidable { Some(reason) } else { None }
 }

@@ -1,21 +1,22 @@
-//! The transitions of a service or job, and the way through the stages if there is none.
+//! Finds the next transition of a service or job: a change, such as the start of a rollout, that gives its
+//! other records a new meaning. A transition ends the decision about its service, so that the later stages
+//! never read records that are about to change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_state::{
     command::ServiceAction,
-    model::stack::{Instance, SlotId, StopReason, WaitReason},
+    model::stack::{Instance, Slot, SlotId, StopReason},
 };
 use mesarch_types::{AgentId, Millis, TaskState};
 
 use crate::{
-    budget::{Orders, budget},
-    classify::{classify, must_return},
+    agents::{conditions, filter},
     context::{Member, ServiceView},
     data::{self, Binding},
-    decision::ACTIONS_MAX,
     job,
-    placement::{conditions, filter},
+    orders::ACTIONS_MAX,
+    replacement::must_return,
     rollout,
 };
 
@@ -56,39 +57,14 @@ pub(crate) fn transition(view: &ServiceView<'_>) -> Vec<ServiceAction> {
     } else {
         OF_SERVICE
     };
-    let mut results = ALWAYS.iter().chain(further).map(|transition| transition(view));
-    results.find(|actions| !actions.is_empty()).unwrap_or_default()
-}
 
-/// Returns what the slots should do while there is no transition.
-pub(crate) fn orders<'a>(view: &ServiceView<'a>) -> Orders<'a> {
-    if view.context.stack.is_removing_service(view.name) {
-        let waits = awaited(view).map(|instance| (instance.slot, WaitReason::Unreachable)).collect();
-        return Orders { waits, ..Orders::default() };
+    for transition in ALWAYS.iter().chain(further) {
+        let actions = transition(view);
+        if !actions.is_empty() {
+            return actions;
+        }
     }
-    if let Some(job) = &view.spec.job {
-        return job::orders(view, job);
-    }
-    let completed = rollout::completed_slots(view);
-    let reached = rollout::reached_slots(view);
-    let open = view.service.slots.iter().filter(|(id, slot)| !slot.is_complete && !reached.contains(id));
-    let diagnoses =
-        open.filter_map(|(id, _)| view.target(*id)).map(|target| classify(view, target)).collect();
-    let mut orders = budget(view, diagnoses);
-    orders.actions.extend(completed.into_iter().map(ServiceAction::CompleteSlot));
-    orders.actions.extend(reached.into_iter().map(ServiceAction::UpdateSlot));
-    orders
-}
-
-/// Returns true while a start-first service has room for its instances, but not all of them are stable.
-pub(crate) fn is_starting(view: &ServiceView<'_>) -> bool {
-    let service = view.service;
-    let stops_first = view.spec.is_always_stop_first() || view.context.stack.is_removing_service(view.name);
-    let lacks_room =
-        service.slots.values().any(|slot| slot.wait.is_some_and(|(reason, _)| reason >= WaitReason::NoAgent));
-    let stable = view.in_service().filter(|member| view.is_stable(member.instance)).count();
-    let is_done = service.next.is_none() && !service.rollout.phase.is_active() && stable >= service.desired();
-    !(stops_first || lacks_room || is_done)
+    Vec::new()
 }
 
 /// Retires the instances in service for which `reason` returns one.
@@ -103,27 +79,34 @@ fn retire_where(
 
 /// Ends the instances on agents whose drain has reached its deadline, without a further shutdown delay.
 fn retire_overdue(view: &ServiceView<'_>) -> Vec<ServiceAction> {
-    let now = view.context.inputs.now;
-    let overdue = view.reachable().filter(|Member { instance, .. }| {
-        instance
+    let context = view.context;
+    let mut actions = Vec::new();
+    for Member { task, instance } in view.reachable() {
+        let is_ending = instance
             .retirement
-            .is_none_or(|(reason, kill_at)| kill_at > now && reason != StopReason::DrainDeadline)
-            && view.context.is_drain_overdue(&instance.agent)
-    });
-    overdue.map(|member| ServiceAction::Retire(member.task.clone(), StopReason::DrainDeadline)).collect()
+            .is_some_and(|(reason, kill_at)| reason == StopReason::DrainDeadline || context.is_due(kill_at));
+        if !is_ending && context.is_drain_overdue(&instance.agent) {
+            actions.push(ServiceAction::Retire(task.clone(), StopReason::DrainDeadline));
+        }
+    }
+    actions
 }
 
 /// Retires the instances of ended runs, of stopped services and of removed replicas.
 fn retire_without_slot(view: &ServiceView<'_>) -> Vec<ServiceAction> {
     retire_where(view, |Member { instance, .. }| {
-        let reason = if instance.slot.run > 0 {
+        if view.service.slots.contains_key(&instance.slot) {
+            None
+        } else if instance.slot.run > 0 {
             Some(StopReason::RunEnded)
         } else if view.service.is_stopped {
             Some(StopReason::ServiceStopped)
+        } else if view.spec.is_global {
+            // `follow_agents` may give the instance its slot again.
+            None
         } else {
-            (!view.spec.is_global).then_some(StopReason::ScaledDown)
-        };
-        reason.filter(|_| !view.service.slots.contains_key(&instance.slot))
+            Some(StopReason::ScaledDown)
+        }
     })
 }
 
@@ -132,7 +115,7 @@ fn retire_all(view: &ServiceView<'_>) -> Vec<ServiceAction> {
 }
 
 /// The unreachable instances for which a removal waits. The same service could be deployed again, and would not know about them.
-fn awaited<'v>(view: &'v ServiceView<'_>) -> impl Iterator<Item = &'v Instance> {
+pub(crate) fn awaited<'v>(view: &'v ServiceView<'_>) -> impl Iterator<Item = &'v Instance> {
     let instances = view.service.instances.values().map(|instance| &**instance);
     instances.filter(|instance| !instance.is_reachable && must_return(view, instance))
 }
@@ -140,7 +123,11 @@ fn awaited<'v>(view: &'v ServiceView<'_>) -> impl Iterator<Item = &'v Instance> 
 fn remove(view: &ServiceView<'_>) -> Vec<ServiceAction> {
     let ends_stack = view.context.stack.is_removing;
     let has_tasks = view.reachable().next().is_some() || (ends_stack && !view.context.unknown.is_empty());
-    Vec::from_iter((!has_tasks && awaited(view).next().is_none()).then_some(ServiceAction::Remove))
+    if has_tasks || awaited(view).next().is_some() {
+        return Vec::new();
+    }
+
+    vec![ServiceAction::Remove]
 }
 
 /// Retires the instances that wait for an engine that does not answer, if another agent is fit for them. Otherwise an engine that is
@@ -151,26 +138,33 @@ fn retire_stranded(view: &ServiceView<'_>) -> Vec<ServiceAction> {
         let moves = conditions::is_stranded(view, instance)
             && data::may_start_elsewhere(view, instance)
             && view.context.state.agents().any(|agent| filter::accepts(view, spec, agent));
-        moves.then_some(StopReason::Stranded)
+        if moves { Some(StopReason::Stranded) } else { None }
     })
 }
 
 /// Retires the instances whose program has not started within the deadline.
 fn retire_hanging(view: &ServiceView<'_>) -> Vec<ServiceAction> {
-    let state = view.context.state;
     retire_where(view, |member| {
-        let instance = member.instance;
-        let is_starting = !instance.has_run
-            && view
-                .task(member)
-                .is_some_and(|task| matches!(task.state, TaskState::Staging | TaskState::Starting))
-            && state.agent(&instance.agent).is_some_and(|agent| state.is_attached(agent));
-        // Each failure adds a deadline, so that a download that is only slow succeeds in the end.
-        let failures = view.service.slots.get(&instance.slot).map_or(0, |slot| slot.failures);
-        let added = Millis(view.spec.update.deadline.0.saturating_mul(failures.into()));
-        let is_overdue = is_starting && view.is_past_deadline(instance.launched_at.saturating_add(added));
-        is_overdue.then_some(StopReason::StartDeadline)
+        let deadline = start_deadline(view, member)?;
+        if view.context.is_due(deadline) { Some(StopReason::StartDeadline) } else { None }
     })
+}
+
+/// The cluster time by which the program of an instance must start; `None` if the instance is not starting,
+/// or if its agent could not report the start.
+pub(crate) fn start_deadline(view: &ServiceView<'_>, member: Member<'_>) -> Option<Millis> {
+    let state = view.context.state;
+    let instance = member.instance;
+    let is_starting =
+        !instance.has_run && matches!(view.task(member)?.state, TaskState::Staging | TaskState::Starting);
+    if !is_starting || !state.is_attached(state.agent(&instance.agent)?) {
+        return None;
+    }
+
+    // Each failure extends the deadline, so that a download that is only slow succeeds in the end.
+    let failures = view.service.slots.get(&instance.slot).map_or(0, |slot| slot.failures);
+    let extension = Millis(view.spec.update.deadline.0.saturating_mul(failures.into()));
+    Some(view.deadline_after(instance.launched_at.saturating_add(extension)))
 }
 
 /// Gives a global service one slot on each matching agent.
@@ -178,7 +172,7 @@ fn follow_agents(view: &ServiceView<'_>) -> Vec<ServiceAction> {
     if !view.spec.is_global || view.service.is_stopped {
         return Vec::new();
     }
-    view.context.poll_agents();
+
     let occupied: BTreeMap<_, _> = view
         .with_task()
         .filter(|member| member.instance.retirement.is_none())
@@ -194,26 +188,41 @@ fn follow_agents(view: &ServiceView<'_>) -> Vec<ServiceAction> {
     }
 
     let slots = &view.service.slots;
-    let unwanted =
-        slots.iter().filter(|(_, slot)| !slot.agent.as_ref().is_some_and(|agent| wanted.remove(agent)));
-    let mut actions: Vec<_> = unwanted.map(|(id, _)| ServiceAction::RemoveSlot(*id)).collect();
+    let mut actions = Vec::new();
+    for (id, slot) in slots {
+        if let Some(agent) = &slot.agent
+            && wanted.contains(agent)
+        {
+            wanted.remove(agent);
+        } else {
+            actions.push(ServiceAction::RemoveSlot(*id));
+        }
+    }
+
+    // The agents that remain in `wanted` have no slot.
     let ids = (1..).map(|number| SlotId { run: 0, number });
     let mut unused = ids.filter(|id| !slots.contains_key(id) && view.members(*id).next().is_none());
-    // An agent that returns gets the slot of its instance again.
-    let slot_for = |agent: &AgentId| {
+    let mut added = Vec::new();
+    for agent in wanted.into_iter().take(ACTIONS_MAX) {
+        // An agent that returns gets the slot of its instance again.
         let earlier = occupied.get(agent).copied().filter(|id| !slots.contains_key(id));
-        Some((earlier.or_else(|| unused.next())?, agent.clone()))
-    };
-    let added: Vec<_> = wanted.into_iter().take(ACTIONS_MAX).filter_map(slot_for).collect();
-    actions.extend((!added.is_empty()).then_some(ServiceAction::AddSlots(added)));
+        if let Some(id) = earlier.or_else(|| unused.next()) {
+            added.push((id, agent.clone()));
+        }
+    }
+    if !added.is_empty() {
+        actions.push(ServiceAction::AddSlots(added));
+    }
     actions
 }
 
+/// Retires the instances that stop although no other instance replaces them.
 fn retire_without_successor(view: &ServiceView<'_>) -> Vec<ServiceAction> {
     retire_where(view, |Member { instance, .. }| match view.service.slots.get(&instance.slot) {
         None => Some(StopReason::Misplaced),
         Some(slot) if slot.is_complete => Some(StopReason::Surplus),
-        Some(_) => is_next_in_drain(view, instance).then_some(StopReason::Drain),
+        Some(_) if is_next_in_drain(view, instance) => Some(StopReason::Drain),
+        Some(_) => None,
     })
 }
 
@@ -224,44 +233,52 @@ fn is_next_in_drain(view: &ServiceView<'_>, instance: &Instance) -> bool {
     if !view.context.is_draining(&instance.agent) {
         return false;
     }
+
     let own = data::binding(state, view.context.stack, view.name, instance);
+    if own == Binding::Free {
+        return false;
+    }
+
     let keys = state.agent(&instance.agent).into_iter().flat_map(|agent| &agent.tasks);
     let mut tasks =
         keys.filter_map(|(framework, id)| state.task(framework, id)).filter(|task| !task.state.is_terminal());
-    own > Binding::Free
-        && tasks.all(|task| {
-            let other = state.stack_of(&task.framework).and_then(|stack| {
-                let (name, other) = stack.instance(&task.spec.id)?;
-                Some(data::binding(state, stack, name, other))
-            });
-            other >= Some(own)
-        })
+    tasks.all(|task| {
+        let Some(stack) = state.stack_of(&task.framework) else { return false };
+        let Some((name, other)) = stack.instance(&task.spec.id) else { return false };
+        data::binding(state, stack, name, other) >= own
+    })
 }
 
-/// Returns true if an instance has been unhealthy for `replace_unhealthy_after`. The time begins again with each leader, because the
-/// report of a recovery may still wait at the agent.
-fn stays_unhealthy(view: &ServiceView<'_>, instance: &Instance) -> bool {
-    let since = instance.unhealthy_since.map(|since| since.max(view.context.state.term_began()));
-    since.is_some_and(|since| {
-        view.context.is_due(since.saturating_add(view.spec.restart.replace_unhealthy_after))
-    })
+/// The cluster time at which an instance has been unhealthy for `replace_unhealthy_after`. The period begins
+/// again with each leader, because the report of a recovery may still wait at the agent.
+pub(crate) fn recovery_deadline(view: &ServiceView<'_>, instance: &Instance) -> Option<Millis> {
+    let since = instance.unhealthy_since?.max(view.context.state.term_began());
+    Some(since.saturating_add(view.spec.restart.replace_unhealthy_after))
 }
 
 /// Retires one instance that stays unhealthy, unless the last one still lacks a successor with a result. If all checks fail because
 /// a database is down, the service is thus not restarted as a whole.
 fn retire_unhealthy(view: &ServiceView<'_>) -> Vec<ServiceAction> {
     let slots = &view.service.slots;
-    let unhealthy = view.in_service().filter(|member| stays_unhealthy(view, member.instance));
+    let unhealthy = view
+        .in_service()
+        .filter(|member| recovery_deadline(view, member.instance).is_some_and(|at| view.context.is_due(at)));
     let next = unhealthy
         .min_by_key(|member| slots.get(&member.instance.slot).map(|slot| (!slot.is_updating, slot.failures)));
     let Some(next) = next else { return Vec::new() };
+
     let is_stopping =
         view.reachable().any(|member| matches!(member.instance.retirement, Some((StopReason::Unhealthy, _))));
-    let is_recovering = slots.iter().any(|(id, slot)| {
-        slot.last_end.as_ref().is_some_and(|end| end.was_unhealthy)
-            && slot.wait.is_none_or(|(reason, _)| reason < WaitReason::Unreachable)
-            && view.members(*id).all(|member| member.instance.is_healthy.is_none())
-    });
-    let retire = ServiceAction::Retire(next.task.clone(), StopReason::Unhealthy);
-    Vec::from_iter((!is_stopping && !is_recovering).then_some(retire))
+    if is_stopping || slots.iter().any(|(id, slot)| is_recovering(view, *id, slot)) {
+        return Vec::new();
+    }
+
+    vec![ServiceAction::Retire(next.task.clone(), StopReason::Unhealthy)]
+}
+
+/// Returns true if the successor of an unhealthy instance is under way, and has no result of its check yet.
+fn is_recovering(view: &ServiceView<'_>, id: SlotId, slot: &Slot) -> bool {
+    slot.last_end.as_ref().is_some_and(|end| end.was_unhealthy)
+        && slot.wait.is_none_or(|(reason, _)| reason.is_routine())
+        && view.members(id).all(|member| member.instance.is_healthy.is_none())
 }

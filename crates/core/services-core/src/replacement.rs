@@ -1,0 +1,80 @@
+//! The earliest time for the successor of an instance. A successor must not write beside its predecessor, and
+//! a program that crashes must not restart in a tight loop.
+
+use mesarch_fault_injection::{Fault, on};
+use mesarch_state::model::stack::{Instance, RestartPolicy, Slot};
+use mesarch_types::Millis;
+
+use crate::{
+    context::ServiceView,
+    data::{self, Binding},
+};
+
+/// The least restart delay from which the doubling starts.
+const BACKOFF_BASE_MIN: Millis = Millis(100);
+
+/// Default time for which an agent is silent before its instances are replaced.
+const REPLACE_AFTER: Millis = Millis::from_secs(10);
+
+/// Returns true if no other instance of its slot may run beside this one.
+pub(crate) fn stops_first(view: &ServiceView<'_>, instance: &Instance) -> bool {
+    view.spec.is_always_stop_first() || instance.keeps_anonymous_volumes
+}
+
+/// Returns true if an instance on a silent or unreachable agent must not be replaced now.
+pub(crate) fn must_return(view: &ServiceView<'_>, instance: &Instance) -> bool {
+    !view.context.is_due(awaited_until(view, instance))
+}
+
+/// The cluster time at which the present wait for an instance on a silent or unreachable agent ends.
+pub(crate) fn awaited_until(view: &ServiceView<'_>, instance: &Instance) -> Millis {
+    let context = view.context;
+    let binding = data::binding(context.state, context.stack, view.name, instance);
+    if binding == Binding::Data {
+        return Millis::FOREVER;
+    }
+
+    let may_still_write = data::is_only_shared_writer(view, instance) && !on(Fault::IgnorePredecessor);
+    let delay = match view.spec.restart.replace_after {
+        None if may_still_write => Some(Millis::FOREVER),
+        configured => configured,
+    };
+
+    // The agent is silent, but not yet marked unreachable.
+    if let Some(silence) = context.state.agent(&instance.agent).and_then(|agent| agent.silence) {
+        if silence.is_excused || binding != Binding::Free {
+            return Millis::FOREVER;
+        }
+        let replace_at = silence.since.saturating_add(delay.unwrap_or(REPLACE_AFTER));
+        return replace_at.max(context.agents_back_at());
+    }
+
+    let unreachable = context.state.unreachable_agent(&instance.agent);
+    let silence = unreachable.and_then(|unreachable| unreachable.agent.silence);
+    if silence.is_some_and(|silence| silence.is_excused)
+        && let Some(back_at) = context.excused_agents_back_at()
+        && !context.is_due(back_at)
+    {
+        return back_at;
+    }
+
+    match (delay, unreachable) {
+        (Some(delay), Some(unreachable)) => {
+            silence.map_or(unreachable.since, |silence| silence.since).saturating_add(delay)
+        }
+        _ if may_still_write => Millis::FOREVER,
+        _ => Millis::ZERO,
+    }
+}
+
+/// Returns the cluster time before which a slot gets no new instance.
+pub fn restart_time(policy: &RestartPolicy, slot: &Slot) -> Millis {
+    let Some(end) = &slot.last_end else { return Millis::ZERO };
+    if slot.failures == 0 {
+        return Millis::ZERO;
+    }
+
+    let base = if slot.failures == 1 { policy.delay } else { policy.delay.max(BACKOFF_BASE_MIN) };
+    let doubled = Millis(base.0.saturating_mul(2_u64.saturating_pow(slot.failures - 1)));
+    end.at.saturating_add(doubled.min(policy.backoff_max.max(policy.delay)))
+}
