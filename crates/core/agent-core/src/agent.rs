@@ -185,7 +185,9 @@ impl Agent {
         match input {
             Input::LinkOpened { link } => self.link_opened(&mut out, link),
             Input::LinkClosed { link } => self.link_closed(&mut out, link),
-            Input::Master { link, fence, message } => self.master(&mut out, link, fence, message),
+            Input::Master { link, fence, message } => {
+                self.handle_master_message(&mut out, link, fence, message)
+            }
             Input::LaunchFailed { run, message } => self.launch_failed(&mut out, &run, &message),
             Input::LaunchAbandoned { run, tasks, message } => {
                 self.launch_abandoned(&mut out, &run, &tasks, &message);
@@ -202,7 +204,7 @@ impl Agent {
             Input::ExecutorExited { run, status } => self.executor_exited(&mut out, &run, status),
             Input::VolumesWiped(volumes) => self.volumes_wiped(&mut out, &volumes),
             Input::Shutdown(reason) => self.shut_down(&mut out, reason),
-            Input::Timer => self.fire(&mut out),
+            Input::Timer => self.handle_due_deadlines(&mut out),
         }
         out.outputs
     }
@@ -251,13 +253,15 @@ impl Agent {
 
     /// The reason for the shutdown, once this agent is shut down and all executors have ended.
     pub fn ended(&self) -> Option<&crate::Shutdown> {
-        self.ended.as_ref().filter(|_| self.runs.is_empty())
+        if self.runs.is_empty() { self.ended.as_ref() } else { None }
     }
 
     fn shut_down(&mut self, out: &mut StepOutput, reason: crate::Shutdown) {
         self.ended = Some(reason);
         let frameworks: Vec<FrameworkId> = self.durable.frameworks.keys().cloned().collect();
-        frameworks.iter().for_each(|framework| self.shutdown_framework(out, framework));
+        for framework in &frameworks {
+            self.shutdown_framework(out, framework);
+        }
     }
 
     /// Applies a record to the durable state and requests that it is stored.
@@ -266,7 +270,13 @@ impl Agent {
         out.outputs.push(Output::Persist(record));
     }
 
-    fn master(&mut self, out: &mut StepOutput, link: u64, fence: FencingToken, message: MasterMessage) {
+    fn handle_master_message(
+        &mut self,
+        out: &mut StepOutput,
+        link: u64,
+        fence: FencingToken,
+        message: MasterMessage,
+    ) {
         if self.ended.is_some() || self.link.is_none_or(|newest| newest.number != link) {
             return;
         }
@@ -274,6 +284,7 @@ impl Agent {
             out.outputs.push(Output::CloseLink { link, why });
             return;
         }
+
         match message {
             MasterMessage::Attached(agent) => self.attach(out, agent),
             MasterMessage::InventoryRequest => out.master(ToMaster::Inventory(self.inventory())),
@@ -304,11 +315,12 @@ impl Agent {
             Some(highest) if *highest == fence => return Ok(()),
             _ => {}
         }
+
         self.commit(out, Record::Fence(fence));
         Ok(())
     }
 
-    fn fire(&mut self, out: &mut StepOutput) {
+    fn handle_due_deadlines(&mut self, out: &mut StepOutput) {
         while let Some((at, deadline)) = self.deadlines.pop_due(out.now.mono) {
             match deadline {
                 Deadline::Repeat(key) => self.repeat_due(out, &key, at),

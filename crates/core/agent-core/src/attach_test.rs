@@ -109,7 +109,9 @@ fn an_agent_with_too_many_unconfirmed_exits_sends_an_inventory() {
         let executor = ExecutorKey::new(&framework(), &format!("e{number}").as_str().into());
         driver.master(MasterMessage::ShutdownExecutor(executor));
     };
-    (0..EXITS_MAX).for_each(|number| exit(&mut driver, number));
+    for number in 0..EXITS_MAX {
+        exit(&mut driver, number);
+    }
     assert!(!hello(&mut driver).inventory_wanted);
     assert_eq!(driver.master_in(1, MasterMessage::Attached("S0".into())).len(), EXITS_MAX);
     exit(&mut driver, EXITS_MAX);

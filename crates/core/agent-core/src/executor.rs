@@ -148,7 +148,9 @@ impl Agent {
             delivery.stage = stage;
             killed.extend(delivery.kill.take().map(|policy| (key, policy)));
         }
-        killed.into_iter().for_each(|(key, policy)| self.kill_task(out, key, policy));
+        for (key, policy) in killed {
+            self.kill_task(out, key, policy);
+        }
     }
 
     /// Sends the tasks and kills that waited for the executor's event stream.

@@ -24,10 +24,7 @@ impl Agent {
             tasks.iter().map(|launch| self.launch_status(&launch.key)).collect();
         let whole =
             tasks.len() == size && launch_statuses.iter().all(|known| matches!(known, LaunchStatus::New));
-        let reason_to_reject = match whole {
-            true => self.reason_to_reject(out, &tasks),
-            false => Some(broken()),
-        };
+        let reason_to_reject = if whole { self.reason_to_reject(out, &tasks) } else { Some(broken()) };
         let Some(reason_to_reject) = reason_to_reject else {
             return self.admit(out, tasks, Some(first.launch));
         };

@@ -84,7 +84,9 @@ fn stored_resources_are_in_the_handshake_and_the_inventory() {
     let resources = driver.agent.inventory().resources.expect("told");
     assert_eq!((resources.version, resources.made), (hello.stored, r("cpus(eng,op):1")));
     let mut copy = DurableState::default();
-    driver.agent.snapshot().iter().for_each(|record| copy.apply(record));
+    for record in &driver.agent.snapshot() {
+        copy.apply(record);
+    }
     assert_eq!(copy, *driver.agent.durable());
 }
 

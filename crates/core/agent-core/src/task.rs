@@ -117,7 +117,9 @@ impl Agent {
         }
         let older: Vec<TaskKey> = launches.iter().filter_map(|launch| self.live_life(&launch.key)).collect();
         if !older.is_empty() {
-            older.iter().for_each(|older| self.kill_task(out, older, Bytes::new()));
+            for older in &older {
+                self.kill_task(out, older, Bytes::new());
+            }
             let message = "An earlier task with this id still runs on the agent; it is being killed";
             return Some(LaunchRejection::new(TaskState::Dropped, Reason::TaskInvalid, message));
         }
@@ -246,10 +248,7 @@ impl Agent {
         let infos = keys.iter().filter_map(|key| Some(self.durable.tasks.get(key)?.info.clone()));
         out.executor(
             run,
-            match grouped {
-                true => ExecutorEvent::LaunchGroup(infos.collect()),
-                false => ExecutorEvent::Launch(first),
-            },
+            if grouped { ExecutorEvent::LaunchGroup(infos.collect()) } else { ExecutorEvent::Launch(first) },
         );
     }
 

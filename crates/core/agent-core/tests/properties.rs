@@ -136,7 +136,9 @@ impl World {
 
     /// Asserts that a group is delivered as a whole, exactly as it is on disk.
     fn launch_group(&mut self, run: &Run, infos: &[Bytes]) {
-        infos.iter().for_each(|info| self.launch(run, info));
+        for info in infos {
+            self.launch(run, info);
+        }
         let launch = String::from_utf8(infos[0].to_vec()).unwrap().parse().unwrap();
         assert_eq!(self.durable().together(&key(launch)).len(), infos.len(), "a part of a group");
     }
@@ -164,7 +166,9 @@ impl World {
 
     fn durable(&self) -> DurableState {
         let mut durable = DurableState::default();
-        self.stored.iter().for_each(|record| durable.apply(record));
+        for record in &self.stored {
+            durable.apply(record);
+        }
         durable
     }
 
@@ -284,7 +288,9 @@ impl World {
         let stored = self.durable();
         assert_eq!(&stored, self.agent.durable());
         let mut again = DurableState::default();
-        self.agent.snapshot().iter().for_each(|record| again.apply(record));
+        for record in &self.agent.snapshot() {
+            again.apply(record);
+        }
         assert_eq!(stored, again);
         let mut live = BTreeSet::new();
         for (key, task) in &stored.tasks {
@@ -354,8 +360,12 @@ proptest! {
             if world.agent.durable().tasks.is_empty() && world.agent.durable().runs.is_empty() {
                 break;
             }
-            (0..6).for_each(|executor| world.take(Step::Exit { executor }));
-            (0..5).for_each(|task| world.take(Step::Acknowledge { task }));
+            for executor in 0..6 {
+                world.take(Step::Exit { executor });
+            }
+            for task in 0..5 {
+                world.take(Step::Acknowledge { task });
+            }
         }
         prop_assert!(world.agent.durable().tasks.is_empty(), "{:?}", world.agent.durable().tasks);
         prop_assert!(world.agent.durable().runs.is_empty());

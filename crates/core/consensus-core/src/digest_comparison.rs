@@ -108,11 +108,14 @@ impl DigestComparison {
         let own =
             LocalDigest { digest: checkpoint.digest, voters, verdict: None, differing: BTreeSet::new() };
         self.own.insert(checkpoint.index, own);
+
         let mut verdicts = self.new_verdicts();
         while self.own.len() > CHECKPOINTS_KEPT
             && let Some((index, forgotten)) = self.own.pop_first()
         {
-            verdicts.extend(forgotten.verdict.is_none().then_some((index, DigestVerdict::Undecided)));
+            if forgotten.verdict.is_none() {
+                verdicts.push((index, DigestVerdict::Undecided));
+            }
         }
         verdicts
     }
@@ -123,6 +126,7 @@ impl DigestComparison {
         if from == self.me || (self.others.len() >= REPLICAS_MAX && !self.others.contains_key(&from)) {
             return Vec::new();
         }
+
         let known = self.others.entry(from).or_default();
         for checkpoint in checkpoints {
             known.insert(checkpoint.index, checkpoint.digest);
@@ -144,39 +148,38 @@ impl DigestComparison {
     }
 
     fn new_verdicts(&mut self) -> Vec<(u64, DigestVerdict)> {
-        let mut news = Vec::new();
+        let mut verdicts = Vec::new();
         let Self { me, own, others } = self;
         for (index, own) in own.iter_mut() {
-            let mut reported: BTreeMap<NodeId, u128> = others
-                .iter()
-                .filter_map(|(node, record_digests)| Some((*node, *record_digests.get(index)?)))
-                .collect();
+            let mut reported: BTreeMap<NodeId, u128> =
+                others.iter().filter_map(|(node, digests)| Some((*node, *digests.get(index)?))).collect();
             reported.insert(*me, own.digest);
-            news.extend(own.new_verdicts(&reported).into_iter().map(|verdict| (*index, verdict)));
+            verdicts.extend(own.new_verdicts(&reported).into_iter().map(|verdict| (*index, verdict)));
         }
-        news
+        verdicts
     }
 }
 
 impl LocalDigest {
     /// Returns new verdicts, given the digests in `reported`.
     fn new_verdicts(&mut self, reported: &BTreeMap<NodeId, u128>) -> Vec<DigestVerdict> {
-        let mut news = Vec::new();
-        if self.verdict != Some(DigestVerdict::Agrees) {
-            let verdict = verdict(self.digest, &self.voters, reported);
-            if verdict.is_some() && verdict != self.verdict {
-                self.verdict = verdict;
-                news.extend(verdict);
+        let mut verdicts = Vec::new();
+        if self.verdict != Some(DigestVerdict::Agrees)
+            && let Some(verdict) = verdict(self.digest, &self.voters, reported)
+            && self.verdict != Some(verdict)
+        {
+            self.verdict = Some(verdict);
+            verdicts.push(verdict);
+        }
+
+        if self.verdict == Some(DigestVerdict::Agrees) {
+            for (&node, &theirs) in reported.iter().filter(|(_, digest)| **digest != self.digest) {
+                if self.differing.insert(node) {
+                    verdicts.push(DigestVerdict::OtherDiffers { node, theirs });
+                }
             }
         }
-        if self.verdict == Some(DigestVerdict::Agrees) {
-            let differ = reported.iter().filter(|(_, digest)| **digest != self.digest);
-            let new = differ.filter(|(node, _)| self.differing.insert(**node));
-            news.extend(
-                new.map(|(node, theirs)| DigestVerdict::OtherDiffers { node: *node, theirs: *theirs }),
-            );
-        }
-        news
+        verdicts
     }
 }
 
@@ -187,11 +190,13 @@ fn verdict(ours: u128, voters: &Voters, reported: &BTreeMap<NodeId, u128>) -> Op
         let agrees = |node: &&NodeId| reported.get(*node) == Some(digest);
         !voters.is_empty() && voters.iter().all(|set| set.iter().filter(agrees).count() * 2 > set.len())
     });
+
     let all_reported = voters.iter().flatten().all(|node| reported.contains_key(node));
     match winner {
         Some(theirs) if theirs == ours => Some(DigestVerdict::Agrees),
         Some(theirs) => Some(DigestVerdict::Differs { ours, theirs }),
-        None => (all_reported && !voters.is_empty()).then_some(DigestVerdict::Split),
+        None if all_reported && !voters.is_empty() => Some(DigestVerdict::Split),
+        None => None,
     }
 }
 

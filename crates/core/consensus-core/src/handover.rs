@@ -20,9 +20,11 @@ use mesarch_types::{NodeId, backoff::doubled};
 pub const DELAY_MAX: Duration = Duration::from_secs(2);
 /// Stall above which a long delay holds up the work.
 const WORK_WAITS_AFTER: Duration = Duration::from_secs(1);
-/// First and highest delay above which a leader hands over although no work waits. It doubles with each such handover.
-const HANG_LIMIT: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(64));
-/// Time after such a handover at which [`HANG_LIMIT`] returns to its first value.
+/// First delay above which a leader hands over although no work waits. It doubles with each such handover.
+const HANG_LIMIT_MIN: Duration = Duration::from_secs(4);
+/// Highest value of the hang limit.
+const HANG_LIMIT_MAX: Duration = Duration::from_secs(64);
+/// Time after such a handover at which the hang limit returns to [`HANG_LIMIT_MIN`].
 const HANG_REMEMBERED_FOR: Duration = Duration::from_secs(600);
 /// Factor by which a successor must be faster than a leader with a long delay.
 const FASTER_BY: u32 = 3;
@@ -194,7 +196,7 @@ pub struct HandoverRule {
     probation_ends: Duration,
     /// Length of the last probation.
     probation: Duration,
-    /// The raised [`HANG_LIMIT`], and the time until which it applies.
+    /// The hang limit that replaces [`HANG_LIMIT_MIN`], and the time until which it applies.
     raised_hang_limit: Duration,
     raised_until: Duration,
 }
@@ -207,29 +209,33 @@ impl HandoverRule {
 
     /// Decides whether to hand over. Call it several times per second; `view` is `None` while this master does not lead.
     pub fn decide(&mut self, now: Duration, view: Option<&LeaderView<'_>>) -> HandoverDecision {
-        let hang_limit = if now < self.raised_until { self.raised_hang_limit } else { HANG_LIMIT.0 };
+        let hang_limit = if now < self.raised_until { self.raised_hang_limit } else { HANG_LIMIT_MIN };
         let troubles = view.map(|view| view.troubles(hang_limit)).unwrap_or_default();
         let (Some(view), Some(first)) = (view, troubles.first()) else {
             self.troubled_since = None;
             return HandoverDecision::Lead;
         };
+
         let troubled_for = now.saturating_sub(*self.troubled_since.get_or_insert(now));
         if troubled_for < CONFIRM_AFTER || now < self.retry_at {
             return HandoverDecision::Lead;
         }
+
         let Some((trouble, successor)) =
             troubles.iter().find_map(|trouble| Some((*trouble, view.successor(*trouble)?)))
         else {
             return HandoverDecision::NoSuccessor(*first);
         };
+
         self.retry_at =
             now + if trouble == Trouble::LacksResources { RETRY_RESOURCES_AFTER } else { RETRY_AFTER };
         if trouble == Trouble::Slow && view.own.stall <= WORK_WAITS_AFTER {
-            self.raised_hang_limit = doubled(hang_limit, HANG_LIMIT.1);
+            self.raised_hang_limit = doubled(hang_limit, HANG_LIMIT_MAX);
             self.raised_until = now + HANG_REMEMBERED_FOR;
         }
         if trouble.can_follow_leadership() {
-            self.begin_probation(now, view.term_age.saturating_sub(troubled_for.max(view.own.stall)));
+            let worked_for = view.term_age.saturating_sub(troubled_for.max(view.own.stall));
+            self.begin_probation(now, worked_for);
         }
         HandoverDecision::HandOver(trouble, successor)
     }
@@ -252,6 +258,7 @@ impl LeaderView<'_> {
         let delay_max = if self.own.stall > WORK_WAITS_AFTER { DELAY_MAX } else { hang_limit };
         // Without a quorum, the lease ends and the others elect a leader.
         let has_quorum = self.own.quorum_delay != Duration::MAX;
+
         let all = [
             (Trouble::Slow, has_quorum && self.own.longest_delay() > delay_max),
             (Trouble::Stalled, self.own.stall > STALL_MAX + STALL_ROUNDS * round),
@@ -259,7 +266,7 @@ impl LeaderView<'_> {
             (Trouble::LacksResources, self.own.lacks_resources),
             (Trouble::Misplaced, self.own.is_misplaced),
         ];
-        all.into_iter().filter_map(|(trouble, is_present)| is_present.then_some(trouble)).collect()
+        all.into_iter().filter(|(_, is_present)| *is_present).map(|(trouble, _)| trouble).collect()
     }
 
     /// Returns the best voter without this trouble that reaches a working quorum. The leader need not reach that quorum.
@@ -274,8 +281,10 @@ impl LeaderView<'_> {
             // A leader without resources still serves its clients from the reserve.
             Trouble::LacksResources => !other.lacks_resources && !other.misses_agents_of(&self.own),
         };
+
         let all = || self.others.iter().map(|(_, other)| other).chain([&self.own]);
         let better = self.others.iter().filter(|(_, other)| works(other) && is_better(other));
+        // Prefer a fit voter. Among equal ones, the first has the longest log.
         better.min_by_key(|(_, other)| !other.is_fit(all())).map(|(node, _)| *node)
     }
 }

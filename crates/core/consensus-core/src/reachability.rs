@@ -62,6 +62,7 @@ pub fn failures_tolerated(voters: usize, healthy: &BTreeSet<NodeId>, blocked: &[
         most_votes = most_votes.max(votes);
         group.remove(&weakest);
     }
+
     most_votes.checked_sub(voters / 2 + 1).map(|spare| spare as u32)
 }
 

@@ -104,14 +104,22 @@ fn main() {
     let agents = number(1, 1000);
     let refuse = Millis(number(2, 5000));
     let mut load = begin();
-    (0..agents).for_each(|nth| register(&mut load, nth));
-    (0..frameworks).for_each(|nth| subscribe(&mut load, nth));
-    (0..SECONDS).for_each(|_| load.second(refuse));
+    for nth in 0..agents {
+        register(&mut load, nth);
+    }
+    for nth in 0..frameworks {
+        subscribe(&mut load, nth);
+    }
+    for _ in 0..SECONDS {
+        load.second(refuse);
+    }
     let leader_time = load.leader_time;
     let applying = load.applying;
     let index = load.index;
     let offers = load.offers;
-    (0..SECONDS).for_each(|_| load.second(refuse));
+    for _ in 0..SECONDS {
+        load.second(refuse);
+    }
     let per_second = |duration: Duration| duration.as_secs_f64() * 1000.0 / SECONDS as f64;
     println!(
         "{frameworks} frameworks, {agents} agents, refuse {} ms; per second: leader {:.1} ms, apply {:.1} ms, {} entries, {} offers",

@@ -103,6 +103,23 @@ impl Route {
     }
 }
 
+/// Returns true if `host` is a name or an alias of the service `name`, which has the form `STACK/SERVICE`.
+fn has_host_name(name: &str, route: &Route, host: &str) -> bool {
+    if route.service.aliases.iter().any(|alias| alias.eq_ignore_ascii_case(host)) {
+        return true;
+    }
+
+    let Some((stack, service)) = name.split_once('/') else { return false };
+    if service.eq_ignore_ascii_case(host) {
+        return true;
+    }
+
+    // Swarm names a service `STACK_SERVICE`, and so does the template `{{.Service.Name}}`. The name of a
+    // stack has no `_`.
+    let Some((first, rest)) = host.split_once('_') else { return false };
+    first.eq_ignore_ascii_case(stack) && rest.eq_ignore_ascii_case(service)
+}
+
 impl Table {
     /// Returns the update that turns `old` into this table.
     pub fn changes_since(&self, old: &Self) -> TableUpdate {
@@ -110,6 +127,7 @@ impl Table {
         if self.gone_agents != old.gone_agents {
             update.gone_agents = Some(GoneAgents { ids: self.gone_agents.to_vec() });
         }
+
         for item in old.services.diff(&self.services) {
             match item {
                 DiffItem::Add(name, route) => {
@@ -155,11 +173,13 @@ impl Table {
         if let Some(gone_agents) = update.gone_agents {
             self.gone_agents = gone_agents.ids.into();
         }
+
         for name in update.removed {
             self.services.remove(name.as_str());
         }
+
         for (name, update) in update.services {
-            let known = self.route(&name).filter(|_| !update.is_complete);
+            let known = if update.is_complete { None } else { self.route(&name) };
             let mut instances = known.map(|route| route.instances.clone()).unwrap_or_default();
             for task in update.removed {
                 instances.remove(task.as_str());
@@ -167,6 +187,7 @@ impl Table {
             for (task, instance) in update.instances {
                 instances.insert(task.into(), Arc::new(instance));
             }
+
             let service = update.service.unwrap_or_default();
             self.services.insert(name.into(), Arc::new(Route { service, instances }));
         }
@@ -179,10 +200,11 @@ impl Table {
         for (name, route) in &self.services {
             let local = route.instances.iter().filter(|(_, instance)| self.is_local(instance));
             let ended = local.map(|(task, _)| task).filter(|task| !runs(&route.service.framework, task));
-            let ended = Vec::from_iter(ended);
+            let ended: Vec<_> = ended.collect();
             if ended.is_empty() {
                 continue;
             }
+
             // Routes are compared by their digests.
             let mut hasher = DefaultHasher::new();
             (route.service.digest, &ended).hash(&mut hasher);
@@ -215,7 +237,7 @@ impl Table {
     /// Returns the service of a task on this agent. Any framework can give its task the id and the labels of an instance.
     pub fn service_of(&self, framework: &str, task: &InstanceName) -> Option<&Route> {
         let (route, instance) = self.instance(task)?;
-        (route.service.framework == framework && self.is_local(instance)).then_some(route)
+        if route.service.framework == framework && self.is_local(instance) { Some(route) } else { None }
     }
 
     /// Returns true if the instances of the service `caller` may connect to those of the service `target`.
@@ -231,20 +253,11 @@ impl Table {
         let (Some(route), Some((stack, _))) = (self.route(caller), caller.split_once('/')) else {
             return Vec::new();
         };
-        let is_host = |name: &str| name.eq_ignore_ascii_case(host);
-        // Swarm names a service `STACK_SERVICE`, and so does the template `{{.Service.Name}}`. The name of a stack has no `_`.
-        let is_in_swarm = |stack: &str, service: &str| {
-            host.split_once('_').is_some_and(|(first, rest)| {
-                first.eq_ignore_ascii_case(stack) && rest.eq_ignore_ascii_case(service)
-            })
-        };
-        let has_name = |name: &str, other: &Route| {
-            name.split_once('/')
-                .is_some_and(|(stack, service)| is_host(service) || is_in_swarm(stack, service))
-                || other.service.aliases.iter().any(|alias| is_host(alias))
-        };
+
         let mut found = Vec::new();
-        if let Some((_, link)) = route.service.links.iter().find(|(alias, _)| is_host(alias)) {
+        if let Some((_, link)) =
+            route.service.links.iter().find(|(alias, _)| alias.eq_ignore_ascii_case(host))
+        {
             found.push(link.service.clone());
         } else {
             let prefix = Arc::<str>::from(format!("{stack}/"));
@@ -252,18 +265,20 @@ impl Table {
                 if !name.starts_with(&*prefix) {
                     break;
                 }
-                if has_name(name, other) {
+                if has_host_name(name, other, host) {
                     found.push(name.to_string());
                 }
             }
         }
+
         if found.is_empty() && !route.service.networks.is_empty() {
             for (name, other) in &self.services {
-                if route.shares_network(other) && has_name(name, other) {
+                if route.shares_network(other) && has_host_name(name, other, host) {
                     found.push(name.to_string());
                 }
             }
         }
+
         found.retain(|target| self.reaches(caller, target));
         found
     }
@@ -279,15 +294,20 @@ impl Table {
         if !services.is_empty() {
             return Some(Lookup::Destinations(vec![Destination { slot: 0, name: host.to_owned() }]));
         }
+
         let services = self.resolve(caller, host.strip_prefix("tasks.")?);
+        if services.is_empty() {
+            return None;
+        }
+
         let mut destinations = Vec::new();
         for name in &services {
             let ready =
                 self.route(name)?.instances.values().filter(|instance| instance.state() == State::Ready);
-            let slots = BTreeSet::from_iter(ready.map(|instance| instance.slot));
+            let slots: BTreeSet<_> = ready.map(|instance| instance.slot).collect();
             destinations.extend(slots.into_iter().map(|slot| Destination { slot, name: name.clone() }));
         }
-        (!services.is_empty()).then_some(Lookup::Destinations(destinations))
+        Some(Lookup::Destinations(destinations))
     }
 
     /// Returns the services at a destination that the containers of the service `caller` may reach now.
@@ -295,7 +315,7 @@ impl Table {
         if destination.slot == 0 {
             return self.resolve(caller, &destination.name);
         }
-        Vec::from_iter(self.reaches(caller, &destination.name).then(|| destination.name.clone()))
+        if self.reaches(caller, &destination.name) { vec![destination.name.clone()] } else { Vec::new() }
     }
 
     /// Returns the service of `caller` and the id of its agent, if the forwarder that has proved `key` may connect it to the
@@ -309,14 +329,21 @@ impl Table {
         target: &str,
         requires_key: bool,
     ) -> Option<(&Route, &str)> {
-        let route = self.route(&caller.service).filter(|_| self.reaches(&caller.service, target))?;
+        let route = self.route(&caller.service)?;
+        if !self.reaches(&caller.service, target) {
+            return None;
+        }
+
         let mut instances =
             route.instances.get(caller.task.as_str()).into_iter().chain(route.instances.values());
         let has_key = |instance: &&Arc<Instance>| {
             if instance.key.is_empty() { !requires_key } else { key == Some(&instance.key) }
         };
         let agent = &instances.find(has_key)?.agent;
-        (!self.gone_agents.contains(agent)).then_some((route, agent))
+        if self.gone_agents.contains(agent) {
+            return None;
+        }
+        Some((route, agent.as_str()))
     }
 }
 

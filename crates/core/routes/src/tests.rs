@@ -69,7 +69,7 @@ fn an_external_network_links_the_services_of_one_role() {
     };
     for (role, network, is_linked) in [("blog", "b", true), ("blog", "c", false), ("blog/x", "b", false)] {
         let table = joined(role, network);
-        let expected = Vec::from_iter(is_linked.then_some("data/db"));
+        let expected = if is_linked { vec!["data/db"] } else { Vec::new() };
         assert_eq!(table.resolve("blog/web", "DB"), expected);
         assert_eq!(table.resolve("blog/web", "store"), expected);
         assert_eq!(table.resolve("blog/web", "data_db"), expected);
@@ -159,7 +159,7 @@ fn a_forwarder_has_the_local_instances_that_run_and_all_others() {
         of_forwarder.apply(next.changes_since(&sent));
         sent = next;
         let tasks = of_forwarder.route("shop/web").unwrap().instances.keys().map(|task| &**task);
-        assert_eq!(Vec::from_iter(tasks), [&["remote"][..], running].concat());
+        assert_eq!(tasks.collect::<Vec<_>>(), [&["remote"][..], running].concat());
         assert!(of_forwarder.route("blog/web").unwrap().instances.is_empty());
     }
 }
@@ -187,7 +187,9 @@ fn edit(table: &mut Table, (service, task, state): (u8, u16, i32)) {
         _ => route.instances.insert(task, Arc::new(Instance { state, ..Instance::default() })),
     };
     let mut hasher = DefaultHasher::new();
-    route.instances.iter().for_each(|(task, instance)| (task, instance.state).hash(&mut hasher));
+    for (task, instance) in &route.instances {
+        (task, instance.state).hash(&mut hasher);
+    }
     route.service.digest = hasher.finish();
     table.services.insert(name, Arc::new(route));
 }
@@ -196,12 +198,14 @@ fn edit(table: &mut Table, (service, task, state): (u8, u16, i32)) {
 #[test]
 fn an_update_has_the_changed_instance_at_every_position_of_a_large_service() {
     let mut old = Table::default();
-    (0..300).for_each(|task| edit(&mut old, (0, task, 100)));
+    for task in 0..300 {
+        edit(&mut old, (0, task, 100));
+    }
     for task in 0..300 {
         let mut new = old.clone();
         edit(&mut new, (0, task, 101));
         let update = new.changes_since(&old);
-        assert_eq!(Vec::from_iter(update.services["0"].instances.keys()), [&task.to_string()]);
+        assert_eq!(update.services["0"].instances.keys().collect::<Vec<_>>(), [&task.to_string()]);
     }
 }
 
@@ -216,12 +220,16 @@ proptest! {
         let mut copy = Table::default();
         for (number, batch) in batches.into_iter().enumerate() {
             let old = original.clone();
-            batch.into_iter().for_each(|change| edit(&mut original, change));
+            for change in batch {
+                edit(&mut original, change);
+            }
             let is_new_leader = number % 5 == 4;
-            copy.apply(match is_new_leader {
-                true => original.changes_since_digests(&copy.digests()),
-                false => original.changes_since(&old),
-            });
+            let update = if is_new_leader {
+                original.changes_since_digests(&copy.digests())
+            } else {
+                original.changes_since(&old)
+            };
+            copy.apply(update);
             prop_assert_eq!(format!("{copy:?}"), format!("{original:?}"));
         }
     }

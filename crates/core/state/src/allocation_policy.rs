@@ -107,15 +107,18 @@ impl State {
     /// Consumption of every top-level role.
     pub(crate) fn consumption(&self, scope: HoldingScope) -> Consumption {
         let mut consumed = Consumption::new();
-        self.agents().for_each(|agent| add_agent(&mut consumed, agent, scope));
+        for agent in self.agents() {
+            add_agent(&mut consumed, agent, scope);
+        }
         consumed
     }
 
     /// Recomputes the consumption of the roles with a quota.
     pub(crate) fn recount(&mut self) {
-        let consumed = match self.allocation_settings.quotas.is_empty() {
-            true => Consumption::new(),
-            false => self.consumption(HoldingScope::All),
+        let consumed = if self.allocation_settings.quotas.is_empty() {
+            Consumption::new()
+        } else {
+            self.consumption(HoldingScope::All)
         };
         let of = |role: &Role| without_zeros(&consumed.get(role).cloned().unwrap_or_default());
         self.allocation_settings.consumed =

@@ -130,9 +130,10 @@ impl<'a> ApplyContext<'a> {
         };
         change(known);
         let (_, role) = holder;
-        match known.ledger.hold(side, holder.clone(), resources) {
-            true => self.count_held(role, resources, Direction::In),
-            false => self.rebuild_ledger(agent),
+        if known.ledger.hold(side, holder.clone(), resources) {
+            self.count_held(role, resources, Direction::In);
+        } else {
+            self.rebuild_ledger(agent);
         }
     }
 
@@ -174,9 +175,10 @@ impl<'a> ApplyContext<'a> {
         };
         change(known);
         let (_, role) = holder;
-        match known.ledger.release(side, holder, resources) {
-            true => self.count_held(role, resources, Direction::Out),
-            false => self.rebuild_ledger(agent),
+        if known.ledger.release(side, holder, resources) {
+            self.count_held(role, resources, Direction::Out);
+        } else {
+            self.rebuild_ledger(agent);
         }
     }
 

@@ -88,7 +88,9 @@ impl State {
     pub(crate) fn index_ended_tasks(&mut self) {
         self.ended = EndedTasks::default();
         let removed = self.removed.values().filter_map(|removed| removed.record.as_ref());
-        self.frameworks.values().chain(removed).for_each(|framework| self.ended.added(framework));
+        for framework in self.frameworks.values().chain(removed) {
+            self.ended.added(framework);
+        }
     }
 }
 

@@ -62,7 +62,9 @@ impl State {
     fn index_away(&mut self) {
         for (id, away) in &self.unreachable {
             self.unreachable_by_age.insert((away.epoch, id.clone()));
-            away.agent.nonce.into_iter().for_each(|nonce| drop(self.nonces.insert(nonce, id.clone())));
+            if let Some(nonce) = away.agent.nonce {
+                self.nonces.insert(nonce, id.clone());
+            }
             for (framework, task) in away.tasks.keys() {
                 if let Some(framework) = self.frameworks.get_mut(framework) {
                     Arc::make_mut(framework).unreachable.insert(task.clone(), id.clone());
@@ -105,7 +107,9 @@ impl State {
             if let Some(agent) = self.agents.get_mut(&task.agent).map(Arc::make_mut) {
                 agent.tasks.insert(key.clone());
                 agent.unsettled += u32::from(task.is_unsettled());
-                task.set_hash().into_iter().for_each(|hash| agent.set_hash.insert(hash));
+                if let Some(hash) = task.set_hash() {
+                    agent.set_hash.insert(hash);
+                }
             }
             self.pending_deliveries.added(task);
             self.task_sizes.added(task);

@@ -187,13 +187,16 @@ impl State {
         self.meta.now = self.meta.now.max(at.now);
         self.meta.wall = at.wall;
         let at = CommandStamp { now: self.meta.now, ..at };
+
         let begun = self.meta.cluster.is_some() || matches!(command, Command::BeginTerm(_));
-        let mut step = ApplyContext::new(self, at);
-        let outcome = if begun { step.dispatch(command) } else { Err(CommandRejection::WrongCluster) };
+        let mut context = ApplyContext::new(self, at);
+        let outcome = if begun { context.dispatch(command) } else { Err(CommandRejection::WrongCluster) };
         let outcome = outcome.unwrap_or_else(Outcome::Refused);
-        step.follow_stacks();
-        step.settle_drains();
-        let ApplyContext { changes, effects, .. } = step;
+
+        context.follow_stacks();
+        context.settle_drains();
+        let ApplyContext { changes, effects, .. } = context;
+
         if cfg!(test) {
             assert_eq!(crate::invariants::check(self), Ok(()), "after {at:?}");
         }

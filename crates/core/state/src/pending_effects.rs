@@ -27,6 +27,7 @@ pub fn open_work_of_framework(state: &State, id: &FrameworkId) -> Vec<Effect> {
     let Some(framework) = state.framework(id).filter(|known| known.is_connected()) else {
         return Vec::new();
     };
+
     let outbox = framework
         .outbox
         .keys()
@@ -39,6 +40,7 @@ pub fn open_work_of_framework(state: &State, id: &FrameworkId) -> Vec<Effect> {
     let inverse = inverse.map(|(agent, _)| Effect::SendInverseOffer { framework: id.clone(), agent });
     let operations = state.operations_of(id).filter(|operation| operation.finished).map(finished);
     let updates = pending_updates(state, framework);
+
     outbox.chain(updates).chain(operations).chain(offers).chain(inverse).collect()
 }
 
@@ -74,46 +76,59 @@ pub fn open_work_of_agent(state: &State, id: &AgentId) -> Vec<Effect> {
     if on(Fault::OpenWorkForgotten) {
         return Vec::new();
     }
-    let resources = agent.is_owed_resources().then(|| Effect::SendResources { agent: id.clone() });
+
+    let mut effects = Vec::new();
+    if agent.is_owed_resources() {
+        effects.push(Effect::SendResources { agent: id.clone() });
+    }
+
     let tasks: Vec<&Task> = state.tasks_due_to_agent(id).collect();
-    let launches = launches(state, &tasks);
-    let kills = tasks.iter().filter(|task| task.kill.is_some()).map(|task| kill(task));
-    let acknowledgements = tasks.iter().filter(|task| task.ack_owed).filter_map(|task| acknowledge(task));
-    let forgetting =
-        agent.forgetting.iter().map(|((framework, task, launch), uuid)| Effect::SendAcknowledgement {
+    effects.extend(launches(state, &tasks));
+    effects.extend(tasks.iter().filter(|task| task.kill.is_some()).map(|task| kill(task)));
+
+    effects.extend(tasks.iter().filter(|task| task.ack_owed).filter_map(|task| acknowledge(task)));
+    for ((framework, task, launch), uuid) in &agent.forgetting {
+        effects.push(Effect::SendAcknowledgement {
             agent: id.clone(),
             framework: framework.clone(),
             task: task.clone(),
             launch: *launch,
             uuid: *uuid,
         });
-    let executors = state.executors_on(id).filter(|executor| executor.shutdown_requested);
-    let executors = executors.map(|executor| Effect::ShutdownExecutor(executor.key.clone()));
-    let frameworks = agent.pending_shutdowns.iter();
-    let frameworks = frameworks
-        .map(|framework| Effect::ShutdownFramework { agent: id.clone(), framework: framework.clone() });
-    let first = resources.into_iter().chain(launches).chain(kills).chain(acknowledgements);
-    first.chain(forgetting).chain(executors).chain(frameworks).collect()
+    }
+
+    for executor in state.executors_on(id).filter(|executor| executor.shutdown_requested) {
+        effects.push(Effect::ShutdownExecutor(executor.key.clone()));
+    }
+    for framework in &agent.pending_shutdowns {
+        effects.push(Effect::ShutdownFramework { agent: id.clone(), framework: framework.clone() });
+    }
+    effects
 }
 
 /// Returns true if the agent must receive a message about the task.
 pub(crate) fn is_owed_something(task: &Task) -> bool {
-    is_to_run(task) || task.kill.is_some() || task.ack_owed
+    needs_launch(task) || task.kill.is_some() || task.ack_owed
 }
 
-fn is_to_run(task: &Task) -> bool {
+fn needs_launch(task: &Task) -> bool {
     !task.reported && !task.state.is_terminal()
 }
 
 /// Launches that the agent has not reported. A group is sent as a unit, with all its tasks that are still in the table.
 fn launches(state: &State, tasks: &[&Task]) -> Vec<Effect> {
     let mut groups = BTreeSet::new();
-    let unreported = tasks.iter().copied().filter(|task| is_to_run(task));
-    let effect = |task: &Task| match state.group_of(task) {
-        None => Some(run(task)),
-        Some(group) => groups.insert(group.launch).then(|| run_group(&task.agent, group)),
-    };
-    unreported.filter_map(effect).collect()
+    let mut effects = Vec::new();
+    for task in tasks.iter().copied().filter(|task| needs_launch(task)) {
+        let Some(group) = state.group_of(task) else {
+            effects.push(run(task));
+            continue;
+        };
+        if groups.insert(group.launch) {
+            effects.push(run_group(&task.agent, group));
+        }
+    }
+    effects
 }
 
 /// The effect that sends a group to its agent.

@@ -524,7 +524,9 @@ impl State {
             let live =
                 self.task(framework, task).filter(|task| (&task.agent, task.launch) == (agent, *launch));
             if let Some(task) = live {
-                task.set_hash().into_iter().for_each(|hash| expect.remove(hash));
+                if let Some(hash) = task.set_hash() {
+                    expect.remove(hash);
+                }
                 unsettled += u32::from(task.is_unsettled());
             } else if let Some(uuid) = known.forgetting.get(&entry) {
                 expect.remove(mesarch_types::digest::task_hash(framework, task, *launch, Some(*uuid)));
@@ -561,9 +563,12 @@ impl State {
 
     /// Looks up the framework of a command.
     pub(crate) fn known_framework(&self, id: &FrameworkId) -> Result<&Arc<Framework>, CommandRejection> {
-        let missing = || match self.removed.contains_key(id) {
-            true => CommandRejection::FrameworkRemoved,
-            false => CommandRejection::UnknownFramework,
+        let missing = || {
+            if self.removed.contains_key(id) {
+                CommandRejection::FrameworkRemoved
+            } else {
+                CommandRejection::UnknownFramework
+            }
         };
         self.frameworks.get(id).ok_or_else(missing)
     }

@@ -138,14 +138,13 @@ impl Viewer<'_> {
         let check =
             info.check.as_mut().and_then(|check| check.command.as_mut()).map(|check| &mut check.command);
         remove_variables([info.command.as_mut(), health_check, check], info.container.as_mut());
-        info.executor
-            .iter_mut()
-            .for_each(|executor| remove_variables([executor.command.as_mut()], executor.container.as_mut()));
+        if let Some(executor) = &mut info.executor {
+            remove_variables([executor.command.as_mut()], executor.container.as_mut());
+        }
         copy.spec.info = info.encode_to_vec().into();
-        copy.spec
-            .executor
-            .iter_mut()
-            .for_each(|executor| executor.info = executor_without_variables(&executor.info));
+        if let Some(executor) = &mut copy.spec.executor {
+            executor.info = executor_without_variables(&executor.info);
+        }
         Some(copy)
     }
 

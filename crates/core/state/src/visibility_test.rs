@@ -104,7 +104,7 @@ fn hidden_tasks_stay_hidden_on_an_unreachable_agent() {
     let of_frameworks = copy.frameworks().flat_map(|framework| framework.unreachable.keys());
     let of_agents = copy.unreachable_agents().flat_map(|agent| agent.tasks.keys().map(|(_, task)| task));
     assert_eq!(
-        Vec::from_iter(of_frameworks.chain(of_agents).map(ToString::to_string)),
+        of_frameworks.chain(of_agents).map(ToString::to_string).collect::<Vec<_>>(),
         ["bob", "user", "bob", "user"]
     );
 }

@@ -186,7 +186,9 @@ proptest! {
                 allocator.take(&id, &role(place), &"busy".into(), &resources);
             }
             allocator.set_agent(agent("busy", r("cpus:99;mem:999;disk:1")));
-            (0..8).for_each(|number| allocator.set_agent(agent(&format!("n{number}"), r("cpus:1;mem:64"))));
+            for number in 0..8 {
+                allocator.set_agent(agent(&format!("n{number}"), r("cpus:1;mem:64")));
+            }
             allocator
         };
         for (from, to) in [

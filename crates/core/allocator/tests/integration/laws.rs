@@ -7,9 +7,9 @@ use std::{
 
 use mesarch_allocator::{Allocator, Config, Contender, GiveBack, PlannedOffer, Policies, Policy, Rank};
 use mesarch_types::{
-    AgentId, AgentView, Attribute, AttributeValue, Constraint, Constraints, FrameworkCapabilities,
-    FrameworkCapability, FrameworkId, FrameworkView, Millis, PatternCache, Predicate, Quantities, Quota,
-    RefuseFilter, Resources, Role, Scalar, Selector, Weight,
+    AgentId, AgentView, Attribute, AttributeValue, Constraint, Constraints, FrameworkCapability, FrameworkId,
+    FrameworkView, Millis, PatternCache, Predicate, Quantities, Quota, RefuseFilter, Resources, Role, Scalar,
+    Selector, Weight,
 };
 use proptest::{collection::vec, prelude::*, sample::Index};
 
@@ -204,10 +204,11 @@ impl Model {
         let (guarantees, limits) = QUOTAS[quota];
         let parse = |text: &str| text.parse::<Quantities>().expect("good");
         let quota = Quota::new(role.clone(), parse(guarantees), parse(limits)).expect("good");
-        match quota.is_none() {
-            true => self.facts.quotas.remove(&role),
-            false => self.facts.quotas.insert(role, quota.clone()),
-        };
+        if quota.is_none() {
+            self.facts.quotas.remove(&role);
+        } else {
+            self.facts.quotas.insert(role, quota.clone());
+        }
         self.allocator.set_quota(quota);
     }
 
@@ -360,7 +361,9 @@ impl Model {
         };
         if backwards {
             take(&mut allocator);
-            facts.quotas.values().for_each(|quota| allocator.set_quota(quota.clone()));
+            for quota in facts.quotas.values() {
+                allocator.set_quota(quota.clone());
+            }
         }
         for place in 0..frameworks.len() {
             allocator.set_framework(frameworks[turned(frameworks.len(), place)].clone());
@@ -370,7 +373,9 @@ impl Model {
         }
         if !backwards {
             take(&mut allocator);
-            facts.quotas.values().for_each(|quota| allocator.set_quota(quota.clone()));
+            for quota in facts.quotas.values() {
+                allocator.set_quota(quota.clone());
+            }
         }
         allocator.set_whitelist(facts.whitelist.clone());
         for (role, weight) in &facts.weights {
@@ -417,7 +422,9 @@ impl Model {
         let made: BTreeMap<Holding, Resources> =
             plans.iter().map(|plan| (holding_of(plan), plan.resources.clone())).collect();
         assert_eq!(made, expected);
-        plans.iter().for_each(|plan| self.take(plan));
+        for plan in &plans {
+            self.take(plan);
+        }
     }
 
     /// Plans only when the allocator requests it, up to a tick, and checks that the reference would make no further
@@ -451,7 +458,7 @@ fn pick(bits: u8) -> BTreeSet<Role> {
 fn specialised(mut view: FrameworkView, special: u8) -> FrameworkView {
     if special & 1 != 0 {
         let more = [FrameworkCapability::GpuResources, FrameworkCapability::RevocableResources];
-        view.capabilities = FrameworkCapabilities::from_iter(view.capabilities.iter().chain(more));
+        view.capabilities = view.capabilities.iter().chain(more).collect();
     }
     let Some(role) = view.roles.first().cloned() else {
         return view;
@@ -486,7 +493,9 @@ proptest! {
     #[test]
     fn a_rebuilt_index_produces_the_same_plan(steps in vec(step(), 0..60)) {
         let mut model = Model::new();
-        steps.into_iter().for_each(|step| model.play(step));
+        for step in steps {
+            model.play(step);
+        }
         model.check_rebuilt();
     }
 
@@ -506,7 +515,9 @@ proptest! {
     #[test]
     fn incremental_cycles_miss_no_offer(steps in vec(step(), 0..40)) {
         let mut model = Model::new();
-        steps.into_iter().for_each(|step| model.play(step));
+        for step in steps {
+            model.play(step);
+        }
         model.check_nothing_is_missed();
     }
 
@@ -520,7 +531,9 @@ proptest! {
         for number in 0..frameworks {
             world.add_framework(&format!("f{number}"), &["a"]);
         }
-        (0..3).for_each(|number| world.add_agent(&format!("n{number}"), "cpus:1;mem:100"));
+        for number in 0..3 {
+            world.add_agent(&format!("n{number}"), "cpus:1;mem:100");
+        }
         let mut seen: BTreeSet<Holding> = BTreeSet::new();
         for (agent, ms) in nudges {
             for plan in std::mem::take(&mut world.news) {

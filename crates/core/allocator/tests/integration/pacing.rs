@@ -383,7 +383,9 @@ fn declined_resources_go_first_to_frameworks_that_use_what_they_get() {
 #[test]
 fn declined_resources_are_offered_to_few_idle_frameworks() {
     let mut world = World::default();
-    (0..300).for_each(|number| world.allocator.set_framework(framework(&format!("f{number:03}"), &["web"])));
+    for number in 0..300 {
+        world.allocator.set_framework(framework(&format!("f{number:03}"), &["web"]));
+    }
     let seconds = 10;
     world.add_agent("n1", WHOLE);
     let mut offers = 0;

@@ -23,7 +23,9 @@ fn texts() -> Vec<String> {
 
 #[test]
 fn the_corpus_is_read_or_refused() {
-    texts().iter().for_each(|text| read_and_play(text));
+    for text in &texts() {
+        read_and_play(text);
+    }
 }
 
 #[test]

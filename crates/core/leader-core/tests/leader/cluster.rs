@@ -156,7 +156,9 @@ impl Cluster {
     /// Applies all commands before the leader sees the first one.
     pub(crate) fn commands_at_once(&mut self, commands: impl IntoIterator<Item = Command>) {
         let applied: Vec<_> = commands.into_iter().map(|command| self.replicate(command).0).collect();
-        applied.into_iter().for_each(|input| self.step(input));
+        for input in applied {
+            self.step(input);
+        }
         self.settle();
     }
 

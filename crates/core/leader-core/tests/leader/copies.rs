@@ -165,9 +165,10 @@ fn a_copy_on_another_machine_waits_for_the_agent_timeout() {
     let silence_max = Config::default().silence_max();
     for fails_over in [false, true] {
         let (mut scene, original) = Scene::new();
-        match fails_over {
-            true => scene.cluster.fail_over(),
-            false => scene.cluster.input(Input::LinkClosed { link: original }),
+        if fails_over {
+            scene.cluster.fail_over();
+        } else {
+            scene.cluster.input(Input::LinkClosed { link: original });
         }
         let copy = scene.attach(moved(1));
         assert_eq!(scene.end(copy), Some(CloseReason::Moved));

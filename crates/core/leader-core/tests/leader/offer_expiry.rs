@@ -227,10 +227,14 @@ fn a_hoarding_framework_comes_last_on_all_agents_until_it_answers() {
 fn time_for_ten_tasks(before: usize, after: usize, role: fn(usize) -> String) -> u64 {
     let mut cluster = cluster();
     let began = cluster.now.0;
-    (0..before).for_each(|number| drop(subscribe(&mut cluster, &role(number))));
+    for number in 0..before {
+        subscribe(&mut cluster, &role(number));
+    }
     let worker = subscribe(&mut cluster, &role(99));
     time_until_offer(&mut cluster, &worker);
-    (0..after).for_each(|number| drop(subscribe(&mut cluster, &role(before + number))));
+    for number in 0..after {
+        subscribe(&mut cluster, &role(before + number));
+    }
     for _ in 0..10 {
         time_until_offer(&mut cluster, &worker);
         launch(&mut cluster, &worker);
@@ -253,7 +257,9 @@ fn twenty_silent_frameworks_delay_a_worker_little_more_than_one() {
 #[test]
 fn a_worker_does_not_wait_for_frameworks_that_have_long_been_silent() {
     let mut cluster = cluster();
-    (0..20).for_each(|number| drop(subscribe(&mut cluster, &format!("role-{number}"))));
+    for number in 0..20 {
+        subscribe(&mut cluster, &format!("role-{number}"));
+    }
     for _ in 0..5 {
         cluster.pass(97 * SECOND);
         let worker = subscribe(&mut cluster, "worker");
@@ -270,7 +276,9 @@ fn a_timer_that_revives_offers_gives_silent_frameworks_no_extra_time() {
     let began = cluster.now.0;
     while offers(&cluster, &worker).is_empty() {
         assert!(cluster.now.0 - began < 11 * SECOND);
-        silent.iter().for_each(|framework| revive(&mut cluster, framework));
+        for framework in &silent {
+            revive(&mut cluster, framework);
+        }
         cluster.pass(SECOND / 4);
     }
 }
@@ -307,7 +315,9 @@ fn new_silent_frameworks_do_not_overtake_one_that_answers() {
 #[test]
 fn the_rest_of_an_expired_offer_goes_to_the_newest_framework() {
     let (mut cluster, worker) = cluster_with_worker();
-    (0..20).for_each(|number| drop(subscribe(&mut cluster, &format!("role-{number}"))));
+    for number in 0..20 {
+        subscribe(&mut cluster, &format!("role-{number}"));
+    }
     decline_all(&mut cluster, &worker, 0);
     let newest = subscribe(&mut cluster, "work");
     assert_eq!(seconds_until_offer(&mut cluster, &worker), 10);
@@ -346,7 +356,9 @@ fn a_hoarding_framework_does_not_take_its_quota_back_on_another_agent() {
     let mut cluster = cluster();
     set_quota(&mut cluster, "eng", "", "cpus:2;mem:512");
     subscribe(&mut cluster, "eng");
-    (2..50).for_each(|number| drop(cluster.register(number)));
+    for number in 2..50 {
+        cluster.register(number);
+    }
     let worker = subscribe_with(&mut cluster, "eng", only_on("h7"));
     assert!(seconds_until_offer(&mut cluster, &worker) <= 11);
 }
@@ -471,7 +483,7 @@ fn a_new_leader_knows_that_a_framework_with_a_task_answers() {
     let worker = subscribe(&mut cluster, "worker");
     time_until_offer(&mut cluster, &worker);
     launch(&mut cluster, &worker);
-    let silent = Vec::from_iter((0..6).map(|_| ("silent", subscribe(&mut cluster, "silent"))));
+    let silent: Vec<_> = (0..6).map(|_| ("silent", subscribe(&mut cluster, "silent"))).collect();
     decline_all(&mut cluster, &worker, 0);
     assert!(offers(&cluster, &worker).is_empty());
     cluster.fail_over();

@@ -201,7 +201,9 @@ impl Agent {
                 let launches = group.iter().flat_map(|group| {
                     group.launches().map(|(task, launch)| ((group.framework.clone(), task.clone()), launch))
                 });
-                launches.for_each(|(key, launch)| self.run(cluster, key, launch));
+                for (key, launch) in launches {
+                    self.run(cluster, key, launch);
+                }
             }
             Effect::KillTask { framework, task, launch, .. } => {
                 let key = (framework, task);
@@ -422,7 +424,9 @@ impl Players {
                 }
                 Output::CloseLink { link, .. } => {
                     let agent = self.agents.iter_mut().find(|agent| agent.link == Some(link));
-                    agent.into_iter().for_each(|agent| agent.link = None);
+                    if let Some(agent) = agent {
+                        agent.link = None;
+                    }
                 }
                 Output::Perform(effect) => {
                     let to = owner(&effect);
@@ -439,8 +443,12 @@ impl Players {
 
     /// Closes all links and streams, and replaces the leader.
     pub(crate) fn fail_over(&mut self, cluster: &mut Cluster) {
-        self.agents.iter_mut().for_each(|agent| agent.link = None);
-        self.frameworks.iter_mut().for_each(|framework| framework.stream = None);
+        for agent in &mut self.agents {
+            agent.link = None;
+        }
+        for framework in &mut self.frameworks {
+            framework.stream = None;
+        }
         cluster.fail_over();
     }
 

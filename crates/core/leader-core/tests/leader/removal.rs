@@ -73,7 +73,7 @@ fn an_agent_is_not_offered_while_it_answers_no_ping() {
     assert_eq!(unresponsive(&cluster), std::slice::from_ref(&silent.0));
     cluster.subscribe(crate::cluster::subscription("eng", 600));
     pass(&mut cluster, 1, &[alive.1]);
-    assert_eq!(Vec::from_iter(cluster.state.offers().map(|offer| &offer.agent)), [&alive.0]);
+    assert_eq!(cluster.state.offers().map(|offer| &offer.agent).collect::<Vec<_>>(), [&alive.0]);
     pass(&mut cluster, 7, &[alive.1, silent.1]);
     assert_eq!((unresponsive(&cluster), cluster.state.offers().count()), (vec![], 2));
     pass(&mut cluster, 10, &[alive.1]);
@@ -84,7 +84,7 @@ fn an_agent_is_not_offered_while_it_answers_no_ping() {
 fn agents_of_a_large_cluster_get_fewer_pings() {
     for (pings_per_second_max, expected) in [(6, 60..=62), (1, 10..=12)] {
         let (mut cluster, crowd) = crowd(Config { pings_per_second_max, ..Config::default() }, 6);
-        pass(&mut cluster, 60, &Vec::from_iter(crowd.iter().map(|(_, link)| *link)));
+        pass(&mut cluster, 60, &crowd.iter().map(|(_, link)| *link).collect::<Vec<_>>());
         cluster.pass(11 * SECOND);
         let next = cluster.take_outputs().into_iter().find_map(|output| match output {
             Output::Send { message: ToAgent::Ping { number }, .. } => Some(number),
@@ -117,7 +117,7 @@ fn an_agent_without_a_link_is_silent_after_five_seconds_and_excused_if_it_restar
 #[test]
 fn a_silent_majority_is_excused_until_each_agent_returns() {
     let (mut cluster, crowd) = crowd(Config::default(), 4);
-    let links = Vec::from_iter(crowd.iter().map(|(_, link)| *link));
+    let links: Vec<_> = crowd.iter().map(|(_, link)| *link).collect();
     let first = &crowd[0].0;
     pass(&mut cluster, 7, &links[2..]);
     assert_eq!(is_excused(&cluster, first), Some(false), "half is no majority");
@@ -145,7 +145,7 @@ fn each_change_of_faults_is_one_event() {
         cluster.input(Input::Pong { link, number: 0, conditions });
     }
     let events = &cluster.state.agent(&agent).expect("the agent is known").events;
-    let kinds = Vec::from_iter(events.iter().map(|event| event.kind));
+    let kinds: Vec<_> = events.iter().map(|event| event.kind).collect();
     assert_eq!(kinds, [hangs.0, 0].map(AgentEventKind::Conditions));
 }
 

@@ -60,18 +60,15 @@ impl Rejection {
 impl ApplyContext<'_> {
     pub(crate) fn accept_offers(&mut self, c: AcceptOffers) -> Result<Outcome, CommandRejection> {
         self.state.known_framework(&c.framework)?;
-        let refuse = c.refuse;
-        let results = match self.check_offers(&c.framework, &c.offers) {
-            Err(problem) => self.reject_accept(&c, &problem),
-            Ok(()) => {
-                let Some(mut offered) = self.use_up(&c.offers) else {
-                    return Ok(Outcome::Accepted(Vec::new()));
-                };
-                let results = self.carry_out(&mut offered, c.launches, c.operations);
-                self.refuse(&offered.agent, (offered.framework, offered.role), offered.left, refuse);
-                results
-            }
+        if let Err(problem) = self.check_offers(&c.framework, &c.offers) {
+            return Ok(Outcome::Accepted(self.reject_accept(&c, &problem)));
+        }
+        let Some(mut offered) = self.consume_offers(&c.offers) else {
+            return Ok(Outcome::Accepted(Vec::new()));
         };
+
+        let results = self.carry_out(&mut offered, c.launches, c.operations);
+        self.refuse(&offered.agent, (offered.framework, offered.role), offered.left, c.refuse);
         Ok(Outcome::Accepted(results))
     }
 
@@ -85,22 +82,28 @@ impl ApplyContext<'_> {
         let mut operations = operations.into_iter().peekable();
         let mut results = Vec::with_capacity(launches.len());
         let mut launches = launches.into_iter().enumerate().peekable();
+
         while let Some((position, launch)) = launches.next() {
             while let Some(due) = operations.next_if(|operation| operation.before as usize <= position) {
                 self.operate(offered, due);
             }
+
             let group = launch.group;
             if group.is_none() {
                 results.push(self.launch(offered, position, launch));
                 continue;
             }
+
             let mut members = vec![launch];
             while let Some((_, next)) = launches.next_if(|(_, next)| next.group == group) {
                 members.push(next);
             }
             results.extend(self.launch_group(offered, position, members));
         }
-        operations.for_each(|operation| self.operate(offered, operation));
+
+        for operation in operations {
+            self.operate(offered, operation);
+        }
         results
     }
 
@@ -118,6 +121,7 @@ impl ApplyContext<'_> {
                 return Err("Offers are not of one agent and one role".into());
             }
         }
+
         if seen.is_empty() { Err("No offers specified".into()) } else { Ok(()) }
     }
 
@@ -129,16 +133,21 @@ impl ApplyContext<'_> {
                 self.withdraw_offer(id, Rescind::Silent);
             }
         }
+
         let text: Arc<str> = format!("Operation attempted with invalid offers: {problem}").into();
         for id in c.operations.iter().filter_map(|operation| operation.id.as_ref()) {
             self.reject_operation(&c.framework, id, &text);
         }
+
         let message: Arc<str> = format!("Task launched with invalid offers: {problem}").into();
-        let answer = |launch: &Launch| {
+        let mut results = Vec::with_capacity(c.launches.len());
+        for launch in &c.launches {
             let task = launch.task_id();
             if self.send_known_state(&c.framework, task) {
-                return LaunchResult::AlreadyLive(task.clone());
+                results.push(LaunchResult::AlreadyLive(task.clone()));
+                continue;
             }
+
             let conclusion = GeneratedStatus {
                 state: TaskState::Dropped,
                 reason: Reason::InvalidOffers,
@@ -146,9 +155,9 @@ impl ApplyContext<'_> {
                 unreachable: None,
             };
             self.send_outcome(&c.framework, task, launch.agent.as_ref(), conclusion);
-            LaunchResult::Refused(LaunchRefusal::InvalidOffers)
-        };
-        c.launches.iter().map(answer).collect()
+            results.push(LaunchResult::Refused(LaunchRefusal::InvalidOffers));
+        }
+        results
     }
 
     /// Returns true if there is a task with this id that has not ended according to the last status for its framework.
@@ -156,7 +165,7 @@ impl ApplyContext<'_> {
     /// For a framework without `PARTITION_AWARE`, a task on an unreachable agent has ended as TASK_LOST.
     pub(super) fn is_live(&self, framework: &FrameworkId, task: &TaskId) -> bool {
         let Some((state, ..)) = self.state.known_state(framework, task) else { return false };
-        !self.in_words_of(framework, state).is_terminal()
+        !self.state_for_framework(framework, state).is_terminal()
     }
 
     /// Sends the framework the known state of its task, like a reconciliation. Returns `false` if there is no known task
@@ -165,6 +174,7 @@ impl ApplyContext<'_> {
         let Some((state, agent, unreachable)) = self.state.known_state(framework, task) else {
             return false;
         };
+
         let message = "The task id is in use by an earlier launch; nothing was launched";
         let conclusion =
             GeneratedStatus { unreachable, ..GeneratedStatus::new(state, Reason::Reconciliation, message) };
@@ -173,7 +183,8 @@ impl ApplyContext<'_> {
         true
     }
 
-    pub(super) fn use_up(&mut self, offers: &[OfferId]) -> Option<OfferedResources> {
+    /// Removes the offers and returns the sum of their resources. `None` if there are none, or one is unknown.
+    pub(super) fn consume_offers(&mut self, offers: &[OfferId]) -> Option<OfferedResources> {
         let mut offered: Option<OfferedResources> = None;
         for id in offers {
             let offer = self.remove_offer(id)?;
@@ -190,6 +201,7 @@ impl ApplyContext<'_> {
                 }
             }
         }
+
         let mut offered = offered?;
         // Several offers may contain the same shared volume. One copy is enough for any number of tasks.
         let once = offered.left.once();
@@ -205,7 +217,8 @@ impl ApplyContext<'_> {
             self.send_known_state(&offered.framework, &task);
             return LaunchResult::AlreadyLive(task);
         }
-        let named = launch.agent.clone().unwrap_or_else(|| offered.agent.clone());
+
+        let agent = launch.agent.clone().unwrap_or_else(|| offered.agent.clone());
         match self.try_launch(offered, position, launch) {
             Ok(launch) => LaunchResult::Launched(launch),
             Err(rejection) => {
@@ -215,7 +228,7 @@ impl ApplyContext<'_> {
                     _ => (TaskState::Error, Reason::TaskInvalid),
                 };
                 let conclusion = GeneratedStatus::new(state, reason, &rejection.message);
-                self.send_outcome(&offered.framework, &task, Some(&named), conclusion);
+                self.send_outcome(&offered.framework, &task, Some(&agent), conclusion);
                 LaunchResult::Refused(rejection.refusal)
             }
         }
@@ -246,14 +259,17 @@ impl ApplyContext<'_> {
             return Err(Rejection::new(LaunchRefusal::Invalid, message));
         };
         self.check_team_share(offered)?;
+
         let spec = with_volumes_of(spec, &offered.left);
-        let runner = self.runner(offered, spec.executor.as_ref())?;
-        offered.left = rest(offered, [&spec], &runner)?;
+        let executor = self.choose_executor(offered, spec.executor.as_ref())?;
+        offered.left = remaining_after(offered, [&spec], &executor)?;
+
         let launch = self.at.launch(position);
         let holder = (offered.framework.clone(), offered.role.clone());
-        self.assign_to_executor(&offered.agent, &holder, runner, launch);
+        self.assign_to_executor(&offered.agent, &holder, executor, launch);
         let task = spec.id.clone();
         self.start_task(&offered.agent, &holder, spec, launch);
+
         if self.is_attached(&offered.agent) {
             let agent = offered.agent.clone();
             let framework = offered.framework.clone();
@@ -280,17 +296,17 @@ impl ApplyContext<'_> {
         &mut self,
         agent: &AgentId,
         holder: &Holder,
-        runner: ExecutorChoice,
+        choice: ExecutorChoice,
         launch: LaunchId,
     ) {
-        match runner {
+        match choice {
             ExecutorChoice::BuiltIn => {}
-            ExecutorChoice::Known(key) => self.count_on(&key, launch),
+            ExecutorChoice::Known(key) => self.record_executor_launch(&key, launch),
             ExecutorChoice::New(executor) => self.start_executor(agent, holder, executor, launch),
         }
     }
 
-    pub(super) fn runner(
+    pub(super) fn choose_executor(
         &self,
         offered: &OfferedResources,
         executor: Option<&ExecutorSpec>,
@@ -320,7 +336,7 @@ impl ApplyContext<'_> {
 
     /// Updates the newest launch of an executor. If the agent reports the exit of the executor's current run before it
     /// has received this launch, the executor then stays in the state.
-    fn count_on(&mut self, key: &ExecutorKey, launch: LaunchId) {
+    fn record_executor_launch(&mut self, key: &ExecutorKey, launch: LaunchId) {
         if let Some(executor) = self.executor_mut(key) {
             executor.launch = executor.launch.max(launch);
         }
@@ -344,7 +360,7 @@ impl ApplyContext<'_> {
 
     pub(super) fn start_task(&mut self, agent: &AgentId, holder: &Holder, spec: TaskSpec, launch: LaunchId) {
         let (framework, role) = holder;
-        self.end_older_lives(&(framework.clone(), spec.id.clone()));
+        self.end_older_launches(&(framework.clone(), spec.id.clone()));
         let task = Task {
             framework: framework.clone(),
             spec,
@@ -359,6 +375,7 @@ impl ApplyContext<'_> {
             ack_owed: false,
             kill: None,
         };
+
         let shared = task.spec.resources.shared().without_allocation();
         self.add_task(task, false);
         // The offered copy of a shared volume is released with the rest of the offers. The task needs a copy of its own.
@@ -376,30 +393,30 @@ pub(super) fn with_volumes_of(mut task: TaskSpec, known: &Resources) -> TaskSpec
 }
 
 /// Returns the resources that remain after the tasks and their new executor, or a rejection if there are too few.
-pub(super) fn rest<'a>(
+pub(super) fn remaining_after<'a>(
     offered: &OfferedResources,
     tasks: impl IntoIterator<Item = &'a TaskSpec>,
-    runner: &ExecutorChoice,
+    choice: &ExecutorChoice,
 ) -> Result<Resources, Rejection> {
     let tasks: Vec<Resources> = tasks.into_iter().map(|task| task.resources.without_allocation()).collect();
-    let executor = match runner {
+    let executor = match choice {
         ExecutorChoice::New(executor) => executor.resources.without_allocation(),
         ExecutorChoice::BuiltIn | ExecutorChoice::Known(_) => Resources::default(),
     };
-    let mut parts = tasks.iter().chain([&executor]);
-    let rest = parts.try_fold(offered.left.clone(), |left, part| left.checked_take(part));
-    rest.ok_or_else(|| {
-        let wanted = tasks.iter().fold(executor.clone(), |sum, task| sum.saturating_add(task));
-        let left = if offered.left.is_empty() {
-            "(nothing is left of the offers)".to_owned()
-        } else {
-            offered.left.to_string()
-        };
-        Rejection::new(
-            LaunchRefusal::Resources,
-            format!(
-                "Total resources {wanted} required by task and its executor is more than available {left}"
-            ),
-        )
-    })
+
+    let remaining =
+        tasks.iter().chain([&executor]).try_fold(offered.left.clone(), |left, part| left.checked_take(part));
+    if let Some(remaining) = remaining {
+        return Ok(remaining);
+    }
+
+    let wanted = tasks.iter().fold(executor, |sum, task| sum.saturating_add(task));
+    let left = if offered.left.is_empty() {
+        "(nothing is left of the offers)".to_owned()
+    } else {
+        offered.left.to_string()
+    };
+    let message =
+        format!("Total resources {wanted} required by task and its executor is more than available {left}");
+    Err(Rejection::new(LaunchRefusal::Resources, message))
 }

@@ -30,6 +30,7 @@ impl ApplyContext<'_> {
         if known.link != c.link {
             return Err(CommandRejection::StaleLink);
         }
+
         if c.has_left {
             self.remove_agent(&c.agent, "Agent unregistered");
             if let Some(away) = self.state.unreachable.get_mut(&c.agent) {
@@ -40,11 +41,13 @@ impl ApplyContext<'_> {
         if !known.is_present() {
             return Ok(Outcome::Done);
         }
+
         let expected = self.state.attachment(known) == Attachment::Expected;
         self.withdraw_offers_of_agent(&c.agent);
         self.withdraw_inverse_offers_of_agent(&c.agent);
         let tasks_ended = self.end_tasks_of_detached(&c.agent, expected);
         let executors_ended = self.end_executors_of_detached(&c.agent, expected);
+
         let since = self.epoch();
         let at = self.at.now;
         if let Some(agent) = self.agent_mut(&c.agent) {
@@ -66,6 +69,7 @@ impl ApplyContext<'_> {
         if before == c.silence {
             return Ok(Outcome::Done);
         }
+
         self.record_silence(&c.agent, before, c.silence);
         self.withdraw_offers_of_agent(&c.agent);
         let version = self.epoch();
@@ -102,6 +106,7 @@ impl ApplyContext<'_> {
         if known.recorded_conditions == c.conditions {
             return Ok(Outcome::Done);
         }
+
         let wall = self.at.wall;
         if let Some(agent) = self.agent_mut(&c.agent) {
             agent.recorded_conditions = c.conditions;
@@ -116,7 +121,7 @@ impl ApplyContext<'_> {
     /// If the agent was `expected`, it did not connect to a new leader in time. The agent did not cause this, so its tasks
     /// survive without checkpointing. Only launches of this term end, because they were never sent.
     fn end_tasks_of_detached(&mut self, agent: &AgentId, expected: bool) -> bool {
-        let mut any = false;
+        let mut has_ended_any = false;
         for key in self.task_ids_on(agent) {
             let state = match self.outcome_of_task(&key, expected) {
                 DisconnectOutcome::Stays => continue,
@@ -124,9 +129,9 @@ impl ApplyContext<'_> {
                 DisconnectOutcome::Dropped => TaskState::Dropped,
             };
             self.conclude_task(&key, disconnected(state));
-            any = true;
+            has_ended_any = true;
         }
-        any
+        has_ended_any
     }
 
     fn outcome_of_task(&self, key: &TaskKey, expected: bool) -> DisconnectOutcome {
@@ -162,6 +167,7 @@ impl ApplyContext<'_> {
     /// Removes the pending acknowledgements and shutdowns that the agent has confirmed.
     pub(crate) fn agent_forgot(&mut self, c: AgentForgot) -> Result<Outcome, CommandRejection> {
         self.state.agents.get(&c.agent).ok_or(CommandRejection::UnknownAgent)?;
+
         for (framework, task, launch, uuid) in c.acknowledged {
             self.forgot_update(&c.agent, (framework, task), launch, uuid);
         }
@@ -173,12 +179,13 @@ impl ApplyContext<'_> {
 
     fn forgot_update(&mut self, agent: &AgentId, key: TaskKey, launch: LaunchId, uuid: UpdateUuid) {
         // Check before modifying, because a modification copies the record and agents often repeat a confirmation.
-        let is_owed = |task: &Task| {
+        let is_pending = |task: &Task| {
             task.ack_owed && (&task.agent, task.launch, task.acknowledged) == (agent, launch, Some(uuid))
         };
-        if self.state.tasks.get(&key).is_some_and(|task| is_owed(task)) {
+        if self.state.tasks.get(&key).is_some_and(|task| is_pending(task)) {
             self.edit_task(&key, |task| task.ack_owed = false);
         }
+
         let (framework, task) = key;
         self.forget(agent, (framework, task, launch), Some(uuid));
     }
@@ -188,6 +195,7 @@ impl ApplyContext<'_> {
             return;
         };
         known.pending_shutdowns.remove(framework);
+
         let first = (framework.clone(), TaskId::from(""), LaunchId::default());
         let entries = known.forgetting.range(first..).map(|(key, _)| key.clone());
         let entries: Vec<_> = entries.take_while(|(owner, ..)| owner == framework).collect();

@@ -24,7 +24,7 @@ use crate::{
     change::Change,
     command::{DeactivateAgent, DrainAgent, ExecutorKey, MarkAgentGone, ReactivateAgent, StatusUpdate},
     effect::Effect,
-    model::{Administration, Agent, Drain, DrainState, GoneAgent, Kill, Task, TaskKey},
+    model::{Administration, Agent, Drain, DrainState, GoneAgent, Kill, TaskKey},
     outcome::{OperatorError, Outcome},
 };
 
@@ -42,6 +42,7 @@ impl ApplyContext<'_> {
     /// may be in the maintenance schedule: only a drain stops the instances that cannot move.
     pub(crate) fn drain_agent(&mut self, c: &DrainAgent) -> Result<Outcome, OperatorError> {
         self.any_agent(&c.agent)?;
+
         let drain = Drain {
             max_grace_ns: c.max_grace_ns,
             mark_gone: c.mark_gone,
@@ -57,8 +58,8 @@ impl ApplyContext<'_> {
 
     pub(crate) fn deactivate_agent(&mut self, c: &DeactivateAgent) -> Result<Outcome, OperatorError> {
         let known = self.any_agent(&c.agent)?;
-        let now = Administration { deactivated: true, ..known.administration };
-        let rescinded = self.administer(&c.agent, now);
+        let administration = Administration { deactivated: true, ..known.administration };
+        let rescinded = self.administer(&c.agent, administration);
         Ok(Outcome::Changed { rescinded })
     }
 
@@ -69,16 +70,20 @@ impl ApplyContext<'_> {
         if !known.administration.deactivated {
             return Err(OperatorError::NotDeactivated(c.agent.clone()));
         }
-        let is_being_killed = |key: &TaskKey| {
-            let (framework, _) = key;
-            self.state.stack_of(framework).is_none()
-                && self.state.tasks.get(key).is_some_and(|task| task.kill.is_some())
-        };
-        if known.administration.is_draining() && known.tasks.iter().any(is_being_killed) {
+
+        if known.administration.is_draining() && known.tasks.iter().any(|key| self.is_being_killed(key)) {
             return Err(OperatorError::Draining(c.agent.clone()));
         }
+
         let rescinded = self.administer(&c.agent, Administration::default());
         Ok(Outcome::Changed { rescinded })
+    }
+
+    /// Returns true if a task has a pending kill. The instances of stacks do not count.
+    fn is_being_killed(&self, key: &TaskKey) -> bool {
+        let (framework, _) = key;
+        self.state.stack_of(framework).is_none()
+            && self.state.tasks.get(key).is_some_and(|task| task.kill.is_some())
     }
 
     pub(crate) fn mark_agent_gone(&mut self, c: &MarkAgentGone) -> Result<Outcome, OperatorError> {
@@ -92,36 +97,36 @@ impl ApplyContext<'_> {
 
     /// Looks up an attached, detached or unreachable agent.
     fn any_agent(&self, id: &AgentId) -> Result<&Agent, OperatorError> {
-        let away = || self.state.unreachable.get(id).map(|away| &*away.agent);
-        let known = self.state.agents.get(id).map(|agent| &**agent).or_else(away);
-        known.ok_or_else(|| OperatorError::UnknownAgent(id.clone()))
+        self.state.remembered_agent(id).ok_or_else(|| OperatorError::UnknownAgent(id.clone()))
     }
 
     /// Stores a drain or deactivation. Plans in progress become invalid, because the agent gets a new version. Returns
     /// the number of withdrawn offers.
-    pub(super) fn administer(&mut self, id: &AgentId, now: Administration) -> u32 {
+    pub(super) fn administer(&mut self, id: &AgentId, administration: Administration) -> u32 {
         if let Some(away) = self.state.unreachable.get_mut(id) {
-            Arc::make_mut(&mut Arc::make_mut(away).agent).administration = now;
+            Arc::make_mut(&mut Arc::make_mut(away).agent).administration = administration;
             return 0;
         }
         let Some(known) = self.state.agents.get(id) else {
             return 0;
         };
-        if known.administration == now {
+        if known.administration == administration {
             return 0;
         }
+
         let offers = known.offers.len();
-        if now.deactivated {
+        if administration.deactivated {
             self.withdraw_offers_of_agent(id);
             self.withdraw_inverse_offers_of_agent(id);
         }
+
         let version = self.epoch();
         if let Some(agent) = self.agent_mut(id) {
-            agent.administration = now;
+            agent.administration = administration;
             agent.version = version;
         }
         self.change(Change::Agent(id.clone()));
-        if now.deactivated { u32::try_from(offers).unwrap_or(u32::MAX) } else { 0 }
+        if administration.deactivated { u32::try_from(offers).unwrap_or(u32::MAX) } else { 0 }
     }
 
     /// Requests a kill for all of the agent's tasks for which `wanted` returns true, with the grace period of the
@@ -130,21 +135,26 @@ impl ApplyContext<'_> {
         let Some(drain) = self.state.agents.get(id).and_then(|agent| agent.administration.drain) else {
             return;
         };
+
         let is_attached = self.is_attached(id);
         for key in self.task_ids_on(id) {
-            let runs = |task: &Task| !task.state.is_terminal() && wanted(task.kill.as_ref());
-            let (framework, _) = &key;
-            let may_move = |task: &Task| task.kill.is_none() && self.state.stack_of(framework).is_some();
-            if !self.state.tasks.get(&key).is_some_and(|task| runs(task) && !may_move(task)) {
+            let Some(task) = self.state.tasks.get(&key) else { continue };
+            if task.state.is_terminal() || !wanted(task.kill.as_ref()) {
                 continue;
             }
+            // The scheduler of a stack moves its instances itself.
+            let (framework, _) = &key;
+            if task.kill.is_none() && self.state.stack_of(framework).is_some() {
+                continue;
+            }
+
             let launch = self.edit_task(&key, |task| {
                 let requested = task.kill.as_ref().and_then(|kill| kill.policy.clone());
                 task.kill =
                     Some(Kill { policy: bounded_policy(requested, &task.spec.info, drain.max_grace_ns) });
                 task.launch
             });
-            if let Some(launch) = launch.filter(|_| is_attached) {
+            if is_attached && let Some(launch) = launch {
                 let (framework, task) = key;
                 self.effect(Effect::KillTask { agent: id.clone(), framework, task, launch });
             }
@@ -166,12 +176,14 @@ impl ApplyContext<'_> {
         let Some(drain) = self.state.agents.get(agent).and_then(|known| known.administration.drain) else {
             return update;
         };
+
         if update.latest == TaskState::Killed {
             update.latest = self.end_of_drained(&update.framework, drain);
         }
         if !matches!(update.state, TaskState::Killing | TaskState::Killed) {
             return update;
         }
+
         if update.state == TaskState::Killed {
             update.set_state(self.end_of_drained(&update.framework, drain));
         }
@@ -212,22 +224,25 @@ impl ApplyContext<'_> {
     fn mark_gone(&mut self, id: &AgentId) {
         let was_present = self.state.agents.contains_key(id);
         // The frameworks of an unreachable agent already know that it was lost. Its tasks are stored in its record.
-        for ((framework, task_id), task) in self.bring_back(id) {
+        for ((framework, task_id), task) in self.reinstate_agent(id) {
             let conclusion = self.gone_by_operator(&framework);
-            let state = self.in_words_of(&framework, conclusion.state);
+            let state = self.state_for_framework(&framework, conclusion.state);
             self.change(Change::TaskUpdated { framework, task: task_id, state });
             self.conclude_unreachable(task, conclusion);
         }
+
         for key in self.task_ids_on(id) {
             let (framework, _) = &key;
             let conclusion = self.gone_by_operator(framework);
             self.end_with_agent(&key, conclusion);
         }
-        self.take_out(id);
+
+        self.remove_empty_agent(id);
         let epoch = self.epoch();
         let wall = self.at.wall;
         self.state.gone.insert(id.clone(), GoneAgent { epoch, wall });
         self.state.gone_by_age.insert((epoch, id.clone()));
+
         if was_present {
             self.change(Change::AgentRemoved(id.clone()));
             self.announce_failure(id);
@@ -261,27 +276,30 @@ impl ApplyContext<'_> {
         if !task.state.is_terminal() {
             return self.conclude_task(key, conclusion);
         }
+
         let known = GeneratedStatus { state: task.state, ..conclusion };
         if let Some(task) = self.remove_task(key) {
             let (framework, task_id) = key;
             self.send_status(framework, task_id, Some(&task.agent), known);
-            self.remember(task);
+            self.add_to_history(task);
         }
     }
 
     /// Removes an agent that has no tasks, together with its offers, executors, vacancies, nonce and key. Frameworks are notified
     /// about pending operations.
-    fn take_out(&mut self, id: &AgentId) {
+    fn remove_empty_agent(&mut self, id: &AgentId) {
         self.notify_operations_on(id, OperationState::GoneByOperator, GONE);
         self.forget_operations_on(id);
         self.withdraw_offers_of_agent(id);
         self.forget_inverse_offers_of_agent(id);
+
         let executors: Vec<ExecutorKey> =
             self.state.executors_on(id).map(|executor| executor.key.clone()).collect();
         for key in executors {
             self.remove_executor(&key);
         }
         self.release_vacancies_on(id);
+
         // The leader only tells a removed agent to shut down. All other messages to the agent are dropped.
         self.effects.retain(|effect| effect.agent() != Some(id));
         self.count_agent(id, Direction::Out);
@@ -307,11 +325,13 @@ impl ApplyContext<'_> {
 fn bounded_policy(requested: Option<Bytes>, task: &Bytes, max_ns: Option<u64>) -> Option<Bytes> {
     let Some(max) = max_ns else { return requested };
     let max = i64::try_from(max).unwrap_or(i64::MAX);
+
     // Both messages were encoded by the masters. One that does not decode counts as empty.
     let policy = match &requested {
         Some(requested) => KillPolicy::decode(requested.clone()).ok(),
         None => fields::TaskInfo(task).kill_policy(),
     };
+
     let own = policy.and_then(|policy| policy.grace_period).map(|grace| grace.nanoseconds);
     let nanoseconds = own.map_or(max, |own| own.min(max));
     let policy = KillPolicy { grace_period: Some(DurationInfo { nanoseconds }) };

@@ -131,9 +131,10 @@ fn the_shortest_grace_period_applies_to_drained_tasks() {
 fn told_end(mark_gone: bool, aware: bool) -> (TaskState, Option<i32>) {
     let mut world = World::new();
     let framework = world.framework_with(|subscribe| {
-        subscribe.spec.capabilities = match aware {
-            true => FrameworkCapabilities::NONE.with(FrameworkCapability::PartitionAware),
-            false => FrameworkCapabilities::NONE,
+        subscribe.spec.capabilities = if aware {
+            FrameworkCapabilities::NONE.with(FrameworkCapability::PartitionAware)
+        } else {
+            FrameworkCapabilities::NONE
         };
     });
     let agent = world.agent(1);

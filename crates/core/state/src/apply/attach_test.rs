@@ -430,7 +430,7 @@ fn a_lost_task_of_an_unreachable_agent_is_reported_again_only_if_it_runs() {
     for listed in [None, Some(TaskState::Staging), Some(TaskState::Running), Some(TaskState::Failed)] {
         let (mut world, agent, framework) = task_of_unaware_framework(true);
         let item = world.inventory(&agent).tasks.remove(0);
-        let tasks = Vec::from_iter(listed.map(|state| InventoryTask { state, ..item }));
+        let tasks: Vec<_> = listed.map(|state| InventoryTask { state, ..item }).into_iter().collect();
         world.give_up(&agent);
         world.attach(&agent, Some(Inventory { tasks, ..Inventory::default() }));
         let returns = listed == Some(TaskState::Running);

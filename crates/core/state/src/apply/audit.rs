@@ -51,6 +51,7 @@ impl ApplyContext<'_> {
                 (before.action.to_owned(), before.object, values, outcome)
             }
         };
+
         let is_of_user = is_limited && action != EXEC_ACTION;
         let [before, after] = from_first_difference(changed_lines([before, after]));
         let [object, before, after] = [object, before, after].map(shortened);
@@ -58,6 +59,7 @@ impl ApplyContext<'_> {
         let at = self.at.wall;
         let record =
             Arc::new(AuditRecord { epoch, at, origin: c.origin, action, object, before, after, is_of_user });
+
         if let Some(position) = replaced_by(&self.state.audit, &record) {
             self.state.audit.remove(position);
         }
@@ -69,34 +71,61 @@ impl ApplyContext<'_> {
 
 /// Returns the position of the record that must make room for a new one.
 fn replaced_by(trail: &imbl::Vector<Arc<AuditRecord>>, new: &AuditRecord) -> Option<usize> {
-    let oldest_at_limit = |limit: usize, counts: &dyn Fn(&AuditRecord) -> bool| {
-        let mut positions =
-            trail.iter().enumerate().filter(|(_, record)| counts(record)).map(|(position, _)| position);
-        positions.next().filter(|_| positions.nth(limit - 2).is_some())
+    let within_share = if new.action == EXEC_ACTION {
+        replaced_exec_record(trail, new)
+    } else if new.is_of_user {
+        replaced_user_record(trail, new)
+    } else {
+        None
     };
-    let of_share = || {
-        let is_own =
-            |record: &AuditRecord| record.is_of_user && record.origin.principal == new.origin.principal;
-        oldest_at_limit(AUDIT_RECORDS_PER_USER_MAX, &is_own)
-            .or_else(|| oldest_at_limit(AUDIT_RECORDS_OF_USERS_MAX, &|record| record.is_of_user))
-    };
-    let of_agent = || {
-        let [of_user, of_agent, of_all] = EXEC_RECORDS_MAX;
-        // The id of the agent is followed by its host name, which the agent can change.
-        let agent = new.object.rsplit_once(' ').map(|(id, _)| id);
-        let is_here = |record: &AuditRecord| {
-            record.action == EXEC_ACTION && record.object.rsplit_once(' ').map(|(id, _)| id) == agent
-        };
-        oldest_at_limit(of_user, &|record| is_here(record) && record.origin.principal == new.origin.principal)
-            .or_else(|| oldest_at_limit(of_agent, &is_here))
-            .or_else(|| {
-                oldest_at_limit(of_all, &|record| record.action == EXEC_ACTION)
-                    .and_then(|_| oldest_of_busiest(trail))
-            })
-    };
-    let replaced =
-        if new.action == EXEC_ACTION { of_agent() } else { new.is_of_user.then(of_share).flatten() };
-    replaced.or((trail.len() >= AUDIT_RECORDS_MAX).then_some(0))
+    if within_share.is_some() {
+        return within_share;
+    }
+
+    if trail.len() >= AUDIT_RECORDS_MAX { Some(0) } else { None }
+}
+
+/// Applies the limit for the records of one user, then the limit for all users.
+fn replaced_user_record(trail: &imbl::Vector<Arc<AuditRecord>>, new: &AuditRecord) -> Option<usize> {
+    let is_own = |record: &AuditRecord| record.is_of_user && record.origin.principal == new.origin.principal;
+    oldest_at_limit(trail, AUDIT_RECORDS_PER_USER_MAX, is_own)
+        .or_else(|| oldest_at_limit(trail, AUDIT_RECORDS_OF_USERS_MAX, |record| record.is_of_user))
+}
+
+/// Applies the limits for the records of `mesarch exec`: per user on an agent, per agent, and in total.
+fn replaced_exec_record(trail: &imbl::Vector<Arc<AuditRecord>>, new: &AuditRecord) -> Option<usize> {
+    let [per_user_max, per_agent_max, total_max] = EXEC_RECORDS_MAX;
+    let is_exec = |record: &AuditRecord| record.action == EXEC_ACTION;
+    let is_on_agent = |record: &AuditRecord| is_exec(record) && exec_agent(record) == exec_agent(new);
+    let is_own =
+        |record: &AuditRecord| is_on_agent(record) && record.origin.principal == new.origin.principal;
+
+    if let Some(position) = oldest_at_limit(trail, per_user_max, is_own) {
+        return Some(position);
+    }
+    if let Some(position) = oldest_at_limit(trail, per_agent_max, is_on_agent) {
+        return Some(position);
+    }
+
+    let is_full = oldest_at_limit(trail, total_max, is_exec).is_some();
+    if is_full { oldest_of_busiest(trail) } else { None }
+}
+
+/// Returns the agent id in a record of `mesarch exec`, without the host name, which the agent can change.
+fn exec_agent(record: &AuditRecord) -> Option<&str> {
+    record.object.rsplit_once(' ').map(|(id, _)| id)
+}
+
+/// Returns the position of the oldest record that `counts`, if at least `limit` records do.
+fn oldest_at_limit(
+    trail: &imbl::Vector<Arc<AuditRecord>>,
+    limit: usize,
+    counts: impl Fn(&AuditRecord) -> bool,
+) -> Option<usize> {
+    let mut counted = trail.iter().enumerate().filter(|(_, record)| counts(record));
+    let (oldest, _) = counted.next()?;
+    let is_at_limit = counted.nth(limit - 2).is_some();
+    if is_at_limit { Some(oldest) } else { None }
 }
 
 /// Returns the position of the oldest record of `mesarch exec` among those of the users who have the most.
@@ -106,6 +135,7 @@ fn oldest_of_busiest(trail: &imbl::Vector<Arc<AuditRecord>>) -> Option<usize> {
         let (count, _) = users.entry(&record.origin.principal).or_insert((0_usize, position));
         *count += 1;
     }
+
     users
         .into_values()
         .max_by_key(|(count, oldest)| (*count, std::cmp::Reverse(*oldest)))
@@ -127,11 +157,15 @@ fn changed_lines(values: [String; 2]) -> [String; 2] {
     if !values.iter().any(|value| value.contains('\n')) {
         return values;
     }
-    let only_in = |these: &str, others: &str| {
-        let others: BTreeSet<_> = others.lines().collect();
-        Vec::from_iter(these.lines().filter(|line| !others.contains(line))).join("\n")
-    };
-    [only_in(&values[0], &values[1]), only_in(&values[1], &values[0])]
+
+    let [before, after] = &values;
+    [lines_only_in(before, after), lines_only_in(after, before)]
+}
+
+fn lines_only_in(text: &str, other: &str) -> String {
+    let other_lines: BTreeSet<_> = other.lines().collect();
+    let lines: Vec<_> = text.lines().filter(|line| !other_lines.contains(line)).collect();
+    lines.join("\n")
 }
 
 /// Removes the common beginning of two long values, so that their difference survives [`shortened`].
@@ -146,9 +180,10 @@ fn from_first_difference(values: [String; 2]) -> [String; 2] {
 }
 
 fn shortened(text: String) -> String {
-    match text.len() > TEXT_BYTES_MAX {
-        true => format!("{}…", &text[..text.floor_char_boundary(TEXT_BYTES_MAX)]),
-        false => text,
+    if text.len() > TEXT_BYTES_MAX {
+        format!("{}…", &text[..text.floor_char_boundary(TEXT_BYTES_MAX)])
+    } else {
+        text
     }
 }
 
@@ -182,6 +217,7 @@ fn describe(state: &State, command: &Command) -> Description {
     let of_machines = |action, machines: &[MachineId]| {
         Description::of_all(action, machines.iter().map(|machine| (machine, machine_mode(state, machine))))
     };
+
     match command {
         Command::DrainAgent(c) => of_agent("drain_agent", &c.agent),
         Command::DeactivateAgent(c) => of_agent("deactivate_agent", &c.agent),
@@ -194,10 +230,10 @@ fn describe(state: &State, command: &Command) -> Description {
             Description::new("update_maintenance_schedule", "schedule", list(scheduled))
         }
         Command::Teardown(c) => match state.framework(&c.framework) {
-            Some(it) => Description::new(
+            Some(framework) => Description::new(
                 "teardown",
-                format!("{} ({})", it.id, it.spec.name),
-                format!("{} tasks", it.tasks.len()),
+                format!("{} ({})", framework.id, framework.spec.name),
+                format!("{} tasks", framework.tasks.len()),
             ),
             None => Description::new("teardown", &c.framework, "removed"),
         },
@@ -212,9 +248,12 @@ fn describe(state: &State, command: &Command) -> Description {
             all
         }
         Command::ConvertResources(c) => {
-            let reserved =
-                state.agent(&c.agent).map(|agent| agent.total().filter(|it| it.reserved_role().is_some()));
-            let value = reserved.filter(|it| !it.is_empty()).map_or(NONE.to_owned(), |it| it.to_string());
+            let reserved = state
+                .agent(&c.agent)
+                .map(|agent| agent.total().filter(|resource| resource.reserved_role().is_some()));
+            let value = reserved
+                .filter(|reserved| !reserved.is_empty())
+                .map_or(NONE.to_owned(), |reserved| reserved.to_string());
             Description::new(conversion_name(&c.conversion), agent_name(state, &c.agent), value)
         }
         Command::ChangeStack(c) => describe_stack(state, c),
@@ -230,7 +269,13 @@ fn describe(state: &State, command: &Command) -> Description {
 
 fn describe_stack(state: &State, c: &ChangeStack) -> Description {
     let Some(stack) = state.stack(&c.stack) else { return Description::new("deploy_stack", &c.stack, NONE) };
-    let condition = if stack.is_removing { ", removing" } else { stack.pause.map_or("", |_| ", paused") };
+    let condition = if stack.is_removing {
+        ", removing"
+    } else if stack.pause.is_some() {
+        ", paused"
+    } else {
+        ""
+    };
     let whole = format!("revision {}{condition}", stack.revision());
     let of_part = |action, part: &str, value: Option<String>| {
         Description::new(action, format!("{}/{part}", c.stack), value.as_deref().unwrap_or(NONE))
@@ -244,6 +289,7 @@ fn describe_stack(state: &State, c: &ChangeStack) -> Description {
             .get(name)
             .map(|service| if service.is_stopped { "stopped" } else { "started" }.to_owned())
     };
+
     match &c.change {
         StackChange::Create { .. } | StackChange::Deploy(_) => {
             Description::new("deploy_stack", &c.stack, whole)
@@ -283,15 +329,16 @@ fn describe_allocation(state: &State, command: &Command) -> Description {
         }
         Command::SetQuota(c) => Description::of_all(
             "update_quota",
-            c.quotas.iter().map(|it| (it.role(), quota(state, it.role()))),
+            c.quotas.iter().map(|new| (new.role(), quota(state, new.role()))),
         ),
         Command::SetPriorities(c) => {
             let policy = &state.allocation_settings;
             let roles = c.roles.iter().map(|(role, _)| (role.as_str(), policy.role_priorities.get(role)));
             let frameworks =
                 c.frameworks.iter().map(|(id, _)| (id.as_str(), policy.framework_priorities.get(id)));
-            let all =
-                roles.chain(frameworks).map(|(name, priority)| (name, priority.map_or(0, |it| it.get())));
+            let all = roles
+                .chain(frameworks)
+                .map(|(name, priority)| (name, priority.map_or(0, |priority| priority.get())));
             Description::of_all("set_priorities", all)
         }
         Command::SetWhitelist(_) => Description::new(
@@ -305,28 +352,17 @@ fn describe_allocation(state: &State, command: &Command) -> Description {
 }
 
 fn describe_security(security: &Security, change: &SecurityChange) -> Description {
-    let generation =
-        security.authority.as_ref().map_or(NONE.to_owned(), |it| format!("generation {}", it.generation));
+    let generation = security
+        .authority
+        .as_ref()
+        .map_or(NONE.to_owned(), |authority| format!("generation {}", authority.generation));
     let user = |name: &String| security.users.get(name).map_or(NONE.to_owned(), |user| describe_user(user));
-    let team = |name: &String| {
-        security.teams.get(name).map_or(NONE.to_owned(), |team| {
-            format!("Unix user {}{}", team.unix_user, if team.may_publish { ", may publish" } else { "" })
-        })
-    };
-    let token = |id: &String| {
-        let token = security.join_tokens.get(id);
-        token.map_or(format!("token {id}: {NONE}"), |token| {
-            format!("token {id}: {} uses left", token.uses_left)
-        })
-    };
-    let secret = |name: &String| {
-        security.secrets.get(name).map_or(NONE.to_owned(), |it| format!("version {}", it.version))
-    };
-    let issuer = |name: &String| {
-        let issuer = security.issuers.get(name);
-        issuer.map_or(NONE.to_owned(), |issuer| format!("{} for {}", issuer.url, issuer.audience))
-    };
+    let team = |name: &String| describe_team(security, name);
+    let token = |id: &String| describe_join_token(security, id);
+    let secret = |name: &String| describe_secret(security, name);
+    let issuer = |name: &String| describe_issuer(security, name);
     let role = |is_master| if is_master { "master" } else { "agent" };
+
     match change {
         SecurityChange::Initialize { .. } => Description::new("create_ca", "CA", generation),
         SecurityChange::SetAuthority(new) if new.previous.is_some() => {
@@ -406,6 +442,28 @@ fn describe_security(security: &Security, change: &SecurityChange) -> Descriptio
     }
 }
 
+fn describe_team(security: &Security, name: &str) -> String {
+    let Some(team) = security.teams.get(name) else { return NONE.to_owned() };
+    format!("Unix user {}{}", team.unix_user, if team.may_publish { ", may publish" } else { "" })
+}
+
+fn describe_join_token(security: &Security, id: &str) -> String {
+    match security.join_tokens.get(id) {
+        Some(token) => format!("token {id}: {} uses left", token.uses_left),
+        None => format!("token {id}: {NONE}"),
+    }
+}
+
+fn describe_secret(security: &Security, name: &str) -> String {
+    let Some(secret) = security.secrets.get(name) else { return NONE.to_owned() };
+    format!("version {}", secret.version)
+}
+
+fn describe_issuer(security: &Security, name: &str) -> String {
+    let Some(issuer) = security.issuers.get(name) else { return NONE.to_owned() };
+    format!("{} for {}", issuer.url, issuer.audience)
+}
+
 fn describe_rule(rule: &Rule) -> String {
     let claims = list(rule.claims.iter().map(|(name, value)| format!("{name}={value}")));
     match &rule.grant {
@@ -431,12 +489,12 @@ fn describe_user(user: &User) -> String {
 }
 
 fn agent_name(state: &State, id: &AgentId) -> String {
-    let agent = state.agent(id).or_else(|| Some(&state.unreachable_agent(id)?.agent));
+    let agent = state.remembered_agent(id);
     agent.map_or(id.to_string(), |agent| format!("{id} ({})", agent.spec.hostname))
 }
 
 fn agent_status(state: &State, id: &AgentId) -> &'static str {
-    let Some(agent) = state.agent(id).or_else(|| Some(&state.unreachable_agent(id)?.agent)) else {
+    let Some(agent) = state.remembered_agent(id) else {
         return "gone";
     };
     match agent.administration.drain.map(|drain| drain.state) {
@@ -468,14 +526,13 @@ fn conversion_name(conversion: &Conversion) -> &'static str {
 }
 
 fn quota(state: &State, role: &Role) -> String {
-    let amounts = |all: &Quantities| {
-        let all: Vec<_> = all.iter().map(|(name, amount)| format!("{name}:{amount}")).collect();
-        if all.is_empty() { NONE.to_owned() } else { all.join(";") }
-    };
-    let quota = state.quota(role);
-    quota.map_or(NONE.to_owned(), |it| {
-        format!("guarantees {} limits {}", amounts(it.guarantees()), amounts(it.limits()))
-    })
+    let Some(quota) = state.quota(role) else { return NONE.to_owned() };
+    format!("guarantees {} limits {}", amounts(quota.guarantees()), amounts(quota.limits()))
+}
+
+fn amounts(quantities: &Quantities) -> String {
+    let items: Vec<_> = quantities.iter().map(|(name, amount)| format!("{name}:{amount}")).collect();
+    if items.is_empty() { NONE.to_owned() } else { items.join(";") }
 }
 
 fn thousandths(amount: u128) -> String {

@@ -35,8 +35,9 @@ impl ApplyContext<'_> {
             Ok(planned) => planned,
             Err(denial) => return Outcome::Denied(denial),
         };
+
         for offer in &offers {
-            self.take_back(offer);
+            self.withdraw_for_conversion(offer);
         }
         self.set_total(&c.agent, &total);
         self.note_leaving(&c.agent, &c.conversion);
@@ -53,30 +54,34 @@ impl ApplyContext<'_> {
         agent.check_left(conversion)?;
         agent.check_unused(&consumed)?;
         let total = agent.total().apply(conversion)?;
+
         let mut free = agent.available().clone();
         let mut offers = Vec::new();
         // Any number of offers may contain a shared volume, even while it is available.
         let shared = consumed.shared();
         for id in &agent.offers {
             let wanted = consumed.saturating_sub(&free).saturating_add(&shared);
-            let Some(offer) = self.state.offers.get(id).filter(|_| !wanted.is_empty()) else {
+            if wanted.is_empty() {
                 break;
-            };
+            }
+            let Some(offer) = self.state.offers.get(id) else { break };
             let offered = offer.resources.without_allocation();
             if overlaps(&wanted, &offered) {
                 free = free.saturating_add(&offered);
                 offers.push(id.clone());
             }
         }
-        match free.contains(&consumed) {
-            true => Ok((total, offers)),
-            false => {
-                Err(ConversionError::NotThere { missing: consumed.saturating_sub(&free), available: free })
-            }
+
+        if !free.contains(&consumed) {
+            return Err(ConversionError::NotThere {
+                missing: consumed.saturating_sub(&free),
+                available: free,
+            });
         }
+        Ok((total, offers))
     }
 
-    fn take_back(&mut self, id: &OfferId) {
+    fn withdraw_for_conversion(&mut self, id: &OfferId) {
         let Some(offer) = self.remove_offer(id) else {
             return;
         };
@@ -93,6 +98,7 @@ impl ApplyContext<'_> {
             known.converted = Converted::between(&known.spec.total, total);
             known.version = version;
         }
+
         self.rebuild_uncounted_ledger(agent);
         self.change(Change::Agent(agent.clone()));
         self.version_resources_of(agent);
@@ -103,8 +109,11 @@ impl State {
     /// Offers that contain a consumed shared volume. They must be withdrawn with it.
     pub(super) fn offers_with(&self, agent: &AgentId, consumed: &Resources) -> Vec<OfferId> {
         let shared = consumed.shared();
-        let of_agent = self.agents.get(agent).filter(|_| !shared.is_empty());
-        let offers = of_agent.into_iter().flat_map(|agent| &agent.offers);
+        if shared.is_empty() {
+            return Vec::new();
+        }
+
+        let offers = self.agents.get(agent).into_iter().flat_map(|agent| &agent.offers);
         let holds = |offer: &Offer| overlaps(&shared, &offer.resources.without_allocation());
         offers.filter(|id| self.offers.get(*id).is_some_and(|offer| holds(offer))).cloned().collect()
     }
@@ -119,9 +128,9 @@ impl Agent {
     /// Checks that no task uses the consumed shared volumes, because these stay available while tasks use them.
     pub(super) fn check_unused(&self, consumed: &Resources) -> Result<(), ConversionError> {
         let shared = consumed.shared();
-        match !shared.is_empty() && self.ledger.used().values().any(|used| overlaps(&shared, used)) {
-            true => Err(ConversionError::InUse { volume: shared }),
-            false => Ok(()),
+        if !shared.is_empty() && self.ledger.used().values().any(|used| overlaps(&shared, used)) {
+            return Err(ConversionError::InUse { volume: shared });
         }
+        Ok(())
     }
 }

@@ -52,12 +52,14 @@ impl ApplyContext<'_> {
         if id.is_none() && self.state.is_stream_of_removed(&c.stream) {
             return Err(CommandRejection::FrameworkRemoved);
         }
-        if c.spec.principal.as_ref().is_some_and(|principal| principal.starts_with(PRINCIPAL_PREFIX))
-            || id.as_ref().is_some_and(|id| self.state.stack_of(id).is_some())
-        {
+
+        let has_stack_principal =
+            c.spec.principal.as_ref().is_some_and(|principal| principal.starts_with(PRINCIPAL_PREFIX));
+        if has_stack_principal || id.as_ref().is_some_and(|id| self.state.stack_of(id).is_some()) {
             return Err(CommandRejection::BuiltIn);
         }
         self.check_share(id.as_ref(), &c.spec)?;
+
         let id = id.unwrap_or_else(|| self.next_framework_id());
         let (stream, resumed) = match self.state.frameworks.get(&id).cloned() {
             Some(known) => self.subscribe_again(&known, c)?,
@@ -68,6 +70,7 @@ impl ApplyContext<'_> {
             }
         };
         self.change(Change::Framework(id.clone()));
+
         let pending = open_work_of_framework(self.state, &id);
         // The pending effects include those that this command has already recorded for the outbox.
         self.effects.retain(|effect| !pending.contains(effect));
@@ -84,14 +87,15 @@ impl ApplyContext<'_> {
         if known.is_some_and(|known| size_of_spec(spec) <= size_of_spec(&known.spec)) {
             return Ok(());
         }
+
         // Frameworks that have never subscribed do not count, because an agent can report any number of them.
         let others = self.state.frameworks().filter(|other| {
             other.spec.principal == spec.principal && other.last_stream().is_some() && Some(&other.id) != id
         });
         let sizes: Vec<usize> =
             others.map(|other| size_of_spec(&other.spec)).chain([size_of_spec(spec)]).collect();
-        if sizes.len() > FRAMEWORKS_PER_USER_MAX || sizes.iter().sum::<usize>() > FRAMEWORK_BYTES_PER_USER_MAX
-        {
+        let bytes: usize = sizes.iter().sum();
+        if sizes.len() > FRAMEWORKS_PER_USER_MAX || bytes > FRAMEWORK_BYTES_PER_USER_MAX {
             return Err(CommandRejection::UserHasTooManyFrameworks);
         }
         Ok(())
@@ -139,19 +143,21 @@ impl ApplyContext<'_> {
         if c.resume.is_some() && known.last_stream().is_some_and(|last| !is_own(last)) {
             return Err(CommandRejection::FailedOver);
         }
+
         // A native driver drops offers while it is not subscribed, and some of its frameworks refuse an offer id that they know.
         let current = current.filter(|current| is_own(current) && current.driver().is_none());
         let resumed = current.is_some();
         if let Connection::Connected { stream, epoch } = &known.connection {
-            let error = (!resumed).then_some(FAILED_OVER);
+            let error = if resumed { None } else { Some(FAILED_OVER) };
             let framework = known.id.clone();
             let stream = stream.clone();
             let epoch = *epoch;
             self.effect(Effect::CloseStream { framework, stream, epoch, error });
         }
         if !resumed {
-            self.start_afresh(&known.id);
+            self.reset_offers(&known.id);
         }
+
         let epoch = self.epoch();
         let wall = self.at.wall;
         let stream = current.unwrap_or(c.stream);
@@ -169,9 +175,10 @@ impl ApplyContext<'_> {
     }
 
     /// Removes the offers, pending RESCINDs and offer filters of the previous scheduler instance.
-    fn start_afresh(&mut self, id: &FrameworkId) {
+    fn reset_offers(&mut self, id: &FrameworkId) {
         self.withdraw_offers_of_framework(id);
         self.drop_refusals(id);
+
         let Some(framework) = self.framework_mut(id) else {
             return;
         };
@@ -193,11 +200,15 @@ impl ApplyContext<'_> {
         }
         check_fixed_fields(&c.spec, &known.spec)?;
         self.check_share(Some(&c.framework), &c.spec)?;
-        let left: Vec<Role> = known.spec.roles.difference(&c.spec.roles).cloned().collect();
-        if !left.is_empty() {
-            left.iter().for_each(|role| self.state.filters.clear(&c.framework, Some(role)));
-            self.change(Change::Revived { framework: c.framework.clone(), roles: left });
+
+        let lost_roles: Vec<Role> = known.spec.roles.difference(&c.spec.roles).cloned().collect();
+        if !lost_roles.is_empty() {
+            for role in &lost_roles {
+                self.state.filters.clear(&c.framework, Some(role));
+            }
+            self.change(Change::Revived { framework: c.framework.clone(), roles: lost_roles });
         }
+
         let version = self.epoch();
         if let Some(framework) = self.framework_mut(&c.framework) {
             framework.spec = Arc::new(c.spec);
@@ -213,10 +224,12 @@ impl ApplyContext<'_> {
         let Some(framework) = self.state.frameworks.get(id) else {
             return;
         };
-        let lost = |offer: &&mesarch_types::OfferId| {
-            self.state.offers.get(*offer).is_some_and(|offer| !framework.spec.roles.contains(&offer.role))
-        };
-        let lost: Vec<_> = framework.offers.iter().filter(lost).cloned().collect();
+
+        let offers = framework.offers.iter().filter_map(|offer| self.state.offers.get(offer));
+        let lost: Vec<_> = offers
+            .filter(|offer| !framework.spec.roles.contains(&offer.role))
+            .map(|offer| offer.id.clone())
+            .collect();
         for offer in lost {
             self.withdraw_offer(&offer, Rescind::Announced);
         }
@@ -233,9 +246,11 @@ impl ApplyContext<'_> {
         if known.stream().map(|(_, epoch)| epoch) != Some(c.stream) {
             return Err(CommandRejection::StaleStream);
         }
+
         let last = known.last_stream().cloned();
         self.withdraw_offers_of_framework(&c.framework);
         self.drop_refusals(&c.framework);
+
         let epoch = self.epoch();
         let at = self.at.now;
         if let Some(framework) = self.framework_mut(&c.framework) {
@@ -256,8 +271,10 @@ impl ApplyContext<'_> {
         if known.stream().map(|(_, epoch)| epoch) != Some(c.stream) {
             return Err(CommandRejection::StaleStream);
         }
+
         self.withdraw_offers_of_framework(&c.framework);
         self.drop_refusals(&c.framework);
+
         let version = self.epoch();
         if let Some(framework) = self.framework_mut(&c.framework) {
             framework.is_deactivated = true;
@@ -278,18 +295,20 @@ impl ApplyContext<'_> {
         for role in &roles {
             self.state.filters.clear(&c.framework, Some(role));
         }
+
         self.set_suppressed(&c.framework, |suppressed| suppressed.retain(|role| !roles.contains(role)));
         self.change(Change::Revived { framework: c.framework, roles: c.roles.into_iter().collect() });
         Ok(Outcome::Done)
     }
 
+    /// Returns the roles that the command names. An empty list means all roles of the framework.
     fn named_roles(&self, c: &FrameworkRoles) -> Result<BTreeSet<Role>, CommandRejection> {
         let framework = self.state.known_framework(&c.framework)?;
-        match c.roles.is_subset(&framework.spec.roles) {
-            true if c.roles.is_empty() => Ok(framework.spec.roles.clone()),
-            true => Ok(c.roles.clone()),
-            false => Err(CommandRejection::UnknownRole),
+        if !c.roles.is_subset(&framework.spec.roles) {
+            return Err(CommandRejection::UnknownRole);
         }
+
+        if c.roles.is_empty() { Ok(framework.spec.roles.clone()) } else { Ok(c.roles.clone()) }
     }
 
     fn set_suppressed(&mut self, id: &FrameworkId, edit: impl FnOnce(&mut BTreeSet<Role>)) {
@@ -302,6 +321,7 @@ impl ApplyContext<'_> {
         if suppressed == known.suppressed {
             return;
         }
+
         if let Some(framework) = self.framework_mut(id) {
             framework.suppressed = suppressed;
             framework.version = epoch;
@@ -319,11 +339,12 @@ impl State {
     pub fn forget_streams(&mut self) {
         let known: Vec<FrameworkId> = self.frameworks.keys().cloned().collect();
         let now = self.meta.now;
-        let mut step = ApplyContext::new(self, CommandStamp { now, ..CommandStamp::default() });
+        let mut context = ApplyContext::new(self, CommandStamp { now, ..CommandStamp::default() });
         for id in known {
-            step.withdraw_offers_of_framework(&id);
-            step.drop_refusals(&id);
-            let Some(framework) = step.framework_mut(&id) else {
+            context.withdraw_offers_of_framework(&id);
+            context.drop_refusals(&id);
+
+            let Some(framework) = context.framework_mut(&id) else {
                 continue;
             };
             let (epoch, at) = match framework.connection {
@@ -332,7 +353,8 @@ impl State {
                 Connection::BuiltIn => continue,
             };
             framework.connection = Connection::Disconnected { epoch, at, last: None };
-            (framework.outbox, framework.outbox_minor) = (OrdMap::new(), OrdSet::new());
+            framework.outbox = OrdMap::new();
+            framework.outbox_minor = OrdSet::new();
         }
     }
 }
@@ -350,9 +372,11 @@ fn check_principal(new: &FrameworkSpec, old: &FrameworkSpec) -> Result<(), Comma
 /// Checks the fields that only a first subscription can set.
 fn check_fixed_fields(new: &FrameworkSpec, old: &FrameworkSpec) -> Result<(), CommandRejection> {
     check_principal(new, old)?;
-    match () {
-        () if new.user != old.user => Err(CommandRejection::UserChanged),
-        () if new.checkpoint != old.checkpoint => Err(CommandRejection::CheckpointChanged),
-        () => Ok(()),
+    if new.user != old.user {
+        return Err(CommandRejection::UserChanged);
     }
+    if new.checkpoint != old.checkpoint {
+        return Err(CommandRejection::CheckpointChanged);
+    }
+    Ok(())
 }

@@ -33,6 +33,7 @@ impl ApplyContext<'_> {
         if self.state.frameworks.contains_key(id) {
             return;
         }
+
         let info = remembered.iter().find(|(known, _)| known == id).map(|(_, info)| info.clone());
         let connection = Connection::Disconnected { epoch: self.epoch(), at: self.at.now, last: None };
         self.add_framework(id.clone(), spec_of(info.unwrap_or_default()), BTreeSet::new(), connection);
@@ -42,9 +43,9 @@ impl ApplyContext<'_> {
     /// Returns the role that a task or executor uses: the allocated role of its resources, or else the first role of
     /// its framework.
     pub(crate) fn role_of(&self, key: &FrameworkId, resources: &mesarch_types::resource::Resources) -> Role {
-        let marked = resources.iter().find_map(|resource| resource.allocated_to.clone());
+        let allocated = resources.iter().find_map(|resource| resource.allocated_to.clone());
         let first = || self.state.frameworks.get(key).and_then(|known| known.spec.roles.first().cloned());
-        marked.or_else(first).unwrap_or_else(Role::any)
+        allocated.or_else(first).unwrap_or_else(Role::any)
     }
 
     /// Returns true if the framework's tasks survive a failed agent link.
@@ -79,12 +80,14 @@ pub(super) fn describes_running_stack(state: &State, info: &Bytes) -> bool {
 /// Converts a `FrameworkInfo`. Missing fields get default values, and so do all fields of an invalid message.
 fn spec_of(info: Bytes) -> FrameworkSpec {
     let message = FrameworkInfo::decode(info.clone()).unwrap_or_default();
-    let numbers = message.capabilities.iter().filter_map(|one| one.r#type);
+    let numbers = message.capabilities.iter().filter_map(|capability| capability.r#type);
     let capabilities = FrameworkCapabilities::from_numbers(numbers);
-    let roles: BTreeSet<Role> = match capabilities.has(FrameworkCapability::MultiRole) {
-        true => message.roles.iter().map(|role| Role::from(role.as_str())).collect(),
-        false => [Role::from(message.role.as_deref().unwrap_or("*"))].into(),
+    let roles: BTreeSet<Role> = if capabilities.has(FrameworkCapability::MultiRole) {
+        message.roles.iter().map(|role| Role::from(role.as_str())).collect()
+    } else {
+        [Role::from(message.role.as_deref().unwrap_or("*"))].into()
     };
+
     FrameworkSpec {
         info,
         name: Arc::from(message.name.as_str()),
@@ -109,12 +112,14 @@ pub(crate) fn with_fixed_fields(mut new: FrameworkSpec, old: &FrameworkSpec) -> 
     if new.user == old.user && new.checkpoint == old.checkpoint {
         return new;
     }
+
     // Edit the encoded message instead of decoding it: a later version may have added fields.
     let info = wire::with(&new.info, INFO_USER, Value::Bytes(old.user.as_bytes()));
     let checkpoint = Value::Varint(u64::from(old.checkpoint));
     if let Some(info) = info.and_then(|info| wire::with(&info, INFO_CHECKPOINT, checkpoint)) {
         new.info = info.into();
     }
+
     new.user = old.user.clone();
     new.checkpoint = old.checkpoint;
     new

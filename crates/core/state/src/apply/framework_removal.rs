@@ -47,6 +47,7 @@ impl ApplyContext<'_> {
         if !ended {
             return Err(CommandRejection::Resubscribed);
         }
+
         self.remove_framework(&c.framework);
         Ok(Outcome::Done)
     }
@@ -66,6 +67,7 @@ impl ApplyContext<'_> {
         self.forget_inverse_answers_of_framework(id);
         self.state.filters.clear(id, None);
         self.state.allocation_settings.framework_priorities.remove(id);
+
         let mut agents = self.end_tasks_of(id);
         agents.extend(self.end_executors_of(id));
         self.forget_unreachable_tasks_of(id);
@@ -73,6 +75,7 @@ impl ApplyContext<'_> {
         for agent in agents {
             self.order_shutdown(&agent, id);
         }
+
         let Some(framework) = self.state.frameworks.remove(id) else {
             return;
         };
@@ -93,13 +96,10 @@ impl ApplyContext<'_> {
         for task in self.task_ids_of(id) {
             let key = (id.clone(), task);
             let finished = self.state.tasks.get(&key).is_some_and(|task| task.state.is_terminal());
-            let ended = match finished {
-                true => self.remove_task(&key),
-                false => self.end_task(&key, &killed()),
-            };
+            let ended = if finished { self.remove_task(&key) } else { self.end_task(&key, &killed()) };
             if let Some(task) = ended {
                 agents.insert(task.agent.clone());
-                self.remember(task);
+                self.add_to_history(task);
             }
         }
         agents
@@ -118,6 +118,7 @@ impl ApplyContext<'_> {
         let Some(framework) = self.state.frameworks.get(id) else {
             return;
         };
+
         let wall = self.at.wall;
         for (task, agent) in framework.unreachable.clone() {
             let Some(away) = self.state.unreachable.get_mut(&agent).map(Arc::make_mut) else {
@@ -128,9 +129,10 @@ impl ApplyContext<'_> {
                 let ended = Arc::make_mut(&mut task);
                 ended.state = TaskState::Killed;
                 ended.push_report(report(TaskState::Killed, &killed(), wall));
-                self.remember(task);
+                self.add_to_history(task);
             }
         }
+
         if let Some(framework) = self.framework_mut(id) {
             framework.unreachable = OrdMap::new();
         }
@@ -152,12 +154,14 @@ impl ApplyContext<'_> {
         let at = self.at.now;
         let wall = self.at.wall;
         let id = framework.id.clone();
+
         let record = Arc::make_mut(&mut framework);
         record.outbox = OrdMap::new();
         record.outbox_minor = OrdSet::new();
         // Only new offers need these rules.
         Arc::make_mut(&mut record.spec).rules = Arc::default();
         record.connection = Connection::Disconnected { epoch, at, last: record.last_stream().cloned() };
+
         let removed = RemovedFramework { epoch, at, wall, record: Some(framework) };
         self.state.removed.insert(id.clone(), Arc::new(removed));
         self.state.removed_records.insert((epoch, id.clone()));
@@ -169,6 +173,7 @@ impl ApplyContext<'_> {
         if let Some(surplus) = self.surplus_record() {
             self.drop_record(&surplus);
         }
+
         while self.state.removed.len() > REMOVED_FRAMEWORKS_MAX
             && let Some(oldest) = self.state.removed_by_age.remove_min()
         {
@@ -193,9 +198,10 @@ impl ApplyContext<'_> {
             let (count, _) = by_principal.entry((is_stack, owner)).or_insert((0_usize, Reverse(entry)));
             *count += 1;
         }
+
         let (count, Reverse(oldest)) = by_principal.into_values().max()?;
-        (count > REMOVED_RECORDS_PER_PRINCIPAL_MAX || records.len() > REMOVED_RECORDS_MAX)
-            .then(|| oldest.clone())
+        let exceeds_limit = count > REMOVED_RECORDS_PER_PRINCIPAL_MAX || records.len() > REMOVED_RECORDS_MAX;
+        if exceeds_limit { Some(oldest.clone()) } else { None }
     }
 
     fn drop_record(&mut self, entry: &(Epoch, FrameworkId)) {

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use mesarch_types::{LaunchId, Reason, TaskState, time::LAUNCHES_PER_COMMAND_MAX};
 
 use super::{
-    accept::{OfferedResources, Rejection, rest},
+    accept::{OfferedResources, Rejection, remaining_after},
     task_lifecycle::GeneratedStatus,
 };
 use crate::{
@@ -46,14 +46,15 @@ impl ApplyContext<'_> {
             self.send_known_state(&offered.framework, task);
             return LaunchResult::AlreadyLive(task.clone());
         }
+
         let (state, reason) = match rejection.refusal {
             LaunchRefusal::ExecutorEnding => (TaskState::Dropped, Reason::ExecutorTerminated),
             LaunchRefusal::Unauthorized => (TaskState::Error, Reason::TaskGroupUnauthorized),
             _ => (TaskState::Error, Reason::TaskGroupInvalid),
         };
-        let named = launch.agent.clone().unwrap_or_else(|| offered.agent.clone());
+        let agent = launch.agent.clone().unwrap_or_else(|| offered.agent.clone());
         let conclusion = GeneratedStatus::new(state, reason, &rejection.message);
-        self.send_outcome(&offered.framework, task, Some(&named), conclusion);
+        self.send_outcome(&offered.framework, task, Some(&agent), conclusion);
         LaunchResult::Refused(rejection.refusal)
     }
 
@@ -64,10 +65,11 @@ impl ApplyContext<'_> {
         first: usize,
         launches: &[Launch],
     ) -> Result<Vec<LaunchId>, Rejection> {
-        let specs: Vec<TaskSpec> = launches.iter().map(described).collect::<Result<_, _>>()?;
+        let specs: Vec<TaskSpec> = launches.iter().map(valid_spec).collect::<Result<_, _>>()?;
         let specs: Vec<_> =
             specs.into_iter().map(|spec| super::accept::with_volumes_of(spec, &offered.left)).collect();
-        let first = places(first, specs.len())?;
+        let first = first_position(first, specs.len())?;
+
         self.check_team_share(offered)?;
         self.check_ids(offered, &specs)?;
         let executor = specs.first().and_then(|spec| spec.executor.as_ref());
@@ -75,8 +77,9 @@ impl ApplyContext<'_> {
             let message = "The tasks of a group must have one executor in common";
             return Err(Rejection::new(LaunchRefusal::InvalidGroup, message));
         }
-        let runner = self.runner(offered, executor)?;
-        offered.left = rest(offered, &specs, &runner)?;
+        let choice = self.choose_executor(offered, executor)?;
+        offered.left = remaining_after(offered, &specs, &choice)?;
+
         let group = TaskGroup {
             framework: offered.framework.clone(),
             launch: self.at.launch(first),
@@ -84,16 +87,14 @@ impl ApplyContext<'_> {
             unreported: u32::try_from(specs.len()).unwrap_or(u32::MAX),
         };
         let launched: Vec<LaunchId> = group.launches().map(|(_, launch)| launch).collect();
+
         let holder: Holder = (offered.framework.clone(), offered.role.clone());
-        self.assign_to_executor(
-            &offered.agent,
-            &holder,
-            runner,
-            launched.last().copied().unwrap_or(group.launch),
-        );
+        let last_launch = launched.last().copied().unwrap_or(group.launch);
+        self.assign_to_executor(&offered.agent, &holder, choice, last_launch);
         for (spec, launch) in specs.into_iter().zip(&launched) {
             self.start_task(&offered.agent, &holder, spec, *launch);
         }
+
         if self.is_attached(&offered.agent) {
             self.effect(run_group(&offered.agent, &group));
         }
@@ -104,16 +105,14 @@ impl ApplyContext<'_> {
     fn check_ids(&self, offered: &OfferedResources, specs: &[TaskSpec]) -> Result<(), Rejection> {
         let mut seen = BTreeSet::new();
         let owner = &offered.framework;
-        let mut used =
-            |id| !seen.insert(id) || self.state.task(owner, id).is_some() || self.is_live(owner, id);
-        match specs.iter().find(|spec| used(&spec.id)) {
-            None => Ok(()),
-            Some(spec) => {
-                let message =
-                    format!("Task '{}' of the group is invalid: Task has duplicate ID: {0}", spec.id);
-                Err(Rejection::new(LaunchRefusal::InvalidGroup, message))
+        for TaskSpec { id, .. } in specs {
+            let is_repeated = !seen.insert(id);
+            if is_repeated || self.state.task(owner, id).is_some() || self.is_live(owner, id) {
+                let message = format!("Task '{id}' of the group is invalid: Task has duplicate ID: {id}");
+                return Err(Rejection::new(LaunchRefusal::InvalidGroup, message));
             }
         }
+        Ok(())
     }
 
     /// Records that the agent has reported the task for the first time, or never will. The group is forgotten after its
@@ -123,17 +122,20 @@ impl ApplyContext<'_> {
         else {
             return;
         };
+
         if left <= 1 {
             let group = self.state.groups.remove(&launch);
             let members = group.iter().flat_map(|group| &group.tasks);
-            members.for_each(|member| self.drop_delivered_data(&(task.framework.clone(), member.clone())));
+            for member in members {
+                self.drop_delivered_data(&(task.framework.clone(), member.clone()));
+            }
         } else if let Some(group) = self.state.groups.get_mut(&launch) {
             Arc::make_mut(group).unreported = left - 1;
         }
     }
 }
 
-fn described(launch: &Launch) -> Result<TaskSpec, Rejection> {
+fn valid_spec(launch: &Launch) -> Result<TaskSpec, Rejection> {
     match &launch.task {
         ValidatedTask::Valid(spec) => Ok(spec.clone()),
         ValidatedTask::Invalid { message, .. } => {
@@ -146,13 +148,12 @@ fn described(launch: &Launch) -> Result<TaskSpec, Rejection> {
 }
 
 /// Returns the launch position of the first task. The position of the last task must also be within the limit.
-fn places(first: usize, tasks: usize) -> Result<u32, Rejection> {
-    let end = u32::try_from(first.saturating_add(tasks)).ok();
-    match end.filter(|end| *end <= LAUNCHES_PER_COMMAND_MAX).and_then(|_| u32::try_from(first).ok()) {
-        Some(first) => Ok(first),
-        None => {
-            let message = format!("More than {LAUNCHES_PER_COMMAND_MAX} tasks in one ACCEPT");
-            Err(Rejection::new(LaunchRefusal::InvalidGroup, message))
-        }
+fn first_position(first: usize, tasks: usize) -> Result<u32, Rejection> {
+    let fits = u32::try_from(first.saturating_add(tasks)).is_ok_and(|end| end <= LAUNCHES_PER_COMMAND_MAX);
+    if fits && let Ok(first) = u32::try_from(first) {
+        return Ok(first);
     }
+
+    let message = format!("More than {LAUNCHES_PER_COMMAND_MAX} tasks in one ACCEPT");
+    Err(Rejection::new(LaunchRefusal::InvalidGroup, message))
 }

@@ -166,9 +166,9 @@ fn an_invalid_task_rejects_the_whole_group() {
         let news = scene.world.news(&scene.framework);
         let delivered_updates = news.iter().filter(|news| news.task.as_str() != "before");
         assert!(delivered_updates.clone().count() > 0);
-        delivered_updates.for_each(|news| {
+        for news in delivered_updates {
             assert_eq!((news.state, news.reason), (TaskState::Error, Some(Reason::TaskGroupInvalid)));
-        });
+        }
     }
 }
 

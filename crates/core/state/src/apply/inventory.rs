@@ -43,6 +43,7 @@ impl ApplyContext<'_> {
         if let Some(agent) = self.agent_mut(agent) {
             agent.owes_inventory = false;
         }
+
         let remembered = inventory.frameworks;
         self.conclude_missing(agent, &inventory.tasks);
         let (known, new): (Vec<_>, Vec<_>) =
@@ -50,11 +51,13 @@ impl ApplyContext<'_> {
         for item in known {
             self.confirm(&item);
         }
-        self.take_executors(agent, (inventory.executors, inventory.newest), &remembered);
-        let past = self.past_lives(&new);
+        self.take_executors(agent, inventory.executors, inventory.newest, &remembered);
+
+        let past = self.last_ended_launches(&new);
         for item in new {
-            self.take_unknown(agent, item, &remembered, (&past, &mut returned));
+            self.take_unknown(agent, item, &remembered, &past, &mut returned);
         }
+
         for (_, task) in returned {
             self.conclude_unreachable(task, not_found());
         }
@@ -65,6 +68,7 @@ impl ApplyContext<'_> {
         let Some(agent) = self.state.agents.get(agent).filter(|agent| agent.stores_resources()) else {
             return;
         };
+
         let total = agent.total();
         for item in &mut inventory.tasks {
             item.spec = super::accept::with_volumes_of(item.spec.clone(), &total);
@@ -77,14 +81,14 @@ impl ApplyContext<'_> {
     /// Removes the tasks from an inventory that claim to replace a task on another agent, and kills them. Only after a restore
     /// can an agent know a newer launch than the masters. At other times, it could take over any task with this claim.
     pub(crate) fn reject_tasks_of_others(&mut self, agent: &AgentId, inventory: &mut Inventory) {
-        let replaces_other = |item: &mut InventoryTask| {
+        let rejected = inventory.tasks.extract_if(.., |item| {
             let key = key_of(item);
             let known =
                 self.state.tasks.get(&key).map(|task| &**task).or_else(|| self.state.unreachable_task(&key));
             known.is_some_and(|known| known.agent != *agent && known.launch <= item.launch)
-        };
-        for item in inventory.tasks.extract_if(.., replaces_other).collect::<Vec<_>>() {
-            self.end_old_life(agent, &key_of(&item), &item);
+        });
+        for item in rejected.collect::<Vec<_>>() {
+            self.kill_rejected_launch(agent, &key_of(&item), &item);
         }
     }
 
@@ -111,7 +115,8 @@ impl ApplyContext<'_> {
             .chain(returned.values())
             .map(|task| &**task)
             .collect();
-        let executors: BTreeMap<_, _> = (earlier.iter())
+        let executors: BTreeMap<_, _> = earlier
+            .iter()
             .filter_map(|task| task.spec.executor.as_ref().map(|spec| ((&task.framework, &spec.id), spec)))
             .collect();
         let executor_key = |item: &InventoryExecutor| ExecutorKey {
@@ -119,6 +124,7 @@ impl ApplyContext<'_> {
             agent: agent.clone(),
             executor: item.spec.id.clone(),
         };
+
         // The work of removed frameworks is shut down as a whole.
         let invented_tasks = inventory.tasks.extract_if(.., |item| {
             if state.removed.contains_key(&item.framework) || self.is_known(agent, item) {
@@ -130,6 +136,7 @@ impl ApplyContext<'_> {
             false
         });
         let invented_tasks: Vec<_> = invented_tasks.collect();
+
         let mut held_bytes: usize = state.executors_on(agent).map(|executor| executor.spec.info.len()).sum();
         let invented_executors = inventory.executors.extract_if(.., |item| {
             if state.removed.contains_key(&item.framework)
@@ -146,8 +153,13 @@ impl ApplyContext<'_> {
             false
         });
         let invented_executors: Vec<_> = invented_executors.map(|item| executor_key(&item)).collect();
-        invented_tasks.iter().for_each(|item| self.end_old_life(agent, &key_of(item), item));
-        invented_executors.into_iter().for_each(|key| self.effect(Effect::ShutdownExecutor(key)));
+
+        for item in &invented_tasks {
+            self.kill_rejected_launch(agent, &key_of(item), item);
+        }
+        for key in invented_executors {
+            self.effect(Effect::ShutdownExecutor(key));
+        }
     }
 
     /// Removes the frameworks from an inventory whose id now has another owner, and shuts them down on this agent. After a
@@ -155,15 +167,22 @@ impl ApplyContext<'_> {
     ///
     /// Also removes the earlier framework of a stack that was deployed again, under a new id, before this agent returned.
     pub(crate) fn reject_claimed_frameworks(&mut self, agent: &AgentId, inventory: &mut Inventory) {
-        let is_claimed = |(id, info): &&(FrameworkId, Bytes)| {
-            self.state.frameworks.get(id).is_some_and(|known| has_other_owner(&known.spec, info))
+        let mut claimed = BTreeSet::new();
+        for (id, info) in &inventory.frameworks {
+            let has_new_owner =
+                self.state.frameworks.get(id).is_some_and(|known| has_other_owner(&known.spec, info));
+            if has_new_owner
                 || (self.state.is_unknown_framework(id) && describes_running_stack(self.state, info))
-        };
-        let claimed: BTreeSet<_> =
-            inventory.frameworks.iter().filter(is_claimed).map(|(id, _)| id.clone()).collect();
+            {
+                claimed.insert(id.clone());
+            }
+        }
+
         inventory.tasks.retain(|task| !claimed.contains(&task.framework));
         inventory.executors.retain(|executor| !claimed.contains(&executor.framework));
-        claimed.iter().for_each(|framework| self.order_shutdown(agent, framework));
+        for framework in &claimed {
+            self.order_shutdown(agent, framework);
+        }
     }
 
     /// Ends tasks that the agent reported earlier but does not list now; they are lost. Tasks that the agent never
@@ -192,7 +211,8 @@ impl ApplyContext<'_> {
         agent: &AgentId,
         item: InventoryTask,
         remembered: &[(FrameworkId, Bytes)],
-        (past, returned): (&LastLaunches, &mut Returned),
+        past: &LastLaunches,
+        returned: &mut Returned,
     ) {
         let key = key_of(&item);
         let (framework, task_id) = &key;
@@ -205,8 +225,9 @@ impl ApplyContext<'_> {
         if self.is_known(agent, &item) {
             return self.confirm(&item);
         }
+
         let has_ended = past.get(&key).is_some_and(|ended| *ended >= item.launch);
-        let is_replaced = self.newest_life(&key, returned).is_some_and(|newest| newest > item.launch);
+        let is_replaced = self.newest_live_launch(&key, returned).is_some_and(|newest| newest > item.launch);
         let stays_lost = returned
             .get(&key)
             .is_some_and(|task| task.launch == item.launch && self.stays_lost(task, item.state));
@@ -214,16 +235,18 @@ impl ApplyContext<'_> {
         // therefore have a description that an agent has written.
         let is_in_pending_group = self.state.group_of_launch(framework, task_id, item.launch).is_some();
         if has_ended || is_replaced || stays_lost || is_in_pending_group {
-            return self.end_old_life(agent, &key, &item);
+            return self.kill_rejected_launch(agent, &key, &item);
         }
-        self.end_older_lives(&key);
+
+        self.end_older_launches(&key);
         self.ensure_framework(framework, remembered);
         let before = match returned.remove(&key) {
             Some(task) if task.launch == item.launch => Some(task),
-            older => {
-                older.into_iter().for_each(|task| self.remember(task));
+            Some(older) => {
+                self.add_to_history(older);
                 None
             }
+            None => None,
         };
         self.adopt_task(agent, item, before);
     }
@@ -241,11 +264,12 @@ impl ApplyContext<'_> {
     }
 
     /// Returns the newest launch in the history for each task id in `items`.
-    fn past_lives(&self, items: &[InventoryTask]) -> LastLaunches {
+    fn last_ended_launches(&self, items: &[InventoryTask]) -> LastLaunches {
         let mut past = LastLaunches::new();
         if items.is_empty() {
             return past;
         }
+
         let listed: BTreeSet<TaskKey> = items.iter().map(key_of).collect();
         let owners: BTreeSet<&FrameworkId> = listed.iter().map(|(framework, _)| framework).collect();
         let owners = owners.into_iter().filter_map(|owner| self.state.frameworks.get(owner));
@@ -261,14 +285,14 @@ impl ApplyContext<'_> {
 
     /// Returns the newest launch of a task id that has not ended: in the task table, on an unreachable agent, or among
     /// the returned tasks.
-    fn newest_life(&self, key: &TaskKey, returned: &Returned) -> Option<LaunchId> {
+    fn newest_live_launch(&self, key: &TaskKey, returned: &Returned) -> Option<LaunchId> {
         let live = self.state.tasks.get(key).map(|task| task.launch);
         let away = self.state.unreachable_task(key).map(|task| task.launch);
         let back = returned.get(key).map(|task| task.launch);
         live.max(away).max(back)
     }
 
-    fn end_old_life(&mut self, agent: &AgentId, key: &TaskKey, item: &InventoryTask) {
+    fn kill_rejected_launch(&mut self, agent: &AgentId, key: &TaskKey, item: &InventoryTask) {
         if !item.state.is_terminal() {
             let (framework, task) = key.clone();
             self.effect(Effect::KillTask { agent: agent.clone(), framework, task, launch: item.launch });
@@ -277,11 +301,12 @@ impl ApplyContext<'_> {
 
     /// Moves older launches of the task to the history, without a status update. An agent can know a later launch than
     /// the masters if these were restored from a backup.
-    pub(super) fn end_older_lives(&mut self, key: &TaskKey) {
+    pub(super) fn end_older_launches(&mut self, key: &TaskKey) {
         let (framework, task_id) = key;
         if let Some(task) = self.end_task(key, &not_found()) {
-            self.remember(task);
+            self.add_to_history(task);
         }
+
         let Some(agent) =
             self.state.frameworks.get(framework).and_then(|known| known.unreachable.get(task_id))
         else {
@@ -289,7 +314,7 @@ impl ApplyContext<'_> {
         };
         let agent = agent.clone();
         if let Some(task) = self.take_unreachable(&agent, key) {
-            self.remember(task);
+            self.add_to_history(task);
         }
     }
 
@@ -299,7 +324,8 @@ impl ApplyContext<'_> {
         let key = &key_of(item);
         self.mark_reported(key);
         self.advance_task(key, item.state);
-        let unheard = self.edit_task(key, |task| {
+
+        let lost_acknowledgement = self.edit_task(key, |task| {
             if item.acknowledged == task.acknowledged {
                 task.ack_owed = false;
                 return None;
@@ -307,11 +333,15 @@ impl ApplyContext<'_> {
             // The acknowledgements can differ for two reasons. Either the agent has not yet received the newest one, or
             // the agent has one that was lost in a restore of the masters. Updates are acknowledged in order, so this one
             // covers the update that was pending in the backup.
-            let uuid = item.acknowledged.filter(|_| !task.ack_owed)?;
+            if task.ack_owed {
+                return None;
+            }
+            let uuid = item.acknowledged?;
             task.unacknowledged = false;
             Some(uuid)
         });
-        if let Some(uuid) = unheard.flatten() {
+
+        if let Some(uuid) = lost_acknowledgement.flatten() {
             self.mark_acknowledged(key, uuid);
             self.drop_delivered_data(key);
         }
@@ -320,27 +350,30 @@ impl ApplyContext<'_> {
     /// Adds a task that only the agent knows, and notifies its framework if the task runs. The agent reports an end itself.
     fn adopt_task(&mut self, agent: &AgentId, item: InventoryTask, before: Option<Arc<Task>>) {
         let state = item.state;
-        let back = GeneratedStatus::new(state, Reason::AgentReregistered, "Agent reregistered");
+        let status = GeneratedStatus::new(state, Reason::AgentReregistered, "Agent reregistered");
         let mut task = match before {
             Some(task) => Arc::unwrap_or_clone(task),
             None => self.task_of(agent, &item),
         };
+
         task.state = state;
         if state.is_terminal() {
             task.kill = None;
         }
         task.reported = true;
         task.acknowledged = task.acknowledged.or(item.acknowledged);
-        task.push_report(report(state, &back, self.at.wall));
+        task.push_report(report(state, &status, self.at.wall));
+
         let key = task.key();
         if !state.is_terminal() {
             self.make_room(agent, &task.spec.resources.without_allocation());
         }
         self.add_task(task, true);
         self.drop_delivered_data(&key);
+
         if has_started_and_runs(state) {
             let (framework, task_id) = &key;
-            self.send_status(framework, task_id, Some(agent), back);
+            self.send_status(framework, task_id, Some(agent), status);
         }
     }
 
@@ -373,7 +406,8 @@ impl ApplyContext<'_> {
     fn take_executors(
         &mut self,
         agent: &AgentId,
-        (listed, newest): (Vec<InventoryExecutor>, LaunchId),
+        listed: Vec<InventoryExecutor>,
+        newest: LaunchId,
         remembered: &[(FrameworkId, Bytes)],
     ) {
         self.remove_missing_executors(agent, &listed);
@@ -382,6 +416,7 @@ impl ApplyContext<'_> {
                 self.order_shutdown(agent, &item.framework);
                 continue;
             }
+
             let key = ExecutorKey {
                 framework: item.framework.clone(),
                 agent: agent.clone(),
@@ -392,18 +427,21 @@ impl ApplyContext<'_> {
                 self.adopt_executor(key, item);
             }
         }
+
         self.confirm_executors(agent, newest);
     }
 
     /// Updates the newest launch of each executor on the agent. The agent has received every launch up to `newest`.
     /// Later launches of the executor's tasks are still on their way. Launches of removed tasks no longer count.
     fn confirm_executors(&mut self, agent: &AgentId, newest: LaunchId) {
-        let count_on = |executor: &Executor| {
+        let mut launches = Vec::new();
+        for executor in self.state.executors_on(agent) {
             let tasks = executor.tasks.iter();
             let tasks = tasks.filter_map(|task| self.state.task(&executor.key.framework, task));
-            (executor.key.clone(), tasks.map(|task| task.launch).fold(newest, LaunchId::max))
-        };
-        let launches: Vec<_> = self.state.executors_on(agent).map(count_on).collect();
+            let launch = tasks.map(|task| task.launch).fold(newest, LaunchId::max);
+            launches.push((executor.key.clone(), launch));
+        }
+
         for (key, launch) in launches {
             if let Some(executor) = self.executor_mut(&key) {
                 executor.launch = launch;
@@ -432,6 +470,7 @@ impl ApplyContext<'_> {
         let holder = (key.framework.clone(), role.clone());
         let resources = item.spec.resources.without_allocation();
         let agent = key.agent.clone();
+
         self.make_room(&agent, &resources);
         self.add_executor(Executor {
             key,

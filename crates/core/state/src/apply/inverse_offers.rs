@@ -29,16 +29,21 @@ impl ApplyContext<'_> {
         if agent.version != item.agent_version || !agent.is_active() || agent.unavailability.is_none() {
             return Err(OfferRefusal::AgentChanged);
         }
-        let books = [agent.ledger.used(), agent.ledger.offered()];
-        let holds = books.into_iter().flat_map(|book| book.keys()).any(|(holder, _)| *holder == framework.id);
+        let holdings = [agent.ledger.used(), agent.ledger.offered()];
+        let holds_resources = holdings
+            .into_iter()
+            .flat_map(|by_holder| by_holder.keys())
+            .any(|(holder, _)| *holder == framework.id);
         let key = (framework.id.clone(), agent.id.clone());
-        if !holds || self.state.maintenance.inverse_offers.contains_key(&key) {
+        if !holds_resources || self.state.maintenance.inverse_offers.contains_key(&key) {
             return Err(OfferRefusal::Resources);
         }
+
         let is_connected = framework.is_connected();
         let id = self.next_offer_id();
         let issued = self.epoch();
         self.state.maintenance.inverse_offers.insert(key.clone(), InverseOffer { id: id.clone(), issued });
+
         let (framework, agent) = key;
         self.change(Change::InverseOfferAdded { framework: framework.clone(), agent: agent.clone() });
         if is_connected {
@@ -56,6 +61,7 @@ impl ApplyContext<'_> {
             if !answered.contains(&offer.id) {
                 continue;
             }
+
             let key = (c.framework.clone(), agent);
             self.state.maintenance.inverse_offers.remove(&key);
             let answer = InverseAnswer { accepted: c.accepted, at };
@@ -68,7 +74,7 @@ impl ApplyContext<'_> {
 
     /// Withdraws the inverse offers for an agent. Earlier answers stay valid.
     pub(crate) fn withdraw_inverse_offers_of_agent(&mut self, agent: &AgentId) {
-        for framework in self.asked_about(agent) {
+        for framework in self.inverse_offer_recipients(agent) {
             self.withdraw_inverse_offer(&framework, agent, Rescind::Announced);
         }
     }
@@ -77,7 +83,7 @@ impl ApplyContext<'_> {
     /// planned outage.
     pub(crate) fn forget_inverse_offers_of_agent(&mut self, agent: &AgentId) {
         self.withdraw_inverse_offers_of_agent(agent);
-        self.forget_answers(|(_, about)| about == agent);
+        self.forget_answers(|(_, other)| other == agent);
     }
 
     /// Withdraws the inverse offers to a framework without notifying it, because it is disconnected.
@@ -89,20 +95,20 @@ impl ApplyContext<'_> {
 
     /// Deletes the answers of a removed framework.
     pub(crate) fn forget_inverse_answers_of_framework(&mut self, framework: &FrameworkId) {
-        self.forget_answers(|(who, _)| who == framework);
+        self.forget_answers(|(other, _)| other == framework);
     }
 
-    fn forget_answers(&mut self, void: impl Fn(&InverseOfferKey) -> bool) {
+    fn forget_answers(&mut self, is_obsolete: impl Fn(&InverseOfferKey) -> bool) {
         let answers = &mut self.state.maintenance.answers;
-        let void: Vec<InverseOfferKey> = answers.keys().filter(|key| void(key)).cloned().collect();
-        for key in void {
+        let obsolete: Vec<InverseOfferKey> = answers.keys().filter(|key| is_obsolete(key)).cloned().collect();
+        for key in obsolete {
             answers.remove(&key);
         }
     }
 
-    fn asked_about(&self, agent: &AgentId) -> Vec<FrameworkId> {
-        let about = self.state.maintenance.inverse_offers.keys().filter(|(_, about)| about == agent);
-        about.map(|(framework, _)| framework.clone()).collect()
+    fn inverse_offer_recipients(&self, agent: &AgentId) -> Vec<FrameworkId> {
+        let keys = self.state.maintenance.inverse_offers.keys().filter(|(_, other)| other == agent);
+        keys.map(|(framework, _)| framework.clone()).collect()
     }
 
     fn withdraw_inverse_offer(&mut self, framework: &FrameworkId, agent: &AgentId, rescind: Rescind) {
@@ -110,6 +116,7 @@ impl ApplyContext<'_> {
         let Some(offer) = self.state.maintenance.inverse_offers.remove(&key) else {
             return;
         };
+
         let (framework, agent) = key;
         self.change(Change::InverseOfferRemoved { framework: framework.clone(), agent, until: None });
         if rescind == Rescind::Announced {

@@ -25,12 +25,13 @@ impl ApplyContext<'_> {
                 (id, Machine { mode, unavailability })
             })
             .collect();
-        let is_missing = |(id, known): &(&MachineId, &Machine)| {
-            known.mode == MachineMode::Down && !machines.contains_key(*id)
-        };
-        if let Some((down, _)) = known.iter().find(is_missing) {
-            return Err(OperatorError::MachineDown(down.clone()));
+
+        for (id, machine) in known {
+            if machine.mode == MachineMode::Down && !machines.contains_key(id) {
+                return Err(OperatorError::MachineDown(id.clone()));
+            }
         }
+
         self.state.maintenance.machines = machines;
         self.state.maintenance.windows = c.windows;
         let rescinded = self.follow_schedule();
@@ -40,11 +41,13 @@ impl ApplyContext<'_> {
     /// Removes the agents of the machines. No agent may attach from these machines until their maintenance ends.
     pub(crate) fn start_maintenance(&mut self, c: &Machines) -> Result<Outcome, OperatorError> {
         self.check_mode(&c.machines, MachineMode::Draining, OperatorError::NotScheduled)?;
+
         for id in &c.machines {
             if let Some(machine) = self.state.maintenance.machines.get_mut(id) {
                 machine.mode = MachineMode::Down;
             }
         }
+
         let is_down = |agent: &&crate::model::Agent| self.state.is_down(&agent.spec.hostname);
         let down: Vec<AgentId> = self.state.agents().filter(is_down).map(|agent| agent.id.clone()).collect();
         for agent in &down {
@@ -56,15 +59,18 @@ impl ApplyContext<'_> {
     /// Removes the machines from the schedule.
     pub(crate) fn stop_maintenance(&mut self, c: &Machines) -> Result<Outcome, OperatorError> {
         self.check_mode(&c.machines, MachineMode::Down, OperatorError::NotDown)?;
+
         let maintenance = &mut self.state.maintenance;
         for id in &c.machines {
             maintenance.machines.remove(id);
         }
+
         let ended: BTreeSet<&MachineId> = c.machines.iter().collect();
         for window in &mut maintenance.windows {
             window.machines.retain(|machine| !ended.contains(machine));
         }
         maintenance.windows.retain(|window| !window.machines.is_empty());
+
         let rescinded = self.follow_schedule();
         Ok(Outcome::Changed { rescinded })
     }
@@ -90,19 +96,25 @@ impl ApplyContext<'_> {
             .state
             .agents()
             .map(|agent| (agent, self.state.unavailability_of(&agent.spec.hostname)))
-            .filter(|(agent, now)| agent.unavailability != *now)
-            .map(|(agent, now)| (agent.id.clone(), now))
+            .filter(|(agent, unavailability)| agent.unavailability != *unavailability)
+            .map(|(agent, unavailability)| (agent.id.clone(), unavailability))
             .collect();
-        changed.into_iter().map(|(agent, now)| self.set_unavailability(&agent, now)).sum()
+
+        let mut rescinded = 0;
+        for (agent, unavailability) in changed {
+            rescinded += self.set_unavailability(&agent, unavailability);
+        }
+        rescinded
     }
 
-    fn set_unavailability(&mut self, id: &AgentId, now: Option<Unavailability>) -> u32 {
+    fn set_unavailability(&mut self, id: &AgentId, unavailability: Option<Unavailability>) -> u32 {
         let offers = self.state.agents.get(id).map_or(0, |agent| agent.offers.len());
         self.withdraw_offers_of_agent(id);
         self.forget_inverse_offers_of_agent(id);
+
         let version = self.epoch();
         if let Some(agent) = self.agent_mut(id) {
-            agent.unavailability = now;
+            agent.unavailability = unavailability;
             agent.version = version;
         }
         self.change(Change::Agent(id.clone()));

@@ -27,16 +27,17 @@ impl ApplyContext<'_> {
     pub(crate) fn issue_offers(&mut self, c: IssueOffers) -> Outcome {
         let is_outdated = c.policy != self.state.meta.policy_version;
         let lacking = if is_outdated { self.lacking_after(&c.items) } else { Quantities::default() };
-        let results = c.items.into_iter().map(|item| {
-            if is_outdated
+
+        let mut results = Vec::with_capacity(c.items.len());
+        for item in c.items {
+            let violates_policy = is_outdated
                 && (!self.is_whitelisted(&item.agent)
-                    || self.blocks_guarantee(&item.role, &item.resources, &lacking))
-            {
-                return Err(OfferRefusal::PolicyChanged);
-            }
-            self.issue_offer(item)
-        });
-        Outcome::Issued(results.collect())
+                    || self.blocks_guarantee(&item.role, &item.resources, &lacking));
+            let result =
+                if violates_policy { Err(OfferRefusal::PolicyChanged) } else { self.issue_offer(item) };
+            results.push(result);
+        }
+        Outcome::Issued(results)
     }
 
     fn is_whitelisted(&self, agent: &AgentId) -> bool {
@@ -47,6 +48,7 @@ impl ApplyContext<'_> {
     fn issue_offer(&mut self, item: OfferItem) -> Result<OfferId, OfferRefusal> {
         let resources = item.resources.without_allocation();
         let item = self.check_offer(item, &resources)?;
+
         let id = self.next_offer_id();
         let holder = (item.framework.clone(), item.role.clone());
         let offer = Offer {
@@ -58,14 +60,17 @@ impl ApplyContext<'_> {
             issued: self.epoch(),
         };
         self.state.offers.insert(id.clone(), Arc::new(offer));
-        let is_connected = self.framework_mut(&item.framework).is_some_and(|framework| {
+
+        let mut is_connected = false;
+        if let Some(framework) = self.framework_mut(&item.framework) {
             framework.offers.insert(id.clone());
-            framework.is_connected()
-        });
+            is_connected = framework.is_connected();
+        }
         self.add_holding_with(LedgerKind::Offered, &item.agent, &holder, &resources, |agent| {
             agent.offers.insert(id.clone());
         });
         self.taken(&item.agent, &holder, &resources);
+
         self.change(Change::OfferAdded(id.clone()));
         if is_connected {
             self.effect(Effect::SendOffer { framework: item.framework, offer: id.clone() });
@@ -81,14 +86,17 @@ impl ApplyContext<'_> {
         if framework.version != item.framework_version || !framework.wants(role) {
             return Err(OfferRefusal::FrameworkChanged);
         }
+
         let agent = self.state.agents.get(&item.agent).ok_or(OfferRefusal::AgentChanged)?;
         if agent.version != item.agent_version || !agent.accepts_tasks() {
             return Err(OfferRefusal::AgentChanged);
         }
+
         if wanted.is_empty() || !agent.available().contains(wanted) {
             return Err(OfferRefusal::Resources);
         }
         self.check_limit(role, wanted)?;
+
         let framework = framework.id.clone();
         let role = role.clone();
         let agent = agent.id.clone();
@@ -99,6 +107,7 @@ impl ApplyContext<'_> {
     pub(crate) fn decline_offers(&mut self, c: DeclineOffers) -> Result<Outcome, CommandRejection> {
         self.state.known_framework(&c.framework)?;
         self.note_late_answer(&c.framework, &c.offers);
+
         for id in c.offers {
             let foreign = self.state.offers.get(&id).is_none_or(|offer| offer.framework != c.framework);
             if foreign {
@@ -124,6 +133,7 @@ impl ApplyContext<'_> {
         if resources.is_empty() {
             return;
         }
+
         let now = self.at.now;
         let duration = refuse.duration.min(REFUSE_MAX);
         let until: Millis = now.saturating_add(duration);

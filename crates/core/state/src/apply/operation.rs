@@ -40,17 +40,22 @@ impl ApplyContext<'_> {
         if known.is_some_and(|known| known.finished) {
             // The offers are valid, so this is a new request. The end of the earlier operation must not answer it.
             validated = Err("Operation has duplicate ID".into());
-        } else if id.as_ref().is_some_and(|id| self.send_known_operation(&offered.framework, id)) {
+        } else if let Some(id) = &id
+            && known.is_some()
+        {
+            self.send_known_operation(&offered.framework, id);
             return;
         }
+
         if id.is_some() && !self.fits_share(&offered.framework, &info) {
             let max = OPERATION_BYTES_PER_USER_MAX;
             validated =
                 Err(format!("The unacknowledged operations of this user would exceed {max} bytes").into());
         }
-        let done = validated.and_then(|conversion| self.convert_offered(offered, id.as_ref(), &conversion));
+
+        let result = validated.and_then(|conversion| self.convert_offered(offered, id.as_ref(), &conversion));
         let Some(id) = id else { return };
-        match done {
+        match result {
             Ok(()) => self.add_operation(Operation {
                 framework: offered.framework.clone(),
                 id,
@@ -75,12 +80,13 @@ impl ApplyContext<'_> {
         let Some(principal) = principal.filter(|principal| state.security.is_limited(principal)) else {
             return true;
         };
+
         let own = state.frameworks().filter(|other| other.spec.principal.as_ref() == Some(principal));
         let stored = own
             .flat_map(|framework| state.operations_of(&framework.id))
             .map(|operation| operation.info.len());
-        stored.chain([info.len()]).map(|bytes| bytes + OVERHEAD_BYTES).sum::<usize>()
-            <= OPERATION_BYTES_PER_USER_MAX
+        let total: usize = stored.chain([info.len()]).map(|bytes| bytes + OVERHEAD_BYTES).sum();
+        total <= OPERATION_BYTES_PER_USER_MAX
     }
 
     /// Rejects an operation on invalid offers and notifies its framework.
@@ -99,19 +105,19 @@ impl ApplyContext<'_> {
     /// Sends the known state of an operation instead of applying it again, because an ACCEPT may be repeated.
     fn send_known_operation(&mut self, framework: &FrameworkId, id: &OperationId) -> bool {
         let Some(known) = self.state.operation(framework, id) else { return false };
-        let news = OperationNotification {
+        let notification = OperationNotification {
             operation: id.clone(),
             agent: Some(known.agent.clone()),
             state: known.state(),
             message: "The operation id is in use by an earlier operation; nothing was done".into(),
         };
-        self.notify_operation(framework, news);
+        self.notify_operation(framework, notification);
         true
     }
 
-    fn notify_operation(&mut self, framework: &FrameworkId, news: OperationNotification) {
-        let message = shortened(news.message);
-        self.post(framework, OutboxItem::Operation(OperationNotification { message, ..news }));
+    fn notify_operation(&mut self, framework: &FrameworkId, notification: OperationNotification) {
+        let message = shortened(notification.message);
+        self.post(framework, OutboxItem::Operation(OperationNotification { message, ..notification }));
     }
 
     fn convert_offered(
@@ -120,23 +126,26 @@ impl ApplyContext<'_> {
         id: Option<&OperationId>,
         conversion: &Conversion,
     ) -> Result<(), Arc<str>> {
-        let why = |error: mesarch_types::ConversionError| Arc::from(error.to_string());
+        let to_message = |error: mesarch_types::ConversionError| Arc::from(error.to_string());
         let agent = self.state.agents.get(&offered.agent).ok_or("the agent is gone")?;
-        check_able(agent, id.is_some(), conversion)?;
+        check_capabilities(agent, id.is_some(), conversion)?;
         if id.is_some() && self.state.operations_of(&offered.framework).count() >= OPERATIONS_MAX {
             return Err(format!("{OPERATIONS_MAX} operations are not yet acknowledged").into());
         }
-        let (consumed, made) = conversion.sides().map_err(why)?;
-        agent.check_left(conversion).map_err(why)?;
-        agent.check_unused(&consumed).map_err(why)?;
-        let left = offered.left.apply(conversion).map_err(why)?;
-        let total = agent.total().apply(conversion).map_err(why)?;
+
+        let (consumed, made) = conversion.sides().map_err(to_message)?;
+        agent.check_left(conversion).map_err(to_message)?;
+        agent.check_unused(&consumed).map_err(to_message)?;
+        let left = offered.left.apply(conversion).map_err(to_message)?;
+        let total = agent.total().apply(conversion).map_err(to_message)?;
+
         offered.left = left;
         for offer in self.state.offers_with(&offered.agent, &consumed) {
             self.withdraw_offer(&offer, Rescind::Announced);
         }
         self.set_total(&offered.agent, &total);
         self.note_leaving(&offered.agent, conversion);
+
         let holding = Holding {
             framework: offered.framework.clone(),
             role: offered.role.clone(),
@@ -194,6 +203,7 @@ impl ApplyContext<'_> {
         if let Some(reported) = reported {
             self.adopt_resources(id, reported);
         }
+
         let Some(agent) = self.agent_mut(id) else { return };
         // The agent may have lost changes that it once confirmed, and a version from another history of the cluster
         // does not count. In both cases the agent receives its resources again.
@@ -204,20 +214,22 @@ impl ApplyContext<'_> {
     /// Adopts converted resources that the agent has stored and that these masters have lost.
     fn adopt_resources(&mut self, id: &AgentId, reported: &StoredResources) {
         let Some(agent) = self.state.agents.get(id) else { return };
-        let sound = reported.taken.quantities() == reported.made.quantities();
-        if reported.version <= agent.converted_at || !sound {
+        let is_balanced = reported.taken.quantities() == reported.made.quantities();
+        if reported.version <= agent.converted_at || !is_balanced {
             return;
         }
+
         self.withdraw_offers_of_agent(id);
         self.count_agent(id, Direction::Out);
         let version = self.epoch();
         let converted = Converted { taken: reported.taken.clone(), made: reported.made.clone() };
         if let Some(agent) = self.agent_mut(id) {
-            let is_any = !converted.taken.is_empty() || !converted.made.is_empty();
-            agent.converted = is_any.then(|| Arc::new(converted));
+            let has_conversions = !converted.taken.is_empty() || !converted.made.is_empty();
+            agent.converted = if has_conversions { Some(Arc::new(converted)) } else { None };
             agent.converted_at = reported.version;
             agent.version = version;
         }
+
         self.rebuild_uncounted_ledger(id);
         self.change(Change::Agent(id.clone()));
     }
@@ -234,6 +246,7 @@ impl ApplyContext<'_> {
         if version <= agent.stored || version > agent.converted_at {
             return;
         }
+
         agent.stored = version;
         if version == agent.converted_at {
             agent.leaving = Resources::default();
@@ -245,9 +258,10 @@ impl ApplyContext<'_> {
 
     fn finish_operation(&mut self, key: &OperationKey, stored: ResourceVersion) {
         let operation = self.state.operations.get_mut(key).map(Arc::make_mut);
-        let Some(operation) = operation.filter(|one| one.version <= stored) else {
+        let Some(operation) = operation.filter(|operation| operation.version <= stored) else {
             return;
         };
+
         operation.finished = true;
         let agent = operation.agent.clone();
         let effect = finished(operation);
@@ -255,6 +269,7 @@ impl ApplyContext<'_> {
             agent.operations.remove(key);
         }
         self.emptied.push(agent);
+
         let (framework, _) = key;
         if self.is_connected(framework) {
             self.effect(effect);
@@ -280,13 +295,13 @@ impl ApplyContext<'_> {
     pub(crate) fn notify_operations_on(&mut self, agent: &AgentId, state: OperationState, message: &str) {
         let pending = self.state.agents.get(agent).map(|agent| agent.operations.clone());
         for (framework, operation) in pending.unwrap_or_default() {
-            let news = OperationNotification {
+            let notification = OperationNotification {
                 operation,
                 agent: Some(agent.clone()),
                 state,
                 message: message.into(),
             };
-            self.notify_operation(&framework, news);
+            self.notify_operation(&framework, notification);
         }
     }
 
@@ -301,8 +316,8 @@ impl ApplyContext<'_> {
     /// Deletes the operations of a removed framework; their results stay.
     pub(crate) fn forget_operations_of(&mut self, framework: &FrameworkId) {
         let own = self.state.operations_of(framework);
-        let list = |one: &Operation| (one.key(), one.agent.clone());
-        for (key, agent) in own.map(list).collect::<Vec<_>>() {
+        let own: Vec<_> = own.map(|operation| (operation.key(), operation.agent.clone())).collect();
+        for (key, agent) in own {
             self.state.operations.remove(&key);
             if let Some(agent) = self.state.agent_record_mut(&agent) {
                 agent.operations.remove(&key);
@@ -313,11 +328,12 @@ impl ApplyContext<'_> {
 }
 
 /// Checks that the agent has the capabilities that the conversion needs.
-fn check_able(agent: &Agent, feedback: bool, conversion: &Conversion) -> Result<(), Arc<str>> {
+fn check_capabilities(agent: &Agent, feedback: bool, conversion: &Conversion) -> Result<(), Arc<str>> {
     let volumes = matches!(conversion, Conversion::Create(_) | Conversion::Destroy(_));
     let resizes = matches!(conversion, Conversion::Grow { .. } | Conversion::Shrink { .. });
     let has = |capability| agent.spec.capabilities.has(capability);
     let needs_feedback = feedback || volumes || resizes;
+
     if needs_feedback && !has(AgentCapability::AgentOperationFeedback) {
         return Err("the agent does not have AGENT_OPERATION_FEEDBACK".into());
     }

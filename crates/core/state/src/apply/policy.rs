@@ -22,6 +22,7 @@ impl ApplyContext<'_> {
         for (framework, _) in &c.frameworks {
             self.state.known_framework(framework)?;
         }
+
         let before = self.state.allocation_settings.clone();
         let allocation_settings = &mut self.state.allocation_settings;
         for (role, priority) in c.roles {
@@ -36,12 +37,14 @@ impl ApplyContext<'_> {
                 _ => allocation_settings.framework_priorities.insert(framework, priority),
             };
         }
-        if allocation_settings.role_priorities.len().max(allocation_settings.framework_priorities.len())
-            > ENTRIES_MAX
-        {
+
+        let entries =
+            allocation_settings.role_priorities.len().max(allocation_settings.framework_priorities.len());
+        if entries > ENTRIES_MAX {
             self.state.allocation_settings = before;
             return Err(CommandRejection::Full("priorities"));
         }
+
         self.policy_changed();
         Ok(Outcome::Done)
     }

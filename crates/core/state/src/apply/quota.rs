@@ -15,7 +15,8 @@ impl ApplyContext<'_> {
     /// Sets all of the quotas or none. Withdraws offers that exceed the new limits, and then further offers until the
     /// new guarantees can be satisfied. The newest offers are withdrawn first.
     pub(crate) fn set_quota(&mut self, c: SetQuota) -> Result<Outcome, CommandRejection> {
-        if let Some(denial) = c.there.and_then(|there| self.unlike(&c.quotas, there)) {
+        if let Some(denial) = c.there.and_then(|must_exist| self.violated_precondition(&c.quotas, must_exist))
+        {
             return Ok(Outcome::Denied(denial));
         }
         if !c.force
@@ -23,36 +24,39 @@ impl ApplyContext<'_> {
         {
             return Ok(Outcome::Denied(denial));
         }
+
         let before = self.state.allocation_settings.quotas.clone();
         for quota in &c.quotas {
-            match quota.is_none() {
-                true => self.state.allocation_settings.quotas.remove(quota.role()),
-                false => self.state.allocation_settings.quotas.insert(quota.role().clone(), quota.clone()),
-            };
-        }
-        let refused = match () {
-            () if self.state.allocation_settings.quotas.len() > ENTRIES_MAX => {
-                Some(Err(CommandRejection::Full("quotas")))
+            if quota.is_none() {
+                self.state.allocation_settings.quotas.remove(quota.role());
+            } else {
+                self.state.allocation_settings.quotas.insert(quota.role().clone(), quota.clone());
             }
-            () if c.force => None,
-            () => self.check_quotas(&c.quotas).err().map(|denial| Ok(Outcome::Denied(denial))),
-        };
-        if let Some(refused) = refused {
-            self.state.allocation_settings.quotas = before;
-            return refused;
         }
+
+        if self.state.allocation_settings.quotas.len() > ENTRIES_MAX {
+            self.state.allocation_settings.quotas = before;
+            return Err(CommandRejection::Full("quotas"));
+        }
+        if !c.force
+            && let Err(denial) = self.check_quotas(&c.quotas)
+        {
+            self.state.allocation_settings.quotas = before;
+            return Ok(Outcome::Denied(denial));
+        }
+
         self.state.recount();
         let rescinded = self.enforce_limits(&c.quotas) + self.free_guarantees(&c.quotas);
         self.policy_changed();
         Ok(Outcome::Changed { rescinded })
     }
 
-    /// Returns an error for the first role that violates the precondition: with `there` each role must have a quota,
-    /// otherwise none may have one.
-    fn unlike(&self, quotas: &[Quota], there: bool) -> Option<OperatorError> {
+    /// Returns an error for the first role that violates the precondition: with `must_exist` each role must
+    /// have a quota, otherwise none may have one.
+    fn violated_precondition(&self, quotas: &[Quota], must_exist: bool) -> Option<OperatorError> {
         let has = |role: &Role| self.state.allocation_settings.quotas.contains_key(role);
-        let role = quotas.iter().map(Quota::role).find(|role| has(role) != there)?.clone();
-        Some(if there { OperatorError::HasNoQuota(role) } else { OperatorError::HasQuota(role) })
+        let role = quotas.iter().map(Quota::role).find(|role| has(role) != must_exist)?.clone();
+        Some(if must_exist { OperatorError::HasNoQuota(role) } else { OperatorError::HasQuota(role) })
     }
 
     /// Finds a service that may use more memory than it reserves. A first limit for memory ends that at its next restart.
@@ -63,21 +67,21 @@ impl ApplyContext<'_> {
         {
             return None;
         }
-        let mut stacks =
+
+        let stacks =
             self.state.stacks().filter(|stack| !stack.is_run && stack.role.top_level() == role.as_str());
-        stacks.find_map(|stack| {
-            stack.services.keys().find_map(|name| {
-                let template = &stack.current_spec(name)?.template;
-                let reserved = template.resources.get("mem");
-                (template.memory_limit()? > reserved.to_f64()).then(|| OperatorError::Quota {
-                    role: role.clone(),
-                    error: QuotaError::LowersServiceLimit {
-                        service: format!("{}/{name}", stack.name),
-                        reserved,
-                    },
-                })
-            })
-        })
+        for stack in stacks {
+            for name in stack.services.keys() {
+                let Some(spec) = stack.current_spec(name) else { continue };
+                let reserved = spec.template.resources.get("mem");
+                if spec.template.memory_limit().is_some_and(|limit| limit > reserved.to_f64()) {
+                    let service = format!("{}/{name}", stack.name);
+                    let error = QuotaError::LowersServiceLimit { service, reserved };
+                    return Some(OperatorError::Quota { role: role.clone(), error });
+                }
+            }
+        }
+        None
     }
 
     /// Checks that the limits cover the present use, and that the cluster can satisfy the sum of all guarantees.
@@ -88,6 +92,7 @@ impl ApplyContext<'_> {
             let denied = |error| OperatorError::Quota { role: quota.role().clone(), error };
             quota.check_consumption(&consumed).map_err(denied)?;
         }
+
         let Some(guaranteed) = new.iter().find(|quota| !quota.guarantees().is_empty()) else {
             return Ok(());
         };
@@ -99,6 +104,7 @@ impl ApplyContext<'_> {
     fn enforce_limits(&mut self, new: &[Quota]) -> u32 {
         let roles: BTreeSet<&Role> = new.iter().map(Quota::role).collect();
         let own = |role: &Role| roles.contains(&Role::from(role.top_level()));
+
         let mut rescinded = 0;
         for offer in self.offers_of(own) {
             let Some(known) = self.state.offers.get(&offer) else { continue };
@@ -119,8 +125,7 @@ impl ApplyContext<'_> {
         else {
             return false;
         };
-        let over = |(kind, limit): (_, Scalar)| !amounts.get(kind).is_zero() && consumed.get(kind) > limit;
-        quota.limits().iter().any(|(kind, limit)| over((kind, limit)))
+        quota.limits().iter().any(|(kind, limit)| !amounts.get(kind).is_zero() && consumed.get(kind) > limit)
     }
 
     /// Withdraws offers until the free resources cover all unsatisfied guarantees. Offers to roles that have a
@@ -131,12 +136,14 @@ impl ApplyContext<'_> {
         if kinds.is_empty() {
             return 0;
         }
+
         let all = self.lacking(Quantities::default());
         let mut lacking: Quantities = all
             .iter()
             .filter(|(kind, _)| kinds.contains(*kind))
             .map(|(kind, more)| (kind.clone(), more))
             .collect();
+
         let mut rescinded = 0;
         for offer in self.offers_of(|_| true) {
             if lacking.is_empty() {
@@ -171,6 +178,7 @@ impl ApplyContext<'_> {
         if self.state.quotas().all(|quota| quota.guarantees().is_empty()) {
             return taken;
         }
+
         for item in planned {
             let amounts = counted(&item.resources.without_allocation());
             if !self.has_guarantee(&item.role, &amounts) {
@@ -190,6 +198,7 @@ impl ApplyContext<'_> {
             }
         });
         let lacking = lacks.fold(taken, |sum, lack| sum.saturating_add(&lack));
+
         let free = self.state.agents().filter(|agent| agent.is_active());
         let free = free.map(|agent| counted(agent.available()));
         lacking.saturating_sub(&free.fold(Quantities::default(), |sum, free| sum.saturating_add(&free)))
@@ -213,6 +222,7 @@ impl ApplyContext<'_> {
         let Some(quota) = allocation_settings.quotas.get(role.top_level()) else {
             return Ok(());
         };
+
         let amounts = counted(wanted);
         let consumed = allocation_settings.consumed.get(role.top_level());
         let exceeds = quota.limits().iter().any(|(kind, limit)| {

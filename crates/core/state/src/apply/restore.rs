@@ -55,8 +55,9 @@ impl State {
     pub fn drop_outdated_requests(&mut self) -> DroppedRequests {
         self.answered_from_backup = OrdSet::new();
         self.pause_stacks();
-        // They may have been used or removed since the backup.
+        // Join tokens may have been used or removed since the backup.
         Arc::make_mut(&mut self.security).join_tokens.clear();
+
         let away = self.unreachable.values().map(|away| &away.agent);
         let agents = self.agents.values().chain(away);
         let agents = agents.filter(|agent| agent.administration != Administration::default());
@@ -64,17 +65,20 @@ impl State {
             .map(|agent| (agent.id.clone(), agent.spec.hostname.clone(), agent.administration))
             .collect();
         agents.sort_by(|(one, ..), (other, ..)| one.cmp(other));
+
         let now = self.meta.now;
-        let mut step = ApplyContext::new(self, CommandStamp { now, ..CommandStamp::default() });
+        let mut context = ApplyContext::new(self, CommandStamp { now, ..CommandStamp::default() });
         for (agent, ..) in &agents {
-            step.administer(agent, Administration::default());
+            context.administer(agent, Administration::default());
         }
-        let Maintenance { windows, machines, .. } = std::mem::take(&mut step.state.maintenance);
-        step.follow_schedule();
+
+        let Maintenance { windows, machines, .. } = std::mem::take(&mut context.state.maintenance);
+        context.follow_schedule();
         let down = machines.into_iter().filter(|(_, machine)| machine.mode == MachineMode::Down);
-        let launches = step.state.tasks.iter().filter(|(_, task)| !task.reported);
+
+        let launches = context.state.tasks.iter().filter(|(_, task)| !task.reported);
         for key in launches.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
-            step.mark_reported(&key);
+            context.mark_reported(&key);
         }
         DroppedRequests { agents, windows, down: down.map(|(id, _)| id).collect() }
     }
@@ -101,20 +105,23 @@ impl ApplyContext<'_> {
             task.launch <= inventory.newest
                 && !listed.contains(&(&task.framework, &task.spec.id, task.launch))
         };
+
         let ended = self.task_ids_on(agent).into_iter();
         let ended = ended.filter(|key| self.state.tasks.get(key).is_some_and(|task| has_ended(task)));
         for key in ended.collect::<Vec<TaskKey>>() {
             if let Some(task) = self.end_task(&key, &not_found()) {
                 self.correct_answer(&task, runs_again(&task));
-                self.remember(task);
+                self.add_to_history(task);
             }
         }
+
         let ended: Vec<TaskKey> =
             returned.iter().filter(|(_, task)| has_ended(task)).map(|(key, _)| key.clone()).collect();
         for task in ended.iter().filter_map(|key| returned.remove(key)) {
             self.correct_answer(&task, runs_again(&task));
-            self.remember(task);
+            self.add_to_history(task);
         }
+
         let known = self.state.executors_on(agent).filter(|executor| executor.launch <= inventory.newest);
         for key in known.map(|executor| executor.key.clone()).collect::<Vec<ExecutorKey>>() {
             self.remove_executor(&key);
@@ -125,11 +132,11 @@ impl ApplyContext<'_> {
     /// has not attached since.
     pub(super) fn note_answer_from_backup(&mut self, key: &TaskKey, agent: &AgentId) {
         let state = &mut *self.state;
-        let away = || state.unreachable_agent(agent).map(|away| &*away.agent);
-        let is_unheard = state.agent(agent).or_else(away).is_some_and(|agent| state.is_unheard(agent));
+        let is_unheard = state.remembered_agent(agent).is_some_and(|agent| state.is_unheard(agent));
         if !is_unheard {
             return;
         }
+
         let (framework, task_id) = key;
         let task = state.task(framework, task_id).or_else(|| state.unreachable_task(key));
         if let Some(launch) = task.map(|task| task.launch) {
@@ -140,7 +147,8 @@ impl ApplyContext<'_> {
     /// Notifies the framework that the task does not exist, if an ACCEPT was answered with its state in the backup. Not
     /// necessary if the agent runs a later launch with the same id.
     fn correct_answer(&mut self, task: &Task, runs_again: bool) {
-        if self.state.answered_from_backup.remove(&task.launch).is_some() && !runs_again {
+        let was_answered = self.state.answered_from_backup.remove(&task.launch).is_some();
+        if was_answered && !runs_again {
             self.send_status(&task.framework, &task.spec.id, Some(&task.agent), not_found());
         }
     }

@@ -34,15 +34,19 @@ impl ApplyContext<'_> {
             if let SecurityChange::RemoveUser(name) = &change { Some(name.clone()) } else { None };
         let removed_team =
             if let SecurityChange::RemoveTeam(name) = &change { Some(name.clone()) } else { None };
-        match self.change_security(&mut security, change) {
-            Ok(()) => {
-                self.state.security = Arc::new(security);
-                removed_user.iter().for_each(|name| self.remove_idle_frameworks_of(name));
-                removed_team.iter().for_each(|name| self.remove_stacks_of_team(name));
-                Outcome::Done
-            }
-            Err(error) => Outcome::Denied(error.into()),
+
+        if let Err(error) = self.change_security(&mut security, change) {
+            return Outcome::Denied(error.into());
         }
+        self.state.security = Arc::new(security);
+
+        if let Some(name) = &removed_user {
+            self.remove_idle_frameworks_of(name);
+        }
+        if let Some(name) = &removed_team {
+            self.remove_stacks_of_team(name);
+        }
+        Outcome::Done
     }
 
     fn change_security(&self, security: &mut Security, change: SecurityChange) -> Result<(), SecurityError> {
@@ -66,7 +70,9 @@ impl ApplyContext<'_> {
                 security.authority = Some(authority);
             }
             SecurityChange::AddUsers(users) => {
-                users.iter().try_for_each(|(name, _)| security.check_user_inherits_nothing(name))?;
+                for (name, _) in &users {
+                    security.check_user_inherits_nothing(name)?;
+                }
                 security.add_users(users)?;
             }
             SecurityChange::AddInheritingUsers(users) => security.add_users(users)?,
@@ -102,7 +108,7 @@ impl ApplyContext<'_> {
             SecurityChange::RemoveUser(name) => {
                 remember(&mut security.removed_users, Arc::from(name.as_str()));
                 let user = security.users.remove(&name).ok_or(SecurityError::Unknown("user", name))?;
-                // The provider of the others may be down.
+                // Administrators who sign in through a provider do not count, because it may be down.
                 let is_local_admin = |user: &Arc<User>| user.is_admin && user.sign_in.is_none();
                 if is_local_admin(&user) && !security.users.values().any(is_local_admin) {
                     return Err(SecurityError::LastAdmin);
@@ -164,20 +170,21 @@ impl ApplyContext<'_> {
             // With another nonce, the key would escape the revocation of its agent.
             return if valid.nonce == nonce { Ok(()) } else { Err(SecurityError::KeyInUse) };
         }
+
         let is_new = known.is_none() && nonce.is_some_and(|nonce| !security.has_key_for(&nonce));
+        let restored_at = self.state.meta.restored_at;
+        let is_recently_restored =
+            restored_at.is_some_and(|at| self.at.now < at.saturating_add(CERTIFIED_JOIN_WITHIN));
         match token {
             Some(id) => security.use_join_token(&id, key, nonce.is_none(), self.at.now)?,
-            None if is_new
-                && self
-                    .state
-                    .meta
-                    .restored_at
-                    .is_some_and(|at| self.at.now < at.saturating_add(CERTIFIED_JOIN_WITHIN)) => {}
+            None if is_new && is_recently_restored => {}
             None => return Err(SecurityError::TokenNeeded),
         }
+
         let Some(nonce) = nonce else { return Ok(()) };
         security.revoke(nonce, Revocation::Replaced);
         security.put_agent_key(key, AgentKey { nonce, revocation: None, host });
+
         if security.agent_keys.len() > AGENT_KEYS_MAX {
             security.agent_keys =
                 security.agent_keys.clone().into_iter().filter(|(_, key)| key.revocation.is_none()).collect();
@@ -200,15 +207,17 @@ impl ApplyContext<'_> {
                 SecurityError::TeamInUse(known.id.clone())
             });
         }
+
         // A later team with this name would get the volumes.
-        let is_left =
+        let is_of_team =
             |resource: &Resource| resource.reserved_role().is_some_and(|role| team.has_role(role.as_str()));
         let mut agents = self.state.agents().chain(self.state.unreachable_agents().map(|away| &*away.agent));
         if let Some(agent) = agents.find(|agent| {
-            agent.converted.as_ref().is_some_and(|converted| converted.made.iter().any(is_left))
+            agent.converted.as_ref().is_some_and(|converted| converted.made.iter().any(is_of_team))
         }) {
             return Err(SecurityError::TeamHasReservations(agent.id.clone()));
         }
+
         let before = &self.state.security;
         for (secret, _) in before.secrets_of(&team.name) {
             security.secrets.remove(secret);
@@ -252,6 +261,7 @@ impl Security {
         if self.teams.contains_key(name) {
             return Ok(());
         }
+
         let mut removed = self.removed_teams.iter();
         match removed.find(|team| team.name == name || Some(team.unix_user.as_str()) == unix_user) {
             Some(team) => Err(SecurityError::TeamWasRemoved(team.name.clone())),
@@ -290,6 +300,7 @@ impl Security {
         if !self.teams.contains_key(&team) {
             return Err(SecurityError::Unknown("team", team));
         }
+
         let teams = &mut self.user_mut(name)?.teams;
         if is_member {
             teams.insert(team);
@@ -304,6 +315,7 @@ impl Security {
             let is_same = unix_user.is_none_or(|user| user == known.unix_user);
             return if is_same { Ok(()) } else { Err(SecurityError::TeamExists(name)) };
         }
+
         let predecessor = self.removed_teams.iter().rev().find(|team| team.name == name);
         let is_free = |user: &String| {
             self.teams.values().chain(&self.removed_teams).all(|other| other.unix_user != *user)
@@ -315,6 +327,7 @@ impl Security {
         if let Some(other) = self.teams.values().find(|other| other.unix_user == unix_user) {
             return Err(SecurityError::UnixUserTaken(other.name.clone()));
         }
+
         self.teams.insert(name.clone(), Arc::new(Team { name, unix_user, may_publish: false }));
         check_count("teams", self.teams.len(), TEAMS_MAX)
     }
@@ -325,6 +338,7 @@ impl Security {
             let others = self.secrets.keys().filter(|name| self.team_of_secret(name).is_none());
             return check_count("secrets outside of teams", others.count(), SECRETS_MAX);
         };
+
         check_count("secrets of one team", self.secrets_of(&team.name).count(), TEAM_SECRETS_MAX)?;
         let bytes = self.secrets_of(&team.name).map(|(_, secret)| secret.value.len()).sum();
         check_count("bytes of secrets of one team", bytes, TEAM_SECRET_BYTES_MAX)
@@ -339,10 +353,12 @@ impl Security {
         if self.authority.is_none() {
             return Err(SecurityError::NoAuthority);
         }
+
         let expired = self.join_tokens.iter().filter(|(_, token)| token.expires <= now);
         for id in expired.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
             self.join_tokens.remove(&id);
         }
+
         self.join_tokens.insert(id, Arc::new(token));
         check_count("join tokens", self.join_tokens.len(), JOIN_TOKENS_MAX)
     }
@@ -360,6 +376,7 @@ impl Security {
         if self.admitting_token(node, &key) == Some(&token) && self.join_tokens.contains_key(&token) {
             return Ok(());
         }
+
         self.use_join_token(&token, key, true, now)?;
         self.master_keys.insert(node, key);
         self.node_ids.insert(node, Arc::new(NodeIdStatus::Admitted { key, token }));
@@ -378,6 +395,7 @@ impl Security {
         if token.expires <= now {
             return Err(SecurityError::TokenExpired);
         }
+
         // The table of keys recognizes an agent that repeats its request. A revoked agent must not count as such.
         if !is_master || token.last_key != Some(key) {
             token.uses_left = token.uses_left.checked_sub(1).ok_or(SecurityError::TokenUsed)?;

@@ -345,7 +345,9 @@ fn a_user_gets_the_name_of_a_removed_one_only_on_request() {
 #[test]
 fn each_team_has_its_own_share_of_secrets() {
     let mut world = secured();
-    ["shop", "blog"].into_iter().for_each(|name| add_team(&mut world, name, None).unwrap());
+    for name in ["shop", "blog"] {
+        add_team(&mut world, name, None).unwrap();
+    }
     let mut set = |name: &str, bytes| {
         secure(&mut world, SecurityChange::SetSecret(name.into(), vec![0; bytes].into())).is_ok()
     };
@@ -361,7 +363,9 @@ fn users_cannot_push_the_records_of_others_out_of_the_audit_trail() {
     let mut world = secured();
     let names: Vec<String> =
         (0..=AUDIT_RECORDS_OF_USERS_MAX / AUDIT_RECORDS_PER_USER_MAX).map(|n| format!("u{n}")).collect();
-    names.iter().for_each(|name| add_user(&mut world, name));
+    for name in &names {
+        add_user(&mut world, name);
+    }
     let mut write = |principal: &str, count| {
         for _ in 0..count {
             let subject =
@@ -445,7 +449,9 @@ fn the_reports_of_an_agent_replace_only_its_own() {
 
     // A user with records on many agents displaces only the own ones.
     write(EXEC_ACTION, 7, "admin", 1);
-    (8..10 + of_all / of_user).for_each(|agent| _ = write(EXEC_ACTION, agent, "eve", of_user));
+    for agent in 8..10 + of_all / of_user {
+        write(EXEC_ACTION, agent, "eve", of_user);
+    }
     assert!(world.state.audit().any(|record| &*record.origin.principal == "admin"));
 }
 
@@ -578,7 +584,7 @@ fn executors_that_return_keep_their_reported_descriptions_only_within_a_limit() 
         world.give_up(&agent);
         world.attach(&agent, Some(inventory));
         let sizes = world.state.executors_on(&agent).map(|executor| executor.spec.info.len());
-        assert_eq!(Vec::from_iter(sizes), [first, second]);
+        assert_eq!(sizes.collect::<Vec<_>>(), [first, second]);
     }
 }
 
@@ -621,9 +627,8 @@ fn a_user_cannot_push_out_the_removed_frameworks_of_others() {
                 world.framework_with(|subscribe| subscribe.spec.principal = Some(principal.into()));
             world.apply(Command::Teardown(Teardown { framework }));
         }
-        let records = Vec::from_iter(
-            world.state.removed_frameworks().filter_map(|(_, removed)| removed.record.clone()),
-        );
+        let records: Vec<_> =
+            world.state.removed_frameworks().filter_map(|(_, removed)| removed.record.clone()).collect();
         (
             records.len(),
             records.iter().filter(|record| record.spec.principal.as_deref() == Some("ann")).count(),

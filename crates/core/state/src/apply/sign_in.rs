@@ -29,13 +29,15 @@ impl Security {
             let is_same = *other_name == name && **other == with_rules;
             return if is_same { Ok(()) } else { Err(SecurityError::IssuerExists(other_name.clone())) };
         }
+
         self.issuers.insert(name, Arc::new(issuer));
         check_count("issuers", self.issuers.len(), ISSUERS_MAX)
     }
 
     pub(super) fn remove_issuer(&mut self, name: String) -> Result<(), SecurityError> {
         self.remove_signed_in(|sign_in| sign_in.issuer == name);
-        self.issuers.remove(&name).map(drop).ok_or(SecurityError::Unknown("issuer", name))
+        self.issuers.remove(&name).ok_or(SecurityError::Unknown("issuer", name))?;
+        Ok(())
     }
 
     pub(super) fn add_rule(&mut self, name: String, rule: Rule) -> Result<(), SecurityError> {
@@ -44,10 +46,12 @@ impl Security {
         {
             return Err(SecurityError::Unknown("team", team.clone()));
         }
+
         let issuer = self.issuers.get_mut(&name).ok_or(SecurityError::Unknown("issuer", name))?;
         if issuer.rules.values().any(|known| *known == rule) {
             return Ok(());
         }
+
         self.last_rule += 1;
         Arc::make_mut(issuer).rules.insert(self.last_rule, rule);
         check_count("rules of one issuer", issuer.rules.len(), RULES_PER_ISSUER_MAX)
@@ -70,7 +74,10 @@ impl Security {
         let rules = self.issuers.values().flat_map(|issuer| &issuer.rules);
         let numbers: Vec<u64> =
             rules.filter(|(_, rule)| rule.grant == grant).map(|(number, _)| *number).collect();
-        numbers.into_iter().try_for_each(|number| self.remove_rule(number))
+        for number in numbers {
+            self.remove_rule(number)?;
+        }
+        Ok(())
     }
 
     pub(super) fn sign_in(
@@ -81,6 +88,7 @@ impl Security {
         now: WallMillis,
     ) -> Result<(), SecurityError> {
         let mut user = self.user_with_rights(&sign_in, credential)?;
+
         // An earlier token must not get the rights of other rules.
         if let Some(earlier) = self.users.get(&name).filter(|earlier| earlier.sign_in == user.sign_in) {
             let valid = earlier.credentials.iter().filter(|credential| !credential.has_expired(now));
@@ -88,6 +96,7 @@ impl Security {
             user.credentials.reverse();
             user.sign_outs = earlier.sign_outs;
         }
+
         // The name changes with the e-mail address. A subject is one person, but parallel jobs with different rules share one.
         let is_person = self.issuers.get(&sign_in.issuer).is_some_and(|issuer| issuer.client.is_some());
         self.remove_signed_in(|other| {
@@ -96,6 +105,7 @@ impl Security {
                 && (is_person || other.rules == sign_in.rules)
         });
         self.users.insert(name, Arc::new(user));
+
         let sign_ins = self.users.values().filter_map(|user| user.sign_in.as_ref());
         let count = sign_ins.filter(|other| other.issuer == sign_in.issuer).count();
         check_count("signed-in users of one issuer", count, USERS_PER_ISSUER_MAX)
@@ -106,18 +116,23 @@ impl Security {
         let mut user = User { sign_in: Some(sign_in.clone()), ..User::new(false, credential) };
         for number in &sign_in.rules {
             match &issuer.rules.get(number).ok_or(SecurityError::RuleRemoved)?.grant {
-                Grant::Team(team) => _ = user.teams.insert(team.clone()),
+                Grant::Team(team) => {
+                    user.teams.insert(team.clone());
+                }
                 Grant::ReadOnly => user.read_access = Some(ReadAccess::Cluster),
                 Grant::Admin => user.is_admin = true,
             }
         }
+
         if user.is_admin || !user.teams.is_empty() {
             user.read_access = None;
         }
         if user.is_admin {
             user.teams.clear();
         }
-        self.check_teams(&user).map(|()| user)
+
+        self.check_teams(&user)?;
+        Ok(user)
     }
 
     pub(super) fn prune_sign_ins(&mut self, now: WallMillis) {

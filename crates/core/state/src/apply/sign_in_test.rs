@@ -99,7 +99,7 @@ fn earlier_tokens_stay_only_with_the_same_rules_and_up_to_the_limit() {
     for token in 0..=SIGN_IN_TOKENS_MAX as u8 {
         sign_in(&mut world, ANN, &[SHOP], token).unwrap();
     }
-    assert_eq!(tokens(world.state.security(), ANN), Vec::from_iter(1..=SIGN_IN_TOKENS_MAX as u64));
+    assert_eq!(tokens(world.state.security(), ANN), (1..=SIGN_IN_TOKENS_MAX as u64).collect::<Vec<_>>());
     sign_in(&mut world, ANN, &[SHOP, BLOG], 99).unwrap();
     assert_eq!(tokens(world.state.security(), ANN), [99]);
 }

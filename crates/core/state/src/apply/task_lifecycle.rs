@@ -56,10 +56,12 @@ impl ApplyContext<'_> {
         let agent = task.agent.clone();
         let holder = (task.framework.clone(), task.role.clone());
         let held = held_by(&task);
+
         self.index_task(&key, &task);
         self.state.pending_deliveries.added(&task);
         self.state.task_sizes.added(&task);
         self.state.tasks.insert(key.clone(), Arc::new(task));
+
         let (framework_id, task_id) = key;
         self.change(Change::TaskAdded(framework_id, task_id));
         match held {
@@ -77,7 +79,9 @@ impl ApplyContext<'_> {
         if let Some(agent) = self.agent_mut(&task.agent) {
             agent.tasks.insert(key.clone());
             agent.unsettled += u32::from(task.is_unsettled());
-            task.set_hash().into_iter().for_each(|hash| agent.set_hash.insert(hash));
+            if let Some(hash) = task.set_hash() {
+                agent.set_hash.insert(hash);
+            }
         }
         if let Some(executor) = task.executor_key().and_then(|executor| self.executor_mut(&executor)) {
             executor.tasks.insert(task_id.clone());
@@ -90,19 +94,24 @@ impl ApplyContext<'_> {
         let task = self.state.tasks.remove(key)?;
         self.state.pending_deliveries.removed(&task);
         self.state.task_sizes.removed(&task);
+
         if let Some(framework) = self.framework_mut(framework_id) {
             framework.tasks.remove(task_id);
         }
         if let Some(agent) = self.agent_mut(&task.agent) {
             agent.tasks.remove(key);
             agent.unsettled -= u32::from(task.is_unsettled());
-            task.set_hash().into_iter().for_each(|hash| agent.set_hash.remove(hash));
-            let emptied = agent.administration.is_draining() && agent.is_empty();
-            self.emptied.extend(emptied.then(|| task.agent.clone()));
+            if let Some(hash) = task.set_hash() {
+                agent.set_hash.remove(hash);
+            }
+            if agent.administration.is_draining() && agent.is_empty() {
+                self.emptied.push(task.agent.clone());
+            }
         }
         if let Some(executor) = task.executor_key().and_then(|executor| self.executor_mut(&executor)) {
             executor.tasks.remove(task_id);
         }
+
         if let Some(resources) = held_by(&task) {
             let holder: Holder = (task.framework.clone(), task.role.clone());
             self.release(LedgerKind::Used, &task.agent, &holder, &resources, Released::Freed);
@@ -123,16 +132,22 @@ impl ApplyContext<'_> {
         if task.state.is_terminal() || task.state == newest || newest == TaskState::Staging {
             return false;
         }
+
         let held = held_by(task);
         let agent = task.agent.clone();
         let holder = (task.framework.clone(), task.role.clone());
         self.edit_task(key, |task| {
             task.state = newest;
-            task.kill = task.kill.take().filter(|_| !newest.is_terminal());
+            if newest.is_terminal() {
+                task.kill = None;
+            }
         });
+
         let (framework, task) = key.clone();
         self.change(Change::TaskUpdated { framework, task, state: newest });
-        if let Some(resources) = held.filter(|_| newest.is_terminal()) {
+        if newest.is_terminal()
+            && let Some(resources) = held
+        {
             self.release(LedgerKind::Used, &agent, &holder, &resources, Released::Freed);
         }
         true
@@ -143,6 +158,7 @@ impl ApplyContext<'_> {
         if self.state.tasks.get(key).is_none_or(|task| task.reported) {
             return;
         }
+
         let reported = self.edit_task(key, |task| {
             task.reported = true;
             (task.agent.clone(), task.is_unsettled())
@@ -151,6 +167,7 @@ impl ApplyContext<'_> {
         if let Some(agent) = self.agent_mut(&agent) {
             agent.unsettled += u32::from(unsettled);
         }
+
         if let Some(task) = self.state.tasks.get(key).cloned() {
             self.leave_group(&task);
         }
@@ -162,10 +179,9 @@ impl ApplyContext<'_> {
         let task = self.state.tasks.get(key);
         if let Some(task) = task.and_then(|task| task.without_data(self.state.undelivered(task))) {
             self.state.task_sizes.added(&task);
-            self.state
-                .tasks
-                .insert(key.clone(), task)
-                .inspect(|larger| self.state.task_sizes.removed(larger));
+            if let Some(larger) = self.state.tasks.insert(key.clone(), task) {
+                self.state.task_sizes.removed(&larger);
+            }
         }
     }
 
@@ -180,15 +196,20 @@ impl ApplyContext<'_> {
             task.set_hash()
         });
         let after = after.flatten();
+
         if let Some(agent) = self.agent_mut(&agent) {
             agent.unsettled -= u32::from(was_unsettled);
-            before.into_iter().for_each(|hash| agent.set_hash.remove(hash));
-            after.into_iter().for_each(|hash| agent.set_hash.insert(hash));
+            if let Some(hash) = before {
+                agent.set_hash.remove(hash);
+            }
+            if let Some(hash) = after {
+                agent.set_hash.insert(hash);
+            }
         }
     }
 
     /// Adds an ended task to its framework's history. The history of each framework and of all together is limited.
-    pub(crate) fn remember(&mut self, task: Arc<Task>) {
+    pub(crate) fn add_to_history(&mut self, task: Arc<Task>) {
         self.end_instance(&task);
         let mut task = without_any_data(task);
         task.shorten_ended();
@@ -201,17 +222,18 @@ impl ApplyContext<'_> {
             return;
         };
         self.send_status(&task.framework, &task.spec.id, Some(&task.agent), conclusion);
-        self.remember(task);
+        self.add_to_history(task);
     }
 
     /// Removes a task from the task table and adds a final status that the masters generate.
     pub(crate) fn end_task(&mut self, key: &TaskKey, conclusion: &GeneratedStatus) -> Option<Arc<Task>> {
         let (framework, task_id) = key;
-        let state = self.in_words_of(framework, conclusion.state);
+        let state = self.state_for_framework(framework, conclusion.state);
         if !self.state.tasks.get(key)?.state.is_terminal() {
             self.note_outcome(framework, conclusion);
         }
         self.change(Change::TaskUpdated { framework: framework.clone(), task: task_id.clone(), state });
+
         let mut task = self.remove_task(key)?;
         let at = self.at.wall;
         let ended = Arc::make_mut(&mut task);
@@ -224,7 +246,7 @@ impl ApplyContext<'_> {
 
     /// Records the outcome of a task that the masters decided.
     pub(crate) fn note_outcome(&mut self, framework: &FrameworkId, conclusion: &GeneratedStatus) {
-        let state = self.in_words_of(framework, conclusion.state);
+        let state = self.state_for_framework(framework, conclusion.state);
         self.change(Change::TaskOutcome { state, source: Source::Master, reason: Some(conclusion.reason) });
     }
 
@@ -248,22 +270,22 @@ impl ApplyContext<'_> {
         agent: Option<&AgentId>,
         conclusion: GeneratedStatus,
     ) {
-        let news = TaskNotification {
+        let notification = TaskNotification {
             task: task.clone(),
             agent: agent.cloned(),
-            state: self.in_words_of(framework, conclusion.state),
+            state: self.state_for_framework(framework, conclusion.state),
             source: Source::Master,
             reason: Some(conclusion.reason),
             message: shortened(conclusion.message),
             unreachable: conclusion.unreachable,
             at: self.at.wall,
         };
-        self.post(framework, OutboxItem::Update(news));
+        self.post(framework, OutboxItem::Update(notification));
     }
 
     /// Translates a state for a framework. Only frameworks with `PARTITION_AWARE` receive the detailed states for lost
     /// tasks.
-    pub(crate) fn in_words_of(&self, framework: &FrameworkId, state: TaskState) -> TaskState {
+    pub(crate) fn state_for_framework(&self, framework: &FrameworkId, state: TaskState) -> TaskState {
         match self.state.frameworks.get(framework) {
             Some(known) if known.is_partition_aware() => state,
             _ => state.for_partition_unaware(),
@@ -286,5 +308,5 @@ pub(crate) fn report(state: TaskState, conclusion: &GeneratedStatus, at: WallMil
 
 /// Resources that a task in the task table holds; `None` once it has ended.
 fn held_by(task: &Task) -> Option<Resources> {
-    (!task.state.is_terminal()).then(|| task.spec.resources.without_allocation())
+    if task.state.is_terminal() { None } else { Some(task.spec.resources.without_allocation()) }
 }

@@ -27,18 +27,21 @@ impl ApplyContext<'_> {
                 self.state.allocation_settings.policy = c.policy;
             }
         }
+
         let meta = &mut self.state.meta;
         meta.cluster = Some(c.cluster);
         meta.incarnation = c.incarnation;
         meta.term = at.term;
         meta.term_index = at.index;
         meta.term_began = at.now;
+
         if meta.term_starts.len() == TERM_STARTS_MAX {
             meta.term_starts.remove(0);
         }
         let predecessor = meta.leader;
         meta.leader = c.election.as_ref().map(|election| election.leader).or(predecessor);
         meta.term_starts.push(TermStart { at: at.wall, election: c.election, predecessor });
+
         // Agents need no change here. See `State::attachment`.
         self.expect_frameworks();
         self.change(Change::TermBegan);
@@ -79,6 +82,7 @@ impl ApplyContext<'_> {
         if !current {
             return Err(CommandRejection::StaleStream);
         }
+
         let delivered: Vec<_> = framework.outbox.range(..=c.up_to).map(|(position, _)| *position).collect();
         if let Some(framework) = self.framework_mut(&c.framework) {
             for position in delivered {

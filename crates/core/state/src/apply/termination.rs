@@ -18,6 +18,7 @@ impl ApplyContext<'_> {
         if elsewhere || task.state.is_terminal() {
             return Ok(Outcome::Done);
         }
+
         let agent = task.agent.clone();
         let launch = task.launch;
         let policy = self.within_drain(&key, c.policy);
@@ -35,6 +36,7 @@ impl ApplyContext<'_> {
         if let Some((task, _)) = c.tasks.iter().find(|(task, _)| framework.unreachable.contains_key(task)) {
             return Ok(Outcome::Denied(OperatorError::TaskUnreachable(task.clone())));
         }
+
         for (task, launch) in c.tasks {
             let known = self.state.task(&c.framework, &task);
             if known.is_some_and(|known| launch.is_none_or(|launch| launch == known.launch)) {
@@ -66,6 +68,7 @@ impl ApplyContext<'_> {
         if c.newest.is_some_and(|newest| newest < executor.launch) {
             return Err(CommandRejection::StaleExit);
         }
+
         self.remove_executor(&c.executor);
         self.announce_exit(c.executor, c.status);
         Ok(Outcome::Done)

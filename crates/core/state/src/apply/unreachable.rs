@@ -34,15 +34,18 @@ impl ApplyContext<'_> {
         Outcome::Done
     }
 
+    /// Moves an agent and its live tasks to the unreachable agents, and notifies the frameworks.
     pub(super) fn give_up(&mut self, id: &AgentId) {
         self.withdraw_offers_of_agent(id);
         self.forget_inverse_offers_of_agent(id);
+
         let mut tasks = OrdMap::new();
         for key in self.task_ids_on(id) {
             if let Some(task) = self.give_up_task(&key) {
                 tasks.insert(key, task);
             }
         }
+
         let executors: Vec<ExecutorKey> =
             self.state.executors_on(id).map(|executor| executor.key.clone()).collect();
         for key in executors {
@@ -50,10 +53,12 @@ impl ApplyContext<'_> {
         }
         self.release_vacancies_on(id);
         self.notify_operations_on(id, OperationState::Unreachable, "Agent is unreachable");
+
         self.count_agent(id, Direction::Out);
         let Some(mut agent) = self.state.agents.remove(id) else {
             return;
         };
+
         let attachment = self.state.attachment(&agent);
         let record = Arc::make_mut(&mut agent);
         record.attachment = attachment;
@@ -63,12 +68,14 @@ impl ApplyContext<'_> {
         record.owes_inventory = false;
         record.unavailability = None;
         record.record_event(self.at.wall, AgentEventKind::Unreachable);
+
         let epoch = self.epoch();
         let since = self.at.now;
         let wall = self.at.wall;
         let away = UnreachableAgent { agent, epoch, since, wall, tasks, has_left: false };
         self.state.unreachable.insert(id.clone(), Arc::new(away));
         self.state.unreachable_by_age.insert((epoch, id.clone()));
+
         self.change(Change::AgentRemoved(id.clone()));
         self.announce_failure(id);
         self.bound_unreachable();
@@ -86,18 +93,20 @@ impl ApplyContext<'_> {
         if let Some(state) = known.filter(|state| state.is_terminal()) {
             let task = self.remove_task(key)?;
             self.send_status(framework_id, task_id, Some(&agent), removed(state));
-            self.remember(task);
+            self.add_to_history(task);
             return None;
         }
+
         let conclusion =
             GeneratedStatus { unreachable: Some(self.at.wall), ..removed(TaskState::Unreachable) };
-        let state = self.in_words_of(framework_id, TaskState::Unreachable);
+        let state = self.state_for_framework(framework_id, TaskState::Unreachable);
         self.change(Change::TaskUpdated { framework: framework_id.clone(), task: task_id.clone(), state });
         let mut task = self.remove_task(key)?;
         let away = Arc::make_mut(&mut task);
         away.state = TaskState::Unreachable;
         away.unacknowledged = false;
         away.push_report(report(state, &conclusion, self.at.wall));
+
         if let Some(framework) = self.framework_mut(framework_id) {
             framework.unreachable.insert(task_id.clone(), agent.clone());
         }
@@ -109,14 +118,15 @@ impl ApplyContext<'_> {
     /// not notified again.
     pub(super) fn conclude_unreachable(&mut self, mut task: Arc<Task>, conclusion: GeneratedStatus) {
         let is_reported = task.is_reported_as_ended();
-        let state = self.in_words_of(&task.framework, conclusion.state);
+        let state = self.state_for_framework(&task.framework, conclusion.state);
         let ended = Arc::make_mut(&mut task);
         ended.state = state;
         ended.push_report(report(state, &conclusion, self.at.wall));
+
         if !is_reported {
             self.send_outcome(&task.framework, &task.spec.id, Some(&task.agent), conclusion);
         }
-        self.remember(task);
+        self.add_to_history(task);
     }
 
     pub(crate) fn announce_failure(&mut self, agent: &AgentId) {
@@ -132,8 +142,8 @@ impl ApplyContext<'_> {
             let Some((_, oldest)) = self.state.unreachable_by_age.get_min().cloned() else {
                 return;
             };
-            for (_, task) in self.bring_back(&oldest) {
-                self.remember(task);
+            for (_, task) in self.reinstate_agent(&oldest) {
+                self.add_to_history(task);
             }
             self.count_agent(&oldest, Direction::Out);
             self.forget_operations_on(&oldest);
@@ -144,11 +154,12 @@ impl ApplyContext<'_> {
     }
 
     /// Moves an unreachable agent back to the agent table as detached, and returns its tasks.
-    pub(crate) fn bring_back(&mut self, id: &AgentId) -> Returned {
+    pub(crate) fn reinstate_agent(&mut self, id: &AgentId) -> Returned {
         let Some(away) = self.state.unreachable.remove(id) else {
             return Returned::new();
         };
         self.state.unreachable_by_age.remove(&(away.epoch, id.clone()));
+
         let mut agent = away.agent.clone();
         let unavailability = self.state.unavailability_of(&agent.spec.hostname);
         let since = away.epoch;
@@ -160,6 +171,7 @@ impl ApplyContext<'_> {
         record.set_hash = forgetting_hash(record);
         self.state.agents.insert(id.clone(), agent);
         self.count_agent(id, Direction::In);
+
         for (framework_id, task_id) in away.tasks.keys() {
             if let Some(framework) = self.framework_mut(framework_id) {
                 framework.unreachable.remove(task_id);

@@ -31,25 +31,31 @@ impl State {
         if bytes <= SMALL_STATUS_BYTES {
             return false;
         }
+
         let pending = self.pending_deliveries.unacknowledged_bytes(&update.framework);
-        let team = self.task(&update.framework, &update.task).map(|task| task.role.top_level());
-        let is_full = |team: &str| {
-            self.task_sizes.of(team) >= 2 * crate::model::TASK_BYTES_PER_TEAM_MAX
-                && self.security.teams.contains_key(team)
-        };
-        (pending > 0 && pending + bytes > UNACKNOWLEDGED_BYTES_MAX) || team.is_some_and(is_full)
+        if pending > 0 && pending + bytes > UNACKNOWLEDGED_BYTES_MAX {
+            return true;
+        }
+
+        let Some(task) = self.task(&update.framework, &update.task) else { return false };
+        let team = task.role.top_level();
+        self.task_sizes.of(team) >= 2 * crate::model::TASK_BYTES_PER_TEAM_MAX
+            && self.security.teams.contains_key(team)
     }
 }
 
 impl ApplyContext<'_> {
     pub(crate) fn record_updates(&mut self, c: RecordUpdates) -> Outcome {
-        let known = self.state.agents.contains_key(&c.agent);
-        let results = c.updates.into_iter().map(|update| match known {
-            true => self.record_update(&c.agent, update),
+        if !self.state.agents.contains_key(&c.agent) {
             // The agent will attach again with an inventory.
-            false => Err(UpdateRefusal::AgentUnknown),
-        });
-        Outcome::Recorded(results.collect())
+            return Outcome::Recorded(c.updates.iter().map(|_| Err(UpdateRefusal::AgentUnknown)).collect());
+        }
+
+        let mut results = Vec::with_capacity(c.updates.len());
+        for update in c.updates {
+            results.push(self.record_update(&c.agent, update));
+        }
+        Outcome::Recorded(results)
     }
 
     fn record_update(&mut self, agent: &AgentId, update: StatusUpdate) -> Result<(), UpdateRefusal> {
@@ -59,16 +65,19 @@ impl ApplyContext<'_> {
             self.acknowledge_to(agent, &update);
             return Err(UpdateRefusal::FrameworkRemoved);
         }
+
         let task = self.state.tasks.get(&key);
         let Some(task) = task.filter(|task| (&task.agent, task.launch) == (agent, update.launch)) else {
             return Err(self.dismiss_update(agent, &update));
         };
+
         let acknowledged = task.acknowledged == Some(update.uuid);
         let pending = task.pending().and_then(|pending| pending.uuid);
         let repeated = pending == Some(update.uuid);
         if pending.is_some() && !repeated && !acknowledged {
             return Err(UpdateRefusal::OutOfOrder);
         }
+
         self.mark_reported(&key);
         let advanced = self.advance_task(&key, update.latest);
         if acknowledged {
@@ -78,6 +87,7 @@ impl ApplyContext<'_> {
         if !repeated && (update.status.is_empty() || self.state.must_wait(&update)) {
             return Err(UpdateRefusal::MustWait);
         }
+
         if !repeated {
             self.store_update(&key, &update, advanced);
         }
@@ -92,9 +102,10 @@ impl ApplyContext<'_> {
         let (framework, task_id) = key;
         let at = self.at.wall;
         if update.state.is_terminal() {
-            let state = self.in_words_of(framework, update.state);
+            let state = self.state_for_framework(framework, update.state);
             self.change(Change::TaskOutcome { state, source: update.source, reason: update.reason });
         }
+
         let stored = self.edit_task(key, |task| {
             task.shorten_statuses();
             task.push_report(Report {
@@ -111,7 +122,8 @@ impl ApplyContext<'_> {
             task.ack_owed = false;
             task.state
         });
-        if let Some(state) = stored.filter(|_| !announced) {
+
+        if !announced && let Some(state) = stored {
             self.change(Change::TaskUpdated { framework: framework.clone(), task: task_id.clone(), state });
         }
     }
@@ -121,11 +133,13 @@ impl ApplyContext<'_> {
     /// its update.
     fn dismiss_update(&mut self, agent: &AgentId, update: &StatusUpdate) -> UpdateRefusal {
         self.acknowledge_to(agent, update);
+
         let entry = (update.framework.clone(), update.task.clone(), update.launch);
         let known = self.state.agents.get(agent);
         if known.is_some_and(|known| known.forgetting.get(&entry) == Some(&update.uuid)) {
             return UpdateRefusal::Acknowledged;
         }
+
         if !update.latest.is_terminal() && self.is_attached(agent) {
             self.effect(Effect::KillTask {
                 agent: agent.clone(),
@@ -160,6 +174,7 @@ impl ApplyContext<'_> {
         let pending = task.pending().filter(|pending| pending.uuid == Some(item.uuid));
         let ended = pending.ok_or(AckRefusal::NotPending)?.state.is_terminal();
         let launch = task.launch;
+
         self.mark_acknowledged(&key, item.uuid);
         self.edit_task(&key, |task| {
             task.unacknowledged = false;
@@ -167,10 +182,11 @@ impl ApplyContext<'_> {
         });
         if ended && let Some(task) = self.remove_task(&key) {
             self.keep_acknowledgement(&task);
-            self.remember(task);
+            self.add_to_history(task);
         } else {
             self.drop_delivered_data(&key);
         }
+
         if self.is_attached(&item.agent) {
             let (framework, task) = key;
             self.effect(Effect::SendAcknowledgement {

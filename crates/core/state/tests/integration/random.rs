@@ -512,7 +512,9 @@ proptest! {
         let mut fold = Fold::default();
         for choice in choices {
             let command = driver.next(choice);
-            driver.apply(command).changes.iter().for_each(|change| fold.follow(change));
+            for change in &driver.apply(command).changes {
+                fold.follow(change);
+            }
             fold.compare(&driver.state);
         }
     }

@@ -46,7 +46,8 @@ fn targets() -> impl Iterator<Item = &'static Target> {
 
 /// Tests the mutants of the crates in `only`, or of all targets if `only` is empty.
 pub(crate) fn mutants(only: &[String]) -> Result<ExitCode> {
-    let names = Vec::from_iter(BTreeSet::from_iter(targets().map(|target| target.name)));
+    let names: BTreeSet<_> = targets().map(|target| target.name).collect();
+    let names: Vec<_> = names.into_iter().collect();
     for name in only {
         ensure!(names.contains(&name.as_str()), "{name} has no mutants; choose from {}", names.join(", "));
     }
@@ -128,7 +129,7 @@ fn empty_filters(target: &Target, report: &Report) -> Vec<String> {
     }
 
     let results = report.baseline.lines().filter_map(|line| line.strip_prefix("test "));
-    let passed = Vec::from_iter(results.filter_map(|result| result.strip_suffix(" ... ok")));
+    let passed: Vec<_> = results.filter_map(|result| result.strip_suffix(" ... ok")).collect();
     for filter in target.tests {
         if !passed.iter().any(|test| test.contains(filter)) {
             problems.push(format!("{}: the filter {filter} selects no test", target.name));

@@ -90,7 +90,10 @@ pub(super) const TARGETS: &[Target] = &[
         functions: &[
             ("apply/accept.rs", "check_team_share"),
             ("apply/attach.rs", "reserves_more_for_teams"),
-            ("apply/audit.rs", "replaced_by oldest_of_busiest"),
+            (
+                "apply/audit.rs",
+                "replaced_by replaced_user_record replaced_exec_record oldest_at_limit oldest_of_busiest",
+            ),
             ("apply/framework.rs", "check_principal"),
             ("apply/framework_removal.rs", "surplus_record"),
             ("apply/inventory.rs", "reject_invented_work"),
@@ -127,7 +130,7 @@ pub(super) const TARGETS: &[Target] = &[
         tests: &[],
         functions: &[(
             "lib.rs",
-            "may_reach shares_network is_local service_of reaches resolve lookup services_at admits",
+            "may_reach shares_network is_local service_of reaches resolve has_host_name lookup services_at admits",
         )],
         accepted: &[],
     },

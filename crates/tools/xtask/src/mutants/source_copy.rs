@@ -15,12 +15,12 @@ pub(super) fn refresh(root: &Path, copy: &Path) -> Result<()> {
     ensure!(output.status.success(), "cannot list the sources: {}", String::from_utf8_lossy(&output.stderr));
 
     let names = String::from_utf8(output.stdout).context("the name of a source file is not UTF-8")?;
-    synchronize(root, copy, &Vec::from_iter(names.split_terminator('\0')))
+    synchronize(root, copy, &names.split_terminator('\0').collect::<Vec<_>>())
 }
 
 fn synchronize(root: &Path, copy: &Path, names: &[&str]) -> Result<()> {
     // Git also lists deleted files until the deletion is staged.
-    let names = Vec::from_iter(names.iter().filter(|name| root.join(name).is_file()));
+    let names: Vec<_> = names.iter().filter(|name| root.join(name).is_file()).collect();
     fs::create_dir_all(copy)?;
     remove_all_but(copy, &names.iter().map(|name| copy.join(name)).collect())?;
 

@@ -25,8 +25,14 @@ const RECEIPTS_KEPT: usize = 32;
 impl ApplyContext<'_> {
     pub(crate) fn change_stack(&mut self, c: ChangeStack) -> Outcome {
         let known = self.state.stack(&c.stack).and_then(|stack| stack.receipt(&c.idempotency_key));
-        let result = known.map_or_else(|| self.atomically(|context| context.try_change_stack(c)), Ok);
-        result.map_or_else(|error| Outcome::Denied(error.into()), Outcome::StackChanged)
+        if let Some(receipt) = known {
+            return Outcome::StackChanged(receipt);
+        }
+
+        match self.atomically(|context| context.try_change_stack(c)) {
+            Ok(receipt) => Outcome::StackChanged(receipt),
+            Err(error) => Outcome::Denied(error.into()),
+        }
     }
 
     fn try_change_stack(&mut self, c: ChangeStack) -> Result<Receipt, StackError> {
@@ -44,7 +50,10 @@ impl ApplyContext<'_> {
         if stack.is_removing && c.change != StackChange::Remove {
             return Err(StackError::Removing);
         }
-        c.change.revision().map(|revision| self.check_published_ports(&stack, revision)).transpose()?;
+        if let Some(revision) = c.change.revision() {
+            self.check_published_ports(&stack, revision)?;
+        }
+
         let at = self.at;
         let is_new = stack.revisions.is_empty();
         let first_event = stack.next_event();
@@ -75,14 +84,17 @@ impl ApplyContext<'_> {
                 self.assign_volume(&mut stack, volume, location)?
             }
         }
+
         if may_grow {
             self.fit_into_limits(&mut stack)?;
         }
+
         let receipt = Receipt { revision: stack.revision(), run, first_event };
         if !c.idempotency_key.is_empty() {
             stack.receipts.push(Arc::new((c.idempotency_key, receipt)));
             stack.receipts.drain(..stack.receipts.len().saturating_sub(RECEIPTS_KEPT));
         }
+
         self.put_stack(stack);
         self.prune_volumes();
         if is_new {
@@ -102,9 +114,13 @@ impl ApplyContext<'_> {
             published.extend(spec.published.keys().map(|port| (*port, name)));
             fixed.extend(spec.fixed_tcp_ports().map(|port| (port, name)));
         }
+        if published.is_empty() && fixed.is_empty() {
+            return Ok(());
+        }
+
         let find =
             |wanted: &BTreeMap<u16, &String>, port: u16| Some((String::clone(wanted.get(&port)?), port));
-        for other in self.state.stacks().filter(|_| !published.is_empty() || !fixed.is_empty()) {
+        for other in self.state.stacks() {
             for spec in other.claiming_specs() {
                 let mut taken = spec.published.keys().copied().chain(spec.fixed_tcp_ports());
                 if other.name != stack.name
@@ -139,11 +155,15 @@ impl ApplyContext<'_> {
                 return Err(StackError::Outdated);
             }
             Some(known) => {
-                (known.spec, known.suppressed) = (Arc::new(spec.clone()), spec.roles.clone());
-                (known.connection, known.version) = (Connection::BuiltIn, version);
-                (known.outbox, known.outbox_minor) = Default::default();
+                known.spec = Arc::new(spec.clone());
+                known.suppressed = spec.roles.clone();
+                known.connection = Connection::BuiltIn;
+                known.version = version;
+                known.outbox.clear();
+                known.outbox_minor.clear();
             }
         }
+
         self.change(Change::Framework(id.clone()));
         Ok(Stack {
             name: spec.name.clone(),
@@ -172,10 +192,12 @@ impl Stack {
         self.end_pause(at);
         // The user may have copied data to an agent.
         self.unlocated.clear();
+
         let services = revision.services.clone();
         let is_rollback = revision.is_rollback;
         self.add_revision(at, revision);
         self.clear_failure();
+
         for (name, spec) in services {
             let service = self
                 .services
@@ -186,17 +208,16 @@ impl Stack {
             if let Some(old) = in_force.filter(|old| old.mode() != spec.mode()) {
                 return Err(StackError::ModeChanged { service: name, from: old.mode(), to: spec.mode() });
             }
+
             let has_replicas = spec.replicas.is_none_or(|replicas| replicas == service.replicas);
-            if in_force != Some(&spec)
-                || !has_replicas
-                || service.rollout.failure.is_some()
-                || service.is_stopped
-            {
+            let has_changed = in_force != Some(&spec) || !has_replicas;
+            if has_changed || service.rollout.failure.is_some() || service.is_stopped {
                 self.roll_out_newest(at, &name);
                 self.start(at, &name);
             } else if let Some(service) = self.service_mut(&name) {
                 service.next = None;
             }
+
             // An old migration could refuse or damage the newer schema.
             if is_rollback
                 && service.succeeded.contains(&spec.template.fingerprint)
@@ -212,6 +233,7 @@ impl Stack {
     fn roll_out_newest(&mut self, at: CommandStamp, name: &str) -> Option<()> {
         let revision = self.revision();
         let replicas = self.spec(name, self.revision())?.replicas;
+
         let service = self.service_mut(name)?;
         service.request_rollout(at, revision);
         service.earlier_replicas = service.earlier_replicas.or(service.completed.map(|_| service.replicas));
@@ -232,12 +254,12 @@ impl Stack {
 
     fn restart(&mut self, at: CommandStamp, name: &str, revision: Revision) -> Result<(), StackError> {
         self.running_spec("service", name)?;
+
         // The revision copies the other services from the newest one.
+        let mut others = self.services.iter().filter(|(other, _)| *other != name);
         let has_failed = self.revisions.values().next_back().is_some_and(|newest| newest.has_failed)
-            && self
-                .services
-                .iter()
-                .any(|(other, service)| other != name && service.rollout.failure.is_some());
+            && others.any(|(_, service)| service.rollout.failure.is_some());
+
         let number = self.add_revision(at, Revision { has_failed, ..revision });
         if let Some(service) = self.service_mut(name) {
             service.request_rollout(at, number);
@@ -253,9 +275,13 @@ impl Stack {
         name: &str,
     ) -> Result<&Arc<ServiceSpec>, StackError> {
         let is_deployed = !self.is_removing_service(name) && service_of_one_off(name).is_none();
-        let spec = self.current_spec(name).filter(|_| is_deployed);
+        let spec = if is_deployed { self.current_spec(name) } else { None };
         let spec = spec.ok_or_else(|| StackError::Unknown(kind, name.to_owned()))?;
-        self.pause.map_or(Ok(spec), |pause| Err(StackError::Paused(pause)))
+
+        if let Some(pause) = self.pause {
+            return Err(StackError::Paused(pause));
+        }
+        Ok(spec)
     }
 
     fn pause(&mut self, at: CommandStamp, pause: Pause) {
@@ -271,7 +297,9 @@ impl Stack {
         self.record_progress(at, "", "resumed");
         if pause == Pause::Restore {
             // The scheduled times since the backup may have had their runs.
-            self.services.values_mut().for_each(|service| Arc::make_mut(service).last_scheduled = at.wall);
+            for service in self.services.values_mut() {
+                Arc::make_mut(service).last_scheduled = at.wall;
+            }
         }
     }
 
@@ -299,11 +327,14 @@ impl Stack {
                 max: REPLICAS_MAX as usize,
             });
         }
+
         if let Some(service) = self.service_mut(name) {
-            (service.replicas, service.earlier_replicas) = (replicas, None);
+            service.replicas = replicas;
+            service.earlier_replicas = None;
         }
         self.start(at, name);
         self.resize(name);
+
         let shares_data =
             replicas > 1 && self.current_spec(name).is_some_and(|spec| spec.template.writes_data);
         let warning = if shares_data {
@@ -354,13 +385,15 @@ impl Stack {
     fn run_job(&mut self, at: CommandStamp, request: RunRequest) -> Result<u32, StackError> {
         let job = request.service.as_str();
         let is_global = self.running_spec("job", job)?.is_global;
-        match self.runs_of(job)? {
-            _ if !is_global && self.services.get(job).is_some_and(|service| service.replicas == 0) => {
-                return Err(StackError::NoReplicas(job.to_owned()));
-            }
-            (Overlap::Skip, active) if !active.is_empty() => return Err(StackError::RunActive(active[0])),
-            (Overlap::Replace, _) => self.stop_runs(at, job, None, "replaced by a newer run")?,
-            (_, active) if active.len() >= ACTIVE_RUNS_MAX => {
+        let (overlap, active) = self.runs_of(job)?;
+        if !is_global && self.services.get(job).is_some_and(|service| service.replicas == 0) {
+            return Err(StackError::NoReplicas(job.to_owned()));
+        }
+
+        match overlap {
+            Overlap::Skip if !active.is_empty() => return Err(StackError::RunActive(active[0])),
+            Overlap::Replace => self.stop_runs(at, job, None, "replaced by a newer run")?,
+            _ if active.len() >= ACTIVE_RUNS_MAX => {
                 return Err(StackError::Limit {
                     what: "active runs",
                     value: active.len() + 1,
@@ -369,6 +402,7 @@ impl Stack {
             }
             _ => {}
         }
+
         let job = job.to_owned();
         self.start_requested_run(at, &job, request).ok_or(StackError::NotRolledOut(job))
     }
@@ -380,7 +414,8 @@ impl Stack {
         request: RunRequest,
     ) -> Option<u32> {
         let number = self.start_run(at, job, None)?;
-        self.service_mut(job)?.runs.last_mut()?.request = Some(request).filter(RunRequest::changes_task);
+        let run = self.service_mut(job)?.runs.last_mut()?;
+        run.request = if request.changes_task() { Some(request) } else { None };
         Some(number)
     }
 
@@ -395,6 +430,7 @@ impl Stack {
         if let Some(number) = only.filter(|number| !active.contains(number)) {
             return Err(StackError::Unknown("active run", number.to_string()));
         }
+
         for number in only.map_or(active, |number| vec![number]) {
             self.end_run(at, job, number, RunState::Stopped, reason);
         }
@@ -403,27 +439,34 @@ impl Stack {
 }
 
 impl State {
-    /// Pauses all stacks, and doubts the locations of their volumes. Only for a state from which a cluster is restored.
+    /// Pauses all stacks, and marks the locations of their volumes as unconfirmed. Only for a state from
+    /// which a cluster is restored.
     pub(crate) fn pause_stacks(&mut self) {
-        for id in Vec::from_iter(self.volumes.keys().cloned()) {
+        let volumes: Vec<_> = self.volumes.keys().cloned().collect();
+        for id in volumes {
             if let Some(volume) = self.volumes.get_mut(&id)
                 && let Some(agent) = volume.location.agent()
             {
                 volume.location = Location::Restored(agent.clone());
             }
         }
+
         let at = CommandStamp { wall: self.meta.wall, ..CommandStamp::default() };
-        for name in Vec::from_iter(self.stacks.keys().cloned()) {
+        let names: Vec<_> = self.stacks.keys().cloned().collect();
+        for name in names {
             let Some(stack) =
                 self.stacks.get_mut(&name).filter(|stack| !stack.is_ended_run()).map(Arc::make_mut)
             else {
                 continue;
             };
+
             stack.pause(at, Pause::Restore);
             stack.unlocated.clear();
             for service in stack.services.values_mut().map(Arc::make_mut) {
                 // A slot of a run may have had its attempts since the backup.
-                service.slots_mut().for_each(|slot| slot.attempts = u32::MAX);
+                for slot in service.slots_mut() {
+                    slot.attempts = u32::MAX;
+                }
                 // The changes of health since the backup are lost. Executors repeat only that a task is unhealthy.
                 for instance in service.instances.values_mut().map(Arc::make_mut) {
                     instance.is_healthy = Some(true);

@@ -28,7 +28,7 @@ const FREE_STARTS: u32 = 2;
 const MESSAGE_BYTES_MAX: usize = 500;
 const DIGEST_ADVICE: &str =
     "if the registry has deleted this digest, `mesarch stack deploy --pull` resolves the tag again";
-const IMAGE_CHECK_NEWS: &str =
+const IMAGE_CHECK_NOTICE: &str =
     "uses the HEALTHCHECK of its image; `healthcheck: { disable: true }` turns it off";
 
 impl ApplyContext<'_> {
@@ -38,6 +38,7 @@ impl ApplyContext<'_> {
         if state.stacks.is_empty() {
             return;
         }
+
         let mut tasks = BTreeSet::new();
         let mut frameworks = BTreeSet::new();
         let mut slots = BTreeSet::new();
@@ -45,13 +46,17 @@ impl ApplyContext<'_> {
             slots.extend(slots_with_other_use(state, change).into_iter().flatten());
             match change {
                 Change::TaskAdded(framework, task) | Change::TaskUpdated { framework, task, .. } => {
-                    tasks.extend(state.stack_of(framework).map(|_| (framework.clone(), task.clone())));
+                    if state.stack_of(framework).is_some() {
+                        tasks.insert((framework.clone(), task.clone()));
+                    }
                     frameworks.insert(framework);
                 }
                 Change::OfferAdded(offer) => {
                     frameworks.extend(state.offer(offer).map(|offer| &offer.framework))
                 }
-                Change::InverseOfferAdded { framework, .. } => frameworks.extend([framework]),
+                Change::InverseOfferAdded { framework, .. } => {
+                    frameworks.insert(framework);
+                }
                 Change::Agent(agent) => {
                     let holders = state.agent(agent).into_iter().flat_map(|agent| agent.ledger.used().keys());
                     frameworks.extend(holders.map(|(framework, _)| framework));
@@ -59,11 +64,17 @@ impl ApplyContext<'_> {
                 _ => {}
             }
         }
+
         let stacks = frameworks.into_iter().filter_map(|framework| state.stack_of(framework));
         let changed: Vec<_> = stacks.map(|stack| Change::Stack(stack.name.clone())).collect();
         self.changes.extend(changed);
-        tasks.iter().for_each(|key| self.follow_task(key));
-        slots.into_iter().for_each(|key| self.settle_place(key));
+
+        for key in &tasks {
+            self.follow_task(key);
+        }
+        for key in slots {
+            self.settle_place(key);
+        }
     }
 
     /// Updates the instances on an agent that has become silent, or answers again.
@@ -80,6 +91,7 @@ impl ApplyContext<'_> {
         let at = self.at;
         let stack = self.stack_mut_of(framework)?;
         let (name, instance) = stack.instance(task).map(|(name, instance)| (name, instance.clone()))?;
+
         let service = stack.service_mut(name)?;
         service.reset_backoff(at, &instance);
         Arc::make_mut(service.instances.get_mut(task)?).ready_since = instance.ready_since.map(|_| at.now);
@@ -98,14 +110,16 @@ impl ApplyContext<'_> {
         else {
             return;
         };
+
         let at = self.at;
-        let is_heard = self.state.agent(&task.agent).is_some_and(|agent| agent.silence.is_none());
-        let is_reachable = is_heard && self.state.tasks.contains_key(key);
+        let is_responsive = self.state.agent(&task.agent).is_some_and(|agent| agent.silence.is_none());
+        let is_reachable = is_responsive && self.state.tasks.contains_key(key);
         let host = self.state.host_of(&task.agent).to_owned();
         self.record_start(&task);
         if let Some(stack) = self.stack_mut_of(&task.framework) {
             stack.update_instance(at, &task, is_reachable, &host);
         }
+
         if let Some(uuid) = task.pending().and_then(|update| update.uuid) {
             let item =
                 Acknowledgement { framework: task.framework, agent: task.agent, task: task.spec.id, uuid };
@@ -118,11 +132,14 @@ impl ApplyContext<'_> {
         let report = task.reported_by_agent().filter(|report| report.state == TaskState::Running)?;
         let stack = self.state.stack_of(&task.framework)?.clone();
         let (name, instance) = stack.instance(&task.spec.id).filter(|(_, instance)| !instance.has_run)?;
+
         let status = fields::TaskStatus(&report.status);
         let paths = status.label(ANONYMOUS_VOLUMES_LABEL).map(short_line);
         self.record_use(&stack, name, instance);
-        let news =
-            paths.as_ref().and_then(|paths| self.record_anonymous_volumes(&stack, name, instance, paths));
+        let notice = match &paths {
+            Some(paths) => self.record_anonymous_volumes(&stack, name, instance, paths),
+            None => None,
+        };
         let announces_check = status.label(CHOSEN_CHECK_LABEL) == Some(CHECK_OF_IMAGE)
             && stack.services.get(name)?.is_first_start(instance);
         let image = stack.spec(name, instance.revision)?.template.image_key;
@@ -133,10 +150,13 @@ impl ApplyContext<'_> {
         let stack = self.stack_mut_of(&task.framework)?;
         let digest = status.label(IMAGE_DIGEST_LABEL).filter(|digest| is_digest(digest));
         stack.digests.entry(image).or_insert_with(|| digest.map(str::to_owned));
-        news.inspect(|news| stack.record_progress(at, name, news));
-        if announces_check {
-            stack.record_progress(at, name, IMAGE_CHECK_NEWS);
+        if let Some(notice) = &notice {
+            stack.record_progress(at, name, notice);
         }
+        if announces_check {
+            stack.record_progress(at, name, IMAGE_CHECK_NOTICE);
+        }
+
         let instance = Arc::make_mut(stack.service_mut(name)?.instances.get_mut(&task.spec.id)?);
         instance.has_run = true;
         instance.has_anonymous_volumes = paths.is_some();
@@ -158,6 +178,7 @@ impl ApplyContext<'_> {
         }
         let name = stack.name.clone();
         drop(stack);
+
         let at = self.at;
         let host = self.state.host_of(&task.agent).to_owned();
         if let Some(stack) = self.stack_mut_of(&task.framework)
@@ -181,7 +202,7 @@ impl Stack {
         let (name, before) = self.instance(id).map(|(name, instance)| (name, instance.clone()))?;
         let report = task.reported_by_agent();
         let status = fields::TaskStatus(report.map_or(&[][..], |report| &report.status));
-        let result = status.healthy().filter(|_| task.pending().is_some());
+        let result = if task.pending().is_some() { status.healthy() } else { None };
         let is_healthy = result.or(before.is_healthy);
         let unhealthy_since = match result {
             None => before.unhealthy_since,
@@ -194,7 +215,7 @@ impl Stack {
 
         let service = self.service_mut(name)?;
         service.reset_backoff(at, &before);
-        let ready_since = is_ready.then(|| before.ready_since.unwrap_or(at.now));
+        let ready_since = if is_ready { before.ready_since.or(Some(at.now)) } else { None };
         service.instances.insert(
             id.clone(),
             Arc::new(Instance {
@@ -207,28 +228,18 @@ impl Stack {
         );
 
         if is_ready && before.ready_since.is_none() && before.retirement.is_none() {
-            self.record_instance(
-                at,
-                EventKind::Ready,
-                id,
-                host,
-                if before.slot.run == 0 { "ready" } else { "running" },
-            );
+            let text = if before.slot.run == 0 { "ready" } else { "running" };
+            self.record_instance(at, EventKind::Ready, id, host, text);
         } else if before.is_reachable && !is_reachable {
             self.record_instance(at, EventKind::Progress, id, host, "its agent does not answer");
         } else if is_healthy == Some(false) && before.is_healthy != is_healthy {
-            self.record_instance(
-                at,
-                EventKind::Progress,
-                id,
-                host,
-                &format!("unhealthy: {}", last_message(task)),
-            );
+            let text = format!("unhealthy: {}", last_message(task));
+            self.record_instance(at, EventKind::Progress, id, host, &text);
         }
         Some(())
     }
 
-    /// The last message of a task. If it names the digest that the masters have added to the image, the way out follows.
+    /// The last message of a task, with advice if it names the digest that the masters added to the image.
     fn describe_failure(&self, name: &str, instance: &Instance, task: &Task) -> String {
         let message = last_message(task);
         let template = self.spec(name, instance.revision).map(|spec| &spec.template);
@@ -247,12 +258,14 @@ impl Stack {
         let (name, instance) = self.instance(id).map(|(name, instance)| (name, instance.clone()))?;
         let spec = self.current_spec(name).cloned();
         let failure = self.describe_failure(name, &instance, task);
+
         let service = self.service_mut(name)?;
         service.instances.remove(id);
         service.reset_backoff(at, &instance);
         if let Some(run) = service.runs.iter_mut().find(|run| run.number == instance.slot.run) {
             run.last_task = Some(id.clone());
         }
+
         let is_job = instance.slot.run > 0;
         let retirement = instance.retirement.map(|(reason, _)| reason);
         let was_unhealthy = retirement == Some(StopReason::Unhealthy);
@@ -260,9 +273,11 @@ impl Stack {
         // An unreachable instance of a service has usually been replaced long ago.
         let is_unplanned_end = retirement.is_none() && instance.is_reachable;
         let counts = is_job || has_failed_check || is_unplanned_end;
-        let Some((slot, spec)) = service.slot_mut(instance.slot).filter(|_| counts).zip(spec) else {
-            return Some((EventKind::Ended, "stopped".to_owned()));
+        let (slot, spec) = match (service.slot_mut(instance.slot), spec) {
+            (Some(slot), Some(spec)) if counts => (slot, spec),
+            _ => return Some((EventKind::Ended, "stopped".to_owned())),
         };
+
         let message = retirement.map_or(failure, |reason| reason.to_string());
         slot.last_end = Some(InstanceEnd {
             task: id.clone(),
@@ -292,6 +307,7 @@ impl Service {
         let has_predecessor =
             is_exit && self.instances.values().any(|other| other.slot == instance.slot && other.is_ready());
         let slot = self.slot_mut(instance.slot)?;
+
         // A successor that exits before it is stable must not end a service that works.
         let is_successor = has_predecessor || slot.is_updating;
         let may_complete_service = spec.restart.only_on_failure && is_current && !is_successor;
@@ -300,11 +316,15 @@ impl Service {
             slot.place = None;
             return Some((EventKind::Ended, "succeeded".to_owned()));
         }
+
         slot.failures = slot.failures.saturating_add(1);
         let is_free = state == TaskState::Dropped
             || (is_failed_start(instance, task) && !instance.has_run && slot.failures <= FREE_STARTS);
-        slot.attempts = slot.attempts.saturating_add((!is_free).into());
+        if !is_free {
+            slot.attempts = slot.attempts.saturating_add(1);
+        }
         let times = if slot.failures > 1 { format!(" {} times", slot.failures) } else { String::new() };
+
         // A lost agent or a kill by a user says nothing about the revision.
         let is_own_fault = instance.retirement.is_some()
             || matches!(state, TaskState::Failed | TaskState::Finished | TaskState::Error);
@@ -320,11 +340,8 @@ impl Service {
         let slot = self.slots.get(&instance.slot);
         let is_first_attempt =
             slot.is_some_and(|slot| (slot.is_updating || slot.revision.is_none()) && slot.failures == 0);
-        is_first_attempt
-            && !self
-                .instances
-                .values()
-                .any(|other| other.has_run && other.fingerprint == instance.fingerprint)
+        let mut started = self.instances.values().filter(|other| other.has_run);
+        is_first_attempt && !started.any(|other| other.fingerprint == instance.fingerprint)
     }
 
     fn reset_backoff(&mut self, at: CommandStamp, instance: &Instance) {
@@ -348,6 +365,7 @@ fn slots_with_other_use(state: &State, change: &Change) -> Option<Vec<SlotKey>> 
         Change::TaskUpdated { framework, task, state } if state.is_terminal() => (framework, task),
         _ => return None,
     };
+
     let stack = state.stack_of(framework)?;
     let (name, number, _) = stack.parse_task_id(task)?;
     // The record of the instance may be gone, so the run is unknown.

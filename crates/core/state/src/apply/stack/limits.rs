@@ -32,11 +32,12 @@ fn check(what: &'static str, value: usize, max: usize) -> Result<(), StackError>
 
 impl Stack {
     /// Drops the old revisions that nothing uses, and their digests.
-    fn prune_revisions(&mut self, kept: u32) {
+    fn prune_revisions(&mut self, history_length: u32) {
         let used: BTreeSet<u32> =
             self.services.values().flat_map(|service| service.revisions_in_use()).collect();
         let newest = self.revision();
-        self.revisions.retain(|number, _| newest - number < kept || used.contains(number));
+        self.revisions.retain(|number, _| newest - number < history_length || used.contains(number));
+
         let specs = self.revisions.values().flat_map(|revision| revision.services.values());
         let keys: BTreeSet<_> = specs.map(|spec| spec.template.image_key).collect();
         self.digests.retain(|key, _| keys.contains(key));
@@ -46,11 +47,11 @@ impl Stack {
 impl ApplyContext<'_> {
     /// Drops as much of its history as a stack must lose before it is stored. Old revisions thus never block a rollback.
     pub(super) fn fit_into_limits(&self, stack: &mut Stack) -> Result<(), StackError> {
-        let mut kept = REVISIONS_KEPT;
+        let mut history_length = REVISIONS_KEPT;
         loop {
-            stack.prune_revisions(kept);
+            stack.prune_revisions(history_length);
             match self.check_stack_limits(stack) {
-                Err(_) if kept > 1 => kept -= 1,
+                Err(_) if history_length > 1 => history_length -= 1,
                 result => return result,
             }
         }
@@ -76,12 +77,15 @@ impl ApplyContext<'_> {
             bytes += service.one_off.as_ref().map_or(0, |one_off| cbor::encoded_len(&**one_off));
             bytes += service.runs.iter().flat_map(|run| &run.request).map(cbor::encoded_len).sum::<usize>();
         }
+
         check("replicas in the stack", replicated_slots, SLOTS_PER_STACK_MAX)?;
         check("bytes in the descriptions and files of all instances", task_bytes, TASK_BYTES_PER_TEAM_MAX)?;
+
         stack.bytes = bytes as u64;
         if self.state.stack(&stack.name).is_some_and(|stored| stored.bytes >= stack.bytes) {
             return Ok(());
         }
+
         let security = &self.state.security;
         let stack = &*stack;
         let is_of_team = |stack: &Stack| security.teams.contains_key(stack.role.top_level());
@@ -131,6 +135,7 @@ impl ApplyContext<'_> {
             })
             .cloned()
             .collect();
+
         let limits = [
             (own, ENDED_RUN_STACKS_KEPT, STACKS_BYTES_MAX / 8),
             (ended, STACKS_MAX / 4, STACKS_BYTES_MAX / 4),
@@ -146,17 +151,19 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// The agents are asked for a forgotten volume at its next use.
+    /// Forgets the oldest unused volumes above the limit. The agents are asked for them at their next use.
     pub(super) fn prune_volumes(&mut self) {
         let surplus = self.state.volumes.len().saturating_sub(VOLUMES_KEPT);
         if surplus == 0 {
             return;
         }
+
         let mut used = BTreeSet::new();
         for stack in self.state.stacks() {
             let specs = stack.revisions.values().flat_map(|revision| &revision.services);
             used.extend(specs.flat_map(|(name, spec)| stack.volumes_of(name, spec)));
         }
+
         let unused = self.state.volumes().filter(|(id, _)| !used.contains(*id));
         let by_age: BTreeSet<_> = unused.map(|(id, volume)| (volume.since, id.clone())).collect();
         for (_, id) in by_age.into_iter().take(surplus) {

@@ -32,11 +32,14 @@ impl ApplyContext<'_> {
         let state = self.state.clone();
         let changes = self.changes.len();
         let effects = self.effects.len();
-        apply(self).inspect_err(|_| {
+
+        let result = apply(self);
+        if result.is_err() {
             *self.state = state;
             self.changes.truncate(changes);
             self.effects.truncate(effects);
-        })
+        }
+        result
     }
 
     /// Stores a stack after a change or a step.
@@ -50,9 +53,9 @@ impl ApplyContext<'_> {
 
     /// Removes the ended runs that a removed team has left.
     pub(super) fn remove_stacks_of_team(&mut self, team: &str) {
-        for stack in
-            Vec::from_iter(self.state.stacks().filter(|stack| stack.role.top_level() == team).cloned())
-        {
+        let stacks: Vec<_> =
+            self.state.stacks().filter(|stack| stack.role.top_level() == team).cloned().collect();
+        for stack in stacks {
             self.remove_stack(&stack.name);
         }
     }
@@ -100,6 +103,7 @@ impl Stack {
             task,
             message,
         };
+
         if self.events.len() == EVENTS_KEPT {
             self.events.remove(0);
         }
@@ -116,7 +120,7 @@ impl Stack {
         }
     }
 
-    /// Removes that mark from the newest revision.
+    /// Marks the newest revision as not failed.
     fn clear_failure(&mut self) {
         if let Some(newest) = self.revisions.values_mut().next_back().filter(|newest| newest.has_failed) {
             Arc::make_mut(newest).has_failed = false;
@@ -126,13 +130,14 @@ impl Stack {
     /// Gives a replicated service as many slots as it has replicas.
     fn resize(&mut self, name: &str) {
         let is_replicated = self.current_spec(name).is_some_and(|spec| !spec.is_global && spec.job.is_none());
-        if let Some(service) =
-            self.service_mut(name).filter(|service| is_replicated && service.revision.is_some())
-        {
-            service.slots.retain(|slot, _| slot.number <= service.replicas);
-            if !service.is_stopped {
-                service.add_replicas(0);
-            }
+        let Some(service) = self.service_mut(name) else { return };
+        if !is_replicated || service.revision.is_none() {
+            return;
+        }
+
+        service.slots.retain(|slot, _| slot.number <= service.replicas);
+        if !service.is_stopped {
+            service.add_replicas(0);
         }
     }
 
@@ -178,12 +183,15 @@ impl Stack {
         let service = self.service_mut(job)?;
         let run =
             service.runs.iter_mut().find(|run| run.number == number && run.state == RunState::Running)?;
-        (run.state, run.reason, run.end_time) = (state, reason.to_owned(), Some(at.wall));
+        run.state = state;
+        run.reason = reason.to_owned();
+        run.end_time = Some(at.wall);
         run.request = None;
         let mut unfinished = service.slots.iter().filter(|(id, slot)| id.run == number && !slot.is_complete);
         if let Some(end) = unfinished.next().and_then(|(_, slot)| slot.last_end.as_ref()) {
             run.last_task = Some(end.task.clone());
         }
+
         let revision = run.revision;
         service.slots.retain(|slot, _| slot.run != number);
         if service.runs.len() - service.active_runs().count() > RUNS_KEPT {
@@ -191,10 +199,12 @@ impl Stack {
                 service.runs.iter().position(|run| run.state != RunState::Running && run.number != number)?;
             service.runs.remove(oldest);
         }
+
         if state == RunState::Succeeded {
             let template = self.spec(job, revision)?.template.fingerprint;
             self.service_mut(job)?.record_success(template);
         }
+
         let separator = if reason.is_empty() { "" } else { ": " };
         self.record_progress(at, job, &format!("run {number} {state}{separator}{reason}"));
         Some(())
@@ -216,7 +226,8 @@ impl Service {
 
     /// Asks for the rollout of a revision. The deadline for its dependencies starts now.
     fn request_rollout(&mut self, at: CommandStamp, revision: u32) {
-        (self.next, self.rollout.progress_at) = (Some(revision), at.now);
+        self.next = Some(revision);
+        self.rollout.progress_at = at.now;
     }
 
     fn record_success(&mut self, template: Fingerprint) {

@@ -28,9 +28,11 @@ impl Stack {
         if spec.is_global && spec.template.volumes.values().copied().any(VolumeUse::binds) {
             return Err(StackError::DataPerAgent(name.clone()));
         }
+
         let one_off = Some(Arc::new(one_off_spec(spec).ok_or_else(not_rolled_out)?));
         let revision = self.services.get(&name).and_then(|service| service.revision);
         self.make_room_for_one_off()?;
+
         let job = one_off_name(&name, self.next_event());
         let record = Service { revision, replicas: 1, one_off, ..Service::default() };
         self.services.insert(job.clone(), Arc::new(record));
@@ -52,6 +54,7 @@ impl Stack {
             let what = "one-off commands at a time";
             return Err(StackError::Limit { what, value: active + 1, max: ACTIVE_RUNS_MAX });
         }
+
         ended.sort();
         for (_, name) in ended.iter().rev().skip(ENDED_KEPT) {
             self.services.remove(name);

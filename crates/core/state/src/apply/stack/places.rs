@@ -22,7 +22,11 @@ impl State {
     /// Computes the vacancy of a slot. A place on an unreachable agent has none, as its tasks count for nothing either.
     pub(crate) fn computed_vacancy(&self, stack: &Stack, service: &str, slot: SlotId) -> Option<Vacancy> {
         let place = stack.services.get(service)?.slots.get(&slot)?.place.as_ref()?;
-        let agent = self.agent(&place.agent).filter(|_| !on(Fault::ReleaseVacantPlace))?;
+        let agent = self.agent(&place.agent)?;
+        if on(Fault::ReleaseVacantPlace) {
+            return None;
+        }
+
         let prefix = stack.task_id_prefix(service, slot);
         let used = agent
             .tasks
@@ -33,7 +37,11 @@ impl State {
             .filter_map(|key| self.tasks.get(key).filter(|task| !task.state.is_terminal()));
         let resources =
             place.resources.saturating_sub(&Resources::sum(used.map(|task| &task.spec.resources)));
-        (!resources.is_empty()).then(|| Vacancy {
+        if resources.is_empty() {
+            return None;
+        }
+
+        Some(Vacancy {
             agent: agent.id.clone(),
             holder: (stack.framework.clone(), stack.role.clone()),
             resources: resources.without_allocation(),
@@ -61,6 +69,7 @@ impl ApplyContext<'_> {
         if self.state.vacancies.get(&key) == new.as_ref() {
             return;
         }
+
         self.release_vacancy(&key);
         if let Some(vacancy) = new {
             self.make_room(&vacancy.agent, &vacancy.resources);
@@ -73,7 +82,7 @@ impl ApplyContext<'_> {
     pub(super) fn settle_places_of(&mut self, stack: &str) {
         let from_first = self.state.vacancies.range((stack.into(), String::new(), SlotId::default())..);
         let keys = from_first.map(|(key, _)| key).take_while(|(own, ..)| **own == *stack);
-        for key in Vec::from_iter(keys.cloned()) {
+        for key in keys.cloned().collect::<Vec<_>>() {
             self.settle_place(key);
         }
     }
@@ -82,7 +91,7 @@ impl ApplyContext<'_> {
     pub(crate) fn settle_places_on(&mut self, agent: &AgentId) {
         let slots = self.state.placed_slots().filter(|(.., own)| *own == agent);
         let keys = slots.map(|(stack, service, slot, _)| (stack.name.clone(), service.to_owned(), slot));
-        for key in Vec::from_iter(keys) {
+        for key in keys.collect::<Vec<_>>() {
             self.settle_place(key);
         }
     }

@@ -35,15 +35,17 @@ fn require(holds: bool, otherwise: &'static str) -> Result<(), CommandRejection>
 
 impl ApplyContext<'_> {
     pub(crate) fn step_stack(&mut self, c: StepStack) -> Result<Outcome, CommandRejection> {
-        self.atomically(|context| context.try_step_stack(c)).map(|()| Outcome::Done)
+        self.atomically(|context| context.try_step_stack(c))?;
+        Ok(Outcome::Done)
     }
 
     fn try_step_stack(&mut self, c: StepStack) -> Result<(), CommandRejection> {
         let mut stack = Stack::clone(self.state.stack(&c.stack).ok_or(UNKNOWN)?);
         require(stack.version == c.version, "the stack has changed")?;
+
         let framework = stack.framework.clone();
         for (service, action) in c.actions {
-            self.act(&mut stack, &service, action)?;
+            self.apply_service_action(&mut stack, &service, action)?;
         }
         for task in c.kills {
             self.kill_instance(&mut stack, task)?;
@@ -52,6 +54,7 @@ impl ApplyContext<'_> {
             self.record_survey(&mut stack, volume, result);
         }
         self.fill_places(&mut stack, c.launches, c.places)?;
+
         self.decline_offers(DeclineOffers {
             framework: framework.clone(),
             offers: c.declines,
@@ -66,6 +69,7 @@ impl ApplyContext<'_> {
         if let Some(request) = c.offers {
             self.request_offers(&mut stack, request)?;
         }
+
         if stack.is_removing && stack.services.is_empty() {
             self.remove_stack(&c.stack);
         } else {
@@ -74,64 +78,77 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    fn act(&self, stack: &mut Stack, name: &str, action: ServiceAction) -> Result<(), CommandRejection> {
+    fn apply_service_action(
+        &self,
+        stack: &mut Stack,
+        name: &str,
+        action: ServiceAction,
+    ) -> Result<(), CommandRejection> {
         let at = self.at;
         let service = stack.service_mut(name).ok_or(UNKNOWN)?;
-        let is_new_time =
+        let require_new_time =
             |time: WallMillis| require(time > service.last_scheduled, "the scheduled time was handled");
-        let done = match action {
-            ServiceAction::BeginRollout => stack.begin_rollout(at, name),
-            ServiceAction::CompleteRollout => stack.complete_rollout(at, name),
-            ServiceAction::RollBack(reason) => stack.roll_back(at, name, reason),
-            ServiceAction::FailRollout(reason) => stack.fail_rollout(at, name, reason),
-            ServiceAction::CancelRollout(reason) => stack.cancel_rollout(at, name, reason),
+
+        match action {
+            ServiceAction::BeginRollout => stack.begin_rollout(at, name).ok_or(UNKNOWN)?,
+            ServiceAction::CompleteRollout => stack.complete_rollout(at, name).ok_or(UNKNOWN)?,
+            ServiceAction::RollBack(reason) => stack.roll_back(at, name, reason).ok_or(UNKNOWN)?,
+            ServiceAction::FailRollout(reason) => stack.fail_rollout(at, name, reason).ok_or(UNKNOWN)?,
+            ServiceAction::CancelRollout(reason) => stack.cancel_rollout(at, name, reason).ok_or(UNKNOWN)?,
             ServiceAction::UpdateSlot(id) => {
-                service.slot_mut(id).map(|slot| (slot.is_updating, slot.failures) = (true, 0))
+                let slot = service.slot_mut(id).ok_or(UNKNOWN)?;
+                slot.is_updating = true;
+                slot.failures = 0;
             }
             ServiceAction::CompleteSlot(id) => {
-                let revision = service.revision;
                 let rollout = &mut service.rollout;
-                (rollout.progress_at, rollout.slot_completed_at, rollout.failures) =
-                    (rollout.progress_at.max(at.now), Some(at.now), 0);
-                service.slot_mut(id).map(|slot| (slot.revision, slot.is_updating) = (revision, false))
+                rollout.progress_at = rollout.progress_at.max(at.now);
+                rollout.slot_completed_at = Some(at.now);
+                rollout.failures = 0;
+
+                let revision = service.revision;
+                let slot = service.slot_mut(id).ok_or(UNKNOWN)?;
+                slot.revision = revision;
+                slot.is_updating = false;
             }
             ServiceAction::AddSlots(slots) => {
-                let new = |(id, agent)| (id, Arc::new(Slot { agent: Some(agent), ..Slot::default() }));
-                service.slots.extend(slots.into_iter().map(new));
-                Some(())
+                for (id, agent) in slots {
+                    service.slots.insert(id, Arc::new(Slot { agent: Some(agent), ..Slot::default() }));
+                }
             }
-            ServiceAction::RemoveSlot(id) => service.slots.remove(&id).map(drop),
+            ServiceAction::RemoveSlot(id) => {
+                service.slots.remove(&id).ok_or(UNKNOWN)?;
+            }
             ServiceAction::SetWait(id, reason) => {
-                service.slot_mut(id).map(|slot| slot.wait = reason.map(|reason| (reason, at.now)))
+                service.slot_mut(id).ok_or(UNKNOWN)?.wait = reason.map(|reason| (reason, at.now));
             }
-            ServiceAction::Retire(task, reason) => return self.retire(stack, &task, reason),
+            ServiceAction::Retire(task, reason) => self.retire(stack, &task, reason)?,
             ServiceAction::StartRun(scheduled) => {
-                scheduled.map_or(Ok(()), is_new_time)?;
+                if let Some(time) = scheduled {
+                    require_new_time(time)?;
+                }
                 require(service.active_runs().count() < ACTIVE_RUNS_MAX, "too many runs are active")?;
-                stack.start_run(at, name, scheduled).map(drop)
+                stack.start_run(at, name, scheduled).ok_or(UNKNOWN)?;
             }
             ServiceAction::OmitRun(time, state, reason) => {
-                is_new_time(time)?;
-                stack
-                    .add_run(at, name, Some(time))
-                    .and_then(|run| stack.end_run(at, name, run, state, &reason))
+                require_new_time(time)?;
+                let run = stack.add_run(at, name, Some(time)).ok_or(UNKNOWN)?;
+                stack.end_run(at, name, run, state, &reason).ok_or(UNKNOWN)?;
             }
-            ServiceAction::EndRun(run, state, reason) => stack.end_run(at, name, run, state, &reason),
+            ServiceAction::EndRun(run, state, reason) => {
+                stack.end_run(at, name, run, state, &reason).ok_or(UNKNOWN)?;
+            }
             ServiceAction::ResetSchedule => {
                 service.last_scheduled = at.wall;
-                stack.record_progress(
-                    at,
-                    name,
-                    "the last scheduled time was more than a day ahead of the clock, and was reset",
-                );
-                Some(())
+                let text = "the last scheduled time was more than a day ahead of the clock, and was reset";
+                stack.record_progress(at, name, text);
             }
             ServiceAction::Remove => {
                 stack.record_progress(at, name, "removed");
-                stack.services.remove(name).map(drop)
+                stack.services.remove(name).ok_or(UNKNOWN)?;
             }
-        };
-        done.ok_or(UNKNOWN)
+        }
+        Ok(())
     }
 
     /// Takes an instance out of service. An instance that has ended meanwhile is ignored.
@@ -140,6 +157,7 @@ impl ApplyContext<'_> {
         let instance = &instance.clone();
         let was_ready = instance.is_ready();
         let host = self.state.host_of(&instance.agent).to_owned();
+
         let is_overdue = reason == StopReason::DrainDeadline;
         let drain = self.state.remembered_agent(&instance.agent).and_then(|agent| agent.administration.drain);
         let is_current = match reason {
@@ -153,24 +171,24 @@ impl ApplyContext<'_> {
             !was_ready || is_overdue || stack.may_retire(name, instance, reason),
             "too few instances would stay ready",
         )?;
-        let delay =
-            stack.current_spec(name).filter(|_| was_ready && !is_overdue).map(|spec| spec.shutdown_delay);
+
+        let delay = match stack.current_spec(name) {
+            Some(spec) if was_ready && !is_overdue => spec.shutdown_delay,
+            _ => Millis::ZERO,
+        };
         if reason == StopReason::ScaledDown && instance.slot.number == 2 {
             stack.warn_of_ephemeral_survivor(self.at, name);
         }
-        let kill_at = self.at.now.saturating_add(delay.unwrap_or_default());
+
+        let kill_at = self.at.now.saturating_add(delay);
         let service = stack.service_mut(name).ok_or(UNKNOWN)?;
         Arc::make_mut(service.instances.get_mut(task).ok_or(UNKNOWN)?).retirement = Some((reason, kill_at));
         if was_ready {
             service.rollout.progress_at = kill_at;
         }
-        stack.record_instance(
-            self.at,
-            EventKind::Stopping,
-            task,
-            &host,
-            &format!("stopping, because {reason}"),
-        );
+
+        let text = format!("stopping, because {reason}");
+        stack.record_instance(self.at, EventKind::Stopping, task, &host, &text);
         Ok(())
     }
 
@@ -192,8 +210,10 @@ impl ApplyContext<'_> {
                 );
             }
         }
-        self.request_kill(RequestKill { framework: stack.framework.clone(), task, agent: None, policy: None })
-            .map(drop)
+
+        let framework = stack.framework.clone();
+        self.request_kill(RequestKill { framework, task, agent: None, policy: None })?;
+        Ok(())
     }
 
     /// Accepts the offers of each agent that gets instances or places.
@@ -213,10 +233,12 @@ impl ApplyContext<'_> {
             require(launched.is_ok(), "a task does not fit into its place, the offers or the team's share")?;
             self.close_place(stack, key, offered).ok_or(NO_ROOM)?;
         }
+
         for PlaceChange { service, slot, place, successor } in places {
             let record =
                 stack.service_mut(&service).and_then(|service| service.slot_mut(slot)).ok_or(UNKNOWN)?;
-            record.place = place.clone().filter(|_| !record.is_complete);
+            record.place = if record.is_complete { None } else { place.clone() };
+
             // `put_stack` releases the vacancy of a slot without a place.
             let Some(place) = place else { continue };
             if let Some(spec) = successor.and_then(|revision| stack.spec(&service, revision)) {
@@ -227,6 +249,7 @@ impl ApplyContext<'_> {
             self.open_place(&key, offered);
             self.close_place(stack, key, offered).ok_or(NO_ROOM)?;
         }
+
         for offered in by_agent.into_values() {
             self.refuse(&offered.agent, (offered.framework, offered.role), offered.left, REFUSE);
         }
@@ -242,10 +265,11 @@ impl ApplyContext<'_> {
     ) -> Result<&'o mut OfferedResources, CommandRejection> {
         let is_own =
             |id: &&OfferId| self.state.offer(id).is_some_and(|offer| offer.framework == stack.framework);
-        let offers =
-            Vec::from_iter(self.state.agent(agent).ok_or(UNKNOWN)?.offers.iter().filter(is_own).cloned());
+        let offers: Vec<_> =
+            self.state.agent(agent).ok_or(UNKNOWN)?.offers.iter().filter(is_own).cloned().collect();
+
         Ok(by_agent.entry(agent.clone()).or_insert_with(|| {
-            self.use_up(&offers).unwrap_or_else(|| OfferedResources {
+            self.consume_offers(&offers).unwrap_or_else(|| OfferedResources {
                 framework: stack.framework.clone(),
                 role: stack.role.clone(),
                 agent: agent.clone(),
@@ -270,6 +294,7 @@ impl ApplyContext<'_> {
             overlay,
             keeps_anonymous_volumes,
         } = launch;
+
         require(
             self.state.agent(&agent).is_some_and(|agent| agent.accepts_tasks()),
             "an agent is not active",
@@ -278,6 +303,7 @@ impl ApplyContext<'_> {
         let host = self.state.agent(&agent).ok_or(UNKNOWN)?;
         let taken = self.state.taken_port(stack, (name.as_str(), slot), &spec.template, host, false);
         require(taken.is_none(), "a fixed port is in use")?;
+
         let policy = stack.current_spec(&name).ok_or(UNKNOWN)?.clone();
         let service = stack.service_mut(&name).ok_or(UNKNOWN)?;
         let reachable = || service.instances.values().filter(|instance| instance.is_reachable);
@@ -290,6 +316,7 @@ impl ApplyContext<'_> {
         let total_max = service.slots.len() + policy.update.parallelism as usize;
         let total = reachable().filter(|other| policy.counts(other, self.at.now)).count();
         require(policy.job.is_some() || total < total_max, "the service has too many instances")?;
+
         let request =
             service.runs.iter().find(|run| run.number == slot.run).and_then(|run| run.request.clone());
         let needs_slot_volume = keeps_anonymous_volumes && !spec.is_global;
@@ -297,13 +324,16 @@ impl ApplyContext<'_> {
         require(self.plan_volumes(stack, &spec, &agent), ELSEWHERE)?;
 
         let mut info = TaskInfo::decode(spec.template.task.clone()).map_err(|_| UNKNOWN)?;
-        request.map(|request| request.apply(&mut info)).transpose().map_err(|_| UNKNOWN)?;
+        if let Some(request) = request {
+            request.apply(&mut info).map_err(|_| UNKNOWN)?;
+        }
         info.merge(overlay).map_err(|_| UNKNOWN)?;
         let id = TaskId::from(info.task_id.value.as_str());
         require(
             stack.parse_task_id(&id) == Some((&name, slot.number, spec.template.fingerprint)),
             "a task has a wrong id",
         )?;
+
         let text = format!("starting revision {revision}");
         stack.record_instance(self.at, EventKind::Started, &id, self.state.host_of(&agent), &text);
         let instance = Instance {
@@ -313,7 +343,7 @@ impl ApplyContext<'_> {
             agent,
             ports,
             is_reachable: true,
-            is_healthy: info.health_check.is_none().then_some(true),
+            is_healthy: if info.health_check.is_none() { Some(true) } else { None },
             ready_since: None,
             retirement: None,
             launched_at: self.at.now,
@@ -322,6 +352,7 @@ impl ApplyContext<'_> {
             has_run: false,
             unhealthy_since: None,
         };
+
         let service = stack.service_mut(&name).ok_or(UNKNOWN)?;
         let slot = service.slot_mut(slot).ok_or(UNKNOWN)?;
         // The place does not shrink here, so that a rollback finds its room.
@@ -340,8 +371,10 @@ impl ApplyContext<'_> {
         let OfferRequest::Revive(key, rules) = request else {
             stack.demand = None;
             self.drop_refusals(&stack.framework);
-            return self.suppress(all_roles).map(drop);
+            self.suppress(all_roles)?;
+            return Ok(());
         };
+
         stack.demand = Some(key);
         let version = self.epoch();
         if let Some(framework) =
@@ -351,7 +384,8 @@ impl ApplyContext<'_> {
             framework.version = version;
             self.change(Change::Framework(stack.framework.clone()));
         }
-        self.revive(all_roles).map(drop)
+        self.revive(all_roles)?;
+        Ok(())
     }
 }
 
@@ -362,12 +396,14 @@ impl Stack {
         let Some((service, spec)) = self.services.get(name).zip(self.current_spec(name)) else { return true };
         let is_unwanted = self.is_removing_service(name)
             || service.slots.get(&instance.slot).is_none_or(|slot| slot.is_complete);
+
         let own = self.spec(name, instance.revision).unwrap_or(spec);
         let has_data = instance.keeps_anonymous_volumes || !own.template.volumes.is_empty();
         let cannot_move = reason == StopReason::Drain && (spec.is_global || has_data);
         let may_stop_first = has_data || spec.is_always_stop_first() || spec.limit_per_agent().is_some();
         let may_lack = if may_stop_first { spec.update.parallelism as usize } else { 0 };
-        let ready_in_slot = service.instances.values().filter(|it| it.slot == instance.slot && it.is_ready());
+        let ready_in_slot =
+            service.instances.values().filter(|other| other.slot == instance.slot && other.is_ready());
         let keeps_slot = may_stop_first || ready_in_slot.count() > 1;
         // Only the leader knows the conditions of agents, and thus the global slots that count.
         let keeps_enough_ready = || spec.is_global || service.ready() + may_lack > service.desired();
@@ -384,6 +420,7 @@ impl Stack {
                 .is_some_and(|spec| spec.template.fingerprint == new.template.fingerprint)
         };
         let continued_run = service.active_runs().find(has_template).map(|run| run.number);
+
         let service = self.service_mut(name)?;
         service.revision = service.next.take();
         service.enter(at, Phase::Updating, None);
@@ -391,16 +428,18 @@ impl Stack {
         if old.as_ref().is_none_or(|old| old.schedule() != new.schedule()) {
             service.last_scheduled = service.last_scheduled.max(at.wall);
         }
-        if new.job.is_none()
+
+        let restarts_completed = new.job.is_none()
             && old.is_some_and(|old| {
                 old.template.fingerprint != new.template.fingerprint || !new.restart.only_on_failure
-            })
-        {
-            service
-                .slots_mut()
-                .filter(|slot| slot.is_complete)
-                .for_each(|slot| (slot.is_complete, slot.revision) = (false, None));
+            });
+        if restarts_completed {
+            for slot in service.slots_mut().filter(|slot| slot.is_complete) {
+                slot.is_complete = false;
+                slot.revision = None;
+            }
         }
+
         self.resize(name);
         self.record_progress(at, name, &format!("rolling out revision {revision}"));
         Some(())
@@ -414,11 +453,17 @@ impl Stack {
             Some(_) => (Phase::RolledBack, format!("rolled back to revision {revision}")),
             None => (Phase::Done, format!("revision {revision} is rolled out")),
         };
+
         service.enter(at, phase, failure);
         service.completed = Some(revision);
-        service.earlier_replicas = service.earlier_replicas.filter(|_| service.next.is_some());
+        if service.next.is_none() {
+            service.earlier_replicas = None;
+        }
         // These slots have an equal template, and no longer need their older revision.
-        service.slots_mut().for_each(|slot| slot.revision = slot.revision.and(Some(revision)));
+        for slot in service.slots_mut().filter(|slot| slot.revision.is_some()) {
+            slot.revision = Some(revision);
+        }
+
         if self.services.values().all(|service| service.rollout.failure.is_none()) {
             self.clear_failure();
         }
@@ -438,6 +483,7 @@ impl Stack {
     fn roll_back(&mut self, at: CommandStamp, name: &str, reason: String) -> Option<()> {
         let earlier = self.spec(name, self.services.get(name)?.completed?)?.template.fingerprint;
         let service = self.service_mut(name)?;
+
         // The rollback must not wait until an unreachable instance of the earlier template is stable.
         let in_service = service.instances.values().filter(|instance| instance.retirement.is_none());
         for instance in
@@ -447,6 +493,7 @@ impl Stack {
                 Arc::make_mut(slot).is_updating = false;
             }
         }
+
         let failed = service.revision?;
         let completed = service.completed?;
         let text = format!("revision {failed} failed: {reason}; rolling back to revision {completed}");
@@ -463,6 +510,7 @@ impl Stack {
             Some((failed, first)) => (failed, format!("{first}; the rollback failed too: {reason}")),
             None => (service.revision?, reason),
         };
+
         let text = format!("revision {failed} failed: {reason}");
         service.enter(at, Phase::Failed, Some((failed, reason)));
         self.mark_failed(name, failed);

@@ -36,15 +36,16 @@ impl ApplyContext<'_> {
         id: VolumeId,
         location: Location,
     ) -> Result<(), StackError> {
-        let uses_it = |name: &String| {
+        let is_used = stack.services.keys().any(|name| {
             stack.current_spec(name).is_some_and(|spec| stack.volumes_of(name, spec).any(|own| own == id))
-        };
-        if !stack.services.keys().any(uses_it) {
+        });
+        if !is_used {
             return Err(StackError::Unknown("volume", id.to_string()));
         }
         if let Some(agent) = location.agent().filter(|agent| self.state.agent(agent).is_none()) {
             return Err(StackError::AgentAbsent(agent.clone()));
         }
+
         let host = location.agent().map_or("the agents that share it", |agent| self.state.host_of(agent));
         stack.record_progress(self.at, "", &format!("volume {id} assigned to {host}"));
         stack.unlocated.remove(&id);
@@ -52,6 +53,7 @@ impl ApplyContext<'_> {
             volume.must_exist = false;
         }
         self.set_location(stack, id, location);
+
         // Other stacks may use the volume too.
         self.changes.extend(self.state.stacks.keys().cloned().map(Change::Stack));
         Ok(())
@@ -68,7 +70,9 @@ impl ApplyContext<'_> {
     pub(super) fn record_survey(&mut self, stack: &mut Stack, id: VolumeId, result: SurveyResult) {
         match (self.location(&id), result) {
             (Some(Location::Planned(_) | Location::Local(_)), _) => {}
-            (_, SurveyResult::Copies(agents)) => drop(stack.unlocated.insert(id, agents)),
+            (_, SurveyResult::Copies(agents)) => {
+                stack.unlocated.insert(id, agents);
+            }
             (_, SurveyResult::Located(location)) => {
                 stack.unlocated.remove(&id);
                 self.set_location(stack, id, location);
@@ -78,13 +82,19 @@ impl ApplyContext<'_> {
 
     /// Gives the new volumes of a definition to an agent. Returns false if the agent does not reach all its data.
     pub(super) fn plan_volumes(&mut self, stack: &Stack, spec: &ServiceSpec, agent: &AgentId) -> bool {
-        let mut located = stack.mounted_volumes(spec).filter(|(_, usage)| !spec.is_global && usage.binds());
-        located.all(|(id, _)| {
+        if spec.is_global {
+            return true;
+        }
+
+        for (id, _) in stack.mounted_volumes(spec).filter(|(_, usage)| usage.binds()) {
             if self.location(&id).is_none() {
                 self.set_location(stack, id.clone(), Location::Planned(agent.clone()));
             }
-            self.may_use_on(&id, agent)
-        })
+            if !self.may_use_on(&id, agent) {
+                return false;
+            }
+        }
+        true
     }
 
     pub(super) fn may_use_on(&self, id: &VolumeId, agent: &AgentId) -> bool {
@@ -110,6 +120,7 @@ impl ApplyContext<'_> {
     /// may write a newer copy elsewhere.
     pub(super) fn record_use(&mut self, stack: &Stack, service: &str, instance: &Instance) {
         self.confirm_volumes(stack, service, instance);
+
         let Some(spec) = stack.spec(service, instance.revision) else { return };
         for (id, usage) in stack.mounted_volumes(spec) {
             let Some(volume) = self.state.volumes.get_mut(&id) else { continue };
@@ -139,7 +150,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Records that an instance runs with anonymous volumes at `paths`. Returns what follows, unless the user knows it.
+    /// Records that an instance runs with anonymous volumes at `paths`. Returns a notice about the
+    /// consequences, unless the user has already received one.
     pub(super) fn record_anonymous_volumes(
         &mut self,
         stack: &Stack,
@@ -157,6 +169,7 @@ impl ApplyContext<'_> {
                 "keeps {paths} on {host}, so it stays there and stops first; `x-mesarch.ephemeral: true` lets it move without this data"
             ));
         }
+
         let slot = stack.services.get(service)?.slots.get(&instance.slot)?;
         let is_first = slot.revision.is_none() && slot.failures == 0;
         match (instance.keeps_anonymous_volumes, instance.slot.number) {

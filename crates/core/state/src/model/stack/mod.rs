@@ -245,7 +245,7 @@ impl Stack {
     pub fn claiming_specs(&self) -> impl Iterator<Item = &Arc<ServiceSpec>> {
         self.services.iter().flat_map(move |(name, service)| {
             let planned = [Some(self.revision()), service.next, service.completed].into_iter().flatten();
-            let in_use = BTreeSet::from_iter(service.revisions_in_use()).into_iter();
+            let in_use = service.revisions_in_use().collect::<BTreeSet<_>>().into_iter();
             planned
                 .filter_map(move |revision| self.spec(name, revision))
                 .chain(in_use.filter_map(move |revision| self.effective_spec(name, revision)))
@@ -381,7 +381,7 @@ impl State {
         agent: &Agent,
         counts_places: bool,
     ) -> Option<u16> {
-        let wanted = BTreeSet::from_iter(template.ports.iter().filter_map(Port::fixed));
+        let wanted: BTreeSet<_> = template.ports.iter().filter_map(Port::fixed).collect();
         if wanted.is_empty() {
             return None;
         }

@@ -67,7 +67,7 @@ impl RunRequest {
     fn replace_words(&self, command: &mut CommandInfo, kept: usize, is_docker: bool) {
         let program = command.value.iter().filter(|_| is_docker);
         let entry_point = program.chain(&command.arguments).take(kept);
-        let words = Vec::from_iter(entry_point.chain(&self.command).cloned());
+        let words: Vec<_> = entry_point.chain(&self.command).cloned().collect();
         command.shell = Some(false);
         command.value = words.first().cloned();
         command.arguments = words.into_iter().skip(is_docker.into()).collect();
