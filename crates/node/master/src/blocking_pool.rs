@@ -131,10 +131,11 @@ impl BlockingPool {
         bytes: Bytes,
         read: impl FnOnce(&[u8]) -> T + Send + 'static,
     ) -> Result<T, PoolError> {
-        match bytes.len() > LARGE_BYTES {
+        if bytes.len() > LARGE_BYTES {
             // Boxed, because large calls are rare and would otherwise increase the future of every call.
-            true => Box::pin(self.run(move || read(&bytes))).await,
-            false => Ok(read(&bytes)),
+            Box::pin(self.run(move || read(&bytes))).await
+        } else {
+            Ok(read(&bytes))
         }
     }
 }

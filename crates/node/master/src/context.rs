@@ -133,9 +133,10 @@ pub(crate) fn state_source(handles: StateHandles, consensus: Handle<CommandResul
         let at = Instant::now();
         let published = handles.newest();
         // Injected bug: reports an index that may be newer than the state.
-        let index = match on(Fault::IndexUnapplied) {
-            true => consensus.status().last_log.unwrap_or_default(),
-            false => published.index,
+        let index = if on(Fault::IndexUnapplied) {
+            consensus.status().last_log.unwrap_or_default()
+        } else {
+            published.index
         };
         (published, StateVersion { index, staleness, at })
     };

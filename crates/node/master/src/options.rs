@@ -276,9 +276,10 @@ impl Options {
 
     /// Returns true if this master creates a cluster of itself alone, unless it belongs to one.
     pub(crate) fn creates_cluster_alone(&self) -> bool {
-        match self.initial_masters.is_empty() {
-            true => self.bootstrap,
-            false => self.initial_masters.keys().eq([&self.node_id]),
+        if self.initial_masters.is_empty() {
+            self.bootstrap
+        } else {
+            self.initial_masters.keys().eq([&self.node_id])
         }
     }
 

@@ -1,4 +1,7 @@
 //! Starts and stops a master.
+//!
+//! Startup has a fixed order: reserve the ports, load the keys, start Raft, open the client port, and spawn
+//! the tasks that lead and serve. Clients therefore cannot connect before Raft has started.
 
 use std::{
     collections::BTreeMap,
@@ -192,21 +195,20 @@ impl Master {
     async fn start_with(options: Options, deps: Deps) -> Result<Running, StartError> {
         options.validate()?;
         deps.policies.make(&options.allocator).map_err(OptionsError::Allocator)?;
+
         let client = ReservedPort::take("listen", options.listen, deps.client_listener)?;
         let raft = ReservedPort::take("raft_listen", options.raft_listen(), deps.raft_listener)?;
-        let failed = |address, source| StartError::Listen { setting: "dns_listen", address, source };
-        let dns = options
-            .dns_listen
-            .map(|address| dns::Sockets::bind(address).map_err(|error| failed(address, error)));
-        let dns = dns.transpose()?;
+        let dns = options.dns_listen.map(bind_dns).transpose()?;
         let zookeeper =
             options.zookeeper_listen.map(|address| ReservedPort::take("zookeeper_listen", address, None));
         let zookeeper = zookeeper.transpose()?;
+
         let client_address = client.address();
         let raft_address = raft.address();
         let advertise =
             NodeInfo { raft: options.advertised(raft_address), client: options.advertised(client_address) };
         let identity = MasterIdentity::new(NodeId(options.node_id), &advertise.client);
+
         let raft = refuse_second_cluster(&options, raft).await?;
         let keys = MasterKeys::open(&options, &advertise.client).await?;
         if options.waits_to_be_added() && matches!(belongs_to_cluster(&options.data_dir), Ok(false)) {
@@ -215,9 +217,11 @@ impl Master {
                  start all its masters with the same --initial-masters, or a single one with --bootstrap"
             );
         }
+
         let admission =
             Admission::new(keys.mode, keys.identity.clone(), &options.port).map_err(SecurityError::from)?;
         let admission = admission.advertised_as(crate::security::host_of(&advertise.client));
+
         let raft = raft.open()?;
         let clock = Arc::new(Clock::new());
         let (replica, handles) = MasterStateMachine::new(Millis(options.state_digest_interval_ms));
@@ -235,8 +239,10 @@ impl Master {
         let (handle, consensus) =
             raft_threads.run(started).await.map_err(StartError::Threads)?.map_err(StartError::Consensus)?;
         warn_of_other_address(&options, &handle, &advertise);
+
         let client = client.open()?;
         let zookeeper = zookeeper.map(ReservedPort::open).transpose()?;
+
         let streams = Arc::new(SchedulerStreams::default());
         let links = Arc::new(Links::default());
         let effect_executor = EffectExecutor {
@@ -245,6 +251,7 @@ impl Master {
             links: links.clone(),
             silence_max: options.agent_silence_max(),
         };
+
         let stop = CancellationToken::new();
         let stop_serving = CancellationToken::new();
         let (leadership_sender, leadership) = watch::channel(Leadership::Electing { term: 0 });
@@ -259,6 +266,7 @@ impl Master {
             links: links.clone(),
             effect_executor,
         };
+
         let bodies = BodyReader::new(options.port.body_limits());
         let source = state_source(handles.clone(), handle.clone());
         let started = wall_now();
@@ -270,6 +278,7 @@ impl Master {
         };
         let renderer = RenderPool::new(source, view_of_master, lower_thread_priority);
         let renderer = renderer.map_err(StartError::Threads)?;
+
         let server = Arc::new(ServerContext {
             repeated_term: Default::default(),
             lingering_links: crate::shared_limit::SharedLimit::new(
@@ -316,13 +325,12 @@ impl Master {
         });
         let services = grpc::routes(&server);
         tracing::info!(client = %client_address, raft = %raft_address, "this master serves");
+
+        let is_certificate_required = server.keys.mode == SecurityMode::Required;
+        let required_identity = if is_certificate_required { server.keys.identity.clone() } else { None };
         Ok(Running {
             client: client_address,
-            required_identity: server
-                .keys
-                .identity
-                .clone()
-                .filter(|_| server.keys.mode == SecurityMode::Required),
+            required_identity,
             consensus,
             leader: tokio::spawn(leader::run(leader, leadership_sender, stop.clone())),
             background: AbortOnDropHandle::new(tokio::spawn(background::run(server.clone()))),
@@ -341,11 +349,11 @@ impl Master {
 /// Fails if this master would create a cluster although the members of another one connect to it. Writes nothing, so that
 /// the master can still join that cluster.
 async fn refuse_second_cluster(options: &Options, raft: ReservedPort) -> Result<ReservedPort, StartError> {
-    let is_new = || belongs_to_cluster(&options.data_dir).map(|belongs| !belongs);
     let must_listen = options.creates_cluster_alone() && options.bootstrap_wait_ms > 0;
-    if !must_listen || !is_new().map_err(mesarch_consensus::StartError::from)? {
+    if !must_listen || belongs_to_cluster(&options.data_dir).map_err(mesarch_consensus::StartError::from)? {
         return Ok(raft);
     }
+
     let setting = raft.setting;
     let address = raft.address;
     let wait_ms = options.bootstrap_wait_ms;
@@ -357,14 +365,21 @@ async fn refuse_second_cluster(options: &Options, raft: ReservedPort) -> Result<
     }
 }
 
-/// The addresses of a member never follow its options by themselves. Consensus reports other ports and IP addresses, but not names.
+/// Warns if the cluster has stored other addresses for this master than it advertises now.
+///
+/// A change of the options does not update the stored addresses. Consensus reports a changed port or IP
+/// address, but not a changed host name.
 fn warn_of_other_address(options: &Options, consensus: &Handle<CommandResult>, advertise: &NodeInfo) {
     let members = consensus.membership();
     let stored = members.all().find(|(node, _)| node.0 == options.node_id).map(|(_, stored)| stored);
+
     // The list of the first masters can name other addresses on purpose, such as those of a proxy.
     let is_expected =
         !options.initial_masters.is_empty() || options.moved_masters.contains_key(&options.node_id);
-    if let Some(stored) = stored.filter(|stored| *stored != advertise && !is_expected) {
+    if let Some(stored) = stored
+        && stored != advertise
+        && !is_expected
+    {
         tracing::warn!(
             "the cluster knows this master as {stored}, and not as {advertise}; if it has moved, run `mesarch members update`"
         );
@@ -384,6 +399,7 @@ async fn start_consensus(
     // Register the listener with this runtime. Otherwise a busy client runtime would delay new Raft connections.
     let moved = listener.into_std().and_then(TcpListener::from_std);
     let listener = moved.map_err(|source| mesarch_consensus::StartError::Listen { address, source })?;
+
     let deps = mesarch_consensus::Deps {
         listener: Some(listener),
         transport,
@@ -414,8 +430,10 @@ impl ReservedPort {
         address: SocketAddr,
         given: Option<TcpListener>,
     ) -> Result<Self, StartError> {
-        let state = given
-            .map_or_else(|| bind(address).map(PortState::Closed), |listener| Ok(PortState::Open(listener)));
+        let state = match given {
+            Some(listener) => Ok(PortState::Open(listener)),
+            None => bind(address).map(PortState::Closed),
+        };
         let state = state.map_err(|source| StartError::Listen { setting, address, source })?;
         Ok(Self { setting, address, state })
     }
@@ -446,12 +464,21 @@ fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
     if socket.bind(address).is_ok() {
         return Ok(socket);
     }
+
     // Connections of an earlier process may be in TIME_WAIT. `SO_REUSEADDR` allows binding nevertheless. It must not be
     // set otherwise: some kernels then let a second process bind the same port, even if the option is cleared afterwards.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.set_reuseaddr(false)?;
     Ok(socket)
+}
+
+fn bind_dns(address: SocketAddr) -> Result<dns::Sockets, StartError> {
+    dns::Sockets::bind(address).map_err(|source| StartError::Listen {
+        setting: "dns_listen",
+        address,
+        source,
+    })
 }
 
 /// Returns the clock that consensus uses to timestamp log entries.
@@ -482,7 +509,9 @@ fn node_infos(
 ) -> BTreeMap<NodeId, NodeInfo> {
     masters
         .iter()
-        .map(|(node, it)| (NodeId(*node), NodeInfo { raft: it.raft.clone(), client: it.client.clone() }))
+        .map(|(node, master)| {
+            (NodeId(*node), NodeInfo { raft: master.raft.clone(), client: master.client.clone() })
+        })
         .collect()
 }
 
@@ -493,10 +522,11 @@ fn initial_members(
     advertise: &NodeInfo,
 ) -> Option<BTreeMap<NodeId, NodeInfo>> {
     if options.initial_masters.is_empty() {
-        return options.bootstrap.then(|| [(node, advertise.clone())].into());
+        return if options.bootstrap { Some([(node, advertise.clone())].into()) } else { None };
     }
+
     let members = node_infos(&options.initial_masters);
-    members.contains_key(&node).then_some(members)
+    if members.contains_key(&node) { Some(members) } else { None }
 }
 
 impl Running {
@@ -519,7 +549,10 @@ impl Running {
             why = self.consensus.failed() => Err(StopError::Failed(why)),
             _ = &mut self.leader => Err(StopError::Task("leader")),
             _ = &mut self.server => Err(StopError::Task("server")),
-            ended = &mut self.background => Err(ended.map_or(StopError::Task("background"), |Err(error)| StopError::Security(error))),
+            ended = &mut self.background => match ended {
+                Ok(Err(error)) => Err(StopError::Security(error)),
+                Err(_) => Err(StopError::Task("background")),
+            },
         }
     }
 
@@ -532,6 +565,7 @@ impl Running {
         if let Err(error) = consensus.stop().await {
             tracing::error!(%error, "consensus did not shut down cleanly");
         }
+
         drop(stop);
         join("leader", leader).await;
         drop(stop_serving);
@@ -546,6 +580,7 @@ impl Running {
         // links have ended.
         leader.abort();
         join("leader", leader).await;
+
         server.abort();
         if let Err(error) = consensus.halt().await {
             tracing::warn!(%error, "consensus did not shut down cleanly");

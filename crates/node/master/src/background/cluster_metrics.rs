@@ -90,7 +90,9 @@ fn record_resources(view: &View) {
         ("mesarch_cluster_allocated", totals.usage.used),
         ("mesarch_cluster_offered", totals.usage.offered),
     ] {
-        named(amounts).for_each(|(name, amount)| gauge!(metric, "resource" => name).set(amount));
+        for (name, amount) in named(amounts) {
+            gauge!(metric, "resource" => name).set(amount);
+        }
     }
     for (role, usage) in view.role_usage.iter().take(ROLES_MAX) {
         for (name, amount) in named(usage.used).filter(|(_, amount)| *amount > 0.0) {

@@ -28,7 +28,7 @@ pub(super) async fn run(server: &ServerContext, leader: &Arc<LeaderHandle>) -> I
     while server.newest().state.awaits_unknown_agents_at(server.clock.now()) {
         sleep(START_DELAY).await;
     }
-    let mut stacks = BTreeSet::from_iter(server.newest().state.stacks().map(|stack| stack.name.clone()));
+    let mut stacks: BTreeSet<_> = server.newest().state.stacks().map(|stack| stack.name.clone()).collect();
     loop {
         let began = Instant::now();
         let published = server.newest();

@@ -115,7 +115,7 @@ fn message_of_effect(state: &State, effect: &Effect) -> Option<link::to_agent::K
     Some(match effect {
         Effect::SendResources { agent } => Kind::Resources(resources(state.agent(agent)?)),
         Effect::RunTask { framework, task, launch, .. } => {
-            Kind::RunTask(run_task(state, this_launch(state, framework, task, *launch)?)?)
+            Kind::RunTask(run_task(state, task_with_launch(state, framework, task, *launch)?)?)
         }
         Effect::RunTaskGroup { launch, .. } => Kind::RunTaskGroup(run_task_group(state, *launch)?),
         Effect::KillTask { framework, task, launch, .. } => Kind::KillTask(link::KillTask {
@@ -173,14 +173,14 @@ fn key(framework: &FrameworkId, task: &TaskId, launch: LaunchId) -> link::TaskKe
     encode_key(&TaskKey { framework: framework.clone(), task: task.clone(), launch })
 }
 
-fn this_launch<'a>(
+fn task_with_launch<'a>(
     state: &'a State,
     framework: &FrameworkId,
     task: &TaskId,
     launch: LaunchId,
 ) -> Option<&'a Task> {
     let found: &'a Task = state.task(framework, task)?;
-    (found.launch == launch).then_some(found)
+    if found.launch == launch { Some(found) } else { None }
 }
 
 fn run_task(state: &State, task: &Task) -> Option<link::RunTask> {
@@ -206,12 +206,12 @@ fn run_task_group(state: &State, launch: LaunchId) -> Option<link::RunTaskGroup>
 
 /// Returns the kill policy. It is empty if the state no longer contains this launch of the task.
 fn kill_policy(state: &State, framework: &FrameworkId, task: &TaskId, launch: LaunchId) -> Bytes {
-    let kill = this_launch(state, framework, task, launch).and_then(|task| task.kill.as_ref());
+    let kill = task_with_launch(state, framework, task, launch).and_then(|task| task.kill.as_ref());
     kill.and_then(|kill| kill.policy.clone()).unwrap_or_default()
 }
 
 fn is_drained(state: &State, framework: &FrameworkId, task: &TaskId, launch: LaunchId) -> bool {
-    let agent = this_launch(state, framework, task, launch).and_then(|task| state.agent(&task.agent));
+    let agent = task_with_launch(state, framework, task, launch).and_then(|task| state.agent(&task.agent));
     agent.is_some_and(|agent| agent.administration.drain.is_some())
 }
 
@@ -220,33 +220,22 @@ pub(crate) fn hello(kind: link::from_agent::Kind, source: &Client) -> Result<Lin
     match kind {
         link::from_agent::Kind::Register(register) => {
             let nonce = nonce(&register.nonce)?;
-            within("agent info", register.info.len(), AGENT_BYTES_MAX)?;
+            check_size("agent info", register.info.len(), AGENT_BYTES_MAX)?;
             let spec =
                 spec_conversion::agent_spec(&register.info, &register.version, &register.capabilities)?;
             let spec = with_addresses(spec, register.process.as_ref(), source);
             Ok(LinkHandshake::Register { nonce, spec, process: process(register.process)? })
         }
-        link::from_agent::Kind::Attach(attach) => Ok(LinkHandshake::Attach(attach_of(attach, source)?)),
+        link::from_agent::Kind::Attach(attach) => Ok(LinkHandshake::Attach(decode_attach(attach, source)?)),
         _ => Err(InvalidMessage::Missing("register or attach")),
     }
 }
 
-/// Adds the port of an agent's forwarder. Also adds its IP address, unless its certificate shows that only its host name leads to it, as behind NAT. A name may
-/// stop resolving, or stand for several machines. Many machines resolve their own name to a loopback address, which no other
-/// machine can use.
+/// Adds an agent's IP address, the port of its forwarder and its architecture.
 fn with_addresses(spec: AgentSpec, process: Option<&link::Process>, source: &Client) -> AgentSpec {
     const ARCHITECTURE_BYTES_MAX: usize = 32;
-    let advertised = process.and_then(|process| process.ip.parse::<IpAddr>().ok());
-    let ip = advertised.map(|ip| {
-        if ip.is_loopback() && !source.address.is_loopback() { source.address } else { ip }.to_string()
-    });
-    // Without a certificate, nothing says that the address of an agent behind NAT is better than its name.
-    let is_certified = |ip: &str| {
-        source.peer.fingerprint().is_some()
-            && (source.peer.has_name(ip) || !source.peer.has_name(&spec.hostname))
-    };
-    // After a move, the connection still has the certificate with the old address.
-    let ip = ip.filter(|ip| *ip == source.address.to_string() || is_certified(ip));
+
+    let ip = process.and_then(|process| usable_ip(process, &spec.hostname, source));
     let forwarder_port =
         process.and_then(|process| process.forwarder_port.try_into().ok()).unwrap_or_default();
     let architecture = process.map(|process| process.architecture.as_str());
@@ -260,6 +249,27 @@ fn with_addresses(spec: AgentSpec, process: Option<&link::Process>, source: &Cli
     }
 }
 
+/// Returns the IP address at which other machines reach an agent, or `None` if only its host name leads to
+/// it, as behind NAT. An address is better than a name, which may stop resolving or be ambiguous.
+fn usable_ip(process: &link::Process, hostname: &str, source: &Client) -> Option<String> {
+    let mut ip = process.ip.parse::<IpAddr>().ok()?;
+    // Many machines resolve their own name to a loopback address, which no other machine can use.
+    if ip.is_loopback() && !source.address.is_loopback() {
+        ip = source.address;
+    }
+    let ip = ip.to_string();
+
+    // After a move, the connection still has the certificate with the old address.
+    if ip == source.address.to_string() {
+        return Some(ip);
+    }
+
+    // Without a certificate, nothing says that the address of an agent behind NAT is better than its name.
+    let peer = &source.peer;
+    let is_certified = peer.fingerprint().is_some() && (peer.has_name(&ip) || !peer.has_name(hostname));
+    if is_certified { Some(ip) } else { None }
+}
+
 fn process(process: Option<link::Process>) -> Result<Process, InvalidMessage> {
     let process = process.ok_or(InvalidMessage::Missing("process"))?;
     let id = process.id.as_ref().try_into();
@@ -267,7 +277,7 @@ fn process(process: Option<link::Process>) -> Result<Process, InvalidMessage> {
     Ok(Process { id, link: process.link, has_moved: process.has_moved })
 }
 
-fn within(what: &'static str, bytes: usize, max: usize) -> Result<(), InvalidMessage> {
+fn check_size(what: &'static str, bytes: usize, max: usize) -> Result<(), InvalidMessage> {
     if bytes > max { Err(InvalidMessage::TooLarge { what, bytes, max }) } else { Ok(()) }
 }
 
@@ -275,12 +285,13 @@ fn nonce(bytes: &[u8]) -> Result<[u8; 16], InvalidMessage> {
     bytes.try_into().map_err(|_| InvalidMessage::Length { field: "nonce", expect: 16 })
 }
 
-fn attach_of(attach: link::Attach, source: &Client) -> Result<Attach, InvalidMessage> {
+fn decode_attach(attach: link::Attach, source: &Client) -> Result<Attach, InvalidMessage> {
     let nonce = nonce(&attach.nonce)?;
-    within("agent info", attach.info.len(), AGENT_BYTES_MAX)?;
+    check_size("agent info", attach.info.len(), AGENT_BYTES_MAX)?;
     if attach.listed.len() > LISTED_MAX {
         return Err(InvalidMessage::TooManyListed);
     }
+
     let digest = attach.digest.as_ref().try_into();
     let digest = digest.map_err(|_| InvalidMessage::Length { field: "digest", expect: 16 })?;
     Ok(Attach {
@@ -336,14 +347,18 @@ fn may_warn() -> bool {
 
 /// Returns the valid items. The others are logged and skipped; the agent repeats them.
 fn valid<T>(items: impl Iterator<Item = Result<T, InvalidMessage>>) -> Vec<T> {
-    let logged = items.inspect(|item| {
-        if let Err(error) = item
-            && may_warn()
-        {
-            tracing::warn!(%error, "skipped an invalid update from an agent");
+    let mut valid = Vec::new();
+    for item in items {
+        match item {
+            Ok(item) => valid.push(item),
+            Err(error) => {
+                if may_warn() {
+                    tracing::warn!(%error, "skipped an invalid update from an agent");
+                }
+            }
         }
-    });
-    logged.flatten().collect()
+    }
+    valid
 }
 
 /// Decodes a message that a framework or an executor has written. If it is invalid, decodes only the given fields.
@@ -366,7 +381,8 @@ fn status_update(update: link::Update) -> Result<StatusUpdate, InvalidMessage> {
         0..=STATUS_BYTES_MAX => update.status,
         _ => wire::only(&update.status, &STATUS_ESSENTIALS).into(),
     };
-    within("status", status.len(), STATUS_BYTES_MAX)?;
+    check_size("status", status.len(), STATUS_BYTES_MAX)?;
+
     let mut status = decode_essentials::<v1::TaskStatus>(&status, "status", &STATUS_ESSENTIALS)?;
     // The masters check only the key, and the framework reads only the status.
     status.task_id.value = key.task.to_string();
@@ -389,9 +405,9 @@ pub(crate) fn forgot(forgot: link::Forgot) -> Result<FromAgent, InvalidMessage> 
     let acknowledged: Result<Vec<_>, InvalidMessage> = forgot
         .updates
         .into_iter()
-        .map(|one| {
-            let key = decode_key(one.key)?;
-            Ok((key.framework, key.task, key.launch, decode_uuid(&one.uuid)?))
+        .map(|update| {
+            let key = decode_key(update.key)?;
+            Ok((key.framework, key.task, key.launch, decode_uuid(&update.uuid)?))
         })
         .collect();
     let frameworks =
@@ -425,12 +441,12 @@ pub(crate) fn inventory(inventory: link::Inventory) -> Result<Inventory, Invalid
         tasks: inventory.tasks.into_iter().map(inventory_task).collect::<Result<_, _>>()?,
         executors: inventory.executors.into_iter().map(inventory_executor).collect::<Result<_, _>>()?,
         frameworks: (inventory.frameworks.into_iter())
-            .map(|one| Ok((decode_id("framework", &one.framework)?, one.info)))
+            .map(|entry| Ok((decode_id("framework", &entry.framework)?, entry.info)))
             .collect::<Result<_, InvalidField>>()?,
         newest: inventory.newest.map(decode_launch).unwrap_or_default(),
         resources: inventory.resources.map(stored_resources).transpose()?,
     };
-    within("inventory", inventory.encoded_len(), INVENTORY_BYTES_MAX)?;
+    check_size("inventory", inventory.encoded_len(), INVENTORY_BYTES_MAX)?;
     Ok(inventory)
 }
 
@@ -441,9 +457,10 @@ fn inventory_task(task: link::InventoryTask) -> Result<InventoryTask, InvalidMes
     if let Some(executor) = &info.executor {
         decode_id::<ExecutorId>("executor_id", &executor.executor_id.value)?;
     }
+
     let role = role_of(&info.resources);
     let acknowledged =
-        (!task.acknowledged.is_empty()).then(|| decode_uuid(&task.acknowledged)).transpose()?;
+        if task.acknowledged.is_empty() { None } else { Some(decode_uuid(&task.acknowledged)?) };
     Ok(InventoryTask {
         framework: key.framework.clone(),
         launch: key.launch,
@@ -464,8 +481,8 @@ fn inventory_executor(executor: link::InventoryExecutor) -> Result<InventoryExec
 
 /// Returns the role that the masters have written into the resources of a launched task.
 fn role_of(resources: &[v1::Resource]) -> Role {
-    let marks = resources.iter().filter_map(|resource| resource.allocation_info.as_ref());
-    marks.filter_map(|mark| mark.role.as_deref()).next().map_or_else(Role::any, Role::from)
+    let allocations = resources.iter().filter_map(|resource| resource.allocation_info.as_ref());
+    allocations.filter_map(|allocation| allocation.role.as_deref()).next().map_or_else(Role::any, Role::from)
 }
 
 #[cfg(test)]

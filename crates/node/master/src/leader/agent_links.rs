@@ -81,7 +81,9 @@ impl OpenLink {
         match &mut message.kind {
             Some(Kind::RunTask(run)) => self.omit_known_framework(run),
             Some(Kind::RunTaskGroup(group)) => {
-                group.tasks.iter_mut().for_each(|run| self.omit_known_framework(run));
+                for run in &mut group.tasks {
+                    self.omit_known_framework(run);
+                }
             }
             Some(Kind::Resources(resources)) => {
                 for resource in resources.taken.iter_mut().chain(&mut resources.made) {
@@ -90,8 +92,9 @@ impl OpenLink {
             }
             _ => {}
         }
+
         // One slot is reserved for the final status.
-        (self.queue.capacity() > 1).then_some(message)
+        if self.queue.capacity() > 1 { Some(message) } else { None }
     }
 
     /// Removes the FrameworkInfo from a launch if the previous launch had the same one.
@@ -101,6 +104,7 @@ impl OpenLink {
             // The state shares its copy, so comparing the content is not necessary.
             *framework == key.framework && (known.as_ptr(), known.len()) == (info.as_ptr(), info.len())
         });
+
         if is_known {
             run.framework_info = None;
         } else {
@@ -140,12 +144,13 @@ impl Links {
     /// Queues a message. If the queue is full, the link is closed.
     pub(crate) fn send(&self, link: Link, message: ToAgent) {
         let mut open = self.open.lock();
-        let Some(known) = open.get_mut(&link) else { return };
-        if let Some(message) = known.admit(message) {
+        let Some(open_link) = open.get_mut(&link) else { return };
+        if let Some(message) = open_link.admit(message) {
             // Sending fails only if the stream is gone. Its reader notices that.
-            let _ = known.queue.try_send(Box::new(Ok(message)));
+            let _ = open_link.queue.try_send(Box::new(Ok(message)));
             return;
         }
+
         tracing::warn!(link = link.serial, "the agent reads too slowly: its link is closed");
         metrics::link_overflowed();
         end(open.remove(&link), Status::unavailable("messages were not read in time"));
@@ -162,11 +167,11 @@ impl Links {
         let is_half_full = queue.capacity() <= LINK_MESSAGES_MAX / 2;
         let charged =
             budgets.scheduler_messages.charge(data).and_then(|data| self.scheduler_messages.charge(data));
-        let admitted = charged.filter(|_| !is_half_full);
-        if admitted.is_none() {
+        if is_half_full || charged.is_none() {
             metrics::message_dropped();
+            return None;
         }
-        admitted
+        charged
     }
 
     /// Closes a link after the queued messages.
@@ -176,16 +181,19 @@ impl Links {
 
     /// Records the id of the agent that attaches on a link, for the log.
     pub(crate) fn identify(&self, link: Link, agent: &str) {
-        if let Some(known) = self.open.lock().get_mut(&link) {
-            agent.clone_into(&mut known.agent);
+        if let Some(open_link) = self.open.lock().get_mut(&link) {
+            agent.clone_into(&mut open_link.agent);
         }
     }
 
     /// Closes a link because the masters cannot accept a message of the agent. The agent tries again, but an operator
     /// must probably remove the cause.
     pub(crate) fn refuse(&self, link: Link, reason: &str) {
-        let Some(agent) = self.open.lock().get(&link).map(|known| known.agent.clone()) else { return };
+        let Some(agent) = self.open.lock().get(&link).map(|open_link| open_link.agent.clone()) else {
+            return;
+        };
         metrics::agent_refused();
+
         let mut refusals = self.refusals.lock();
         if refusals.len() >= REFUSALS_MAX {
             refusals.clear();
@@ -194,6 +202,7 @@ impl Links {
             tracing::warn!(%agent, %reason, "refused an agent, which will try again");
         }
         drop(refusals);
+
         self.end(link, Status::invalid_argument(reason));
     }
 
@@ -209,14 +218,13 @@ impl Links {
         ) {
             return self.refuse(link, &text);
         }
-        self.end(
-            link,
-            match reason {
-                CloseReason::ForeignCluster => Status::permission_denied(text),
-                CloseReason::Copied { .. } => Status::already_exists(text),
-                _ => Status::unavailable(text),
-            },
-        );
+
+        let status = match reason {
+            CloseReason::ForeignCluster => Status::permission_denied(text),
+            CloseReason::Copied { .. } => Status::already_exists(text),
+            _ => Status::unavailable(text),
+        };
+        self.end(link, status);
     }
 
     /// Closes a link with this status.
@@ -229,7 +237,9 @@ impl Links {
     /// Closes all links.
     pub(crate) fn close_all(&self, reason: &str) {
         let all = std::mem::take(&mut *self.open.lock());
-        all.into_values().for_each(|link| end(Some(link), Status::unavailable(reason)));
+        for link in all.into_values() {
+            end(Some(link), Status::unavailable(reason));
+        }
         metrics::links_open(0);
     }
 }

@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// Maximum number of tasks in the queue of the effects task. Further tasks wait in the leader task.
-pub(crate) const WORK_MAX: usize = 4096;
+pub(crate) const EFFECT_TASKS_MAX: usize = 4096;
 
 /// Maximum size of the offers in one event, in bytes of protobuf. Clients limit the size of an event: the default of
 /// gRPC is 4 MiB, and JSON is several times larger than protobuf.
@@ -66,9 +66,9 @@ type OfferBatch = BTreeMap<FrameworkId, Vec<OfferId>>;
 
 impl EffectExecutor {
     /// Executes tasks until the queue is closed and empty.
-    pub(crate) async fn run(self, leader: Arc<LeaderHandle>, mut works: mpsc::Receiver<EffectTask>) {
-        while let Some(work) = works.recv().await {
-            match work {
+    pub(crate) async fn run(self, leader: Arc<LeaderHandle>, mut tasks: mpsc::Receiver<EffectTask>) {
+        while let Some(task) = tasks.recv().await {
+            match task {
                 EffectTask::Perform { index, effects } => self.perform(index, effects),
                 EffectTask::Open { stream, subscribed } => self.open(stream, *subscribed, leader.clone()),
                 EffectTask::Send { link, message } => self.send(&leader, link, &message),
@@ -83,12 +83,16 @@ impl EffectExecutor {
         let published = self.handles.newest();
         let pending = open_work_of_framework(&published.state, &stream.framework);
         self.streams.open(stream.clone(), leader, subscribed);
+
         let framework = published.state.framework(&stream.framework);
-        if framework.and_then(|framework| framework.stream()).is_none_or(|(_, epoch)| epoch != stream.epoch) {
+        let current = framework.and_then(|framework| framework.stream());
+        let has_ended = current.is_none_or(|(_, epoch)| epoch != stream.epoch);
+        if has_ended {
             let newest = framework.and_then(|framework| framework.last_stream());
             let error = newest.and_then(|newest| stream.replaced_by(newest));
             return self.streams.close(&stream.framework, stream.epoch, error);
         }
+
         self.perform_in(&published, None, pending);
         stream.listed_up_to(published.index);
     }
@@ -132,6 +136,7 @@ impl EffectExecutor {
                 }
             }
         }
+
         for (framework, list) in offers_by_framework {
             self.with_stream(state, &framework, index, |stream| send_offers(state, stream, &list));
         }
@@ -154,6 +159,7 @@ impl EffectExecutor {
         let Some(stream) = self.streams.get(framework) else {
             return;
         };
+
         let current = state.framework(framework).and_then(|framework| framework.stream());
         let is_current = current.is_some_and(|(_, epoch)| epoch == stream.epoch);
         if is_current && !index.is_some_and(|index| stream.has_listed(index)) {
@@ -164,9 +170,10 @@ impl EffectExecutor {
     fn send(&self, leader: &LeaderHandle, link: Link, message: &ToAgent) {
         let published = self.handles.newest();
         if let ToAgent::Attached { how, .. } = message {
-            metrics::attached(how_label(*how));
+            metrics::attached(attach_method_label(*how));
             self.handles.counts.attached(*how);
         }
+
         let built = agent_link_codec::to_agent(&published.state, leader.term, self.silence_max, message);
         match built {
             Some(built) => self.links.send(link, built),
@@ -177,7 +184,7 @@ impl EffectExecutor {
     }
 }
 
-fn how_label(how: AttachMethod) -> &'static str {
+fn attach_method_label(how: AttachMethod) -> &'static str {
     match how {
         AttachMethod::Registered => "registered",
         AttachMethod::Digest => "digest",
@@ -211,6 +218,7 @@ fn in_batches<T: Message>(messages: impl Iterator<Item = T>, mut send: impl FnMu
         batch_bytes += bytes;
         batch.push(message);
     }
+
     if !batch.is_empty() {
         send(batch);
     }

@@ -28,7 +28,7 @@ pub(crate) const ALL_STREAMS_BYTES_MAX: usize = 2 * STREAM_BYTES_MAX;
 /// memory allocator.
 const EVENT_OVERHEAD: usize = size_of::<Entry>() + 48;
 /// Maximum capacity that an empty queue keeps, in events.
-const KEPT_EVENTS_MAX: usize = 1024;
+const IDLE_CAPACITY_MAX: usize = 1024;
 
 /// Encoding of the events in a queue. Events are encoded when they are queued, so the memory limit applies to their
 /// final size. Only statuses are encoded when the connection can send them.
@@ -81,7 +81,7 @@ impl Entry {
 #[derive(Debug)]
 pub(crate) struct Queue {
     shared: Arc<Shared>,
-    form: EventEncoding,
+    encoding: EventEncoding,
     bytes_max: usize,
 }
 
@@ -89,18 +89,18 @@ pub(crate) struct Queue {
 #[derive(Debug)]
 pub(crate) struct QueueReader {
     shared: Arc<Shared>,
-    form: EventEncoding,
+    encoding: EventEncoding,
     /// The state that contains the queued statuses.
     handles: StateHandles,
 }
 
 #[derive(Debug)]
 struct Shared {
-    waiting: Mutex<Buffer>,
+    buffer: Mutex<Buffer>,
     /// Memory of all queued events.
     usage: QueueUsage,
     /// Notifies the receiver of a new event or the end of the queue.
-    news: Notify,
+    changed: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -124,31 +124,31 @@ pub(crate) enum PushResult {
 
 /// Creates a queue with the default limit.
 pub(crate) fn queue(
-    form: EventEncoding,
+    encoding: EventEncoding,
     handles: StateHandles,
     memory: &QueueMemory,
 ) -> (Queue, QueueReader) {
-    with_bound(form, handles, memory, STREAM_BYTES_MAX)
+    with_bound(encoding, handles, memory, STREAM_BYTES_MAX)
 }
 
 fn with_bound(
-    form: EventEncoding,
+    encoding: EventEncoding,
     handles: StateHandles,
     memory: &QueueMemory,
     bytes_max: usize,
 ) -> (Queue, QueueReader) {
     let shared =
-        Arc::new(Shared { waiting: Mutex::default(), usage: memory.open(), news: Notify::default() });
-    (Queue { shared: shared.clone(), form, bytes_max }, QueueReader { shared, form, handles })
+        Arc::new(Shared { buffer: Mutex::default(), usage: memory.open(), changed: Notify::default() });
+    (Queue { shared: shared.clone(), encoding, bytes_max }, QueueReader { shared, encoding, handles })
 }
 
 impl Queue {
     /// Queues an event. If the queue is full, it is cleared and closed.
     pub(crate) fn push(&self, event: &Event, outbox: Option<OutboxPosition>) -> PushResult {
-        if self.shared.waiting.lock().ended {
+        if self.shared.buffer.lock().ended {
             return PushResult::Ended;
         }
-        self.push_entry(Entry::Event(Queued { event: self.form.write(event), outbox }))
+        self.push_entry(Entry::Event(Queued { event: self.encoding.write(event), outbox }))
     }
 
     /// Queues the status that `effect` names. If the queue is full, it is cleared and closed.
@@ -164,68 +164,74 @@ impl Queue {
     /// Waits until the queue is evicted or its receiver is dropped, and then clears and closes it.
     pub(crate) async fn evicted(&self) -> PushResult {
         self.shared.usage.evicted().await;
-        self.overflow(self.shared.waiting.lock())
+        self.overflow(self.shared.buffer.lock())
     }
 
     fn push_entry(&self, entry: Entry) -> PushResult {
-        let mut waiting = self.shared.waiting.lock();
-        if waiting.ended {
+        let mut buffer = self.shared.buffer.lock();
+        if buffer.ended {
             return PushResult::Ended;
         }
+
         let usage = &self.shared.usage;
         if usage.is_evicted() || usage.bytes().saturating_add(entry.cost()) > self.bytes_max {
-            return self.overflow(waiting);
+            return self.overflow(buffer);
         }
-        self.shared.push(&mut waiting, entry);
-        drop(waiting);
-        self.shared.news.notify_one();
+
+        self.shared.push(&mut buffer, entry);
+        drop(buffer);
+        self.shared.changed.notify_one();
         PushResult::Done
     }
 
-    fn overflow(&self, mut waiting: MutexGuard<'_, Buffer>) -> PushResult {
-        let result = if waiting.ended { PushResult::Ended } else { PushResult::Overflowed };
-        let dropped = self.shared.clear(&mut waiting);
-        drop(waiting);
+    fn overflow(&self, mut buffer: MutexGuard<'_, Buffer>) -> PushResult {
+        let result = if buffer.ended { PushResult::Ended } else { PushResult::Overflowed };
+        let dropped = self.shared.clear(&mut buffer);
+        drop(buffer);
         // The queue may contain many events, so free them after releasing the lock.
         drop(dropped);
-        self.shared.news.notify_one();
+        self.shared.changed.notify_one();
         result
     }
 
     /// Closes the queue after the queued events, with a final ERROR event if `error` is set.
     pub(crate) fn end(&self, error: Option<&str>) {
-        let mut waiting = self.shared.waiting.lock();
-        if let (false, Some(text)) = (waiting.ended, error) {
+        let mut buffer = self.shared.buffer.lock();
+        if !buffer.ended
+            && let Some(text) = error
+        {
             // The final ERROR event may exceed the limit.
-            let event = Entry::Event(Queued { event: self.form.write(&events::error(text)), outbox: None });
-            self.shared.push(&mut waiting, event);
+            let event =
+                Entry::Event(Queued { event: self.encoding.write(&events::error(text)), outbox: None });
+            self.shared.push(&mut buffer, event);
         }
-        waiting.ended = true;
-        drop(waiting);
-        self.shared.news.notify_one();
+
+        buffer.ended = true;
+        drop(buffer);
+        self.shared.changed.notify_one();
     }
 }
 
 impl Shared {
-    fn push(&self, waiting: &mut Buffer, entry: Entry) {
+    fn push(&self, buffer: &mut Buffer, entry: Entry) {
         self.usage.add(entry.cost());
-        waiting.events.push_back(entry);
+        buffer.events.push_back(entry);
     }
 
-    fn pop(&self, waiting: &mut Buffer) -> Option<Entry> {
-        let entry = waiting.events.pop_front()?;
+    fn pop(&self, buffer: &mut Buffer) -> Option<Entry> {
+        let entry = buffer.events.pop_front()?;
         self.usage.remove(entry.cost());
-        if waiting.events.is_empty() && waiting.events.capacity() > KEPT_EVENTS_MAX {
-            waiting.events = VecDeque::new();
+        if buffer.events.is_empty() && buffer.events.capacity() > IDLE_CAPACITY_MAX {
+            buffer.events = VecDeque::new();
         }
         Some(entry)
     }
 
     /// Closes the queue and returns its events.
-    fn clear(&self, waiting: &mut Buffer) -> VecDeque<Entry> {
+    fn clear(&self, buffer: &mut Buffer) -> VecDeque<Entry> {
         self.usage.clear();
-        waiting.ended = true;
-        std::mem::take(&mut waiting.events)
+        buffer.ended = true;
+        std::mem::take(&mut buffer.events)
     }
 }
 
@@ -234,19 +240,19 @@ impl QueueReader {
     pub(crate) async fn next(&mut self) -> Option<Queued> {
         loop {
             let (entry, ended) = {
-                let mut waiting = self.shared.waiting.lock();
-                (self.shared.pop(&mut waiting), waiting.ended)
+                let mut buffer = self.shared.buffer.lock();
+                (self.shared.pop(&mut buffer), buffer.ended)
             };
             match entry {
                 Some(Entry::Event(queued)) => return Some(queued),
                 Some(Entry::Status(effect)) => {
                     // The framework may have acknowledged the status since it was queued.
                     if let Some(event) = events::of_status(&self.handles.newest().state, &effect) {
-                        return Some(Queued { event: self.form.write(&event), outbox: None });
+                        return Some(Queued { event: self.encoding.write(&event), outbox: None });
                     }
                 }
                 None if ended => return None,
-                None => self.shared.news.notified().await,
+                None => self.shared.changed.notified().await,
             }
         }
     }
@@ -254,7 +260,7 @@ impl QueueReader {
 
 impl Drop for QueueReader {
     fn drop(&mut self) {
-        let dropped = self.shared.clear(&mut self.shared.waiting.lock());
+        let dropped = self.shared.clear(&mut self.shared.buffer.lock());
         drop(dropped);
         self.shared.usage.evict();
     }
@@ -349,7 +355,7 @@ mod tests {
         let evicted = queues.iter().find(|(queue, _)| queue.shared.usage.is_evicted());
         let (queue, _) = evicted.expect("the limit of all queues is less than their sum");
         assert_ne!(queue.evicted().await, PushResult::Done);
-        assert_eq!(queue.shared.waiting.lock().events.len(), 0);
+        assert_eq!(queue.shared.buffer.lock().events.len(), 0);
     }
 
     #[tokio::test]
@@ -364,7 +370,7 @@ mod tests {
         closed.end(None);
         open.push(&events::heartbeat(), None);
         assert_eq!(closed.evicted().await, PushResult::Ended);
-        assert_eq!(closed.shared.waiting.lock().events.len(), 0);
+        assert_eq!(closed.shared.buffer.lock().events.len(), 0);
         drop(reader);
         assert_eq!(open.evicted().await, PushResult::Ended);
     }
@@ -374,7 +380,7 @@ mod tests {
         let (queue, reader) = with_room_for(2);
         queue.push(&events::heartbeat(), None);
         drop(reader);
-        assert_eq!(queue.shared.waiting.lock().events.len(), 0);
+        assert_eq!(queue.shared.buffer.lock().events.len(), 0);
         assert_eq!(queue.push(&events::heartbeat(), None), PushResult::Ended);
     }
 
@@ -414,10 +420,10 @@ mod tests {
             (EventEncoding::Record(ContentType::Protobuf), b"2\n\x08\x08"),
             (EventEncoding::Message, b"\x08\x08"),
         ];
-        for (form, expect) in table {
-            let (queue, mut reader) = queue(form, handles(State::new()), &QueueMemory::new(usize::MAX));
+        for (encoding, expect) in table {
+            let (queue, mut reader) = queue(encoding, handles(State::new()), &QueueMemory::new(usize::MAX));
             queue.push(&events::heartbeat(), None);
-            assert_eq!(reader.next().await.expect("an event").event, expect, "{form:?}");
+            assert_eq!(reader.next().await.expect("an event").event, expect, "{encoding:?}");
         }
     }
 }

@@ -82,14 +82,18 @@ pub(crate) fn of_status(state: &State, effect: &Effect) -> Option<Event> {
         Effect::SendUpdate { framework, task, uuid } => {
             let task = state.task(framework, task)?;
             let pending = task.pending()?;
-            let status = status::of_report(pending).filter(|_| pending.uuid == Some(*uuid))?;
+            let status = status::of_report(pending)?;
+            if pending.uuid != Some(*uuid) {
+                return None;
+            }
+
             // The agent has written the status, and could name another agent.
             Some(update(v1::TaskStatus { agent_id: Some(agent_id(&task.agent)), ..status }))
         }
         Effect::SendOperation { framework, operation, uuid } => {
             let known = state.operation(framework, operation)?;
             let is_awaited = known.finished && known.uuid == *uuid;
-            is_awaited.then(|| update_operation(status::of_known_operation(known)))
+            if is_awaited { Some(update_operation(status::of_known_operation(known))) } else { None }
         }
         _ => None,
     }

@@ -51,19 +51,20 @@ pub(crate) async fn run(deps: Deps, leadership: watch::Sender<Leadership>, stop:
     metrics::begin();
     let mut raft = deps.consensus.leadership();
     loop {
-        let now = raft.borrow_and_update().clone();
-        if now.is_self {
-            lead(&deps, &leadership, now.term, &mut raft, &stop).await;
-            end(&deps, &leadership, now.term);
-            if !stop.is_cancelled() && current(&raft, now.term) {
+        let raft_state = raft.borrow_and_update().clone();
+        if raft_state.is_self {
+            lead(&deps, &leadership, raft_state.term, &mut raft, &stop).await;
+            end(&deps, &leadership, raft_state.term);
+            if !stop.is_cancelled() && leads_in(&raft, raft_state.term) {
                 // Raft still sees this master as the leader. Its term ended early because BeginTerm failed, the quorum
                 // was lost, or commands were lost that clients believe to be accepted. Begin the term again.
                 tokio::time::sleep(RETRY_PAUSE).await;
                 raft.mark_changed();
             }
         } else {
-            leadership.send_if_modified(|known| replace(known, following(&now)));
+            leadership.send_if_modified(|known| replace(known, following(&raft_state)));
         }
+
         tokio::select! {
             changed = raft.changed() => if changed.is_err() { return },
             () = stop.cancelled() => return,
@@ -71,31 +72,34 @@ pub(crate) async fn run(deps: Deps, leadership: watch::Sender<Leadership>, stop:
     }
 }
 
-fn current(raft: &watch::Receiver<RaftLeadership>, term: u64) -> bool {
-    let now = raft.borrow();
-    now.is_self && now.term == term
+fn leads_in(raft: &watch::Receiver<RaftLeadership>, term: u64) -> bool {
+    let raft_state = raft.borrow();
+    raft_state.is_self && raft_state.term == term
 }
 
-fn following(now: &RaftLeadership) -> Leadership {
-    match &now.leader {
-        Some((_, node)) if !now.is_self => {
-            Leadership::Following { term: now.term, leader: Arc::from(node.client.as_str()) }
+fn following(raft_state: &RaftLeadership) -> Leadership {
+    match &raft_state.leader {
+        Some((_, node)) if !raft_state.is_self => {
+            Leadership::Following { term: raft_state.term, leader: Arc::from(node.client.as_str()) }
         }
-        _ => Leadership::Electing { term: now.term },
+        _ => Leadership::Electing { term: raft_state.term },
     }
 }
 
 /// Returns true if `known` has changed.
 fn replace(known: &mut Leadership, new: Leadership) -> bool {
-    let same = match (&*known, &new) {
-        (Leadership::Electing { term: a }, Leadership::Electing { term: b }) => a == b,
-        (Leadership::Following { term: a, leader: x }, Leadership::Following { term: b, leader: y }) => {
-            a == b && x == y
+    let is_same = match (&*known, &new) {
+        (Leadership::Electing { term: old_term }, Leadership::Electing { term: new_term }) => {
+            old_term == new_term
         }
+        (
+            Leadership::Following { term: old_term, leader: old_leader },
+            Leadership::Following { term: new_term, leader: new_leader },
+        ) => old_term == new_term && old_leader == new_leader,
         _ => false,
     };
     *known = new;
-    !same
+    !is_same
 }
 
 /// Proposes BeginTerm and leads until the term ends.
@@ -108,6 +112,7 @@ async fn lead(
 ) {
     let elected = Instant::now();
     leadership.send_if_modified(|known| replace(known, Leadership::Electing { term }));
+
     let (leader, inbox) = LeaderHandle::new(
         term,
         deps.consensus.clone(),
@@ -115,6 +120,7 @@ async fn lead(
         deps.config.allocation_interval,
     );
     let mut entries = open_feed(deps, term);
+
     let over = term_over(raft, term);
     tokio::pin!(over);
     let begun = tokio::select! {
@@ -123,17 +129,20 @@ async fn lead(
         () = stop.cancelled() => None,
     };
     let Some(first) = begun else { return };
+
     tracing::info!(term, index = first.index, took_ms = elected.elapsed().as_millis(), "this master leads");
     metrics::term_begun(elected.elapsed());
     metrics::leading(true);
+
     // Clients get responses from here on. Ignore earlier losses: they belong to handles whose clients already know.
     let mut losses = deps.consensus.losses();
     // Publish the handle before the leader's state machine has read the state. Requests can be proposed at once, and
     // messages to the leader task wait in its queue.
     leadership.send_replace(Leadership::Leading(leader.clone()));
-    let Some(mut work) = Term::begin(deps, leader.clone(), inbox, first).await else { return };
+    let Some(mut running_term) = Term::begin(deps, leader.clone(), inbox, first).await else { return };
+
     tokio::select! {
-        () = work.run(&mut entries) => {}
+        () = running_term.run(&mut entries) => {}
         () = &mut over => tracing::info!(term, "this master does not lead any more"),
         // Close all streams and links. If clients stayed connected to a leader without a quorum, the next leader would
         // treat them as disconnected.
@@ -148,9 +157,10 @@ async fn lead(
         () = leader.repeat.cancelled() => {}
         () = stop.cancelled() => {}
     }
+
     // Publish the change before the streams end, so that reconnecting clients are redirected at once.
     leadership.send_replace(Leadership::Electing { term });
-    work.end().await;
+    running_term.end().await;
 }
 
 fn open_feed(deps: &Deps, term: u64) -> mpsc::Receiver<AppliedEntry> {
@@ -162,8 +172,12 @@ fn open_feed(deps: &Deps, term: u64) -> mpsc::Receiver<AppliedEntry> {
 /// Removes everything that belongs to the term and closes all streams and links.
 fn end(deps: &Deps, leadership: &watch::Sender<Leadership>, term: u64) {
     deps.handles.feed.store(None);
-    let now = deps.consensus.leadership().borrow().clone();
-    let next = if now.term == term && now.is_self { Leadership::Electing { term } } else { following(&now) };
+    let raft_state = deps.consensus.leadership().borrow().clone();
+    let next = if raft_state.term == term && raft_state.is_self {
+        Leadership::Electing { term }
+    } else {
+        following(&raft_state)
+    };
     leadership.send_replace(next);
     metrics::leading(false);
     deps.streams.close_all();
@@ -172,7 +186,7 @@ fn end(deps: &Deps, leadership: &watch::Sender<Leadership>, term: u64) {
 
 async fn term_over(raft: &mut watch::Receiver<RaftLeadership>, term: u64) {
     // An error means that consensus has stopped, which also ends the term.
-    let _ = raft.wait_for(|now| !(now.is_self && now.term == term)).await;
+    let _ = raft.wait_for(|raft_state| !(raft_state.is_self && raft_state.term == term)).await;
 }
 
 /// Proposes BeginTerm and waits until it is applied. Returns the entry that contains it, or `None` if the term cannot
@@ -185,17 +199,21 @@ async fn begin(
 ) -> Option<AppliedEntry> {
     let state = &deps.handles.newest().state;
     deps.clock.begin_term(state.now(), state.wall());
+
     let (cluster, incarnation) = deps.consensus.identity();
     let Some(cluster) = cluster else {
         tracing::error!("this node leads, but its data directory contains no cluster id");
         return None;
     };
+
     let policy = Some(deps.initial_policy.clone());
     let (node, cause) = deps.consensus.last_candidacy();
     let is_repeated = state.term() == term && state.incarnation() == incarnation;
-    let election = (!is_repeated).then(|| Election { leader: node.0, cause: cause.to_string() });
+    let election =
+        if is_repeated { None } else { Some(Election { leader: node.0, cause: cause.to_string() }) };
     let command =
         Command::BeginTerm(BeginTerm { cluster, incarnation, level: deps.feature_level, policy, election });
+
     let proposed = loop {
         match leader.propose_own(&command).await {
             Ok(proposed) => break proposed,
@@ -208,6 +226,7 @@ async fn begin(
             ) => tokio::time::sleep(RETRY_PAUSE).await,
         }
     };
+
     let answer = proposed.resolved().await.ok()?;
     if answer.outcome != mesarch_state::Outcome::TermBegun {
         let reason = match &answer.outcome {
@@ -218,6 +237,7 @@ async fn begin(
         tokio::time::sleep(REFUSED_PAUSE).await;
         return None;
     }
+
     while let Some(entry) = entries.recv().await {
         if entry.index == answer.index {
             deps.clock.catch_up(entry.published.state.now());

@@ -153,7 +153,6 @@ impl LeaderHandle {
     ) -> (Arc<Self>, mpsc::Receiver<LeaderInput>) {
         let (inbox, messages) = mpsc::channel(INBOX_MAX);
         let declines_wait = allocation_interval >= BATCHING_INTERVAL_MIN;
-        let (refused_clients, allocation, cluster_metrics) = Default::default();
         let leader = Self {
             term,
             since: wall_now(),
@@ -163,9 +162,9 @@ impl LeaderHandle {
             consensus,
             handles,
             declines_wait,
-            refused_clients,
-            allocation,
-            cluster_metrics,
+            refused_clients: RefusedClients::default(),
+            allocation: Default::default(),
+            cluster_metrics: Default::default(),
             changed_stacks: ChangedStacks::default(),
             router: Default::default(),
             volume_requests: Default::default(),
@@ -208,6 +207,7 @@ impl LeaderHandle {
             tracing::error!(%error, "refused a command that no master could read in its log");
             return Err(EnqueueError::Unreadable);
         }
+
         options.can_wait &= self.declines_wait;
         let proposed = self.consensus.propose_in(options, self.term, bytes).await;
         proposed.map(PendingProposal).map_err(|error| refused(&error))
@@ -232,6 +232,7 @@ impl Encoded {
         let grows = known.is_none_or(|known| {
             subscribe.spec.info.len() > known.spec.info.len() + RESERVE_COMMAND_BYTES_MAX
         });
+
         let mut encoded = Self::from(&Command::Subscribe(subscribe));
         if grows {
             encoded.options.reserve = ReserveUse::None;
@@ -248,10 +249,11 @@ impl From<&Command> for Encoded {
         // resources are offered again.
         let can_wait = matches!(command, Command::DeclineOffers(_));
         // These can be large, and an agent or framework that cannot return loses its tasks.
-        let returns = matches!(command, Command::AttachAgent(_) | Command::Subscribe(_));
+        let is_reconnect = matches!(command, Command::AttachAgent(_) | Command::Subscribe(_));
+
         let bytes = command.encode();
         let requirements = requirements(command);
-        let is_allowed = returns || bytes.len() <= RESERVE_COMMAND_BYTES_MAX;
+        let is_allowed = is_reconnect || bytes.len() <= RESERVE_COMMAND_BYTES_MAX;
         let reserve = if is_allowed { requirements.reserve } else { ReserveUse::None };
         Self {
             bytes,

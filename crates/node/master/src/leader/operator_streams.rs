@@ -102,15 +102,36 @@ struct Open {
     next: u64,
 }
 
+impl Open {
+    /// Returns the index of the oldest permit of the principal that has the most permits.
+    fn oldest_of_busiest(&self) -> Option<usize> {
+        let mut counts = HashMap::<&str, usize>::new();
+        for permit in &self.permits {
+            *counts.entry(&permit.principal).or_default() += 1;
+        }
+
+        let most = counts.values().max();
+        self.permits.iter().position(|permit| counts.get(permit.principal.as_str()) == most)
+    }
+
+    /// Removes the permit at `index` and ends its stream, to make room for a new subscriber.
+    fn evict(&mut self, index: usize) {
+        if let Some(permit) = self.permits.remove(index) {
+            // The stream may already have ended.
+            let _ = permit.close.send(CloseReason::Replaced);
+        }
+    }
+}
+
 /// The slot of a subscriber. Dropping it frees the slot.
 #[derive(Debug)]
 pub(crate) struct SubscriberSlot {
     open: Arc<Mutex<Open>>,
     number: u64,
-    /// All slots of the principal share this, so its number of owners is their number.
+    /// Shared by all slots of the principal, so its reference count is the number of these slots.
     principal: Arc<str>,
     /// Receives the reason if the subscriber must leave.
-    taken: oneshot::Receiver<CloseReason>,
+    closed: oneshot::Receiver<CloseReason>,
 }
 
 impl Subscribers {
@@ -129,22 +150,21 @@ impl Subscribers {
             .and_then(std::sync::Weak::upgrade)
             .unwrap_or_else(|| principal.into());
         open.principals.insert(principal.to_owned(), Arc::downgrade(&shared));
-        if open.permits.len() >= SUBSCRIBERS_MAX {
-            let mut counts = HashMap::<&str, usize>::new();
-            open.permits.iter().for_each(|permit| *counts.entry(&permit.principal).or_default() += 1);
-            let most = counts.values().max();
-            let index = open.permits.iter().position(|permit| counts.get(permit.principal.as_str()) == most);
-            let oldest = index.and_then(|index| open.permits.remove(index));
-            // The stream may already have ended.
-            let _ = oldest.map(|permit| permit.close.send(CloseReason::Replaced));
+
+        if open.permits.len() >= SUBSCRIBERS_MAX
+            && let Some(index) = open.oldest_of_busiest()
+        {
+            open.evict(index);
         }
+
         let number = open.next;
-        let (close, taken) = oneshot::channel();
+        let (close, closed) = oneshot::channel();
         open.next += 1;
         open.permits.push_back(SubscriberPermit { number, principal: principal.to_owned(), close });
         metrics::subscribers_open(open.permits.len());
         drop(open);
-        SubscriberSlot { open: self.open.clone(), number, principal: shared, taken }
+
+        SubscriberSlot { open: self.open.clone(), number, principal: shared, closed }
     }
 
     /// Ends the oldest stream of a principal that does not see everything, if it has no room for another one.
@@ -153,8 +173,7 @@ impl Subscribers {
         let own: Vec<_> =
             (0..open.permits.len()).filter(|index| open.permits[*index].principal == principal).collect();
         if own.len() >= PRIVATE_STREAMS_MAX {
-            // The stream may already have ended.
-            let _ = open.permits.remove(own[0]).map(|permit| permit.close.send(CloseReason::Replaced));
+            open.evict(own[0]);
         }
     }
 
@@ -198,6 +217,7 @@ pub(crate) fn queue(first: impl IntoIterator<Item = Bytes>, state_copies: &Queue
     let (sender, records) = mpsc::channel(RECORDS_MAX);
     let records = Arc::new(Mutex::new(records));
     let waiting_bytes = Arc::new(AtomicUsize::new(0));
+
     let mut bytes = 0;
     for record in first {
         bytes += record.len();
@@ -206,6 +226,7 @@ pub(crate) fn queue(first: impl IntoIterator<Item = Bytes>, state_copies: &Queue
     }
     waiting_bytes.store(bytes, Ordering::Relaxed);
     let bytes_max = BYTES_MAX.saturating_add(bytes);
+
     let state_copy = Arc::new(state_copies.open());
     state_copy.add(bytes);
     let queue = Queue {
@@ -218,7 +239,7 @@ pub(crate) fn queue(first: impl IntoIterator<Item = Bytes>, state_copies: &Queue
 }
 
 impl Queue {
-    /// Fails if more records wait than one of this many `streams` may have.
+    /// Fails if the queued records exceed this stream's share of the limit, which is divided among `streams`.
     fn check_share(&self, streams: usize) -> Result<(), CloseReason> {
         let share = self.bytes_max - BYTES_MAX + BYTES_MAX / streams;
         if self.waiting_bytes.load(Ordering::Relaxed) > share { Err(CloseReason::TooSlow) } else { Ok(()) }
@@ -229,6 +250,7 @@ impl Queue {
         if waiting.saturating_add(record.len()) > self.bytes_max {
             return Err(CloseReason::TooSlow);
         }
+
         self.records.try_send(record.clone()).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => CloseReason::TooSlow,
             mpsc::error::TrySendError::Closed(_) => CloseReason::Gone,
@@ -241,9 +263,11 @@ impl Records {
     ///
     /// A connection asks for the second record when it has sent the first one, except for a small rest.
     pub(crate) async fn next(&mut self) -> Option<Bytes> {
-        if std::mem::replace(&mut self.has_begun, true) {
+        if self.has_begun {
             self.state_copy.clear();
         }
+        self.has_begun = true;
+
         let record = poll_fn(|context| self.records.lock().poll_recv(context)).await?;
         self.waiting_bytes.fetch_sub(record.len(), Ordering::Relaxed);
         Some(record)
@@ -297,10 +321,10 @@ impl Subscription {
                 biased;
                 () = &mut deposed => Err(CloseReason::NotLeader),
                 () = self.caller.outdated.cancelled() => Err(CloseReason::Permissions),
-                taken = &mut self.permit.taken => Err(taken.unwrap_or(CloseReason::Replaced)),
+                closed = &mut self.permit.closed => Err(closed.unwrap_or(CloseReason::Replaced)),
                 () = self.queue.records.closed() => Err(CloseReason::Gone),
                 () = self.queue.state_copy.evicted() => Err(CloseReason::TooSlow),
-                moment = self.events.recv() => self.take(moment),
+                event = self.events.recv() => self.forward(event),
                 _ = heartbeats.tick() => self.queue.push(&self.heartbeat),
             };
             if let Err(end) = pushed {
@@ -309,14 +333,14 @@ impl Subscription {
         }
     }
 
-    fn take(&self, moment: Result<StateEvent, RecvError>) -> Result<(), CloseReason> {
-        match moment {
-            Ok(StateEvent::Applied(step)) if step.after.index > self.from => {
+    fn forward(&self, event: Result<StateEvent, RecvError>) -> Result<(), CloseReason> {
+        match event {
+            Ok(StateEvent::Applied(delta)) if delta.after.index > self.from => {
                 let viewer = Viewer(&self.caller.permissions);
-                let write = || (self.write)(&step, viewer, self.content_type);
-                let permit = usize::from(self.content_type == ContentType::Protobuf);
+                let write = || (self.write)(&delta, viewer, self.content_type);
+                let encoding = usize::from(self.content_type == ContentType::Protobuf);
                 let records = if viewer.sees_all_details() {
-                    step.written[permit].get_or_init(write)
+                    delta.written[encoding].get_or_init(write)
                 } else {
                     self.queue.check_share(Arc::strong_count(&self.permit.principal))?;
                     &write()
@@ -396,7 +420,9 @@ mod tests {
         let subscribers = Subscribers::default();
         let events = StateEventBroker::default();
         let (subscription, records) = subscription(&subscribers, &events, 7);
-        (6..=10).for_each(|index| step(&events, index));
+        for index in 6..=10 {
+            step(&events, index);
+        }
         drop(events);
         assert_eq!(subscription.run().await, CloseReason::Stopping);
         assert_eq!(rest(records).await, ["state", "8", "9", "10"]);
@@ -415,7 +441,9 @@ mod tests {
         step(&events, 1);
         assert_eq!(slow.run().await, CloseReason::TooSlow);
         let (behind, _records) = subscription(&subscribers, &events, 0);
-        (1..=2000).for_each(|index| step(&events, index));
+        for index in 1..=2000 {
+            step(&events, index);
+        }
         assert_eq!(behind.run().await, CloseReason::TooSlow);
     }
 
@@ -510,15 +538,15 @@ mod tests {
         let take = |stream: &mut Subscription, index| {
             step(&events, index);
             let event = stream.events.try_recv().unwrap();
-            stream.take(Ok(event))
+            stream.forward(Ok(event))
         };
         assert_eq!([take(&mut stream, 1), take(&mut stream, 2)], [Ok(()); 2]);
         let _others: Vec<_> = (1..PRIVATE_STREAMS_MAX).map(|_| subscribers.enter("")).collect();
         assert_eq!(take(&mut stream, 3), Err(CloseReason::TooSlow));
 
         subscribers.make_room_for_private("other");
-        assert!(stream.permit.taken.try_recv().is_err());
+        assert!(stream.permit.closed.try_recv().is_err());
         subscribers.make_room_for_private("");
-        assert_eq!(stream.permit.taken.try_recv(), Ok(CloseReason::Replaced));
+        assert_eq!(stream.permit.closed.try_recv(), Ok(CloseReason::Replaced));
     }
 }

@@ -86,8 +86,10 @@ impl Common {
         let now = self.now();
         while self.used.load(Relaxed) > self.bytes_max {
             let filled = || queues.values().filter(|account| account.bytes.load(Relaxed) > 0);
-            let slowest = filled().max_by_key(|account| account.weight(now));
-            let Some(slowest) = slowest.filter(|_| filled().count() > 1) else { return };
+            let Some(slowest) = filled().max_by_key(|account| account.weight(now)) else { return };
+            if filled().count() <= 1 {
+                return;
+            }
             self.evict(slowest);
         }
     }
@@ -115,11 +117,13 @@ impl QueueUsage {
         if self.is_evicted() {
             return;
         }
+
         // The sum is never less than its parts, whatever other threads do.
         let used = self.common.used.fetch_add(bytes, Relaxed) + bytes;
         if self.account.bytes.fetch_add(bytes, Relaxed) == 0 {
             self.account.waiting_since.store(self.common.now(), Relaxed);
         }
+
         if used > self.common.bytes_max {
             self.common.make_room();
         }

@@ -28,14 +28,16 @@ impl RefusedClients {
     fn take(&self) -> Option<Input> {
         let other = self.other.swap(false, Ordering::Relaxed);
         let framework = self.framework.swap(false, Ordering::Relaxed);
-        (other || framework).then_some(Input::ClientsRefused { only_frameworks: !other })
+        if other || framework { Some(Input::ClientsRefused { only_frameworks: !other }) } else { None }
     }
 
     /// Passes an input to the leader's state machine, after the refused clients. Every step runs the timers, and a refused
     /// client may be the one whose time is over.
     pub(super) fn step(&self, leader: &mut Leader, state: &State, now: Millis, input: Input) -> Vec<Output> {
-        let refused = self.take().map(|refused| leader.step(state, now, refused));
-        let mut outputs = refused.unwrap_or_default();
+        let mut outputs = match self.take() {
+            Some(refused) => leader.step(state, now, refused),
+            None => Vec::new(),
+        };
         outputs.append(&mut leader.step(state, now, input));
         outputs
     }

@@ -23,7 +23,11 @@ impl Requirements {
     /// Checks the feature level of the cluster. `level` is not called for commands that every master of this version
     /// supports.
     pub(crate) fn check(self, level: impl FnOnce() -> u32) -> Result<(), LevelTooLow> {
-        let level = if self.level > FEATURE_LEVEL_MIN { level() } else { self.level };
+        if self.level <= FEATURE_LEVEL_MIN {
+            return Ok(());
+        }
+
+        let level = level();
         if level < self.level { Err(LevelTooLow { needed: self.level, level }) } else { Ok(()) }
     }
 }

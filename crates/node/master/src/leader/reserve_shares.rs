@@ -25,12 +25,17 @@ impl ReserveShares {
         caller: &Caller,
         bytes: impl FnOnce() -> usize,
     ) -> Result<(), ResourceExhausted> {
-        let Some(principal) = caller.principal().filter(|_| !caller.is_admin) else { return Ok(()) };
+        let Some(principal) = caller.principal() else { return Ok(()) };
+        if caller.is_admin {
+            return Ok(());
+        }
+
         let mut written = self.0.lock();
         let Some(shortage) = shortage.filter(|shortage| shortage.refuses(ReserveUse::Most)) else {
             *written = Shares::default();
             return Ok(());
         };
+
         let share_max = (shortage.reserve / SHARES) as usize;
         if written.try_add(principal, ENTRY_BYTES + bytes(), share_max) { Ok(()) } else { Err(shortage) }
     }

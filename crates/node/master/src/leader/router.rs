@@ -81,6 +81,10 @@ impl Report {
             port_min: request.port_min,
         }
     }
+
+    fn has_faults(&self) -> bool {
+        !self.general.is_empty() || !self.ports.is_empty() || !self.peers.is_empty()
+    }
 }
 
 /// One stream of an agent.
@@ -93,25 +97,33 @@ pub(crate) struct Subscription {
 impl Router {
     /// Computes the routes of these stacks again. Returns the number of streams that it has woken. Blocking.
     pub(crate) fn refresh(&self, state: &State, stacks: BTreeSet<Arc<str>>) -> usize {
-        let compute = |name: Arc<str>| {
+        let mut computed = Vec::with_capacity(stacks.len());
+        for name in stacks {
             let old = self.index.read().stack(&name);
-            (StackRoutes::of(state, &name, &old), name)
-        };
-        let computed = Vec::from_iter(stacks.into_iter().map(compute));
+            computed.push((StackRoutes::of(state, &name, &old), name));
+        }
+
         let mut affected = Affected::default();
         let mut index = self.index.write();
-        computed.into_iter().for_each(|(routes, name)| index.set(&name, routes, &mut affected));
+        for (routes, name) in computed {
+            index.set(&name, routes, &mut affected);
+        }
         index.set_gone_agents(state, &mut affected);
         drop(index);
         self.is_ready.send_if_modified(|is_ready| !std::mem::replace(is_ready, true));
 
         let mut watchers = self.watchers.lock();
-        let wake = |watcher: &Watcher| watcher.changed.send_replace(());
-        if !affected.is_everybody {
-            return affected.agents.iter().filter_map(|agent| watchers.get(agent)).map(wake).count();
+        let to_wake: Vec<&Watcher> = if affected.is_everybody {
+            // Forget the agents that have no open stream.
+            watchers.retain(|_, watcher| watcher.streams.available_permits() < STREAMS_PER_AGENT_MAX);
+            watchers.values().collect()
+        } else {
+            affected.agents.iter().filter_map(|agent| watchers.get(agent)).collect()
+        };
+        for watcher in &to_wake {
+            watcher.changed.send_replace(());
         }
-        watchers.retain(|_, watcher| watcher.streams.available_permits() < STREAMS_PER_AGENT_MAX);
-        watchers.values().map(wake).count()
+        to_wake.len()
     }
 
     /// Ends the agent's last stream. Returns `None` if it has too many.
@@ -120,6 +132,7 @@ impl Router {
         let streams = watchers.get(agent).map(|known| known.streams.clone());
         let streams = streams.unwrap_or_else(|| Arc::new(Semaphore::new(STREAMS_PER_AGENT_MAX)));
         let _permit = streams.clone().try_acquire_owned().ok()?;
+
         let (sender, changed) = watch::channel(());
         watchers.insert(agent.to_owned(), Watcher { changed: sender, streams, report });
         Some(Subscription { changed, _permit })
@@ -140,28 +153,37 @@ impl Router {
 
     /// The faults of the connected agents.
     pub(crate) fn faults(&self) -> Vec<ForwarderFault> {
-        let is_faulty = |report: &Report| report.general.len() + report.ports.len() + report.peers.len() > 0;
-        let mut faulty = self.find_reports(|report| is_faulty(report).then(|| report.clone()));
+        let mut faulty = self.find_reports(|report| report.has_faults().then(|| report.clone()));
         faulty.truncate(FAULTS_MAX);
+
         // Of several agents with one address, as in `mesarch dev`, only one can have a port.
-        let hosts =
-            BTreeSet::from_iter(faulty.iter().filter(|(_, it)| !it.ports.is_empty()).map(|(_, it)| &it.host));
+        let hosts: BTreeSet<_> = faulty
+            .iter()
+            .filter(|(_, report)| !report.ports.is_empty())
+            .map(|(_, report)| &report.host)
+            .collect();
         let neighbors = self.find_reports(|report| hosts.contains(&report.host).then(|| report.clone()));
         let is_served = |host: &str, port: &u32| {
             neighbors.iter().any(|(_, other)| other.host == host && !other.ports.contains_key(port))
         };
-        let of_agent = |(agent, report): &(String, Report)| {
+
+        let mut faults = Vec::new();
+        for (agent, report) in &faulty {
             let ports =
                 report.ports.iter().filter(|(port, _)| !is_served(&report.host, port)).map(|(_, text)| text);
-            let own = report.general.iter().chain(ports).map(|text| (None, text));
-            let all = own.chain(report.peers.iter().map(|(peer, text)| (Some(peer.clone()), text)));
-            Vec::from_iter(all.map(|(peer, text)| ForwarderFault {
-                agent: agent.clone(),
-                peer,
-                text: text.clone(),
-            }))
-        };
-        faulty.iter().flat_map(of_agent).take(FAULTS_MAX).collect()
+            for text in report.general.iter().chain(ports) {
+                faults.push(ForwarderFault { agent: agent.clone(), peer: None, text: text.clone() });
+            }
+            for (peer, text) in &report.peers {
+                let peer = Some(peer.clone());
+                faults.push(ForwarderFault { agent: agent.clone(), peer, text: text.clone() });
+            }
+            if faults.len() >= FAULTS_MAX {
+                faults.truncate(FAULTS_MAX);
+                break;
+            }
+        }
+        faults
     }
 }
 
@@ -182,8 +204,8 @@ mod tests {
     #[test]
     fn an_agent_has_one_live_stream_and_few_dead_ones() {
         let router = Router::default();
-        let mut streams =
-            Vec::from_iter(std::iter::from_fn(|| router.subscribe("a", Report::default())).take(100));
+        let mut streams: Vec<_> =
+            std::iter::from_fn(|| router.subscribe("a", Report::default())).take(100).collect();
         assert_eq!(streams.len(), STREAMS_PER_AGENT_MAX);
         assert_eq!(streams.iter().filter(|stream| stream.changed.has_changed().is_ok()).count(), 1);
         assert!(router.subscribe("b", Report::default()).is_some());
@@ -197,7 +219,7 @@ mod tests {
         let faulty = router.subscribe("a", report("one", 80..1000));
         let _elsewhere = router.subscribe("b", report("two", 0..0));
         assert_eq!(
-            Vec::from_iter(router.faults().iter().map(|it| it.text.len())),
+            router.faults().iter().map(|fault| fault.text.len()).collect::<Vec<_>>(),
             [TEXT_CHARS_MAX; FAULTS_PER_AGENT_MAX]
         );
         let neighbor = router.subscribe("c", report("one", 0..0));

@@ -60,7 +60,7 @@ pub(crate) struct Stream {
     pub(crate) calls: tokio::sync::Mutex<CallOrder>,
     queue: Queue,
     /// Serializes writers. A reconciliation holds the lock from reading the state until its events are queued.
-    turn: Mutex<()>,
+    write_lock: Mutex<()>,
     /// Time by which the receiver must have read everything. `None` while the stream is open.
     read_deadline: watch::Sender<Option<Instant>>,
     /// Index of the last log entry whose effects were included when the stream opened.
@@ -143,7 +143,7 @@ impl Stream {
             id,
             calls: tokio::sync::Mutex::default(),
             queue,
-            turn: Mutex::default(),
+            write_lock: Mutex::default(),
             read_deadline: watch::Sender::new(None),
             listed: AtomicU64::new(0),
             gone: Notify::new(),
@@ -157,24 +157,24 @@ impl Stream {
     /// Queues an event. If the queue is full, the stream is closed. `outbox` is the position in the framework's outbox,
     /// if the event comes from there.
     pub(crate) fn push(&self, event: &Event, outbox: Option<OutboxPosition>) {
-        let _turn = self.turn.lock();
-        self.push_in_turn(event, outbox);
+        let _write_lock = self.write_lock.lock();
+        self.push_locked(event, outbox);
     }
 
     /// Queues the status that `effect` names. If the queue is full, the stream is closed.
     pub(crate) fn push_status(&self, effect: Effect) {
-        let _turn = self.turn.lock();
-        self.pushed(self.queue.push_status(effect));
+        let _write_lock = self.write_lock.lock();
+        self.end_if_overflowed(self.queue.push_status(effect));
     }
 
     /// Queues a message of an executor, or drops it if the queue is half full. Messages may be lost, so they never close
     /// the stream.
     pub(crate) fn push_message(&self, message: &Event) {
-        let _turn = self.turn.lock();
+        let _write_lock = self.write_lock.lock();
         if self.queue.is_half_full() {
             return metrics::message_dropped();
         }
-        self.push_in_turn(message, None);
+        self.push_locked(message, None);
     }
 
     /// Queues a long response in chunks.
@@ -183,28 +183,30 @@ impl Stream {
     /// the chunk: their state is published before they are pushed, and pushing waits for the lock. Between two chunks,
     /// waiting writers get the lock. Blocks until `read` returns `None`.
     pub(crate) fn push_answers(&self, mut read: impl FnMut() -> Option<Vec<Event>>) {
-        let mut turn = self.turn.lock();
-        while let Some(piece) = read() {
-            if piece.iter().any(|event| self.push_in_turn(event, None) != PushResult::Done) {
-                return;
+        let mut write_lock = self.write_lock.lock();
+        while let Some(chunk) = read() {
+            for event in &chunk {
+                if self.push_locked(event, None) != PushResult::Done {
+                    return;
+                }
             }
-            MutexGuard::bump(&mut turn);
+            MutexGuard::bump(&mut write_lock);
         }
     }
 
-    fn push_in_turn(&self, event: &Event, outbox: Option<OutboxPosition>) -> PushResult {
-        self.pushed(self.queue.push(event, outbox))
+    fn push_locked(&self, event: &Event, outbox: Option<OutboxPosition>) -> PushResult {
+        self.end_if_overflowed(self.queue.push(event, outbox))
     }
 
     /// Ends the stream if the queue has overflowed.
-    fn pushed(&self, pushed: PushResult) -> PushResult {
-        if pushed == PushResult::Overflowed {
+    fn end_if_overflowed(&self, result: PushResult) -> PushResult {
+        if result == PushResult::Overflowed {
             tracing::warn!(framework = %self.framework, "the scheduler reads too slowly: its stream is closed");
             metrics::stream_overflowed();
             self.gone.notify_one();
             self.read_within(OVERFLOW_WAIT);
         }
-        pushed
+        result
     }
 
     /// Gives the receiver this time for the rest of the stream, unless it has an earlier deadline.
@@ -228,7 +230,7 @@ impl Stream {
     /// The error for the scheduler if the stream with the id `newest` has replaced this one: none if it resumes this
     /// stream.
     pub(crate) fn replaced_by(&self, newest: &StreamId) -> Option<&'static str> {
-        (self.id != *newest).then_some(FAILED_OVER)
+        if self.id == *newest { None } else { Some(FAILED_OVER) }
     }
 
     /// Closes the stream after the queued events, with a final ERROR event if `error` is set.
@@ -247,7 +249,7 @@ impl Stream {
             tokio::select! {
                 () = self.gone.notified() => return,
                 evicted = self.queue.evicted() => {
-                    self.pushed(evicted);
+                    self.end_if_overflowed(evicted);
                     return;
                 }
                 _ = ticks.tick() => self.push(&events::heartbeat(), None),
@@ -265,10 +267,12 @@ impl EventReceiver {
         let expired = async move {
             loop {
                 let current = *deadline.borrow_and_update();
-                match current {
-                    Some(at) if timeout_at(at, deadline.changed()).await.is_err() => return,
-                    Some(_) => {}
-                    None => drop(deadline.changed().await),
+                let Some(at) = current else {
+                    let _ = deadline.changed().await;
+                    continue;
+                };
+                if timeout_at(at, deadline.changed()).await.is_err() {
+                    return;
                 }
             }
         };
@@ -286,6 +290,7 @@ impl EventReceiver {
             let input = mesarch_leader_core::Input::Delivered { framework, epoch, up_to };
             self.leader.send(LeaderInput::Input(input)).await;
         }
+
         let queued = self.queue.next().await?;
         self.delivered = queued.outbox;
         Some(queued.event)
@@ -322,16 +327,19 @@ impl SchedulerStreams {
             drop(open);
             return stream.close(stream.replaced_by(&newer.id));
         }
+
         // Queue the events under the lock, so that the scheduler's first call finds the stream.
         stream.push(&subscribed, None);
         stream.push(&events::heartbeat(), None);
         let older = open.insert(stream.framework.clone(), stream.clone());
         metrics::streams_open(open.len());
         drop(open);
+
         // Close the older stream here. The effect that closes it may arrive later and would then find the newer stream.
         if let Some(older) = older {
             older.close(older.replaced_by(&stream.id));
         }
+
         let streams = self.clone();
         tokio::spawn(async move {
             stream.send_heartbeats().await;
@@ -341,6 +349,7 @@ impl SchedulerStreams {
             leader
                 .send(LeaderInput::Input(mesarch_leader_core::Input::StreamClosed { framework, epoch }))
                 .await;
+
             // The connection may still send the queued events, unless other streams need their memory.
             stream.queue.evicted().await;
             stream.read_within(OVERFLOW_WAIT);
@@ -358,7 +367,9 @@ impl SchedulerStreams {
     /// Closes all streams without an ERROR event. The schedulers then connect to the next leader.
     pub(crate) fn close_all(&self) {
         let all = std::mem::take(&mut *self.by_framework.lock());
-        all.into_values().for_each(|stream| stream.close(None));
+        for stream in all.into_values() {
+            stream.close(None);
+        }
         metrics::streams_open(0);
     }
 

@@ -65,11 +65,13 @@ pub(crate) fn agent_spec(info: &[u8], version: &str, capabilities: &[i32]) -> Re
     if version.len() > TEXT_ID_BYTES_MAX || version.contains(char::is_control) {
         return Err(InvalidSpec::Version);
     }
+
     let total = requested_resources_from_v1(&info.resources)?.without_allocation();
     let names = total.iter().map(|resource| &resource.name).collect::<BTreeSet<_>>().len();
     if names > RESOURCE_NAMES_MAX {
         return Err(InvalidSpec::ResourceNames(names));
     }
+
     let port = info.port.unwrap_or(v1::AgentInfo::default().port());
     let listed = AgentCapabilities::from_numbers(capabilities.iter().copied());
     Ok(AgentSpec {
@@ -90,10 +92,12 @@ pub(crate) fn agent_spec(info: &[u8], version: &str, capabilities: &[i32]) -> Re
 pub(crate) fn framework_spec(info: v1::FrameworkInfo, rules: OfferRules) -> FrameworkSpec {
     let numbers = info.capabilities.iter().filter_map(|capability| capability.r#type);
     let capabilities = FrameworkCapabilities::from_numbers(numbers);
-    let roles: BTreeSet<Role> = match capabilities.has(FrameworkCapability::MultiRole) {
-        true => info.roles.iter().map(|role| Role::from(role.as_str())).collect(),
-        false => BTreeSet::from([Role::from(info.role())]),
+    let roles: BTreeSet<Role> = if capabilities.has(FrameworkCapability::MultiRole) {
+        info.roles.iter().map(|role| Role::from(role.as_str())).collect()
+    } else {
+        BTreeSet::from([Role::from(info.role())])
     };
+
     FrameworkSpec {
         name: info.name.as_str().into(),
         user: info.user.as_str().into(),
@@ -122,6 +126,7 @@ pub(crate) fn task_spec(
 ) -> Result<TaskSpec, InvalidSpec> {
     mark(&mut info.resources, role);
     fill_health_check(info.health_check.as_mut());
+
     let executor = match info.executor.take() {
         Some(executor) => {
             let marked = marked_executor(executor, framework, role);
@@ -135,6 +140,7 @@ pub(crate) fn task_spec(
         }
         None => None,
     };
+
     Ok(TaskSpec {
         id: info.task_id.value.as_str().into(),
         resources: marked_resources(&info.resources, role)?,

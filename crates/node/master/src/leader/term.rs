@@ -22,7 +22,7 @@ use tokio::{
 
 use super::{Deps, EnqueueError, LeaderHandle, LeaderInput, PendingProposal};
 use crate::{
-    leader::effect_executor::{EffectTask, WORK_MAX},
+    leader::effect_executor::{EFFECT_TASKS_MAX, EffectTask},
     metrics,
     replica::{
         clock::Clock,
@@ -38,7 +38,7 @@ const BACKLOG_MAX: usize = 4096;
 /// Maximum number of inputs that are handled in a row before the loop checks its timers and all event sources again.
 const BURST_MAX: usize = 16;
 /// Interval between two updates of the leader's metrics. They also change while the leader has nothing to do.
-const FIGURES_EVERY: Duration = Duration::from_secs(1);
+const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of ids in each list of [`AllocationHealth`].
 const REPORTED_MAX: usize = 5000;
@@ -54,14 +54,15 @@ pub(super) struct Term {
     /// The proposal that waits for a slot in the proposal queue. Only one waits at a time, to keep proposals in order.
     proposing: Option<BoxFuture<'static, (ProposalId, Result<PendingProposal, EnqueueError>)>>,
     /// Proposals that are queued but have no result yet.
-    open: FuturesUnordered<BoxFuture<'static, (ProposalId, Result<CommandResult, ProposalError>)>>,
-    works: VecDeque<EffectTask>,
+    in_flight: FuturesUnordered<BoxFuture<'static, (ProposalId, Result<CommandResult, ProposalError>)>>,
+    /// Tasks that wait for a free slot in `outbound`, the queue of the effects task.
+    effect_backlog: VecDeque<EffectTask>,
     outbound: mpsc::Sender<EffectTask>,
     effects: JoinHandle<()>,
     /// The offer plan that is being committed, and the start of the step that created it.
     plan: Option<(PlanInFlight, Instant)>,
     /// Time of the last update of the metrics.
-    figures: Instant,
+    last_metrics: Instant,
     /// Number of agents whose removal was delayed at the last update of the metrics.
     removals_held: u64,
     /// Number of expired offers that the metric has counted.
@@ -75,7 +76,8 @@ enum Event {
     Answered(ProposalId, Result<CommandResult, ProposalError>),
     Proposed(ProposalId, Result<PendingProposal, EnqueueError>),
     Input(LeaderInput),
-    Room,
+    /// The queue of the effects task has a free slot.
+    EffectSlotFree,
 }
 
 impl Term {
@@ -93,6 +95,7 @@ impl Term {
         let now = deps.clock.now();
         let begun = Instant::now();
         let AppliedEntry { index, published, .. } = first;
+
         let read = tokio::task::spawn_blocking(move || Leader::begin(config, &published.state, index, now));
         let (core, outputs) = match read.await.map_err(JoinError::try_into_panic) {
             Ok(read) => read,
@@ -105,8 +108,9 @@ impl Term {
                 "this master does not support the cluster's allocation policy and uses the default one"
             );
         }
-        let (outbound, works) = mpsc::channel(WORK_MAX);
-        let effects = tokio::spawn(deps.effect_executor.clone().run(leader.clone(), works));
+
+        let (outbound, tasks) = mpsc::channel(EFFECT_TASKS_MAX);
+        let effects = tokio::spawn(deps.effect_executor.clone().run(leader.clone(), tasks));
         let mut term = Self {
             core,
             leader,
@@ -115,17 +119,18 @@ impl Term {
             inbox,
             proposals: VecDeque::new(),
             proposing: None,
-            open: FuturesUnordered::new(),
-            works: VecDeque::new(),
+            in_flight: FuturesUnordered::new(),
+            effect_backlog: VecDeque::new(),
             outbound,
             effects,
             plan: None,
-            figures: Instant::now(),
+            last_metrics: Instant::now(),
             removals_held: 0,
             offers_expired: 0,
         };
+
         term.watch_plan(begun);
-        term.sort(outputs, Some(index));
+        term.dispatch(outputs, Some(index));
         Some(term)
     }
 
@@ -142,18 +147,19 @@ impl Term {
                 tracing::warn!("this master was suspended for some seconds: all clients must connect again");
                 return;
             }
+
             self.take_burst(entries);
             let wake = self.wake();
             let has_room = self.has_room();
             let event = tokio::select! {
-                entry = entries.recv(), if self.works.len() < BACKLOG_MAX => match entry {
+                entry = entries.recv(), if self.effect_backlog.len() < BACKLOG_MAX => match entry {
                     Some(entry) => Event::Applied(entry),
                     None => return,
                 },
-                Some((id, answer)) = self.open.next() => Event::Answered(id, answer),
+                Some((id, answer)) = self.in_flight.next() => Event::Answered(id, answer),
                 (id, proposed) = ready(&mut self.proposing) => Event::Proposed(id, proposed),
                 Some(message) = self.inbox.recv(), if has_room => Event::Input(message),
-                Ok(_) = self.outbound.reserve(), if !self.works.is_empty() => Event::Room,
+                Ok(_) = self.outbound.reserve(), if !self.effect_backlog.is_empty() => Event::EffectSlotFree,
                 () = tokio::time::sleep_until(wake.into()) => Event::Input(LeaderInput::Input(Input::Wake)),
             };
             self.handle(event);
@@ -176,15 +182,18 @@ impl Term {
         if let Some((id, proposed)) = proposed {
             return Some(Event::Proposed(id, proposed));
         }
+
         // Check results here as well as in the main wait: there can be as many results as inputs.
-        if let Some((id, answer)) = self.open.next().now_or_never().flatten() {
+        if let Some((id, answer)) = self.in_flight.next().now_or_never().flatten() {
             return Some(Event::Answered(id, answer));
         }
-        if self.works.len() < BACKLOG_MAX
+
+        if self.effect_backlog.len() < BACKLOG_MAX
             && let Ok(entry) = entries.try_recv()
         {
             return Some(Event::Applied(entry));
         }
+
         if !self.has_room() {
             return None;
         }
@@ -192,26 +201,31 @@ impl Term {
     }
 
     fn has_room(&self) -> bool {
-        self.works.len() + self.proposals.len() < BACKLOG_MAX
+        self.effect_backlog.len() + self.proposals.len() < BACKLOG_MAX
     }
 
     /// Ends the term: stops sending and closes all streams that were about to open.
     pub(super) async fn end(self) {
-        let Self { mut inbox, outbound, effects, works, .. } = self;
+        let Self { mut inbox, outbound, effects, effect_backlog, .. } = self;
         drop(outbound);
         if let Err(error) = effects.await {
             tracing::error!(%error, "the effects task failed");
         }
+
         inbox.close();
-        let waiting = std::iter::from_fn(|| inbox.try_recv().ok()).filter_map(|message| match message {
-            LeaderInput::Open { stream, .. } => Some(stream),
-            LeaderInput::Input(_) | LeaderInput::Explain { .. } => None,
-        });
-        let queued = works.into_iter().filter_map(|work| match work {
-            EffectTask::Open { stream, .. } => Some(stream),
-            EffectTask::Perform { .. } | EffectTask::Send { .. } | EffectTask::CloseLink { .. } => None,
-        });
-        waiting.chain(queued).for_each(|stream| stream.close(None));
+        while let Ok(message) = inbox.try_recv() {
+            match message {
+                LeaderInput::Open { stream, .. } => stream.close(None),
+                LeaderInput::Input(_) | LeaderInput::Explain { .. } => {}
+            }
+        }
+
+        for task in effect_backlog {
+            match task {
+                EffectTask::Open { stream, .. } => stream.close(None),
+                EffectTask::Perform { .. } | EffectTask::Send { .. } | EffectTask::CloseLink { .. } => {}
+            }
+        }
     }
 
     fn handle(&mut self, event: Event) {
@@ -242,7 +256,7 @@ impl Term {
             Event::Proposed(id, proposed) => self.proposed(id, proposed),
             Event::Input(LeaderInput::Input(input)) => {
                 if input == Input::Wake {
-                    self.publish_figures();
+                    self.publish_metrics();
                 }
                 self.step(input, None);
             }
@@ -252,44 +266,49 @@ impl Term {
                 drop(answer.send(why));
             }
             Event::Input(LeaderInput::Open { stream, subscribed }) => self.open_stream(stream, subscribed),
-            Event::Room => self.send_works(),
+            Event::EffectSlotFree => self.flush_effect_backlog(),
         }
     }
 
-    fn publish_figures(&mut self) {
-        if self.figures.elapsed() >= FIGURES_EVERY {
-            self.figures = Instant::now();
-            let starving = self.core.starving_clients(self.clock.now());
-            metrics::starving(starving.len() as u32);
-            let expired = self.core.counters().offers_expired;
-            let new = expired - std::mem::replace(&mut self.offers_expired, expired);
-            metrics::unanswered_offers(new, self.core.hoarding_frameworks());
-            self.publish_held_removals();
-            let starving = starving.iter().map(|(framework, role)| (framework.to_string(), role.to_string()));
-            let conditions = self.reported_conditions();
-            let have_changed = conditions != self.leader.allocation.load().agents.conditions;
-            self.leader.allocation.store(Arc::new(AllocationHealth {
-                starving: starving.take(REPORTED_MAX).collect(),
-                hoarding: self.core.hoarding_ids().take(REPORTED_MAX).map(ToString::to_string).collect(),
-                agents: AgentHealth { conditions, ..AgentHealth::default() },
-                removals_held: self.removals_held,
-                failover_ends: self
-                    .core
-                    .failover_ends()
-                    .take(REPORTED_MAX)
-                    .map(|(id, at)| (id.to_string(), at.0))
-                    .collect(),
-            }));
-            // Conditions are not in the log, so no entry wakes a stack whose instances must move.
-            if have_changed {
-                for stack in self.handles.newest().state.stacks() {
-                    self.leader.changed_stacks.insert(stack.name.clone());
-                }
+    fn publish_metrics(&mut self) {
+        if self.last_metrics.elapsed() < METRICS_INTERVAL {
+            return;
+        }
+        self.last_metrics = Instant::now();
+
+        let starving = self.core.starving_clients(self.clock.now());
+        metrics::starving(starving.len() as u32);
+        let expired = self.core.counters().offers_expired;
+        metrics::unanswered_offers(expired - self.offers_expired, self.core.hoarding_frameworks());
+        self.offers_expired = expired;
+        self.publish_held_removals();
+
+        let starving = starving.iter().map(|(framework, role)| (framework.to_string(), role.to_string()));
+        let conditions = self.reported_conditions();
+        let have_changed = conditions != self.leader.allocation.load().agents.conditions;
+        self.leader.allocation.store(Arc::new(AllocationHealth {
+            starving: starving.take(REPORTED_MAX).collect(),
+            hoarding: self.core.hoarding_ids().take(REPORTED_MAX).map(ToString::to_string).collect(),
+            agents: AgentHealth { conditions, ..AgentHealth::default() },
+            removals_held: self.removals_held,
+            failover_ends: self
+                .core
+                .failover_ends()
+                .take(REPORTED_MAX)
+                .map(|(id, at)| (id.to_string(), at.0))
+                .collect(),
+        }));
+
+        // Conditions are not in the log, so no entry wakes a stack whose instances must move.
+        if have_changed {
+            for stack in self.handles.newest().state.stacks() {
+                self.leader.changed_stacks.insert(stack.name.clone());
             }
         }
     }
 
-    /// In a large cluster, the agents without a fault must not displace those with one.
+    /// Returns the conditions of at most [`REPORTED_MAX`] agents. Agents with a fault come first, so that the
+    /// others do not displace them in a large cluster.
     fn reported_conditions(&self) -> ConditionsByAgent {
         let faulty = self.core.agent_conditions().filter(|(_, conditions)| !conditions.faults().is_empty());
         let others = self.core.agent_conditions().filter(|(_, conditions)| conditions.faults().is_empty());
@@ -308,6 +327,7 @@ impl Term {
                 ),
             }
         }
+
         self.removals_held = held;
         metrics::removals_held(held);
     }
@@ -316,7 +336,7 @@ impl Term {
         self.proposing = None;
         match proposed {
             Ok(proposed) => {
-                self.open.push(async move { (id, proposed.resolved().await) }.boxed());
+                self.in_flight.push(async move { (id, proposed.resolved().await) }.boxed());
             }
             Err(error @ (EnqueueError::TooLarge { .. } | EnqueueError::Unreadable)) => {
                 tracing::error!(id = id.0, %error, "a proposal of the leader does not fit into the log");
@@ -337,7 +357,7 @@ impl Term {
     ) {
         let framework = stream.framework.clone();
         let epoch = stream.epoch;
-        self.works.push_back(EffectTask::Open { stream, subscribed });
+        self.effect_backlog.push_back(EffectTask::Open { stream, subscribed });
         self.step(Input::StreamOpened { framework, epoch }, None);
     }
 
@@ -347,47 +367,51 @@ impl Term {
         let refused = &self.leader.refused_clients;
         let outputs = refused.step(&mut self.core, &newest.state, self.clock.now(), input);
         self.watch_plan(begun);
-        self.sort(outputs, index);
+        self.dispatch(outputs, index);
     }
 
     /// Updates the plan metrics after a step that began at `begun`: records the duration of a finished plan and
     /// remembers the start of a new one.
     fn watch_plan(&mut self, begun: Instant) {
-        let now = self.core.plan_in_flight();
-        if self.plan.map(|(plan, _)| plan) == now {
+        let current = self.core.plan_in_flight();
+        if self.plan.map(|(plan, _)| plan) == current {
             return;
         }
+
         if let Some((plan, since)) = self.plan.take() {
             metrics::plan_landed(plan.offers, since.elapsed());
         }
-        self.plan = now.map(|plan| (plan, begun));
+        self.plan = current.map(|plan| (plan, begun));
     }
 
     /// Distributes the outputs to their queues. `index` is the log entry that caused them.
-    fn sort(&mut self, outputs: Vec<Output>, index: Option<u64>) {
+    fn dispatch(&mut self, outputs: Vec<Output>, index: Option<u64>) {
         let mut effects = Vec::new();
         for output in outputs {
             match output {
                 Output::Propose { id, command } => self.proposals.push_back((id, command)),
                 Output::Perform(effect) => effects.push(effect),
-                Output::Send { link, message } => self.works.push_back(EffectTask::Send { link, message }),
+                Output::Send { link, message } => {
+                    self.effect_backlog.push_back(EffectTask::Send { link, message })
+                }
                 Output::CloseLink { link, reason } => {
-                    self.works.push_back(EffectTask::CloseLink { link, reason })
+                    self.effect_backlog.push_back(EffectTask::CloseLink { link, reason })
                 }
             }
         }
+
         if !effects.is_empty() {
-            self.works.push_back(EffectTask::Perform { index, effects });
+            self.effect_backlog.push_back(EffectTask::Perform { index, effects });
         }
-        self.send_works();
+        self.flush_effect_backlog();
     }
 
-    fn send_works(&mut self) {
-        while let Some(work) = self.works.pop_front() {
-            match self.outbound.try_send(work) {
+    fn flush_effect_backlog(&mut self) {
+        while let Some(task) = self.effect_backlog.pop_front() {
+            match self.outbound.try_send(task) {
                 Ok(()) => {}
-                Err(mpsc::error::TrySendError::Full(work) | mpsc::error::TrySendError::Closed(work)) => {
-                    self.works.push_front(work);
+                Err(mpsc::error::TrySendError::Full(task) | mpsc::error::TrySendError::Closed(task)) => {
+                    self.effect_backlog.push_front(task);
                     return;
                 }
             }
@@ -401,13 +425,14 @@ impl Term {
         let Some((id, command)) = self.proposals.pop_front() else {
             return;
         };
+
         log_silence(&command);
         let leader = self.leader.clone();
         self.proposing = Some(async move { (id, leader.propose_own(&command).await) }.boxed());
     }
 
     fn wake(&self) -> Instant {
-        let latest = self.figures + FIGURES_EVERY;
+        let latest = self.last_metrics + METRICS_INTERVAL;
         self.core.next_wake().map_or(latest, |at| self.clock.instant_of(at).min(latest))
     }
 }
@@ -432,6 +457,7 @@ fn log_unreachable(state: &State, changes: &[Change]) {
         // Other removals have a known cause: the agent left, or an operator removed it.
         let Change::AgentRemoved(id) = change else { continue };
         let Some(away) = state.unreachable_agent(id) else { continue };
+
         let agent = &away.agent;
         let why = match state.attachment(agent) {
             Attachment::Attached { .. } => "it does not answer",

@@ -100,6 +100,7 @@ impl<'a> VolumeClient<'a> {
         if volumes.is_empty() {
             return Survey::default();
         }
+
         let findings = volumes.iter().map(|volume| (volume.clone(), BTreeMap::new())).collect();
         let mut survey = Survey { silent: BTreeSet::new(), findings };
         let mut replies = self.ask_all(Action::Inspect, volumes);
@@ -132,6 +133,7 @@ impl<'a> VolumeClient<'a> {
         let present = published.state.agents().map(|agent| agent.id.clone());
         let unreachable = published.state.unreachable_agents().map(|away| away.agent.id.clone());
         let agents: Vec<AgentId> = present.chain(unreachable).collect();
+
         let ask = move |agent: AgentId| async move {
             let reply = self.ask(&agent, action, volumes).await;
             (agent, reply)
@@ -149,7 +151,10 @@ impl<'a> VolumeClient<'a> {
         let link = self.connect(agent).await?;
         let ids = volumes.iter().map(VolumeId::to_string).collect();
         let request = VolumeRequest { action: action.into(), volumes: ids, ..VolumeRequest::default() };
-        validate(self.exchange(link, request).await?, (action != Action::List).then_some(volumes))
+        let reply = self.exchange(link, request).await?;
+
+        let requested = if action == Action::List { None } else { Some(volumes) };
+        validate(reply, requested)
     }
 
     /// Lets an agent pull the image of a task. The agent drops the request with its link, so the wait ends then too.
@@ -157,6 +162,7 @@ impl<'a> VolumeClient<'a> {
         let link = self.connect(agent).await?;
         let request =
             VolumeRequest { action: Action::Pull.into(), pull: Some(task), ..VolumeRequest::default() };
+
         let link_lost = async {
             while self.link_of(agent).await == Some(link) {
                 sleep(LINK_POLL).await;
@@ -183,6 +189,7 @@ impl<'a> VolumeClient<'a> {
         let action = request.action();
         let request = Kind::VolumeRequest(VolumeRequest { number, ..request });
         self.links.send(link, fenced(&self.leader.handles.newest().state, self.leader.term, request));
+
         let limit = match action {
             Action::Inspect => INSPECT_TIMEOUT,
             Action::List => LIST_TIMEOUT,
@@ -222,6 +229,7 @@ fn validate(
             error[..error.floor_char_boundary(TEXT_BYTES_MAX)].to_owned(),
         ));
     }
+
     let mut infos = VolumeInfos::new();
     let mut bytes = 0;
     for info in volumes {
@@ -231,6 +239,7 @@ fn validate(
         if bytes > REPLY_BYTES_MAX || info.id.len() > VOLUME_ID_BYTES_MAX || has_long_text {
             return Err(VolumeRequestError::Failed("more text than the masters accept".to_owned()));
         }
+
         let id = VolumeId::from(info.id.as_str());
         if requested.is_none_or(|requested| requested.contains(&id)) {
             infos.insert(id, info);

@@ -46,13 +46,11 @@ impl Operator<'_> {
 
     /// Records what has happened on the calling master or agent. Its key decides the action and the object.
     pub(crate) async fn record_report(&self, report: RecordRequest) -> Result<(), ApiError> {
-        let text = |text: &str, max| {
-            String::from_iter(text.chars().take(max).map(|it| if it.is_control() { ' ' } else { it }))
-        };
         let peer = &self.context.client.peer;
         let published = self.server.newest();
         let state = &published.state;
         let key = peer.fingerprint().ok_or(Forbidden::NotMachine)?;
+
         let (action, object, after) = if self.server.authenticator.is_master(peer) {
             (
                 "save_stale_snapshot",
@@ -63,14 +61,15 @@ impl Operator<'_> {
             let id =
                 valid_agent_key(state.security(), key).and_then(|key| state.agent_with_nonce(&key.nonce));
             let agent = id.and_then(|id| state.agent(id)).ok_or(Forbidden::NotMachine)?;
-            let task = text(&report.task, NAME_CHARS_MAX);
-            let command = text(&report.command, COMMAND_CHARS_MAX);
+            let task = sanitize(&report.task, NAME_CHARS_MAX);
+            let command = sanitize(&report.command, COMMAND_CHARS_MAX);
             (EXEC_ACTION, format!("{} ({})", agent.id, agent.spec.hostname), format!("in {task}: {command}"))
         };
+
         let origin = Origin {
-            principal: text(&report.principal, NAME_CHARS_MAX),
+            principal: sanitize(&report.principal, NAME_CHARS_MAX),
             address: report.address.parse::<IpAddr>().map(|address| address.to_string()).unwrap_or_default(),
-            request: text(&report.request_id, NAME_CHARS_MAX),
+            request: sanitize(&report.request_id, NAME_CHARS_MAX),
         };
         let subject =
             AuditSubject::Note { action: action.to_owned(), object, values: (String::new(), after) };
@@ -96,17 +95,23 @@ impl Operator<'_> {
     /// Returns the newest records that contain `search`, oldest first. `limit` is their maximum number.
     pub(crate) fn audit_trail(&self, search: &str, limit: usize) -> Result<Vec<Arc<AuditRecord>>, ApiError> {
         self.security()?;
-        let matches = |record: &&Arc<AuditRecord>| {
-            let Origin { principal, address, request } = &record.origin;
-            [principal, address, request, &record.action, &record.object]
-                .iter()
-                .any(|text| text.contains(search))
-        };
-        let mut records: Vec<_> =
-            self.server.newest().state.audit().rev().filter(matches).take(limit).cloned().collect();
+
+        let published = self.server.newest();
+        let matching = published.state.audit().rev().filter(|record| mentions(record, search));
+        let mut records: Vec<_> = matching.take(limit).cloned().collect();
         records.reverse();
         Ok(records)
     }
+}
+
+/// Shortens a text that a machine has reported, and replaces its control characters by spaces.
+fn sanitize(text: &str, chars_max: usize) -> String {
+    text.chars().take(chars_max).map(|letter| if letter.is_control() { ' ' } else { letter }).collect()
+}
+
+fn mentions(record: &AuditRecord, search: &str) -> bool {
+    let Origin { principal, address, request } = &record.origin;
+    [principal, address, request, &record.action, &record.object].iter().any(|text| text.contains(search))
 }
 
 /// Maximum time that an operation waits for its note.

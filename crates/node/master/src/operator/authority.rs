@@ -38,9 +38,11 @@ impl Operator<'_> {
 
     /// Returns the CA to an administrator. Fails if this master runs without security.
     pub(super) fn authority(&self) -> Result<Arc<StoredAuthority>, ApiError> {
-        let authority =
-            self.security()?.authority.clone().filter(|_| self.server.keys.mode != SecurityMode::Off);
-        authority.ok_or(ApiError::Denied(SecurityError::NoAuthority.into()))
+        let security = self.security()?;
+        match &security.authority {
+            Some(authority) if self.server.keys.mode != SecurityMode::Off => Ok(authority.clone()),
+            _ => Err(ApiError::Denied(SecurityError::NoAuthority.into())),
+        }
     }
 
     pub(super) async fn secure(&self, change: SecurityChange) -> Result<(), ApiError> {
@@ -78,19 +80,20 @@ impl Operator<'_> {
         if uses == 0 {
             return Err(invalid("uses: must be at least 1").into());
         }
+
         let members = self.server.consensus.membership();
         let mut masters: Vec<_> = members.all().map(|(_, member)| member.client.clone()).collect();
         // This master may have moved.
         if !masters.iter().any(|master| master == self.server.identity.address()) {
             masters.push(self.server.identity.address().to_owned());
         }
+
         let token = JoinToken::generate(role, ca, masters);
         let id = token.id.clone();
         let hash = sha256(token.secret.expose().as_bytes());
         let is_for_masters = role == MachineRole::Master;
-        self.secure(SecurityChange::CreateJoinToken { id, is_for_masters, hash, lifetime, uses })
-            .await
-            .map(|()| token)
+        self.secure(SecurityChange::CreateJoinToken { id, is_for_masters, hash, lifetime, uses }).await?;
+        Ok(token)
     }
 
     /// Returns the ids of the tokens on which masters depend that are admitted, but do not vote yet.
@@ -106,10 +109,10 @@ impl Operator<'_> {
     }
 
     pub(crate) async fn remove_token(&self, id: String) -> Result<(), ApiError> {
-        match id.len() <= 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            true => self.remove("remove_token", SecurityChange::RemoveJoinToken(id)).await,
-            false => Err(invalid("id: must be the 12 digits that `mesarch token list` shows").into()),
+        if id.len() > 12 || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return Err(invalid("id: must be the 12 digits that `mesarch token list` shows").into());
         }
+        self.remove("remove_token", SecurityChange::RemoveJoinToken(id)).await
     }
 
     /// Revokes the key of an agent that has joined, but is not registered.
@@ -124,6 +127,7 @@ impl Operator<'_> {
     /// Creates a new CA, unless the previous rotation is not finished.
     pub(crate) async fn rotate_authority(&self, replace_cluster_key: bool) -> Result<(), ApiError> {
         self.authority()?;
+
         // A master that is added meanwhile would miss the new key.
         let _changing = self.server.member_change.lock().await;
         let current = self.authority()?;
@@ -135,11 +139,13 @@ impl Operator<'_> {
                 "a rotation is not finished; `mesarch ca rotate` finishes it".to_owned(),
             ));
         }
+
         let mut ring = self.server.keys.key_file.ring(Some(&current));
         if replace_cluster_key {
             ring = ring.with_new_key();
             self.distribute(&ring).await?;
         }
+
         let authority = self.server.keys.new_authority(Some(&current), &ring)?;
         self.secure(SecurityChange::SetAuthority(Arc::new(authority))).await?;
         if replace_cluster_key {
@@ -152,6 +158,7 @@ impl Operator<'_> {
     async fn distribute(&self, ring: &KeyRing) -> Result<(), ApiError> {
         let members = self.server.consensus.membership();
         let security = self.security()?;
+
         let store = async |node: &NodeId, address: &str| {
             let key = security.master_keys.get(&node.0).zip(self.server.keys.identity.as_ref());
             let (key, identity) = key.ok_or("it has not proved its key yet")?;
@@ -168,6 +175,7 @@ impl Operator<'_> {
         };
         let failures: Vec<String> =
             join_all(members.all().map(failure).collect::<Vec<_>>()).await.into_iter().flatten().collect();
+
         if failures.is_empty() {
             return Ok(());
         }
@@ -183,11 +191,13 @@ impl Operator<'_> {
         if current.previous.is_none() {
             return Ok(());
         }
+
         let members = self.server.consensus.membership();
         let lags = async |(node, member): (_, &mesarch_consensus::NodeInfo)| {
             let generation = tokio::time::timeout(ANSWER_WITHIN, self.generation_of(&member.client)).await;
-            (generation.ok().flatten() < Some(current.generation))
-                .then(|| format!("{node} ({})", member.client))
+            let is_behind =
+                generation.ok().flatten().is_none_or(|generation| generation < current.generation);
+            if is_behind { Some(format!("{node} ({})", member.client)) } else { None }
         };
         let lagging: Vec<String> =
             join_all(members.all().map(lags).collect::<Vec<_>>()).await.into_iter().flatten().collect();
@@ -197,6 +207,7 @@ impl Operator<'_> {
                 lagging.join(", ")
             )));
         }
+
         let retired =
             StoredAuthority { generation: current.generation + 1, previous: None, ..(*current).clone() };
         self.secure(SecurityChange::SetAuthority(Arc::new(retired))).await

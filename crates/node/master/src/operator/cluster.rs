@@ -106,13 +106,17 @@ impl Reader<'_> {
         if wait_ms > WAIT_MS_MAX {
             return Err(invalid(format!("wait_ms: {wait_ms} exceeds the limit of {WAIT_MS_MAX}")).into());
         }
-        if let Some(index) = min_index.filter(|_| wait_ms > 0) {
+        if let Some(index) = min_index
+            && wait_ms > 0
+        {
             self.wait_for(index, Duration::from_millis(wait_ms.into())).await?;
         }
+
         let is_leading = matches!(*server.leadership.borrow(), Leadership::Leading(_));
         let is_leader =
             is_leading && matches!(timeout(LEASE_WAIT, server.consensus.lease_read()).await, Ok(Ok(())));
         let health = health::current(server).await;
+
         // The age is read before the state, so that the state is never older than reported.
         let age = server.consensus.staleness();
         let newest = server.newest().index;
@@ -128,6 +132,7 @@ impl Reader<'_> {
         };
         let (answer, index, built, is_partial) =
             server.view_pool.run(read).await.map_err(|_| ApiError::TooManyReads)??;
+
         let now = wall_now();
         let cached_ms = if index < newest { now.0.saturating_sub(built.0) } else { 0 };
         let source = Source {

@@ -4,7 +4,10 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use mesarch_mesos_api::url::authority;
 use mesarch_services_core::{ready_instances, traefik};
-use mesarch_state::{Published, State, model::stack::Stack};
+use mesarch_state::{
+    Published, State,
+    model::stack::{ServiceSpec, Stack},
+};
 use mesarch_types::{Millis, acl::Permissions};
 use serde_json::{Value, json};
 
@@ -28,6 +31,7 @@ pub(crate) fn current_state(server: &ServerContext) -> Result<Arc<Published>, Ap
     let state = &published.state;
     // Only the leader has a clock for the cluster time.
     let now = state.now().saturating_add(Millis(wall_now().0.saturating_sub(state.wall().0)));
+
     if !is_fresh || state.cluster().is_none() || state.awaits_unknown_agents_at(now) {
         return Err(ApiError::Unavailable(
             "this master does not know the present instances; ask another one".to_owned(),
@@ -57,19 +61,11 @@ pub(crate) async fn document(
 
 /// One group of Prometheus' `http_sd` for each TCP port of each instance.
 fn target_groups(state: &State, stack: &Stack) -> Vec<Value> {
-    /// Each group repeats the labels of its service, so their size in bytes is limited.
-    const LABEL_BYTES_MAX: usize = 1024;
     let mut groups = Vec::new();
-    for (service, spec) in stack.services.keys().filter_map(|name| Some((name, stack.current_spec(name)?))) {
-        let mut bytes = 0;
-        let own = spec.labels.iter().filter(|(key, _)| !traefik::is_label(key)).filter(|(key, value)| {
-            let fits = bytes + key.len() + value.len() <= LABEL_BYTES_MAX;
-            bytes += if fits { key.len() + value.len() + "__meta_mesarch_label_".len() } else { 0 };
-            fits
-        });
-        let name =
-            |key: &str| format!("label_{}", key.replace(|letter: char| !letter.is_ascii_alphanumeric(), "_"));
-        let own = Vec::from_iter(own.map(|(key, value)| (name(key), value.clone())));
+    for service in stack.services.keys() {
+        let Some(spec) = stack.current_spec(service) else { continue };
+        let own = service_labels(spec);
+
         for endpoint in ready_instances(state, stack, service) {
             for (target, port) in endpoint.ports(false) {
                 let fixed = [
@@ -83,11 +79,30 @@ fn target_groups(state: &State, stack: &Stack) -> Vec<Value> {
                 ];
                 let all =
                     fixed.into_iter().map(|(key, value)| (key.to_owned(), value)).chain(own.iter().cloned());
-                let labels =
-                    BTreeMap::from_iter(all.map(|(key, value)| (format!("__meta_mesarch_{key}"), value)));
+                let labels: BTreeMap<_, _> =
+                    all.map(|(key, value)| (format!("__meta_mesarch_{key}"), value)).collect();
                 groups.push(json!({ "targets": [authority(endpoint.agent.host(), port)], "labels": labels }));
             }
         }
     }
     groups
+}
+
+/// Returns the labels of a service, with names that Prometheus accepts. Skips the labels for Traefik.
+fn service_labels(spec: &ServiceSpec) -> Vec<(String, String)> {
+    /// Each group repeats the labels of its service, so their size in bytes is limited.
+    const LABEL_BYTES_MAX: usize = 1024;
+
+    let mut labels = Vec::new();
+    let mut bytes = 0;
+    for (key, value) in &spec.labels {
+        if traefik::is_label(key) || bytes + key.len() + value.len() > LABEL_BYTES_MAX {
+            continue;
+        }
+
+        bytes += key.len() + value.len() + "__meta_mesarch_label_".len();
+        let name = key.replace(|letter: char| !letter.is_ascii_alphanumeric(), "_");
+        labels.push((format!("label_{name}"), value.clone()));
+    }
+    labels
 }

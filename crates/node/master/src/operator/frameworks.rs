@@ -31,22 +31,28 @@ const EXPLANATION_WAIT: Duration = Duration::from_secs(10);
 const KILLS_MAX: usize = 1000;
 
 fn parse_launch(text: &str) -> Result<Option<LaunchId>, Invalid> {
-    let parse = |(index, position): (&str, &str)| {
-        Some(LaunchId { index: index.parse().ok()?, position: position.parse().ok()? })
-    };
-    match text.split_once('.').and_then(parse) {
-        None if !text.is_empty() => {
-            Err(invalid("launch: must be empty, or the launch of a task, such as 17.0"))
-        }
-        launch => Ok(launch),
+    if text.is_empty() {
+        return Ok(None);
     }
+
+    if let Some((index, position)) = text.split_once('.')
+        && let Ok(index) = index.parse()
+        && let Ok(position) = position.parse()
+    {
+        return Ok(Some(LaunchId { index, position }));
+    }
+    Err(invalid("launch: must be empty, or the launch of a task, such as 17.0"))
 }
 
-/// Returns the kills that change something, so that no caller fills the audit trail with others. Each command fits into one
-/// record. Rejects a typing error; a task that is named with its launch has existed, and may have been forgotten since.
+/// Returns the commands for those kills that change something, so that no caller fills the audit trail with
+/// the others. Each command fits into one audit record.
+///
+/// An unknown task is an error, because its id is probably mistyped. If the caller also names its launch, the
+/// task has existed and may have been forgotten since, so it is skipped.
 fn effective_kills(state: &State, framework: &Framework, kill: KillTasks) -> Result<Vec<Command>, ApiError> {
     /// Maximum length of the ids in one command, in bytes. A record keeps 1 KiB, with the id of the framework.
     const ID_BYTES_MAX: usize = 700;
+
     let mut groups = Vec::<Vec<_>>::new();
     let mut bytes = 0;
     for (id, launch) in kill.tasks {
@@ -57,25 +63,37 @@ fn effective_kills(state: &State, framework: &Framework, kill: KillTasks) -> Res
             }
             continue;
         };
+
         let is_repeated =
             task.kill.as_ref().is_some_and(|known| kill.policy.is_none() || known.policy == kill.policy);
         if task.state.is_terminal() || launch.is_some_and(|launch| launch != task.launch) || is_repeated {
             continue;
         }
+
         let length = id.as_str().len() + ", ".len();
-        match groups.last_mut().filter(|_| bytes + length <= ID_BYTES_MAX) {
-            Some(group) => group.push((id, Some(task.launch))),
-            None => {
+        match groups.last_mut() {
+            Some(group) if bytes + length <= ID_BYTES_MAX => group.push((id, Some(task.launch))),
+            _ => {
                 groups.push(vec![(id, Some(task.launch))]);
                 bytes = 0;
             }
         }
         bytes += length;
     }
+
     let command = |tasks| {
         Command::KillTasks(KillTasks { framework: framework.id.clone(), tasks, policy: kill.policy.clone() })
     };
     Ok(groups.into_iter().map(command).collect())
+}
+
+/// Returns true if the framework was removed, and the viewer may know that.
+fn is_visibly_removed(state: &State, viewer: Viewer<'_>, id: &FrameworkId) -> bool {
+    let Some(removed) = state.removed_framework(id) else { return false };
+    match removed.record.as_deref() {
+        Some(framework) => viewer.sees_framework(framework),
+        None => viewer.sees_all(),
+    }
 }
 
 impl Operator<'_> {
@@ -91,6 +109,7 @@ impl Operator<'_> {
         if !request.tasks.iter().all(|task| valid_text_id(&task.id)) {
             return Err(invalid("id: must be the id of a task").into());
         }
+
         let tasks =
             request.tasks.iter().map(|task| Ok((task.id.as_str().into(), parse_launch(&task.launch)?)));
         let policy = request.grace_period_ms.map(|ms| {
@@ -100,6 +119,7 @@ impl Operator<'_> {
         let framework = FrameworkId::from(request.framework);
         let kill =
             KillTasks { framework: framework.clone(), tasks: tasks.collect::<Result<_, Invalid>>()?, policy };
+
         self.stop(&framework, |state, known| effective_kills(state, known, kill)).await
     }
 
@@ -120,13 +140,7 @@ impl Operator<'_> {
         let caller = &self.context.caller;
         let published = self.server.newest();
         let viewer = Viewer(&caller.permissions);
-        let is_removed = || {
-            let newest = self.server.newest();
-            let record = newest.state.removed_framework(id).map(|removed| removed.record.as_deref());
-            record.is_some_and(|record| {
-                record.map_or(viewer.sees_all(), |framework| viewer.sees_framework(framework))
-            })
-        };
+
         let visible = published.state.framework(id).filter(|framework| viewer.sees_framework(framework));
         let stopped = match visible {
             Some(framework) => {
@@ -136,7 +150,11 @@ impl Operator<'_> {
             }
             None => Err(ApiError::NotFound("framework: there is none with this full id".to_owned())),
         };
-        stopped.or_else(|error| if is_removed() { Ok(()) } else { Err(error) })
+
+        if stopped.is_err() && is_visibly_removed(&self.server.newest().state, viewer, id) {
+            return Ok(());
+        }
+        stopped
     }
 
     /// Removes a framework and kills all its tasks.
@@ -155,6 +173,7 @@ impl Operator<'_> {
         if self.server.newest().state.framework(&framework).is_none() {
             return Err(ApiError::NotFound(format!("framework: there is no {framework}")));
         }
+
         let (answer, why) = oneshot::channel();
         self.leader.send(LeaderInput::Explain { framework, agent, answer }).await;
         match tokio::time::timeout(EXPLANATION_WAIT, why).await {

@@ -49,14 +49,17 @@ impl Operator<'_> {
         if !(1..=NAMES_MAX).contains(&names.len()) || !names.iter().all(|name| valid_host_name(name)) {
             return Err(invalid(format!("names: must be 1 to {NAMES_MAX} host names or IP addresses")).into());
         }
+
         let security = self.server.newest().state.security().clone();
-        let authority = security.authority.clone().filter(|_| self.server.keys.mode != SecurityMode::Off);
-        let authority =
-            authority.ok_or_else(|| ApiError::Unavailable(SecurityError::NoAuthority.to_string()))?;
+        let authority = match &security.authority {
+            Some(authority) if self.server.keys.mode != SecurityMode::Off => authority.clone(),
+            _ => return Err(ApiError::Unavailable(SecurityError::NoAuthority.to_string())),
+        };
         if !has_joined(&security, machine, key) {
             let is_certified_agent = self.server.keys.has_certified(peer, MachineRole::Agent);
             self.admit(&security, &Applicant { machine, key, token, is_certified_agent }, &names[0]).await?;
         }
+
         let role = match machine {
             Machine::Master(_) => MachineRole::Master,
             Machine::Agent { .. } => {
@@ -68,17 +71,21 @@ impl Operator<'_> {
     }
 
     async fn admit(&self, security: &Security, applicant: &Applicant, name: &str) -> Result<(), ApiError> {
-        // Nothing that a stranger sends reaches the log.
+        // Check the applicant first, so that no unauthorized request reaches the log.
         let token = check_join(security, applicant, self.server.newest().state.now())
             .map_err(|error| ApiError::Denied(OperatorError::Security(error)))?;
+
         let key = applicant.key.0;
         let (nonce, node) = match applicant.machine {
             Machine::Agent { nonce } => (Some(nonce), None),
             Machine::Master(node) => (None, Some(node.0)),
         };
-        if let Some(node) = node.filter(|node| security.admitting_token(*node, &key).is_none()) {
+        if let Some(node) = node
+            && security.admitting_token(node, &key).is_none()
+        {
             self.check_free(security, NodeId(node))?;
         }
+
         let change = SecurityChange::Join { token, key, nonce, name: name.to_owned(), node };
         self.record(AuditSubject::Command(Box::new(Command::Secure(change)))).await.map(drop)
     }
@@ -93,6 +100,7 @@ impl Operator<'_> {
             }
             None => return Ok(()),
         };
+
         let used = members.all().map(|(id, _)| id.0).chain(security.node_ids.keys().copied());
         let free = used.max().unwrap_or(0).saturating_add(1);
         Err(invalid(format!("{problem}; use another one, such as --node-id {free}")).into())
@@ -108,27 +116,38 @@ impl Operator<'_> {
         {
             names.push(caller.to_string());
         }
-        // Relays and load balancers lend the address of the masters to any caller.
+
+        // Behind a relay or a load balancer, every caller appears to have an address of the masters.
         let members = self.server.consensus.membership();
         let hosts = members.all().map(|(_, member)| crate::security::host_of(&member.client));
         let hosts: Vec<_> =
             hosts.chain(self.server.options.port.allowed_hosts.iter().map(String::as_str)).collect();
-        let is_lent = !caller.is_loopback()
+        let is_relayed = !caller.is_loopback()
             && join_all(hosts.into_iter().map(addresses_of)).await.concat().contains(&caller);
+
         let is_own = async |name: String| {
-            let found = addresses_of(&name).await;
-            // DNS may be down, so a name without addresses stays as it was.
-            if found.is_empty() {
-                let peer = &self.context.client.peer;
-                let had_name =
-                    self.server.keys.has_certified(peer, MachineRole::Agent) && peer.has_name(&name);
-                return had_name.then_some(name);
-            }
-            let is_source =
-                found.iter().any(|found| *found == caller || (found.is_loopback() && caller.is_loopback()));
-            (is_source && !is_lent || self.answers_at(&found, port).await).then_some(name)
+            if self.leads_to_caller(&name, port, is_relayed).await { Some(name) } else { None }
         };
         join_all(names.into_iter().map(is_own).collect::<Vec<_>>()).await.into_iter().flatten().collect()
+    }
+
+    /// Returns true if `name` resolves to the caller. The source address of a relayed caller proves nothing.
+    async fn leads_to_caller(&self, name: &str, port: u32, is_relayed: bool) -> bool {
+        let addresses = addresses_of(name).await;
+        // DNS may be down, so a name without addresses stays as it was.
+        if addresses.is_empty() {
+            let peer = &self.context.client.peer;
+            return self.server.keys.has_certified(peer, MachineRole::Agent) && peer.has_name(name);
+        }
+
+        let caller = self.context.client.address.to_canonical();
+        let is_source =
+            addresses.iter().any(|ip| *ip == caller || (ip.is_loopback() && caller.is_loopback()));
+        if is_source && !is_relayed {
+            return true;
+        }
+
+        self.answers_at(&addresses, port).await
     }
 
     /// Returns true if the caller, an agent with a certificate, answers at one of these addresses.
@@ -140,6 +159,10 @@ impl Operator<'_> {
         else {
             return false;
         };
+        if !keys.has_certified(peer, MachineRole::Agent) {
+            return false;
+        }
+
         let connector =
             Connector::of_machine(identity, SecurityMode::Required).to(MachineRole::Agent).to_key(key);
         let answers = async |ip: &IpAddr| {
@@ -148,10 +171,8 @@ impl Operator<'_> {
                 Ok(Ok(_))
             )
         };
-        keys.has_certified(peer, MachineRole::Agent)
-            && join_all(addresses.iter().take(ADDRESSES_MAX).map(answers).collect::<Vec<_>>())
-                .await
-                .contains(&true)
+        let attempts: Vec<_> = addresses.iter().take(ADDRESSES_MAX).map(answers).collect();
+        join_all(attempts).await.contains(&true)
     }
 }
 
@@ -166,6 +187,7 @@ pub(super) async fn leader_channel(server: &ServerContext) -> Result<Channel, St
         Err(ApiError::Elsewhere(leader)) => leader,
         Err(error) => return Err(Status::unavailable(error.to_string())),
     };
+
     let connector =
         server.keys.identity.as_ref().map(|identity| Connector::of_machine(identity, server.keys.mode));
     let channel = mesarch_client::dial(&connector.unwrap_or_default(), &leader).await;

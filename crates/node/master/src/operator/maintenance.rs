@@ -34,6 +34,7 @@ impl Operator<'_> {
             .filter(|window| has_ended(window))
             .filter_map(|window| window.machines.first());
         let ended = ended.into_iter().find(|machine| !known.contains(machine)).cloned();
+
         self.commit(Command::SetSchedule(schedule)).await?;
         // Mesos accepts such a window.
         if let Some(machine) = ended {
@@ -58,17 +59,21 @@ impl Operator<'_> {
             if hosts.is_empty() || !hosts.iter().all(|host| valid_host_name(host)) {
                 return Err(invalid("hosts: must be host names or IP addresses, at least one").into());
             }
+
             let hosts: BTreeSet<String> = hosts.iter().map(|host| host.to_lowercase()).collect();
             let is_named =
                 |machine: &mut MachineId| hosts.contains(&*machine.hostname) || hosts.contains(&*machine.ip);
             let mut machines: Vec<_> =
                 windows.iter_mut().flat_map(|window| window.machines.extract_if(.., is_named)).collect();
             windows.retain(|window| !window.machines.is_empty());
+
             let known: BTreeSet<_> =
                 machines.iter().flat_map(|machine| [machine.hostname.clone(), machine.ip.clone()]).collect();
             let new = hosts.iter().filter(|host| !known.contains(host.as_str()));
             machines.extend(new.map(|host| MachineId { hostname: host.as_str().into(), ip: "".into() }));
-            unavailability.map_or(Ok(()), |unavailability| add(windows, Window { machines, unavailability }))
+
+            let Some(unavailability) = unavailability else { return Ok(()) };
+            add(windows, Window { machines, unavailability })
         })
         .await
     }
@@ -76,14 +81,16 @@ impl Operator<'_> {
     /// Removes machines from the schedule.
     pub(crate) async fn cancel_maintenance(&self, machines: Machines) -> Result<(), ApiError> {
         self.edit_schedule(|windows| {
-            let mut remaining = BTreeSet::from_iter(machines.machines);
-            windows
-                .iter_mut()
-                .for_each(|window| window.machines.retain(|machine| !remaining.remove(machine)));
+            let mut remaining: BTreeSet<_> = machines.machines.into_iter().collect();
+            for window in windows.iter_mut() {
+                window.machines.retain(|machine| !remaining.remove(machine));
+            }
             windows.retain(|window| !window.machines.is_empty());
-            remaining
-                .pop_first()
-                .map_or(Ok(()), |machine| Err(ApiError::Denied(OperatorError::NotScheduled(machine))))
+
+            match remaining.pop_first() {
+                Some(machine) => Err(ApiError::Denied(OperatorError::NotScheduled(machine))),
+                None => Ok(()),
+            }
         })
         .await
     }
@@ -95,6 +102,7 @@ impl Operator<'_> {
     ) -> Result<(), ApiError> {
         // The errors of `edit` tell which machines are scheduled.
         self.context.caller.permissions.check(Action::UpdateSchedule, None)?;
+
         let _editing = self.server.schedule_edit.write().await;
         let mut windows = self.server.newest().state.schedule().to_vec();
         edit(&mut windows)?;
@@ -123,10 +131,12 @@ fn add(windows: &mut Vec<Window>, window: Window) -> Result<(), ApiError> {
             invalid("the window ends in the past; check its start, its duration and the time zone").into()
         );
     }
+
     let scheduled: BTreeSet<_> = windows.iter().flat_map(|window| &window.machines).collect();
     if let Some(machine) = window.machines.iter().find(|machine| scheduled.contains(machine)) {
         return Err(ApiError::Conflict(format!("{machine} already has a window; cancel that one first")));
     }
+
     windows.push(window);
     let names: Vec<String> =
         windows.iter().flat_map(|window| &window.machines).map(ToString::to_string).collect();

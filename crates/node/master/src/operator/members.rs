@@ -48,10 +48,11 @@ impl MemberChange {
         context: &RequestContext,
     ) -> Result<(), ApiError> {
         match &self {
-            // Before the lock, for which strangers must not queue.
+            // Check before taking the lock, so that unauthorized callers cannot queue for it.
             Self::Join(node, _) => Operator::at_leader(server, context).await?.check_admitted(*node)?,
             _ => require_admin(&context.caller)?,
         }
+
         // A removal must not fall between the check of a node id and its addition.
         let _changing = server.member_change.lock().await;
         let operator = Operator::at_leader(server, context).await?;
@@ -83,6 +84,7 @@ impl Operator<'_> {
         if is_own && self.server.consensus.membership().voters.contains_key(&node) {
             return Ok(());
         }
+
         check_admitted_master(state.security(), node, key, state.now()).map_err(|error| match error {
             SecurityError::NodeIdRetired(_) => ApiError::NotFound(error.to_string()),
             _ => ApiError::NotAdmitted(error),
@@ -90,7 +92,7 @@ impl Operator<'_> {
     }
 
     fn check_not_retired(&self, node: NodeId) -> Result<(), ApiError> {
-        // A voter whose removal was refused keeps its place.
+        // A voter whose removal was refused stays a member, although its id is retired.
         let is_voter = self.server.consensus.membership().voters.contains_key(&node);
         if self.server.newest().state.security().is_retired(node.0) && !is_voter {
             return Err(ApiError::Conflict(format!(
@@ -103,6 +105,7 @@ impl Operator<'_> {
 
     async fn add_member(&self, node: NodeId, info: NodeInfo) -> Result<(), ApiError> {
         self.check_not_retired(node)?;
+
         let consensus = &self.server.consensus;
         let level = self.server.newest().state.level();
         if let Some(old) =
@@ -110,6 +113,7 @@ impl Operator<'_> {
         {
             self.remove_member(old).await?;
         }
+
         self.change_member("add_member", node, || consensus.add_learner(node, info.clone(), level)).await
     }
 
@@ -127,12 +131,14 @@ impl Operator<'_> {
         if !is_member && !published.state.security().node_ids.contains_key(&node.0) {
             return Err(MembershipError::from(MembershipRefusal::NotAMember(node)).into());
         }
+
         // Also in a repetition: this commit proves that an earlier removal in the log is committed.
         self.propose(&Command::Secure(SecurityChange::RetireNodeId(node.0))).await?;
         if !is_member && !published.state.security().is_retired(node.0) {
             self.note("remove_member", format!("master {node}"), ("admitted".to_owned(), "none".to_owned()))
                 .await;
         }
+
         let remove = || async {
             match consensus.remove(node).await {
                 Err(MembershipError::Rule(MembershipRefusal::NotAMember(_))) => Ok(()),
@@ -151,6 +157,7 @@ impl Operator<'_> {
     ) -> Result<(), ApiError> {
         let before = member_role(self.server, node);
         with_retries(self.server, change).await?;
+
         let after = member_role(self.server, node);
         if before != after {
             self.note(action, format!("master {node}"), (before, after)).await;
@@ -178,6 +185,7 @@ async fn with_retries<T, F: Future<Output = Result<T, MembershipError>>>(
             outcome => return outcome.map_err(ApiError::from),
         }
     }
+
     leader(server).await?;
     Err(ApiError::Unavailable("the leader changed repeatedly; the change may have taken effect".to_owned()))
 }
@@ -207,17 +215,19 @@ pub(crate) async fn transfer_leader(
     to: Option<NodeId>,
 ) -> Result<(), ApiError> {
     require_admin(&context.caller)?;
-    let has_failed = |to: &NodeId| {
-        server.consensus.health().get(to).is_some_and(|it| !it.healthy && it.for_ms >= UNHEALTHY_MS_MIN)
-    };
+
     // The leader would step down all the same, and another master would win the election.
-    if let Some(to) = to.filter(has_failed) {
+    if let Some(to) = to
+        && is_unhealthy(server, to)
+    {
         return Err(ApiError::Conflict(format!("master {to} is not healthy; choose another one")));
     }
+
     let operator = Operator::at_leader(server, context).await?;
     if to == Some(NodeId(server.options.node_id)) {
         return Ok(());
     }
+
     // Afterwards this master cannot commit the note any more.
     let values = (
         format!("master {}", server.options.node_id),
@@ -225,4 +235,9 @@ pub(crate) async fn transfer_leader(
     );
     operator.note("request_transfer", "leadership".to_owned(), values).await;
     server.consensus.transfer(to).await.map_err(|error| ApiError::Conflict(error.to_string()))
+}
+
+fn is_unhealthy(server: &ServerContext, node: NodeId) -> bool {
+    let health = server.consensus.health();
+    health.get(&node).is_some_and(|member| !member.healthy && member.for_ms >= UNHEALTHY_MS_MIN)
 }

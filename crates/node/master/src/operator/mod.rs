@@ -79,6 +79,7 @@ impl<'a> Operator<'a> {
     async fn commit(&self, command: Command) -> Result<u32, ApiError> {
         let allowed = check_command(&self.context.caller, &self.server.newest().state, &command);
         self.report_refusal(allowed).await?;
+
         let subject = if self.once { AuditSubject::Once } else { AuditSubject::Command };
         self.record(subject(Box::new(command))).await
     }
@@ -89,14 +90,17 @@ impl<'a> Operator<'a> {
         scheduler::decided(proposed.resolved()).await
     }
 
+    /// Commits a command without checking the caller. Returns the number of rescinded offers.
     async fn propose(&self, command: &Command) -> Result<u32, ApiError> {
         match self.decide(command).await?.outcome {
             Outcome::Changed { rescinded } => Ok(rescinded),
             Outcome::Denied(mut denial) => {
                 if let OperatorError::Conversion(ConversionError::NotThere { available, .. }) = &mut denial {
+                    // The error must not reveal reservations that the caller may not see.
                     let viewer = Viewer(&self.context.caller.permissions);
-                    *available =
-                        available.filter(|it| it.reserved_role().is_none_or(|role| viewer.sees_role(role)));
+                    *available = available.filter(|resource| {
+                        resource.reserved_role().is_none_or(|role| viewer.sees_role(role))
+                    });
                 }
                 Err(ApiError::Denied(denial))
             }

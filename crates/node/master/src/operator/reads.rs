@@ -75,6 +75,7 @@ pub(crate) async fn render(
         }
         _ => {}
     }
+
     source.confirm(server).await?;
     let (term, leader) = match source.leader() {
         Some(leader) => {
@@ -83,6 +84,7 @@ pub(crate) async fn render(
         }
         None => (None, server.last_leader()),
     };
+
     let key = CacheKey { kind, gzip, term, permissions: caller.permissions.clone() };
     let rendered = async {
         let rendered = server.renderer.rendered(key, leader).await?;
@@ -105,6 +107,7 @@ pub(crate) async fn snapshot<T: Send + 'static>(
     let Ok(Ok(permit)) = tokio::time::timeout(READ_WAIT, server.reads.clone().acquire_owned()).await else {
         return Err(ApiError::TooManyReads);
     };
+
     let (published, version) = server.renderer.read();
     // Hold the permit until `read` has returned, even if the client has gone.
     let span = tracing::Span::current();
@@ -112,9 +115,9 @@ pub(crate) async fn snapshot<T: Send + 'static>(
         let _permit = permit;
         span.in_scope(|| read(&published))
     };
-    let seen = tokio::task::spawn_blocking(read).await.map_err(|error| {
+    let result = tokio::task::spawn_blocking(read).await.map_err(|error| {
         tracing::error!(%error, "a read failed");
         ApiError::Internal("the response could not be written".to_owned())
     })?;
-    Ok((seen, version))
+    Ok((result, version))
 }

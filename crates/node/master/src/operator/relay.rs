@@ -29,6 +29,7 @@ pub(crate) async fn connect(
         .flatten();
     let stream = connected
         .map_err(|error| ApiError::Unavailable(format!("this master cannot reach it either: {error}")))?;
+
     tracing::debug!(principal = context.caller.name(), from = %context.client.address, to = address, "relaying a connection");
     Ok(stream)
 }
@@ -44,23 +45,29 @@ async fn find(server: &ServerContext, address: &str) -> Result<(MachineRole, Str
     if member.is_some() {
         return Ok((MachineRole::Master, address.to_owned()));
     }
+
     let unknown = || ApiError::NotFound("no master or agent of this cluster has this address".to_owned());
     let (host, port) = address.rsplit_once(':').ok_or_else(unknown)?;
     let host = host.trim_matches(['[', ']']).to_owned();
     let port = port.parse::<u16>().map_err(|_| unknown())?;
+
     let published = server.newest();
     let search = move || {
         let mut agents =
             published.state.agents().chain(published.state.unreachable_agents().map(|away| &*away.agent));
         agents.any(|agent| agent.spec.port == port && agent.spec.host().trim_matches(['[', ']']) == host)
     };
-    server.view_pool.run(search).await?.then(|| (MachineRole::Agent, address.to_owned())).ok_or_else(unknown)
+    let is_agent = server.view_pool.run(search).await?;
+    if is_agent { Ok((MachineRole::Agent, address.to_owned())) } else { Err(unknown()) }
 }
 
 /// Returns a connector that requires the server to prove its role. An agent can register with any address, and must not open a way
 /// to other services that this master reaches.
 fn connector(server: &ServerContext) -> Connector {
-    let identity = server.keys.identity.as_ref().filter(|_| server.keys.mode == SecurityMode::Required);
-    let connector = identity.map(|identity| Connector::of_machine(identity, server.keys.mode));
-    connector.unwrap_or_default().connect_timeout(CONNECT_WITHIN)
+    let mode = server.keys.mode;
+    let connector = match &server.keys.identity {
+        Some(identity) if mode == SecurityMode::Required => Connector::of_machine(identity, mode),
+        _ => Connector::default(),
+    };
+    connector.connect_timeout(CONNECT_WITHIN)
 }

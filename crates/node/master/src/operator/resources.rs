@@ -16,17 +16,20 @@ impl Operator<'_> {
         field: &str,
     ) -> Result<u32, ApiError> {
         let (_, made) = conversion.sides().map_err(|error| invalid(format!("{field}: {error}")))?;
+
+        let adds_resources = matches!(
+            conversion,
+            Conversion::Reserve(_) | Conversion::Create(_) | Conversion::Rereserve { .. }
+        );
         let published = self.server.newest();
         if let Some(known) = published.state.agent(&agent)
-            && matches!(
-                conversion,
-                Conversion::Reserve(_) | Conversion::Create(_) | Conversion::Rereserve { .. }
-            )
+            && adds_resources
         {
             ResourcesSize::for_caller(&known.total(), self.context.caller.permissions.rights())
                 .add(&made)
                 .map_err(|error| invalid(format!("{field}: {error}")))?;
         }
+
         self.commit(Command::ConvertResources(ConvertResources { agent, conversion })).await
     }
 }

@@ -55,12 +55,15 @@ impl Operator<'_> {
             let has = |quota: &Quota| Some(self.server.newest().state.quota(quota.role()).is_some());
             if let Some(quota) = change.quotas.iter().find(|quota| has(quota) != there) {
                 let role = quota.role().clone();
-                return Err(ApiError::Denied(match there == Some(true) {
-                    true => OperatorError::HasNoQuota(role),
-                    false => OperatorError::HasQuota(role),
-                }));
+                let error = if there == Some(true) {
+                    OperatorError::HasNoQuota(role)
+                } else {
+                    OperatorError::HasQuota(role)
+                };
+                return Err(ApiError::Denied(error));
             }
         }
+
         self.commit(Command::SetQuota(change)).await.map(drop)
     }
 }

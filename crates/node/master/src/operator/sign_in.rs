@@ -71,9 +71,13 @@ pub(crate) async fn exchange(
     if !server.options.port.accepts_credential_of(&context.client, server.keys.mode) {
         return Err(ApiError::SignInRefused("this server requires TLS".to_owned()));
     }
+
     let is_forwarded = server.authenticator.is_master(&context.client.peer);
-    let named = request.client_address.parse::<IpAddr>().ok().filter(|_| is_forwarded);
-    let address = named.unwrap_or(context.client.address);
+    let address = match request.client_address.parse::<IpAddr>() {
+        Ok(original) if is_forwarded => original,
+        _ => context.client.address,
+    };
+
     let security = server.handles.security.borrow().clone();
     let admitted = server.issuers.admit(&security, &request.jwt, wall_now()).await?;
     match Operator::at_leader(server, context).await {
@@ -95,6 +99,7 @@ async fn forward(server: &ServerContext, request: ExchangeRequest) -> Result<Exc
     };
     let mut leader = SignInClient::new(leader_channel(server).await.map_err(failure)?);
     let reply = leader.exchange(request).await.map_err(failure)?.into_inner();
+
     let token = UserToken::parse(&reply.token)
         .ok_or_else(|| ApiError::Internal("the leader sent no token".to_owned()))?;
     let verifier = security::credential(&token, None).verifier;
@@ -121,6 +126,7 @@ impl Operator<'_> {
         let expires = WallMillis(wall_now().0 + token_lifetime.0);
         let credential = security::credential(&token, Some(expires));
         let change = SecurityChange::SignIn { user: user.clone(), sign_in, credential };
+
         let origin = Origin {
             principal: user.clone(),
             address: address.to_string(),
@@ -185,16 +191,17 @@ fn check_base_url(field: &str, text: &str) -> Result<(), Invalid> {
     Ok(())
 }
 
+fn is_word(text: &str) -> bool {
+    (1..=WORD_BYTES_MAX).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic())
+}
+
 fn parse_issuer(message: &pb::Issuer) -> Result<Issuer, Invalid> {
     check_name(&message.name)?;
     check_base_url("url", &message.url)?;
-    let is_word = |text: &String| {
-        (1..=WORD_BYTES_MAX).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic())
-    };
     if !is_word(&message.audience) {
         return Err(invalid(format!("audience: must have 1 to {WORD_BYTES_MAX} bytes without spaces")));
     }
-    if message.scopes.len() > SCOPES_MAX || !message.scopes.iter().all(is_word) {
+    if message.scopes.len() > SCOPES_MAX || !message.scopes.iter().all(|scope| is_word(scope)) {
         return Err(invalid(format!(
             "scopes: at most {SCOPES_MAX}, each of 1 to {WORD_BYTES_MAX} bytes without spaces"
         )));
@@ -203,21 +210,26 @@ fn parse_issuer(message: &pb::Issuer) -> Result<Issuer, Invalid> {
     if message.ca.len() > CA_BYTES_MAX || message.ca.contains("PRIVATE KEY") {
         return Err(invalid(format!("ca: must have only certificates, of at most {CA_BYTES_MAX} bytes")));
     }
+
     let ui_url = Some(message.ui_url.trim_end_matches('/').to_owned()).filter(|url| !url.is_empty());
-    ui_url.iter().try_for_each(|url| check_base_url("ui_url", url))?;
+    if let Some(url) = &ui_url {
+        check_base_url("ui_url", url)?;
+    }
     let client = InteractiveClient { scopes: message.scopes.clone(), ui_url };
     if !message.is_for_people && client != InteractiveClient::default() {
         return Err(invalid("scopes, ui_url: only an issuer for people has them"));
     }
+
     let default = if message.is_for_people { LIFETIME_FOR_PEOPLE } else { LIFETIME_FOR_JOBS };
     let token_lifetime = message.ttl_ms.map_or(default, Millis);
     if !LIFETIME_MS.contains(&token_lifetime.0) {
         return Err(invalid("ttl: must be from 1 s to 7 days"));
     }
+
     Ok(Issuer {
         url: message.url.clone(),
         audience: message.audience.clone(),
-        client: message.is_for_people.then_some(client),
+        client: if message.is_for_people { Some(client) } else { None },
         ca: Some(message.ca.clone()).filter(|ca| !ca.is_empty()),
         token_lifetime,
         rules: BTreeMap::new(),
@@ -231,11 +243,13 @@ fn parse_rule(message: &pb::IssuerRule) -> Result<Rule, Invalid> {
         (team, false, false) if is_team_name(team) => Grant::Team(team.to_owned()),
         _ => return Err(invalid("a rule grants exactly one of a team, read-only access and administration")),
     };
+
     let claims: BTreeMap<_, _> =
         message.claims.iter().map(|claim| (claim.name.clone(), claim.value.clone())).collect();
     if claims.len() < message.claims.len() {
         return Err(invalid("claims: a name occurs twice; for alternatives, add one rule for each"));
     }
+
     let rule = Rule { claims, grant };
     check_rule(&rule).map_err(Invalid)?;
     Ok(rule)

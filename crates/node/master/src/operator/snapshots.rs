@@ -24,16 +24,19 @@ pub(crate) async fn backup(
                 .to_owned(),
         ));
     }
+
     if stale {
         report_stale_backup(server, context).await;
         return snapshot(server).await;
     }
+
     let operator = Operator::at_leader(server, context).await?;
     operator.note(BACKUP_ACTION, "state".to_owned(), Default::default()).await;
     let newest = async {
         server.consensus.read_barrier().await.map_err(|error| ApiError::Unavailable(error.to_string()))?;
         snapshot(server).await
     };
+
     // A leader whose disk hangs hands over. The client then repeats its request at the next one.
     tokio::select! {
         snapshot = newest => snapshot,
@@ -49,6 +52,7 @@ async fn report_stale_backup(server: &ServerContext, context: &RequestContext) {
     if server.keys.identity.is_none() {
         return;
     }
+
     let record =
         RecordRequest { principal, address, request_id: context.id.to_string(), ..Default::default() };
     let report = async { dial_leader(server).await?.record(record).await };

@@ -42,12 +42,14 @@ pub(crate) async fn subscribe(
 ) -> Result<StateSubscription, ApiError> {
     // Subscribe before reading the state, so that no change in between is missed.
     let events = server.handles.events.follow();
+
     let seconds = HEARTBEAT_INTERVAL.as_secs_f64();
     let permissions = caller.permissions.clone();
     let first = snapshot(server, source, move |published| {
         recordio::encode(&v1::subscribed(&published.state, Viewer(&permissions), content_type, seconds))
     });
     let (first, version) = first.await?;
+
     let heartbeat = recordio::encode_message(content_type, &v1::heartbeat());
     let (queue, records) = queue([first, heartbeat.clone()], &server.state_copies);
     let leader = source.leader().map(|leader| (leader.term, server.leadership.clone()));
@@ -58,6 +60,7 @@ pub(crate) async fn subscribe(
     let from = version.index;
     let subscription =
         Subscription { permit, events, from, content_type, caller, leader, queue, heartbeat, write: encode };
+
     let (end_sender, end) = oneshot::channel();
     tokio::spawn(async move {
         let end = subscription.run().await;
@@ -72,7 +75,7 @@ pub(crate) async fn subscribe(
 }
 
 /// Encodes the events of one state change as RecordIO records.
-fn encode(step: &StateDelta, viewer: Viewer<'_>, content_type: ContentType) -> Vec<Bytes> {
-    let events = v1::events_of(&step.before.state, &step.after.state, &step.changes, viewer);
+fn encode(delta: &StateDelta, viewer: Viewer<'_>, content_type: ContentType) -> Vec<Bytes> {
+    let events = v1::events_of(&delta.before.state, &delta.after.state, &delta.changes, viewer);
     events.iter().map(|event| recordio::encode_message(content_type, event)).collect()
 }

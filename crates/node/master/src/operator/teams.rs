@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use mesarch_proto::security as pb;
 use mesarch_state::{command::SecurityChange, model::Security};
-use mesarch_types::team::{TEAM_NAME_BYTES_MAX, Team, is_team_name};
+use mesarch_types::team::{TEAM_NAME_BYTES_MAX, is_team_name};
 
 use super::{ApiError, Invalid, Operator, users::check_principal, validation::invalid};
 
@@ -22,7 +22,10 @@ impl Operator<'_> {
     ) -> Result<pb::Team, ApiError> {
         self.authority()?;
         check_name(&name)?;
-        unix_user.as_deref().map(check_account).transpose()?;
+        if let Some(account) = &unix_user {
+            check_account(account)?;
+        }
+
         let change = if inherits {
             SecurityChange::AddInheritingTeam { name: name.clone(), unix_user }
         } else {
@@ -32,6 +35,7 @@ impl Operator<'_> {
         if let Some(may_publish) = may_publish {
             self.secure(SecurityChange::SetPublishing(name.clone(), may_publish)).await?;
         }
+
         let removed = || ApiError::Conflict("another request has removed the team meanwhile".to_owned());
         self.teams(Some(name)).await?.pop().ok_or_else(removed)
     }
@@ -62,29 +66,28 @@ impl Operator<'_> {
 fn describe(security: &Security, only: Option<&str>) -> Vec<pb::Team> {
     let mut members: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (name, user) in &security.users {
-        user.teams.iter().for_each(|team| members.entry(team).or_default().push(name));
+        for team in &user.teams {
+            members.entry(team).or_default().push(name);
+        }
     }
     let acls = security.acls.clone().unwrap_or_default();
-    let describe = |team: &Team| {
+
+    let mut teams = Vec::new();
+    for team in security.teams.values().filter(|team| only.is_none_or(|name| team.name == name)) {
         let members = members.get(team.name.as_str()).map_or(&[][..], Vec::as_slice);
         let is_outsider = |name: &str| {
             security.users.get(name).is_some_and(|user| !user.is_admin && !user.teams.contains(&team.name))
         };
-        pb::Team {
+        teams.push(pb::Team {
             name: team.name.clone(),
             unix_user: team.unix_user.clone(),
             may_publish: Some(team.may_publish),
             members: members.iter().map(|name| (*name).to_owned()).collect(),
             warnings: team.conflicts(&acls, members, is_outsider),
             inherits: false,
-        }
-    };
-    security
-        .teams
-        .values()
-        .filter(|team| only.is_none_or(|name| team.name == name))
-        .map(|team| describe(team))
-        .collect()
+        });
+    }
+    teams
 }
 
 pub(super) fn check_name(name: &str) -> Result<(), Invalid> {

@@ -53,7 +53,10 @@ impl Operator<'_> {
         if is_admin && read_access.is_some() {
             return Err(invalid("access: an administrator cannot be read-only").into());
         }
-        teams.iter().try_for_each(|team| super::teams::check_name(team))?;
+        for team in &teams {
+            super::teams::check_name(team)?;
+        }
+
         let user = User { read_access, teams, ..User::new(is_admin, credential) };
         self.add_users(vec![(name, user)], inherits).await.map(|()| token)
     }
@@ -77,6 +80,7 @@ impl Operator<'_> {
         if lifetime.is_some_and(|lifetime| !TOKEN_LIFETIME_MS.contains(&lifetime.0)) {
             return Err(invalid("ttl: must be from 1 s to 10 years").into());
         }
+
         let token = UserToken::generate(user);
         let credential =
             security::credential(&token, lifetime.map(|lifetime| WallMillis(wall_now().0 + lifetime.0)));
@@ -110,26 +114,16 @@ impl Operator<'_> {
         let security = self.security()?;
         check_count("credentials", credentials.len(), IMPORTED_MAX)?;
         check_unique("credentials", credentials.iter().map(|(name, _)| name.as_str()))?;
-        credentials.iter().try_for_each(|(name, _)| check_principal(name))?;
+        for (name, _) in &credentials {
+            check_principal(name)?;
+        }
+
         let (existing, new): (Vec<_>, Vec<_>) =
             credentials.into_iter().partition(|(name, _)| security.users.contains_key(name));
-        let user = |(name, secret): (String, Secret)| match password::hash(&secret) {
-            Some(hash) => Ok((
-                name,
-                User::new(
-                    false,
-                    Credential { verifier: Verifier::Password(hash), created: wall_now(), expires: None },
-                ),
-            )),
-            None => Err(invalid(format!(
-                "secret of {name}: must have 1 to {} bytes",
-                password::PASSWORD_BYTES_MAX
-            ))),
-        };
-        // Not on the threads for large calls, which frameworks would miss for seconds.
-        let users =
-            tokio::task::spawn_blocking(move || new.into_iter().map(user).collect::<Result<Vec<_>, _>>());
+        // Hashing takes seconds, so it must not occupy the threads for the large calls of frameworks.
+        let users = tokio::task::spawn_blocking(move || hash_passwords(new));
         let users = users.await.map_err(|error| ApiError::Internal(error.to_string()))??;
+
         if !users.is_empty() {
             self.add_users(users, inherits).await?;
         }
@@ -173,6 +167,7 @@ impl Operator<'_> {
                 invalid(format!("value: must have at most {SECRET_BYTES_MAX} bytes, without NUL")).into()
             );
         }
+
         let ring = self.server.keys.ring(self.server.newest().state.security());
         let sealed = ring.current().seal(&stored_purpose(&name), value.as_bytes());
         self.secure(SecurityChange::SetSecret(name, sealed.into())).await
@@ -185,6 +180,7 @@ impl Operator<'_> {
         let own = |(name, secret): (&String, &Arc<StoredSecret>)| {
             check_secret(caller, name).ok().map(|()| (name.clone(), secret.clone()))
         };
+
         let teams = &caller.permissions.rights().teams;
         if teams.is_empty() {
             require_admin(caller)?;
@@ -199,6 +195,23 @@ impl Operator<'_> {
     }
 }
 
+/// Creates a user without special rights for each name and password.
+fn hash_passwords(credentials: Vec<(String, Secret)>) -> Result<Vec<(String, User)>, Invalid> {
+    let mut users = Vec::new();
+    for (name, secret) in credentials {
+        let Some(hash) = password::hash(&secret) else {
+            return Err(invalid(format!(
+                "secret of {name}: must have 1 to {} bytes",
+                password::PASSWORD_BYTES_MAX
+            )));
+        };
+        let credential =
+            Credential { verifier: Verifier::Password(hash), created: wall_now(), expires: None };
+        users.push((name, User::new(false, credential)));
+    }
+    Ok(users)
+}
+
 /// Also accepts the user of an issuer.
 fn check_any_principal(name: &str) -> Result<(), Invalid> {
     if is_user_of_issuer(name) && name.len() <= PRINCIPAL_BYTES_MAX { Ok(()) } else { check_principal(name) }
@@ -211,22 +224,23 @@ pub(super) fn check_principal(name: &str) -> Result<(), Invalid> {
             "name: parentheses mark the user of an issuer, who gets tokens and teams only by signing in; see `mesarch issuer rule`",
         ));
     }
-    let is_odd = |c: char| c.is_whitespace() || c.is_control() || ":()".contains(c);
-    match (1..=PRINCIPAL_BYTES_MAX).contains(&name.len()) && !name.contains(is_odd) {
-        true => Ok(()),
-        false => Err(invalid(format!(
+
+    let is_forbidden = |letter: char| letter.is_whitespace() || letter.is_control() || ":()".contains(letter);
+    if !(1..=PRINCIPAL_BYTES_MAX).contains(&name.len()) || name.contains(is_forbidden) {
+        return Err(invalid(format!(
             "name: {:?} must have 1 to {PRINCIPAL_BYTES_MAX} bytes without white space, control characters, ':', '(' and ')'",
             &name[..name.floor_char_boundary(PRINCIPAL_BYTES_MAX)]
-        ))),
+        )));
     }
+    Ok(())
 }
 
 fn check_secret_name(name: &str) -> Result<(), Invalid> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte);
-    match (1..=SECRET_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain) {
-        true => Ok(()),
-        false => Err(invalid(format!(
+    if !(1..=SECRET_NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_plain) {
+        return Err(invalid(format!(
             "name: must have 1 to {SECRET_NAME_BYTES_MAX} letters, digits, '-', '_', '.' and '/'"
-        ))),
+        )));
     }
+    Ok(())
 }

@@ -25,10 +25,12 @@ pub(crate) fn check_count(field: &str, count: usize, max: usize) -> Result<(), I
 /// Returns an error if a name occurs twice.
 pub(crate) fn check_unique<'a>(field: &str, names: impl IntoIterator<Item = &'a str>) -> Result<(), Invalid> {
     let mut known = BTreeSet::new();
-    match names.into_iter().find(|name| !known.insert(*name)) {
-        Some(name) => Err(invalid(format!("{field}: {name} is named twice"))),
-        None => Ok(()),
+    for name in names {
+        if !known.insert(name) {
+            return Err(invalid(format!("{field}: {name} is named twice")));
+        }
     }
+    Ok(())
 }
 
 /// Parses the name of a role.

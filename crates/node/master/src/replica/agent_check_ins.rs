@@ -92,7 +92,9 @@ mod tests {
             (0..50_000).map(|agent| 1.0 / check_ins.check_in(agent, 50_000, now).as_secs_f64()).sum();
         assert!(per_second < 2.0 * SAMPLE_SIZE as f64, "{per_second}");
         assert!((SAMPLE_SIZE / 2..SAMPLE_SIZE).contains(&(check_ins.count(now).recent as usize)));
-        (0..50_000).for_each(|stranger| _ = check_ins.check_in(stranger, 0, now));
+        for stranger in 0..50_000 {
+            check_ins.check_in(stranger, 0, now);
+        }
         assert_eq!(check_ins.count(now).recent as usize, COUNTED_MAX);
     }
 }

@@ -80,10 +80,12 @@ impl MembershipReport {
             .all()
             .map(|(node, info)| {
                 let voter = status.members.voters.contains_key(node);
-                let role = match voter {
-                    _ if leader == Some(*node) => MemberRole::Leader,
-                    true => MemberRole::Voter,
-                    false => MemberRole::Learner,
+                let role = if leader == Some(*node) {
+                    MemberRole::Leader
+                } else if voter {
+                    MemberRole::Voter
+                } else {
+                    MemberRole::Learner
                 };
                 let known = health.get(node);
                 let snapshot = known.and_then(|it| it.snapshot);
@@ -115,10 +117,11 @@ fn tolerated(
     mut vitals: BTreeMap<NodeId, Vitals>,
 ) -> u32 {
     let is_healthy = |node: &&NodeId| health.get(node).is_some_and(|known| known.healthy);
-    let healthy = BTreeSet::from_iter(members.voters.keys().filter(is_healthy).copied());
+    let healthy: BTreeSet<_> = members.voters.keys().filter(is_healthy).copied().collect();
     let for_election = reachability::failures_tolerated(members.voters.len(), &healthy, blocked_paths);
     vitals.retain(|node, _| healthy.contains(node));
-    for_election.unwrap_or(0).min(reachability::spare_leaders(&Vec::from_iter(vitals.into_values())))
+    let vitals: Vec<_> = vitals.into_values().collect();
+    for_election.unwrap_or(0).min(reachability::spare_leaders(&vitals))
 }
 
 #[cfg(test)]

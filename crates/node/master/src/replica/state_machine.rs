@@ -111,6 +111,7 @@ impl MasterStateMachine {
         let feed = Arc::new(ArcSwapOption::empty());
         let events = StateEventBroker::default();
         let counts = Arc::default();
+
         let handles = StateHandles {
             published,
             security,
@@ -119,27 +120,27 @@ impl MasterStateMachine {
             events: events.clone(),
             counts,
         };
-        (
-            Self {
-                state,
-                publish,
-                publish_security,
-                publish_generation,
-                feed,
-                events,
-                compare_every,
-                checkpoint: false,
-            },
-            handles,
-        )
+        let machine = Self {
+            state,
+            publish,
+            publish_security,
+            publish_generation,
+            feed,
+            events,
+            compare_every,
+            checkpoint: false,
+        };
+        (machine, handles)
     }
 
     fn publish(&self, index: u64) -> Arc<Published> {
         if self.publish.borrow().state.level() != self.state.level() {
             metrics::feature_level(self.state.level());
         }
+
         let published = Arc::new(Published { state: self.state.clone(), index });
         self.publish.send_replace(published.clone());
+
         if !Arc::ptr_eq(&self.publish_security.borrow(), self.state.security()) {
             self.publish_security.send_replace(self.state.security().clone());
             let generation =
@@ -156,11 +157,13 @@ impl MasterStateMachine {
         let Some(feed) = self.feed.load_full().filter(|feed| feed.term == term) else {
             return;
         };
+
         for change in &entry.changes {
             if let Change::Audited(record) = change {
                 log_audit(record);
             }
         }
+
         if feed.entries.send(entry).await.is_err() {
             tracing::debug!(term, "the leader task of this term has ended");
         }
@@ -188,7 +191,8 @@ impl Machine for MasterStateMachine {
         let index = entry.index;
         let before = self.state.now();
         let earlier = self.publish.borrow().clone();
-        let mut answers = Vec::with_capacity(commands.len());
+
+        let mut results = Vec::with_capacity(commands.len());
         let mut changes = Vec::new();
         let mut effects = Vec::new();
         for (position, bytes) in commands.iter().enumerate() {
@@ -200,18 +204,21 @@ impl Machine for MasterStateMachine {
             if on(Fault::ReplicaDiffers) {
                 at.wall.0 += u64::from(std::process::id());
             }
+
             let applied = self.state.apply(at, command);
-            let level = self.state.check_level();
-            level.map_err(|error| Corrupt::new(format!("after log entry {index}, {error}")))?;
-            answers.push(CommandResult { index, outcome: applied.outcome });
+            if let Err(error) = self.state.check_level() {
+                return Err(Corrupt::new(format!("after log entry {index}, {error}")));
+            }
+            results.push(CommandResult { index, outcome: applied.outcome });
             changes.extend(applied.changes);
             effects.extend(applied.effects);
         }
+
         self.checkpoint = is_checkpoint(before, self.state.now(), self.compare_every);
         let published = self.publish(index);
         self.events.applied(&earlier, &published, &changes);
         self.feed(entry.term, AppliedEntry { index, published, changes, effects }).await;
-        Ok(answers)
+        Ok(results)
     }
 
     fn freeze(&self) -> State {

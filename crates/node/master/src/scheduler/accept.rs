@@ -1,5 +1,7 @@
 //! The ACCEPT call: checks its operations and validates each task.
 
+use std::collections::BTreeMap;
+
 use mesarch_proto::mesos::v1::{
     self,
     offer::{self, operation::Type},
@@ -9,7 +11,7 @@ use mesarch_state::{
     Command,
     command::{AcceptOffers, ExecutorKey, Launch, Operation},
 };
-use mesarch_types::{ExecutorId, OfferId, Role, time::LAUNCHES_PER_COMMAND_MAX};
+use mesarch_types::{AgentId, ExecutorId, FrameworkId, OfferId, Role, time::LAUNCHES_PER_COMMAND_MAX};
 use prost::Message;
 
 use super::{CallContext, CallError, offer_ids, refuse};
@@ -34,6 +36,7 @@ impl CallContext<'_> {
         if self.server.newest().state.has_too_many_unread(&self.framework()) {
             return Err(CallError::Unread);
         }
+
         let offers = offer_ids(accept.offer_ids);
         let context = self.context(&offers, &accept.operations);
         let mut requester = self.requester(&context);
@@ -41,12 +44,14 @@ impl CallContext<'_> {
         let framework = self.framework();
         let list = accept.operations;
         let refuse = refuse(accept.filters.as_ref());
-        let write = move || {
+
+        let validate_and_encode = move || {
             let (launches, operations) = validate_all(list, &context, &mut requester);
             let command = AcceptOffers { framework, offers, launches, operations, refuse };
             Encoded::from(&Command::AcceptOffers(command))
         };
-        let encoded = if is_large { self.server.large.run(write).await? } else { write() };
+        let encoded =
+            if is_large { self.server.large.run(validate_and_encode).await? } else { validate_and_encode() };
         self.commit_encoded(encoded).await.map(drop)
     }
 
@@ -56,23 +61,30 @@ impl CallContext<'_> {
         let published = self.server.newest();
         let state = &published.state;
         let framework = self.framework();
+
         let offer = offers.iter().find_map(|id| state.offer(id)).filter(|offer| offer.framework == framework);
         let own_role =
             || state.framework(&framework).and_then(|framework| framework.spec.roles.first().cloned());
         let role = offer.map(|offer| offer.role.clone()).or_else(own_role).unwrap_or_else(Role::any);
         let agent = offer.and_then(|offer| state.agent(&offer.agent));
-        let key = |info: &v1::ExecutorInfo| {
-            let executor = ExecutorId::from(info.executor_id.value.as_str());
-            Some(ExecutorKey { framework: framework.clone(), agent: agent?.id.clone(), executor })
-        };
-        let alone = operations.iter().filter_map(|operation| operation.launch.as_ref());
-        let alone = alone.flat_map(|launch| &launch.task_infos).filter_map(|task| task.executor.as_ref());
-        let groups = operations.iter().filter_map(|operation| operation.launch_group.as_ref());
-        let grouped = || groups.clone().map(|group| &group.executor);
-        let known = |key: ExecutorKey| Some((key.executor.clone(), state.executor(&key)?.spec.info.clone()));
-        let executors = alone.chain(grouped()).filter_map(key).filter_map(known).collect();
-        let shares = |key: ExecutorKey| Some((key.executor.clone(), group::shares_of_executor(state, &key)?));
-        let shares_cgroups = grouped().filter_map(key).filter_map(shares).collect();
+
+        let mut executors = BTreeMap::new();
+        let mut shares_cgroups = BTreeMap::new();
+        if let Some(agent) = agent {
+            for info in task_executors(operations).chain(group_executors(operations)) {
+                let key = executor_key(&framework, &agent.id, info);
+                if let Some(executor) = state.executor(&key) {
+                    executors.insert(key.executor.clone(), executor.spec.info.clone());
+                }
+            }
+            for info in group_executors(operations) {
+                let key = executor_key(&framework, &agent.id, info);
+                if let Some(shares) = group::shares_of_executor(state, &key) {
+                    shares_cgroups.insert(key.executor, shares);
+                }
+            }
+        }
+
         let agent = agent.map(|agent| (agent.id.clone(), can_limit(agent)));
         let security = TaskSecurity {
             permissions: self.caller.permissions.clone(),
@@ -111,13 +123,28 @@ impl CallContext<'_> {
     }
 }
 
+/// Returns the executors that the tasks of LAUNCH operations name.
+fn task_executors(operations: &[offer::Operation]) -> impl Iterator<Item = &v1::ExecutorInfo> {
+    let launches = operations.iter().filter_map(|operation| operation.launch.as_ref());
+    launches.flat_map(|launch| &launch.task_infos).filter_map(|task| task.executor.as_ref())
+}
+
+/// Returns the executors of LAUNCH_GROUP operations.
+fn group_executors(operations: &[offer::Operation]) -> impl Iterator<Item = &v1::ExecutorInfo> {
+    operations.iter().filter_map(|operation| operation.launch_group.as_ref()).map(|group| &group.executor)
+}
+
+fn executor_key(framework: &FrameworkId, agent: &AgentId, info: &v1::ExecutorInfo) -> ExecutorKey {
+    let executor = ExecutorId::from(info.executor_id.value.as_str());
+    ExecutorKey { framework: framework.clone(), agent: agent.clone(), executor }
+}
+
 fn kind(operation: &offer::Operation) -> Type {
     operation.r#type.and_then(|number| Type::try_from(number).ok()).unwrap_or(Type::Unknown)
 }
 
-/// Rejects the whole call if it contains an unsupported operation or exceeds a limit.
-fn check_operations(operations: &[offer::Operation]) -> Result<(), CallError> {
-    let missing = |kind: &Type| match kind {
+fn is_unsupported(kind: &Type) -> bool {
+    match kind {
         Type::Unknown => true,
         Type::Launch
         | Type::LaunchGroup
@@ -129,23 +156,28 @@ fn check_operations(operations: &[offer::Operation]) -> Result<(), CallError> {
         | Type::Destroy
         | Type::GrowVolume
         | Type::ShrinkVolume => false,
-    };
-    let others: Vec<&str> =
-        operations.iter().map(kind).filter(missing).map(|other| other.as_str_name()).collect();
-    if !others.is_empty() {
-        return Err(CallError::NotImplemented(format!("operations of ACCEPT: {}", others.join(", "))));
+    }
+}
+
+/// Rejects the whole call if it contains an unsupported operation or exceeds a limit.
+fn check_operations(operations: &[offer::Operation]) -> Result<(), CallError> {
+    let unsupported: Vec<&str> =
+        operations.iter().map(kind).filter(is_unsupported).map(|kind| kind.as_str_name()).collect();
+    if !unsupported.is_empty() {
+        return Err(CallError::NotImplemented(format!("operations of ACCEPT: {}", unsupported.join(", "))));
     }
     if operations.len() > OPERATIONS_MAX {
         return Err(CallError::TooManyOperations { operations: operations.len(), max: OPERATIONS_MAX });
     }
+
     let alone = operations.iter().filter_map(|operation| operation.launch.as_ref());
     let grouped = operations.iter().filter_map(|operation| operation.launch_group.as_ref());
     let alone: usize = alone.map(|launch| launch.task_infos.len()).sum();
     let tasks = alone + grouped.map(|launch| launch.task_group.tasks.len()).sum::<usize>();
-    match tasks > TASKS_MAX {
-        true => Err(CallError::TooManyTasks { tasks, max: TASKS_MAX }),
-        false => Ok(()),
+    if tasks > TASKS_MAX {
+        return Err(CallError::TooManyTasks { tasks, max: TASKS_MAX });
     }
+    Ok(())
 }
 
 /// Validates all operations. Returns the launches, and the other operations with their positions between the launches.
@@ -154,19 +186,23 @@ fn validate_all(
     context: &Context,
     requester: &mut RequesterInfo,
 ) -> (Vec<Launch>, Vec<Operation>) {
-    let mut all = Vec::new();
+    let mut launches = Vec::new();
     let mut operations = Vec::new();
     for operation in list {
         match kind(&operation) {
-            Type::Launch => all.extend(launches(operation, context)),
-            Type::LaunchGroup => all.extend(group::validate_group(operation, all.len(), context)),
-            _ => operations.push(operation_validation::validate_operation(&operation, all.len(), requester)),
+            Type::Launch => launches.extend(validate_launches(operation, context)),
+            Type::LaunchGroup => launches.extend(group::validate_group(operation, launches.len(), context)),
+            _ => operations.push(operation_validation::validate_operation(
+                &operation,
+                launches.len(),
+                requester,
+            )),
         }
     }
-    (all, operations)
+    (launches, operations)
 }
 
-fn launches(operation: offer::Operation, context: &Context) -> Vec<Launch> {
+fn validate_launches(operation: offer::Operation, context: &Context) -> Vec<Launch> {
     let tasks = operation.launch.unwrap_or_default().task_infos.into_iter();
     match operation.id {
         None => tasks.map(|task| validate_launch(task, context)).collect(),
@@ -269,7 +305,7 @@ mod tests {
     fn launches_with_an_operation_id_are_invalid() {
         let id = Some(mesarch_proto::mesos::v1::OperationId { value: "x".into() });
         let context = Context::of("f", "*");
-        let launches = launches(offer::Operation { id, ..operation(Type::Launch, 2) }, &context);
+        let launches = validate_launches(offer::Operation { id, ..operation(Type::Launch, 2) }, &context);
         assert_eq!(launches.len(), 2);
         assert!(launches.iter().all(|launch| matches!(launch.task, ValidatedTask::Invalid { .. })));
     }

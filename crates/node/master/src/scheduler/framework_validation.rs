@@ -88,10 +88,10 @@ pub(crate) fn validate(
 fn roles(info: &v1::FrameworkInfo) -> Result<BTreeSet<Role>, InvalidFramework> {
     let multi_role = info.capabilities.iter().any(|one| one.r#type == Some(Type::MultiRole as i32));
     if !multi_role {
-        return match info.roles.is_empty() {
-            true => Ok(BTreeSet::from([Role::parse(info.role())?])),
-            false => Err(InvalidFramework::RolesWithoutMultiRole),
-        };
+        if !info.roles.is_empty() {
+            return Err(InvalidFramework::RolesWithoutMultiRole);
+        }
+        return Ok(BTreeSet::from([Role::parse(info.role())?]));
     }
     if info.role.is_some() {
         return Err(InvalidFramework::RoleWithMultiRole);

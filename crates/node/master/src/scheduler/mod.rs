@@ -343,7 +343,9 @@ pub(crate) async fn acknowledge_together(
     if let Some(position) = calls.iter().position(is_other) {
         return Err(CallError::NotTogether(position + 1));
     }
-    calls.iter().for_each(|_| metrics::called(Type::Acknowledge));
+    for _ in &calls {
+        metrics::called(Type::Acknowledge);
+    }
     CallContext { server, leader, caller, stream, queued: None }
         .acknowledge(calls.into_iter().filter_map(|call| call.acknowledge))
         .await
@@ -609,13 +611,12 @@ impl CallContext<'_> {
                 requested.map(|task| (task.task_id.value.into(), task.agent_id.map(|id| id.value.into())));
             reconcile::answer(&handles, &stream, requested.collect());
         };
-        match is_large {
-            true => Ok(self.server.large.run(answer).await?),
-            false => {
-                answer();
-                Ok(())
-            }
+        if is_large {
+            self.server.large.run(answer).await?;
+        } else {
+            answer();
         }
+        Ok(())
     }
 }
 

@@ -181,10 +181,10 @@ fn create(create: &offer::operation::Create, requester: &RequesterInfo) -> Resul
 }
 
 fn check_shared(requester: &RequesterInfo) -> Result<(), String> {
-    match requester.capabilities.has(FrameworkCapability::SharedResources) {
-        false => Err("a framework without SHARED_RESOURCES cannot create a shared volume".to_owned()),
-        true => Ok(()),
+    if !requester.capabilities.has(FrameworkCapability::SharedResources) {
+        return Err("a framework without SHARED_RESOURCES cannot create a shared volume".to_owned());
     }
+    Ok(())
 }
 
 fn check_principal(what: &str, by: Option<&str>, requester: &RequesterInfo) -> Result<(), String> {

@@ -53,12 +53,11 @@ impl CallContext<'_> {
 
 /// Returns the requested operations, or all operations of the framework if the request names none.
 fn named(state: &State, framework: &FrameworkId, requested: Vec<OperationQuery>) -> IntoIter<OperationQuery> {
-    match requested.is_empty() {
-        true => {
-            let all = state.operations_of(framework).map(|operation| (operation.id.clone(), None));
-            all.collect::<Vec<OperationQuery>>().into_iter()
-        }
-        false => requested.into_iter(),
+    if requested.is_empty() {
+        let all = state.operations_of(framework).map(|operation| (operation.id.clone(), None));
+        all.collect::<Vec<OperationQuery>>().into_iter()
+    } else {
+        requested.into_iter()
     }
 }
 

@@ -351,7 +351,11 @@ impl Cache {
             match self.security.users.get(&name).cloned() {
                 Some(user) if user == known.user && !is_due(&known) => drop(self.users.insert(name, known)),
                 Some(user) => self.insert(name, user, Some(&known)),
-                None => known.credentials.iter().for_each(|ended| ended.caller.revoked.cancel()),
+                None => {
+                    for ended in known.credentials.iter() {
+                        ended.caller.revoked.cancel();
+                    }
+                }
             }
         }
     }

@@ -415,9 +415,10 @@ fn check_new_principals(caller: &Caller, conversion: &Conversion) -> Result<(), 
         Conversion::Create(volumes) => volumes.iter().filter_map(creator).collect(),
         _ => Vec::new(),
     };
-    match principals.iter().all(|principal| **principal == **own) {
-        true => Ok(()),
-        false => Err(Forbidden::OtherPrincipal(own.to_string())),
+    if principals.iter().all(|principal| **principal == **own) {
+        Ok(())
+    } else {
+        Err(Forbidden::OtherPrincipal(own.to_string()))
     }
 }
 

@@ -89,16 +89,15 @@ fn unknown(name: &str) -> String {
 
 /// Seals all values of secrets in a task. `running` is the stored description of its executor, if that exists.
 pub(crate) fn seal(task: &mut TaskInfo, framework: &str, ring: &KeyRing, running: Option<&Bytes>) {
-    let seal = |secret: &mut Secret| {
-        let Some(value) = &mut secret.value else { return };
+    for secret in secrets_mut(task) {
+        let Some(value) = &mut secret.value else { continue };
         let with = |key: &SealingKey| key.seal(&inline_purpose(framework), &value.data);
         // The description of an executor must stay the same after the cluster key was replaced.
         let earlier = running.and_then(|running| {
             ring.earlier().iter().map(with).find(|sealed| memchr::memmem::find(running, sealed).is_some())
         });
         value.data = earlier.unwrap_or_else(|| with(ring.current())).into();
-    };
-    secrets_mut(task).for_each(seal);
+    }
 }
 
 /// Adds the values of their secrets to the launches in a message, and the login to launches and pulls.

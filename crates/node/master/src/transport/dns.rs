@@ -74,8 +74,9 @@ async fn serve_udp(socket: &UdpSocket, server: &ServerContext) {
             sleep(FAILURE_PAUSE).await;
             continue;
         };
+
         if let Some(reply) = respond_now(server, &query[..length], true) {
-            // The client asks again.
+            // If the reply is lost, the client asks again.
             let _ = socket.try_send_to(&reply, client);
         }
         tokio::task::yield_now().await;
@@ -94,25 +95,34 @@ async fn serve_tcp(listener: &TcpListener, server: &ServerContext) {
             sleep(FAILURE_PAUSE).await;
             continue;
         };
+
         let (connection, handle) = abortable(async move {
-            while timeout(EXCHANGE_WITHIN, exchange(&mut stream, server)).await.ok().flatten().is_some() {
+            while let Ok(Some(())) = timeout(EXCHANGE_WITHIN, exchange(&mut stream, server)).await {
                 tokio::task::yield_now().await;
             }
         });
         connections.push(connection);
         handles.push_back(handle);
-        handles.drain(..handles.len().saturating_sub(CONNECTIONS_MAX)).for_each(|oldest| oldest.abort());
+
+        let excess = handles.len().saturating_sub(CONNECTIONS_MAX);
+        for oldest in handles.drain(..excess) {
+            oldest.abort();
+        }
         // A closed connection keeps its file until it is polled.
         while connections.next().now_or_never().flatten().is_some() {}
     }
 }
 
+/// Answers one query over TCP. Returns `None` if the connection must be closed.
 async fn exchange(stream: &mut TcpStream, server: &ServerContext) -> Option<()> {
     let mut buffer = [0; QUERY_BYTES_MAX];
-    let query = buffer.get_mut(..stream.read_u16().await.ok()?.into())?;
+    let query_length = stream.read_u16().await.ok()?;
+    let query = buffer.get_mut(..usize::from(query_length))?;
     stream.read_exact(query).await.ok()?;
+
     let reply = respond_now(server, query, false)?;
-    stream.write_all(&[&u16::try_from(reply.len()).ok()?.to_be_bytes()[..], &reply].concat()).await.ok()
+    let length_prefix = u16::try_from(reply.len()).ok()?.to_be_bytes();
+    stream.write_all(&[&length_prefix[..], &reply].concat()).await.ok()
 }
 
 fn respond_now(server: &ServerContext, query: &[u8], is_udp: bool) -> Option<Vec<u8>> {
@@ -122,7 +132,8 @@ fn respond_now(server: &ServerContext, query: &[u8], is_udp: bool) -> Option<Vec
     std::panic::catch_unwind(std::panic::AssertUnwindSafe(respond)).ok().flatten()
 }
 
-/// Returns the reply to a query, or `None` if it is none. Without a state, the reply is SERVFAIL.
+/// Returns the reply to a query, or `None` if the packet is not a query. Without a state, the reply is
+/// SERVFAIL.
 fn respond(state: Option<&State>, query: &[u8], is_udp: bool) -> Option<Vec<u8>> {
     // One question, and at most the record of EDNS. The parser would trust larger counts.
     let [0, 1, 0, 0, 0, 0, 0, 0 | 1] = query.get(4..12)? else { return None };
@@ -131,16 +142,19 @@ fn respond(state: Option<&State>, query: &[u8], is_udp: bool) -> Option<Vec<u8>>
         return None;
     }
     let question = query.questions.first()?;
+
     let mut reply = Packet::new_reply(query.id());
     reply.questions.push(question.clone());
     if query.has_flags(PacketFlag::RECURSION_DESIRED) {
         reply.set_flags(PacketFlag::RECURSION_DESIRED);
     }
-    *reply.opt_mut() =
-        query.opt().map(|_| OPT { opt_codes: Vec::new(), udp_packet_size: UDP_BYTES_MAX, version: 0 });
-    let labels =
-        Vec::from_iter(question.qname.as_bytes().map(|label| String::from_utf8_lossy(label).to_lowercase()));
-    let labels = Vec::from_iter(labels.iter().map(String::as_str));
+    if query.opt().is_some() {
+        *reply.opt_mut() = Some(OPT { opt_codes: Vec::new(), udp_packet_size: UDP_BYTES_MAX, version: 0 });
+    }
+
+    let labels: Vec<String> =
+        question.qname.as_bytes().map(|label| String::from_utf8_lossy(label).to_lowercase()).collect();
+    let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
     *reply.rcode_mut() = match (labels.split_last(), state) {
         _ if query.opcode() != OPCODE::StandardQuery => RCODE::NotImplemented,
         _ if question.qclass != QCLASS::CLASS(CLASS::IN) => RCODE::Refused,
@@ -148,16 +162,26 @@ fn respond(state: Option<&State>, query: &[u8], is_udp: bool) -> Option<Vec<u8>>
         (Some((&ZONE, inner)), Some(state)) => add_records(&mut reply, lookup(state, inner), question),
         _ => RCODE::Refused,
     };
+
     let udp_bytes = query.opt().map_or(0, |opt| opt.udp_packet_size).clamp(UDP_BYTES_MIN, UDP_BYTES_MAX);
+    let bytes_max = if is_udp { udp_bytes } else { u16::MAX };
+    encode_within(reply, usize::from(bytes_max))
+}
+
+/// Encodes a reply. While it exceeds `bytes_max`, drops first the additional records and then answers.
+fn encode_within(mut reply: Packet<'_>, bytes_max: usize) -> Option<Vec<u8>> {
     loop {
         let bytes = reply.build_bytes_vec_compressed().ok()?;
-        if bytes.len() <= if is_udp { udp_bytes } else { u16::MAX }.into() || reply.answers.is_empty() {
+        if bytes.len() <= bytes_max || reply.answers.is_empty() {
             return Some(bytes);
         }
-        // HAProxy does not ask again over TCP, but uses the part that it gets.
-        if std::mem::take(&mut reply.additional_records).is_empty() {
+
+        if reply.additional_records.is_empty() {
+            // HAProxy does not ask again over TCP, but uses the part that it gets.
             reply.answers.truncate(reply.answers.len() * 3 / 4);
             reply.set_flags(PacketFlag::TRUNCATION);
+        } else {
+            reply.additional_records.clear();
         }
     }
 }
@@ -166,17 +190,28 @@ fn respond(state: Option<&State>, query: &[u8], is_udp: bool) -> Option<Vec<u8>>
 fn not_implemented(query: &[u8]) -> Option<Vec<u8>> {
     const IS_RESPONSE: u8 = 0x80;
     let [id_high, id_low, flags, ..] = *query else { return None };
+    if flags & IS_RESPONSE != 0 {
+        return None;
+    }
+
     let mut reply = Packet::new_reply(u16::from_be_bytes([id_high, id_low]));
     *reply.rcode_mut() = RCODE::NotImplemented;
-    reply.build_bytes_vec().ok().filter(|_| flags & IS_RESPONSE == 0)
+    reply.build_bytes_vec().ok()
 }
 
 /// The data at a name.
 #[derive(Default)]
 struct Records {
     addresses: BTreeSet<IpAddr>,
-    /// The targets of SRV records with their ports and, if it is known, their address.
-    targets: Vec<(String, u16, Option<IpAddr>)>,
+    targets: Vec<SrvTarget>,
+}
+
+/// The target of an SRV record.
+struct SrvTarget {
+    name: String,
+    port: u16,
+    /// `None` if the agent is known only by its name.
+    address: Option<IpAddr>,
 }
 
 fn address_label(address: IpAddr) -> String {
@@ -193,65 +228,90 @@ fn lookup(state: &State, labels: &[&str]) -> Option<Records> {
     let Some((label, labels)) = labels.split_last() else { return Some(Records::default()) };
     let service = stack.services.keys().find(|service| service.eq_ignore_ascii_case(label))?;
     let address = |endpoint: &Endpoint<'_>| endpoint.agent.host().parse::<IpAddr>().ok();
+
     let ready = ready_instances(state, stack, service);
     let mut records = Records::default();
     let mut addresses = ready_instances(state, stack, service).filter_map(|endpoint| address(&endpoint));
     match labels {
         [] => records.addresses.extend(addresses.take(RECORDS_MAX)),
         ["_tcp" | "_udp"] => {}
-        [host] => _ = records.addresses.insert(addresses.find(|address| address_label(*address) == *host)?),
+        [wanted] => {
+            let found = addresses.find(|address| address_label(*address) == *wanted)?;
+            records.addresses.insert(found);
+        }
         [port, protocol @ ("_tcp" | "_udp")] => {
             let target = port.strip_prefix('_')?.parse().ok()?;
-            let record = |endpoint: Endpoint<'_>| {
-                let own = address(&endpoint)
-                    .map(|ip| format!("{}.{label}.{}.{ZONE}", address_label(ip), stack.name));
-                let name = own.unwrap_or_else(|| endpoint.agent.hostname.to_string());
-                Some((name, endpoint.host_port(target, *protocol == "_udp")?, address(&endpoint)))
-            };
-            records.targets.extend(ready.filter_map(record).take(RECORDS_MAX));
+            let targets = ready.filter_map(|endpoint| {
+                let port = endpoint.host_port(target, *protocol == "_udp")?;
+                let address = address(&endpoint);
+                let name = match address {
+                    Some(ip) => format!("{}.{label}.{}.{ZONE}", address_label(ip), stack.name),
+                    None => endpoint.agent.hostname.to_string(),
+                };
+                Some(SrvTarget { name, port, address })
+            });
+            records.targets.extend(targets.take(RECORDS_MAX));
         }
         _ => return None,
     }
     Some(records)
 }
 
+fn record<'a>(name: Name<'a>, data: RData<'a>) -> ResourceRecord<'a> {
+    ResourceRecord::new(name, CLASS::IN, TTL_SECONDS, data)
+}
+
+fn owned_name<'a>(name: &str) -> Name<'a> {
+    Name::new_unchecked(name).into_owned()
+}
+
+fn address_data<'a>(address: IpAddr) -> RData<'a> {
+    match address {
+        IpAddr::V4(address) => RData::A(address.into()),
+        IpAddr::V6(address) => RData::AAAA(address.into()),
+    }
+}
+
+/// Adds the records that the question asks for to the reply, and returns the response code.
 fn add_records<'a>(
     reply: &mut Packet<'a>,
     records: Option<Records>,
     question: &simple_dns::Question<'a>,
 ) -> RCODE {
-    let record = |name: Name<'a>, data| ResourceRecord::new(name, CLASS::IN, TTL_SECONDS, data);
-    let owned = |name: &str| Name::new_unchecked(name).into_owned();
-    let of_address = |address| match address {
-        IpAddr::V4(address) => RData::A(address.into()),
-        IpAddr::V6(address) => RData::AAAA(address.into()),
-    };
     let code = if records.is_some() { RCODE::NoError } else { RCODE::NameError };
     let Records { addresses, targets } = records.unwrap_or_default();
-    let wanted =
-        addresses.into_iter().map(of_address).filter(|data| question.qtype == QTYPE::TYPE(data.type_code()));
-    reply.answers.extend(wanted.map(|data| record(question.qname.clone(), data)));
-    // Most clients take the first address.
+
+    for data in addresses.into_iter().map(address_data) {
+        if question.qtype == QTYPE::TYPE(data.type_code()) {
+            reply.answers.push(record(question.qname.clone(), data));
+        }
+    }
+
+    // Most clients take the first address, so the order varies with the id of the query.
     let first = usize::from(reply.id()).checked_rem(reply.answers.len()).unwrap_or_default();
     reply.answers.rotate_left(first);
+
     if question.qtype == QTYPE::TYPE(TYPE::SRV) {
-        let srv = |(name, port, _): &(String, u16, _)| {
-            RData::SRV(SRV { priority: 0, weight: 1, port: *port, target: owned(name) })
-        };
-        reply.answers.extend(targets.iter().map(|target| record(question.qname.clone(), srv(target))));
-        let known =
-            BTreeSet::from_iter(targets.iter().filter_map(|(name, _, address)| Some((name, (*address)?))));
-        reply
-            .additional_records
-            .extend(known.into_iter().map(|(name, ip)| record(owned(name), of_address(ip))));
+        for target in &targets {
+            let srv = SRV { priority: 0, weight: 1, port: target.port, target: owned_name(&target.name) };
+            reply.answers.push(record(question.qname.clone(), RData::SRV(srv)));
+        }
+
+        let target_addresses: BTreeSet<(&String, IpAddr)> =
+            targets.iter().filter_map(|target| Some((&target.name, target.address?))).collect();
+        for (name, address) in target_addresses {
+            reply.additional_records.push(record(owned_name(name), address_data(address)));
+        }
     }
+
     if reply.answers.is_empty() {
-        // Resolvers keep the absence for `minimum` seconds.
-        let mname = owned(ZONE);
-        let rname = owned(ZONE);
-        let start = SOA { mname, rname, serial: 1, refresh: 1, retry: 1, expire: 1, minimum: TTL_SECONDS };
-        reply.name_servers.push(record(owned(ZONE), RData::SOA(start)));
+        // Resolvers cache an empty answer for `minimum` seconds.
+        let mname = owned_name(ZONE);
+        let rname = owned_name(ZONE);
+        let soa = SOA { mname, rname, serial: 1, refresh: 1, retry: 1, expire: 1, minimum: TTL_SECONDS };
+        reply.name_servers.push(record(owned_name(ZONE), RData::SOA(soa)));
     }
+
     reply.set_flags(PacketFlag::AUTHORITATIVE_ANSWER);
     code
 }

@@ -23,13 +23,14 @@ pub(crate) fn schedule(schedule: &Schedule) -> Result<SetSchedule, Invalid> {
     if count > ENTRIES_MAX {
         return Err(invalid(format!("machine_ids: {count} machines exceed the limit of {ENTRIES_MAX}")));
     }
-    let mut named = BTreeSet::new();
-    let windows = schedule.windows.iter().map(|info| window(info, &mut named));
+
+    let mut seen = BTreeSet::new();
+    let windows = schedule.windows.iter().map(|info| window(info, &mut seen));
     let windows = windows.collect::<Result<_, Invalid>>()?;
     Ok(SetSchedule { windows })
 }
 
-fn window(info: &WindowInfo, named: &mut BTreeSet<MachineId>) -> Result<Window, Invalid> {
+fn window(info: &WindowInfo, seen: &mut BTreeSet<MachineId>) -> Result<Window, Invalid> {
     if info.machine_ids.is_empty() {
         return Err(invalid("machine_ids: each window must contain at least one machine"));
     }
@@ -37,21 +38,21 @@ fn window(info: &WindowInfo, named: &mut BTreeSet<MachineId>) -> Result<Window, 
     if duration_ns.is_some_and(|duration| duration < 0) {
         return Err(invalid("unavailability.duration: must not be negative"));
     }
+
     let unavailability = Unavailability { start_ns: info.unavailability.start.nanoseconds, duration_ns };
-    let machines =
-        info.machine_ids.iter().map(|info| machine(info, named)).collect::<Result<_, Invalid>>()?;
+    let machines = info.machine_ids.iter().map(|info| machine(info, seen)).collect::<Result<_, Invalid>>()?;
     Ok(Window { machines, unavailability })
 }
 
 /// Validates a list of machines. Each machine may occur only once.
 pub(crate) fn machines(ids: &[v1::MachineId]) -> Result<Machines, Invalid> {
     check_count("machines", ids.len(), ENTRIES_MAX)?;
-    let mut named = BTreeSet::new();
-    let machines = ids.iter().map(|info| machine(info, &mut named)).collect::<Result<_, Invalid>>()?;
+    let mut seen = BTreeSet::new();
+    let machines = ids.iter().map(|info| machine(info, &mut seen)).collect::<Result<_, Invalid>>()?;
     Ok(Machines { machines })
 }
 
-fn machine(info: &v1::MachineId, named: &mut BTreeSet<MachineId>) -> Result<MachineId, Invalid> {
+fn machine(info: &v1::MachineId, seen: &mut BTreeSet<MachineId>) -> Result<MachineId, Invalid> {
     let hostname = info.hostname().to_lowercase();
     let ip = info.ip();
     if hostname.is_empty() && ip.is_empty() {
@@ -60,11 +61,12 @@ fn machine(info: &v1::MachineId, named: &mut BTreeSet<MachineId>) -> Result<Mach
     if !ip.is_empty() && ip.parse::<Ipv4Addr>().is_err() {
         return Err(invalid(format!("machine: {ip:?} is not an IPv4 address")));
     }
+
     let machine = MachineId { hostname: hostname.into(), ip: ip.into() };
-    match named.insert(machine.clone()) {
-        true => Ok(machine),
-        false => Err(invalid(format!("machine: {machine} is named twice"))),
+    if !seen.insert(machine.clone()) {
+        return Err(invalid(format!("machine: {machine} is named twice")));
     }
+    Ok(machine)
 }
 
 #[cfg(test)]

@@ -39,6 +39,7 @@ pub(crate) fn gather(server: &ServerContext) -> Values {
     values.extend(server.handles.counts.named());
     // Always 1, because a master serves requests only after it has opened its log.
     values.insert("registrar/log/recovered".to_owned(), 1.0);
+
     if leading {
         let published = server.newest();
         agents(&published.state, &mut values);
@@ -75,26 +76,33 @@ fn frameworks(state: &State, values: &mut Values) {
     let all = state.counts().frameworks;
     let connected = state.frameworks().filter(|framework| has_scheduler(framework)).count();
     let active = state.frameworks().filter(|framework| has_active_scheduler(framework)).count();
-    let suppressed = |framework: &&mesarch_state::model::Framework| {
-        !framework.spec.roles.is_empty() && framework.suppressed.is_superset(&framework.spec.roles)
-    };
+    let suppressed = state.frameworks().filter(|framework| suppresses_all_roles(framework)).count();
+
     count(values, "frameworks_connected", connected);
     count(values, "frameworks_active", active);
     count(values, "frameworks_disconnected", all - connected);
     count(values, "frameworks_inactive", all - active);
-    count(values, "frameworks_suppressed", state.frameworks().filter(suppressed).count());
+    count(values, "frameworks_suppressed", suppressed);
+}
+
+fn suppresses_all_roles(framework: &Framework) -> bool {
+    !framework.spec.roles.is_empty() && framework.suppressed.is_superset(&framework.spec.roles)
 }
 
 fn tasks(state: &State, values: &mut Values) {
     let mut by_state: BTreeMap<TaskState, usize> = BTreeMap::new();
-    state.tasks().for_each(|task| *by_state.entry(task.state).or_default() += 1);
+    for task in state.tasks() {
+        *by_state.entry(task.state).or_default() += 1;
+    }
+
     let live = [TaskState::Staging, TaskState::Starting, TaskState::Running, TaskState::Killing];
     for task_state in live {
         let name = short_name(task_state);
         count(values, &format!("tasks_{name}"), by_state.get(&task_state).copied().unwrap_or(0));
     }
-    let away = state.unreachable_agents().map(|agent| agent.tasks.len()).sum();
-    count(values, "tasks_unreachable", away);
+
+    let unreachable = state.unreachable_agents().map(|agent| agent.tasks.len()).sum();
+    count(values, "tasks_unreachable", unreachable);
     count(values, "executors", state.counts().executors);
 }
 
@@ -109,6 +117,7 @@ fn resources(state: &State, values: &mut Values) {
                     used = used.saturating_add(amount(held, kind, revocable));
                 }
             }
+
             let share = if total.is_zero() { 0.0 } else { used.to_f64() / total.to_f64() };
             let kind = if revocable { format!("{kind}_revocable") } else { kind.to_owned() };
             values.insert(format!("master/{kind}_total"), total.to_f64());
@@ -146,6 +155,7 @@ fn allocator(state: &State, values: &mut Values) {
         values.insert(format!("allocator/mesos/resources/{kind}/total"), total.to_f64());
         values.insert(format!("allocator/mesos/resources/{kind}/offered_or_allocated"), taken.to_f64());
     }
+
     for quota in state.quotas() {
         let bounds = [("guarantee", quota.guarantees()), ("limit", quota.limits())];
         for (bound, amounts) in bounds {
@@ -160,12 +170,13 @@ fn allocator(state: &State, values: &mut Values) {
 fn of_framework(state: &State, framework: &Framework, values: &mut Values) {
     let name = utf8_percent_encode(&framework.spec.name, ENCODED);
     let prefix = format!("master/frameworks/{name}/{}", framework.id);
-    let yes = |yes: bool| if yes { 1.0 } else { 0.0 };
-    values.insert(format!("{prefix}/subscribed"), yes(has_scheduler(framework)));
+
+    values.insert(format!("{prefix}/subscribed"), f64::from(has_scheduler(framework)));
     for role in &framework.spec.roles {
-        let suppressed = yes(framework.suppressed.contains(role));
+        let suppressed = f64::from(framework.suppressed.contains(role));
         values.insert(format!("{prefix}/roles/{role}/suppressed"), suppressed);
     }
+
     for task in state.tasks_of(&framework.id).filter(|task| !task.state.is_terminal()) {
         let name = format!("{prefix}/tasks/active/{}", task.state.name().to_lowercase());
         *values.entry(name).or_default() += 1.0;

@@ -65,16 +65,17 @@ pub(crate) async fn execute(
         Type::SetLoggingLevel => permissions.check(Action::SetLogLevel, None)?,
         _ => {}
     }
+
     if let Some(read) = read_of(kind) {
         return Ok(Reply::State(read));
     }
+
     let Some(leader) = source.leader().cloned() else {
         let name = kind.as_str_name();
-        return Err(invalid(format!(
-            "consistency=stale: only supported for reads of the state, not for {name}"
-        ))
-        .into());
+        let reason = format!("consistency=stale: only supported for reads of the state, not for {name}");
+        return Err(invalid(reason).into());
     };
+
     if let Some(response) = about_server(server, &leader, &call, kind)? {
         return Ok(Reply::Message(Box::new(response)));
     }
@@ -198,6 +199,7 @@ async fn change(operator: &Operator<'_>, call: Box<Call>, kind: Type) -> Result<
         }
         _ => return change_resources(operator, call, kind).await,
     }
+
     Ok(Reply::Done)
 }
 
@@ -206,10 +208,11 @@ async fn change_resources(operator: &Operator<'_>, call: Box<Call>, kind: Type) 
         Type::ReserveResources => {
             let request = required(call.reserve_resources, "reserve_resources")?;
             let target = resources("resources", &request.resources)?;
-            let conversion = match request.source.is_empty() {
-                true => Conversion::Reserve(target),
+            let conversion = if request.source.is_empty() {
+                Conversion::Reserve(target)
+            } else {
                 // Changes an existing reservation.
-                false => Conversion::Rereserve { source: resources("source", &request.source)?, target },
+                Conversion::Rereserve { source: resources("source", &request.source)?, target }
             };
             (Some(request.agent_id), conversion, "resources")
         }
@@ -243,6 +246,7 @@ async fn change_resources(operator: &Operator<'_>, call: Box<Call>, kind: Type) 
         }
         _ => return Err(ApiError::NotImplemented(format!("a call of type {}", kind.as_str_name()))),
     };
+
     // Without an agent, a volume would belong to a resource provider outside of any agent, which does not exist here.
     let agent = agent.ok_or_else(|| invalid("agent_id: must be present"))?;
     operator.convert_resources(AgentId::from(agent.value), conversion, field).await?;
@@ -271,12 +275,13 @@ fn single(field: &str, resource: &v1::Resource) -> Result<Resource, Invalid> {
 }
 
 fn weights(infos: &[WeightInfo]) -> Result<Vec<(Role, Weight)>, Invalid> {
-    let weight = |info: &WeightInfo| {
-        let name = info.role().trim();
-        let weight = Weight::from_f64(info.weight).map_err(|error| invalid(format!("{name}: {error}")))?;
-        Ok((role(name)?, weight))
-    };
     infos.iter().map(weight).collect()
+}
+
+fn weight(info: &WeightInfo) -> Result<(Role, Weight), Invalid> {
+    let name = info.role().trim();
+    let weight = Weight::from_f64(info.weight).map_err(|error| invalid(format!("{name}: {error}")))?;
+    Ok((role(name)?, weight))
 }
 
 fn quota(config: &QuotaConfig) -> Result<Quota, Invalid> {
@@ -294,6 +299,7 @@ fn requested_quota(request: &QuotaRequest) -> Result<Quota, Invalid> {
         return Err(invalid("guarantee: must not be empty"));
     }
     check_unique("guarantee", request.guarantee.iter().map(|resource| resource.name.as_str()))?;
+
     let amounts = request.guarantee.iter();
     let amounts = amounts.map(|resource| Ok((resource.name.as_str(), plain_amount(resource)?)));
     let amounts = amounts.collect::<Result<Vec<_>, Invalid>>()?;
@@ -305,14 +311,19 @@ fn requested_quota(request: &QuotaRequest) -> Result<Quota, Invalid> {
 /// reservation.
 fn plain_amount(resource: &v1::Resource) -> Result<f64, Invalid> {
     let wrong = |what: &str| Err(invalid(format!("guarantee: {} {what}", resource.name)));
-    match &resource.scalar {
-        None => wrong("is not a scalar"),
-        _ if !resource.reservations.is_empty() || resource.reservation.is_some() => wrong("is reserved"),
-        _ if resource.role.as_deref().is_some_and(|role| role != "*") => wrong("is reserved"),
-        _ if resource.disk.is_some() => wrong("has disk info"),
-        _ if resource.revocable.is_some() => wrong("is revocable"),
-        Some(scalar) => Ok(scalar.value),
+    let Some(scalar) = &resource.scalar else { return wrong("is not a scalar") };
+
+    let has_role = resource.role.as_deref().is_some_and(|role| role != "*");
+    if has_role || !resource.reservations.is_empty() || resource.reservation.is_some() {
+        return wrong("is reserved");
     }
+    if resource.disk.is_some() {
+        return wrong("has disk info");
+    }
+    if resource.revocable.is_some() {
+        return wrong("is revocable");
+    }
+    Ok(scalar.value)
 }
 
 fn drain(request: &call::DrainAgent) -> Result<DrainAgent, Invalid> {
@@ -331,8 +342,12 @@ fn drain(request: &call::DrainAgent) -> Result<DrainAgent, Invalid> {
 fn nanoseconds(seconds: i64, nanos: i32) -> Option<u64> {
     let seconds = u64::try_from(seconds).ok()?;
     let nanos = u32::try_from(nanos).ok()?;
-    let whole = seconds.saturating_mul(1_000_000_000).saturating_add(u64::from(nanos));
-    (nanos < 1_000_000_000).then_some(whole.min(i64::MAX.unsigned_abs()))
+    if nanos >= 1_000_000_000 {
+        return None;
+    }
+
+    let total = seconds.saturating_mul(1_000_000_000).saturating_add(u64::from(nanos));
+    Some(total.min(i64::MAX.unsigned_abs()))
 }
 
 #[cfg(test)]

@@ -38,6 +38,7 @@ pub(crate) fn add_freshness(source: &ReadSource, version: StateVersion, headers:
     if !matches!(source, ReadSource::Anyone) {
         return;
     }
+
     let [index, staleness] = FRESHNESS.map(HeaderName::from_static);
     headers.insert(index, HeaderValue::from(version.index));
     if let Some(age) = version.staleness {

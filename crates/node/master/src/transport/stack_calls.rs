@@ -54,29 +54,35 @@ fn decode<M: Message + Default>(bytes: Bytes, services: &[u32]) -> Result<M, Api
     let memory: usize =
         services.iter().map(|service| size_of::<Service>() + ITEM_BYTES * Records::of(service).count()).sum();
     if memory > DECODED_BYTES_MAX {
-        return Err(invalid(format!(
-            "services: they would need more than {DECODED_BYTES_MAX} bytes of memory"
-        ))
-        .into());
+        let reason = format!("services: they would need more than {DECODED_BYTES_MAX} bytes of memory");
+        return Err(invalid(reason).into());
     }
+
     let tasks = find(services, TASK)?;
     let checked =
         budget::within(DECODED_BYTES_MAX, || tasks.into_iter().try_for_each(required::check::<TaskInfo>));
     checked.map_err(|error| invalid(format!("task: {error}")))?;
+
     Ok(M::decode(bytes).map_err(|error| invalid(error.to_string()))?)
 }
 
 /// Returns all nested messages at a path of field numbers. Fails at a field that it cannot skip, because a decoder might.
 fn find<'a>(messages: Vec<&'a [u8]>, path: &[u32]) -> Result<Vec<&'a [u8]>, ApiError> {
     let Some((wanted, inner_path)) = path.split_first() else { return Ok(messages) };
+
     let mut found = Vec::new();
     for mut rest in messages {
         while !rest.is_empty() {
             let (number, value) =
                 wire::record(&mut rest).map_err(|_| invalid("the request is no valid protobuf message"))?;
-            found.extend(value.bytes().filter(|_| number == *wanted));
+            if number == *wanted
+                && let Some(message) = value.bytes()
+            {
+                found.push(message);
+            }
         }
     }
+
     find(found, inner_path)
 }
 

@@ -42,13 +42,14 @@ fn task(descriptor: &MessageDescriptor, seed: u64, offer: &Value, framework: &st
     task.limits.clear();
     task.check = None;
     task.health_check = None;
-    let container = task.container.as_mut();
-    container.into_iter().for_each(put_right);
-    for time in [
-        task.max_completion_time.as_mut(),
-        task.kill_policy.as_mut().and_then(|policy| policy.grace_period.as_mut()),
-    ] {
-        time.into_iter().for_each(|time| time.nanoseconds = time.nanoseconds.saturating_abs());
+    if let Some(container) = &mut task.container {
+        put_right(container);
+    }
+    if let Some(time) = &mut task.max_completion_time {
+        time.nanoseconds = time.nanoseconds.saturating_abs();
+    }
+    if let Some(time) = task.kill_policy.as_mut().and_then(|policy| policy.grace_period.as_mut()) {
+        time.nanoseconds = time.nanoseconds.saturating_abs();
     }
     match task.executor.as_mut() {
         Some(executor) => {
@@ -65,10 +66,13 @@ fn put_executor_right(executor: &mut v1::ExecutorInfo, seed: u64, framework: &st
     executor.executor_id.value = format!("random-{seed}");
     executor.framework_id = Some(v1::FrameworkId { value: framework.to_owned() });
     executor.resources.clear();
-    executor.container.iter_mut().for_each(put_right);
+    if let Some(container) = &mut executor.container {
+        put_right(container);
+    }
     put_command_right(executor.command.get_or_insert_default());
-    let grace = executor.shutdown_grace_period.as_mut();
-    grace.into_iter().for_each(|time| time.nanoseconds = time.nanoseconds.saturating_abs());
+    if let Some(time) = &mut executor.shutdown_grace_period {
+        time.nanoseconds = time.nanoseconds.saturating_abs();
+    }
 }
 
 fn put_command_right(command: &mut v1::CommandInfo) {
@@ -85,7 +89,9 @@ fn put_right(container: &mut v1::ContainerInfo) {
     if let Some(docker) = container.mesos.as_mut().and_then(|mesos| mesos.image.as_mut()?.docker.as_mut()) {
         docker.config = None;
     }
-    container.linux_info.iter_mut().for_each(|linux| linux.share_cgroups = None);
+    if let Some(linux) = &mut container.linux_info {
+        linux.share_cgroups = None;
+    }
 }
 
 fn descriptor() -> MessageDescriptor {

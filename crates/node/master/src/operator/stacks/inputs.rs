@@ -40,20 +40,20 @@ fn inputs<'a>(state: &'a State, stack: &str, revision: &'a Revision) -> BTreeSet
             owner: team_of_secret(name).unwrap_or_default(),
         });
     }
+
     for spec in revision.services.values() {
         for link in spec.template.links.values() {
             inputs.insert(Input { kind: "link", name: link.service.clone(), owner: link.role.top_level() });
         }
+
         for source in spec.template.volumes.keys() {
             let id = VolumeId::of_source(stack, source);
             let recorded = state.volume(&id).map(|volume| volume.role.top_level());
             // The volumes of global services and of frameworks have no record.
             let by_name = || team::of_volume(source).filter(|team| state.security().is_or_was_team(team));
-            inputs.extend(recorded.or_else(by_name).map(|owner| Input {
-                kind: "volume",
-                name: id.to_string(),
-                owner,
-            }));
+            if let Some(owner) = recorded.or_else(by_name) {
+                inputs.insert(Input { kind: "volume", name: id.to_string(), owner });
+            }
         }
     }
     inputs
@@ -69,7 +69,8 @@ pub(super) fn refusals(
 ) -> Vec<String> {
     let security = state.security();
     let is_of_team = security.is_or_was_team(role.top_level());
-    let allowed = BTreeSet::from_iter(allowed);
+    let allowed: BTreeSet<_> = allowed.iter().collect();
+
     let mut errors = Vec::new();
     for Input { kind, name, owner } in inputs(state, stack, revision) {
         let is_foreign = owner != role.top_level() && (is_of_team || security.is_or_was_team(owner));
@@ -112,7 +113,11 @@ fn is_confined_in_docker(task: &TaskInfo) -> Option<bool> {
 }
 
 fn team_volume_of_privileged_writer<'a>(state: &State, task: &'a TaskInfo) -> Option<&'a str> {
-    let container = task.container.as_ref().filter(|_| is_confined_in_docker(task) == Some(false))?;
+    if is_confined_in_docker(task) != Some(false) {
+        return None;
+    }
+
+    let container = task.container.as_ref()?;
     let written = container.volumes.iter().filter(|volume| volume.mode() != Mode::Ro);
     let named = written.filter_map(|volume| volume.source.as_ref()?.docker_volume.as_ref());
     named
@@ -124,7 +129,11 @@ fn changes_users_of_anonymous_volumes(state: &State, stack: &Stack, name: &str, 
     // The volumes of global services have no record.
     let has_data = spec.template.may_keep_anonymous_volumes
         && (spec.is_global || state.volume(&stack.slot_volume(name)).is_some());
-    let Some(current) = stack.current_spec(name).filter(|_| has_data) else { return false };
+    if !has_data {
+        return false;
+    }
+
+    let Some(current) = stack.current_spec(name) else { return false };
     let before = is_confined_in_docker(&template_task(&current.template));
     let after = is_confined_in_docker(&template_task(&spec.template));
     before.zip(after).is_some_and(|(before, after)| before != after)
@@ -138,11 +147,13 @@ pub(super) fn default_user<'a>(state: &'a State, role: &Role) -> &'a str {
 /// Returns the lines of a plan. `state` and `stack` have the change that adds `revision`.
 pub(super) fn describe(state: &State, stack: &Stack, revision: &Revision) -> Vec<String> {
     let inputs = inputs(state, &stack.name, revision);
-    let mut lines = Vec::from_iter(inputs.iter().map(|input| format!("{} {}", input.kind, input.name)));
+    let mut lines: Vec<_> = inputs.iter().map(|input| format!("{} {}", input.kind, input.name)).collect();
+
     let user = state.framework(&stack.framework).map(|framework| &*framework.spec.user);
     if let Some(user) = user.filter(|user| *user != default_user(state, &stack.role)) {
         lines.push(format!("privilege x-mesarch.user ({user})"));
     }
+
     let mut privileges = BTreeMap::<String, Vec<&String>>::new();
     for (name, spec) in &revision.services {
         let mut values = privileged_values(&template_task(&spec.template));

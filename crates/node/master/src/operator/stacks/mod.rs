@@ -38,10 +38,9 @@ const WITHOUT_AGENTS_MAX: usize = 100;
 impl Operator<'_> {
     /// Commits a change. Does not wait for its rollout.
     pub(crate) async fn change_stack(&self, request: ChangeRequest) -> Result<ChangeReply, ApiError> {
-        let reply =
-            |Receipt { revision, run, first_event }, index| ChangeReply { revision, run, first_event, index };
         let accepts_empty =
             matches!(&request.change, Some(Change::AssignVolume(assign)) if assign.accepts_empty);
+
         for _ in 0..ATTEMPTS_MAX {
             let (published, mut change) = match self.prepare(request.clone()).await? {
                 (translator, Prepared::Command(change)) => (translator.published, *change),
@@ -50,6 +49,7 @@ impl Operator<'_> {
                 }
                 (_, Prepared::Nothing) => return Err(invalid("change: is missing").into()),
             };
+
             if let StackChange::AssignVolume(id, Location::Local(agent)) = &change.change
                 && let Some(stack) = published.state.stack(&change.stack)
             {
@@ -63,8 +63,9 @@ impl Operator<'_> {
                 };
                 change.change = StackChange::AssignVolume(id.clone(), location);
             }
-            if let Some(shortage) =
-                self.server.consensus.shortage().filter(|_| change.change.revision().is_some())
+
+            if let Some(shortage) = self.server.consensus.shortage()
+                && change.change.revision().is_some()
             {
                 return Err(ApiError::Conflict(format!(
                     "the masters accept no new revision, because {shortage}"
@@ -73,6 +74,7 @@ impl Operator<'_> {
             if !self.context.caller.is_admin {
                 tokio::time::sleep(DELAY_PER_KIB * (cbor::encoded_len(&change) >> 10) as u32).await;
             }
+
             let assignment = match &change.change {
                 StackChange::AssignVolume(id, Location::Local(agent)) => Some((id.clone(), agent.clone())),
                 _ => None,
@@ -80,6 +82,7 @@ impl Operator<'_> {
             let command = Command::ChangeStack(change);
             check_not_revoked(&self.context.caller)?;
             let result = self.decide(&self.audited(AuditSubject::Command(Box::new(command)))).await?;
+
             match result.outcome {
                 Outcome::StackChanged(receipt) => {
                     if let Some((id, agent)) = &assignment {
@@ -87,11 +90,13 @@ impl Operator<'_> {
                     }
                     return Ok(reply(receipt, result.index));
                 }
+                // Another request has changed the stack since `prepare`, so try again.
                 Outcome::Denied(OperatorError::Stack(StackError::Outdated)) => {}
                 Outcome::Denied(denial) => return Err(ApiError::Denied(denial)),
                 other => return Err(ApiError::Internal(format!("unexpected outcome {other}"))),
             }
         }
+
         Err(ApiError::Conflict(StackError::Outdated.to_string()))
     }
 
@@ -102,6 +107,7 @@ impl Operator<'_> {
         if without.len() > WITHOUT_AGENTS_MAX {
             return Err(invalid(format!("without_agents: at most {WITHOUT_AGENTS_MAX} are allowed")).into());
         }
+
         let name = change.stack.clone();
         let (Translator { published, now, wall, .. }, prepared) = self.prepare(change).await?;
 
@@ -118,6 +124,7 @@ impl Operator<'_> {
             wall,
             survey: Survey::default(),
         };
+
         let stack_name = name.clone();
         let apply = move || -> Result<_, ApiError> {
             apply_change(&mut simulation, without, prepared)?;
@@ -138,7 +145,9 @@ impl Operator<'_> {
                 described.map(|(stack, revision)| inputs::describe(&simulation.state, stack, revision));
             let mut plan = plan(state.stack(&name).map(|stack| &**stack), simulation, &name);
             plan.inputs = inputs.unwrap_or_default();
-            changed.inspect(|stack| network_plan::add_limits(&mut plan, state, stack, &leader.router));
+            if let Some(stack) = &changed {
+                network_plan::add_limits(&mut plan, state, stack, &leader.router);
+            }
             plan
         };
         Ok(self.server.stack_pool.run(user, simulate).await?)
@@ -154,6 +163,7 @@ impl Operator<'_> {
             .filter_map(|address| address.rsplit_once(':'))
             .filter_map(|(_, port)| port.parse().ok());
         let listeners = [self.server.options.dns_listen, self.server.options.zookeeper_listen];
+
         let translator = Translator {
             master_ports: ports.chain(listeners.iter().flatten().map(|address| address.port())).collect(),
             permissions: caller.permissions.clone(),
@@ -163,6 +173,7 @@ impl Operator<'_> {
             now: self.server.clock.now(),
             published,
         };
+
         // These are cheap, and must work while the pool is busy.
         let only_stops = matches!(
             request.change,
@@ -174,11 +185,17 @@ impl Operator<'_> {
         } else {
             self.server.stack_pool.run(caller.name(), translate).await?
         };
+
         if let Err(ApiError::Forbidden(forbidden)) = &result {
             self.report_refusal(Err(forbidden.clone())).await?;
         }
         result
     }
+}
+
+fn reply(receipt: Receipt, index: u64) -> ChangeReply {
+    let Receipt { revision, run, first_event } = receipt;
+    ChangeReply { revision, run, first_event, index }
 }
 
 /// Makes the agents `without` unreachable, and applies the change of a plan.
@@ -187,14 +204,15 @@ fn apply_change(
     without: Vec<String>,
     prepared: Prepared,
 ) -> Result<(), ApiError> {
-    let link = |id: String| {
-        let agent =
-            simulation.state.agent(&AgentId::from(id.as_str())).map(|agent| (agent.id.clone(), agent.link));
-        agent
-            .ok_or_else(|| ApiError::NotFound(format!("without_agents: {id:.255} is unknown or unreachable")))
-    };
-    let agents = without.into_iter().map(link).collect::<Result<_, _>>()?;
+    let mut agents = Vec::new();
+    for id in without {
+        let Some(agent) = simulation.state.agent(&AgentId::from(id.as_str())) else {
+            return Err(ApiError::NotFound(format!("without_agents: {id:.255} is unknown or unreachable")));
+        };
+        agents.push((agent.id.clone(), agent.link));
+    }
     simulation.apply(Command::MarkUnreachable(MarkUnreachable { agents }));
+
     if let Prepared::Command(command) = prepared
         && let Outcome::Denied(denial) = simulation.apply(Command::ChangeStack(*command))
     {

@@ -12,44 +12,56 @@ use mesarch_types::text::{first_few, port_ranges};
 
 use crate::leader::router::{Report, Router};
 
-/// `stack` has the change of the plan.
+/// Adds notes about the network to each service of a plan. `stack` already contains the planned change.
 pub(super) fn add_limits(plan: &mut StackPlan, state: &State, stack: &Stack, router: &Router) {
-    let hosts = |agents: Vec<&String>| {
-        first_few(agents.into_iter().map(|id| state.host_of(&id.as_str().into()).to_owned()))
-    };
-    let lacking = |reason: fn(&Report) -> &String| {
-        let found =
-            router.find_reports(|report| Some(reason(report).clone()).filter(|text| !text.is_empty()));
-        let (_, first) = found.first()?;
-        Some(format!("on {}, because {first}", hosts(found.iter().map(|(agent, _)| agent).collect())))
-    };
-    let without_names = lacking(|report| &report.names_unavailable);
-    let without_rules = lacking(|report| &report.rules_unavailable);
+    let without_names = describe_lacking_agents(state, router, |report| &report.names_unavailable);
+    let without_rules = describe_lacking_agents(state, router, |report| &report.rules_unavailable);
     let restricted = router.find_reports(|report| Some(report.port_min).filter(|port| *port > 0));
+
     for service in plan.services.iter_mut().filter(|service| !stack.is_removing_service(&service.name)) {
         let Some(spec) = stack.spec(&service.name, stack.revision()) else { continue };
         let notes = &mut service.notes;
-        if let Some(agents) = without_names.as_ref().filter(|_| needs_names(stack, &service.name, spec)) {
+        if let Some(agents) = &without_names
+            && needs_names(stack, &service.name, spec)
+        {
             notes.push(format!("its containers cannot reach services by name {agents}"));
         }
-        if let Some(agents) = without_rules.as_ref().filter(|_| !spec.template.ports.is_empty()) {
+        if let Some(agents) = &without_rules
+            && !spec.template.ports.is_empty()
+        {
             notes.push(format!("its ports are not isolated, and it sees no addresses of clients, {agents}"));
         }
+
         let mut by_note = BTreeMap::<String, Vec<u16>>::new();
         for port in spec.published.keys() {
             let agents = restricted.iter().filter(|(_, port_min)| u32::from(*port) < *port_min);
             let address = spec.published_addresses.get(port).map(|address| format!(", at {address}"));
-            let note = match hosts(agents.map(|(agent, _)| agent).collect()) {
-                agents if agents.is_empty() => format!("on every agent{}", address.unwrap_or_default()),
-                agents => format!("is closed on {agents}, because only root may open it"),
+            let closed_on = host_names(state, agents.map(|(agent, _)| agent).collect());
+            let note = if closed_on.is_empty() {
+                format!("on every agent{}", address.unwrap_or_default())
+            } else {
+                format!("is closed on {closed_on}, because only root may open it")
             };
             by_note.entry(note).or_default().push(*port);
         }
         for (note, ports) in by_note {
             notes.extend(port_ranges(ports).iter().map(|ports| format!("port {ports} {note}")));
         }
+
         notes.extend(differences_from_compose(spec));
     }
+}
+
+/// Names the agents that report a `reason` for lacking a feature, with the reason of the first agent.
+fn describe_lacking_agents(state: &State, router: &Router, reason: fn(&Report) -> &String) -> Option<String> {
+    let found = router.find_reports(|report| Some(reason(report).clone()).filter(|text| !text.is_empty()));
+    let (_, first) = found.first()?;
+    let hosts = host_names(state, found.iter().map(|(agent, _)| agent).collect());
+    Some(format!("on {hosts}, because {first}"))
+}
+
+fn host_names(state: &State, agents: Vec<&String>) -> String {
+    first_few(agents.into_iter().map(|id| state.host_of(&id.as_str().into()).to_owned()))
 }
 
 fn differences_from_compose(spec: &ServiceSpec) -> Vec<String> {
@@ -65,6 +77,7 @@ fn differences_from_compose(spec: &ServiceSpec) -> Vec<String> {
              networks unless the agent has --cluster-networks; `{target}:{target}` or `mode: host` publishes it"
         ));
     }
+
     for port in
         port_ranges(spec.template.ports.iter().filter(|port| port.is_udp).filter_map(|port| port.host))
     {
@@ -72,10 +85,12 @@ fn differences_from_compose(spec: &ServiceSpec) -> Vec<String> {
             "port {port}/udp opens only on the agent of the instance; a placement constraint keeps it there"
         ));
     }
+
     let on_loopback = spec.published_addresses.iter().filter(|(_, address)| address.is_loopback());
     for port in port_ranges(on_loopback.map(|(port, _)| *port)) {
         notes.push(format!("port {port} is open to the tasks of all teams that run on an agent's network"));
     }
+
     if !spec.published.is_empty() && !has_own_network(&template_task(&spec.template)) {
         let note =
             "on the agent's network, it sees the agent's address for all clients; `mode: host` shows theirs";

@@ -17,10 +17,7 @@ use mesarch_services_core::{
 use mesarch_state::{
     Published, State, Viewer,
     command::{ChangeStack, StackChange},
-    model::{
-        Agent,
-        stack::{Location, Pause, Receipt, Revision, ServiceSpec, Stack},
-    },
+    model::stack::{Location, Pause, Receipt, Revision, ServiceSpec, Stack},
     outcome::StackError,
 };
 use mesarch_types::{
@@ -96,6 +93,7 @@ impl Translator {
         if idempotency_key.len() > KEY_BYTES_MAX {
             return Err(invalid(format!("idempotency_key: must have at most {KEY_BYTES_MAX} bytes")).into());
         }
+
         let stack = self.state().stack(&name).map(|stack| &**stack);
         let definition = if let Some(Change::Deploy(definition)) = &change { Some(definition) } else { None };
         let owner = self.owner(&name, stack, definition)?;
@@ -103,9 +101,11 @@ impl Translator {
         let allowed_inputs = definition
             .filter(|definition| !definition.is_run)
             .map(|definition| definition.allowed_inputs.clone());
+
         if let Some(receipt) = stack.and_then(|stack| stack.receipt(&idempotency_key)) {
             return Ok(Prepared::Repeated(receipt));
         }
+
         let change = match (stack, change) {
             (Some(stack), Some(change)) => self.change(stack, &owner, change)?,
             (None, Some(Change::Deploy(definition))) => StackChange::Create {
@@ -123,8 +123,11 @@ impl Translator {
             (&owner.role, &owner.user),
             &change,
         )?;
+
         // After the permissions, so that no error reveals what others have. A rollback takes no new inputs, and a restart changes nothing.
-        if let Some(revision) = change.revision().filter(|_| !matches!(change, StackChange::Restart(..))) {
+        if let Some(revision) = change.revision()
+            && !matches!(change, StackChange::Restart(..))
+        {
             let mut errors = allowed_inputs
                 .map(|allowed| inputs::refusals(self.state(), &name, &owner.role, revision, &allowed))
                 .unwrap_or_default();
@@ -134,13 +137,17 @@ impl Translator {
                 return Err(invalid(error_lines(&errors)).into());
             }
         }
+
         if matches!(
             change,
             StackChange::Create { is_run: false, .. } | StackChange::Deploy(_) | StackChange::Resume
         ) {
             self.check_no_duplicate(&name, &owner)?;
         }
-        change.revision().map(|revision| self.check_published_ports(stack, revision)).transpose()?;
+        if let Some(revision) = change.revision() {
+            self.check_published_ports(stack, revision)?;
+        }
+
         let base = stack.map_or(0, Stack::revision);
         Ok(Prepared::Command(Box::new(ChangeStack {
             stack: name,
@@ -165,6 +172,7 @@ impl Translator {
         else {
             return self.new_owner(name, definition.ok_or_else(not_found)?);
         };
+
         let allowed = check_may_manage(
             &self.permissions,
             &self.author,
@@ -175,6 +183,7 @@ impl Translator {
             return Err(if definition.is_some() { Forbidden::StackOfOthers.into() } else { not_found() });
         }
         allowed?;
+
         // The team could have taken the name on purpose: it can enter the instances, and read their secrets.
         if definition.is_some_and(|new| new.role.is_empty())
             && self.default_role()?.as_str() != stack.role.top_level()
@@ -184,6 +193,7 @@ impl Translator {
                 "the stack {name} belongs to {role}; add --team '{role}' to replace it, or choose another --name"
             )));
         }
+
         let owner = Owner {
             framework: framework.id.clone(),
             role: stack.role.clone(),
@@ -221,6 +231,7 @@ impl Translator {
             role => Role::parse(role).map_err(|error| invalid(format!("role: {error}")))?,
         };
         check_may_manage(&self.permissions, &self.author, &role, definition.is_run.then_some(&self.author))?;
+
         let is_one_off = |service: &Service| service.job.as_ref().is_some_and(|job| job.schedule.is_empty());
         if definition.is_run && !(name.starts_with("run-") && definition.services.iter().all(is_one_off)) {
             return Err(invalid(
@@ -228,9 +239,11 @@ impl Translator {
             )
             .into());
         }
+
         let default = inputs::default_user(self.state(), &role);
         let user = if definition.user.is_empty() { default } else { &definition.user };
         check_name("x-mesarch.user", user)?;
+
         let orphan = self
             .state()
             .orphaned_stack(name)
@@ -244,6 +257,7 @@ impl Translator {
         if self.state().awaits_unknown_agents_at(self.now) {
             return Err(ApiError::Conflict("the cluster was just restored, and agents are still reporting their tasks; try again in 15 s".to_owned()));
         }
+
         let Some(orphan) = self.state().orphaned_stack(name).filter(|orphan| orphan.id != owner.framework)
         else {
             return Ok(());
@@ -251,11 +265,12 @@ impl Translator {
         if !Viewer(&self.permissions).sees_framework(orphan) {
             return Err(Forbidden::StackOfOthers.into());
         }
-        let first = self
-            .state()
-            .stack(name)
-            .map(|_| format!("remove the present one with `mesarch stack rm {name}`, and "))
-            .unwrap_or_default();
+
+        let first = if self.state().stack(name).is_some() {
+            format!("remove the present one with `mesarch stack rm {name}`, and ")
+        } else {
+            String::new()
+        };
         let role = orphan.spec.roles.first().map_or("*", Role::as_str);
         let user = &orphan.spec.user;
         Err(ApiError::Conflict(format!(
@@ -310,12 +325,13 @@ impl Translator {
     fn rollback(&self, stack: &Stack, number: u32) -> Result<Revision, ApiError> {
         let number = if number == 0 { previous_revision(stack).unwrap_or_default() } else { number };
         let Some(old) = stack.revisions.get(&number) else {
-            let kept: Vec<_> = stack.revisions.keys().map(u32::to_string).collect();
+            let available: Vec<_> = stack.revisions.keys().map(u32::to_string).collect();
             return Err(ApiError::NotFound(format!(
                 "revision: there is no such one, or no earlier one that has worked; the stack has {}",
-                kept.join(", ")
+                available.join(", ")
             )));
         };
+
         let cause = format!("rollback to {number}");
         let revision = self.revision(Some(stack), &cause, old.services.clone(), old.secrets.clone());
         Ok(Revision { is_rollback: true, ..revision })
@@ -330,6 +346,7 @@ impl Translator {
         else {
             return Err(ApiError::Denied(StackError::Unknown("running service", name.to_owned()).into()));
         };
+
         let mut spec = ServiceSpec::clone(spec);
         let mut services = newest.services.clone();
         spec.template.restarted_in = stack.revision() + 1;
@@ -350,6 +367,7 @@ impl Translator {
         let changed: BTreeSet<_> =
             names.filter(|name| services.get(*name) != old.and_then(|old| old.get(*name))).collect();
         let description = format!("{cause}: {}", first_few(changed.into_iter()));
+
         Revision {
             services,
             author: self.author.clone(),
@@ -375,9 +393,12 @@ impl Translator {
             }
         }
         if is_memory_limited(self.state(), &owner.role) {
-            requested.iter_mut().flat_map(|service| &mut service.task).for_each(reserve_memory_limit);
+            for task in requested.iter_mut().flat_map(|service| &mut service.task) {
+                reserve_memory_limit(task);
+            }
         }
-        // First, so that no error reveals which secrets exist.
+
+        // Check the permissions first, so that no error reveals which secrets exist.
         Forbidden::check_all(requested.iter().map(|service| {
             let allowed = service
                 .task
@@ -385,19 +406,23 @@ impl Translator {
                 .try_for_each(|task| check_task(&self.permissions, &owner.user, &owner.role, task));
             allowed.map_err(|forbidden| forbidden.in_service(&service.name))
         }))?;
+
         let context = self.validation_context(owner);
         let mut copied = Copied::default();
         let compiled = compile(&requested, |name, task| {
             self.copy_secrets(task, &mut copied)?;
             validate_template(task, &context)?;
-            if let Some(team) = team {
-                task.command.iter_mut().for_each(|command| team::mark(command, &team.name));
+            if let Some(team) = team
+                && let Some(command) = &mut task.command
+            {
+                team::mark(command, &team.name);
             }
             let running = stack.and_then(|stack| stack.current_spec(name)).map(|spec| &spec.template.task);
             secrets::seal(task, owner.framework.as_str(), &self.ring, running);
             Ok(())
         });
         let mut services = compiled.map_err(|errors| invalid(error_lines(&errors)))?;
+
         self.bind_links(&mut services)?;
         carry_over(stack, &mut services, definition.pull);
         Ok(self.revision(stack, "deploy", services, copied.names))
@@ -419,41 +444,48 @@ impl Translator {
         Ok(())
     }
 
-    /// Checks that no machine of the cluster needs a port that the stack does not have yet. A single agent that joins later must
-    /// not block its deploys.
+    /// Checks that no master or agent needs a port that the revision publishes. Ports that the stack already
+    /// has are not checked, so that an agent that joins later cannot block the stack's deploys.
     fn check_published_ports(&self, stack: Option<&Stack>, revision: &Revision) -> Result<(), ApiError> {
         let claimed = stack.map(Stack::claimed_ports).unwrap_or_default();
-        let conflict = |port: u16| {
-            let offers = |resource: &Resource| match &resource.value {
-                Value::Ranges(ranges) => &*resource.name == "ports" && ranges.contains_number(port.into()),
-                _ => false,
-            };
-            let of_agent = |agent: &Agent| match &agent.spec {
-                spec if [spec.port, spec.forwarder_port].contains(&port) => {
-                    Some(format!("{} listens on it", spec.hostname))
-                }
-                spec => {
-                    spec.total.iter().any(offers).then(|| format!("{} offers it to tasks", spec.hostname))
-                }
-            };
-            let of_master = self.master_ports.contains(&port).then(|| "a master listens on it".to_owned());
-            of_master.or_else(|| self.state().agents().find_map(of_agent))
-        };
+
         let mut errors = Vec::new();
         for (name, spec) in &revision.services {
             for port in spec.published.keys().filter(|port| !claimed.contains(port)) {
-                errors.extend(conflict(*port).map(|reason| {
-                    format!("services.{name}: ports: {port} cannot be on every agent, because {reason}; choose another port")
-                }));
+                if let Some(reason) = self.port_conflict(*port) {
+                    errors.push(format!(
+                        "services.{name}: ports: {port} cannot be on every agent, because {reason}; choose another port"
+                    ));
+                }
             }
+
             // The placement avoids the ports of agents.
-            let fixed = BTreeSet::from_iter(spec.template.ports.iter().filter_map(|port| port.host));
+            let fixed: BTreeSet<_> = spec.template.ports.iter().filter_map(|port| port.host).collect();
             for port in fixed.intersection(&self.master_ports) {
                 errors
                     .push(format!("services.{name}: ports: a master listens on {port}; choose another port"));
             }
         }
+
         if errors.is_empty() { Ok(()) } else { Err(invalid(error_lines(&errors)).into()) }
+    }
+
+    /// Returns the reason why a port cannot be published on every agent, if there is one.
+    fn port_conflict(&self, port: u16) -> Option<String> {
+        if self.master_ports.contains(&port) {
+            return Some("a master listens on it".to_owned());
+        }
+
+        for agent in self.state().agents() {
+            let spec = &agent.spec;
+            if [spec.port, spec.forwarder_port].contains(&port) {
+                return Some(format!("{} listens on it", spec.hostname));
+            }
+            if spec.total.iter().any(|resource| contains_port(resource, port)) {
+                return Some(format!("{} offers it to tasks", spec.hostname));
+            }
+        }
+        None
     }
 
     fn validation_context(&self, owner: &Owner) -> Context {
@@ -484,6 +516,7 @@ impl Translator {
             if copied.bytes > COPIED_BYTES_MAX {
                 return Err(format!("secrets: their values exceed {COPIED_BYTES_MAX} bytes in the stack"));
             }
+
             *secret = Secret {
                 r#type: Some(secret::Type::Value.into()),
                 reference: None,
@@ -494,22 +527,32 @@ impl Translator {
     }
 }
 
+fn contains_port(resource: &Resource, port: u16) -> bool {
+    match &resource.value {
+        Value::Ranges(ranges) => &*resource.name == "ports" && ranges.contains_number(port.into()),
+        _ => false,
+    }
+}
+
 /// The last revision that has not failed, and that differs from the newest one by more than restarts.
 fn previous_revision(stack: &Stack) -> Option<u32> {
     let newest = stack.revisions.values().next_back()?;
-    let is_equal = |(old, new): (&Arc<ServiceSpec>, &Arc<ServiceSpec>)| {
-        old.template.runs_like(&new.template)
-            && **new == ServiceSpec { template: new.template.clone(), ..ServiceSpec::clone(old) }
-    };
-    let differs = |old: &Revision| {
-        old.services.keys().ne(newest.services.keys())
-            || !old.services.values().zip(newest.services.values()).all(is_equal)
-    };
     stack
         .revisions
         .iter()
-        .rfind(|(_, old)| !old.has_failed && (newest.has_failed || differs(old)))
+        .rfind(|(_, old)| !old.has_failed && (newest.has_failed || !is_equal_except_restarts(old, newest)))
         .map(|(number, _)| *number)
+}
+
+fn is_equal_except_restarts(old: &Revision, new: &Revision) -> bool {
+    if old.services.keys().ne(new.services.keys()) {
+        return false;
+    }
+
+    old.services.values().zip(new.services.values()).all(|(old, new)| {
+        old.template.runs_like(&new.template)
+            && **new == ServiceSpec { template: new.template.clone(), ..ServiceSpec::clone(old) }
+    })
 }
 
 /// Keeps long texts out of the log.

@@ -76,7 +76,8 @@ impl Cluster {
             spec,
             link: Default::default(),
         }));
-        ["shop", "blog"].into_iter().for_each(|team| cluster.add_team(team));
+        cluster.add_team("shop");
+        cluster.add_team("blog");
         cluster
     }
 
@@ -253,11 +254,12 @@ fn a_member_may_stop_but_not_start_what_an_administrator_has_deployed() {
     );
     cluster.expect(&admin, "a", deploy("shop", with_host_path()), "");
     // An update that fails would return to the privileged revision.
-    starting_changes()
-        .into_iter()
-        .chain([deploy("", Value::Null)])
-        .for_each(|change| cluster.expect(&alice, "a", change, denied));
-    stopping_changes().into_iter().for_each(|change| cluster.expect(&alice, "a", change, ""));
+    for change in starting_changes().into_iter().chain([deploy("", Value::Null)]) {
+        cluster.expect(&alice, "a", change, denied);
+    }
+    for change in stopping_changes() {
+        cluster.expect(&alice, "a", change, "");
+    }
 
     let mut renamed = definition("", Value::Null);
     renamed.services[0].name = "other".into();
@@ -512,7 +514,7 @@ fn the_list_of_volumes_trusts_an_agent_only_without_a_record() {
     let reports = BTreeMap::from([(AgentId::from("other"), infos)]);
     let list = |permissions: &Permissions| {
         let copies = merge(&cluster.0.state, permissions, "", &reports);
-        BTreeMap::from_iter(copies.into_iter().map(|copy| (copy.state(), copy.name)))
+        copies.into_iter().map(|copy| (copy.state(), copy.name)).collect::<BTreeMap<_, _>>()
     };
     let of_shop = [CopyState::OldCopy, CopyState::NoAnswer].map(|state| (state, "shop.data".to_owned()));
     assert_eq!(list(&alice), BTreeMap::from(of_shop));
@@ -539,7 +541,8 @@ fn secrets_are_copied_and_sealed_and_only_a_new_value_makes_a_revision() {
     let mut cluster = Cluster::new();
     let alice = cluster.user(&["shop"], &[]);
     let admin = Permissions::all();
-    ["shop/key", "blog/key"].into_iter().for_each(|name| cluster.set_secret(name, "swordfish"));
+    cluster.set_secret("shop/key", "swordfish");
+    cluster.set_secret("blog/key", "swordfish");
     for (name, error) in [
         ("blog/key", "use_secrets"),
         ("blog/none", "use_secrets"),
@@ -638,7 +641,8 @@ fn a_rollback_skips_restarts_and_failed_revisions() {
     let mut cluster = Cluster::new();
     let admin = Permissions::all();
     let version = |number: u8| deploy("", json!({"command": {"value": number.to_string()}}));
-    [1, 2].into_iter().for_each(|number| cluster.expect(&admin, "a", version(number), ""));
+    cluster.expect(&admin, "a", version(1), "");
+    cluster.expect(&admin, "a", version(2), "");
     cluster.0.now.0 += 3_600_000;
     cluster.0.step("a");
     for change in [version(3), Change::Restart("web".into()), Change::Rollback(0)] {

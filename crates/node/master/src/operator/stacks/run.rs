@@ -28,22 +28,30 @@ const RESERVED_PREFIXES: [&str; 2] = ["MESARCH_", "MESOS_"];
 pub(super) fn run_request(run: Run, framework: &FrameworkId, ring: &KeyRing) -> Result<RunRequest, ApiError> {
     let service = check_name("service", &run.service)?;
     check_run(&run).map_err(invalid)?;
-    let sealed = |(name, value): (String, String)| Variable {
-        name,
-        r#type: Some(variable::Type::Secret.into()),
-        secret: Some(Secret {
-            r#type: Some(secret::Type::Value.into()),
-            reference: None,
-            value: Some(secret::Value { data: value.into() }),
-        }),
-        ..Variable::default()
-    };
-    let environment = Some(Environment { variables: run.variables.into_iter().map(sealed).collect() });
+
+    // `seal` works on a task, so wrap the variables in one.
+    let variables = run.variables.into_iter().map(|(name, value)| secret_variable(name, value)).collect();
+    let environment = Some(Environment { variables });
     let command = Some(CommandInfo { environment, ..CommandInfo::default() });
     let mut task = TaskInfo { command, ..TaskInfo::default() };
     secrets::seal(&mut task, framework.as_str(), ring, None);
+
     let environment = task.command.and_then(|command| command.environment).unwrap_or_default();
     Ok(RunRequest { service, command: run.command, environment: environment.encode_to_vec().into() })
+}
+
+fn secret_variable(name: String, value: String) -> Variable {
+    let secret = Secret {
+        r#type: Some(secret::Type::Value.into()),
+        reference: None,
+        value: Some(secret::Value { data: value.into() }),
+    };
+    Variable {
+        name,
+        r#type: Some(variable::Type::Secret.into()),
+        secret: Some(secret),
+        ..Variable::default()
+    }
 }
 
 fn check_run(run: &Run) -> Result<(), String> {
@@ -56,12 +64,14 @@ fn check_run(run: &Run) -> Result<(), String> {
     if run.variables.len() > VARIABLES_MAX {
         return Err(format!("variables: {} exceed the limit of {VARIABLES_MAX}", run.variables.len()));
     }
+
     if run.command.first().is_some_and(String::is_empty) {
         return Err("command: the first word must not be empty".to_owned());
     }
     if run.command.iter().chain(run.variables.values()).any(|text| text.contains('\0')) {
         return Err("command and variables: must not contain a null byte".to_owned());
     }
+
     for name in run.variables.keys() {
         if name.is_empty() || name.contains(['=', '\0']) {
             return Err(format!("variables: {name:?} is not the name of a variable"));

@@ -29,6 +29,15 @@ impl VolumeUser<'_> {
     pub(super) fn needs_location(&self) -> bool {
         !self.is_global && self.usage != Some(VolumeUse::Shared)
     }
+
+    /// Returns the name of the service, with its stack unless that is the `owner` of the volume.
+    fn display_name(&self, owner: &str) -> String {
+        if *self.stack.name == *owner {
+            self.service.to_owned()
+        } else {
+            format!("{}/{}", self.stack.name, self.service)
+        }
+    }
 }
 
 /// Returns the users of each volume in these stacks.
@@ -56,10 +65,10 @@ pub(super) fn volume_users<'a>(
 
 /// The stack and the role to which a copy belongs. The report of its agent counts only if the masters have no record.
 pub(super) fn owner_of(state: &State, id: &VolumeId, info: Option<&VolumeInfo>) -> Option<(String, Role)> {
-    let recorded = state.volume(id).map(|volume| (volume.stack.clone(), volume.role.clone()));
-    recorded.or_else(|| {
-        info.map(|info| (info.stack.clone(), Role::parse(&info.role).unwrap_or_else(|_| Role::any())))
-    })
+    if let Some(volume) = state.volume(id) {
+        return Some((volume.stack.clone(), volume.role.clone()));
+    }
+    info.map(|info| (info.stack.clone(), Role::parse(&info.role).unwrap_or_else(|_| Role::any())))
 }
 
 /// Returns the copies that the caller may see, by volume and agent. An empty `stack` means all stacks. `reports` has a key for each
@@ -72,6 +81,7 @@ pub(super) fn merge(
 ) -> Vec<VolumeCopy> {
     let stacks = state.stacks().map(|stack| &**stack).filter(|stack| sees_volumes(permissions, &stack.role));
     let users = volume_users(stacks);
+
     let mut copies = Vec::new();
     for (id, agent) in known_copies(state, &users, reports) {
         let info = agent.and_then(|agent| reports.get(agent)?.get(id));
@@ -84,6 +94,7 @@ pub(super) fn merge(
         if !is_selected || !sees_volumes(permissions, &role) {
             continue;
         }
+
         let location = state.volume(id).map(|volume| &volume.location);
         // After a restore, the record may name the older copy.
         let is_elsewhere = matches!(location, Some(Location::Local(recorded)) if Some(recorded) != agent);
@@ -100,14 +111,8 @@ pub(super) fn merge(
             (Some(_), None) if matches!(location, Some(Location::Planned(_))) => CopyState::NotCreated,
             (Some(_), None) => CopyState::Unused,
         };
-        let user_name = |user: &VolumeUser<'_>| {
-            if *user.stack.name == *owner {
-                user.service.to_owned()
-            } else {
-                format!("{}/{}", user.stack.name, user.service)
-            }
-        };
-        let users = own_users.into_iter().map(user_name).collect();
+
+        let users = own_users.into_iter().map(|user| user.display_name(&owner)).collect();
         copies.push(VolumeCopy {
             name: id.to_string(),
             stack: owner,
@@ -130,6 +135,7 @@ fn known_copies<'a>(
     let reported = reports.iter().flat_map(|(agent, infos)| infos.keys().map(move |id| (id, Some(agent))));
     let recorded = state.volumes().filter_map(|(id, volume)| Some((id, Some(volume.location.agent()?))));
     let mut copies: BTreeSet<_> = reported.chain(recorded).collect();
+
     let located: BTreeSet<&VolumeId> = copies.iter().map(|(id, _)| *id).collect();
     let has_data = |user: &VolumeUser<'_>| user.usage.is_some_and(|usage| usage != VolumeUse::Ephemeral);
     let mounted = users.iter().filter(|(_, users)| users.iter().any(has_data));

@@ -51,6 +51,7 @@ impl Operator<'_> {
                 silent.insert(agent);
             }
         }
+
         let published = self.server.newest();
         let permissions = self.context.caller.permissions.clone();
         let list = move || VolumeCopies {
@@ -75,6 +76,7 @@ impl Operator<'_> {
         let Some(needs_location) = users.map(|users| users.iter().any(VolumeUser::needs_location)) else {
             return Err(ApiError::NotFound(format!("no service of {name} uses the volume {id}")));
         };
+
         let host = state.host_of(agent);
         let failed =
             |error: VolumeRequestError| ApiError::Conflict(format!("cannot assign {id}: {host} {error}"));
@@ -82,17 +84,20 @@ impl Operator<'_> {
         let info =
             self.volume_client().ask(agent, Action::Inspect, &volumes).await.map_err(failed)?.remove(id);
         check_has_files(id, host, info.as_ref(), accepts_empty)?;
+
         check_not_revoked(&self.context.caller)?;
         self.volume_client().ask(agent, Action::Accept, &volumes).await.map_err(failed)?;
         if !needs_location {
             self.note("accept_volume", format!("{id} on {host}"), Default::default()).await;
             return Ok(None);
         }
+
         let mut sharing = match state.volume(id).map(|volume| &volume.location) {
             Some(Location::Shared(agents)) => agents.clone(),
             _ => BTreeSet::new(),
         };
-        if !info.map_or(sharing.contains(agent), |info| info.is_shared) {
+        let is_shared = info.map_or(sharing.contains(agent), |info| info.is_shared);
+        if !is_shared {
             return Ok(Some(Location::Local(agent.clone())));
         }
         sharing.insert(agent.clone());
@@ -136,6 +141,7 @@ impl Operator<'_> {
         } else {
             self.volume_client().ask(&agent, Action::List, &BTreeSet::new()).await
         };
+
         let published = self.server.newest();
         let state = &published.state;
         let host = state.host_of(&agent);
@@ -148,13 +154,15 @@ impl Operator<'_> {
 
         let permissions = &self.context.caller.permissions;
         let is_recorded = state.volume(&id).is_some_and(|volume| volume.location.agent() == Some(&agent));
-        let owner = owner_of(state, &id, info.as_ref()).filter(|_| is_recorded || info.is_some());
+        let owner = if is_recorded || info.is_some() { owner_of(state, &id, info.as_ref()) } else { None };
         let Some((owner, role)) = owner.filter(|(_, role)| sees_volumes(permissions, role)) else {
             return Err(ApiError::NotFound(format!("there is no volume {id} on {host}")));
         };
+
         self.report_refusal(check_may_delete(permissions, &id, &role)).await?;
         check_unused(state, &id, &agent, &owner)?;
         check_not_revoked(&self.context.caller)?;
+
         if info.is_some() {
             self.delete_copy(&id, &agent, host).await?;
         }
@@ -207,6 +215,7 @@ pub(super) fn check_unused(
             first_few(running)
         )));
     }
+
     let mut others = future_users(state, id, agent);
     others.remove(owner);
     if !others.is_empty() {

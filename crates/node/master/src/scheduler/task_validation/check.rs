@@ -7,6 +7,7 @@ use super::Rule;
 pub(super) fn validate_check(check: Option<&v1::CheckInfo>) -> Rule {
     use check_info::Type;
     let Some(check) = check else { return Ok(()) };
+
     let (kind, present) = match check.r#type.map(Type::try_from) {
         None => return Err("CheckInfo must specify 'type'".to_owned()),
         Some(Ok(Type::Command)) => ("COMMAND", check.command.is_some()),
@@ -17,6 +18,7 @@ pub(super) fn validate_check(check: Option<&v1::CheckInfo>) -> Rule {
     if !present {
         return Err(format!("Expecting the matching message to be set for {kind} check"));
     }
+
     if let Some(command) = &check.command {
         super::container::validate_command(Some(&command.command))?;
         if command.command.value.is_none() {
@@ -26,6 +28,7 @@ pub(super) fn validate_check(check: Option<&v1::CheckInfo>) -> Rule {
     if let Some(path) = check.http.as_ref().and_then(|http| http.path.as_deref()) {
         starts_with_slash(path)?;
     }
+
     non_negative("delay_seconds", check.delay_seconds())?;
     non_negative("interval_seconds", check.interval_seconds())?;
     non_negative("timeout_seconds", check.timeout_seconds())
@@ -34,6 +37,7 @@ pub(super) fn validate_check(check: Option<&v1::CheckInfo>) -> Rule {
 pub(super) fn validate_health_check(check: Option<&v1::HealthCheck>) -> Rule {
     use health_check::Type;
     let Some(check) = check else { return Ok(()) };
+
     let (kind, present) = match check.r#type.map(Type::try_from) {
         // Old clients do not set the type, so derive it from the field that is set.
         None if check.command.is_some() != check.http.is_some() => ("set", true),
@@ -48,6 +52,7 @@ pub(super) fn validate_health_check(check: Option<&v1::HealthCheck>) -> Rule {
     if !present {
         return Err(format!("Expecting the matching message to be set for {kind} health check"));
     }
+
     if let Some(command) = &check.command {
         super::container::validate_command(Some(command))?;
         if command.value.is_none() {
@@ -57,6 +62,7 @@ pub(super) fn validate_health_check(check: Option<&v1::HealthCheck>) -> Rule {
     if let Some(http) = &check.http {
         validate_http(http)?;
     }
+
     non_negative("delay_seconds", check.delay_seconds())?;
     non_negative("interval_seconds", check.interval_seconds())?;
     non_negative("timeout_seconds", check.timeout_seconds())?;
@@ -74,10 +80,10 @@ fn validate_http(http: &health_check::HttpCheckInfo) -> Rule {
 }
 
 fn starts_with_slash(path: &str) -> Rule {
-    match path.starts_with('/') {
-        true => Ok(()),
-        false => Err(format!("The path '{}' of HTTP check must start with '/'", path.escape_default())),
+    if !path.starts_with('/') {
+        return Err(format!("The path '{}' of HTTP check must start with '/'", path.escape_default()));
     }
+    Ok(())
 }
 
 fn non_negative(field: &str, value: f64) -> Rule {

@@ -12,24 +12,32 @@ pub(super) fn validate_command(command: Option<&v1::CommandInfo>) -> Rule {
     variables.into_iter().flat_map(|environment| &environment.variables).try_for_each(validate_variable)
 }
 
-fn validate_variable(one: &v1::environment::Variable) -> Rule {
-    let fail = |reason: &str| Err(format!("Environment variable '{}' {reason}", one.name.escape_default()));
-    match one.r#type() {
-        variable::Type::Value if one.secret.is_some() => fail("of type 'VALUE' must not have a secret set"),
-        variable::Type::Value if one.value.is_none() => fail("of type 'VALUE' must have a value set"),
+fn validate_variable(variable: &v1::environment::Variable) -> Rule {
+    let fail =
+        |reason: &str| Err(format!("Environment variable '{}' {reason}", variable.name.escape_default()));
+    match variable.r#type() {
+        variable::Type::Value if variable.secret.is_some() => {
+            fail("of type 'VALUE' must not have a secret set")
+        }
+        variable::Type::Value if variable.value.is_none() => fail("of type 'VALUE' must have a value set"),
         variable::Type::Value => Ok(()),
-        variable::Type::Secret if one.value.is_some() => fail("of type 'SECRET' must not have a value set"),
+        variable::Type::Secret if variable.value.is_some() => {
+            fail("of type 'SECRET' must not have a value set")
+        }
         // Container runtimes would quote the variable with its value in their error.
-        variable::Type::Secret if one.name.is_empty() || one.name.contains(['=', '\0']) => {
+        variable::Type::Secret if variable.name.is_empty() || variable.name.contains(['=', '\0']) => {
             fail("of type 'SECRET' must have a name without '=' and NUL")
         }
-        variable::Type::Secret => match &one.secret {
-            None => fail("of type 'SECRET' must have a secret set"),
-            Some(secret) => validate_secret(secret).and_then(|()| match &secret.value {
-                Some(value) if value.data.contains(&0) => fail("has a secret with a NUL byte"),
-                Some(_) | None => Ok(()),
-            }),
-        },
+        variable::Type::Secret => {
+            let Some(secret) = &variable.secret else {
+                return fail("of type 'SECRET' must have a secret set");
+            };
+            validate_secret(secret)?;
+            if secret.value.as_ref().is_some_and(|value| value.data.contains(&0)) {
+                return fail("has a secret with a NUL byte");
+            }
+            Ok(())
+        }
         variable::Type::Unknown => fail("must have a known type"),
     }
 }
@@ -56,16 +64,17 @@ pub(super) fn validate_container(container: Option<&v1::ContainerInfo>) -> Rule 
         ));
     }
     container.volumes.iter().try_for_each(validate_volume)?;
+
     if container.r#type != v1::container_info::Type::Docker as i32 {
         return Ok(());
     }
     let Some(docker) = &container.docker else {
         return Err("DockerInfo 'docker' is not set for DOCKER typed ContainerInfo".to_owned());
     };
-    match docker.parameters.iter().any(|parameter| parameter.key == "name") {
-        true => Err("Parameter in DockerInfo must not be 'name'".to_owned()),
-        false => Ok(()),
+    if docker.parameters.iter().any(|parameter| parameter.key == "name") {
+        return Err("Parameter in DockerInfo must not be 'name'".to_owned());
     }
+    Ok(())
 }
 
 fn validate_volume(volume: &v1::Volume) -> Rule {

@@ -10,8 +10,8 @@ use mesarch_types::ExecutorId;
 use prost::Message;
 
 use super::{
-    Context, EXECUTOR_SHARES, Rule, described, invalid, resources, shares_cgroups, validate_description,
-    validate_executor_description,
+    Context, EXECUTOR_SHARES, Rule, authorize_and_convert, invalid, resources, shares_cgroups,
+    validate_description, validate_executor_description,
 };
 
 /// Maximum total size of the TaskInfos of a group, each including the executor, in bytes. The agent and the executor
@@ -25,14 +25,16 @@ pub(crate) fn validate_group(operation: offer::Operation, first: usize, context:
     for task in &mut tasks {
         task.executor.get_or_insert_with(|| executor.clone());
     }
+
     let validated = match operation.id {
         Some(_) => Err("Operation feedback ('id') is not allowed on LAUNCH_GROUP".to_owned()),
         None => validate(&tasks, &executor, context),
     };
     let launches: Vec<Launch> = match validated {
-        Ok(()) => tasks.into_iter().map(|task| described(task, context)).collect(),
+        Ok(()) => tasks.into_iter().map(|task| authorize_and_convert(task, context)).collect(),
         Err(message) => tasks.iter().map(|task| invalid(task, message.clone())).collect(),
     };
+
     // This always succeeds, because the number of tasks is limited.
     let group = u32::try_from(first).ok();
     all_or_none(launches).into_iter().map(|launch| Launch { group, ..launch }).collect()
@@ -43,6 +45,7 @@ fn all_or_none(mut launches: Vec<Launch>) -> Vec<Launch> {
     let rejected =
         launches.iter().map(|launch| &launch.task).find(|task| !matches!(task, ValidatedTask::Valid(_)));
     let Some(rejected) = rejected.cloned() else { return launches };
+
     for launch in &mut launches {
         let id = launch.task_id().clone();
         launch.task = rejected.clone();
@@ -70,16 +73,19 @@ fn validate(tasks: &[v1::TaskInfo], executor: &v1::ExecutorInfo, context: &Conte
     if tasks.iter().map(Message::encoded_len).sum::<usize>() > GROUP_BYTES_MAX {
         return Err(format!("Task group is larger than {GROUP_BYTES_MAX} bytes"));
     }
+
     for task in tasks {
         let rule = validate_description(task, context).and_then(|()| validate_member(task));
         rule.map_err(|message| {
             format!("Task '{}' is invalid: {message}", task.task_id.value.escape_default())
         })?;
     }
+
     validate_executor(executor, context)?;
     if tasks.iter().any(|task| task.executor.as_ref() != Some(executor)) {
         return Err("The 'ExecutorInfo' of a task of the group differs from the group's".to_owned());
     }
+
     let parts: Vec<&[v1::Resource]> =
         tasks.iter().map(|task| task.resources.as_slice()).chain([executor.resources.as_slice()]).collect();
     resources::validate_together("Tasks of the group and their executor", &parts)?;
@@ -92,19 +98,21 @@ fn validate_member(task: &v1::TaskInfo) -> Rule {
     if is_docker(container) {
         return Err("Docker ContainerInfo is not supported on the task of a group".to_owned());
     }
-    let own_network = container.is_some_and(|container| !container.network_infos.is_empty());
+
+    let has_own_network = container.is_some_and(|container| !container.network_infos.is_empty());
     let check = task.health_check.as_ref().map(|check| (check.r#type(), check.http.is_some()));
-    let from_outside = matches!(
+    let is_network_check = matches!(
         check,
         Some((health_check::Type::Http | health_check::Type::Tcp, _) | (health_check::Type::Unknown, true))
     );
-    if own_network && from_outside {
+    if has_own_network && is_network_check {
         return Err("HTTP and TCP health checks are not supported for a task with its own network".to_owned());
     }
-    match task.limits.is_empty() || !shares(task) {
-        true => Ok(()),
-        false => Err("Resource limits need 'share_cgroups' to be false for a task of a group".to_owned()),
+
+    if !task.limits.is_empty() && shares(task) {
+        return Err("Resource limits need 'share_cgroups' to be false for a task of a group".to_owned());
     }
+    Ok(())
 }
 
 fn validate_executor(executor: &v1::ExecutorInfo, context: &Context) -> Rule {
@@ -115,6 +123,7 @@ fn validate_executor(executor: &v1::ExecutorInfo, context: &Context) -> Rule {
         None => return Err("'ExecutorInfo.type' must be set for a task group".to_owned()),
         Some(Ok(Type::Unknown) | Err(_)) => return Err("Unknown executor type".to_owned()),
     }
+
     validate_executor_description(executor, context)?;
     if is_docker(executor.container.as_ref()) {
         return Err("Docker ContainerInfo is not supported on the executor of a task group".to_owned());
@@ -122,29 +131,30 @@ fn validate_executor(executor: &v1::ExecutorInfo, context: &Context) -> Rule {
     if shares_cgroups(executor.container.as_ref()) == Some(true) {
         return Err(EXECUTOR_SHARES.to_owned());
     }
-    resources::validate_least(executor)
+    resources::validate_minimum(executor)
 }
 
 fn validate_default(executor: &v1::ExecutorInfo) -> Rule {
     let Some(container) = &executor.container else { return Ok(()) };
-    let image = container.mesos.as_ref().is_some_and(|mesos| mesos.image.is_some());
-    match container.r#type == container_info::Type::Mesos as i32 && !image {
-        true => Ok(()),
-        false => {
-            Err("The container of a DEFAULT executor must be of type MESOS and without an image".to_owned())
-        }
+    let has_image = container.mesos.as_ref().is_some_and(|mesos| mesos.image.is_some());
+    if container.r#type != container_info::Type::Mesos as i32 || has_image {
+        return Err(
+            "The container of a DEFAULT executor must be of type MESOS and without an image".to_owned()
+        );
     }
+    Ok(())
 }
 
 /// Checks that either all tasks of an executor share its cgroups or none does.
 fn validate_sharing(tasks: &[v1::TaskInfo], executor: &v1::ExecutorInfo, context: &Context) -> Rule {
     let id = ExecutorId::from(executor.executor_id.value.as_str());
     let known = context.shares_cgroups.get(&id).copied();
-    let Some(all) = known.or_else(|| tasks.first().map(shares)) else { return Ok(()) };
-    match tasks.iter().all(|task| shares(task) == all) {
-        true => Ok(()),
-        false => Err("All tasks of an executor must have the same 'share_cgroups'".to_owned()),
+    let Some(expected) = known.or_else(|| tasks.first().map(shares)) else { return Ok(()) };
+
+    if tasks.iter().any(|task| shares(task) != expected) {
+        return Err("All tasks of an executor must have the same 'share_cgroups'".to_owned());
     }
+    Ok(())
 }
 
 fn is_docker(container: Option<&v1::ContainerInfo>) -> bool {

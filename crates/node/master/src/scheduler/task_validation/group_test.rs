@@ -118,7 +118,9 @@ fn each_task_of_a_group_is_validated() {
     check(|g| first(g).data = Some(vec![0; 1024 * 1024 + 1].into()), Err("Task is larger than"));
     let data = |g: &mut Group| {
         g.task_group.tasks = ["a", "b", "c"].map(task).to_vec();
-        g.task_group.tasks.iter_mut().for_each(|task| task.data = Some(vec![0; 800_000].into()));
+        for task in &mut g.task_group.tasks {
+            task.data = Some(vec![0; 800_000].into());
+        }
     };
     check(data, Err("Task group is larger than"));
 }
@@ -128,7 +130,9 @@ fn limits_and_cgroups_of_a_group_are_validated() {
     let limit = || [("cpus".to_owned(), v1::value::Scalar { value: 2.0 })].into();
     check(|g| first(g).limits = limit(), Err("need 'share_cgroups' to be false"));
     let apart = |g: &mut Group| {
-        g.task_group.tasks.iter_mut().for_each(|task| task.container = container(2, Some(false)));
+        for task in &mut g.task_group.tasks {
+            task.container = container(2, Some(false));
+        }
     };
     let limited = |g: &mut Group| {
         apart(g);
@@ -176,7 +180,12 @@ fn the_executor_of_a_group_is_validated() {
 
 #[test]
 fn the_tasks_of_a_group_are_validated_together() {
-    check(|g| g.task_group.tasks.iter_mut().for_each(|t| t.resources.push(ports(1, 5))), Err("overlapping"));
+    let same_ports = |g: &mut Group| {
+        for task in &mut g.task_group.tasks {
+            task.resources.push(ports(1, 5));
+        }
+    };
+    check(same_ports, Err("overlapping"));
     let with_executor = |g: &mut Group| {
         g.executor.resources.push(ports(1, 5));
         first(g).resources.push(ports(5, 9));

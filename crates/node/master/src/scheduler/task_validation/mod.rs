@@ -99,7 +99,7 @@ pub(crate) fn validate_launch(info: v1::TaskInfo, context: &Context) -> Launch {
     if let Err(message) = validate(&info, context) {
         return invalid(&info, message);
     }
-    described(info, context)
+    authorize_and_convert(info, context)
 }
 
 /// Validates the task of a stack's service, before its secrets are sealed. Each launch sets the ids, and under a quota also the
@@ -111,15 +111,17 @@ pub(crate) fn validate_template(template: &v1::TaskInfo, context: &Context) -> R
     }
     // The executor chooses the type of such a check.
     info.health_check.take_if(|check| check.r#type.is_none());
+
     validate(&info, context)?;
     secrets::validate(&info, &context.security.stored)
 }
 
 /// Authorizes a valid task, and converts it to its stored form.
-fn described(mut info: v1::TaskInfo, context: &Context) -> Launch {
+fn authorize_and_convert(mut info: v1::TaskInfo, context: &Context) -> Launch {
     let agent = named_agent(&info);
     let id = TaskId::from(info.task_id.value.as_str());
     let TaskSecurity { permissions, framework_user, stored, ring } = &context.security;
+
     if let Err(denied) = check_task(permissions, framework_user, &context.role, &info) {
         return Launch {
             agent,
@@ -127,24 +129,29 @@ fn described(mut info: v1::TaskInfo, context: &Context) -> Launch {
             task: ValidatedTask::Unauthorized { task: id, message: denied.to_string().into() },
         };
     }
+
     // After the authorization, so that the error does not reveal which secrets exist.
     if let Err(message) = secrets::validate(&info, stored) {
         return invalid(&info, message);
     }
+
     if let Some(team) = permissions.rights().team_with(context.role.as_str()) {
-        let of_executor = info.executor.as_mut().and_then(|executor| executor.command.as_mut());
-        info.command
-            .iter_mut()
-            .chain(of_executor)
-            .for_each(|command| mesarch_mesos_api::team::mark(command, &team.name));
+        let executor_command = info.executor.as_mut().and_then(|executor| executor.command.as_mut());
+        for command in info.command.iter_mut().chain(executor_command) {
+            mesarch_mesos_api::team::mark(command, &team.name);
+        }
     }
+
     let executor =
         info.executor.as_ref().map(|executor| ExecutorId::from(executor.executor_id.value.as_str()));
     let running = executor.and_then(|id| context.executors.get(&id));
     secrets::seal(&mut info, context.framework.as_str(), ring, running);
+
     let task = match spec_conversion::task_spec(info, &context.framework, &context.role) {
         Ok(mut spec) => {
-            spec.executor.iter_mut().for_each(|executor| adopt_shortened(executor, &context.executors));
+            if let Some(executor) = &mut spec.executor {
+                adopt_shortened(executor, &context.executors);
+            }
             ValidatedTask::Valid(spec)
         }
         Err(error) => ValidatedTask::Invalid { task: id, message: Arc::from(error.to_string()) },
@@ -185,7 +192,7 @@ fn shortened_id(id: &str) -> &str {
 /// Returns the agent that the task names. Status updates that reject the task contain this agent.
 fn named_agent(info: &v1::TaskInfo) -> Option<AgentId> {
     let id = shortened_id(&info.agent_id.value);
-    (!id.is_empty()).then(|| AgentId::from(id))
+    if id.is_empty() { None } else { Some(AgentId::from(id)) }
 }
 
 /// Returns true if the agent can limit how much tasks use beyond their requested resources.
@@ -199,12 +206,14 @@ fn validate_description(info: &v1::TaskInfo, context: &Context) -> Rule {
     if info.encoded_len() > TASK_BYTES_MAX {
         return Err(format!("Task is larger than {TASK_BYTES_MAX} bytes"));
     }
+
     validate_agent(info, context)?;
     validate_labels(info)?;
     validate_kill_policy(info.kill_policy.as_ref())?;
     if info.max_completion_time.is_some_and(|time| time.nanoseconds < 0) {
         return Err("Task's 'max_completion_time' must be non-negative".to_owned());
     }
+
     check::validate_check(info.check.as_ref())?;
     check::validate_health_check(info.health_check.as_ref())?;
     resources::validate_task(info, &context.role)?;
@@ -221,10 +230,12 @@ fn validate(info: &v1::TaskInfo, context: &Context) -> Rule {
             "Task should have at least one (but not both) of CommandInfo or ExecutorInfo present".to_owned()
         );
     }
+
     if let Some(executor) = &info.executor {
         validate_executor(executor, context)?;
         resources::validate_together("Task and its executor", &[&info.resources, &executor.resources])?;
     }
+
     match shares_cgroups(info.container.as_ref()) {
         Some(false) => Err("Only tasks of a task group may set 'share_cgroups' to false".to_owned()),
         Some(true) | None => Ok(()),
@@ -232,13 +243,13 @@ fn validate(info: &v1::TaskInfo, context: &Context) -> Rule {
 }
 
 fn validate_id(what: &str, id: &str) -> Rule {
-    match valid_text_id(id) {
-        true => Ok(()),
-        false => Err(format!(
+    if !valid_text_id(id) {
+        return Err(format!(
             "{what} ID '{}' is invalid: it must be 1 to 255 bytes, without '/', '\\' and control characters, and not '.' or '..'",
             id.escape_default()
-        )),
+        ));
     }
+    Ok(())
 }
 
 fn validate_agent(info: &v1::TaskInfo, context: &Context) -> Rule {
@@ -251,7 +262,8 @@ fn validate_agent(info: &v1::TaskInfo, context: &Context) -> Rule {
     }
 }
 
-/// Agents mount the data that these labels name, whichever team it belongs to.
+/// Rejects the labels that only masters may set. Agents mount the data that these labels name, whichever team
+/// it belongs to.
 fn validate_labels(info: &v1::TaskInfo) -> Rule {
     let mut labels = info.labels.iter().flat_map(|labels| &labels.labels);
     if labels.any(|label| label.key.starts_with(DATA_LABEL_PREFIX) || label.key == PORTS_LABEL) {
@@ -278,6 +290,7 @@ fn validate_executor(executor: &v1::ExecutorInfo, context: &Context) -> Rule {
         Some(Ok(Type::Default)) => return Err("'ExecutorInfo.type' must be CUSTOM for a LAUNCH".to_owned()),
         Some(Ok(Type::Unknown) | Err(_)) => return Err("Unknown executor type".to_owned()),
     }
+
     validate_executor_description(executor, context)?;
     match shares_cgroups(executor.container.as_ref()) {
         Some(true) => Err(EXECUTOR_SHARES.to_owned()),
@@ -293,12 +306,14 @@ fn validate_executor_description(executor: &v1::ExecutorInfo, context: &Context)
         (false, false) => return Err("'ExecutorInfo.command' must be set for CUSTOM executor".to_owned()),
         _ => {}
     }
+
     validate_id("Executor", &executor.executor_id.value)?;
     if executor.shutdown_grace_period.is_some_and(|grace| grace.nanoseconds < 0) {
         return Err("ExecutorInfo's 'shutdown_grace_period' must be non-negative".to_owned());
     }
     container::validate_command(executor.command.as_ref())?;
     container::validate_container(executor.container.as_ref())?;
+
     match &executor.framework_id {
         Some(id) if id.value != context.framework.as_str() => Err(format!(
             "ExecutorInfo has an invalid FrameworkID (Actual: {} vs Expected: {})",

@@ -16,7 +16,8 @@ const LIMITED: [&str; 2] = ["cpus", "mem"];
 /// Maximum number of resources of all tasks of a group and their executor. Each of them is compared with all others.
 const TOGETHER_MAX: usize = 10_000;
 /// Minimum resources of an executor for task groups. Any amount of disk is sufficient.
-const LEAST: [(&str, Scalar); 3] = [("cpus", Scalar(10)), ("mem", Scalar(32_000)), ("disk", Scalar(1))];
+const EXECUTOR_MIN: [(&str, Scalar); 3] =
+    [("cpus", Scalar(10)), ("mem", Scalar(32_000)), ("disk", Scalar(1))];
 
 pub(super) fn validate_task(info: &v1::TaskInfo, role: &Role) -> Rule {
     if info.resources.is_empty() {
@@ -31,25 +32,28 @@ pub(super) fn validate_task(info: &v1::TaskInfo, role: &Role) -> Rule {
 
 pub(super) fn validate_executor(executor: &v1::ExecutorInfo, role: &Role) -> Rule {
     let resources = validate_list("Executor", &executor.resources, role)?;
-    match resources.iter().any(|resource| resource.shared) {
-        true => Err("Executor resources must not be shared".to_owned()),
-        false => Ok(()),
+    if resources.iter().any(|resource| resource.shared) {
+        return Err("Executor resources must not be shared".to_owned());
     }
+    Ok(())
 }
 
 fn validate_list(what: &str, list: &[v1::Resource], role: &Role) -> Result<Resources, String> {
     let resources = requested_resources_from_v1(list)
         .map_err(|error| format!("{what} uses invalid resources: {error}"))?;
-    let marks = list.iter().filter_map(|one| one.allocation_info.as_ref()?.role.as_deref());
-    if let Some(other) = marks.into_iter().find(|mark| *mark != role.as_str()) {
+
+    let mut allocated_roles =
+        list.iter().filter_map(|resource| resource.allocation_info.as_ref()?.role.as_deref());
+    if let Some(other) = allocated_roles.find(|allocated| *allocated != role.as_str()) {
         return Err(format!(
             "{what} uses resources allocated to role '{}' but they are offered to '{role}'",
             other.escape_default()
         ));
     }
+
     validate_volumes(what, list)?;
-    unique_persistence(what, &resources)?;
-    one_kind_of_revocability(what, &resources)?;
+    validate_persistence(what, &resources)?;
+    validate_revocability(what, &resources)?;
     Ok(resources)
 }
 
@@ -77,14 +81,15 @@ fn validate_volumes(what: &str, list: &[v1::Resource]) -> Rule {
     Ok(())
 }
 
-fn unique_persistence(what: &str, resources: &Resources) -> Rule {
+fn validate_persistence(what: &str, resources: &Resources) -> Rule {
     let mut seen = BTreeSet::new();
     for (resource, copies) in resources.iter_counted() {
         let Some(id) = resource.disk.as_ref().and_then(|disk| disk.persistence_id.as_deref()) else {
             continue;
         };
-        let twice = !seen.insert((resource.reserved_role().cloned(), id)) || (copies > 1 && !resource.shared);
-        if twice {
+
+        let is_new = seen.insert((resource.reserved_role().cloned(), id));
+        if !is_new || (copies > 1 && !resource.shared) {
             return Err(format!("{what} uses duplicate persistence ID '{}'", id.escape_default()));
         }
         if resource.reservations.is_empty() {
@@ -94,9 +99,13 @@ fn unique_persistence(what: &str, resources: &Resources) -> Rule {
     Ok(())
 }
 
-fn one_kind_of_revocability(what: &str, resources: &Resources) -> Rule {
+fn validate_revocability(what: &str, resources: &Resources) -> Rule {
     let names = |revocable: bool| -> BTreeSet<&str> {
-        resources.iter().filter(|one| one.revocable == revocable).map(|one| &*one.name).collect()
+        resources
+            .iter()
+            .filter(|resource| resource.revocable == revocable)
+            .map(|resource| &*resource.name)
+            .collect()
     };
     match names(true).intersection(&names(false)).next() {
         Some(name) => {
@@ -113,6 +122,7 @@ pub(super) fn validate_limits(info: &v1::TaskInfo, can_limit: bool) -> Rule {
     if !can_limit {
         return Err("Task resource limits are not supported by the agent".to_owned());
     }
+
     // This cannot fail, because the resources were converted before.
     let requested = resources_from_v1(&info.resources).map_err(|error| error.to_string())?.quantities();
     for (name, limit) in &info.limits {
@@ -135,20 +145,19 @@ pub(super) fn validate_limits(info: &v1::TaskInfo, can_limit: bool) -> Rule {
 /// Checks that a task cannot use more memory than its role's quota counts for it.
 pub(super) fn validate_charged_memory(info: &v1::TaskInfo) -> Rule {
     /// Agents set no lower limit than this, and none at all for an executor without memory.
-    const LEAST_MB: Scalar = Scalar(32_000);
-    let memory = |list: &[v1::Resource]| {
-        resources_from_v1(list).map(|all| all.quantities().get("mem")).unwrap_or_default()
+    const MEMORY_MIN_MB: Scalar = Scalar(32_000);
+
+    let (what, resources) = match &info.executor {
+        Some(executor) => ("executor", &executor.resources),
+        None => ("task", &info.resources),
     };
-    let (what, resources) = info
-        .executor
-        .as_ref()
-        .map_or(("task", &info.resources), |executor| ("executor", &executor.resources));
-    if memory(resources) < LEAST_MB {
+    if requested_memory(resources) < MEMORY_MIN_MB {
         return Err(format!(
-            "The quota of the role limits 'mem', so the {what} must request at least {LEAST_MB} MB"
+            "The quota of the role limits 'mem', so the {what} must request at least {MEMORY_MIN_MB} MB"
         ));
     }
-    let requested = memory(&info.resources);
+
+    let requested = requested_memory(&info.resources);
     if info.limits.get("mem").is_some_and(|limit| Scalar::from_f64(limit.value) != Some(requested)) {
         return Err(
             "The quota of the role limits 'mem', so the task's limit of 'mem' must equal its request"
@@ -158,35 +167,41 @@ pub(super) fn validate_charged_memory(info: &v1::TaskInfo) -> Rule {
     Ok(())
 }
 
+fn requested_memory(list: &[v1::Resource]) -> Scalar {
+    resources_from_v1(list).map(|resources| resources.quantities().get("mem")).unwrap_or_default()
+}
+
 /// Checks the resources of tasks and executors that are launched together. Ranges and set items must not overlap.
 pub(super) fn validate_together(what: &str, parts: &[&[v1::Resource]]) -> Rule {
     let count: usize = parts.iter().map(|part| part.len()).sum();
     if count > TOGETHER_MAX {
         return Err(format!("{what} use {count} resources; at most {TOGETHER_MAX} are allowed"));
     }
+
     let mut sum = Resources::default();
     for part in parts {
         let part = resources_from_v1(part).map_err(|error| error.to_string())?;
-        for (mine, theirs) in part.iter().flat_map(|mine| sum.iter().map(move |theirs| (mine, theirs))) {
-            if mine.name == theirs.name && overlap(&mine.value, &theirs.value) {
-                return Err(format!("{what} use overlapping '{}'", mine.name.escape_default()));
+        for new in part.iter() {
+            if sum.iter().any(|earlier| new.name == earlier.name && overlap(&new.value, &earlier.value)) {
+                return Err(format!("{what} use overlapping '{}'", new.name.escape_default()));
             }
         }
         sum = sum
             .checked_add(&part)
             .ok_or_else(|| format!("{what} use resources whose sum exceeds the limit of 9.2e15"))?;
     }
-    unique_persistence(what, &sum)?;
-    one_kind_of_revocability(what, &sum)
+
+    validate_persistence(what, &sum)?;
+    validate_revocability(what, &sum)
 }
 
 /// Checks the minimum resources of an executor for task groups.
-pub(super) fn validate_least(executor: &v1::ExecutorInfo) -> Rule {
+pub(super) fn validate_minimum(executor: &v1::ExecutorInfo) -> Rule {
     let resources = resources_from_v1(&executor.resources).map_err(|error| error.to_string())?.quantities();
-    for (name, least) in LEAST {
-        let enough = resources.get_exact(name).is_some_and(|has| has >= least);
-        if !enough {
-            return Err(format!("Executor of a task group must have at least {least} of '{name}'"));
+    for (name, minimum) in EXECUTOR_MIN {
+        let is_enough = resources.get_exact(name).is_some_and(|amount| amount >= minimum);
+        if !is_enough {
+            return Err(format!("Executor of a task group must have at least {minimum} of '{name}'"));
         }
     }
     Ok(())

@@ -86,6 +86,7 @@ impl Cluster for Service {
         if !valid_text_id(&request.agent) {
             return respond(Err(invalid("agent: must be the full id of an agent").into()));
         }
+
         let drain = DrainAgent {
             agent: request.agent.into(),
             max_grace_ns: request

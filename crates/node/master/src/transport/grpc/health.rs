@@ -19,7 +19,7 @@ use super::SERVICES;
 use crate::leader::leadership::Leadership;
 
 /// Services that only the leader fully supports.
-const OF_LEADER: [&str; 2] = [scheduler_server::SERVICE_NAME, operator_server::SERVICE_NAME];
+const LEADER_SERVICES: [&str; 2] = [scheduler_server::SERVICE_NAME, operator_server::SERVICE_NAME];
 
 /// The gRPC health service.
 #[derive(Debug)]
@@ -63,9 +63,9 @@ async fn next(
     last: Option<ServingStatus>,
 ) -> Option<(Result<HealthCheckResponse, Status>, Watch)> {
     loop {
-        let now = status(&service, &leadership.borrow_and_update());
-        if last != Some(now) {
-            return Some((Ok(response(now)), (leadership, Some(now))));
+        let current = status(&service, &leadership.borrow_and_update());
+        if last != Some(current) {
+            return Some((Ok(response(current)), (leadership, Some(current))));
         }
         leadership.changed().await.ok()?;
     }
@@ -76,8 +76,8 @@ fn response(status: ServingStatus) -> HealthCheckResponse {
 }
 
 fn status(service: &str, leadership: &Leadership) -> ServingStatus {
-    let leads = matches!(leadership, Leadership::Leading(_));
-    if OF_LEADER.contains(&service) && !leads {
+    let is_leader = matches!(leadership, Leadership::Leading(_));
+    if LEADER_SERVICES.contains(&service) && !is_leader {
         ServingStatus::NotServing
     } else if service.is_empty() || SERVICES.contains(&service) {
         ServingStatus::Serving

@@ -69,7 +69,7 @@ pub(super) struct Service {
     shares: Arc<parking_lot::Mutex<HashMap<[u8; 16], Share>>>,
 }
 
-/// The part of the leader that all links of one agent can hold together.
+/// The limits that all links of one agent share.
 #[derive(Clone, Debug)]
 struct Share {
     bodies: BodyReader,
@@ -115,19 +115,24 @@ impl Service {
         let Some(key) = key.and_then(|key| stored_key(&self.server, key)) else {
             return Ok((self.bodies.clone(), QueueBudgets::default(), None));
         };
+
         let mut shares = self.shares.lock();
         if shares.len() >= 2 * mesarch_state::model::AGENT_KEYS_MAX {
             shares.retain(|_, share| share.links.available_permits() < LINKS_PER_AGENT_MAX);
         }
-        let create = || Share {
+
+        let share = shares.entry(key.nonce).or_insert_with(|| Share {
             bodies: self.bodies.with_share(),
             queues: QueueBudgets::default(),
             links: Arc::new(Semaphore::new(LINKS_PER_AGENT_MAX)),
+        });
+        let Share { bodies, queues, links } = share.clone();
+
+        let Ok(permit) = links.try_acquire_owned() else {
+            let reason = format!("this agent has {LINKS_PER_AGENT_MAX} open links");
+            return Err(Status::resource_exhausted(reason));
         };
-        let Share { bodies, queues, links } = shares.entry(key.nonce).or_insert_with(create).clone();
-        let too_many =
-            |_| Status::resource_exhausted(format!("this agent has {LINKS_PER_AGENT_MAX} open links"));
-        Ok((bodies, queues, Some(links.try_acquire_owned().map_err(too_many)?)))
+        Ok((bodies, queues, Some(permit)))
     }
 
     /// Opens a link. Masters that do not lead reject agents at once, because agents learn from `watch_leader` when to
@@ -136,6 +141,7 @@ impl Service {
         let Leadership::Leading(leader) = self.server.leadership.borrow().clone() else {
             return Err(Status::failed_precondition("this master does not lead"));
         };
+
         let client = context(&request)?.client;
         let key = client.peer.fingerprint().filter(|key| stored_key(&self.server, *key).is_some());
         let keyless = match (self.server.keys.mode, key) {
@@ -146,12 +152,15 @@ impl Service {
             }
             _ => None,
         };
+
         let (bodies, queues, permit) = self.take_share(key)?;
         // The queue outlasts the reader if the agent ends its half of the link and reads nothing.
         let permit = permit.map(Arc::new);
+
         let stream = request.into_inner();
         let link = self.server.links.name(leader.term);
         let queue = self.server.links.open(link, queues);
+
         let reader = Reader {
             server: self.server.clone(),
             leader,
@@ -163,6 +172,7 @@ impl Service {
             _permit: permit.clone(),
         };
         tokio::spawn(reader.run(Messages { stream, bodies, last: None }));
+
         let messages = outgoing(self.server.clone(), queue).inspect(move |_| {
             let _held = &permit;
         });
@@ -176,8 +186,10 @@ impl Service {
         if nonce.is_none() && self.server.keys.mode == SecurityMode::Required {
             return Err(unknown_key(peer.is_encrypted));
         }
+
         let request = CheckInRequest::decode(request.into_inner())
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
+
         let agents = self.server.newest().state.counts().agents;
         let next = self.server.check_ins.check_in(nonce.ok_or(request.process), agents, Instant::now());
         let reply = CheckInReply { next_ms: next.as_millis() as u64, padding: request.padding };
@@ -193,6 +205,7 @@ impl Service {
             ca_generation: self.server.handles.ca_generation.clone(),
             consensus,
         };
+
         let changes =
             stream::unfold((watched, None), move |(watched, last)| next_change(watched, last, own.clone()));
         encoded(changes)
@@ -209,12 +222,14 @@ fn valid_nonce(server: &ServerContext, key: Fingerprint) -> Option<[u8; 16]> {
 }
 
 fn unknown_key(is_encrypted: bool) -> Status {
-    Status::unauthenticated(match is_encrypted {
-        true => SecurityError::TokenNeeded.to_string(),
-        false => "the masters require TLS; start the agent without --insecure, and with --join and a token from `mesarch token \
-                  create agent`"
-            .to_owned(),
-    })
+    if is_encrypted {
+        return Status::unauthenticated(SecurityError::TokenNeeded.to_string());
+    }
+
+    Status::unauthenticated(
+        "the masters require TLS; start the agent without --insecure, and with --join and a token from \
+         `mesarch token create agent`",
+    )
 }
 
 fn encoded<M: Message>(
@@ -223,7 +238,8 @@ fn encoded<M: Message>(
     Response::new(messages.map(|message| Ok(message?.encode_to_vec().into())).boxed())
 }
 
-/// Secrets are opened only when the connection takes their launch. In the queue, their values would have no bound.
+/// Returns the queued messages for an agent. Secrets are decrypted only when their launch is sent, because
+/// the queue's limit does not count their values.
 fn outgoing(
     server: Arc<ServerContext>,
     queue: mpsc::Receiver<agent_links::Outgoing>,
@@ -255,17 +271,22 @@ async fn next_change(
     own: Arc<str>,
 ) -> Option<(Result<LeaderChange, Status>, Watch)> {
     loop {
-        let now = change(&watched.leadership.borrow_and_update(), &watched.members.borrow_and_update(), &own);
+        let current = leader_change(
+            &watched.leadership.borrow_and_update(),
+            &watched.members.borrow_and_update(),
+            &own,
+        );
         let (cluster, _) = watched.consensus.identity();
         let ca_generation = *watched.ca_generation.borrow_and_update();
-        let now = LeaderChange {
+        let current = LeaderChange {
             ca_generation,
             cluster: cluster.map(|id| id.to_string()).unwrap_or_default(),
-            ..now
+            ..current
         };
-        if last.as_ref() != Some(&now) {
-            return Some((Ok(now.clone()), (watched, Some(now))));
+        if last.as_ref() != Some(&current) {
+            return Some((Ok(current.clone()), (watched, Some(current))));
         }
+
         tokio::select! {
             changed = watched.leadership.changed() => changed.ok()?,
             changed = watched.members.changed() => changed.ok()?,
@@ -274,7 +295,7 @@ async fn next_change(
     }
 }
 
-fn change(leadership: &Leadership, members: &Members, own: &str) -> LeaderChange {
+fn leader_change(leadership: &Leadership, members: &Members, own: &str) -> LeaderChange {
     let (leader, here) = match leadership {
         Leadership::Electing { .. } => (String::new(), false),
         Leadership::Following { leader, .. } => (leader.to_string(), false),
@@ -301,15 +322,16 @@ struct Reader {
 impl Reader {
     /// Reads messages until the stream, the link or the term ends.
     async fn run(mut self, mut messages: Messages) {
-        let ended = self.leader.clone();
+        let leader = self.leader.clone();
         let end = tokio::select! {
             end = self.read(&mut messages) => {
                 let Err(end) = end;
                 end
             }
             // The end of a term closes all links, but this one may have been opened just after that.
-            () = ended.ended() => End::not_leading(),
+            () = leader.ended() => End::not_leading(),
         };
+
         match end {
             End::Closed(reason) => {
                 tracing::debug!(link = self.link.serial, %reason, "an agent's link ends");
@@ -330,6 +352,7 @@ impl Reader {
         let hello = tokio::time::timeout(HELLO_WAIT, messages.next()).await.map_err(|_| {
             End::Closed(format!("the agent did not register or attach within {HELLO_WAIT:?}"))
         })??;
+
         if let Kind::Attach(attach) = &hello
             && valid_text_id(&attach.agent)
         {
@@ -337,6 +360,7 @@ impl Reader {
         }
         let hello = agent_link_codec::hello(hello, &self.client)?;
         self.check_key(&hello)?;
+
         if let LinkHandshake::Attach(attach) = &hello {
             self.agent = Some(attach.agent.clone());
         } else if let Some(shortage) = self.server.consensus.shortage() {
@@ -345,19 +369,21 @@ impl Reader {
         if !self.send(Input::LinkOpened { link: self.link, hello }).await {
             return Err(End::not_leading());
         }
+
         loop {
             let kind = messages.next().await?;
+
             // An inventory completes an attachment, which the agent may have delayed until after its revocation.
-            let is_revoked = |key| valid_nonce(&self.server, key).is_none();
-            if matches!(kind, Kind::Inventory(_)) && self.key.is_some_and(is_revoked) {
+            if matches!(kind, Kind::Inventory(_)) && self.is_key_revoked() {
                 return Err(End::WrongKey);
             }
             if matches!(kind, Kind::Unregister(_)) {
                 self.unregister().await;
                 return Err(End::Closed("the agent has unregistered".to_owned()));
             }
+
             let is_restart = matches!(kind, Kind::Restart(_));
-            if let Some(input) = self.take(kind)?
+            if let Some(input) = self.handle_message(kind)?
                 && !self.send(input).await
             {
                 return Err(End::not_leading());
@@ -368,11 +394,16 @@ impl Reader {
         }
     }
 
+    fn is_key_revoked(&self) -> bool {
+        self.key.is_some_and(|key| valid_nonce(&self.server, key).is_none())
+    }
+
     /// Removes the agent of this link. After a failure, the agent counts as disconnected, and later as unreachable.
     async fn unregister(&mut self) {
         let Some(agent) = self.agent_id() else { return };
         tracing::info!(%agent, "an agent unregisters");
         let detach = mesarch_state::command::DetachAgent { agent, link: self.link, has_left: true };
+
         if let Ok(proposed) = self.leader.propose_own(&mesarch_state::Command::DetachAgent(detach)).await {
             let _ = proposed.resolved().await;
         }
@@ -382,6 +413,7 @@ impl Reader {
     fn check_key(&self, hello: &LinkHandshake) -> Result<(), End> {
         let Some(key) = self.key else { return Ok(()) };
         let key = stored_key(&self.server, key).ok_or(End::WrongKey)?;
+
         let (nonce, agent) = match hello {
             LinkHandshake::Register { nonce, .. } => (nonce, None),
             LinkHandshake::Attach(attach) => (&attach.nonce, Some(&attach.agent)),
@@ -391,7 +423,7 @@ impl Reader {
     }
 
     /// Converts a message into an input for the leader task, if it needs one.
-    fn take(&mut self, kind: Kind) -> Result<Option<Input>, InvalidMessage> {
+    fn handle_message(&mut self, kind: Kind) -> Result<Option<Input>, InvalidMessage> {
         let link = self.link;
         let message = match kind {
             Kind::Inventory(inventory) => {
@@ -432,16 +464,20 @@ impl Reader {
     /// Forwards a message from an executor to its scheduler. The message may be lost, because it is never stored in the
     /// log. An agent can send messages only to frameworks that run something on it.
     fn forward(&mut self, message: ExecutorMessage) {
-        let is_possible = message.data.len() <= mesarch_mesos_api::executor::PAYLOAD_BYTES_MAX
-            && valid_text_id(&message.executor);
-        let Some(agent) = self.agent_id().filter(|_| is_possible) else { return };
+        let Some(agent) = self.agent_id() else { return };
+        if message.data.len() > mesarch_mesos_api::executor::PAYLOAD_BYTES_MAX
+            || !valid_text_id(&message.executor)
+        {
+            return;
+        }
+
         let key =
             ExecutorKey { framework: message.framework.into(), agent, executor: message.executor.into() };
+
         let state = &self.server.newest().state;
         let has_task = |agent: &Agent| agent.tasks.iter().any(|(framework, _)| *framework == key.framework);
-        if (state.executor(&key).is_some() || state.agent(&key.agent).is_some_and(has_task))
-            && let Some(stream) = self.server.streams.get(&key.framework)
-        {
+        let runs_on_agent = state.executor(&key).is_some() || state.agent(&key.agent).is_some_and(has_task);
+        if runs_on_agent && let Some(stream) = self.server.streams.get(&key.framework) {
             stream.push_message(&events::message(&key.agent, &key.executor, message.data));
         }
     }
@@ -454,6 +490,7 @@ impl Reader {
             let found = published.state.agents().find(|agent| agent.link == self.link);
             self.agent = found.map(|agent| agent.id.clone());
         }
+
         self.agent.clone().filter(|id| published.state.agent(id).is_some_and(|agent| agent.link == self.link))
     }
 }
@@ -497,6 +534,7 @@ impl Messages {
             Code::OutOfRange | Code::ResourceExhausted => End::Refused(status.message().to_owned()),
             _ => End::Closed(format!("the agent's stream failed: {}", status.message())),
         })?;
+
         let last = self.last.as_ref().ok_or_else(|| End::Closed("the agent closed its stream".to_owned()))?;
         decode(last.bytes.clone()).map_err(End::Refused)
     }
@@ -507,6 +545,7 @@ fn decode(bytes: Bytes) -> Result<Kind, String> {
     if kinds.flat_map(Records::of).nth(MESSAGE_ITEMS_MAX).is_some() {
         return Err(format!("a message of the agent has more than {MESSAGE_ITEMS_MAX} items"));
     }
+
     let message =
         FromAgent::decode(bytes).map_err(|error| format!("cannot decode a message of the agent: {error}"))?;
     message.kind.ok_or_else(|| "the agent sent a message of an unknown kind".to_owned())

@@ -71,6 +71,7 @@ pub(crate) fn routes(server: &Arc<ServerContext>) -> Services {
         .add_service(MachinesServer::new(security::Service { server: server.clone() }))
         .add_service(SignInServer::new(security::Service { server: server.clone() }))
         .add_service(HealthServer::new(health::Service { leadership: server.leadership.clone() }));
+
     // The descriptors are compiled in, so this does not fail. Without them only reflection would be missing.
     grpc::reflected(services.clone(), &SERVICES, FILE_DESCRIPTOR_SET).unwrap_or_else(|error| {
         tracing::error!(%error, "gRPC reflection is not served");

@@ -58,6 +58,7 @@ async fn submit(Calls { server }: Calls, request: Request<Bytes>) -> Result<Resp
     if kind == Type::Subscribe {
         return Err(Status::invalid_argument("Submit does not accept SUBSCRIBE calls; use Subscribe"));
     }
+
     match answer(&server, &context, &source, call, kind).await {
         Ok(response) => Ok(response),
         Err(error) => Err(failure(&server, &error).await),
@@ -76,15 +77,20 @@ async fn answer(
         Reply::Message(message) => return Ok(Response::new(message.encode_to_vec().into())),
         Reply::State(read) => read,
     };
+
     let kind = ResponseKind::V1(read, ContentType::Protobuf);
     let rendered = reads::render(server, &context.caller, source, kind, false).await?;
     let version = rendered.version;
+
     let mut bytes = BytesMut::from(rendered.first.clone());
     if let Some(rest) = rendered.rest() {
         let rest: Result<Vec<Bytes>, _> = rest.try_collect().await;
         let rest = rest.map_err(|_| ApiError::Internal(UNWRITTEN.to_owned()))?;
-        rest.iter().for_each(|chunk| bytes.extend_from_slice(chunk));
+        for chunk in &rest {
+            bytes.extend_from_slice(chunk);
+        }
     }
+
     let mut response = Response::new(bytes.freeze());
     add_freshness_metadata(source, version, response.metadata_mut());
     Ok(response)
@@ -109,6 +115,7 @@ async fn subscribe(
     if kind != Type::Subscribe {
         return Err(Status::invalid_argument("Subscribe accepts only SUBSCRIBE calls; use Submit"));
     }
+
     let subscription = operator::subscribe(&server, context.caller, &source, ContentType::Protobuf).await;
     let StateSubscription { records, version, end } = subscription.map_err(|error| status(&error))?;
     let mut response = Response::new(outgoing(records, end));
@@ -131,6 +138,7 @@ async fn parse(server: &ServerContext, bytes: Bytes) -> Result<(Box<Call>, Type)
 fn outgoing(records: Records, end: oneshot::Receiver<CloseReason>) -> Outgoing<Bytes> {
     let waiting = records.waiting();
     let (sender, receiver) = oneshot::channel();
+
     tokio::spawn(async move {
         let Ok(end) = end.await else { return };
         if end == CloseReason::TooSlow {
@@ -139,19 +147,20 @@ fn outgoing(records: Records, end: oneshot::Receiver<CloseReason>) -> Outgoing<B
         // The receiver may be gone.
         let _ = sender.send(end);
     });
+
     let messages = stream::unfold(records, |mut records| async move {
         let record = records.next().await?;
         Some((Ok(grpc::message_of(&record)), records))
     });
     let last = stream::once(async move {
         let end = receiver.await.unwrap_or(CloseReason::Stopping);
-        Err(of_end(end))
+        Err(final_status(end))
     });
     messages.chain(last).boxed()
 }
 
 /// Returns the final status of a stream.
-fn of_end(end: CloseReason) -> Status {
+fn final_status(end: CloseReason) -> Status {
     let text = end.why();
     match end {
         CloseReason::TooSlow => Status::resource_exhausted(text),

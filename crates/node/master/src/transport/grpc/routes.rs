@@ -6,7 +6,9 @@ use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream};
 use mesarch_http_server::grpc::{BytesService, Method};
 use mesarch_proto::forwarder::{TableUpdate, WatchRequest, routes_server::SERVICE_NAME};
+use mesarch_security::Fingerprint;
 use mesarch_services_core::RouteFeed;
+use mesarch_state::model::Agent;
 use prost::Message;
 use tonic::{Request, Response, Status};
 
@@ -35,9 +37,12 @@ impl BytesService for Service {
     const NAME: &'static str = SERVICE_NAME;
 
     fn method(name: &str) -> Option<Method<Self>> {
-        let watch =
-            Method::Streaming(|service: Self, request| async move { service.watch(request).await }.boxed());
-        (name == "Watch").then_some(watch)
+        match name {
+            "Watch" => Some(Method::Streaming(|service: Self, request| {
+                async move { service.watch(request).await }.boxed()
+            })),
+            _ => None,
+        }
     }
 }
 
@@ -45,21 +50,18 @@ impl Service {
     async fn watch(self, request: Request<Bytes>) -> Result<Response<Outgoing<Bytes>>, Status> {
         let server = self.server;
         let key = context(&request)?.client.peer.fingerprint();
-        let refused = || Status::unauthenticated("only the key of a registered agent gets routes");
-        let identify = |nonce: &[u8]| {
-            let state = &server.newest().state;
-            let nonce = agent_of_call(state.security(), server.keys.mode, key, nonce).ok_or_else(refused)?;
-            Ok::<_, Status>(state.agent_with_nonce(&nonce).and_then(|id| state.agent(id)).cloned())
-        };
-        // The request of a stranger is not decoded.
-        identify(&[0; 16])?;
+
+        // Check the key first, so that the request of an unknown client is never decoded.
+        calling_agent(&server, key, &[0; 16])?;
         let request = WatchRequest::decode(request.into_inner())
-            .map_err(|it| Status::invalid_argument(it.to_string()))?;
-        let agent =
-            identify(&request.nonce)?.ok_or_else(|| Status::unavailable("the agent is not registered"))?;
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let agent = calling_agent(&server, key, &request.nonce)?
+            .ok_or_else(|| Status::unavailable("the agent is not registered"))?;
+
         let Leadership::Leading(leader) = server.leadership.borrow().clone() else {
             return Err(Status::failed_precondition("this master does not lead"));
         };
+
         let subscription =
             leader.router.subscribe(agent.id.as_str(), Report::new(agent.spec.host(), &request));
         let subscription =
@@ -68,8 +70,11 @@ impl Service {
             table = leader.router.table(agent.id.as_str()) => table,
             () = leader.ended() => return Err(Status::failed_precondition("this master does not lead any more")),
         };
+
         let (feed, first) = RouteFeed::start(&server.newest().state, table, request.digests);
         let watch = Watch { server: server.clone(), leader, subscription, agent: agent.id.to_string(), feed };
+
+        // The key is checked again before each update, because it can be revoked.
         let nonce = Bytes::copy_from_slice(&request.nonce[..request.nonce.len().min(16)]);
         let is_allowed =
             move || agent_of_call(server.newest().state.security(), server.keys.mode, key, &nonce).is_some();
@@ -77,6 +82,19 @@ impl Service {
         let later = later.take_while(move |_| std::future::ready(is_allowed()));
         Ok(Response::new(stream::iter([first.encode_to_vec().into()]).chain(later).map(Ok).boxed()))
     }
+}
+
+/// Authenticates the agent that makes a call. Returns `None` if the agent is not registered.
+fn calling_agent(
+    server: &ServerContext,
+    key: Option<Fingerprint>,
+    claimed_nonce: &[u8],
+) -> Result<Option<Agent>, Status> {
+    let state = &server.newest().state;
+    let Some(nonce) = agent_of_call(state.security(), server.keys.mode, key, claimed_nonce) else {
+        return Err(Status::unauthenticated("only the key of a registered agent gets routes"));
+    };
+    Ok(state.agent_with_nonce(&nonce).and_then(|id| state.agent(id)).cloned())
 }
 
 /// The state of a stream. It has no queue: a slow agent gets several changes in one message.
@@ -96,9 +114,11 @@ impl Watch {
                 () = tokio::time::sleep(RECHECK_INTERVAL), if self.feed.is_waiting() => {}
                 () = self.leader.ended() => return None,
             }
+
             let table = self.leader.router.table(&self.agent).await;
             let update = self.feed.next(&self.server.newest().state, table);
-            if update != (TableUpdate { agent: update.agent.clone(), ..TableUpdate::default() }) {
+            let empty_update = TableUpdate { agent: update.agent.clone(), ..TableUpdate::default() };
+            if update != empty_update {
                 return Some((update.encode_to_vec().into(), self));
             }
         }

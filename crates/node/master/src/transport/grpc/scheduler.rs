@@ -54,6 +54,7 @@ async fn subscribe(
 ) -> Result<Response<Outgoing<Bytes>>, Status> {
     let caller = context(&request)?.caller;
     let leader = operator::leader(&server).await.map_err(|error| status(&error))?;
+
     let (metadata, _, bytes) = request.into_parts();
     let (call, kind) = parse(&server, &caller, bytes).await?;
     if kind != Type::Subscribe {
@@ -64,6 +65,7 @@ async fn subscribe(
     }
     let requested = StreamRequest::read(|name| metadata.get(name)?.to_str().ok())
         .map_err(|error| status(&error.into()))?;
+
     let subscribe = call.subscribe.unwrap_or_default();
     let reader = Reader { caller, form: EventEncoding::Message };
     let subscription = match scheduler::subscribe(server.clone(), leader, subscribe, requested, reader).await
@@ -71,17 +73,20 @@ async fn subscribe(
         Ok(subscription) => subscription,
         Err(error) => return Err(failure(&server, &error.into()).await),
     };
+
     let (id, stream): (StreamId, Outgoing<Bytes>) = match subscription {
         Subscription::Accepted { id, events } => {
-            let next = |mut events: crate::leader::scheduler_streams::EventReceiver| async move {
-                Some((Ok(events.next().await?), events))
-            };
-            (id, stream::unfold(events, next).boxed())
+            let messages = stream::unfold(events, |mut events| async move {
+                let message = events.next().await?;
+                Some((Ok(message), events))
+            });
+            (id, messages.boxed())
         }
         Subscription::Rejected { id, error } => {
             (id, stream::iter([Ok(events::error(&error).encode_to_vec().into())]).boxed())
         }
     };
+
     let mut response = Response::new(stream);
     if let Ok(id) = id.as_str().parse() {
         response.metadata_mut().insert(STREAM_ID, id);
@@ -93,11 +98,13 @@ async fn subscribe(
 async fn submit(Calls { server }: Calls, request: Request<Bytes>) -> Result<Response<Bytes>, Status> {
     let caller = context(&request)?.caller;
     let leader = operator::leader(&server).await.map_err(|error| status(&error))?;
+
     let (metadata, _, bytes) = request.into_parts();
     let (call, kind) = parse(&server, &caller, bytes).await?;
     if kind == Type::Subscribe {
         return Err(Status::invalid_argument("Submit does not accept SUBSCRIBE calls; use Subscribe"));
     }
+
     match scheduler::submit(&server, &leader, &caller, call, kind, text(&metadata, STREAM_ID), None).await {
         Ok(()) => Ok(Response::new(Bytes::new())),
         Err(error) => Err(failure(&server, &error.into()).await),

@@ -60,12 +60,8 @@ impl Security for Service {
     async fn create_token(&self, request: Request<CreateTokenRequest>) -> Reply<Token> {
         self.operate(request, async |operator, request| {
             let role = if request.is_for_masters { MachineRole::Master } else { MachineRole::Agent };
-            Ok(Token {
-                text: operator
-                    .create_token(role, Millis(request.lifetime_ms), request.uses)
-                    .await?
-                    .to_string(),
-            })
+            let token = operator.create_token(role, Millis(request.lifetime_ms), request.uses).await?;
+            Ok(Token { text: token.to_string() })
         })
         .await
     }
@@ -75,6 +71,7 @@ impl Security for Service {
             let security = operator.security()?;
             let now = operator.server.clock.now();
             let needed = operator.tokens_of_joining_masters(&security);
+
             let usable = (security.join_tokens.iter()).filter(|(id, token)| {
                 token.expires > now && (token.uses_left > 0 || needed.contains(id.as_str()))
             });
@@ -95,9 +92,9 @@ impl Security for Service {
 
     async fn add_user(&self, request: Request<User>) -> Reply<Token> {
         self.operate(request, async |operator, user| {
-            let read_access = match pb::ReadAccess::try_from(user.read_access)
-                .map_err(|_| invalid("read_access: unknown value"))?
-            {
+            let requested = pb::ReadAccess::try_from(user.read_access)
+                .map_err(|_| invalid("read_access: unknown value"))?;
+            let read_access = match requested {
                 pb::ReadAccess::None => None,
                 pb::ReadAccess::Metrics => Some(ReadAccess::Metrics),
                 pb::ReadAccess::Cluster => Some(ReadAccess::Cluster),
@@ -115,8 +112,11 @@ impl Security for Service {
 
     async fn import_users(&self, request: Request<ImportUsersRequest>) -> Reply<ImportUsersReply> {
         self.operate(request, async |operator, request| {
-            let credentials =
-                request.credentials.into_iter().map(|it| (it.principal, it.secret.into())).collect();
+            let credentials = request
+                .credentials
+                .into_iter()
+                .map(|credential| (credential.principal, credential.secret.into()))
+                .collect();
             Ok(ImportUsersReply { skipped: operator.import_users(credentials, request.inherits).await? })
         })
         .await
@@ -139,7 +139,10 @@ impl Security for Service {
             let users = security.users.iter().map(|(name, user)| User {
                 name: name.clone(),
                 is_admin: user.is_admin,
-                has_password: user.credentials.iter().any(|it| matches!(it.verifier, Verifier::Password(_))),
+                has_password: user
+                    .credentials
+                    .iter()
+                    .any(|credential| matches!(credential.verifier, Verifier::Password(_))),
                 teams: user.teams.iter().cloned().collect(),
                 read_access: read_access(user.read_access).into(),
                 ttl_ms: None,
@@ -158,8 +161,10 @@ impl Security for Service {
     }
 
     async fn remove_user_token(&self, request: Request<pb::RemoveUserTokenRequest>) -> Reply<Empty> {
-        self.operate(request, async |operator, it| operator.remove_user_token(it.name, it.id).await.map(done))
-            .await
+        self.operate(request, async |operator, request| {
+            operator.remove_user_token(request.name, request.id).await.map(done)
+        })
+        .await
     }
 
     async fn list_user_tokens(&self, request: Request<Name>) -> Reply<pb::ListUserTokensReply> {
@@ -168,6 +173,7 @@ impl Security for Service {
         if caller.principal().is_none_or(|own| **own != name) {
             require_admin(&caller).map_err(|error| status(&error.into()))?;
         }
+
         let user = self.server.newest().state.security().users.get(&name).cloned();
         let user =
             user.ok_or_else(|| status(&ApiError::NotFound("name: there is no such user".to_owned())))?;
@@ -190,6 +196,7 @@ impl Security for Service {
             may_publish: Some(team.may_publish),
             ..pb::Team::default()
         });
+
         Ok(Response::new(pb::Caller {
             name: caller.name().to_owned(),
             is_admin: caller.is_admin,
@@ -214,8 +221,8 @@ impl Security for Service {
     }
 
     async fn set_member(&self, request: Request<pb::SetMemberRequest>) -> Reply<Empty> {
-        self.operate(request, async |operator, it| {
-            operator.set_member(it.team, it.user, it.is_member).await.map(done)
+        self.operate(request, async |operator, request| {
+            operator.set_member(request.team, request.user, request.is_member).await.map(done)
         })
         .await
     }
@@ -287,8 +294,8 @@ impl Security for Service {
     }
 
     async fn set_secret(&self, request: Request<SetSecretRequest>) -> Reply<Empty> {
-        self.operate(request, async |operator, it| {
-            operator.set_secret(it.name, it.value.into()).await.map(done)
+        self.operate(request, async |operator, request| {
+            operator.set_secret(request.name, request.value.into()).await.map(done)
         })
         .await
     }
@@ -316,17 +323,16 @@ impl Security for Service {
 
     async fn rotate_authority(&self, request: Request<pb::RotateAuthorityRequest>) -> Reply<Authority> {
         self.operate(request, async |operator, request| {
-            operator
-                .rotate_authority(request.replace_cluster_key)
-                .await
-                .and_then(|()| authority(operator.server))
+            operator.rotate_authority(request.replace_cluster_key).await?;
+            authority(operator.server)
         })
         .await
     }
 
     async fn retire_authority(&self, request: Request<Empty>) -> Reply<Authority> {
         self.operate(request, async |operator, _| {
-            operator.retire_authority().await.and_then(|()| authority(operator.server))
+            operator.retire_authority().await?;
+            authority(operator.server)
         })
         .await
     }
@@ -334,13 +340,8 @@ impl Security for Service {
     async fn list_audit(&self, request: Request<ListAuditRequest>) -> Reply<ListAuditReply> {
         self.operate(request, async |operator, request| {
             let limit = if request.limit == 0 { usize::MAX } else { request.limit as usize };
-            Ok(ListAuditReply {
-                records: operator
-                    .audit_trail(&request.search, limit)?
-                    .iter()
-                    .map(|it| audit_record(it))
-                    .collect(),
-            })
+            let records = operator.audit_trail(&request.search, limit)?;
+            Ok(ListAuditReply { records: records.iter().map(|record| audit_record(record)).collect() })
         })
         .await
     }
@@ -362,7 +363,8 @@ impl Machines for Service {
             };
             let machine = machine
                 .ok_or_else(|| invalid("machine: must be a nonce of 16 bytes, or a node id above zero"))?;
-            let token = (!token_id.is_empty()).then(|| (token_id, token_secret.into()));
+            let token = if token_id.is_empty() { None } else { Some((token_id, token_secret.into())) };
+
             let certificates = operator
                 .join(operator::JoinRequest { machine, token, names, port })
                 .await
@@ -370,8 +372,13 @@ impl Machines for Service {
                     ApiError::Denied(OperatorError::Security(error)) => ApiError::NotAdmitted(error),
                     other => other,
                 })?;
-            let ring = || operator.server.keys.ring(operator.server.newest().state.security());
-            let cluster_keys = matches!(machine, Machine::Master(_)).then(|| ring().to_message());
+
+            let cluster_keys = if matches!(machine, Machine::Master(_)) {
+                let ring = operator.server.keys.ring(operator.server.newest().state.security());
+                Some(ring.to_message())
+            } else {
+                None
+            };
             let mesarch_security::Certificates { generation, chain, roots } = certificates;
             Ok(JoinReply { generation, chain, roots, cluster_keys })
         })
@@ -381,6 +388,7 @@ impl Machines for Service {
     async fn become_voter(&self, request: Request<mesarch_proto::admin::Member>) -> Reply<Empty> {
         self.operate(request, async |operator, member| {
             let (node, info) = super::admin::request::member(Some(member))?;
+
             // This caller has no permissions, and only names the author in the audit trail.
             let caller = Arc::new(Caller::new(CallerKind::Master, Arc::default()));
             let context = RequestContext { caller, ..operator.context.clone() };
@@ -396,6 +404,7 @@ impl Machines for Service {
         let ring = KeyRing::from_message(request.get_ref());
         let ring =
             ring.ok_or_else(|| status(&invalid("keys: must be one or more, with 32 bytes each").into()))?;
+
         let file = self.server.keys.key_file.clone();
         let stored = tokio::task::spawn_blocking(move || file.add(&ring)).await;
         let stored = stored.map_err(|error| Status::internal(error.to_string()))?;
@@ -425,19 +434,12 @@ impl Machines for Service {
             }
             return Ok(Response::new(AuthenticateReply { is_cut_off, ..Default::default() }));
         }
-        let caller = self
-            .server
-            .authenticator
-            .verify(&request.get_ref().authorization, &LoginSource::Agent(agent), Some(agent))
-            .await;
-        let caller =
-            caller.map_err(|error| self.server.unless_cut_off(error)).map_err(|error| match error {
-                AuthenticationError::Missing
-                | AuthenticationError::Invalid
-                | AuthenticationError::NoMember => Status::unauthenticated(error.to_string()),
-                AuthenticationError::TooManyFailures(_) => Status::resource_exhausted(error.to_string()),
-                AuthenticationError::Unavailable(reason) => Status::unavailable(reason),
-            })?;
+
+        let authorization = &request.get_ref().authorization;
+        let verified =
+            self.server.authenticator.verify(authorization, &LoginSource::Agent(agent), Some(agent)).await;
+        let caller = verified.map_err(|error| authentication_status(self.server.unless_cut_off(error)))?;
+
         let principal = caller.name().to_owned();
         let permissions = cbor::to_vec(&caller.permissions.at_agent()).into();
         Ok(Response::new(AuthenticateReply { principal, permissions, is_cut_off }))
@@ -454,6 +456,16 @@ impl SignIn for Service {
         let context = context(&request)?;
         let reply = operator::exchange(&self.server, &context, request.into_inner()).await;
         reply.map(Response::new).map_err(|error| status(&error))
+    }
+}
+
+fn authentication_status(error: AuthenticationError) -> Status {
+    match error {
+        AuthenticationError::Missing | AuthenticationError::Invalid | AuthenticationError::NoMember => {
+            Status::unauthenticated(error.to_string())
+        }
+        AuthenticationError::TooManyFailures(_) => Status::resource_exhausted(error.to_string()),
+        AuthenticationError::Unavailable(reason) => Status::unavailable(reason),
     }
 }
 

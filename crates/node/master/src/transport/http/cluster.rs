@@ -31,6 +31,7 @@ pub(super) async fn answer(
     if method != allowed {
         return method_not_allowed(&[allowed]);
     }
+
     respond(server, target, execute(server, path, target.query.as_deref(), context).await).await
 }
 
@@ -93,6 +94,24 @@ fn parameters_of(path: ClusterPath, has_name: bool) -> &'static str {
     }
 }
 
+/// Rejects repeated and unknown parameters. `parameters` is the parsed form of `query`.
+fn check_parameters(path: ClusterPath, query: Option<&str>, parameters: &Parameters) -> Result<(), Invalid> {
+    let mut names = BTreeSet::new();
+    for (name, _) in query.unwrap_or_default().split('&').filter_map(|pair| pair.split_once('=')) {
+        if !names.insert(name) {
+            return Err(invalid("a parameter is given twice; separate several states by commas"));
+        }
+    }
+
+    // A filter with a typing error must not select everything.
+    let known = parameters_of(path, parameters.0.get("name").is_some());
+    let known_names: Vec<&str> = known.split(' ').collect();
+    if parameters.0.clone().only(&known_names) != parameters.0 {
+        return Err(invalid(format!("unknown parameter; this request has these: {known}")));
+    }
+    Ok(())
+}
+
 async fn execute(
     server: &ServerContext,
     path: ClusterPath,
@@ -100,31 +119,24 @@ async fn execute(
     context: &RequestContext,
 ) -> Result<Value, ApiError> {
     let parameters = Parameters(Query::parse(query));
-    let mut names = BTreeSet::new();
-    let mut given = query.unwrap_or_default().split('&').filter_map(|pair| pair.split_once('='));
-    if !given.all(|(name, _)| names.insert(name)) {
-        return Err(invalid("a parameter is given twice; separate several states by commas").into());
-    }
-    // A filter with a typing error must not select everything.
-    let known = parameters_of(path, parameters.0.get("name").is_some());
-    if parameters.0.clone().only(&Vec::from_iter(known.split(' '))) != parameters.0 {
-        return Err(invalid(format!("unknown parameter; this request has these: {known}")).into());
-    }
+    check_parameters(path, query, &parameters)?;
+
     let reader = Reader { server, caller: &context.caller };
     let freshness = Some(Freshness {
         min_index: parameters.parsed("min_index")?,
         wait_ms: parameters.or_default("wait_ms")?,
     });
-    let named = |kind| NameRequest {
+    let name_request = |kind| NameRequest {
         freshness,
         kind,
         name: parameters.text("name"),
         framework: parameters.0.get("framework").map(str::to_owned),
     };
+
     Ok(match path {
         ClusterPath::Summary => json!(reader.summary(SummaryRequest { freshness }).await?),
         ClusterPath::Objects(kind) if parameters.0.get("name").is_some() => {
-            items(kind, reader.get(named(kind.into())).await?)
+            items(kind, reader.get(name_request(kind.into())).await?)
         }
         ClusterPath::Objects(kind) => {
             let request = ListRequest {
@@ -142,7 +154,7 @@ async fn execute(
             items(kind, reader.list(request).await?)
         }
         ClusterPath::Resolve => {
-            let request = named(parameters.kind()?);
+            let request = name_request(parameters.kind()?);
             items(request.kind(), reader.resolve(request).await?)
         }
         ClusterPath::Events => {

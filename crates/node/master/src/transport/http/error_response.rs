@@ -73,10 +73,11 @@ pub(super) fn of(error: &ApiError) -> Response<Body> {
     let kind = error.code();
     let (http_status, _) = codes(kind);
     let mut response = refusal(http_status, &error.to_string());
-    match error {
-        _ if kind == ErrorCode::OutcomeUnknown => drop(response.headers_mut().remove(header::RETRY_AFTER)),
-        ApiError::Call(CallError::Full(full)) => add_exhausted_resource(&mut response, full),
-        _ => {}
+
+    if kind == ErrorCode::OutcomeUnknown {
+        response.headers_mut().remove(header::RETRY_AFTER);
+    } else if let ApiError::Call(CallError::Full(full)) = error {
+        add_exhausted_resource(&mut response, full);
     }
     response
 }

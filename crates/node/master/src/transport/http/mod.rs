@@ -40,6 +40,7 @@ pub(crate) async fn handle(
     let Some(Route { endpoint, long_path }) = routes::resolve(request.uri().path()) else {
         return refusal(StatusCode::NOT_FOUND, "Not Found");
     };
+
     let target = Target { path: long_path, query: request.uri().query().map(str::to_owned) };
     match endpoint {
         Endpoint::Scheduler => Box::pin(scheduler::call(server, request, target, connection, context)).await,

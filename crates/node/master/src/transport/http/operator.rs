@@ -60,6 +60,7 @@ pub(super) async fn call(
 ) -> Response<Body> {
     // On HTTP/2, other requests share the connection, so it must not be closed for a single stream.
     let connection = (request.version() < Version::HTTP_2).then_some(connection);
+
     let source = match ReadSource::of(&server, &context).await {
         Ok(source) => source,
         Err(error) => return target.failure(&server, &error).await,
@@ -68,6 +69,7 @@ pub(super) async fn call(
         Ok(parsed) => parsed,
         Err(refused) => return *refused,
     };
+
     match answer(&server, &context, &source, parsed, connection).await {
         Ok(response) => response,
         Err(error) => target.failure(&server, &error).await,
@@ -103,10 +105,11 @@ async fn answer(
             )),
         };
     }
+
     Ok(match execute(server, context, source, call, kind).await? {
         Reply::Done => empty(StatusCode::OK),
         Reply::Accepted => empty(StatusCode::ACCEPTED),
-        Reply::Message(message) => with(content_type.as_str(), encode(content_type, &*message)),
+        Reply::Message(message) => with_type(content_type.as_str(), encode(content_type, &*message)),
         Reply::State(read) => {
             let kind = ResponseKind::V1(read, content_type);
             let rendered = reads::render(server, &context.caller, source, kind, gzip).await?;
@@ -138,7 +141,8 @@ pub(super) fn state_response(
             Body::from_stream(futures::StreamExt::chain(first, rest))
         }
     };
-    let mut response = with(media_type, body);
+
+    let mut response = with_type(media_type, body);
     if let Some(buffered) = buffered {
         response.extensions_mut().insert(buffered);
     }
@@ -151,7 +155,7 @@ pub(super) fn state_response(
     response
 }
 
-fn with(media_type: &'static str, body: impl Into<Body>) -> Response<Body> {
+fn with_type(media_type: &'static str, body: impl Into<Body>) -> Response<Body> {
     let mut response = Response::new(body.into());
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type));
     response
@@ -167,26 +171,29 @@ async fn stream_events(
 ) -> Result<Response<Body>, ApiError> {
     let StateSubscription { records, version, end } =
         subscribe(server, context.caller.clone(), source, content_type).await?;
+
     let watched = connection.clone();
     tokio::spawn(async move {
         if let Ok(end) = end.await {
-            limit_rest(end, &watched);
+            set_drain_deadline(end, &watched);
         }
     });
+
     let body = EventBody { records, connection };
     // One HTTP chunk per record.
     let body = Body::from_stream(stream::unfold(body, |mut body| async move {
         let record: Bytes = body.records.next().await?;
         Some((Ok::<_, Infallible>(record), body))
     }));
-    let mut response = with(content_type.as_str(), body);
+
+    let mut response = with_type(content_type.as_str(), body);
     add_freshness(source, version, response.headers_mut());
     Ok(response)
 }
 
 /// Sets a deadline for the client to read the rest of an ended stream, so that it cannot keep the connection open
 /// forever.
-fn limit_rest(end: CloseReason, connection: &ConnectionTimeouts) {
+fn set_drain_deadline(end: CloseReason, connection: &ConnectionTimeouts) {
     match end {
         CloseReason::Gone => {}
         CloseReason::TooSlow => connection.cut_within(TOO_SLOW_WAIT),

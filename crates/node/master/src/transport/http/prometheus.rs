@@ -36,6 +36,7 @@ pub(super) fn metrics(server: &ServerContext) -> Response<Body> {
         || {
             metrics::administration(&server.newest().state);
             metrics::failures_tolerated(MembershipReport::of(&server.consensus).failures_tolerated);
+
             let mut text = exporter.render();
             if let Leadership::Leading(leader) = &*server.leadership.borrow() {
                 text.push_str(&leader.cluster_metrics.load());
@@ -50,6 +51,7 @@ pub(super) fn metrics(server: &ServerContext) -> Response<Body> {
 pub(super) async fn targets(server: &ServerContext) -> Response<Body> {
     let members = MembershipReport::of(&server.consensus).members;
     let published = server.newest();
+
     let write = move || {
         let masters = members.into_iter().map(|member| TargetGroup {
             targets: [member.client],
@@ -65,5 +67,6 @@ pub(super) async fn targets(server: &ServerContext) -> Response<Body> {
         });
         node::json(&masters.chain(agents).collect::<Vec<_>>(), &Query::parse(None))
     };
+
     server.large.run(write).await.unwrap_or_else(|error| error_response::of(&ApiError::from(error)))
 }

@@ -39,6 +39,7 @@ pub(super) async fn answer(
             "the header Mesarch-Relay-To must name a master or agent as host:port",
         );
     };
+
     let Some(permit) = server.relays.try_acquire(context.caller.name()) else {
         return refusal(
             StatusCode::SERVICE_UNAVAILABLE,
@@ -49,6 +50,7 @@ pub(super) async fn answer(
         Ok(stream) => tokio::io::split(stream),
         Err(error) => return error_response::of(&error),
     };
+
     let mut from_client = StreamReader::new(request.into_body().into_data_stream().map_err(io::Error::other));
     let revoked = context.caller.revoked.clone();
     let upload = AbortOnDropHandle::new(tokio::spawn(async move {
@@ -61,6 +63,7 @@ pub(super) async fn answer(
             () = async { revoked.cancelled().await; tokio::time::sleep(REVOKED_WAIT).await } => {}
         }
     }));
+
     // A server can close without ending TLS. An error in the response would discard the bytes before it.
     let download =
         ReaderStream::with_capacity(from_server, BUFFER_BYTES).take_while(|read| ready(read.is_ok()));

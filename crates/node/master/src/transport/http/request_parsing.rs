@@ -38,6 +38,7 @@ pub(super) async fn call<M: ApiMessage + Send + 'static>(
 ) -> Result<(Parts, Box<M>), ErrorResponse> {
     let (parts, incoming) = request.into_parts();
     let (content_type, whole) = body(bodies, &parts, &header::CONTENT_TYPE, incoming).await?;
+
     let decoded = server.large.decode(content_type, whole.bytes.clone()).await;
     drop(whole);
     let call = decoded
@@ -55,12 +56,9 @@ pub(super) async fn calls<M: ApiMessage + Send + 'static>(
 ) -> Result<(Parts, Vec<M>), ErrorResponse> {
     let (parts, incoming) = request.into_parts();
     let (content_type, whole) = body(bodies, &parts, &MESSAGE_CONTENT_TYPE, incoming).await?;
-    let calls = server
-        .large
-        .read(whole.bytes.clone(), move |body| {
-            budget::within(MEMORY_MAX, || records(content_type, body, max))
-        })
-        .await;
+
+    let decode = move |body: &[u8]| budget::within(MEMORY_MAX, || records(content_type, body, max));
+    let calls = server.large.read(whole.bytes.clone(), decode).await;
     drop(whole);
     let calls = calls.map_err(|error| Box::new(error_response::of(&error.into())))?;
     Ok((parts, calls.map_err(|(status, reason)| refuse(status, &reason))?))
@@ -76,6 +74,7 @@ fn records<M: ApiMessage>(
     let mut records = recordio::Decoder::default();
     let mut messages = Vec::new();
     records.push(body);
+
     while let Some(record) = records.next_record().map_err(|error| malformed(error.to_string()))? {
         if messages.len() == max {
             let reason = format!("a request may contain at most {max} calls");
@@ -84,6 +83,7 @@ fn records<M: ApiMessage>(
         let message = mesarch_mesos_api::decode(content_type, &record);
         messages.push(message.map_err(|error| malformed(format!("call {}: {error}", messages.len() + 1)))?);
     }
+
     records.finish().map_err(|error| malformed(error.to_string()))?;
     if messages.is_empty() { Err(malformed("it contains no call".to_owned())) } else { Ok(messages) }
 }

@@ -243,7 +243,7 @@ const TABLE: &[(&str, Endpoint, &str)] = &[
     (
         "/allocator/offer_constraints_debug",
         Endpoint::Unimplemented("/allocator/offer_constraints_debug"),
-        NOT_THERE,
+        NOT_IMPLEMENTED,
     ),
     ("/version", Endpoint::Local(Local::Version), "version of the API and of this master"),
     ("/metrics/snapshot", Endpoint::Local(Local::MetricsSnapshot), "metrics as JSON; timeout"),
@@ -255,14 +255,14 @@ const TABLE: &[(&str, Endpoint, &str)] = &[
     ("/logging/toggle", Endpoint::Local(Local::Logging), "log level; level with duration"),
     ("/system/stats.json", Endpoint::Local(Local::System), "load, processors and memory of the machine"),
     ("/help", Endpoint::Local(Local::Help), "this list; format=json"),
-    ("/profiler/start", Endpoint::UnimplementedHere("/profiler"), NOT_THERE),
-    ("/profiler/stop", Endpoint::UnimplementedHere("/profiler"), NOT_THERE),
-    ("/memory-profiler", Endpoint::UnimplementedHere("/memory-profiler"), NOT_THERE),
-    ("/__processes__", Endpoint::UnimplementedHere("/__processes__"), NOT_THERE),
+    ("/profiler/start", Endpoint::UnimplementedHere("/profiler"), NOT_IMPLEMENTED),
+    ("/profiler/stop", Endpoint::UnimplementedHere("/profiler"), NOT_IMPLEMENTED),
+    ("/memory-profiler", Endpoint::UnimplementedHere("/memory-profiler"), NOT_IMPLEMENTED),
+    ("/__processes__", Endpoint::UnimplementedHere("/__processes__"), NOT_IMPLEMENTED),
 ];
 
 /// Description of endpoints that respond with 501.
-const NOT_THERE: &str = "not implemented";
+const NOT_IMPLEMENTED: &str = "not implemented";
 
 /// Process names that a path can begin with.
 const PROCESSES: [&str; 12] = [
@@ -294,19 +294,21 @@ pub(super) fn resolve(path: &str) -> Option<Route> {
     if path.starts_with(libprocess::PATH_PREFIX) {
         return Some(Route { endpoint: Endpoint::Libprocess, long_path: path.to_owned() });
     }
+
     let path = normal_path(path)?;
     let first = path.split('/').nth(1).unwrap_or_default();
-    let long_path = match PROCESSES.contains(&first) {
-        true => path.into_owned(),
-        false => format!("/master{path}"),
-    };
+    let long_path = if PROCESSES.contains(&first) { path.into_owned() } else { format!("/master{path}") };
     let endpoint = longest_prefix(&long_path)?;
+
     // `/redirect` has no nested paths. Otherwise a redirect could point to itself.
     // Below `/v1/tasks`, a nested path would list all tasks to a client that expects one.
     let has_nested_paths =
         !matches!(endpoint, Endpoint::Local(Local::Redirect) | Endpoint::Cluster(_) | Endpoint::Stacks(_));
-    (has_nested_paths || TABLE.iter().any(|(known, ..)| *known == long_path))
-        .then_some(Route { endpoint, long_path })
+    if has_nested_paths || TABLE.iter().any(|(known, ..)| *known == long_path) {
+        Some(Route { endpoint, long_path })
+    } else {
+        None
+    }
 }
 
 fn longest_prefix(path: &str) -> Option<Endpoint> {

@@ -27,12 +27,12 @@ use crate::{
 
 /// Maximum number of acknowledgements in one request. The limit keeps the command small enough to be accepted when the
 /// disk is nearly full, because acknowledgements free space.
-const TOGETHER_MAX: usize = 256;
+const ACKNOWLEDGEMENTS_MAX: usize = 256;
 
 /// Header with the stream id of a call.
 const STREAM_ID: HeaderName = HeaderName::from_static("mesos-stream-id");
 
-/// A decoded and well-parsed call.
+/// A decoded and well-formed call.
 struct ParsedCall {
     /// Boxed, because the call is large and moved several times.
     call: Box<Call>,
@@ -50,16 +50,19 @@ pub(super) async fn call(
 ) -> Response<Body> {
     // On HTTP/2, other requests share the connection, so it must not be closed for a single stream.
     let connection = (request.version() < Version::HTTP_2).then_some(connection);
+
     let leader = match operator::leader(&server).await {
         Ok(leader) => leader,
         Err(error) => return Box::pin(target.failure(&server, &error)).await,
     };
+
     if request_parsing::holds_records(request.headers()) {
         return match acknowledge_together(&server, &leader, &context, request).await {
             Ok(()) => empty(StatusCode::ACCEPTED),
             Err(refusal) => *refusal,
         };
     }
+
     let answer = match parse(&server, &context, request).await {
         Ok(parsed) if parsed.kind == Type::Subscribe => {
             Box::pin(subscribe(server.clone(), leader, parsed, connection, context.caller)).await
@@ -97,10 +100,11 @@ async fn acknowledge_together(
 ) -> Result<(), ErrorResponse> {
     let refused = |error: CallError| Box::new(error_response::of(&error.into()));
     let (parts, calls): (_, Vec<Call>) =
-        request_parsing::calls(server, &context.bodies, request, TOGETHER_MAX).await?;
+        request_parsing::calls(server, &context.bodies, request, ACKNOWLEDGEMENTS_MAX).await?;
     for call in &calls {
         validate(call, None).map_err(|error| refused(CallError::Invalid(error)))?;
     }
+
     let stream_id = text(&parts.headers, &STREAM_ID);
     scheduler::acknowledge_together(server, leader, &context.caller, calls, stream_id).await.map_err(refused)
 }
@@ -121,6 +125,7 @@ async fn submit(
     {
         return Ok(*refused);
     }
+
     scheduler::submit(server, leader, caller, call, kind, text(&headers, &STREAM_ID), None).await?;
     // UPDATE_FRAMEWORK is the only call whose response reports its result.
     Ok(empty(if kind == Type::UpdateFramework { StatusCode::OK } else { StatusCode::ACCEPTED }))
@@ -142,6 +147,7 @@ async fn subscribe(
         return Err(CallError::StreamIdOnSubscribe);
     }
     let requested = StreamRequest::read(|name| headers.get(name)?.to_str().ok())?;
+
     let reader = Reader { caller, form: EventEncoding::Record(content_type) };
     // The validation has checked that the field is present.
     let subscribe = call.subscribe.unwrap_or_default();
@@ -160,6 +166,7 @@ async fn subscribe(
         }
         Subscription::Rejected { id, error } => (id, body::single(events::error(&error), content_type)),
     };
+
     let mut response = Response::new(body);
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type.as_str()));

@@ -39,6 +39,20 @@ use crate::{
 /// between masters, the listeners, and administrators of the machine.
 const FILES_RESERVE: u64 = 128;
 
+/// gRPC services that need no credential. Anyone may ask for the leader, or sign in. The other calls of
+/// machines check the key that TLS has proved.
+const OPEN_SERVICES: [&str; 5] = [
+    grpc::HEALTH,
+    agent_link_server::SERVICE_NAME,
+    routes_server::SERVICE_NAME,
+    machines_server::SERVICE_NAME,
+    sign_in_server::SERVICE_NAME,
+];
+
+/// gRPC services whose decoders have no memory limit.
+const ADMINISTRATION_SERVICES: [&str; 3] =
+    [admin_server::SERVICE_NAME, cluster_server::SERVICE_NAME, security_server::SERVICE_NAME];
+
 /// Returns the maximum number of relayed connections. Each needs a further file descriptor.
 pub(crate) fn relays_max() -> usize {
     (connection_capacity(FILES_RESERVE) / 16).clamp(4, 1024)
@@ -57,6 +71,7 @@ pub(crate) async fn serve(
     // Any connection can be that of a native driver, to which the master then opens a second one.
     let files_per_connection = if server.options.native_schedulers { 2 } else { 1 };
     let limits = server.options.port.limits(files / files_per_connection);
+
     let ending = async {
         stop.cancelled().await;
         server.subscribers.close_all();
@@ -69,6 +84,16 @@ pub(crate) async fn serve(
     );
 }
 
+fn grpc_access(path: &str) -> EndpointAccess {
+    if OPEN_SERVICES.iter().any(|service| is_method_of(service, path)) {
+        EndpointAccess::Open
+    } else if ADMINISTRATION_SERVICES.iter().any(|service| is_method_of(service, path)) {
+        EndpointAccess::Administration(READ_WRITE_REALM)
+    } else {
+        EndpointAccess::Realm(READ_WRITE_REALM)
+    }
+}
+
 /// The request handler of the client port.
 #[derive(Clone)]
 struct ClientPort {
@@ -79,47 +104,23 @@ struct ClientPort {
 
 impl ConnectionService for ClientPort {
     fn audience(&self, path: &str) -> ClientKind {
-        let http = || {
-            routes::resolve(path)
-                .is_some_and(|route| matches!(route.endpoint, Endpoint::Scheduler | Endpoint::Libprocess))
-        };
-        if is_method_of(scheduler_server::SERVICE_NAME, path) || http() {
-            ClientKind::Frameworks
-        } else {
-            ClientKind::Others
+        if is_method_of(scheduler_server::SERVICE_NAME, path) {
+            return ClientKind::Frameworks;
+        }
+
+        match routes::resolve(path).map(|route| route.endpoint) {
+            Some(Endpoint::Scheduler | Endpoint::Libprocess) => ClientKind::Frameworks,
+            _ => ClientKind::Others,
         }
     }
 
     fn access(&self, path: &str) -> EndpointAccess {
-        // Anyone may ask for the leader, or sign in. The other calls of machines check the key that TLS has proved.
-        let is_of = |service| is_method_of(service, path);
-        match grpc::is_call(path) {
-            true if [
-                grpc::HEALTH,
-                agent_link_server::SERVICE_NAME,
-                routes_server::SERVICE_NAME,
-                machines_server::SERVICE_NAME,
-                sign_in_server::SERVICE_NAME,
-            ]
-            .into_iter()
-            .any(is_of) =>
-            {
-                EndpointAccess::Open
-            }
-            // The decoders of these services have no memory limit.
-            true if [
-                admin_server::SERVICE_NAME,
-                cluster_server::SERVICE_NAME,
-                security_server::SERVICE_NAME,
-            ]
-            .into_iter()
-            .any(is_of) =>
-            {
-                EndpointAccess::Administration(READ_WRITE_REALM)
-            }
-            true => EndpointAccess::Realm(READ_WRITE_REALM),
-            false if mesarch_web_ui::is_public_path(path) => EndpointAccess::Open,
-            false => routes::resolve(path).map_or(EndpointAccess::Open, |route| route.endpoint.access()),
+        if grpc::is_call(path) {
+            grpc_access(path)
+        } else if mesarch_web_ui::is_public_path(path) {
+            EndpointAccess::Open
+        } else {
+            routes::resolve(path).map_or(EndpointAccess::Open, |route| route.endpoint.access())
         }
     }
 
@@ -132,6 +133,7 @@ impl ConnectionService for ClientPort {
         if let Some(caller) = proved.and_then(|caller| self.server.authenticator.renew(&caller)) {
             return Ok(caller);
         }
+
         self.server
             .authenticator
             .authenticate(client, authorization)

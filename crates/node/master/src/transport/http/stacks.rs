@@ -40,10 +40,12 @@ pub(super) async fn answer(
     if head.method != Method::POST {
         return method_not_allowed(&["POST"]);
     }
+
     let body = match context.bodies.read_up_to(&head.headers, body, BODY_BYTES_MAX).await {
         Ok(body) => body,
         Err(error) => return refusal(error.status(), &error.to_string()),
     };
+
     let result = match check_head(&head.headers, target.query.as_deref()) {
         Ok(()) => execute(server, call, body.bytes.clone(), context).await,
         Err(error) => Err(error.into()),
@@ -56,6 +58,7 @@ fn check_head(headers: &HeaderMap, query: Option<&str>) -> Result<(), Invalid> {
     if query.is_some_and(|query| !query.is_empty()) {
         return Err(invalid("unknown parameter; this request has only a body"));
     }
+
     // A page of another site cannot send this type without the server's consent, even in a browser that omits `Origin`.
     let content_type = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let media_type = content_type.and_then(|text| text.split(';').next()).unwrap_or_default();
@@ -87,16 +90,19 @@ fn to_protobuf(call: StackCall, body: &[u8]) -> Result<Bytes, Invalid> {
     if memchr::memchr_iter(b'{', body).count() > OBJECTS_MAX {
         return Err(invalid(format!("body: has more than {OBJECTS_MAX} objects")));
     }
+
     let name = match call {
         StackCall::Change => "mesarch.stack.ChangeRequest",
         StackCall::Plan => "mesarch.stack.PlanRequest",
     };
     let descriptor = MESSAGES.get_message_by_name(name).expect("stack.proto has both messages");
+
     let malformed =
         |error: serde_json::Error| invalid(format!("body: is no {name}: {:.500}", error.to_string()));
     let mut reader = serde_json::Deserializer::from_slice(body);
     let mut message = DynamicMessage::deserialize(descriptor, &mut reader).map_err(malformed)?;
     reader.end().map_err(malformed)?;
+
     complete_tasks(&mut message);
     let encoded = message.encode_to_vec();
     if encoded.len() > REQUEST_BYTES_MAX {
@@ -120,10 +126,15 @@ fn complete_tasks(message: &mut DynamicMessage) {
         }
         return;
     }
+
     for (_, value) in message.fields_mut() {
         match value {
             Value::Message(inner) => complete_tasks(inner),
-            Value::List(items) => items.iter_mut().filter_map(Value::as_message_mut).for_each(complete_tasks),
+            Value::List(items) => {
+                for item in items.iter_mut().filter_map(Value::as_message_mut) {
+                    complete_tasks(item);
+                }
+            }
             _ => {}
         }
     }

@@ -1,7 +1,5 @@
 //! The unversioned (v0) endpoints of Mesos, which many tools rely on. Changes are translated to calls of the v1 API.
 
-use std::sync::Arc;
-
 use axum::body::Body;
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
@@ -72,9 +70,8 @@ pub(super) async fn answer_locally(
         Local::Metrics => prometheus::metrics(server),
         Local::PrometheusTargets => prometheus::targets(server).await,
         Local::Discovery(consumer) => {
-            match crate::operator::discovery::document(server, context.caller.permissions.clone(), consumer)
-                .await
-            {
+            let permissions = context.caller.permissions.clone();
+            match crate::operator::discovery::document(server, permissions, consumer).await {
                 // JSONP would let any web page read the answer with the credentials of a browser.
                 Ok(document) => node::json(&document, &Query::parse(None)),
                 Err(error) => error_response::of(&error),
@@ -132,6 +129,7 @@ async fn redirect_to_leader(server: &ServerContext) -> Response<Body> {
         Err(ApiError::Elsewhere(leader)) => error_response::redirect(&format!("//{leader}")),
         Err(error) => return error_response::of(&error),
     };
+
     let members: Vec<_> =
         server.consensus.membership().all().map(|(_, member)| member.client.clone()).collect();
     if let Ok(members) = members.join(",").try_into() {
@@ -157,6 +155,7 @@ pub(super) async fn answer_at_leader(
         Ok(source) => source,
         Err(error) => return target.failure(server, &error).await,
     };
+
     let answered = match endpoint_of(endpoint, request.method()) {
         Endpoint::Read(read) => answer_read(server, &context, &source, read, &request).await,
         Endpoint::Change(change) => answer_change(server, &context, &source, change, request, &target).await,
@@ -172,6 +171,7 @@ pub(super) async fn answer_at_leader(
         | Endpoint::Libprocess
         | Endpoint::UnimplementedHere(_) => Ok(refusal(StatusCode::NOT_FOUND, "Not Found")),
     };
+
     match answered {
         Ok(response) => response,
         Err(error) => target.failure(server, &error).await,
@@ -183,29 +183,32 @@ async fn audit_trail(
     context: &RequestContext,
     query: &Query,
 ) -> Result<Response<Body>, ApiError> {
-    let limit = query
-        .get("limit")
-        .map_or(Ok(usize::MAX), str::parse)
-        .map_err(|_| invalid("limit: must be a number"))?;
+    let limit: usize = match query.get("limit") {
+        Some(text) => text.parse().map_err(|_| invalid("limit: must be a number"))?,
+        None => usize::MAX,
+    };
+
     let records = Operator::at_leader(server, context)
         .await?
         .audit_trail(query.get("search").unwrap_or_default(), limit)?;
-    let shown = |record: &Arc<AuditRecord>| {
-        let AuditRecord { at, origin, action, object, before, after, .. } = &**record;
-        serde_json::json!({
-            "time_ms": at, "principal": origin.principal, "address": origin.address, "request_id": origin.request,
-            "action": action, "object": object, "before": before, "after": after,
-        })
-    };
-    Ok(node::json(&serde_json::json!({ "records": records.iter().map(shown).collect::<Vec<_>>() }), query))
+    let records: Vec<_> = records.iter().map(|record| audit_record_json(record)).collect();
+    Ok(node::json(&serde_json::json!({ "records": records }), query))
+}
+
+fn audit_record_json(record: &AuditRecord) -> serde_json::Value {
+    let AuditRecord { at, origin, action, object, before, after, .. } = record;
+    serde_json::json!({
+        "time_ms": at, "principal": origin.principal, "address": origin.address, "request_id": origin.request,
+        "action": action, "object": object, "before": before, "after": after,
+    })
 }
 
 /// Selects the endpoint by method, for paths that support reads and writes. Read-only endpoints accept any method.
 fn endpoint_of(endpoint: Endpoint, method: &Method) -> Endpoint {
-    let reads = matches!(*method, Method::GET | Method::HEAD);
+    let is_read = matches!(*method, Method::GET | Method::HEAD);
     match endpoint {
-        Endpoint::Read(Read::Quota) if !reads => Endpoint::Change(Change::Quota),
-        Endpoint::Read(Read::Weights) if !reads => Endpoint::Change(Change::Weights),
+        Endpoint::Read(Read::Quota) if !is_read => Endpoint::Change(Change::Quota),
+        Endpoint::Read(Read::Weights) if !is_read => Endpoint::Change(Change::Weights),
         Endpoint::Read(Read::MaintenanceSchedule) if *method == Method::POST => {
             Endpoint::Change(Change::MaintenanceSchedule)
         }
@@ -231,6 +234,7 @@ async fn answer_read(
         add_freshness(source, version, response.headers_mut());
         return Ok(response);
     }
+
     let gzip = accepts_gzip(request.headers());
     let rendered =
         reads::render(server, &context.caller, source, ResponseKind::V0(read, query), gzip).await?;
@@ -250,6 +254,7 @@ async fn answer_change(
         Ok(whole) => whole,
         Err(error) => return Ok(refusal(error.status(), &error.to_string())),
     };
+
     let allowed: &[&'static str] = match change {
         Change::Quota => &["GET", "POST", "DELETE"],
         Change::Weights => &["GET", "PUT"],
@@ -259,6 +264,7 @@ async fn answer_change(
     if !allowed.contains(&parts.method.as_str()) {
         return Ok(method_not_allowed(allowed));
     }
+
     let (kind, call) = call_of(change, &parts.method, &target.path, &whole.bytes)?;
     let reply = execute(server, context, source, Box::new(call), kind).await?;
     Ok(empty(if matches!(reply, Reply::Accepted) { StatusCode::ACCEPTED } else { StatusCode::OK }))
@@ -266,57 +272,56 @@ async fn answer_change(
 
 /// Translates a request to a call of the v1 API. `path` is the path including its process.
 fn call_of(change: Change, method: &Method, path: &str, body: &[u8]) -> Result<(Type, Call), ApiError> {
-    let none = Call::default;
     Ok(match change {
         Change::Quota if *method == Method::DELETE => {
             let role = path.strip_prefix("/master/quota").unwrap_or(path).trim_matches('/').to_owned();
-            (Type::RemoveQuota, Call { remove_quota: Some(call::RemoveQuota { role }), ..none() })
+            (Type::RemoveQuota, Call { remove_quota: Some(call::RemoveQuota { role }), ..Call::default() })
         }
         Change::Quota => {
             let set_quota = call::SetQuota { quota_request: message(body)? };
-            (Type::SetQuota, Call { set_quota: Some(set_quota), ..none() })
+            (Type::SetQuota, Call { set_quota: Some(set_quota), ..Call::default() })
         }
         Change::Weights => {
             let update_weights = call::UpdateWeights { weight_infos: messages(body, "weights")? };
-            (Type::UpdateWeights, Call { update_weights: Some(update_weights), ..none() })
+            (Type::UpdateWeights, Call { update_weights: Some(update_weights), ..Call::default() })
         }
         Change::MaintenanceSchedule => {
             let update = call::UpdateMaintenanceSchedule { schedule: message(body)? };
-            let call = Call { update_maintenance_schedule: Some(update), ..none() };
+            let call = Call { update_maintenance_schedule: Some(update), ..Call::default() };
             (Type::UpdateMaintenanceSchedule, call)
         }
         Change::MachineDown => {
             let start = call::StartMaintenance { machines: messages(body, "machines")? };
-            (Type::StartMaintenance, Call { start_maintenance: Some(start), ..none() })
+            (Type::StartMaintenance, Call { start_maintenance: Some(start), ..Call::default() })
         }
         Change::MachineUp => {
             let stop = call::StopMaintenance { machines: messages(body, "machines")? };
-            (Type::StopMaintenance, Call { stop_maintenance: Some(stop), ..none() })
+            (Type::StopMaintenance, Call { stop_maintenance: Some(stop), ..Call::default() })
         }
         Change::Teardown => {
             let value = Form::of(body)?.present("frameworkId")?.to_owned();
             let teardown = call::Teardown { framework_id: FrameworkId { value } };
-            (Type::Teardown, Call { teardown: Some(teardown), ..none() })
+            (Type::Teardown, Call { teardown: Some(teardown), ..Call::default() })
         }
         Change::Reserve => {
             let (agent_id, resources) = agent_and_resources(body, "resources")?;
             let reserve = call::ReserveResources { agent_id, resources, source: Vec::new() };
-            (Type::ReserveResources, Call { reserve_resources: Some(reserve), ..none() })
+            (Type::ReserveResources, Call { reserve_resources: Some(reserve), ..Call::default() })
         }
         Change::Unreserve => {
             let (agent_id, resources) = agent_and_resources(body, "resources")?;
             let unreserve = call::UnreserveResources { agent_id, resources };
-            (Type::UnreserveResources, Call { unreserve_resources: Some(unreserve), ..none() })
+            (Type::UnreserveResources, Call { unreserve_resources: Some(unreserve), ..Call::default() })
         }
         Change::CreateVolumes => {
             let (agent_id, volumes) = agent_and_resources(body, "volumes")?;
             let create = call::CreateVolumes { agent_id, volumes };
-            (Type::CreateVolumes, Call { create_volumes: Some(create), ..none() })
+            (Type::CreateVolumes, Call { create_volumes: Some(create), ..Call::default() })
         }
         Change::DestroyVolumes => {
             let (agent_id, volumes) = agent_and_resources(body, "volumes")?;
             let destroy = call::DestroyVolumes { agent_id, volumes };
-            (Type::DestroyVolumes, Call { destroy_volumes: Some(destroy), ..none() })
+            (Type::DestroyVolumes, Call { destroy_volumes: Some(destroy), ..Call::default() })
         }
     })
 }
@@ -355,7 +360,7 @@ fn message<T: ApiMessage>(text: &[u8]) -> Result<T, Invalid> {
 fn messages<T: ApiMessage>(text: &[u8], field: &str) -> Result<Vec<T>, Invalid> {
     let wrong = |error: serde_json::Error| invalid(format!("{field}: not a JSON list: {error}"));
     let list: Vec<&RawValue> = serde_json::from_slice(text).map_err(wrong)?;
-    list.into_iter().map(|one| message(one.get().as_bytes())).collect()
+    list.into_iter().map(|item| message(item.get().as_bytes())).collect()
 }
 
 #[cfg(test)]

@@ -64,7 +64,8 @@ impl Credentials {
             .map(|proved| proved.caller.clone())
     }
 
-    /// Forgets the oldest credential without a subscription at the limit, because a driver that stops says nothing.
+    /// Stores a credential. At the limit, evicts the oldest one without a subscription, because a driver does
+    /// not announce that it stops.
     fn insert(&self, new: Proved, is_subscribed: impl Fn(&Pid) -> bool) {
         let mut all = self.0.lock();
         all.retain(|proved| proved.scheduler != new.scheduler);
@@ -81,13 +82,13 @@ impl Credentials {
 pub(super) struct Authentication {
     client: Client,
     /// The newest attempts, each with the process that makes it and the scheduler that it is for.
-    begun: VecDeque<(Pid, Pid)>,
+    attempts: VecDeque<(Pid, Pid)>,
     credentials: Credentials,
 }
 
 impl Authentication {
     pub(super) fn new(client: Client, credentials: Credentials) -> Self {
-        Self { client, begun: VecDeque::new(), credentials }
+        Self { client, attempts: VecDeque::new(), credentials }
     }
 
     /// Returns the error for a scheduler that has no credential on this connection.
@@ -116,11 +117,16 @@ impl Authentication {
         if !self.accepts_credential(&process.server) {
             return fail(process, scheduler, &self.instructions(&process.server)).await;
         }
-        self.begun.push_front((process.pid.clone(), scheduler));
-        self.begun.truncate(SCHEDULERS_MAX);
+
+        self.attempts.push_front((process.pid.clone(), scheduler));
+        self.attempts.truncate(SCHEDULERS_MAX);
+
         // Without security, any mechanism succeeds. Drivers prefer CRAM-MD5, which does not reveal their secret.
-        let is_off = process.server.keys.mode == SecurityMode::Off;
-        let mechanisms = is_off.then_some(CRAM_MD5).into_iter().chain([PLAIN]).map(str::to_owned).collect();
+        let mut mechanisms = Vec::new();
+        if process.server.keys.mode == SecurityMode::Off {
+            mechanisms.push(CRAM_MD5.to_owned());
+        }
+        mechanisms.push(PLAIN.to_owned());
         process.send(AuthenticationMechanismsMessage { mechanisms }).await;
     }
 
@@ -131,16 +137,20 @@ impl Authentication {
         start: AuthenticationStartMessage,
         is_subscribed: impl Fn(&Pid) -> bool,
     ) -> bool {
-        let attempt = self.begun.iter().position(|(pid, _)| *pid == process.pid);
-        let Some((_, scheduler)) = attempt.and_then(|attempt| self.begun.remove(attempt)) else {
+        let attempt = self.attempts.iter().position(|(pid, _)| *pid == process.pid);
+        let Some((_, scheduler)) = attempt.and_then(|attempt| self.attempts.remove(attempt)) else {
             return false;
         };
+
         if process.server.keys.mode == SecurityMode::Off {
             return process.send(AuthenticationCompletedMessage {}).await;
         }
+
         match self.verify(&process.server, start).await {
             Ok((credential, caller)) => {
-                caller.principal().inspect(|user| self.client.record_user(user));
+                if let Some(user) = caller.principal() {
+                    self.client.record_user(user);
+                }
                 self.credentials.insert(Proved { scheduler, credential, caller }, is_subscribed);
                 return process.send(AuthenticationCompletedMessage {}).await;
             }
@@ -163,6 +173,7 @@ impl Authentication {
         if start.mechanism != PLAIN {
             return Err(Failure::Mechanism);
         }
+
         let (user, secret) = plain_credential(start.data()).ok_or(Failure::Malformed)?;
         let credential = Credential::Password { user: user.to_owned(), password: secret.into() }.header(None);
         let verified = server.authenticator.authenticate(&self.client, Some(credential.as_bytes())).await;

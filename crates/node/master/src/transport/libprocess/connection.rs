@@ -91,6 +91,7 @@ impl Mailbox {
         let client = client.without_extensions();
         let source = client.address;
         let failure = Arc::<OnceLock<String>>::default();
+
         let connection = Connection {
             server,
             link: Arc::new(link),
@@ -107,6 +108,7 @@ impl Mailbox {
             failure: failure.clone(),
         };
         tokio::spawn(connection.run(messages, source));
+
         let free_bytes = Arc::new(Semaphore::new(QUEUE_BYTES_MAX));
         Self { address, queue, free_bytes, credentials, failure, _closed: Arc::new(closed.drop_guard()) }
     }
@@ -171,6 +173,7 @@ impl Connection {
         let drained = CancellationToken::new();
         let linger = async {
             closed.cancelled().await;
+
             // A closed connection counts against no other limit.
             let permit = server.lingering_links.try_acquire(&source.to_string());
             if permit.is_some() || has_subscribed.is_cancelled() {
@@ -180,6 +183,7 @@ impl Connection {
                 sleep(DRAIN_WAIT).await;
             }
         };
+
         tokio::select! {
             biased;
             () = linger => {}
@@ -197,22 +201,22 @@ impl Connection {
                 self.is_handling.send_replace(false);
                 if let Err(error) = handled {
                     self.failure.get_or_init(|| format!("a message is malformed: {error}"));
-                    return super::warn(
-                        &self.server,
-                        "a native driver sent a malformed message",
-                        from,
-                        error,
-                    );
+                    super::warn(&self.server, "a native driver sent a malformed message", from, error);
+                    return;
                 }
             }
         };
         drained.run_until_cancelled(handle_all).await;
         drained.cancel();
         drop(messages);
+
         self.timeouts.cut_within(Duration::ZERO);
-        let error =
-            self.failure.get().map_or(DISCONNECTED.to_owned(), |reason| format!("{DISCONNECTED}: {reason}"));
+        let error = match self.failure.get() {
+            Some(reason) => format!("{DISCONNECTED}: {reason}"),
+            None => DISCONNECTED.to_owned(),
+        };
         join_all(self.sessions.into_values().map(|session| session.disconnect(error.clone()))).await;
+
         if let Some(driver) = self.unanswered {
             driver.recover_connection().await;
         }
@@ -239,8 +243,10 @@ impl Connection {
             pid: from,
             is_handling: self.is_handling.subscribe(),
         };
+
         let decoded = self.decode(name.into(), body).await;
         self.sessions.retain(|_, session| session.is_open());
+
         match decoded? {
             Some(DriverMessage::Authenticate(scheduler)) => {
                 let Some(pid) =
@@ -284,9 +290,13 @@ impl Connection {
         if !matches!(call.r#type(), Type::Accept | Type::Kill | Type::Revive | Type::Shutdown) {
             return session.submit(caller, call, None).await;
         }
+
+        // Remove the calls that have finished.
         while self.calls.try_join_next().is_some() {}
         let bytes = (call.encoded_len() + MESSAGE_OVERHEAD).min(UNCOMMITTED_BYTES_MAX);
         let permit = self.uncommitted_bytes.clone().acquire_many_owned(bytes as u32).await;
+
+        // The guard ends the wait below if the call finishes without being queued.
         let queued = CancellationToken::new();
         let result = session.submit(caller, call, Some(queued.clone()));
         let guard = queued.clone().drop_guard();
@@ -327,28 +337,33 @@ impl Connection {
             self.unanswered = Some(driver.clone());
             return driver.reject(&self.authentication.instructions(&self.server)).await;
         }
+
         let Some(leader) = self.leader(&driver).await else { return };
         if let Err(invalid) = validate(&call, caller.principal().map(|name| &**name)) {
             return driver.reject(&invalid.to_string()).await;
         }
+
         let subscribe = call.subscribe.unwrap_or_default();
         let current = self.sessions.get(&driver.pid).filter(|session| session.is_open_at(&leader));
-        if current.is_some_and(|session| session.answers(at)) {
+        if current.is_some_and(|session| session.is_repetition(at)) {
             return;
         }
         if !self.sessions.contains_key(&driver.pid) && self.sessions.len() >= SCHEDULERS_MAX {
             return driver.reject(&format!("one program may run at most {SCHEDULERS_MAX} schedulers")).await;
         }
+
         self.unanswered = Some(driver.clone());
         if self.closed.is_cancelled() {
             return;
         }
+
         let pid = driver.pid.clone();
         // The earlier session lasts until this one exists. Its end would start the failover timeout, which can be zero.
         if let Some(session) = Session::open(driver, leader, caller, subscribe, force, current).await {
             self.sessions.insert(pid, session);
             self.has_subscribed.cancel();
-            (self.unanswered, self.kept_open) = (None, Some(self.timeouts.busy()));
+            self.unanswered = None;
+            self.kept_open = Some(self.timeouts.busy());
         }
     }
 
@@ -356,6 +371,7 @@ impl Connection {
     async fn leader(&self, driver: &Driver) -> Option<Arc<LeaderHandle>> {
         let mut leadership = self.server.leadership.clone();
         drop(timeout(LEADER_WAIT, leadership.wait_for(|now| matches!(now, Leadership::Leading(_)))).await);
+
         let leader = driver.leader();
         if leader.is_none() {
             let reason = "a driver cannot be redirected; give it a zk:// address, which masters serve with --zookeeper-listen";

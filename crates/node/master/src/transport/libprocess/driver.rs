@@ -1,4 +1,5 @@
-//! Decides what a driver may be told, and which subscription it may get.
+//! Decides when a native driver gets an error, and which stream its subscription gets. A driver aborts at any
+//! error, and its pid can be forged, so both decisions must protect the subscriptions of other connections.
 
 use std::{
     fmt::Display,
@@ -89,7 +90,13 @@ impl Driver {
 
     /// Returns false if the message is lost.
     pub(super) async fn send(&self, message: impl Into<Message>) -> bool {
-        self.link.send(&self.pid, message).await.inspect_err(|error| self.warn_unreachable(error)).is_ok()
+        match self.link.send(&self.pid, message).await {
+            Ok(()) => true,
+            Err(error) => {
+                self.warn_unreachable(error);
+                false
+            }
+        }
     }
 
     pub(super) fn warn_unreachable(&self, error: impl Display) {
@@ -102,9 +109,16 @@ impl Driver {
     /// Waits until this master has had no message of the program for [`DRAIN_WAIT`].
     pub(super) async fn idle(&self) {
         let mut is_handling = self.is_handling.clone();
-        while is_handling.wait_for(|is_handling| !is_handling).await.is_ok()
-            && matches!(timeout(DRAIN_WAIT, is_handling.changed()).await, Ok(Ok(())))
-        {}
+        loop {
+            if is_handling.wait_for(|is_handling| !is_handling).await.is_err() {
+                return;
+            }
+
+            let has_new_message = matches!(timeout(DRAIN_WAIT, is_handling.changed()).await, Ok(Ok(())));
+            if !has_new_message {
+                return;
+            }
+        }
     }
 
     /// Refuses an authentication or a subscription for good.
@@ -134,12 +148,14 @@ impl Driver {
             return;
         }
         let Some(leader) = self.leader() else { return };
+
         let pid = self.pid.to_string();
         let is_awaited = self.server.newest().state.frameworks().any(|framework| {
             !framework.is_connected() && framework.last_stream().and_then(StreamId::driver) == Some(&pid)
         });
         let is_repeated = self.server.repeated_term.load(Ordering::Relaxed) == leader.term;
         let term = Term { age: leader.began.elapsed(), is_repeated, is_ending: leader.repeat.is_cancelled() };
+
         match recovery(is_awaited, term) {
             Recovery::Wait => {}
             Recovery::RepeatTerm => {
@@ -163,11 +179,15 @@ impl Driver {
         if self.server.consensus.lease_read().await.is_err() {
             return false;
         }
+
         let is_subscribed = self
             .framework(&self.server.newest().state)
             .is_some_and(|framework| framework.last_stream() != ended);
-        !is_subscribed
-            && self.link.send(&self.pid, FrameworkErrorMessage { message: reason.to_owned() }).await.is_ok()
+        if is_subscribed {
+            return false;
+        }
+
+        self.link.send(&self.pid, FrameworkErrorMessage { message: reason.to_owned() }).await.is_ok()
     }
 
     /// Finds the framework whose current or expected stream belongs to this driver.

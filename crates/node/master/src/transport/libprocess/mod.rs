@@ -79,6 +79,7 @@ pub(crate) async fn answer(
     let Err(error) = receive(server, request, timeouts, context).await else {
         return empty(StatusCode::ACCEPTED);
     };
+
     let (status, warning) = match &error {
         Refusal::Off => (StatusCode::NOT_IMPLEMENTED, "refused a native driver"),
         Refusal::ForeignAddress(_) => (StatusCode::FORBIDDEN, "refused the address of a native driver"),
@@ -89,6 +90,7 @@ pub(crate) async fn answer(
         _ => (StatusCode::BAD_REQUEST, "refused a message of a native driver"),
     };
     warn(server, warning, address, &error);
+
     let mut response = refusal(status, &error.to_string());
     response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     response
@@ -103,16 +105,19 @@ async fn receive(
     if !server.options.native_schedulers {
         return Err(Refusal::Off);
     }
+
     let envelope = Envelope::of(&request)?;
     let client = &context.client;
     let address = envelope.from.address();
     if !may_connect(address.ip(), client.address, &server.options.native_scheduler_networks) {
         return Err(Refusal::ForeignAddress(address));
     }
+
     let mailbox = mailbox_of(server, client, timeouts, address)?;
     if mailbox.address() != address {
         return Err(Refusal::SecondAddress);
     }
+
     let (head, body) = request.into_parts();
     let body =
         context.bodies.read(&head.headers, body).await.inspect_err(|error| mailbox.record_failure(error))?;
@@ -130,8 +135,9 @@ fn mailbox_of(
     if let Some(mailbox) = extensions.get::<Mailbox>() {
         return Ok(mailbox.clone());
     }
+
     let local = client.local.unwrap_or(server.local_address);
-    let tls = client.peer.is_encrypted.then(|| driver_connector(server)).transpose()?;
+    let tls = if client.peer.is_encrypted { Some(driver_connector(server)?) } else { None };
     let link = Link::new(own_pid(server.identity.address(), local), address, tls);
     Ok(extensions.get_or_insert(Mailbox::open(server.clone(), client, timeouts, link)).clone())
 }
@@ -167,10 +173,12 @@ fn may_connect(target: IpAddr, source: IpAddr, permitted: &[IpNet]) -> bool {
 /// a name, the driver or its detector has resolved it.
 fn own_pid(advertised: &str, local: SocketAddr) -> Pid {
     let local = SocketAddr::new(local.ip().to_canonical(), local.port());
-    Pid::of_master(advertised.parse().ok().filter(|_| !local.ip().is_loopback()).unwrap_or(local))
+    let address = if local.ip().is_loopback() { local } else { advertised.parse().unwrap_or(local) };
+    Pid::of_master(address)
 }
 
-/// Logs what a driver cannot be told. Drivers repeat their subscriptions, and strangers can send any number of messages.
+/// Logs a problem that cannot be reported to the driver. Warnings are throttled, because drivers repeat their
+/// subscriptions, and unauthenticated clients can send any number of messages.
 fn warn(server: &ServerContext, text: &'static str, driver: impl Display, reason: impl Display) {
     if server.log_throttle.admit(text) {
         tracing::warn!(%driver, %reason, "{text}");

@@ -45,7 +45,7 @@ use crate::{
     security::authorization::Forbidden,
 };
 
-/// Time after a subscription in which another one counts as sent before the answer.
+/// Time after a subscription in which another one counts as a retry that was sent before the answer arrived.
 const REPETITION_TIME: Duration = Duration::from_secs(3);
 /// Maximum time for which a call is repeated while the leader is overloaded.
 const BUSY_WAIT: Duration = Duration::from_secs(10);
@@ -85,46 +85,57 @@ impl Session {
         // A driver ignores the answer while its detector has no leader. It then repeats its first subscription.
         let is_repeated = current.is_some();
         let is_first = force || id_of(&subscribe).is_none();
-        if let Some(current) = current.filter(|_| id_of(&subscribe).is_none()) {
+        if let Some(current) = current
+            && id_of(&subscribe).is_none()
+        {
             subscribe.framework_info.id = Some(framework_id(&current.subscriber.framework));
         }
+
         // A driver that gets no answer repeats its first subscription, and each repetition would create a framework.
-        driver.link.connect().await.inspect_err(|error| driver.warn_unreachable(error)).ok()?;
+        if let Err(error) = driver.link.connect().await {
+            driver.warn_unreachable(error);
+            return None;
+        }
+
         let newest = driver.server.newest();
         let Some(request) = driver.request_stream(&newest.state, id_of(&subscribe), force, is_repeated)
         else {
             driver.warn("ignored a subscription of a native driver", "another subscription has its pid");
             return None;
         };
-        let withdrawn =
-            driver.framework(&newest.state).filter(|_| !is_first).map(offer_ids).unwrap_or_default();
+        let withdrawn = match driver.framework(&newest.state) {
+            Some(framework) if !is_first => offer_ids(framework),
+            _ => Vec::new(),
+        };
         drop(newest);
+
         let reader = Reader { caller: caller.clone(), form: EventEncoding::Message };
-        let (stream, mut events) =
-            match scheduler::subscribe(driver.server.clone(), leader.clone(), subscribe, request, reader)
-                .await
-            {
-                Ok(Subscription::Accepted { id, events }) => (id, events),
-                Ok(Subscription::Rejected { error, .. }) => return reject(&driver, &error).await,
-                Err(error) if error.code() == ErrorCode::TooLarge => {
-                    return reject(&driver, &error.to_string()).await;
-                }
-                Err(error) => {
-                    driver.warn("cannot subscribe a native driver now", error);
-                    return None;
-                }
-            };
+        let subscription =
+            scheduler::subscribe(driver.server.clone(), leader.clone(), subscribe, request, reader);
+        let (stream, mut events) = match subscription.await {
+            Ok(Subscription::Accepted { id, events }) => (id, events),
+            Ok(Subscription::Rejected { error, .. }) => return reject(&driver, &error).await,
+            Err(error) if error.code() == ErrorCode::TooLarge => {
+                return reject(&driver, &error.to_string()).await;
+            }
+            Err(error) => {
+                driver.warn("cannot subscribe a native driver now", error);
+                return None;
+            }
+        };
+
         let first = next(&mut events).await?;
         let Some(subscribed) = first.subscribed else { return reject(&driver, &first.error?.message).await };
         let framework = FrameworkId::from(subscribed.framework_id.value.as_str());
         let master = with_address(subscribed.master_info?, driver.link.from());
         let answer = codec::subscribed(subscribed.framework_id, master, is_repeated && !is_first);
         let rescinds = withdrawn.into_iter().map(|offer_id| RescindResourceOfferMessage { offer_id }.into());
-        let first = [answer].into_iter().chain(rescinds).collect();
+        let first_messages = [answer].into_iter().chain(rescinds).collect();
+
         let subscriber = Subscriber { driver, leader, framework, stream };
         let (end, ended) = mpsc::channel(1);
-        let forwarding =
-            AbortOnDropHandle::new(tokio::spawn(subscriber.clone().run(first, events, caller, ended)));
+        let run = subscriber.clone().run(first_messages, events, caller, ended);
+        let forwarding = AbortOnDropHandle::new(tokio::spawn(run));
         Some(Self { subscriber, opened: Instant::now(), end, forwarding })
     }
 
@@ -138,7 +149,7 @@ impl Session {
 
     /// Returns true if a subscription that has arrived at `at` only repeats that of this session. A new subscription would withdraw
     /// the offers that the scheduler is about to use.
-    pub(super) fn answers(&self, at: Instant) -> bool {
+    pub(super) fn is_repetition(&self, at: Instant) -> bool {
         at < self.opened + REPETITION_TIME
     }
 
@@ -158,15 +169,12 @@ impl Session {
         let subscriber = self.subscriber.clone();
         let end = self.end.clone();
         async move {
-            if call
-                .accept
-                .iter()
-                .flat_map(|accept| &accept.operations)
-                .any(|operation| operation.id.is_some())
-            {
+            if has_operation_id(&call) {
                 let reason = "operations with an id need the v1 scheduler API, because a native driver cannot report their status";
-                return drop(end.try_send(reason.to_owned()));
+                drop(end.try_send(reason.to_owned()));
+                return;
             }
+
             if let Err(error) = subscriber.execute(&caller, &call, queued.as_ref()).await {
                 subscriber.report_failure(&caller, *call, &error).await;
             }
@@ -201,19 +209,24 @@ impl Subscriber {
             () = caller.revoked.cancelled() => Some(Forbidden::Revoked.to_string()),
         };
         drop(events);
+
         if self.driver.leader().is_none_or(|leader| !Arc::ptr_eq(&leader, &self.leader)) {
             return;
         }
+
         let is_removed = self.driver.server.newest().state.framework(&self.framework).is_none();
-        let otherwise = || {
-            if is_removed { CommandRejection::FrameworkRemoved.to_string() } else { DISCONNECTED.to_owned() }
+        let reason = match error {
+            Some(error) => error,
+            None if is_removed => CommandRejection::FrameworkRemoved.to_string(),
+            None => DISCONNECTED.to_owned(),
         };
-        let reason = error.unwrap_or_else(otherwise);
         tracing::info!(framework = %self.framework, reason, "the subscription of a native driver has ended");
+
         let repetition = tokio::spawn(self.with_new_link().repeat_error(reason.clone()));
         if self.driver.link.connect().await.is_err_and(|error| has_exited(&error)) {
             // The next program at this port can have the same pid.
-            return repetition.abort();
+            repetition.abort();
+            return;
         }
         self.driver.abort(Some(&self.stream), &reason).await;
     }
@@ -237,6 +250,7 @@ impl Subscriber {
                 if !self.is_last() {
                     return;
                 }
+
                 let Some(_permit) = server.lingering_links.try_acquire(&link.address().ip().to_string())
                 else {
                     continue;
@@ -244,15 +258,20 @@ impl Subscriber {
                 match link.connect().await {
                     Ok(()) => {
                         self.driver.abort(Some(&self.stream), &reason).await;
-                        return drop(timeout(DRAIN_WAIT, link.closed()).await);
+                        drop(timeout(DRAIN_WAIT, link.closed()).await);
+                        return;
                     }
                     Err(error) if has_exited(&error) => return,
                     Err(_) => {}
                 }
             }
         };
+
         let mut leadership = server.leadership.clone();
-        let has_ended = |now: &Leadership| !matches!(now, Leadership::Leading(leader) if Arc::ptr_eq(leader, &self.leader));
+        let has_ended = |current: &Leadership| match current {
+            Leadership::Leading(leader) => !Arc::ptr_eq(leader, &self.leader),
+            Leadership::Following { .. } | Leadership::Electing { .. } => true,
+        };
         tokio::select! {
             () = repeat => {}
             () = leadership.wait_for(has_ended).map(drop) => {}
@@ -279,6 +298,7 @@ impl Subscriber {
                     event => codec::encode(event, &framework, master),
                 },
             };
+
             if let Some(message) = message
                 && !self.driver.send(message).await
             {
@@ -330,6 +350,7 @@ impl Subscriber {
             "a call of a native driver has failed",
             format_args!("{}: {error}", call.r#type().as_str_name()),
         );
+
         let is_own = call.framework_id == Some(framework_id(&self.framework));
         // A driver reconciles its tasks after a change of the leader.
         let is_certain = !matches!(error, CallError::Unknown | CallError::NotLeader);
@@ -338,7 +359,7 @@ impl Subscriber {
         }
     }
 
-    /// Reports the tasks of an ACCEPT that had no effect, and returns its offers.
+    /// Declines the offers of an ACCEPT that had no effect, and sends a status update for each of its tasks.
     async fn fail_launches(&self, caller: &Caller, accept: call::Accept, error: &CallError) {
         let is_partition_aware = self
             .driver
@@ -353,6 +374,7 @@ impl Subscriber {
             _ => (TaskState::Error, Reason::TaskInvalid),
         };
         self.decline(caller, accept.offer_ids).await;
+
         for operation in accept.operations {
             let group = operation.launch_group.into_iter().flat_map(|launch| launch.task_group.tasks);
             for task in operation.launch.into_iter().flat_map(|launch| launch.task_infos).chain(group) {
@@ -366,11 +388,8 @@ impl Subscriber {
                     &error.to_string(),
                     wall_now(),
                 );
-                if !self
-                    .driver
-                    .send(codec::update(status, framework_id(&self.framework), self.driver.link.from()))
-                    .await
-                {
+                let update = codec::update(status, framework_id(&self.framework), self.driver.link.from());
+                if !self.driver.send(update).await {
                     return;
                 }
             }
@@ -380,14 +399,8 @@ impl Subscriber {
     /// If the call fails, the offers end by their timeout.
     async fn decline(&self, caller: &Caller, offer_ids: Vec<v1::OfferId>) {
         let decline = Some(call::Decline { offer_ids, filters: None });
-        drop(
-            self.execute(
-                caller,
-                &Call { decline, ..call_of(Type::Decline, framework_id(&self.framework)) },
-                None,
-            )
-            .await,
-        );
+        let call = Call { decline, ..call_of(Type::Decline, framework_id(&self.framework)) };
+        drop(self.execute(caller, &call, None).await);
     }
 }
 
@@ -409,7 +422,8 @@ where
 fn with_address(mut info: v1::MasterInfo, pid: &Pid) -> v1::MasterInfo {
     if let IpAddr::V4(ip) = pid.address().ip() {
         // Mesos stores the bytes in network order.
-        (info.ip, info.pid) = (u32::from_le_bytes(ip.octets()), Some(pid.to_string()));
+        info.ip = u32::from_le_bytes(ip.octets());
+        info.pid = Some(pid.to_string());
         info.address.get_or_insert_default().ip = Some(ip.to_string());
     }
     info
@@ -436,6 +450,10 @@ async fn final_error(events: &mut EventReceiver) -> Option<String> {
 /// Returns true if nobody listens at the driver's port, because its program has exited.
 fn has_exited(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::ConnectionRefused
+}
+
+fn has_operation_id(call: &Call) -> bool {
+    call.accept.iter().flat_map(|accept| &accept.operations).any(|operation| operation.id.is_some())
 }
 
 fn id_of(subscribe: &call::Subscribe) -> Option<&str> {

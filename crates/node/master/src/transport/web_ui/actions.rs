@@ -114,16 +114,18 @@ impl UiRequest<'_> {
         let Ok(request) = action.stack_request(form) else {
             return Ok(Content::Confirmation(action, attempt, None));
         };
+
         // The leader would record a refusal, although the user has only opened a page.
         let context = self.page_context().await?;
         if let Err(problem) = action.check_permission(&context) {
             return Ok(Content::Confirmation(action, attempt, Some(Err(problem))));
         }
-        let plan =
-            timeout(PLAN_WAIT, self.plan(PlanRequest { request: Some(request), ..PlanRequest::default() }))
-                .await;
-        let late = || Problem::new(ProblemKind::Unavailable, "The leader has not answered in time");
-        Ok(Content::Confirmation(action, attempt, Some(plan.unwrap_or_else(|_| Err(late())))))
+
+        let request = PlanRequest { request: Some(request), ..PlanRequest::default() };
+        let plan = timeout(PLAN_WAIT, self.plan(request)).await.unwrap_or_else(|_| {
+            Err(Problem::new(ProblemKind::Unavailable, "The leader has not answered in time"))
+        });
+        Ok(Content::Confirmation(action, attempt, Some(plan)))
     }
 
     async fn plan(&self, request: PlanRequest) -> Result<StackPlan, Problem> {
@@ -149,6 +151,7 @@ impl UiRequest<'_> {
         if self.headers.contains_key(FORWARDED_FOR) {
             return Ok(self.answer_follower(Call::Execute(&action), &form.bytes).await);
         }
+
         let failure = match self.execute_anywhere(Call::Execute(&action), &form.bytes).await {
             Ok(answer) => {
                 self.show_from(answer.index).await;
@@ -156,6 +159,7 @@ impl UiRequest<'_> {
             }
             Err(failure) => failure,
         };
+
         let content = self.confirmation(action, Some((Parameters::parse(&form.bytes), failure.text))).await?;
         let mut response = self.page(content).await?;
         // Browsers repeat a request after status 421.
@@ -199,6 +203,7 @@ impl UiRequest<'_> {
             status: NOT_AT_LEADER,
             text: format!("This master cannot reach the leader {leader} ({error}); nothing was changed."),
         })?;
+
         let (path, advice) = match call {
             Call::Execute(action) => {
                 (action.path(), " The change may have been made: check before you try again.")
@@ -215,12 +220,15 @@ impl UiRequest<'_> {
             status: StatusCode::SERVICE_UNAVAILABLE,
             text: format!("The leader has not answered ({error}).{advice}"),
         })?;
+
         let index =
             response.headers().get(APPLIED_INDEX).and_then(|index| index.to_str().ok()?.parse::<u64>().ok());
-        index
-            .filter(|_| response.status().is_success())
-            .map(|index| Answer { index, body: response.body().clone() })
-            .ok_or_else(|| Failure { status: response.status(), text: reason(&response) })
+        match index {
+            Some(index) if response.status().is_success() => {
+                Ok(Answer { index, body: response.body().clone() })
+            }
+            _ => Err(Failure { status: response.status(), text: reason(&response) }),
+        }
     }
 
     /// Waits until `leader` has been replaced and has had time to answer.
@@ -237,12 +245,16 @@ impl UiRequest<'_> {
 
     fn forwarded_headers(&self) -> HeaderMap {
         let context = self.context;
-        let mut headers = HeaderMap::from_iter([(REQUEST_ID, context.id.clone().into_header())]);
-        headers.extend(
-            HeaderValue::try_from(context.client.address.to_string()).map(|address| (FORWARDED_FOR, address)),
-        );
+        let mut headers = HeaderMap::new();
+        headers.insert(REQUEST_ID, context.id.clone().into_header());
+        if let Ok(address) = HeaderValue::try_from(context.client.address.to_string()) {
+            headers.insert(FORWARDED_FOR, address);
+        }
+
         let credential = forwarded_credential(&context.caller.kind, self.headers.get(header::AUTHORIZATION));
-        headers.extend(credential.map(|credential| (header::AUTHORIZATION, credential)));
+        if let Some(credential) = credential {
+            headers.insert(header::AUTHORIZATION, credential);
+        }
         headers
     }
 
@@ -260,6 +272,7 @@ impl UiRequest<'_> {
             deadline: None,
             consistency: None,
         };
+
         match self.execute_here(&context, call, form).await {
             Ok(Answer { index, body }) => {
                 let mut response = with_type("application/x-protobuf", body);
@@ -281,14 +294,17 @@ impl UiRequest<'_> {
             let plan = stack_calls::plan(server, context, form.clone()).await?;
             return Ok(Answer { index: server.newest().index, body: plan.encode_to_vec().into() });
         };
+
         let ui = self.ui;
         let operator = Operator::at_leader(server, context).await?;
         ui.require(server.newest().index);
         let view = self.view().await.map_err(|Busy| ApiError::TooManyReads)?;
+
         let action = action.clone();
         let form = form.clone();
         let parsed = server.view_pool.run(move || action.operation(&view, &Parameters::parse(&form))).await;
         let operation = parsed.map_err(ApiError::from)?.map_err(|error| ApiError::from(invalid(error)))?;
+
         execute(&operator, operation).await?;
         Ok(Answer { index: server.newest().index, body: Bytes::new() })
     }

@@ -38,18 +38,20 @@ impl From<ProviderError> for ApiError {
 impl UiRequest<'_> {
     /// Sends the browser to the provider.
     pub(super) async fn begin_code_flow(&self, name: &str, uri: &Uri) -> Response<Body> {
-        if let Some(response) = self.unless_sign_in_is_possible() {
+        if let Some(response) = self.sign_in_refusal() {
             return response;
         }
+
         let next = SignIn::target(self.parameters.get("next"));
         self.redirect_to_provider(name, uri, next).await.unwrap_or_else(|error| self.refused(next, &error))
     }
 
     /// Starts a session for a browser that returns from the provider.
     pub(super) async fn finish_code_flow(&self, name: &str) -> Response<Body> {
-        if let Some(response) = self.unless_sign_in_is_possible() {
+        if let Some(response) = self.sign_in_refusal() {
             return response;
         }
+
         let security = self.server.handles.security.borrow().clone();
         let ring = self.server.keys.ring(&security);
         let cookie = cookie_values(&self.headers, COOKIE).next().unwrap_or_default();
@@ -58,6 +60,7 @@ impl UiRequest<'_> {
                 Ok(flow) => flow,
                 Err(error) => return self.refused("/", &error.into()),
             };
+
         let response = match self.redeem(name, &flow).await {
             Ok(token) => self.respond_with_session("", &token, &flow.next).await,
             Err(error) => self.refused(&flow.next, &error),
@@ -77,10 +80,14 @@ impl UiRequest<'_> {
         let scheme = if self.context.client.peer.is_encrypted { "https" } else { "http" };
         let ui_url = client.ui_url.unwrap_or_else(|| format!("{scheme}://{host}"));
         let flow = CodeFlow::begin(name, ui_url + &SignIn::callback_path(name), next, wall_now());
+
         let provider = self.server.issuers.provider(name, &issuer);
         let url = provider.authorization_url(&issuer.audience, &client.scopes, &flow).await?;
         let mut response = empty(StatusCode::SEE_OTHER);
-        response.headers_mut().extend(HeaderValue::try_from(url).map(|url| (header::LOCATION, url)));
+        if let Ok(url) = HeaderValue::try_from(url) {
+            response.headers_mut().insert(header::LOCATION, url);
+        }
+
         let security = self.server.handles.security.borrow().clone();
         let cookie = flow.seal(self.server.keys.ring(&security).current());
         Ok(self.with_cookie(response, COOKIE, &cookie, Duration::from_millis(CodeFlow::LIFETIME.0)))
@@ -93,12 +100,14 @@ impl UiRequest<'_> {
         if !error.is_empty() {
             return Err(ProviderError::refused(error, self.parameters.get("error_description")).into());
         }
+
         self.server.issuers.count_code(self.context.client.address)?;
         let provider = self.server.issuers.provider(name, &issuer);
         let text = provider.redeem(&issuer.audience, flow, self.parameters.get("code")).await?;
         let jwt =
             Jwt::parse(text.expose()).map_err(|refusal| SignInError::Jwt(VerifyError::Refused(refusal)))?;
         flow.check_nonce(&jwt)?;
+
         let request = ExchangeRequest { jwt: text.expose().to_owned(), client_address: String::new() };
         Ok(operator::exchange(self.server, self.context, request).await?.token)
     }

@@ -66,6 +66,7 @@ async fn fetch<T: DeserializeOwned>(server: &ServerContext, leader: &str, path: 
     if !response.status().is_success() {
         return Err(unavailable(format!("The leader has answered: {}", reason(&response))));
     }
+
     serde_json::from_slice(response.body())
         .map_err(|error| unavailable(format!("The leader's answer is unreadable: {error}")))
 }
@@ -86,12 +87,14 @@ impl UiRequest<'_> {
             let text = "The reasons concern other roles, so they are only for members of the framework's team, and for users who may see the whole cluster";
             Problem::new(ProblemKind::NotAllowed, text)
         })?;
+
         let framework = framework.filter(|framework| framework.is_active());
         let framework = framework.ok_or_else(|| unavailable("The framework is not connected"))?;
         if view.agents.len().saturating_mul(framework.spec.roles.len()) > EXPLANATION_CHECKS_MAX {
             let text = "With this many agents and roles, an open page would slow the leader. Use “mesarch allocator explain”";
             return Err(unavailable(text));
         }
+
         let id = framework.id.clone();
         let lifetime = REPORT_LIFETIME
             + EXPLANATION_LIFETIME_PER_AGENT * view.agents.len().try_into().unwrap_or(u32::MAX);
@@ -109,6 +112,7 @@ impl UiRequest<'_> {
         if let Some((_, explanation)) = cache.get(&key).filter(|(at, _)| at.elapsed() < lifetime) {
             return Ok(explanation.clone());
         }
+
         let leadership = server.leadership.borrow().clone();
         let explanation = match leadership {
             // All users share the cached explanation, so it must not depend on this one.
@@ -121,6 +125,7 @@ impl UiRequest<'_> {
             }
             Leadership::Electing { .. } => return Err(unavailable("No master leads, so nothing is offered")),
         };
+
         if cache.len() >= EXPLANATIONS_MAX {
             cache.clear();
         }

@@ -45,13 +45,12 @@ pub(crate) struct WebUi {
 
 impl WebUi {
     pub(crate) fn new(options: &Options) -> Self {
-        let (index_min, overviews, reports, agent_requests) = Default::default();
         Self {
             assets: Arc::new(Assets::new(options.ui_color)),
-            index_min,
-            overviews,
-            reports,
-            agent_requests,
+            index_min: AtomicU64::new(0),
+            overviews: parking_lot::Mutex::default(),
+            reports: leader_reports::ReportCache::default(),
+            agent_requests: sandboxes::AgentRequestLimits::default(),
         }
     }
 
@@ -85,6 +84,7 @@ pub(crate) async fn answer(
     let (head, body) = request.into_parts();
     let parameters = Parameters::parse(head.uri.query().unwrap_or_default().as_bytes());
     let request = UiRequest { server, ui, context, path: head.uri.path(), headers: head.headers, parameters };
+
     let answered = match (Route::parse(head.uri.path()), head.method) {
         (Route::SignIn, Method::POST) => Ok(request.sign_in(Some(body)).await),
         (Route::BeginCodeFlow(issuer), Method::GET) => Ok(request.begin_code_flow(&issuer, &head.uri).await),
@@ -96,9 +96,11 @@ pub(crate) async fn answer(
         (Route::Action(_) | Route::SignIn, _) => Ok(method_not_allowed(&["GET", "POST"])),
         _ => Ok(method_not_allowed(&["GET"])),
     };
-    let busy =
-        |Busy| refusal(StatusCode::SERVICE_UNAVAILABLE, "this master has too many pages to write; try again");
-    with_page_headers(answered.unwrap_or_else(busy))
+
+    let response = answered.unwrap_or_else(|Busy| {
+        refusal(StatusCode::SERVICE_UNAVAILABLE, "this master has too many pages to write; try again")
+    });
+    with_page_headers(response)
 }
 
 fn with_page_headers(mut response: Response<Body>) -> Response<Body> {
@@ -184,9 +186,9 @@ impl UiRequest<'_> {
     fn redirect(&self, target: &str) -> Response<Body> {
         let mut response = empty(StatusCode::SEE_OTHER);
         let location = |target| HeaderValue::try_from(relative_url(self.path, target));
-        response
-            .headers_mut()
-            .extend(location(target).or_else(|_| location("/")).map(|url| (header::LOCATION, url)));
+        if let Ok(url) = location(target).or_else(|_| location("/")) {
+            response.headers_mut().insert(header::LOCATION, url);
+        }
         response
     }
 
@@ -194,6 +196,7 @@ impl UiRequest<'_> {
         let assets = &self.ui.assets;
         let Some(asset) = assets.get(name) else { return refusal(StatusCode::NOT_FOUND, "Not Found") };
         let mut response = with_type(asset.media_type, asset.text.to_owned());
+
         // Behind a load balancer, the page can come from a master of another version.
         if self.parameters.get("v") == assets.version() {
             let forever = HeaderValue::from_static("private, max-age=31536000, immutable");
@@ -258,22 +261,27 @@ impl UiRequest<'_> {
             }
             Content::Framework(_, explanation) => Some(context.entity_tag(explanation)),
         };
-        let mut response = match tag.as_deref() == Some(self.header(header::IF_NONE_MATCH)) {
-            true => empty(StatusCode::NOT_MODIFIED),
-            false => {
-                let path = self.path.to_owned();
-                let render = move || {
-                    let page = context.render(&content);
-                    (with_relative_links(&path, &page.html), page.problem)
-                };
-                let (html, problem) = self.server.view_pool.run(render).await.map_err(|_| Busy)?;
-                let mut response = with_type("text/html; charset=utf-8", html);
-                *response.status_mut() = problem.map_or(StatusCode::OK, status_of);
-                response
-            }
+
+        let is_cached = tag.as_deref() == Some(self.header(header::IF_NONE_MATCH));
+        let mut response = if is_cached {
+            empty(StatusCode::NOT_MODIFIED)
+        } else {
+            let path = self.path.to_owned();
+            let render = move || {
+                let page = context.render(&content);
+                (with_relative_links(&path, &page.html), page.problem)
+            };
+            let (html, problem) = self.server.view_pool.run(render).await.map_err(|_| Busy)?;
+            let mut response = with_type("text/html; charset=utf-8", html);
+            *response.status_mut() = problem.map_or(StatusCode::OK, status_of);
+            response
         };
-        let tag = tag.and_then(|tag| HeaderValue::try_from(tag).ok());
-        response.headers_mut().extend(tag.map(|tag| (header::ETAG, tag)));
+
+        if let Some(tag) = tag
+            && let Ok(tag) = HeaderValue::try_from(tag)
+        {
+            response.headers_mut().insert(header::ETAG, tag);
+        }
         Ok(response)
     }
 }

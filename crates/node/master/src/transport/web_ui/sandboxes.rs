@@ -88,10 +88,10 @@ struct SandboxReader<'a> {
     sandbox: &'a TaskSandbox,
     connection: Connection,
     headers: HeaderMap,
-    permit: Vec<Permit>,
+    permits: Vec<Permit>,
 }
 
-fn silent(error: impl std::fmt::Display) -> Problem {
+fn no_answer(error: impl std::fmt::Display) -> Problem {
     Problem::new(ProblemKind::Unavailable, format!("The agent does not answer: {error}"))
 }
 
@@ -119,8 +119,28 @@ fn user_restriction(permissions: &Permissions, action: Action, user: &str) -> He
     headers
 }
 
-async fn in_time<T>(work: impl Future<Output = Result<T, Problem>>) -> Result<T, Problem> {
-    timeout(AGENT_WAIT, work).await.map_err(|_| silent(format_args!("no response within {AGENT_WAIT:?}")))?
+async fn with_timeout<T>(work: impl Future<Output = Result<T, Problem>>) -> Result<T, Problem> {
+    timeout(AGENT_WAIT, work)
+        .await
+        .map_err(|_| no_answer(format_args!("no response within {AGENT_WAIT:?}")))?
+}
+
+/// Returns false for pipes and sockets, which have no content to show.
+fn has_content(info: &FileInfo) -> bool {
+    !matches!(FileType::from_raw_mode(info.mode()), FileType::Fifo | FileType::Socket)
+}
+
+fn file_entry(info: FileInfo) -> FileEntry {
+    FileEntry {
+        name: info.path.rsplit('/').next().unwrap_or_default().to_owned(),
+        is_directory: FileType::from_raw_mode(info.mode()).is_dir(),
+        size: info.size(),
+        changed: WallMillis(info.mtime.unwrap_or_default().nanoseconds.max(0).cast_unsigned() / 1_000_000),
+    }
+}
+
+fn part_json(part: FilePart) -> serde_json::Value {
+    serde_json::json!({"data": part.text(), "start": part.offset, "offset": part.end(), "size": part.size})
 }
 
 impl SandboxReader<'_> {
@@ -129,13 +149,15 @@ impl SandboxReader<'_> {
         let protobuf = HeaderValue::from_static("application/x-protobuf");
         headers.extend([(header::CONTENT_TYPE, protobuf.clone()), (header::ACCEPT, protobuf)]);
         let body = Call { r#type: Some(kind as i32), ..call }.encode_to_vec().into();
-        let response = self.connection.exchange("/api/v1", headers, Some(body)).await.map_err(silent)?;
+
+        let response = self.connection.exchange("/api/v1", headers, Some(body)).await.map_err(no_answer)?;
         if response.status() != StatusCode::OK {
             return Err(refused(&response));
         }
+
         // An agent is less trusted than a master, so its answer must not take much memory.
         let decode = || agent::Response::decode(response.into_body());
-        mesarch_proto::budget::within(mesarch_mesos_api::codec::MEMORY_MAX, decode).map_err(silent)
+        mesarch_proto::budget::within(mesarch_mesos_api::codec::MEMORY_MAX, decode).map_err(no_answer)
     }
 
     async fn read(&mut self, file: &str, offset: u64, length: u64) -> Result<FilePart, Problem> {
@@ -161,26 +183,8 @@ impl SandboxReader<'_> {
     async fn list(&mut self, directory: &str) -> Result<Vec<FileEntry>, Problem> {
         let list_files = Some(call::ListFiles { path: self.sandbox.path(directory)? });
         let response = self.call(call::Type::ListFiles, Call { list_files, ..Call::default() }).await?;
-        let entry = |info: FileInfo| FileEntry {
-            name: info.path.rsplit('/').next().unwrap_or_default().to_owned(),
-            is_directory: FileType::from_raw_mode(info.mode()).is_dir(),
-            size: info.size(),
-            changed: WallMillis(
-                info.mtime.unwrap_or_default().nanoseconds.max(0).cast_unsigned() / 1_000_000,
-            ),
-        };
-        // Pipes and sockets have no content to show.
-        let has_content = |info: &FileInfo| {
-            !matches!(FileType::from_raw_mode(info.mode()), FileType::Fifo | FileType::Socket)
-        };
-        Ok(response
-            .list_files
-            .unwrap_or_default()
-            .file_infos
-            .into_iter()
-            .filter(has_content)
-            .map(entry)
-            .collect())
+        let files = response.list_files.unwrap_or_default().file_infos;
+        Ok(files.into_iter().filter(has_content).map(file_entry).collect())
     }
 
     async fn download(mut self, file: &str) -> Result<Response<Body>, Problem> {
@@ -188,23 +192,26 @@ impl SandboxReader<'_> {
             "/files/download?path={}",
             utf8_percent_encode(&self.sandbox.path(file)?, NON_ALPHANUMERIC)
         );
-        let response = self.connection.send(&path, self.headers, None).await.map_err(silent)?;
+        let response = self.connection.send(&path, self.headers, None).await.map_err(no_answer)?;
         if response.status() != StatusCode::OK {
-            return Err(refused(&connection::read(response).await.map_err(silent)?));
+            return Err(refused(&connection::read(response).await.map_err(no_answer)?));
         }
+
+        // The stream owns the connection and the permits, so that they last until the download ends.
         let (head, body) = response.into_parts();
         let parts = stream::try_unfold(
-            (body, self.connection, self.permit),
-            async |(mut body, connection, permit)| {
+            (body, self.connection, self.permits),
+            async |(mut body, connection, permits)| {
                 let frame = timeout(DOWNLOAD_SILENCE_MAX, body.frame())
                     .await?
                     .transpose()
                     .map_err(io::Error::other)?;
                 io::Result::Ok(
-                    frame.map(|frame| (frame.into_data().unwrap_or_default(), (body, connection, permit))),
+                    frame.map(|frame| (frame.into_data().unwrap_or_default(), (body, connection, permits))),
                 )
             },
         );
+
         // The agent's media type and file name are not used: a task's HTML must never run in this origin.
         let mut response = with_type("application/octet-stream", Body::from_stream(parts));
         let name = utf8_percent_encode(file.rsplit('/').next().unwrap_or_default(), NON_ALPHANUMERIC);
@@ -214,9 +221,9 @@ impl SandboxReader<'_> {
             header::CONTENT_DISPOSITION,
             disposition.unwrap_or(HeaderValue::from_static("attachment")),
         );
-        headers.extend(
-            head.headers.get(header::CONTENT_LENGTH).map(|length| (header::CONTENT_LENGTH, length.clone())),
-        );
+        if let Some(length) = head.headers.get(header::CONTENT_LENGTH) {
+            headers.insert(header::CONTENT_LENGTH, length.clone());
+        }
         Ok(response)
     }
 }
@@ -235,6 +242,7 @@ impl UiRequest<'_> {
         };
         let limits = &self.ui.agent_requests;
         let agent = sandbox.agent(permissions, action)?;
+
         // The agent may reach other masters, and would then trust this one.
         let is_user = self.context.caller.principal().is_some();
         if action == Action::AccessSandbox && is_user && self.server.is_cut_off() {
@@ -244,6 +252,7 @@ impl UiRequest<'_> {
         }
         let address = mesarch_mesos_api::url::authority(agent.host(), agent.port);
         let user = self.context.caller.name();
+
         let permits = match purpose {
             Purpose::Read | Purpose::Measure if permissions.allows_all(action) => {
                 vec![limits.reads.try_acquire(&address)]
@@ -253,18 +262,20 @@ impl UiRequest<'_> {
             }
             Purpose::Download => vec![limits.downloads.try_acquire(user)],
         };
-        let permit = permits.into_iter().collect::<Option<_>>().ok_or_else(|| {
+        let permits = permits.into_iter().collect::<Option<_>>().ok_or_else(|| {
             Problem::new(ProblemKind::Unavailable, "This master reads too many files at once; try again")
         })?;
+
         let connection =
-            Connection::open(&self.server.keys, MachineRole::Agent, &address).await.map_err(silent)?;
+            Connection::open(&self.server.keys, MachineRole::Agent, &address).await.map_err(no_answer)?;
         let headers = user_restriction(permissions, action, &sandbox.user);
-        Ok(SandboxReader { sandbox, connection, headers, permit })
+        Ok(SandboxReader { sandbox, connection, headers, permits })
     }
 
     pub(super) async fn sandbox_content(&self, sandbox: &TaskSandbox) -> Result<SandboxContent, Problem> {
-        in_time(async {
+        with_timeout(async {
             let mut reader = self.open(sandbox, Purpose::Read).await?;
+
             let mut output = [FilePart::default(), FilePart::default()];
             let mut missing = Vec::new();
             for (file, part) in OUTPUT_FILES.into_iter().zip(&mut output) {
@@ -277,6 +288,7 @@ impl UiRequest<'_> {
                     Err(problem) => return Err(problem),
                 }
             }
+
             match reader.list(self.parameters.get("dir")).await {
                 Err(problem) if missing.len() == OUTPUT_FILES.len() => Err(problem),
                 entries => Ok(SandboxContent { output, entries }),
@@ -287,7 +299,7 @@ impl UiRequest<'_> {
 
     pub(super) async fn usage(&self, address: &TaskAddress) -> Result<UsageSample, Problem> {
         let sandbox = self.find_task(address)?;
-        in_time(async {
+        with_timeout(async {
             let mut reader = self.open(&sandbox, Purpose::Measure).await?;
             let response = reader.call(call::Type::GetContainers, Call::default()).await?;
             sandbox.usage(&response.get_containers.unwrap_or_default().containers)
@@ -313,6 +325,7 @@ impl UiRequest<'_> {
         for instances in view.measured_instances(stack, &self.context.caller.permissions)? {
             requests.push(self.usage_on_agent(instances));
         }
+
         let answers = stream::iter(requests).buffer_unordered(MEASURED_AT_ONCE).take_until(sleep(AGENT_WAIT));
         Ok(answers.concat().await)
     }
@@ -320,6 +333,7 @@ impl UiRequest<'_> {
     async fn usage_on_agent(&self, instances: Vec<RunningInstance>) -> Vec<InstanceUsage> {
         let Some(first) = instances.first() else { return Vec::new() };
         let Ok(mut reader) = self.open(&first.sandbox, Purpose::Measure).await else { return Vec::new() };
+
         let response = reader.call(call::Type::GetContainers, Call::default()).await.unwrap_or_default();
         let containers = response.get_containers.unwrap_or_default().containers;
         instances.iter().filter_map(|instance| instance.usage(&containers)).collect()
@@ -331,19 +345,22 @@ impl UiRequest<'_> {
         let offset = self.parameters.number("offset");
         let sandbox = self.find_task(address);
         let open = async |purpose| self.open(sandbox.as_ref().map_err(Problem::clone)?, purpose).await;
+
         if !self.parameters.get("download").is_empty() {
-            return match in_time(async { open(Purpose::Download).await?.download(file).await }).await {
+            return match with_timeout(async { open(Purpose::Download).await?.download(file).await }).await {
                 Ok(response) => Ok(response),
                 Err(problem) => self.page(Content::Problem(problem.without_retry())).await,
             };
         }
+
         if self.header(header::ACCEPT) == "application/json" {
             let part =
-                in_time(async { open(Purpose::Read).await?.follow(file, offset.unwrap_or(0)).await }).await;
-            let fields = |it: FilePart| serde_json::json!({"data": it.text(), "start": it.offset, "offset": it.end(), "size": it.size});
-            return Ok(json(part.map(fields)));
+                with_timeout(async { open(Purpose::Read).await?.follow(file, offset.unwrap_or(0)).await })
+                    .await;
+            return Ok(json(part.map(part_json)));
         }
-        let part = in_time(async {
+
+        let part = with_timeout(async {
             let mut reader = open(Purpose::Read).await?;
             match offset {
                 Some(offset) => reader.read(file, offset, PART_BYTES).await,

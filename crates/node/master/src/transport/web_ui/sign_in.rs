@@ -46,9 +46,11 @@ pub(crate) fn session(server: &ServerContext, headers: &HeaderMap) -> Option<Hea
     let ring = server.keys.ring(&security);
     let mut values = cookie_values(headers, COOKIE);
     let session = values.find_map(|value| Session::open(value, ring.current(), wall_now().0))?;
+
     let authorization = Authorization::parse(session.credential.as_bytes())?;
     // This master may lag behind the one that has started the session.
-    (sign_outs(&security, authorization.user())? <= session.sign_outs).then_some(session.credential)
+    let has_signed_out = sign_outs(&security, authorization.user())? > session.sign_outs;
+    if has_signed_out { None } else { Some(session.credential) }
 }
 
 impl WebUi {
@@ -66,6 +68,7 @@ impl WebUi {
         });
         let issuers = issuers.collect();
         let page = SignIn { cluster: &server.options.cluster, assets: &self.assets, issuers, next, message };
+
         let mut response =
             with_type("text/html; charset=utf-8", mesarch_web_ui::with_relative_links(path, &page.render()));
         *response.status_mut() = StatusCode::UNAUTHORIZED;
@@ -77,24 +80,28 @@ impl WebUi {
 
 impl UiRequest<'_> {
     /// Returns the response for a master without security, or for a connection without TLS.
-    pub(super) fn unless_sign_in_is_possible(&self) -> Option<Response<Body>> {
+    pub(super) fn sign_in_refusal(&self) -> Option<Response<Body>> {
         if self.server.keys.mode == SecurityMode::Off {
             return Some(self.redirect("/"));
         }
-        let is_plain = !self.context.client.peer.is_encrypted && !self.server.options.port.plain_http;
-        is_plain.then(|| refusal(StatusCode::FORBIDDEN, "this server requires TLS: use https://"))
+        if !self.context.client.peer.is_encrypted && !self.server.options.port.plain_http {
+            return Some(refusal(StatusCode::FORBIDDEN, "this server requires TLS: use https://"));
+        }
+        None
     }
 
     /// Shows the form, or checks the submitted one.
     pub(super) async fn sign_in(&self, body: Option<Incoming>) -> Response<Body> {
-        if let Some(response) = self.unless_sign_in_is_possible() {
+        if let Some(response) = self.sign_in_refusal() {
             return response;
         }
+
         let Some(body) = body else { return self.form("/", None, StatusCode::OK) };
         let form = match self.context.bodies.read_up_to(&self.headers, body, FORM_BYTES_MAX).await {
             Ok(form) => Parameters::parse(&form.bytes),
             Err(error) => return refusal(error.status(), &error.to_string()),
         };
+
         let next = SignIn::target(form.get("next"));
         self.respond_with_session(form.get("user").trim(), form.get("secret"), next).await
     }
@@ -105,6 +112,7 @@ impl UiRequest<'_> {
             Ok(cookie) => return self.with_cookie(self.redirect(next), COOKIE, &cookie, SESSION_LIFETIME),
             Err(error) => self.server.unless_cut_off(error),
         };
+
         let (message, status) = match error {
             AuthenticationError::Missing => {
                 ("this is not a token; a password also needs its user".to_owned(), StatusCode::UNAUTHORIZED)
@@ -125,9 +133,11 @@ impl UiRequest<'_> {
         let source = self.context.client.login_source();
         let credential = given.ok_or(AuthenticationError::Missing)?.header(None);
         let caller = server.authenticator.verify(credential.as_bytes(), &source, None).await?;
+
         let security = server.handles.security.borrow().clone();
         let sign_outs = caller.principal().and_then(|user| sign_outs(&security, user));
         let sign_outs = sign_outs.ok_or(AuthenticationError::Invalid)?;
+
         let expires_ms = wall_now().0 + SESSION_LIFETIME.as_millis() as u64;
         Ok(Session { credential, expires_ms, sign_outs }.seal(server.keys.ring(&security).current()))
     }
@@ -135,12 +145,14 @@ impl UiRequest<'_> {
     /// Ends all sessions of the caller, so that a copy of the cookie ends too.
     pub(super) async fn sign_out(&self) -> Response<Body> {
         let Some(user) = self.context.caller.principal() else { return self.redirect("/") };
+
         let mut security = self.server.handles.security.clone();
         let before = sign_outs(&security.borrow(), user);
         let end = async {
             dial_leader(self.server).await.ok()?.end_sessions(Name { name: user.to_string() }).await.ok()?;
             security.wait_for(|security| sign_outs(security, user) != before).await.ok().map(drop)
         };
+
         let response = match timeout(SIGN_OUT_WITHIN, end).await {
             Ok(Some(())) => self.redirect(SignIn::PATH),
             _ => {
@@ -168,9 +180,9 @@ impl UiRequest<'_> {
         // With `Strict`, a link from an alert would ask a user who is signed in to sign in.
         let cookie =
             format!("{name}={value}; Max-Age={}; Path=/; HttpOnly; SameSite=Lax{secure}", lifetime.as_secs());
-        response
-            .headers_mut()
-            .extend(HeaderValue::try_from(cookie).map(|cookie| (header::SET_COOKIE, cookie)));
+        if let Ok(cookie) = HeaderValue::try_from(cookie) {
+            response.headers_mut().append(header::SET_COOKIE, cookie);
+        }
         response
     }
 }

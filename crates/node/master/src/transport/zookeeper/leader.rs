@@ -50,10 +50,13 @@ pub(super) async fn publish(server: &ServerContext, trees: watch::Sender<Option<
         let index = state.state.term_index();
         let has_begun = state.state.term() == term;
         drop(state);
+
         if !server.has_quorum() {
             published_index = None;
             withdraw(&trees);
-        } else if let Some((node, addresses)) = leader.filter(|_| has_begun && published_index < Some(index))
+        } else if has_begun
+            && published_index < Some(index)
+            && let Some((node, addresses)) = leader
         {
             let leader = MasterIdentity::new(node, &addresses.client);
             let ip = tokio::select! {
@@ -64,6 +67,7 @@ pub(super) async fn publish(server: &ServerContext, trees: watch::Sender<Option<
             trees.send_replace(Some(Arc::new(Tree::new(&server.options.zookeeper_path, index, data))));
             published_index = Some(index);
         }
+
         tokio::select! {
             changed = leadership.changed() => if changed.is_err() { return },
             Ok(()) = states.changed(), if !has_begun => {}
@@ -91,6 +95,7 @@ async fn resolve_until_found(
             ),
             Err(_) => {}
         }
+
         is_logged = true;
         withdraw(trees);
         sleep(LOOKUP_RETRY_PAUSE).await;
@@ -126,6 +131,7 @@ fn leader_data(server: &ServerContext, node: NodeId, leader: &MasterIdentity, ip
     let mut info = MasterIdentity::new(node, &format!("{ip}:{}", leader.port())).within(cluster).info();
     info.hostname = Some(leader.host().to_owned());
     info.address.get_or_insert_default().hostname = info.hostname.clone();
+
     let mut json = Vec::new();
     info.write_json(&mut json);
     json

@@ -85,7 +85,11 @@ impl Refusal {
 
 /// Returns the maximum number of connections. Other listeners must leave as many file descriptors free.
 pub(crate) fn connections_max(options: &Options) -> usize {
-    options.zookeeper_listen.map_or(0, |_| (connection_capacity(0) / 16).clamp(4, CONNECTIONS_MAX))
+    if options.zookeeper_listen.is_none() {
+        return 0;
+    }
+
+    (connection_capacity(0) / 16).clamp(4, CONNECTIONS_MAX)
 }
 
 /// Serves clients until consensus stops. All connections share this task, so a flood takes at most one thread.
@@ -119,6 +123,7 @@ impl Service {
                 sleep(FAILURE_PAUSE).await;
                 continue;
             };
+
             let Some(permit) = limit.try_acquire(&client.ip().to_string()) else {
                 self.report(client, &Refusal::Limit(connections_max));
                 continue;
@@ -139,13 +144,20 @@ impl Service {
         let _ = rustix::net::sockopt::set_socket_send_buffer_size(&stream, SEND_BUFFER_BYTES);
         let codec = LengthDelimitedCodec::builder().max_frame_length(PACKET_BYTES_MAX).new_codec();
         let mut packets = Framed::new(Box::pin(TrafficChannel::ZooKeeper.meter(stream)), codec);
+
         let Some(connect) = receive(&mut packets).await? else { return Ok(()) };
         let mut trees = self.trees.clone();
         let new_id = (uuid::Uuid::new_v4().as_u64_pair().0 >> 1).cast_signed();
         let (mut session, connected) = Session::open(&connect, current(&mut trees)?, new_id)?;
+
         let mut output = vec![connected];
         let mut is_closed = false;
-        while send(&mut packets, &mut output).await? && !is_closed {
+        loop {
+            let is_connected = send(&mut packets, &mut output).await?;
+            if !is_connected || is_closed {
+                break;
+            }
+
             tokio::select! {
                 // A busy client must not miss a new leader.
                 biased;

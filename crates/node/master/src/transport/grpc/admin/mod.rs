@@ -48,14 +48,14 @@ impl Admin for Service {
         let file = operator::backup(&self.server, &context(&request)?, request.get_ref().stale)
             .await
             .map_err(|error| status(&error))?;
-        let known = self.server.consensus.status();
-        Ok(Response::new(snapshot_download::stream_file(&known, file)))
+        let consensus = self.server.consensus.status();
+        Ok(Response::new(snapshot_download::stream_file(&consensus, file)))
     }
 
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusReply>, Status> {
-        let known = self.server.consensus.status();
-        let voters = known.members.voters.iter().map(|(node, info)| (node, info, true));
-        let learners = known.members.learners.iter().map(|(node, info)| (node, info, false));
+        let consensus = self.server.consensus.status();
+        let voters = consensus.members.voters.iter().map(|(node, info)| (node, info, true));
+        let learners = consensus.members.learners.iter().map(|(node, info)| (node, info, false));
         let members: Vec<Member> = voters
             .chain(learners)
             .map(|(node, info, voter)| Member {
@@ -65,32 +65,35 @@ impl Admin for Service {
                 voter,
             })
             .collect();
-        let leader = known.leader.map_or(0, |node| node.0);
+
+        let leader = consensus.leader.map_or(0, |node| node.0);
         let leader_client = members.iter().find(|member| member.node == leader);
+
         let raft = self.server.raft_address.clone();
         let client = self.server.identity.address().to_owned();
         // The list of the first masters can name other addresses on purpose, such as those of a proxy.
         let is_listed = |info: &NodeInfo| {
             self.server.options.initial_masters.values().any(|first| first.raft == info.raft)
         };
-        let own = known.members.all().find(|(node, info)| **node == known.node && !is_listed(info));
+        let own = consensus.members.all().find(|(node, info)| **node == consensus.node && !is_listed(info));
         let mismatch = own.and_then(|(node, own)| address_mismatch(*node, own, &NodeInfo { raft, client }));
+
         Ok(Response::new(StatusReply {
             address_mismatch: mismatch.unwrap_or_default(),
-            node: known.node.0,
-            term: known.term,
+            node: consensus.node.0,
+            term: consensus.term,
             leader,
             leader_client: leader_client.map(|member| member.client.clone()).unwrap_or_default(),
             leading: matches!(*self.server.leadership.borrow(), Leadership::Leading(_)),
-            applied: known.applied,
+            applied: consensus.applied,
             members,
-            cluster: known.cluster.map_or_else(Default::default, |cluster| cluster.0.to_vec().into()),
-            incarnation: known.incarnation,
-            snapshot: known.snapshot.unwrap_or(0),
-            purged: known.purged.unwrap_or(0),
+            cluster: consensus.cluster.map_or_else(Default::default, |cluster| cluster.0.to_vec().into()),
+            incarnation: consensus.incarnation,
+            snapshot: consensus.snapshot.unwrap_or(0),
+            purged: consensus.purged.unwrap_or(0),
             level: self.server.newest().state.level(),
             level_known: self.server.options.feature_level_max,
-            obstacle: known.obstacle.unwrap_or_default(),
+            obstacle: consensus.obstacle.unwrap_or_default(),
             wall_ms: wall_now().0,
             security: self.server.keys.mode.name().to_owned(),
             ca_generation: self.server.keys.identity.as_ref().map_or(0, |identity| identity.generation()),
@@ -102,7 +105,7 @@ impl Admin for Service {
         request: Request<TransferLeaderRequest>,
     ) -> Result<Response<TransferLeaderReply>, Status> {
         let to = request.get_ref().to;
-        let to = (to != 0).then_some(NodeId(to));
+        let to = if to == 0 { None } else { Some(NodeId(to)) };
         operator::transfer_leader(&self.server, &context(&request)?, to)
             .await
             .map_err(|error| status(&error))?;
@@ -307,6 +310,7 @@ impl Service {
         let ConvertRequest { agent, resources, once } = request.into_inner();
         let resources =
             valid(requested_resources_from_v1(&resources).map_err(Invalid::from))?.without_allocation();
+
         let convert = async |operator: Operator<'_>, conversion| {
             operator.once(once).convert_resources(agent.into(), conversion, "resources").await
         };
@@ -322,9 +326,11 @@ impl Service {
     ) -> Result<Response<T>, Status> {
         let permissions = context(request)?.caller.permissions.clone();
         operator::leader(&self.server).await.map_err(|error| status(&error))?;
+
         if Viewer(&permissions).sees_all() {
             return Ok(Response::new(reply(&self.server.newest().state)));
         }
+
         let restricted = move |published: &Published| reply(&Viewer(&permissions).restrict(&published.state));
         let read = operator::reads::snapshot(&self.server, &ReadSource::Anyone, restricted).await;
         read.map(|(reply, _)| Response::new(reply)).map_err(|error| status(&error))

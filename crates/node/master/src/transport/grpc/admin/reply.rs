@@ -56,28 +56,29 @@ pub(super) fn whitelist(state: &State) -> GetWhitelistReply {
     GetWhitelistReply { hosts }
 }
 
-pub(super) fn explanation(state: &State, why: &[Why]) -> Result<ExplainReply, Status> {
-    let one = |why: &Why| {
-        let json = serde_json::to_string(why).map_err(|error| Status::internal(error.to_string()))?;
-        Ok(admin::Why { text: mesarch_cluster_view::explanation::sentence(state, why), json })
-    };
-    Ok(ExplainReply { why: why.iter().map(one).collect::<Result<_, Status>>()? })
+pub(super) fn explanation(state: &State, reasons: &[Why]) -> Result<ExplainReply, Status> {
+    let mut why = Vec::new();
+    for reason in reasons {
+        let json = serde_json::to_string(reason).map_err(|error| Status::internal(error.to_string()))?;
+        why.push(admin::Why { text: mesarch_cluster_view::explanation::sentence(state, reason), json });
+    }
+    Ok(ExplainReply { why })
 }
 
 pub(super) fn members(report: &MembershipReport) -> MembersReply {
-    let members = report.members.iter().map(|it| MemberHealth {
+    let members = report.members.iter().map(|member| MemberHealth {
         member: Some(Member {
-            node: it.node,
-            raft: it.raft.clone(),
-            client: it.client.clone(),
-            voter: it.role.votes(),
+            node: member.node,
+            raft: member.raft.clone(),
+            client: member.client.clone(),
+            voter: member.role.votes(),
         }),
-        healthy: it.healthy,
-        healthy_ms: it.healthy_ms.unwrap_or(0),
-        silent_ms: it.silent_ms,
-        lag: it.lag_entries,
-        snapshot_sent: it.snapshot_sent_bytes,
-        snapshot_bytes: it.snapshot_bytes,
+        healthy: member.healthy,
+        healthy_ms: member.healthy_ms.unwrap_or(0),
+        silent_ms: member.silent_ms,
+        lag: member.lag_entries,
+        snapshot_sent: member.snapshot_sent_bytes,
+        snapshot_bytes: member.snapshot_bytes,
     });
     MembersReply {
         members: members.collect(),

@@ -27,19 +27,22 @@ pub(super) fn quota(request: RoleQuota) -> Result<Quota, Invalid> {
 }
 
 fn amounts(field: &'static str, list: Vec<Quantity>) -> Result<Quantities, Invalid> {
-    if list.iter().any(|one| one.name.is_empty()) {
+    if list.iter().any(|quantity| quantity.name.is_empty()) {
         return Err(invalid(format!("{field}: a name must not be empty")));
     }
-    check_unique(field, list.iter().map(|one| one.name.as_str()))?;
-    Ok(list.into_iter().map(|one| (Arc::from(one.name), Scalar(one.thousandths))).collect())
+    check_unique(field, list.iter().map(|quantity| quantity.name.as_str()))?;
+    Ok(list.into_iter().map(|quantity| (Arc::from(quantity.name), Scalar(quantity.thousandths))).collect())
 }
 
 pub(super) fn priorities(request: &SetPrioritiesRequest) -> Result<SetPriorities, Invalid> {
-    let of = |name: &str, value| Priority::new(value).map_err(|error| invalid(format!("{name}: {error}")));
-    let roles = request.roles.iter().map(|one| Ok((role(&one.role)?, of(&one.role, one.priority)?)));
+    let priority =
+        |name: &str, value| Priority::new(value).map_err(|error| invalid(format!("{name}: {error}")));
+    let roles =
+        request.roles.iter().map(|entry| Ok((role(&entry.role)?, priority(&entry.role, entry.priority)?)));
     let frameworks = request.frameworks.iter();
-    let frameworks = frameworks
-        .map(|one| Ok((FrameworkId::from(one.framework.as_str()), of(&one.framework, one.priority)?)));
+    let frameworks = frameworks.map(|entry| {
+        Ok((FrameworkId::from(entry.framework.as_str()), priority(&entry.framework, entry.priority)?))
+    });
     Ok(SetPriorities {
         roles: roles.collect::<Result<_, Invalid>>()?,
         frameworks: frameworks.collect::<Result<_, Invalid>>()?,

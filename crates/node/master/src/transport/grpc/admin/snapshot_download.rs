@@ -21,6 +21,7 @@ pub(super) fn stream_file(source: &mesarch_consensus::Status, file: SnapshotFile
         cluster: source.cluster.map(|cluster| cluster.0.to_vec().into()).unwrap_or_default(),
         incarnation: source.incarnation,
     };
+
     let first = stream::once(std::future::ready(Ok(piece(Piece::Header(header)))));
     first.chain(stream::unfold(Some((file, 0)), next_piece)).boxed()
 }
@@ -33,9 +34,13 @@ type RemainingFile = Option<(SnapshotFile, u64)>;
 
 /// Returns the next chunk. The stream ends after the whole file or an error.
 async fn next_piece(rest: RemainingFile) -> Option<(Result<SnapshotPiece, Status>, RemainingFile)> {
-    let (file, at) = rest.filter(|(file, at)| *at < file.bytes())?;
+    let (file, offset) = rest?;
+    if offset >= file.bytes() {
+        return None;
+    }
+
     let reading = file.clone();
-    let read = tokio::task::spawn_blocking(move || reading.read_at(at, PIECE_BYTES)).await;
+    let read = tokio::task::spawn_blocking(move || reading.read_at(offset, PIECE_BYTES)).await;
     let data = match read.map_err(std::io::Error::other).flatten() {
         Ok(data) => data,
         Err(error) => {
@@ -43,6 +48,7 @@ async fn next_piece(rest: RemainingFile) -> Option<(Result<SnapshotPiece, Status
             return Some((Err(Status::data_loss("the snapshot cannot be read")), None));
         }
     };
-    let next = at + data.len() as u64;
+
+    let next = offset + data.len() as u64;
     Some((Ok(piece(Piece::Data(data.into()))), Some((file, next))))
 }

@@ -118,7 +118,11 @@ pub(super) fn decode_connect(packet: &[u8]) -> Option<Connect> {
     let _timeout = reader.int()?;
     let session = reader.long()?;
     let _password = reader.bytes()?;
-    (version == 0).then(|| Connect { zxid, session, has_read_only_flag: reader.flag().is_some() })
+    if version != 0 {
+        return None;
+    }
+
+    Some(Connect { zxid, session, has_read_only_flag: reader.flag().is_some() })
 }
 
 /// Returns the request with its xid, which the reply must repeat.
@@ -126,6 +130,7 @@ pub(super) fn decode_request(packet: &[u8]) -> Option<(i32, Request<'_>)> {
     let mut reader = Reader(packet);
     let xid = reader.int()?;
     let opcode = reader.int()?;
+
     let request = match opcode {
         3 => reader.read(ReadKind::Exists)?,
         4 => reader.read(ReadKind::Data)?,
@@ -191,6 +196,7 @@ pub(super) fn put_node(packet: &mut Vec<u8>, kind: ReadKind, node: &Node<'_>) {
             }
         }
     }
+
     if !matches!(kind, ReadKind::Children) {
         put_stat(packet, node);
     }

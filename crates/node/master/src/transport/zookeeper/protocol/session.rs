@@ -50,6 +50,7 @@ impl Session {
         if connect.zxid > tree.zxid() {
             return Err(SessionError::ClientAhead { seen: connect.zxid, known: tree.zxid() });
         }
+
         // Clients read zero, and any id other than their own, as "session expired".
         let id = if connect.session == 0 { new_id.max(1) } else { connect.session };
         let session = Self { tree, watches_directory: false, watches_leader: false };
@@ -65,6 +66,7 @@ impl Session {
         let (xid, request) = codec::decode_request(packet).ok_or(SessionError::Malformed)?;
         let zxid = self.tree.zxid();
         let header = |status| codec::encode_header(xid, zxid, status);
+
         let (reply, outcome) = match request {
             Request::Read { kind, path, watch } => (self.read(xid, kind, path, watch), Outcome::Answered),
             Request::SetWatches { zxid, data, children } => {
@@ -81,6 +83,7 @@ impl Session {
             Request::Write => (header(Status::NoAuth), Outcome::WriteRefused),
             Request::Close => (header(Status::Ok), Outcome::Closed),
         };
+
         output.push(reply);
         Ok(outcome)
     }
@@ -90,6 +93,7 @@ impl Session {
         if tree.zxid() == self.tree.zxid() {
             return;
         }
+
         if take(&mut self.watches_leader) {
             output.push(codec::encode_event(Event::Deleted, self.tree.leader_path()));
         }
@@ -103,9 +107,11 @@ impl Session {
         let Some(node) = self.tree.node(path) else {
             return codec::encode_header(xid, self.tree.zxid(), Status::NoNode);
         };
+
         let reads_children = matches!(kind, ReadKind::Children | ReadKind::ChildrenAndStat);
         self.watches_directory |= watch && reads_children && path == self.tree.directory();
         self.watches_leader |= watch && path == self.tree.leader_path();
+
         let mut reply = codec::encode_header(xid, self.tree.zxid(), Status::Ok);
         codec::put_node(&mut reply, kind, &node);
         reply
@@ -127,6 +133,7 @@ impl Session {
                 output.push(codec::encode_event(Event::Deleted, path));
             }
         }
+
         if !children.contains(&directory) {
             return;
         }

@@ -41,14 +41,17 @@ impl Tree {
             let data = &self.leader_data;
             return Some(Node { data, created_zxid: zxid, children_zxid: zxid, ..Node::default() });
         }
+
         let below = match path {
             "" => return None,
             "/" => self.leader_path.strip_prefix('/')?,
             _ => self.leader_path.strip_prefix(path)?.strip_prefix('/')?,
         };
+
         let mut node = Node { child: below.split('/').next(), ..Node::default() };
         if path == self.directory {
-            (node.children_zxid, node.children_version) = (zxid, (self.index % SEQUENCE_LIMIT) as i32);
+            node.children_zxid = zxid;
+            node.children_version = (self.index % SEQUENCE_LIMIT) as i32;
         }
         Some(node)
     }
