@@ -357,7 +357,7 @@ impl Agent {
             facts,
             disk_use,
             link: None,
-            decided: outputs.into_iter().map(PendingOutput::early).collect(),
+            pending: outputs.into_iter().map(PendingOutput::early).collect(),
             detached: Some(Instant::now()),
             origin,
             has_cleaned: false,
@@ -460,10 +460,10 @@ fn check_total(identity: &AgentIdentity, records: &[Record]) -> Result<(), Start
     });
     let Some(stored) = stored else { return Ok(()) };
     let brought = resources_from_v1(&identity.info.resources).unwrap_or_default();
-    match brought.contains(&stored.taken) {
-        true => Ok(()),
-        false => Err(StartError::Shrunk { brought, taken: stored.taken.clone() }),
+    if !brought.contains(&stored.taken) {
+        return Err(StartError::Shrunk { brought, taken: stored.taken.clone() });
     }
+    Ok(())
 }
 
 /// Reads or creates the agent's key. Returns `None` if security is off.

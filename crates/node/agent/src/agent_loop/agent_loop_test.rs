@@ -124,7 +124,7 @@ impl Driven {
             facts: Arc::new(facts),
             disk_use: Default::default(),
             link: None,
-            decided: outputs.into_iter().map(PendingOutput::early).collect(),
+            pending: outputs.into_iter().map(PendingOutput::early).collect(),
             detached: None,
             origin: WorkDirOrigin::new(dir.path(), Default::default()),
             has_cleaned: false,
@@ -141,13 +141,13 @@ impl Driven {
     fn link(&mut self, link: u64) -> mpsc::Receiver<FromAgent> {
         let (sender, messages) = mpsc::channel(64);
         let (open, ended) = oneshot::channel();
-        self.runner.take(Request::LinkOpened { link, master: "m:5050".into(), sender, open });
+        self.runner.handle_request(Request::LinkOpened { link, master: "m:5050".into(), sender, open });
         self._links.push(ended);
         messages
     }
 
     fn hear(&mut self, link: u64, message: MasterMessage) {
-        self.runner.take(Request::Input(Input::Master { link, fence: FENCE, message }));
+        self.runner.handle_request(Request::Input(Input::Master { link, fence: FENCE, message }));
     }
 
     /// Launches a task on the executor `E`.
@@ -206,7 +206,7 @@ impl Driven {
                 break request;
             }
         };
-        self.runner.take(request);
+        self.runner.handle_request(request);
         self.runner.flush().await.unwrap();
     }
 
@@ -227,7 +227,7 @@ impl Driven {
             subscribe: Some(Default::default()),
             ..Default::default()
         });
-        self.runner.take(Request::Subscribe {
+        self.runner.handle_request(Request::Subscribe {
             call,
             sender: None,
             content_type: ContentType::Protobuf,
@@ -314,7 +314,7 @@ async fn a_container_that_an_executor_could_not_start_counts_as_a_launch_failure
             ..Default::default()
         });
         let (reply, mut answer) = oneshot::channel();
-        driven.runner.take(Request::Call { call, sender: None, reply });
+        driven.runner.handle_request(Request::Call { call, sender: None, reply });
         answer.try_recv().unwrap().unwrap();
     }
     driven.runner.flush().await.unwrap();
@@ -344,7 +344,9 @@ async fn an_executor_receives_all_tasks_that_waited_for_its_subscription() {
     let mut driven = Driven::new();
     let _link = driven.link(1);
     driven.hear(1, MasterMessage::Attached("S1".into()));
-    (0..TASKS).for_each(|task| driven.launch(1, &format!("t{task}"), None));
+    for task in 0..TASKS {
+        driven.launch(1, &format!("t{task}"), None);
+    }
     driven.runner.flush().await.unwrap();
     let mut executor = driven.subscribe();
     driven.runner.flush().await.unwrap();

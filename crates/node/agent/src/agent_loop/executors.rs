@@ -9,7 +9,7 @@ use mesarch_mesos_api::{ContentType, executor::validate_status, link::encode_uui
 use mesarch_proto::mesos::v1::{
     AgentId, ContainerId, ExecutorInfo, FrameworkId, FrameworkInfo, KillPolicy, TaskGroupInfo, TaskId,
     TaskInfo,
-    executor::{Call, Event, call, event},
+    executor::{Call, Event, event},
     executor_info,
 };
 use mesarch_types::{TaskKey, TaskState};
@@ -36,24 +36,24 @@ impl AgentLoop {
     ) -> Result<EventStream, CallRefusal> {
         let (run, _) = self.run_of(&call, sender)?;
         let subscribe = call.subscribe.unwrap_or_default();
+        let tasks =
+            subscribe.unacknowledged_tasks.iter().map(|task| task.task_id.value.as_str().into()).collect();
+
         let now = self.clock.now().wall;
         let pid = self.containerizer.pid(&run.container);
-        let complete = |update: call::Update| {
+        let mut updates = Vec::new();
+        for update in subscribe.unacknowledged_updates {
             // Without this update, the executor can still reconnect.
             if let Err(error) = validate_status(&update.status, &call.executor_id) {
                 tracing::error!(task = update.status.task_id.value, %error, "dropping an invalid status update");
-                return None;
+                continue;
             }
-            self.encoder.renderer.complete(update.status, &run, pid, now).ok()
-        };
-        let resume = Resume {
-            tasks: subscribe
-                .unacknowledged_tasks
-                .iter()
-                .map(|task| task.task_id.value.as_str().into())
-                .collect(),
-            updates: subscribe.unacknowledged_updates.into_iter().filter_map(complete).collect(),
-        };
+            if let Ok(update) = self.encoder.renderer.complete(update.status, &run, pid, now) {
+                updates.push(update);
+            }
+        }
+        let resume = Resume { tasks, updates };
+
         let stream = self.streams.open(&run, content_type);
         self.step(Input::ExecutorSubscribed { run, resume });
         Ok(stream)
@@ -68,20 +68,24 @@ impl AgentLoop {
         if matches!(phase, RunPhase::Starting | RunPhase::Recovering) {
             return Err(CallRefusal::NotSubscribed);
         }
+
         if let Some(update) = call.update {
             let now = self.clock.now().wall;
             // The HTTP handler has already rejected updates without a uuid or with an unknown state.
             let pid = self.containerizer.pid(&run.container);
             if let Ok(update) = self.encoder.renderer.complete(update.status, &run, pid, now) {
-                let ended = update.state.is_terminal();
+                let has_ended = update.state.is_terminal();
                 self.step(Input::ExecutorUpdate { run: run.clone(), update });
-                self.limits_due.extend(ended.then_some(run));
+                if has_ended {
+                    self.limits_due.insert(run);
+                }
             }
         } else if let (Some(message), Some(link)) = (call.message, &self.link)
             && let Some(data) = admit_message(&link.messages, message.data)
         {
             self.step(Input::ExecutorMessage { executor: run.key(), data });
         }
+
         Ok(())
     }
 
@@ -104,6 +108,7 @@ impl AgentLoop {
             return Err(CallRefusal::UnknownFramework);
         }
         let view = self.core.run(&framework, &executor).ok_or(CallRefusal::UnknownExecutor)?;
+
         if sender.is_some_and(|sender| sender != view.run.container) {
             return Err(CallRefusal::OtherExecutor);
         }
@@ -124,14 +129,14 @@ impl AgentLoop {
 
     /// Sets the limits of all runs whose tasks have changed, before the new tasks start. This happens once per batch, because the
     /// limits depend on all tasks of the run, and there can be thousands.
-    pub(super) fn set_limits(&mut self, decided: &[PendingOutput]) {
-        let launches = decided.iter().filter_map(|decided| match &decided.output {
-            Output::ToExecutor(run, ExecutorEvent::Launch(_) | ExecutorEvent::LaunchGroup(_)) => {
-                Some(run.clone())
+    pub(super) fn set_limits(&mut self, pending: &[PendingOutput]) {
+        for PendingOutput { output, .. } in pending {
+            if let Output::ToExecutor(run, ExecutorEvent::Launch(_) | ExecutorEvent::LaunchGroup(_)) = output
+            {
+                self.limits_due.insert(run.clone());
             }
-            _ => None,
-        });
-        self.limits_due.extend(launches);
+        }
+
         for run in std::mem::take(&mut self.limits_due) {
             if let Some(limits) = self.limits(&run) {
                 self.containerizer.limit(&run, &limits);
@@ -147,15 +152,23 @@ impl AgentLoop {
         let executor = executor.and_then(|facts| ExecutorInfo::decode(facts.spec.info.clone()).ok());
         let live = durable.tasks_of(run).filter(|(_, task)| !task.state.is_terminal());
         let tasks: Vec<_> = live.filter_map(|(_, task)| TaskInfo::decode(task.info.clone()).ok()).collect();
-        let own = executor.map(|info| info.resources).unwrap_or_default();
-        (!tasks.is_empty()).then(|| Limits::new(&own, &tasks))
+        if tasks.is_empty() {
+            return None;
+        }
+
+        let executor_resources = executor.map(|info| info.resources).unwrap_or_default();
+        Some(Limits::new(&executor_resources, &tasks))
     }
 
     /// Replaces the secrets in the variables of an executor by their values, which the agent has stored with its tasks.
     pub(super) fn reveal_secrets(&self, start: &mut mesarch_agent_core::StartExecutor) {
-        let first = self.core.durable().tasks_of(&start.run).next().filter(|_| !start.executor.command);
-        if let Some(executor) =
-            first.and_then(|(_, task)| self.facts.secrets.reveal(&task.info).ok()?.executor)
+        if start.executor.command {
+            return;
+        }
+
+        if let Some((_, first_task)) = self.core.durable().tasks_of(&start.run).next()
+            && let Ok(revealed) = self.facts.secrets.reveal(&first_task.info)
+            && let Some(executor) = revealed.executor
         {
             start.executor.info = executor.encode_to_vec().into();
         }
@@ -173,10 +186,12 @@ impl AgentLoop {
         if event.r#type() == event::Type::Shutdown {
             self.waiting_launches.remove_stream(run, stream);
         }
+
         let gpus = self.gpus.assign(&run.container, launched_mut(&mut event), self.core.durable());
         let Some(directories) = self.directories(run, launched(&event), gpus) else {
             return self.write_to_executor(run, stream, &event);
         };
+
         let (launch, removed) = self.waiting_launches.add(run, stream, event);
         let requests = self.request_sender.clone();
         self.tasks.spawn("directories of tasks", async move {
@@ -224,32 +239,32 @@ impl AgentLoop {
         let event = match event {
             ExecutorEvent::Subscribed => {
                 let subscribed = Some(self.subscribed(run)?);
-                Event { subscribed, ..of(event::Type::Subscribed) }
+                Event { subscribed, ..empty_event(event::Type::Subscribed) }
             }
             ExecutorEvent::Launch(info) => {
                 let launch = Some(event::Launch { task: self.facts.secrets.reveal(&info)? });
-                Event { launch, ..of(event::Type::Launch) }
+                Event { launch, ..empty_event(event::Type::Launch) }
             }
             ExecutorEvent::LaunchGroup(infos) => {
                 let tasks =
                     infos.iter().map(|info| self.facts.secrets.reveal(info)).collect::<Result<_, _>>()?;
                 let launch_group = Some(event::LaunchGroup { task_group: TaskGroupInfo { tasks } });
-                Event { launch_group, ..of(event::Type::LaunchGroup) }
+                Event { launch_group, ..empty_event(event::Type::LaunchGroup) }
             }
             ExecutorEvent::Kill(task, policy) => {
                 let policy = if policy.is_empty() { None } else { Some(KillPolicy::decode(policy)?) };
                 let kill = Some(event::Kill { task_id: task_id(task), kill_policy: policy });
-                Event { kill, ..of(event::Type::Kill) }
+                Event { kill, ..empty_event(event::Type::Kill) }
             }
             ExecutorEvent::Acknowledged(task, uuid) => {
                 let acknowledged =
                     Some(event::Acknowledged { task_id: task_id(task), uuid: encode_uuid(uuid) });
-                Event { acknowledged, ..of(event::Type::Acknowledged) }
+                Event { acknowledged, ..empty_event(event::Type::Acknowledged) }
             }
             ExecutorEvent::Message(data) => {
-                Event { message: Some(event::Message { data }), ..of(event::Type::Message) }
+                Event { message: Some(event::Message { data }), ..empty_event(event::Type::Message) }
             }
-            ExecutorEvent::Shutdown => of(event::Type::Shutdown),
+            ExecutorEvent::Shutdown => empty_event(event::Type::Shutdown),
         };
         Ok(event)
     }
@@ -261,6 +276,7 @@ impl AgentLoop {
         let framework_id = Some(FrameworkId { value: run.framework.to_string() });
         let mut agent_info = self.encoder.identity.info.clone();
         agent_info.id = self.core.id().map(|id| AgentId { value: id.to_string() });
+
         Ok(event::Subscribed {
             executor_info: ExecutorInfo {
                 framework_id: framework_id.clone(),
@@ -284,20 +300,20 @@ impl AgentLoop {
         tasks: &[TaskInfo],
         gpus: io::Result<Vec<GpuFile>>,
     ) -> Option<BoxFuture<'static, io::Result<()>>> {
-        let in_group = |task: &TaskInfo| {
-            task.executor.as_ref().is_some_and(|own| own.r#type() == executor_info::Type::Default)
-        };
         let has_disk = |task: &TaskInfo| task.resources.iter().any(|resource| resource.disk.is_some());
         let has_gpus = gpus.as_ref().map_or(true, |files| !files.is_empty());
-        if !has_gpus && !tasks.iter().any(|task| in_group(task) || has_disk(task)) {
+        if !has_gpus && !tasks.iter().any(|task| is_in_group(task) || has_disk(task)) {
             return None;
         }
+
         let framework = self.core.durable().frameworks.get(&run.framework);
         let framework = framework.and_then(|facts| FrameworkInfo::decode(facts.spec.info.clone()).ok());
         let framework = framework.unwrap_or_default();
         let sandbox = SandboxPaths::new(&self.facts.work_dir, self.core.id()?, run).sandbox;
-        let shares = tasks.iter().flat_map(|task| &task.resources).any(|resource| resource.shared.is_some());
-        let in_use = if shares { self.volumes_in_use(run, tasks) } else { Vec::new() };
+        let has_shared_volume =
+            tasks.iter().flat_map(|task| &task.resources).any(|resource| resource.shared.is_some());
+        let in_use = if has_shared_volume { self.volumes_in_use(run, tasks) } else { Vec::new() };
+
         let containerizer = self.containerizer.clone();
         let tasks = tasks.to_vec();
         let prepare = async move {
@@ -305,20 +321,22 @@ impl AgentLoop {
             for task in &tasks {
                 containerizer.volumes().open_all(containerizer.work_dir(), &task.resources).await?;
             }
-            let link = move || {
+
+            let link = move || -> io::Result<()> {
                 gpus::record(containerizer.work_dir(), &gpus)?;
-                tasks.iter().try_for_each(|task| {
+                for task in &tasks {
                     let mut directory = sandbox.clone();
-                    if in_group(task) {
+                    if is_in_group(task) {
                         directory = task_directory(&sandbox, &task.task_id.value);
                         std::fs::create_dir_all(&directory)?;
                     }
-                    containerizer.link_volumes(&directory, task, &framework, &in_use)
-                })
+                    containerizer.link_volumes(&directory, task, &framework, &in_use)?;
+                }
+                Ok(())
             };
-            let missing = |_| io::Error::new(io::ErrorKind::TimedOut, "a disk does not answer");
+            let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "a disk does not answer");
             let linked = timeout(DIRECTORIES_WITHIN, tokio::task::spawn_blocking(link)).await;
-            linked.map_err(missing)?.map_err(io::Error::other).flatten()
+            linked.map_err(timed_out)?.map_err(io::Error::other).flatten()
         };
         Some(prepare.boxed())
     }
@@ -332,6 +350,7 @@ impl AgentLoop {
         let earlier = durable.tasks.iter().filter(|(key, task)| {
             !task.state.is_terminal() && (task.state != TaskState::Staging || Some(key.launch) < first)
         });
+
         let infos = earlier.filter_map(|(_, task)| TaskInfo::decode(task.info.clone()).ok());
         let resources = infos.flat_map(|task| task.resources);
         resources
@@ -345,9 +364,13 @@ impl AgentLoop {
     /// Sends a heartbeat, unless the executor has a newer stream.
     pub(super) fn heartbeat(&mut self, run: &Run, stream: u64) {
         if self.streams.is_present(run, stream) {
-            self.streams.send(run, &of(event::Type::Heartbeat));
+            self.streams.send(run, &empty_event(event::Type::Heartbeat));
         }
     }
+}
+
+fn is_in_group(task: &TaskInfo) -> bool {
+    task.executor.as_ref().is_some_and(|executor| executor.r#type() == executor_info::Type::Default)
 }
 
 fn launched_mut(event: &mut Event) -> &mut [TaskInfo] {
@@ -365,6 +388,6 @@ pub(super) fn launched(event: &Event) -> &[TaskInfo] {
     alone.or(group).unwrap_or_default()
 }
 
-fn of(kind: event::Type) -> Event {
+fn empty_event(kind: event::Type) -> Event {
     Event { r#type: Some(kind as i32), ..Default::default() }
 }

@@ -78,11 +78,11 @@ pub(crate) struct AgentLoop {
     pub(crate) disk_use: DiskUse,
     pub(crate) link: Option<LeaderConnection>,
     pub(crate) waiting_launches: WaitingLaunches,
-    /// Sender for requests that the runner sends to itself.
+    /// Sender for requests that the main loop sends to itself.
     pub(crate) request_sender: mpsc::Sender<Request>,
     pub(crate) tasks: Tasks,
     /// Outputs that have not been performed yet.
-    pub(crate) decided: Vec<PendingOutput>,
+    pub(crate) pending: Vec<PendingOutput>,
     /// The time since which no leader is attached.
     pub(crate) detached: Option<Instant>,
     /// The origin of the work directory.
@@ -106,13 +106,13 @@ pub(crate) struct AgentLoop {
 pub(crate) struct PendingOutput {
     output: Output,
     /// Number of the link or stream; `None` if the output is not a message.
-    on: Option<u64>,
+    connection: Option<u64>,
 }
 
 impl PendingOutput {
     /// Wraps an output that was created before any link or stream existed.
     pub(crate) fn early(output: Output) -> Self {
-        Self { output, on: None }
+        Self { output, connection: None }
     }
 }
 
@@ -150,8 +150,10 @@ impl AgentLoop {
         for state in mesarch_types::TaskState::ALL.into_iter().filter(|state| state.is_terminal()) {
             ::metrics::counter!(metrics::TASK_OUTCOMES, "state" => state.name()).increment(0);
         }
+
         self.progress.begin();
         self.flush().await?;
+
         let mut batch = Vec::with_capacity(BATCH_MAX);
         loop {
             let wake = self.core.next_wake().map(|wake| self.clock.at(wake));
@@ -161,19 +163,24 @@ impl AgentLoop {
                     None => std::future::pending().await,
                 }
             };
+
             self.progress.end();
             tokio::select! {
-                taken = self.requests.recv_many(&mut batch, BATCH_MAX) => {
-                    if taken == 0 {
+                received = self.requests.recv_many(&mut batch, BATCH_MAX) => {
+                    if received == 0 {
                         return Err(LoopEnd::Broken);
                     }
                 }
                 () = timer => self.step(Input::Timer),
             }
+
             self.progress.begin();
             let stops = batch.iter().any(|request| matches!(request, Request::Stop));
-            batch.drain(..).for_each(|request| self.take(request));
+            for request in batch.drain(..) {
+                self.handle_request(request);
+            }
             self.flush().await?;
+
             if stops {
                 self.announce_restart().await;
                 return Err(LoopEnd::Stopped);
@@ -182,23 +189,25 @@ impl AgentLoop {
                 self.retire();
                 self.flush().await?;
             }
-            match (self.core.ended(), &self.link) {
-                (None, _) => {}
-                (Some(shutdown), _) if !self.has_retired() => {
+
+            if let Some(shutdown) = self.core.ended() {
+                if !self.has_retired() {
                     return Err(LoopEnd::ShutDown(shutdown.clone()));
                 }
-                (Some(_), link) => {
-                    // The leader closes the link when it has removed this agent.
-                    if let Some(link) = link
-                        && tokio::time::timeout(UNREGISTER_WITHIN, link.sender.closed()).await.is_err()
-                    {
-                        tracing::warn!(
-                            "the leader has not confirmed the unregistration; frameworks may see this agent as unreachable instead"
-                        );
-                    }
-                    return Err(LoopEnd::Retired);
-                }
+                self.wait_for_unregistration().await;
+                return Err(LoopEnd::Retired);
             }
+        }
+    }
+
+    /// Waits until the leader closes the link, which it does when it has removed this agent.
+    async fn wait_for_unregistration(&mut self) {
+        if let Some(link) = &self.link
+            && tokio::time::timeout(UNREGISTER_WITHIN, link.sender.closed()).await.is_err()
+        {
+            tracing::warn!(
+                "the leader has not confirmed the unregistration; frameworks may see this agent as unreachable instead"
+            );
         }
     }
 
@@ -207,11 +216,17 @@ impl AgentLoop {
     pub(crate) fn adopt(&self) {
         self.publish_live_tasks();
         self.containerizer.resume_removals();
+
         let rebooted = origin::has_rebooted(&self.facts.work_dir);
         let runs: Vec<_> = self.core.runs().map(|view| run_meta(&self.facts.work_dir, &view.run)).collect();
-        let noted = fs::read_dir(runs_meta(&self.facts.work_dir)).into_iter().flatten().flatten();
-        // The previous process may have ended before it deleted these.
-        noted.map(|entry| entry.path()).filter(|path| !runs.contains(path)).for_each(delete_meta);
+        for entry in fs::read_dir(runs_meta(&self.facts.work_dir)).into_iter().flatten().flatten() {
+            // The previous process may have ended before it deleted the directory of an ended run.
+            let meta = entry.path();
+            if !runs.contains(&meta) {
+                delete_meta(meta);
+            }
+        }
+
         let earlier = self.core.runs().filter(|view| view.phase != RunPhase::Starting);
         for view in earlier {
             let facts = self.core.durable().runs.get(&view.run.key());
@@ -224,12 +239,12 @@ impl AgentLoop {
 
     pub(crate) fn step(&mut self, input: Input) {
         for output in self.core.step(self.clock.now(), input) {
-            let on = match &output {
+            let connection = match &output {
                 Output::ToMaster(_) => self.link_number(),
                 Output::ToExecutor(run, _) => self.streams.number(run),
                 _ => None,
             };
-            self.decided.push(PendingOutput { output, on });
+            self.pending.push(PendingOutput { output, connection });
         }
     }
 
@@ -237,7 +252,7 @@ impl AgentLoop {
         self.link.as_ref().map(|link| link.number)
     }
 
-    fn take(&mut self, request: Request) {
+    fn handle_request(&mut self, request: Request) {
         // Failed replies are ignored, because the caller has gone away.
         match request {
             Request::Input(input) => self.step(input),
@@ -249,8 +264,8 @@ impl AgentLoop {
                 Retirement::Started { .. } => {}
             },
             Request::LinkOpened { sender, open, .. } if self.has_retired() => {
-                (self.link, self.retirement) =
-                    (None, Retirement::Started { _unused_link: Some((sender, open)) });
+                self.link = None;
+                self.retirement = Retirement::Started { _unused_link: Some((sender, open)) };
             }
             Request::LinkOpened { link, master, sender, open } => {
                 let messages = ByteBudget::new(LINK_MESSAGES_BYTES_MAX);
@@ -263,9 +278,9 @@ impl AgentLoop {
             }
             Request::Call { call, sender, reply } => {
                 let is_message = call.message.is_some();
-                let taken = self.call(*call, sender);
-                self.calls.count(is_message, taken.is_ok());
-                let _ = reply.send(taken);
+                let result = self.call(*call, sender);
+                self.calls.count(is_message, result.is_ok());
+                let _ = reply.send(result);
             }
             Request::RefuseExecutor { container, message } => self.refuse_executor(&container, message),
             Request::Drained { key } => self.history.drained(&key),
@@ -287,12 +302,14 @@ impl AgentLoop {
     /// Stores all pending records, and then performs the other outputs.
     async fn flush(&mut self) -> Result<(), LoopEnd> {
         loop {
-            let decided = std::mem::take(&mut self.decided);
-            let stored = |decided: &PendingOutput| match &decided.output {
-                Output::Persist(record) => Some(record.clone()),
-                _ => None,
-            };
-            let records: Vec<Record> = decided.iter().filter_map(stored).collect();
+            let pending = std::mem::take(&mut self.pending);
+            let mut records: Vec<Record> = Vec::new();
+            for PendingOutput { output, .. } in &pending {
+                if let Output::Persist(record) = output {
+                    records.push(record.clone());
+                }
+            }
+
             if !records.is_empty() {
                 for record in &records {
                     self.note_outcome(record);
@@ -301,17 +318,20 @@ impl AgentLoop {
                 if records.iter().any(starts_or_ends_task) {
                     self.publish_live_tasks();
                 }
-                self.store(records, &decided).await?;
+                self.store(records, &pending).await?;
             }
+
             if std::mem::take(&mut self.has_cleaned) {
                 self.reserve_space().await?;
             }
-            self.perform(decided);
+
+            self.perform(pending);
             // The kill of a waiting launch leads to further outputs.
-            if self.decided.is_empty() {
+            if self.pending.is_empty() {
                 break;
             }
         }
+
         self.measure();
         Ok(())
     }
@@ -351,6 +371,7 @@ impl AgentLoop {
                 "cannot unregister without a leader; the masters will report this agent as unreachable"
             );
         }
+
         self.retirement = Retirement::Started { _unused_link: None };
         self.step(Input::Shutdown(Shutdown { reason: "retired".into(), is_gone: false }));
     }
@@ -362,6 +383,7 @@ impl AgentLoop {
         if update.state.is_terminal() {
             ::metrics::counter!(metrics::TASK_OUTCOMES, "state" => update.state.name()).increment(1);
         }
+
         if let Some(why) = launch_failure(update) {
             self.launch_failures += 1;
             ::metrics::counter!(metrics::LAUNCH_FAILURES).increment(1);
@@ -375,10 +397,11 @@ impl AgentLoop {
         }
     }
 
-    fn perform(&mut self, decided: Vec<PendingOutput>) {
-        self.set_limits(&decided);
+    fn perform(&mut self, pending: Vec<PendingOutput>) {
+        self.set_limits(&pending);
+
         let mut messages = Vec::new();
-        for PendingOutput { output, on } in decided {
+        for PendingOutput { output, connection } in pending {
             match output {
                 Output::Persist(_) => {}
                 Output::Volumes { made, gone } => self.align_volumes(&made, &gone),
@@ -393,12 +416,12 @@ impl AgentLoop {
                 }
                 Output::KillExecutor(run) => self.containerizer.kill(&run),
                 Output::ToExecutor(run, event) => {
-                    if on.is_some() && on == self.streams.number(&run) {
+                    if connection.is_some() && connection == self.streams.number(&run) {
                         self.send_event(&run, event);
                     }
                 }
                 Output::ToMaster(message) => {
-                    if on.is_some() && on == self.link_number() {
+                    if connection.is_some() && connection == self.link_number() {
                         self.queue(&mut messages, message);
                     }
                 }
@@ -408,6 +431,7 @@ impl AgentLoop {
                 }
             }
         }
+
         self.send(messages);
     }
 
@@ -421,8 +445,12 @@ impl AgentLoop {
     /// Sends messages to the leader. If the queue is full, the agent closes the link and repeats everything on the next
     /// one.
     fn send(&mut self, messages: Vec<from_agent::Kind>) {
+        if self.has_retired() {
+            return;
+        }
+
         for kind in messages {
-            let Some(link) = self.link.as_ref().filter(|_| !self.has_retired()) else { return };
+            let Some(link) = &self.link else { return };
             if link.sender.try_send(FromAgent { kind: Some(kind) }).is_err() {
                 tracing::warn!(link = link.number, "closing the link to the leader: its queue is full");
                 self.link = None;
@@ -460,6 +488,7 @@ impl AgentLoop {
         if !attached {
             self.detached.get_or_insert_with(Instant::now);
         }
+
         ::metrics::gauge!(metrics::ATTACHED).set(f64::from(u8::from(attached)));
         ::metrics::gauge!(metrics::EXECUTORS).set(self.core.durable().runs.len() as f64);
         ::metrics::gauge!(metrics::TASKS).set(self.core.durable().tasks.len() as f64);

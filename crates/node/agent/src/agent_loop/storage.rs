@@ -21,36 +21,41 @@ use crate::{
 /// Pause before the next attempt to write to a full disk.
 const FULL_PAUSE: Duration = Duration::from_secs(5);
 /// Maximum number of outputs that wait for free space. At the limit, the agent processes no further requests.
-const DECIDED_MAX: usize = 65_536;
+const PENDING_MAX: usize = 65_536;
 
-type Written = Result<(), CheckpointError>;
+type WriteResult = Result<(), CheckpointError>;
 
 impl AgentLoop {
-    /// Stores the records of `decided`. If the disk is full, the agent continues in the space that the checkpoint has reserved.
+    /// Stores the records of `pending`. If the disk is full, the agent continues in the space that the checkpoint has reserved.
     /// Without such space, it waits until a kill, the deletion of old sandboxes or an operator has freed some.
     pub(super) async fn store(
         &mut self,
         records: Vec<Record>,
-        decided: &[PendingOutput],
+        pending: &[PendingOutput],
     ) -> Result<(), LoopEnd> {
         let checkpoint = self.checkpoint.take().ok_or(LoopEnd::Broken)?;
         let began = Instant::now();
         // Until the end of a run is stored, a missing directory means that the run has never started.
         let ended: Vec<PathBuf> = records.iter().filter_map(|record| self.meta_of_ended(record)).collect();
-        let all = checkpoint.wants_compaction().then(|| self.core.snapshot());
+
+        let snapshot = if checkpoint.wants_compaction() { Some(self.core.snapshot()) } else { None };
         let (mut checkpoint, mut written) = write(checkpoint, move |checkpoint| {
             // The snapshot includes these records. If it cannot be written for lack of space or files, the old log may still accept them.
-            match all.map(|all| checkpoint.compact(&all)) {
-                Some(compacted) if shortage(&compacted).is_none() => compacted,
-                _ => checkpoint.append(&records),
+            if let Some(snapshot) = snapshot {
+                let compacted = checkpoint.compact(&snapshot);
+                if shortage(&compacted).is_none() {
+                    return compacted;
+                }
             }
+            checkpoint.append(&records)
         })
         .await?;
+
         if let Some(error) = shortage(&written) {
             tracing::warn!(work_dir = %self.facts.work_dir.display(), %error, "cannot extend the log; rewriting it in reserved space");
             // Later requests change the core, but their records are stored later.
-            let all = Arc::new(self.core.snapshot());
-            (checkpoint, written) = compact(checkpoint, &all).await?;
+            let snapshot = Arc::new(self.core.snapshot());
+            (checkpoint, written) = compact(checkpoint, &snapshot).await?;
             while let Some(error) = shortage(&written) {
                 tracing::error!(
                     work_dir = %self.facts.work_dir.display(),
@@ -58,20 +63,26 @@ impl AgentLoop {
                     "cannot store anything, so tasks can only be killed; if the disk is full, kill the task that has filled it, or delete \
                      files on it"
                 );
-                self.kill_early(decided);
+                self.kill_early(pending);
                 self.progress.end();
-                self.take_kills().await;
+                self.wait_for_space().await;
                 self.progress.begin();
-                (checkpoint, written) = compact(checkpoint, &all).await?;
+                (checkpoint, written) = compact(checkpoint, &snapshot).await?;
             }
         }
         written?;
         self.checkpoint = Some(checkpoint);
+
         if !ended.is_empty() {
-            let deleted = tokio::task::spawn_blocking(move || ended.into_iter().for_each(delete_meta));
+            let deleted = tokio::task::spawn_blocking(move || {
+                for meta in ended {
+                    delete_meta(meta);
+                }
+            });
             deleted.await.map_err(|_| LoopEnd::Broken)?;
         }
         ::metrics::histogram!(metrics::CHECKPOINT_SECONDS).record(began.elapsed().as_secs_f64());
+
         if self.encoder.renderer.agent.as_ref() != self.core.id() {
             self.encoder.renderer.agent = self.core.id().cloned();
             self.facts.set_id(self.core.id().cloned());
@@ -93,28 +104,29 @@ impl AgentLoop {
     }
 
     /// Waits for free space. Meanwhile, the core processes requests, but only kills have an effect.
-    async fn take_kills(&mut self) {
+    async fn wait_for_space(&mut self) {
         let pause = tokio::time::sleep(FULL_PAUSE);
         tokio::pin!(pause);
         loop {
-            let taken = self.decided.len();
+            let old_len = self.pending.len();
             tokio::select! {
                 () = &mut pause => return,
-                Some(request) = self.requests.recv(), if taken < DECIDED_MAX => self.take(request),
+                Some(request) = self.requests.recv(), if old_len < PENDING_MAX => self.handle_request(request),
             }
-            self.kill_early(self.decided.get(taken..).unwrap_or_default());
+            self.kill_early(self.pending.get(old_len..).unwrap_or_default());
         }
     }
 
     /// Kills executors before the earlier records are stored, because one of their tasks may have filled the disk. Executors with
     /// other tasks continue.
-    fn kill_early(&self, decided: &[PendingOutput]) {
-        for PendingOutput { output, .. } in decided {
+    fn kill_early(&self, pending: &[PendingOutput]) {
+        for PendingOutput { output, .. } in pending {
             let (run, killed) = match output {
                 Output::KillExecutor(run) | Output::ToExecutor(run, ExecutorEvent::Shutdown) => (run, None),
                 Output::ToExecutor(run, ExecutorEvent::Kill(task, _)) => (run, Some(task)),
                 _ => continue,
             };
+
             let mut tasks = self.core.durable().tasks_of(run).filter(|(_, task)| !task.state.is_terminal());
             if killed.is_none_or(|killed| tasks.all(|(key, _)| key.task == *killed)) {
                 self.containerizer.kill(run);
@@ -131,16 +143,19 @@ impl AgentLoop {
     }
 }
 
-async fn compact(checkpoint: Checkpoint, all: &Arc<Vec<Record>>) -> Result<(Checkpoint, Written), LoopEnd> {
-    let all = all.clone();
-    write(checkpoint, move |checkpoint| checkpoint.compact(&all)).await
+async fn compact(
+    checkpoint: Checkpoint,
+    snapshot: &Arc<Vec<Record>>,
+) -> Result<(Checkpoint, WriteResult), LoopEnd> {
+    let snapshot = snapshot.clone();
+    write(checkpoint, move |checkpoint| checkpoint.compact(&snapshot)).await
 }
 
 /// Lends the checkpoint to a thread for blocking work.
 async fn write(
     mut checkpoint: Checkpoint,
-    work: impl FnOnce(&mut Checkpoint) -> Written + Send + 'static,
-) -> Result<(Checkpoint, Written), LoopEnd> {
+    work: impl FnOnce(&mut Checkpoint) -> WriteResult + Send + 'static,
+) -> Result<(Checkpoint, WriteResult), LoopEnd> {
     let written = tokio::task::spawn_blocking(move || {
         let written = work(&mut checkpoint);
         (checkpoint, written)
@@ -148,6 +163,6 @@ async fn write(
     written.await.map_err(|_| LoopEnd::Broken)
 }
 
-fn shortage(written: &Written) -> Option<&io::Error> {
+fn shortage(written: &WriteResult) -> Option<&io::Error> {
     written.as_ref().err()?.shortage()
 }

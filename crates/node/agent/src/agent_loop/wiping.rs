@@ -24,15 +24,17 @@ impl AgentLoop {
     pub(super) fn align_volumes(&self, made: &Resources, gone: &Resources) {
         let path = |volume: &Resource| volume_paths::path(&self.facts.work_dir, volume);
         let volumes = self.containerizer.volumes().clone();
-        let mut paths = Vec::new();
         // This also includes volumes from earlier calls.
         volumes.set_wiping(self.core.durable().resources.gone.iter().filter_map(path).collect());
+
+        let mut paths = Vec::new();
         for volume in made.iter().filter(|resource| resource.is_persistent()) {
             match path(volume) {
                 Some(path) => paths.push(path),
                 None => tracing::error!(%volume, "the volume has no valid path on this agent"),
             }
         }
+
         // A task that needs a volume earlier creates it itself.
         self.tasks.spawn("creation of volumes", async move {
             for path in paths {
@@ -41,6 +43,7 @@ impl AgentLoop {
                 }
             }
         });
+
         for gone in volumes::by_disk(&self.facts.work_dir, gone) {
             self.wipe(gone);
         }
@@ -72,6 +75,7 @@ async fn wipe(work_dir: PathBuf, gone: Resources, lock: Option<Arc<File>>) -> io
         volumes::delete(wiped);
         result
     });
+
     loop {
         match timeout(WARN_INTERVAL, &mut job).await {
             Ok(done) => return done.map_err(io::Error::other).flatten(),

@@ -107,8 +107,15 @@ impl Authenticator {
         masters: WatchedMasters,
         tasks: Tasks,
     ) -> Arc<Self> {
-        let (cache, failures) = Default::default();
-        Arc::new(Self { mode, identity, tokens, masters, cache, failures, tasks })
+        Arc::new(Self {
+            mode,
+            identity,
+            tokens,
+            masters,
+            cache: Mutex::default(),
+            failures: FailedLogins::default(),
+            tasks,
+        })
     }
 
     /// Returns true if the executor API accepts this header.
@@ -124,31 +131,37 @@ impl Authenticator {
         let identity = self.identity.as_ref().filter(|identity| identity.generation() > 0);
         let is_master = identity.is_some_and(|own| own.has_certified(&client.peer, MachineRole::Master));
         let has_no_credential = header.is_none_or(|header| SandboxUser::parse(header).is_some());
-        if let Some(key) = client.peer.fingerprint().filter(|_| is_master && has_no_credential) {
+        if let Some(key) = client.peer.fingerprint()
+            && is_master
+            && has_no_credential
+        {
             return self.master(key, header.unwrap_or_default()).await;
         }
         if let Some(container) = header.and_then(|header| self.tokens.verify(header)) {
             return Ok(Arc::new(Caller::new(CallerKind::Executor(container), Arc::default())));
         }
+
         let Some(header) = header else { return self.anonymous(AuthenticationError::Missing) };
         if identity.is_none() {
             return self.anonymous(AuthenticationError::Unavailable(
                 "this agent has not joined its cluster yet".to_owned(),
             ));
         }
+
         let request = AuthenticateRequest { authorization: header.to_vec().into(), ..Default::default() };
-        // Before the cache, which would otherwise confirm guessed passwords without a limit.
         let user = user_of_password(header);
         let hash = hash_of(&request);
         let source = &client.login_source();
-        if let Some(wait) =
-            user.as_deref().and_then(|user| self.failures.wait(source, Some(user), Instant::now()))
+        // Check the rate limit before the cache, which would otherwise confirm any number of guesses.
+        if let Some(user) = user.as_deref()
+            && let Some(wait) = self.failures.wait(source, Some(user), Instant::now())
         {
             return Err(AuthenticationError::TooManyFailures(wait));
         }
         if let Some(caller) = self.cache.lock().get(&hash) {
             return Ok(caller.clone());
         }
+
         let answer = self.ask_masters(&request).await;
         match (&user, &answer) {
             (None, _) | (_, Err(AuthenticationError::Unavailable(_))) => {}
@@ -159,7 +172,10 @@ impl Authenticator {
                 self.failures.remember_wrong(source, user, hash, Instant::now());
             }
         }
-        answer.inspect(|caller| self.remember(request, caller))
+
+        let caller = answer?;
+        self.remember(request, &caller);
+        Ok(caller)
     }
 
     /// Checks that a key with the certificate of a master belongs to a member.
@@ -173,13 +189,17 @@ impl Authenticator {
         if let Some(caller) = self.cache.lock().get(&hash_of(&request)) {
             return Ok(caller.clone());
         }
-        self.ask_masters(&request).await.inspect(|caller| self.remember(request, caller))
+
+        let caller = self.ask_masters(&request).await?;
+        self.remember(request, &caller);
+        Ok(caller)
     }
 
     fn remember(self: &Arc<Self>, request: AuthenticateRequest, caller: &Arc<Caller>) {
         if caller.kind == CallerKind::Anonymous {
             return;
         }
+
         let mut cache = self.cache.lock();
         if cache.len() >= CACHED_MAX {
             cache.clear();
@@ -194,6 +214,7 @@ impl Authenticator {
         let mut confirmed = Instant::now();
         tokio::time::sleep(CACHE_FOR).await;
         self.cache.lock().remove(&hash_of(&request));
+
         while let Some((revoked, before)) =
             caller.upgrade().map(|caller| (caller.revoked.clone(), caller.permissions.clone()))
         {
@@ -223,7 +244,11 @@ impl Authenticator {
 
     /// Sends a record for the audit trail to the leader. Does not wait, so that a cluster without a leader can be diagnosed.
     pub(crate) fn record(&self, record: RecordRequest) {
-        let clients = if self.identity.is_some() { self.clients() } else { return };
+        if self.identity.is_none() {
+            return;
+        }
+
+        let clients = self.clients();
         self.tasks.spawn("record for the audit trail", async move {
             for mut client in clients {
                 if let Ok(Ok(_)) = tokio::time::timeout(ANSWER_WITHIN, client.record(record.clone())).await {
@@ -267,6 +292,7 @@ impl Authenticator {
         if reply.principal.is_empty() {
             return self.anonymous(AuthenticationError::Invalid);
         }
+
         let permissions = Permissions::from_bytes(&reply.permissions);
         let permissions = permissions
             .ok_or_else(|| AuthenticationError::Unavailable("cannot read the master's answer".to_owned()))?;

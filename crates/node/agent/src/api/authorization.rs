@@ -62,6 +62,7 @@ impl HandlerContext {
         if self.caller.permissions.allows_all(action) {
             return Ok(());
         }
+
         let owners = self.owners(|run| run.container.as_str() == root).await?;
         permissions::check_owners(&self.caller, action, &owners).map_err(forbidden)
     }
@@ -71,6 +72,7 @@ impl HandlerContext {
         if self.caller.permissions.allows_all(Action::AccessSandbox) {
             return Ok(());
         }
+
         let mut owners = Vec::new();
         if let Some(sandbox) = files::sandbox_of(&self.facts, path) {
             owners = self.owners(|run| sandbox.may_be_of(self.facts.id().as_ref(), run)).await?;
@@ -83,6 +85,7 @@ impl HandlerContext {
                 owners.extend(self.blocking(find).await?);
             }
         }
+
         permissions::check_owners(&self.caller, Action::AccessSandbox, &owners).map_err(forbidden)
     }
 
@@ -107,6 +110,7 @@ impl HandlerContext {
         let target = LaunchTarget { container, executor_user, task_user, roles: &roles, is_privileged };
         let user = permissions::check_launch(&self.caller, actions, &target, command.user.as_deref())
             .map_err(forbidden)?;
+
         if !matches!(self.caller.kind, CallerKind::Executor(_)) {
             let principal = self.caller.name();
             tracing::info!(principal, %container, user, command = command.value(), "starting a command in the container of a task");
@@ -120,6 +124,7 @@ impl HandlerContext {
                 command: command_line(command),
             });
         }
+
         let user = user.to_owned();
         Ok(SessionRights { user, roles, is_privileged })
     }
@@ -135,19 +140,24 @@ impl HandlerContext {
 /// Returns the owner of a sandbox with this user id, if the id is that of a team. `teams` are the caller's. Blocking.
 fn team_with_id(teams: Vec<Team>, id: u32) -> Option<Owner> {
     let has_id = |team: &Team| users::find(&team.unix_user).is_ok_and(|user| user.uid.as_raw() == id);
-    let of_caller =
-        teams.into_iter().find(has_id).map(|team| Owner { user: team.unix_user, roles: vec![team.name] });
+    if let Some(team) = teams.into_iter().find(has_id) {
+        return Some(Owner { user: team.unix_user, roles: vec![team.name] });
+    }
+
     // A master that reads for the web UI has no teams, but the permission for one user.
-    of_caller
-        .or_else(|| team_user_id(&id.to_string()).map(|_| Owner { user: id.to_string(), roles: Vec::new() }))
+    team_user_id(&id.to_string()).map(|_| Owner { user: id.to_string(), roles: Vec::new() })
 }
 
 /// Returns the beginning of a command with its arguments.
 fn command_line(command: &CommandInfo) -> String {
     /// Maximum length, in characters.
     const CHARS_MAX: usize = 500;
+    if command.shell() {
+        return command.value().chars().take(CHARS_MAX).collect();
+    }
+
     // The first argument repeats the name of the program.
-    let arguments = command.arguments.iter().skip(1).filter(|_| !command.shell());
+    let arguments = command.arguments.iter().skip(1);
     let arguments = arguments.flat_map(|argument| std::iter::once(' ').chain(argument.chars()));
     command.value().chars().chain(arguments).take(CHARS_MAX).collect()
 }
@@ -241,6 +251,7 @@ impl AgentSnapshot {
         if view == View::Metrics {
             return;
         }
+
         let filter = ReadFilter { permissions, view };
         self.shows_flags = permissions.allows(Action::ViewFlags, None);
         let offered = &mut self.identity.info.resources;
@@ -249,10 +260,12 @@ impl AgentSnapshot {
         if filter.sees_all() {
             return;
         }
+
         self.history.retain(
             |framework, executor| filter.sees_executor(framework, &executor.info),
             |framework, task| filter.sees_task(framework, task),
         );
+
         let durable = self.core.durable_for_readers();
         durable.frameworks.retain(|_, facts| filter.sees_framework(&facts.spec));
         let frameworks = &durable.frameworks;
@@ -261,16 +274,18 @@ impl AgentSnapshot {
                 .get(&key.framework)
                 .is_some_and(|facts| filter.sees_executor(&facts.spec, &run.spec.info))
         });
+
         let tasks = std::mem::take(&mut durable.tasks);
         let visible = tasks.iter().filter(|(key, task)| {
             frameworks.get(&key.framework).is_some_and(|facts| filter.sees_task(&facts.spec, &task.info))
         });
         durable.tasks = visible.map(|(key, task)| (key.clone(), task.clone())).collect();
+
         let is_visible =
             |resource: &Resource| resource.reserved_role().is_none_or(|role| filter.sees_role(role.as_str()));
         let resources = &mut durable.resources;
-        (resources.taken, resources.made) =
-            (resources.taken.filter(is_visible), resources.made.filter(is_visible));
+        resources.taken = resources.taken.filter(is_visible);
+        resources.made = resources.made.filter(is_visible);
     }
 }
 

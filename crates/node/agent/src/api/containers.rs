@@ -30,21 +30,26 @@ pub(crate) fn containers(snapshot: &AgentSnapshot) -> Vec<Container> {
 /// The containers of running tasks that are nested in the ones of their executors.
 pub(crate) fn nested(snapshot: &AgentSnapshot) -> Vec<Container> {
     let tasks = snapshot.history.live().filter(|(_, task)| !task.state.is_terminal());
-    let container = |(key, task): (&TaskKey, &TaskHistoryEntry)| {
-        let status = task.container_status()?;
-        let container_id = status.container_id.clone()?;
-        // An executor could report the container of another one.
-        let parent = container_id.parent.as_ref()?.value.as_str();
-        (task.container.as_ref()?.as_str() == parent).then(|| Container {
-            framework_id: Some(v1::FrameworkId { value: key.framework.to_string() }),
-            executor_id: Some(v1::ExecutorId { value: task.executor.to_string() }),
-            executor_name: None,
-            container_id,
-            container_status: Some(status),
-            resource_statistics: None,
-        })
-    };
-    tasks.filter_map(container).collect()
+    tasks.filter_map(|(key, task)| nested_container(key, task)).collect()
+}
+
+fn nested_container(key: &TaskKey, task: &TaskHistoryEntry) -> Option<Container> {
+    let status = task.container_status()?;
+    let container_id = status.container_id.clone()?;
+    // An executor could report the container of another one.
+    let parent = container_id.parent.as_ref()?.value.as_str();
+    if task.container.as_ref()?.as_str() != parent {
+        return None;
+    }
+
+    Some(Container {
+        framework_id: Some(v1::FrameworkId { value: key.framework.to_string() }),
+        executor_id: Some(v1::ExecutorId { value: task.executor.to_string() }),
+        executor_name: None,
+        container_id,
+        container_status: Some(status),
+        resource_statistics: None,
+    })
 }
 
 /// Resource usage of all runs whose processes exist.
@@ -53,6 +58,7 @@ fn usages(snapshot: &AgentSnapshot) -> BTreeMap<&ContainerId, Usage> {
         let pids = snapshot.pids.keys();
         return pids.filter_map(|container| Some((container, groups.of(container).usage()?))).collect();
     }
+
     match ProcessTable::take() {
         Ok(processes) => {
             let pids = snapshot.pids.iter();
@@ -75,6 +81,7 @@ fn container(
     let usage = snapshot.containers(&facts.container).usage(info.container.as_ref(), usage.copied());
     let container_id = v1::ContainerId { value: facts.container.to_string(), ..Default::default() };
     let pid = snapshot.pids.get(&facts.container).and_then(|pid| u32::try_from(*pid).ok());
+
     Container {
         framework_id: Some(v1::FrameworkId { value: key.framework.to_string() }),
         executor_id: Some(v1::ExecutorId { value: key.executor.to_string() }),
@@ -123,29 +130,31 @@ pub(crate) fn list(snapshot: &AgentSnapshot, query: &Query) -> Value {
     let only = query.get("container_id");
     let wanted = |container: &&Container| only.is_none_or(|only| container.container_id.value == only);
     let all = containers(snapshot);
-    all.iter().filter(wanted).map(|container| shown(snapshot, container, true)).collect()
+    all.iter().filter(wanted).map(|container| container_json(snapshot, container, true)).collect()
 }
 
 /// Handles `/monitor/statistics`.
 pub(crate) fn monitor(snapshot: &AgentSnapshot) -> Value {
     let all = containers(snapshot);
     let measured = all.iter().filter(|container| container.resource_statistics.is_some());
-    measured.map(|container| shown(snapshot, container, false)).collect()
+    measured.map(|container| container_json(snapshot, container, false)).collect()
 }
 
-fn shown(snapshot: &AgentSnapshot, container: &Container, with_status: bool) -> Value {
+fn container_json(snapshot: &AgentSnapshot, container: &Container, with_status: bool) -> Value {
     let value = |id: Option<&str>| id.unwrap_or_default().to_owned();
     let framework = value(container.framework_id.as_ref().map(|id| id.value.as_str()));
     let executor = value(container.executor_id.as_ref().map(|id| id.value.as_str()));
     let key = ExecutorKey::new(&framework.as_str().into(), &executor.as_str().into());
     let info =
         snapshot.core.durable().runs.get(&key).map(|facts| facts.spec.info.clone()).unwrap_or_default();
+
     let mut view = json!({
         "framework_id": framework,
         "executor_id": executor,
         "executor_name": container.executor_name,
         "source": ExecutorInfo::decode(info).unwrap_or_default().source.unwrap_or_default(),
     });
+
     if let Some(statistics) = &container.resource_statistics {
         view["statistics"] = json_of(statistics);
     }

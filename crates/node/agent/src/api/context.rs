@@ -45,8 +45,11 @@ impl Downloads {
         let mut all = self.0.lock();
         all.retain(|download| download.strong_count() > 0);
         let own = all.iter().filter(|download| download.upgrade().is_some_and(|name| *name == *user)).count();
-        let download =
-            (all.len() < DOWNLOADS_MAX && own < DOWNLOADS_PER_USER_MAX).then(|| Arc::from(user))?;
+        if all.len() >= DOWNLOADS_MAX || own >= DOWNLOADS_PER_USER_MAX {
+            return None;
+        }
+
+        let download: Arc<str> = Arc::from(user);
         all.push(Arc::downgrade(&download));
         Some(download)
     }

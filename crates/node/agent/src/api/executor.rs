@@ -49,7 +49,7 @@ pub(crate) async fn open(
     content_type: ContentType,
 ) -> Result<EventStream, CallError> {
     let max = context.bodies.limits().bytes_max;
-    call.subscribe.iter_mut().for_each(|subscribe| {
+    if let Some(subscribe) = &mut call.subscribe {
         subscribe.unacknowledged_updates.retain(|update| {
             let bytes = update.encoded_len();
             let task = &update.status.task_id.value;
@@ -58,10 +58,11 @@ pub(crate) async fn open(
             }
             bytes <= max
         });
-    });
+    }
+
     let (reply, answer) = oneshot::channel();
-    let asked = context.requests.send(Request::Subscribe { call, sender, content_type, reply }).await;
-    asked.map_err(|_| CallError::Ending)?;
+    let sent = context.requests.send(Request::Subscribe { call, sender, content_type, reply }).await;
+    sent.map_err(|_| CallError::Ending)?;
     answer.await.map_err(|_| CallError::Ending)?.map_err(CallError::Refused)
 }
 
@@ -76,13 +77,14 @@ pub(crate) async fn submit(
     if call.encoded_len() > max {
         return Err(CallError::TooLarge { max });
     }
+
     match kind {
         Type::Heartbeat => Ok(()),
         Type::Unknown | Type::Subscribe => Err(CallError::Unknown),
         Type::Update | Type::Message => {
             let (reply, answer) = oneshot::channel();
-            let asked = context.requests.send(Request::Call { call, sender, reply }).await;
-            asked.map_err(|_| CallError::Ending)?;
+            let sent = context.requests.send(Request::Call { call, sender, reply }).await;
+            sent.map_err(|_| CallError::Ending)?;
             answer.await.map_err(|_| CallError::Ending)?.map_err(CallError::Refused)
         }
     }

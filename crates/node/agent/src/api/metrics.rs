@@ -16,6 +16,7 @@ pub(crate) fn gather(snapshot: &AgentSnapshot) -> BTreeMap<String, f64> {
     let mut set = |name: &str, value: f64| {
         values.insert(format!("slave/{name}"), value);
     };
+
     set("uptime_secs", snapshot.facts.since.elapsed().as_secs_f64());
     set("registered", f64::from(u8::from(snapshot.core.attached())));
     set("frameworks_active", snapshot.core.durable().frameworks.len() as f64);
@@ -24,6 +25,7 @@ pub(crate) fn gather(snapshot: &AgentSnapshot) -> BTreeMap<String, f64> {
     set("invalid_status_updates", snapshot.calls.updates_refused as f64);
     set("valid_framework_messages", snapshot.calls.messages as f64);
     set("invalid_framework_messages", snapshot.calls.messages_refused as f64);
+
     tasks(snapshot, &mut set);
     executors(snapshot, &mut set);
     amounts(snapshot, &mut set);
@@ -31,13 +33,17 @@ pub(crate) fn gather(snapshot: &AgentSnapshot) -> BTreeMap<String, f64> {
 }
 
 fn tasks(snapshot: &AgentSnapshot, set: &mut impl FnMut(&str, f64)) {
-    let mut now = BTreeMap::<TaskState, u64>::new();
-    snapshot.history.live().for_each(|(_, entry)| *now.entry(entry.state).or_default() += 1);
+    let mut live = BTreeMap::<TaskState, u64>::new();
+    for (_, entry) in snapshot.history.live() {
+        *live.entry(entry.state).or_default() += 1;
+    }
+
     let name =
         |state: TaskState| format!("tasks_{}", state.name().trim_start_matches("TASK_").to_lowercase());
     for state in [TaskState::Staging, TaskState::Starting, TaskState::Running, TaskState::Killing] {
-        set(&name(state), now.get(&state).copied().unwrap_or_default() as f64);
+        set(&name(state), live.get(&state).copied().unwrap_or_default() as f64);
     }
+
     let ended = &snapshot.history.counts().tasks;
     for state in [TaskState::Finished, TaskState::Failed, TaskState::Killed, TaskState::Lost, TaskState::Gone]
     {
@@ -56,6 +62,7 @@ fn executors(snapshot: &AgentSnapshot, set: &mut impl FnMut(&str, f64)) {
             RunPhase::Ending => terminating += 1,
         }
     }
+
     set("executors_registering", f64::from(registering));
     set("executors_running", f64::from(running));
     set("executors_terminating", f64::from(terminating));

@@ -28,22 +28,32 @@ pub(crate) const NEEDS_RECORDIO: &str =
     "Expecting 'Content-Type' of application/recordio for ATTACH_CONTAINER_INPUT";
 
 /// A response that grows with the number of tasks: its type, its field, and the function that writes the field.
-struct Long {
+struct LargeResponse {
     kind: AnswerType,
     field: Field,
     write: fn(&AgentSnapshot, &mut MessageWriter<'_>),
 }
 
-const STATE: Long = Long { kind: AnswerType::GetState, field: Field("get_state", 9), write: v1::write_state };
-const FRAMEWORKS: Long =
-    Long { kind: AnswerType::GetFrameworks, field: Field("get_frameworks", 11), write: v1::write_frameworks };
-const EXECUTORS: Long =
-    Long { kind: AnswerType::GetExecutors, field: Field("get_executors", 12), write: v1::write_executors };
-const TASKS: Long =
-    Long { kind: AnswerType::GetTasks, field: Field("get_tasks", 13), write: v1::write_tasks };
-const CONTAINERS: Long =
-    Long { kind: AnswerType::GetContainers, field: Field("get_containers", 10), write: write_containers };
-const WITH_NESTED: Long = Long { write: write_with_nested, ..CONTAINERS };
+const STATE: LargeResponse =
+    LargeResponse { kind: AnswerType::GetState, field: Field("get_state", 9), write: v1::write_state };
+const FRAMEWORKS: LargeResponse = LargeResponse {
+    kind: AnswerType::GetFrameworks,
+    field: Field("get_frameworks", 11),
+    write: v1::write_frameworks,
+};
+const EXECUTORS: LargeResponse = LargeResponse {
+    kind: AnswerType::GetExecutors,
+    field: Field("get_executors", 12),
+    write: v1::write_executors,
+};
+const TASKS: LargeResponse =
+    LargeResponse { kind: AnswerType::GetTasks, field: Field("get_tasks", 13), write: v1::write_tasks };
+const CONTAINERS: LargeResponse = LargeResponse {
+    kind: AnswerType::GetContainers,
+    field: Field("get_containers", 10),
+    write: write_containers,
+};
+const WITH_NESTED: LargeResponse = LargeResponse { write: write_with_nested, ..CONTAINERS };
 
 /// Validates a call and returns its type, or the reason why it is invalid.
 pub(crate) fn kind(call: &Call) -> Result<Type, String> {
@@ -67,6 +77,7 @@ pub(crate) async fn carry_out(
     content_type: ContentType,
 ) -> Result<Reply, ApiError> {
     context.check_call(&call, kind).await?;
+
     let of_node = move |answer| Reply::Message(encode(content_type, &answer));
     let reply = move |answer: Answer| Reply::Message(encode(content_type, &answer));
     let done = |()| Reply::Done;
@@ -96,7 +107,7 @@ pub(crate) async fn carry_out(
             let file_infos = context.blocking(move || Ok(file.list()?)).await?;
             Ok(reply(Answer {
                 list_files: Some(response::ListFiles { file_infos }),
-                ..of(AnswerType::ListFiles)
+                ..empty_answer(AnswerType::ListFiles)
             }))
         }
         Type::ReadFile => {
@@ -104,19 +115,19 @@ pub(crate) async fn carry_out(
             let file = files::SandboxFile::find(context, call.path).await?;
             let (size, data) = context.blocking(move || Ok(file.read(call.offset, call.length)?)).await?;
             let read_file = Some(response::ReadFile { size, data: data.into() });
-            Ok(reply(Answer { read_file, ..of(AnswerType::ReadFile) }))
+            Ok(reply(Answer { read_file, ..empty_answer(AnswerType::ReadFile) }))
         }
-        Type::GetState => long(context, content_type, &STATE).await,
+        Type::GetState => render_large(context, content_type, &STATE).await,
         Type::GetContainers => {
             let shows_nested = call.get_containers.unwrap_or_default().show_nested();
-            long(context, content_type, if shows_nested { &WITH_NESTED } else { &CONTAINERS }).await
+            render_large(context, content_type, if shows_nested { &WITH_NESTED } else { &CONTAINERS }).await
         }
-        Type::GetFrameworks => long(context, content_type, &FRAMEWORKS).await,
-        Type::GetExecutors => long(context, content_type, &EXECUTORS).await,
-        Type::GetTasks => long(context, content_type, &TASKS).await,
-        Type::GetAgent => short(context, content_type, get_agent).await,
-        Type::GetOperations => short(context, content_type, operations).await,
-        Type::GetResourceProviders => short(context, content_type, resource_providers).await,
+        Type::GetFrameworks => render_large(context, content_type, &FRAMEWORKS).await,
+        Type::GetExecutors => render_large(context, content_type, &EXECUTORS).await,
+        Type::GetTasks => render_large(context, content_type, &TASKS).await,
+        Type::GetAgent => render_small(context, content_type, get_agent).await,
+        Type::GetOperations => render_small(context, content_type, operations).await,
+        Type::GetResourceProviders => render_small(context, content_type, resource_providers).await,
         Type::PruneImages => {
             prune(context, call.prune_images.unwrap_or_default().excluded_images).await.map(done)
         }
@@ -124,13 +135,13 @@ pub(crate) async fn carry_out(
             let id = call.wait_container.unwrap_or_default().container_id;
             let exit_status = Some(sessions::wait(context, &id).await?);
             let wait_container = Some(response::WaitContainer { exit_status, ..Default::default() });
-            Ok(reply(Answer { wait_container, ..of(AnswerType::WaitContainer) }))
+            Ok(reply(Answer { wait_container, ..empty_answer(AnswerType::WaitContainer) }))
         }
         Type::WaitNestedContainer => {
             let id = call.wait_nested_container.unwrap_or_default().container_id;
             let exit_status = Some(sessions::wait(context, &id).await?);
             let wait = Some(response::WaitNestedContainer { exit_status, ..Default::default() });
-            Ok(reply(Answer { wait_nested_container: wait, ..of(AnswerType::WaitNestedContainer) }))
+            Ok(reply(Answer { wait_nested_container: wait, ..empty_answer(AnswerType::WaitNestedContainer) }))
         }
         Type::KillContainer => {
             let call = call.kill_container.unwrap_or_default();
@@ -165,30 +176,30 @@ pub(crate) async fn carry_out(
     }
 }
 
-/// Deletes the images that no container uses, except `kept`.
-async fn prune(context: &HandlerContext, kept: Vec<Image>) -> Result<(), ApiError> {
+/// Deletes the images that no container uses, except those in `excluded`.
+async fn prune(context: &HandlerContext, excluded: Vec<Image>) -> Result<(), ApiError> {
     let settings = context.sessions.settings().clone();
     let failed = |error: std::io::Error| match error.kind() {
         std::io::ErrorKind::ResourceBusy => ApiError::Unavailable(error.to_string()),
         _ => ApiError::Internal(error.to_string()),
     };
-    context.blocking(move || prune_images(&settings, &kept).map_err(failed)).await
+    context.blocking(move || prune_images(&settings, &excluded).map_err(failed)).await
 }
 
 /// Writes a large response item by item.
-async fn long(
+async fn render_large(
     context: &HandlerContext,
     content_type: ContentType,
-    long: &'static Long,
+    response: &'static LargeResponse,
 ) -> Result<Reply, ApiError> {
     let write = move |snapshot: &AgentSnapshot| {
         let answer = message(content_type, |answer| {
-            answer.symbol(Field("type", 1), long.kind.as_str_name(), long.kind as i32);
-            answer.message(long.field, |lists| (long.write)(snapshot, lists));
+            answer.symbol(Field("type", 1), response.kind.as_str_name(), response.kind as i32);
+            answer.message(response.field, |lists| (response.write)(snapshot, lists));
         });
         Reply::Message(answer.into())
     };
-    let view = if long.kind == AnswerType::GetContainers { View::Containers } else { View::State };
+    let view = if response.kind == AnswerType::GetContainers { View::Containers } else { View::State };
     context.rendered(view, write).await
 }
 
@@ -203,7 +214,7 @@ fn write_with_nested(snapshot: &AgentSnapshot, out: &mut MessageWriter<'_>) {
 }
 
 /// Creates a small response from a snapshot of the agent.
-async fn short(
+async fn render_small(
     context: &HandlerContext,
     content_type: ContentType,
     answer: fn(&AgentSnapshot) -> Answer,
@@ -214,23 +225,23 @@ async fn short(
 }
 
 /// Creates an empty response of the given type.
-fn of(kind: AnswerType) -> Answer {
+fn empty_answer(kind: AnswerType) -> Answer {
     Answer { r#type: Some(kind as i32), ..Answer::default() }
 }
 
 fn get_agent(snapshot: &AgentSnapshot) -> Answer {
     let agent_info = Some(v1::agent_info(snapshot));
     let get_agent = response::GetAgent { agent_info, ..response::GetAgent::default() };
-    Answer { get_agent: Some(get_agent), ..of(AnswerType::GetAgent) }
+    Answer { get_agent: Some(get_agent), ..empty_answer(AnswerType::GetAgent) }
 }
 
 /// Lists nothing, because every operation is finished as soon as the agent has stored it.
 fn operations(_: &AgentSnapshot) -> Answer {
-    Answer { get_operations: Some(Default::default()), ..of(AnswerType::GetOperations) }
+    Answer { get_operations: Some(Default::default()), ..empty_answer(AnswerType::GetOperations) }
 }
 
 /// Lists nothing, because Mesarch has no resource providers.
 fn resource_providers(_: &AgentSnapshot) -> Answer {
     let get_resource_providers = Some(Default::default());
-    Answer { get_resource_providers, ..of(AnswerType::GetResourceProviders) }
+    Answer { get_resource_providers, ..empty_answer(AnswerType::GetResourceProviders) }
 }

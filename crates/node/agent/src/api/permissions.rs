@@ -116,7 +116,9 @@ pub(crate) fn requirement(caller: &Caller, call: &Call, kind: Type) -> Result<Re
         Type::ReadFile => Requirement::Sandbox(call.read_file.clone().unwrap_or_default().path),
         _ => Requirement::Nothing,
     };
-    check_not_executor(caller).map(|()| requirement)
+
+    check_not_executor(caller)?;
+    Ok(requirement)
 }
 
 /// Rejects executors. Their tokens are only for calls about their own containers.
@@ -148,9 +150,11 @@ pub(crate) fn check_owners(caller: &Caller, action: Action, owners: &[Owner]) ->
     if owners.is_empty() {
         return Err(Forbidden::UnknownContainer(action));
     }
-    Ok(owners
-        .iter()
-        .try_for_each(|owner| caller.permissions.check_in(action, Some(&owner.user), &owner.roles))?)
+
+    for owner in owners {
+        caller.permissions.check_in(action, Some(&owner.user), &owner.roles)?;
+    }
+    Ok(())
 }
 
 /// Checks the start of a command, and returns the user as which it runs. The actions are the lists for the users of the
@@ -167,6 +171,7 @@ pub(crate) fn check_launch<'a>(
         let is_allowed = own == target.container && user == executor && task == executor;
         return if is_allowed { Ok(user) } else { Err(Forbidden::ExecutorLaunch) };
     }
+
     check_quorum(caller)?;
     caller.permissions.check_in(under_parent, Some(executor), target.roles)?;
     caller.permissions.check_in(under_parent, Some(task), target.roles)?;

@@ -36,6 +36,7 @@ async fn check(
     if command.environment.iter().flat_map(|all| &all.variables).any(|variable| variable.secret.is_some()) {
         return bad("command: only tasks and executors can have variables of type SECRET");
     }
+
     let terminal = call.container.as_ref().and_then(|container| container.tty_info);
     let plain = ContainerInfo {
         r#type: call.container.as_ref().map_or(0, |container| container.r#type),
@@ -44,6 +45,7 @@ async fn check(
     if call.container.is_some_and(|container| ContainerInfo { tty_info: None, ..container } != plain) {
         return bad("container: only tty_info is supported; the command uses the container of the task");
     }
+
     let id = call.container_id;
     // The id is part of paths.
     let is_known = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
@@ -56,6 +58,7 @@ async fn check(
     let Some(parent) = id.parent.clone() else {
         return bad("container_id.parent is missing; it names the container of the task");
     };
+
     let snapshot = context.snapshot().await?;
     let Some(mut parent) = Parent::find(&snapshot, &parent) else {
         return bad(&format!(
@@ -64,14 +67,18 @@ async fn check(
         ));
     };
     let rights = context.check_launch(actions, &parent, &command)?;
-    let top_level = |role: &String| role.split('/').next().unwrap_or_default().to_owned();
-    parent.share = parent.roles().first().map(top_level).filter(|_| !context.caller.is_admin);
+
+    if !context.caller.is_admin {
+        let top_level = |role: &String| role.split('/').next().unwrap_or_default().to_owned();
+        parent.share = parent.roles().first().map(top_level);
+    }
     // The executor of a task group has no command that could carry the mark.
     if let Some(team) =
         parent.roles().iter().find_map(|role| context.caller.permissions.rights().team_with(role))
     {
         mesarch_mesos_api::team::mark(&mut command, &team.name);
     }
+
     Ok(Launch { id, parent, command, terminal, rights })
 }
 
@@ -125,6 +132,7 @@ pub(super) async fn launch_nested(
             "launch_nested_container: terminals and parents with an image are only supported for sessions";
         return Err(ApiError::Invalid(reason.to_owned()));
     }
+
     Ok(context.sessions.launch(id, parent, command).await?)
 }
 

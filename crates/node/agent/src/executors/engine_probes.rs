@@ -82,29 +82,32 @@ impl EngineProbes {
         let mut thorough_at = Instant::now();
         loop {
             let is_thorough = Instant::now() >= thorough_at;
-            let result = timeout(PROBE_WITHIN, self.ask_engine(is_thorough)).await;
+            let result = timeout(PROBE_WITHIN, self.probe_engine(is_thorough)).await;
             let is_known = exists(&file).await;
-            let (found, cause) = match result {
+            let (fault, cause) = match result {
                 Ok(Ok(())) => (None, String::new()),
                 Ok(Err(error)) if is_known => (Some(EngineStopped), error.to_string()),
                 Ok(Err(error)) => (Some(NoEngine), error.to_string()),
                 Err(_) => (Some(EngineHangs), format!("no answer within {} s", PROBE_WITHIN.as_secs())),
             };
-            if found.is_some() {
+
+            if fault.is_some() {
                 // A ping cannot show that `containerd` answers again.
                 thorough_at = Instant::now();
             } else if is_thorough {
                 thorough_at = Instant::now() + THOROUGH_INTERVAL;
             }
-            if found.is_none() && !is_known {
+            if fault.is_none() && !is_known {
                 // After a failure, the next round tries again.
                 let _ = fs::write(&file, "").await;
             }
-            if debounce.confirms(found) {
+
+            if debounce.confirms(fault) {
                 for condition in [NoEngine, EngineStopped, EngineHangs] {
-                    self.conditions.set(condition, (found == Some(condition)).then_some(cause.as_str()));
+                    let cause = if fault == Some(condition) { Some(cause.as_str()) } else { None };
+                    self.conditions.set(condition, cause);
                 }
-                if found.is_some() {
+                if fault.is_some() {
                     self.conditions.set(EngineDiskFull, None);
                 }
             }
@@ -112,12 +115,14 @@ impl EngineProbes {
         }
     }
 
-    async fn ask_engine(&self, is_thorough: bool) -> Result<(), EngineUnreachable> {
+    async fn probe_engine(&self, is_thorough: bool) -> Result<(), EngineUnreachable> {
         if !is_thorough {
             return probe::ping(&self.socket).await;
         }
+
         let Some(settings) = probe::settings(&self.socket).await? else { return Ok(()) };
         self.conditions.set(RemapsUsers, settings.remaps_users.then_some("userns-remap"));
+
         let Some(root) = settings.data_root else { return Ok(()) };
         let guard = self.disk_lock.clone().lock_owned().await;
         let shortage = spawn_blocking(move || {
@@ -135,19 +140,24 @@ impl EngineProbes {
         let mut debounce = Debounce::<bool>::default();
         loop {
             let rules = timeout(PROBE_WITHIN, probe::packet_rules(&self.socket)).await.ok().flatten();
-            if let Some(rules) =
-                rules.as_ref().filter(|rules| rules.are_present && rules.network != seen_network)
+            if let Some(rules) = &rules
+                && rules.are_present
+                && rules.network != seen_network
             {
                 seen_network.clone_from(&rules.network);
-                // Without the file, only a later agent process cannot know the rules.
+                // A failure affects only a later agent process, which cannot know that the rules existed.
                 let _ = fs::write(&file, &seen_network).await;
             }
+
             let are_missing = rules.is_some_and(|rules| were_deleted(&rules, &seen_network));
-            let of_engine =
-                are_missing.then(|| "the table nat has no rule for Docker's bridge any more".to_owned());
-            let own =
-                self.own_rules.fault().map(|fault| format!("the agent cannot install its rules: {fault}"));
-            let cause = own.or(of_engine);
+            let cause = if let Some(fault) = self.own_rules.fault() {
+                Some(format!("the agent cannot install its rules: {fault}"))
+            } else if are_missing {
+                Some("the table nat has no rule for Docker's bridge any more".to_owned())
+            } else {
+                None
+            };
+
             if debounce.confirms(cause.is_some()) {
                 self.conditions.set(PacketRulesMissing, cause.as_deref());
             }

@@ -44,6 +44,7 @@ pub(crate) fn variables(
     set("MESOS_EXECUTOR_ID", start.run.executor.to_string());
     set(EXECUTOR_TOKEN, common.tokens.issue(&start.run.container));
     set("MESOS_SLAVE_ID", agent.to_string());
+
     if ExecutorKind::of(start.executor.command, info).is_some() {
         // Built-in executors pass this variable on to their tasks, so it has no secret.
         set("MESOS_SLAVE_PID", common.pid.clone());
@@ -58,6 +59,7 @@ pub(crate) fn variables(
             set("LIBPROCESS_IP", Ipv4Addr::LOCALHOST.to_string());
         }
     }
+
     set("MESOS_CONTAINER_IP", common.address.ip().to_string());
     set("MESOS_AGENT_ENDPOINT", common.address.to_string());
     set("MESOS_HTTP_COMMAND_EXECUTOR", if start.executor.command { "1" } else { "0" }.to_owned());
@@ -65,6 +67,7 @@ pub(crate) fn variables(
         "MESOS_EXECUTOR_SHUTDOWN_GRACE_PERIOD",
         format_exact(start.executor.shutdown_grace.0, UnitStyle::Mesos),
     );
+
     // Set only for checkpointing frameworks, because a widely used client treats every value as true, even "0".
     if start.checkpoint {
         set("MESOS_CHECKPOINT", "1".to_owned());
@@ -74,6 +77,7 @@ pub(crate) fn variables(
     if let Some(role) = allocation_role(&info.resources) {
         set("MESOS_ALLOCATION_ROLE", role);
     }
+
     all.insert("MESOS_DIRECTORY".to_owned(), sandbox.into());
     all.insert("MESOS_SANDBOX".to_owned(), sandbox.into());
     all

@@ -12,17 +12,21 @@ use crate::work_dir::{run_record::RunRecord, sandbox::is_elsewhere};
 /// The earlier addresses at which running executors search for this agent, one for each executor. They could not reconnect.
 /// `address` is the advertised address, and `listening` the bound one.
 pub(crate) fn unreachable(work_dir: &Path, address: SocketAddr, listening: SocketAddr) -> Vec<SocketAddr> {
-    let notes = fs::read_dir(runs_meta(work_dir)).into_iter().flatten().flatten();
-    let known = notes.filter_map(|note| known_address(work_dir, &note.path()));
+    let runs = fs::read_dir(runs_meta(work_dir)).into_iter().flatten().flatten();
+    let known = runs.filter_map(|run| known_address(work_dir, &run.path()));
     known.filter(|known| *known != address && !is_served(*known, listening)).collect()
 }
 
 /// The address that an executor knows, if it waits for the agent to come back.
-fn known_address(work_dir: &Path, note: &Path) -> Option<SocketAddr> {
-    let record = RunRecord::read(&note.join(PROCESS))?;
+fn known_address(work_dir: &Path, run_meta: &Path) -> Option<SocketAddr> {
+    let record = RunRecord::read(&run_meta.join(PROCESS))?;
     let starter = record.starter?;
-    let waits = record.process.read_state().ok() == Some(ProcessState::Runs);
-    starter.address.filter(|_| waits && !is_elsewhere(&starter.work_dir, work_dir))
+    let is_running = record.process.read_state().ok() == Some(ProcessState::Runs);
+    let address = starter.address?;
+    if !is_running || is_elsewhere(&starter.work_dir, work_dir) {
+        return None;
+    }
+    Some(address)
 }
 
 /// Returns true if connections to `known` reach a socket that listens at `listening`.

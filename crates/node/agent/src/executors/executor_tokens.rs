@@ -68,9 +68,11 @@ impl ExecutorTokens {
                 let runs = fs::read_dir(runs_meta(work_dir)).into_iter().flatten().flatten();
                 let older: String = runs.map(|run| format!("\n{}", run.file_name().display())).collect();
                 let text = URL_SAFE_NO_PAD.encode(random_bytes::<32>()) + &older;
-                write_private(&path, &text).map(|()| text)?
+                write_private(&path, &text)?;
+                text
             }
         };
+
         let mut lines = text.lines().map(str::to_owned);
         let key = lines
             .next()
@@ -104,7 +106,10 @@ impl ExecutorTokens {
     pub(crate) fn verify_process_id(&self, id: &str) -> Option<ContainerId> {
         let (container, _) = id.strip_prefix(PROCESS_ID_PREFIX)?.rsplit_once('.')?;
         let container = container.into();
-        is_equal(id.as_bytes(), self.process_id(&container).as_bytes()).then_some(container)
+        if !is_equal(id.as_bytes(), self.process_id(&container).as_bytes()) {
+            return None;
+        }
+        Some(container)
     }
 
     /// Returns the container of the executor that has sent this value of the header `Authorization`. Returns `None` if there is
@@ -140,7 +145,7 @@ impl ExecutorTokens {
         let (container, tag) = token.trim().rsplit_once('.')?;
         let tag = URL_SAFE_NO_PAD.decode(tag).ok()?;
         let is_valid = is_equal(&tag, &self.tag(container));
-        (is_valid && scheme.eq_ignore_ascii_case("bearer")).then(|| container.into())
+        if is_valid && scheme.eq_ignore_ascii_case("bearer") { Some(container.into()) } else { None }
     }
 }
 

@@ -69,10 +69,12 @@ impl Supervisor {
     pub(crate) async fn run(mut self) {
         // Until the main loop has listed its tasks, a stored table would lose all local instances.
         let _ = self.live_tasks.changed().await;
+
         let path = self.work_dir.join(PROCESS_FILE);
         let mut process =
             tokio::fs::read_to_string(path).await.ok().and_then(|text| text.parse::<ProcessId>().ok());
         let outdated = self.find_outdated(process.as_ref()).await;
+
         // Number of forwarders in a row that have ended without a status.
         let mut failed_starts = 0;
         loop {
@@ -84,6 +86,7 @@ impl Supervisor {
                 }
                 Err(error) => self.report_fault(format!("cannot start: {error}")),
             }
+
             if failed_starts > 2 {
                 self.report_fault("exits as soon as it starts".to_owned());
             }
@@ -125,30 +128,35 @@ impl Supervisor {
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => true,
             connected => return connected,
         };
+
         // A forwarder with an empty table removes what its predecessor has left.
         let is_needed = |table: &Option<Table>| {
-            table.as_ref().is_some_and(|it| has_predecessor || !it.services.is_empty())
+            table.as_ref().is_some_and(|table| has_predecessor || !table.services.is_empty())
         };
         if !is_needed(&self.table.borrow()) {
             self.report(Faults::default());
         }
         self.table.wait_for(is_needed).await.map(drop).map_err(io::Error::other)?;
+
         let work_dir = self.work_dir.clone();
         let listener = OwnedFd::from(spawn_blocking(move || control::listen(&work_dir)).await??);
         let mut command = Command::new(&self.program);
         command.arg0("mesarch").arg(mesarch_forwarder::SUBCOMMAND).current_dir("/").env_clear();
-        command
-            .env(mesarch_forwarder::WORK_DIR, &self.work_dir)
-            .envs(std::env::var_os("PATH").map(|it| ("PATH", it)));
+        command.env(mesarch_forwarder::WORK_DIR, &self.work_dir);
+        if let Some(path) = std::env::var_os("PATH") {
+            command.env("PATH", path);
+        }
         command.stdin(listener).stdout(Stdio::null()).stderr(Stdio::null());
         if let Some(outdated) = outdated
             && let Ok(descriptor) = open_pidfd(outdated)
         {
             command.env(mesarch_forwarder::PREDECESSOR, outdated.pid.to_string()).stdout(descriptor);
         }
+
         let child = command.spawn()?;
         tracing::info!(pid = child.id(), "started the forwarder");
         drop(command);
+
         // The id is not reused before the child is dropped.
         *process = child.id().and_then(|pid| ProcessId::of(pid.cast_signed()).ok());
         if let Some(text) = process.as_ref().map(ProcessId::to_string) {
@@ -167,6 +175,7 @@ impl Supervisor {
             ended = self.send_routes(writer) => ended,
             ended = self.read_statuses(reader, process, &mut has_answered) => ended,
         };
+
         let has_routes = self.table.borrow().as_ref().is_some_and(|table| !table.services.is_empty());
         if has_routes {
             tracing::warn!(%error, "the forwarder has ended, and its connections with it; starting another one");
@@ -181,9 +190,11 @@ impl Supervisor {
         let mut sent_generation = None;
         loop {
             let generation = self.identity.as_ref().map_or(0, Identity::generation);
-            if sent_generation.replace(generation) != Some(generation) {
+            if sent_generation != Some(generation) {
+                sent_generation = Some(generation);
                 send(&mut writer, Kind::Settings(self.settings.clone())).await?;
             }
+
             let table = tables.borrow_and_update().clone();
             let published_digest = table.as_ref().map(Table::published_digest);
             let live = live_tasks.borrow_and_update().clone();
@@ -196,10 +207,12 @@ impl Supervisor {
                 send(&mut writer, Kind::Update(table.changes_since(&sent_table.unwrap_or_default()))).await?;
                 sent_table = Some(table);
             }
+
             if let Some(published_digest) = published_digest {
                 let has_leader = *self.has_leader.borrow();
                 send(&mut writer, Kind::Heartbeat(Heartbeat { has_leader, published_digest })).await?;
             }
+
             tokio::select! {
                 Ok(()) = tables.changed() => {}
                 Ok(()) = live_tasks.changed() => {}
@@ -224,11 +237,11 @@ impl Supervisor {
                     next.await?
                 }
             };
+
             *has_answered = true;
-            status
-                .failures
-                .iter()
-                .for_each(|failure| tracing::info!(failure, "the forwarder has reset a connection"));
+            for failure in &status.failures {
+                tracing::info!(failure, "the forwarder has reset a connection");
+            }
             self.report(status.faults.unwrap_or_default());
         }
     }
@@ -250,21 +263,22 @@ impl Supervisor {
 
     /// Logs the faults that are new, and passes all on to the leader.
     fn report(&self, faults: Faults) {
-        let texts = |faults: &Faults| {
-            Vec::from_iter(
-                faults.general.iter().chain(faults.ports.values()).chain(faults.peers.values()).cloned(),
-            )
-        };
         self.faults.send_if_modified(|known| {
-            let old = texts(known);
-            let new = texts(&faults);
-            new.iter()
-                .filter(|text| !old.contains(text))
-                .for_each(|text| tracing::warn!("the forwarder {text}"));
+            let old = fault_texts(known);
+            let new = fault_texts(&faults);
+            for text in &new {
+                if !old.contains(text) {
+                    tracing::warn!("the forwarder {text}");
+                }
+            }
             *known = faults;
             old != new
         });
     }
+}
+
+fn fault_texts(faults: &Faults) -> Vec<String> {
+    faults.general.iter().chain(faults.ports.values()).chain(faults.peers.values()).cloned().collect()
 }
 
 /// Waits for `count` ticks that end in time. A late tick means that the agent was frozen, or that the machine is too busy to run
@@ -274,7 +288,9 @@ async fn punctual_ticks(count: u32, tick: Duration) {
     while punctual < count {
         let began = Instant::now();
         sleep(tick).await;
-        punctual += u32::from(began.elapsed() < 2 * tick);
+        if began.elapsed() < 2 * tick {
+            punctual += 1;
+        }
     }
 }
 
@@ -301,6 +317,7 @@ pub(crate) async fn stop(work_dir: &Path, settings: Settings) {
         send(&mut stream, Kind::Update(TableUpdate::default())).await?;
         tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
     };
+
     // Usually none runs. One that misses this exits after the recovery timeout.
     if let Ok(Err(error)) = timeout(STOP_WITHIN, stopped).await
         && error.kind() == ErrorKind::ConnectionRefused

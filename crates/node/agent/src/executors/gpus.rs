@@ -37,8 +37,8 @@ impl Gpus {
             for task in read(run.path().join(FOLDER)) {
                 let numbers = fs::read_to_string(task.path()).unwrap_or_default();
                 let numbers = numbers.split(',').filter_map(|number| number.parse().ok()).collect();
-                let [run, task] =
-                    [run.file_name(), task.file_name()].map(|name| name.to_string_lossy().into_owned());
+                let run = run.file_name().to_string_lossy().into_owned();
+                let task = task.file_name().to_string_lossy().into_owned();
                 assigned.insert((run.into(), task.into()), numbers);
             }
         }
@@ -59,21 +59,24 @@ impl Gpus {
             if wanted == 0 {
                 continue;
             }
+
             let live = durable.tasks.iter().filter(|(_, task)| !task.state.is_terminal());
             let live: BTreeSet<Owner> =
                 live.filter_map(|(key, task)| Some((task.container.clone()?, key.task.clone()))).collect();
             self.assigned.retain(|owner, _| live.contains(owner));
             let owner = (container.clone(), TaskId::from(task.task_id.value.as_str()));
-            // An ended task with the same id may have had another number of them.
+            // An ended task with the same id may have had another number of GPUs.
             if self.assigned.get(&owner).is_some_and(|own| own.len() != wanted) {
                 self.assigned.remove(&owner);
             }
+
             let used: BTreeSet<usize> = self.assigned.values().flatten().copied().collect();
             let free = (0..self.count).filter(|number| !used.contains(number));
             let own = self.assigned.entry(owner).or_insert_with(|| free.take(wanted).collect());
             if own.len() < wanted {
                 return Err(io::Error::other("other tasks still use the GPUs of this agent"));
             }
+
             let numbers = own.iter().map(usize::to_string).collect::<Vec<_>>().join(",");
             describe(task, &numbers);
             files.push((file_of(container, task), numbers));
@@ -84,11 +87,14 @@ impl Gpus {
 
 /// Writes the files of [`Gpus::assign`]. Blocking.
 pub(crate) fn record(work_dir: &Path, files: &[GpuFile]) -> io::Result<()> {
-    files.iter().try_for_each(|(file, numbers)| {
+    for (file, numbers) in files {
         let file = runs_meta(work_dir).join(file);
-        file.parent().map_or(Ok(()), fs::create_dir_all)?;
-        fs::write(file, numbers)
-    })
+        if let Some(parent) = file.parent() {
+            fs::create_dir_all(parent)?;
+        }
+        fs::write(file, numbers)?;
+    }
+    Ok(())
 }
 
 /// Describes the recorded GPUs of a running task in its environment, for commands that run next to the task. Blocking.

@@ -27,14 +27,16 @@ impl ExecutorProgram {
         if let Some(path) = configured {
             return Ok(Self { shown: path.to_owned(), path: path.to_owned(), _file: None });
         }
+
         let own = std::env::current_exe()?;
-        let small = CANDIDATES.iter().find_map(|path| Self::open(own.with_file_name(path)));
-        Ok(small.unwrap_or_else(|| {
-            tracing::info!(
-                "found no mesarch-executor of this version; tasks start with the agent's own, larger program"
-            );
-            Self { shown: own, path: "/proc/self/exe".into(), _file: None }
-        }))
+        if let Some(small) = CANDIDATES.iter().find_map(|path| Self::open(own.with_file_name(path))) {
+            return Ok(small);
+        }
+
+        tracing::info!(
+            "found no mesarch-executor of this version; tasks start with the agent's own, larger program"
+        );
+        Ok(Self { shown: own, path: "/proc/self/exe".into(), _file: None })
     }
 
     /// Opens a program if it has the version of this agent.
@@ -42,11 +44,10 @@ impl ExecutorProgram {
         let file = File::open(&shown).ok()?;
         let path = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
         let version = Command::new(&path).arg("--version").output().ok()?.stdout;
-        (version.trim_ascii() == mesarch_executor::VERSION.as_bytes()).then_some(Self {
-            shown,
-            path,
-            _file: Some(file),
-        })
+        if version.trim_ascii() != mesarch_executor::VERSION.as_bytes() {
+            return None;
+        }
+        Some(Self { shown, path, _file: Some(file) })
     }
 }
 
@@ -59,6 +60,7 @@ pub(crate) fn is_same_program(first: &Path, second: &Path) -> io::Result<bool> {
     if inode(first.get_ref())? == inode(second.get_ref())? {
         return Ok(true);
     }
+
     loop {
         let of_first = first.fill_buf()?;
         let of_second = second.fill_buf()?;

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use mesarch_agent_core::{Input, Run};
-use mesarch_containers::{cgroup::RunGroups, files::bytes_below};
+use mesarch_containers::files::bytes_below;
 use mesarch_executor::Limitation;
 use mesarch_mesos_api::convert::resources_from_v1;
 use mesarch_types::ContainerId;
@@ -37,10 +37,14 @@ impl DiskUse {
             // Both fail only if the main loop has ended.
             let _ = requests.send(Request::State { reply }).await;
             let Ok(state) = state.await else { return };
+
             let groups = state.groups.clone();
-            if let Some(Err(error)) = groups.as_ref().map(RunGroups::balance) {
+            if let Some(groups) = &groups
+                && let Err(error) = groups.balance()
+            {
                 tracing::warn!(%error, "cannot divide the CPU time between the tasks");
             }
+
             let measured = tokio::task::spawn_blocking(move || measure(&state)).await.unwrap_or_default();
             let used: BTreeMap<_, _> =
                 measured.iter().map(|(run, used, _)| (run.container.clone(), *used)).collect();
@@ -50,7 +54,11 @@ impl DiskUse {
                 metrics::counter!(TASKS_CPU_SECONDS).absolute((all.user + all.system).as_secs());
             }
             *self.0.lock() = used;
-            for (run, used, limit) in measured.into_iter().filter(|_| enforce) {
+
+            if !enforce {
+                continue;
+            }
+            for (run, used, limit) in measured {
                 let Some(limit) = limit.filter(|limit| used > *limit) else { continue };
                 let limitation = Limitation::Disk { limit: limit / MB, used: used.div_ceil(MB) };
                 let reason = limitation.reason();
@@ -73,6 +81,7 @@ fn measure(state: &AgentSnapshot) -> Vec<(Run, u64, Option<u64>)> {
         // These resources were checked before the launch.
         let given = resources_from_v1(&given).unwrap_or_default().quantities();
         let limit = (given.get("disk").to_f64() * MB as f64) as u64;
+
         let sandbox = SandboxPaths::new(&state.facts.work_dir, agent, &run).sandbox;
         let written = state.containers(&run.container).written_directories();
         let used =

@@ -70,6 +70,7 @@ fn clean_once(work_dir: &Path, settings: &CleanupSettings, runs: &Containerizer)
     mesarch_telemetry::metrics::record_disk(work_dir);
     let used = used_part(&statvfs(work_dir)?, work_dir);
     let age_max = age_max(settings, used);
+
     let mut deleted = 0_u32;
     let now = SystemTime::now();
     for sandbox in sandboxes(work_dir) {
@@ -83,6 +84,7 @@ fn clean_once(work_dir: &Path, settings: &CleanupSettings, runs: &Containerizer)
         if !sandbox.path.metadata().and_then(|facts| facts.modified()).is_ok_and(is_old) {
             continue;
         }
+
         if let Err(error) = delete_tree(&sandbox.path) {
             tracing::warn!(path = %sandbox.path.display(), %error, "cannot delete an old sandbox");
             continue;
@@ -90,6 +92,7 @@ fn clean_once(work_dir: &Path, settings: &CleanupSettings, runs: &Containerizer)
         remove_empty_parents(&sandbox.path, work_dir);
         deleted += 1;
     }
+
     if deleted > 0 {
         let percent = (used * 100.0).round();
         tracing::info!(deleted, disk_used_percent = percent, "deleted the sandboxes of ended executors");
@@ -107,6 +110,7 @@ fn free_caches(work_dir: &Path, headroom: f64, runs: &Containerizer) -> io::Resu
     if !is_full()? {
         return Ok(());
     }
+
     match prune_images(runs.settings(), &[]) {
         // A container is being started. The next round tries again.
         Err(error) if error.kind() == io::ErrorKind::ResourceBusy => Ok(()),
@@ -116,7 +120,7 @@ fn free_caches(work_dir: &Path, headroom: f64, runs: &Containerizer) -> io::Resu
 
 /// The used part of the blocks or of the inodes, whichever is larger. A disk on which no task can start counts as full.
 fn used_part(disk: &StatVfs, work_dir: &Path) -> f64 {
-    // Some file systems have no fixed number of them.
+    // Some file systems have no fixed number of blocks or inodes.
     let part = |free: u64, all: u64| all.saturating_sub(free) as f64 / all.max(1) as f64;
     match disk_shortage(disk, work_dir) {
         Some(_) => 1.0,
@@ -156,9 +160,14 @@ fn remove_empty_parents(sandbox: &Path, work_dir: &Path) {
         // It pointed at the deleted sandbox.
         let _ = fs::remove_file(latest);
     }
+
     // Fails at the first directory that is not empty.
     let parents = sandbox.ancestors().skip(1).take_while(|path| *path != work_dir);
-    parents.map(fs::remove_dir).take_while(Result::is_ok).for_each(drop);
+    for parent in parents {
+        if fs::remove_dir(parent).is_err() {
+            break;
+        }
+    }
 }
 
 #[cfg(test)]

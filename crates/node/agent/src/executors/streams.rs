@@ -61,12 +61,14 @@ impl Streams {
         self.opened += 1;
         let (frames, receiver) = mpsc::unbounded_channel();
         let (open, closed) = oneshot::channel();
+
         self.budgets.retain(|_, budgets| budgets.events.is_in_use());
         let create = || Budgets {
             events: ByteBudget::new(STREAM_BYTES_MAX),
             messages: ByteBudget::new(STREAM_MESSAGES_BYTES_MAX),
         };
         let budgets = self.budgets.entry(run.container.clone()).or_insert_with(create).clone();
+
         let stream = Stream { run: run.clone(), number: self.opened, content_type, frames, budgets };
         self.open.insert(run.key(), stream);
         let watch = watch(closed, run.clone(), self.opened, self.requests.clone());
@@ -80,11 +82,13 @@ impl Streams {
         let Some(stream) = self.open.get(&key).filter(|stream| stream.run == *run) else {
             return;
         };
+
         let mut frame = recordio::encode_message(stream.content_type, event);
         if event.message.is_some() {
             let Some(admitted) = admit_message(&stream.budgets.messages, frame) else { return };
             frame = admitted;
         }
+
         if stream.budgets.events.charge(frame).is_none_or(|frame| stream.frames.send(frame).is_err()) {
             tracing::warn!(executor = %run.executor, "closing the event stream of an executor that does not read it");
             self.open.remove(&key);
@@ -112,11 +116,13 @@ impl Streams {
     /// Removes a stream whose client has disconnected, or that the agent has closed. Returns false if the executor has
     /// a newer stream.
     pub(crate) fn closed(&mut self, run: &Run, number: u64) -> bool {
-        let newer = self.open.get(&run.key()).is_some_and(|stream| stream.number > number);
-        if !newer {
-            self.open.remove(&run.key());
+        let has_newer = self.open.get(&run.key()).is_some_and(|stream| stream.number > number);
+        if has_newer {
+            return false;
         }
-        !newer
+
+        self.open.remove(&run.key());
+        true
     }
 }
 

@@ -68,9 +68,11 @@ impl Enrollment {
     /// Waits until the agent has its first certificate. Returns false at once if it has one, or has no token. Also returns
     /// false if the certificate lacks a name, which the leader can check only at an agent with a certificate.
     pub(crate) async fn join(&self, masters: &[String]) -> Result<bool, JoinRefused> {
-        let Some(token) = self.token.as_ref().filter(|_| self.identity.generation() == 0) else {
+        let Some(token) = &self.token else { return Ok(false) };
+        if self.identity.generation() != 0 {
             return Ok(false);
-        };
+        }
+
         let reply = join::join(&self.identity, token, masters, self.request()).await?;
         self.store_masters(TOKEN_MASTERS_FILE, &token.masters).await;
         self.install(reply).await;
@@ -101,8 +103,11 @@ impl Enrollment {
     pub(crate) async fn renew(&self, leader: Channel) -> Result<(), Status> {
         let request = join::with_token(self.request(), self.token.as_ref());
         let reply = tokio::time::timeout(RENEW_WITHIN, MachinesClient::new(leader).join(request)).await;
-        self.install(reply.map_err(|_| Status::unavailable("no answer in time"))??.into_inner()).await;
-        if let missing @ [_, ..] = &self.missing_names()[..] {
+        let reply = reply.map_err(|_| Status::unavailable("no answer in time"))??;
+        self.install(reply.into_inner()).await;
+
+        let missing = self.missing_names();
+        if !missing.is_empty() {
             let names = missing.join(", ");
             tracing::info!(
                 names,
@@ -164,14 +169,19 @@ pub(super) async fn keep_certificate(
 ) {
     if let Some(enrollment) = enrollment {
         let mut backoff = Backoff::between(RENEW_PAUSES.0, RENEW_PAUSES.1);
-        let is_due = |now: &MasterStatus, is_fresh: bool| {
-            now.ca_generation > if is_fresh { enrollment.identity.generation() } else { 0 }
+        let is_due = |master: &MasterStatus, is_fresh: bool| {
+            let own_generation = if is_fresh { enrollment.identity.generation() } else { 0 };
+            master.ca_generation > own_generation
         };
-        while status.wait_for(|now| is_due(now, *is_fresh)).await.is_ok() {
+
+        while status.wait_for(|master| is_due(master, *is_fresh)).await.is_ok() {
             sleep(backoff.next()).await;
             let was_known_by_name = enrollment.is_only_known_by_name();
             match enrollment.renew(leader.clone()).await {
-                Ok(()) => (*is_fresh, backoff) = (true, Backoff::between(RENEW_PAUSES.0, RENEW_PAUSES.1)),
+                Ok(()) => {
+                    *is_fresh = true;
+                    backoff = Backoff::between(RENEW_PAUSES.0, RENEW_PAUSES.1);
+                }
                 Err(status) => {
                     tracing::debug!(error = status.message(), "cannot renew the certificate; trying again")
                 }

@@ -62,12 +62,14 @@ impl LaunchValidator {
     ) -> Result<RunTask, InvalidField> {
         let key = decode_key(launch.key)?;
         let task = TaskInfo::decode(launch.info.clone()).map_err(|_| InvalidField("info"))?;
+
         if let Some(info) = launch.framework_info {
             *newest = Some(framework_spec(&key.framework, info)?);
         }
         let framework = newest.clone().filter(|newest| newest.id == key.framework);
+
         let executor = match &task.executor {
-            Some(own) => self.own(own),
+            Some(info) => self.executor_spec(info),
             None => self.command_executor(&task, &key.framework),
         };
         let login = launch.registry_login.as_deref();
@@ -75,6 +77,7 @@ impl LaunchValidator {
             Ok(info) => (info, refusal(&task)),
             Err(reason) => (launch.info, Some(reason)),
         };
+
         Ok(RunTask {
             converted: converted(&task)?,
             framework: framework.ok_or(InvalidField("framework_info"))?,
@@ -121,17 +124,19 @@ impl LaunchValidator {
 
     /// Describes the built-in executor for a task with a command, in the same form as Mesos.
     fn command_executor(&self, task: &TaskInfo, framework: &FrameworkId) -> ExecutorSpec {
-        let own = task.command.clone().unwrap_or_default();
-        let default = match properties(task.container.as_ref()).uses_shutdown_grace {
-            true => self.shutdown_grace.0,
-            false => KILL_GRACE_MS,
+        let task_command = task.command.clone().unwrap_or_default();
+        let default_grace = if properties(task.container.as_ref()).uses_shutdown_grace {
+            self.shutdown_grace.0
+        } else {
+            KILL_GRACE_MS
         };
-        let grace = kill_grace(task.kill_policy.as_ref()).map_or(default, |grace| grace.0);
-        let shown = own.value.clone().unwrap_or_default();
+        let grace = kill_grace(task.kill_policy.as_ref()).map_or(default_grace, |grace| grace.0);
+
+        let shown = task_command.value.clone().unwrap_or_default();
         let id = &task.task_id.value;
         let command = CommandInfo {
-            user: own.user,
-            uris: own.uris,
+            user: task_command.user,
+            uris: task_command.uris,
             shell: Some(false),
             value: Some(self.program.clone()),
             arguments: ["mesarch", "command-executor"].map(str::to_owned).to_vec(),
@@ -143,11 +148,12 @@ impl LaunchValidator {
             name: Some(format!("Command Executor (Task: {id}) (Command: {shown})")),
             source: Some(id.clone()),
             labels: task.labels.clone(),
-            resources: own_use(task),
+            resources: command_executor_resources(task),
             command: Some(command),
             container: task.container.clone().map(without_file_values),
             ..Default::default()
         };
+
         ExecutorSpec {
             id: id.as_str().into(),
             info: info.encode_to_vec().into(),
@@ -156,7 +162,7 @@ impl LaunchValidator {
         }
     }
 
-    fn own(&self, info: &ExecutorInfo) -> ExecutorSpec {
+    fn executor_spec(&self, info: &ExecutorInfo) -> ExecutorSpec {
         let grace = info.shutdown_grace_period.as_ref().and_then(millis);
         ExecutorSpec {
             id: info.executor_id.value.as_str().into(),
@@ -174,6 +180,7 @@ fn shortage(work_dir: &Path) -> Option<String> {
             "the agent has too many open files: it may open {free} more, and a launch needs {FREE_FILES_MIN}; raise its limit"
         ));
     }
+
     disk_shortage(&statvfs(work_dir).ok()?, work_dir)
 }
 
@@ -185,7 +192,7 @@ fn framework_spec(id: &FrameworkId, info: Bytes) -> Result<FrameworkSpec, Invali
 
 /// Resources counted for the built-in executor in addition to its task, in the task's role. They are not taken from an
 /// offer.
-fn own_use(task: &TaskInfo) -> Vec<v1::Resource> {
+fn command_executor_resources(task: &TaskInfo) -> Vec<v1::Resource> {
     let allocation = task.resources.iter().find_map(|resource| resource.allocation_info.clone());
     let scalar = |(name, value): (&str, f64)| v1::Resource {
         name: name.to_owned(),
@@ -199,9 +206,10 @@ fn own_use(task: &TaskInfo) -> Vec<v1::Resource> {
 
 /// The resources of a task and its executor that exist only because of an operation: dynamic reservations and volumes.
 fn converted(task: &TaskInfo) -> Result<Resources, InvalidField> {
-    let own = task.executor.as_ref().map(|executor| executor.resources.as_slice()).unwrap_or_default();
+    let executor_resources =
+        task.executor.as_ref().map(|executor| executor.resources.as_slice()).unwrap_or_default();
     let read = |list| resources_from_v1(list).map_err(|_| InvalidField("resources"));
-    let all = read(&task.resources)?.saturating_add(&read(own)?).without_allocation();
+    let all = read(&task.resources)?.saturating_add(&read(executor_resources)?).without_allocation();
     let dynamic = |resource: &Resource| {
         resource.reservations.last().is_some_and(|innermost| innermost.kind == ReservationKind::Dynamic)
     };
@@ -216,25 +224,30 @@ fn refusal(task: &TaskInfo) -> Option<String> {
 /// Reason why a task cannot run that does not depend on its container, if any.
 fn refusal_of_features(task: &TaskInfo) -> Option<String> {
     let executor = task.executor.as_ref();
-    let own = executor.map(|executor| executor.resources.as_slice()).unwrap_or_default();
+    let executor_resources = executor.map(|executor| executor.resources.as_slice()).unwrap_or_default();
     let is_custom = executor.is_some_and(|executor| executor.r#type() != executor_info::Type::Default);
-    if gpu_count(own) > 0.0 || gpu_count(&task.resources) > 0.0 && is_custom {
+    if gpu_count(executor_resources) > 0.0 || gpu_count(&task.resources) > 0.0 && is_custom {
         return Some("not implemented: gpus for custom executors".to_owned());
     }
     if gpu_count(&task.resources).fract() > 0.0 {
         return Some("a task can only have whole gpus".to_owned());
     }
-    if let Some(what) = [&task.resources[..], own].into_iter().find_map(volumes::refusal) {
-        return Some(what);
+
+    if let Some(reason) = [&task.resources[..], executor_resources].into_iter().find_map(volumes::refusal) {
+        return Some(reason);
     }
-    let default = executor.is_some_and(|executor| executor.r#type() == executor_info::Type::Default);
-    // The directories of the tasks are there.
+
+    let is_default = executor.is_some_and(|executor| executor.r#type() == executor_info::Type::Default);
+    // The default executor has the directories of its tasks below `tasks`.
     let hides_tasks = |path: &str| Path::new(path).starts_with("tasks");
-    if default && own.iter().filter_map(volume_paths::container_path).any(hides_tasks) {
+    if is_default && executor_resources.iter().filter_map(volume_paths::container_path).any(hides_tasks) {
         return Some("a volume of the default executor cannot be at 'tasks' in its sandbox".to_owned());
     }
-    let command =
-        executor.filter(|_| !default).map_or(task.command.as_ref(), |executor| executor.command.as_ref());
+
+    let command = match executor {
+        Some(executor) if !is_default => executor.command.as_ref(),
+        _ => task.command.as_ref(),
+    };
     let Some(command) = command else {
         return Some("neither the task nor its executor has a command".to_owned());
     };

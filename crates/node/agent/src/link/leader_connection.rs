@@ -44,7 +44,7 @@ pub(crate) struct LeaderConnector {
     /// Number of short links that have ended for this reason in a row.
     last_end_count: u32,
     requests: mpsc::Sender<Request>,
-    rules: Arc<LaunchValidator>,
+    validator: Arc<LaunchValidator>,
     progress: LoopProgress,
     links: u64,
     /// Timeout for the first message of the next leader.
@@ -67,7 +67,7 @@ impl LeaderConnector {
         masters: &[String],
         enrollment: Option<Enrollment>,
         requests: mpsc::Sender<Request>,
-        rules: LaunchValidator,
+        validator: LaunchValidator,
         tasks: &Tasks,
         progress: LoopProgress,
     ) -> Self {
@@ -76,7 +76,7 @@ impl LeaderConnector {
             last_end: String::new(),
             last_end_count: 0,
             requests,
-            rules: Arc::new(rules),
+            validator: Arc::new(validator),
             progress,
             links: 0,
             first_message_timeout: FIRST_MESSAGE_TIMEOUT,
@@ -98,6 +98,7 @@ impl LeaderConnector {
             },
             None => false,
         };
+
         let enrollment = enrollment.filter(|enrollment| enrollment.identity.generation() > 0);
         self.finder.watch_also(&self.finder.given.clone());
         if let Some(enrollment) = enrollment.clone() {
@@ -108,6 +109,7 @@ impl LeaderConnector {
                 .tasks
                 .spawn("storing the masters", keep_masters(enrollment, self.finder.members.subscribe()));
         }
+
         let mut backoff = Backoff::new();
         loop {
             let leader = self.finder.leader_above(None).await;
@@ -116,6 +118,7 @@ impl LeaderConnector {
             let term = leader.term;
             let master = leader.master.clone();
             let cluster = leader.status.borrow().cluster.clone();
+
             self.links += 1;
             let link = self.links;
             let session = self.session(link);
@@ -127,11 +130,13 @@ impl LeaderConnector {
                 never = routes.follow(&channel) => match never {},
             };
             self.submit(Request::Input(Input::LinkClosed { link })).await;
+
             self.first_message_timeout = first_message_timeout(self.first_message_timeout, end.as_ref());
             if began.elapsed() > backoff::LONGEST {
                 backoff.reset();
                 self.last_end_count = 0;
             }
+
             match end {
                 Some(LinkEnd::OtherCluster) => {
                     self.log_end(link, term, &LinkEnd::OtherCluster);
@@ -153,6 +158,7 @@ impl LeaderConnector {
                 }
                 None => tracing::info!(link, term, "connecting to a leader with a newer term"),
             }
+
             // Connect to a leader with a newer term at once. Wait before connecting to the same leader again.
             if self.finder.best().is_none_or(|best| best.term <= term) {
                 tokio::select! {
@@ -165,12 +171,12 @@ impl LeaderConnector {
 
     fn session(&self, link: u64) -> Session {
         let requests = self.requests.clone();
-        let rules = self.rules.clone();
+        let validator = self.validator.clone();
         let progress = self.progress.clone();
         Session::new(
             link,
             requests,
-            rules,
+            validator,
             progress,
             self.finder.attached.clone(),
             self.first_message_timeout,
@@ -199,12 +205,13 @@ impl LeaderConnector {
             }
             _ => tracing::debug!(link, term, %end, "the link to the leader ended again"),
         }
+
         self.last_end = text;
         self.last_end_count = count;
     }
 
     async fn submit(&self, request: Request) {
-        // The runner lives longer than this task, so a send can fail only at shutdown.
+        // The main loop lives longer than this task, so a send can fail only at shutdown.
         let _ = self.requests.send(request).await;
     }
 }

@@ -48,17 +48,17 @@ pub(super) struct Leader {
 
 impl Leader {
     fn of(status: &watch::Receiver<MasterStatus>) -> Option<Self> {
-        let now = status.borrow();
-        let (term, channel) = now.leads.clone()?;
-        let master = now.master().clone();
-        let connection = now.connection;
+        let current = status.borrow();
+        let (term, channel) = current.leads.clone()?;
+        let master = current.master().clone();
+        let connection = current.connection;
         Some(Self { term, master, channel, connection, status: status.clone() })
     }
 
     /// Completes when the watch has given up this connection. If nothing arrives in time, the connection is probed.
     pub(super) async fn lost(&self) {
         let mut status = self.status.clone();
-        let mut lost = std::pin::pin!(status.wait_for(|now| now.connection != self.connection));
+        let mut lost = std::pin::pin!(status.wait_for(|current| current.connection != self.connection));
         if timeout(PROBE_AFTER, &mut lost).await.is_err() {
             self.status.borrow().probe();
             // The connection was replaced, or the master is no longer watched.
@@ -107,6 +107,7 @@ impl LeaderFinder {
             if self.statuses.iter().any(|known| **known.borrow().master() == **master) {
                 continue;
             }
+
             let (sender, receiver) = watch::channel(MasterStatus::unknown(master));
             let connector = self.enrollment.as_ref().map(Enrollment::connector).unwrap_or_default();
             self.tasks.spawn("watch on a master", master_watch::follow(master.clone(), connector, sender));
@@ -123,6 +124,7 @@ impl LeaderFinder {
         let Some(members) = newest_members(&all, &self.foreign) else { return };
         self.watch_also(&members);
         self.members.send_if_modified(|known| std::mem::replace(known, members.clone()) != members);
+
         let given = self.given.clone();
         self.statuses.retain(|status| {
             let master = status.borrow().master().clone();
@@ -152,21 +154,28 @@ impl LeaderFinder {
                 let is_missing = was_given && !status.answers();
                 !is_missing && (status.leads.is_none() || is_foreign(&self.foreign, &status))
             });
-        self.lost_since = self.lost_since.or_else(|| Some(Instant::now())).filter(|_| is_lost);
-        self.lost_since.is_some_and(|since| since.elapsed() >= LOST_FOR)
+        if !is_lost {
+            self.lost_since = None;
+            return false;
+        }
+
+        let lost_since = self.lost_since.get_or_insert_with(Instant::now);
+        lost_since.elapsed() >= LOST_FOR
     }
 
     /// Waits for a leader with a higher term than `term`.
     pub(super) async fn leader_above(&mut self, term: Option<u64>) -> Leader {
         let mut warn_at = Instant::now() + WARN_AFTER;
         loop {
-            self.statuses.iter_mut().for_each(|status| {
+            for status in &mut self.statuses {
                 status.borrow_and_update();
-            });
+            }
+
             self.update_watched_masters();
             if let Some(best) = self.best().filter(|best| term.is_none_or(|term| best.term > term)) {
                 return best;
             }
+
             tokio::select! {
                 () = master_watch::news(&mut self.statuses) => {}
                 // No warning is needed while the agent still has a leader.
@@ -190,9 +199,11 @@ impl LeaderFinder {
 /// Masters of clusters that refused this agent are ignored, because terms of different clusters cannot be compared.
 fn newest_members(all: &[MasterStatus], foreign: &Foreign) -> Option<Arc<[String]>> {
     let refused = all.iter().filter(|status| is_foreign(foreign, status));
-    let refused: BTreeSet<_> = refused.map(|status| &status.cluster).filter(|it| !it.is_empty()).collect();
+    let refused: BTreeSet<_> =
+        refused.map(|status| &status.cluster).filter(|cluster| !cluster.is_empty()).collect();
     let own = all.iter().filter(|status| !refused.contains(&status.cluster));
     let named = own.filter(|status| !status.members.is_empty());
+
     // A follower knows the term before it has the whole log. A new one does not even list itself.
     let newest = named.max_by_key(|status| (status.term, status.leads.is_some(), status.members.len()));
     newest.map(|status| status.members.clone())

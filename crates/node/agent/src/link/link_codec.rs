@@ -33,38 +33,43 @@ use crate::{
 /// why nothing can start at the moment. Returns `None` for `Ping` and `VolumeRequest`, which the link itself answers.
 pub(crate) fn master_message(
     kind: to_agent::Kind,
-    launching: &launch_validation::LaunchValidator,
+    validator: &launch_validation::LaunchValidator,
     newest: &mut Option<FrameworkSpec>,
     unavailable: Option<&Arc<str>>,
 ) -> Result<Option<MasterMessage>, InvalidField> {
     use to_agent::Kind;
     let message = match kind {
-        Kind::Attached(it) => MasterMessage::Attached(it.agent.into()),
+        Kind::Attached(attached) => MasterMessage::Attached(attached.agent.into()),
         Kind::InventoryRequest(_) => MasterMessage::InventoryRequest,
-        Kind::Resources(it) => MasterMessage::Resources(resources_from(it)?),
-        Kind::RunTask(it) => MasterMessage::RunTask(Box::new(launching.prepare(it, newest, unavailable)?)),
-        Kind::RunTaskGroup(it) => {
-            MasterMessage::RunTaskGroup(launching.prepare_group(it, newest, unavailable)?)
+        Kind::Resources(resources) => MasterMessage::Resources(resources_from(resources)?),
+        Kind::RunTask(launch) => {
+            MasterMessage::RunTask(Box::new(validator.prepare(launch, newest, unavailable)?))
         }
-        Kind::KillTask(it) => {
-            let grace = kill_grace(KillPolicy::decode(it.policy.clone()).ok().as_ref());
-            MasterMessage::KillTask { key: decode_key(it.key)?, policy: it.policy, grace }
+        Kind::RunTaskGroup(group) => {
+            MasterMessage::RunTaskGroup(validator.prepare_group(group, newest, unavailable)?)
         }
-        Kind::Acknowledged(it) => {
-            MasterMessage::Acknowledged { key: decode_key(it.key)?, uuid: decode_uuid(&it.uuid)? }
+        Kind::KillTask(kill) => {
+            let grace = kill_grace(KillPolicy::decode(kill.policy.clone()).ok().as_ref());
+            MasterMessage::KillTask { key: decode_key(kill.key)?, policy: kill.policy, grace }
         }
-        Kind::ShutdownExecutor(it) => MasterMessage::ShutdownExecutor(executor(it.framework, it.executor)),
-        Kind::ShutdownFramework(it) => MasterMessage::ShutdownFramework(it.framework.into()),
-        Kind::Message(it) => {
-            MasterMessage::Message { executor: executor(it.framework, it.executor), data: it.data }
+        Kind::Acknowledged(ack) => {
+            MasterMessage::Acknowledged { key: decode_key(ack.key)?, uuid: decode_uuid(&ack.uuid)? }
         }
-        Kind::ExecutorExitNoted(it) => MasterMessage::ExecutorExitNoted {
-            executor: executor(it.framework, it.executor),
-            newest: decode_launch(it.newest.ok_or(InvalidField("newest"))?),
+        Kind::ShutdownExecutor(shutdown) => {
+            MasterMessage::ShutdownExecutor(executor(shutdown.framework, shutdown.executor))
+        }
+        Kind::ShutdownFramework(shutdown) => MasterMessage::ShutdownFramework(shutdown.framework.into()),
+        Kind::Message(message) => MasterMessage::Message {
+            executor: executor(message.framework, message.executor),
+            data: message.data,
         },
-        Kind::Shutdown(it) => MasterMessage::Shutdown(mesarch_agent_core::Shutdown {
-            reason: it.reason.into(),
-            is_gone: it.is_gone,
+        Kind::ExecutorExitNoted(exit) => MasterMessage::ExecutorExitNoted {
+            executor: executor(exit.framework, exit.executor),
+            newest: decode_launch(exit.newest.ok_or(InvalidField("newest"))?),
+        },
+        Kind::Shutdown(shutdown) => MasterMessage::Shutdown(mesarch_agent_core::Shutdown {
+            reason: shutdown.reason.into(),
+            is_gone: shutdown.is_gone,
         }),
         Kind::Ping(_) | Kind::VolumeRequest(_) => return Ok(None),
     };
@@ -154,14 +159,16 @@ impl LinkEncoder {
 
     fn hello(&self, hello: Hello) -> from_agent::Kind {
         let nonce = Bytes::copy_from_slice(&self.nonce);
-        // The version of the Mesos API, because tools compare this field with the version of Mesos agents.
         let info = self.identity.bytes.clone();
+        // The version of the Mesos API, because tools compare this field with the version of Mesos agents.
         let version = API_VERSION.to_owned();
-        let capabilities = self.identity.capabilities.iter().map(|one| *one as i32).collect();
-        let has_ip = !self.enrollment.as_ref().is_some_and(Enrollment::is_only_known_by_name);
-        let process = Some(
-            self.process.to_link(self.identity.present_ip().filter(|_| has_ip), self.identity.forwarder_port),
-        );
+        let capabilities = self.identity.capabilities.iter().map(|capability| *capability as i32).collect();
+
+        let is_only_known_by_name = self.enrollment.as_ref().is_some_and(Enrollment::is_only_known_by_name);
+        let present_ip = self.identity.present_ip();
+        let ip = if is_only_known_by_name { None } else { present_ip };
+        let process = Some(self.process.to_link(ip, self.identity.forwarder_port));
+
         let Some(agent) = hello.agent else {
             return from_agent::Kind::Register(link::Register {
                 nonce,
@@ -171,6 +178,7 @@ impl LinkEncoder {
                 process,
             });
         };
+
         from_agent::Kind::Attach(link::Attach {
             agent: agent.to_string(),
             nonce,
@@ -182,7 +190,11 @@ impl LinkEncoder {
             inventory_wanted: hello.inventory_wanted,
             highest: hello.highest.as_ref().map(encode_fence),
             capabilities,
-            stored: (hello.stored != ResourceVersion::default()).then(|| encode_version(hello.stored)),
+            stored: if hello.stored == ResourceVersion::default() {
+                None
+            } else {
+                Some(encode_version(hello.stored))
+            },
             process,
         })
     }
@@ -213,16 +225,16 @@ fn inventory_to(inventory: Inventory) -> link::Inventory {
 
 /// Appends `next` to the outgoing messages. Updates are merged into one message, and so are `Forgot` messages, even if
 /// one message of the other kind lies between. The leader accepts these two kinds in any order.
-pub fn add_message(messages: &mut Vec<from_agent::Kind>, next: from_agent::Kind) {
+pub fn add_message(messages: &mut Vec<from_agent::Kind>, mut next: from_agent::Kind) {
     use from_agent::Kind;
-    let mut next = Some(next);
     for last in messages.iter_mut().rev().take(2) {
-        next = next.and_then(|next| merge(last, next));
+        let Some(unmerged) = merge(last, next) else { return };
+        next = unmerged;
         if !matches!(last, Kind::Updates(_) | Kind::Forgot(_)) {
             break;
         }
     }
-    messages.extend(next);
+    messages.push(next);
 }
 
 /// Merges `next` into `last` if both fit into one message. Otherwise returns `next`.
@@ -286,7 +298,9 @@ mod tests {
             (vec![long(9), updates(1), updates(1)], vec![long(9), updates(2)]),
         ] {
             let mut messages = Vec::new();
-            said.into_iter().for_each(|next| add_message(&mut messages, next));
+            for next in said {
+                add_message(&mut messages, next);
+            }
             assert_eq!(messages, sent);
         }
     }

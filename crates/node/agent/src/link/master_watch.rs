@@ -90,7 +90,7 @@ pub struct MasterStatus {
     /// The members' addresses in that term.
     pub members: Arc<[String]>,
     /// The leader of that term according to this master; empty if unknown.
-    pub(crate) names: Arc<str>,
+    pub(crate) leader: Arc<str>,
     /// The master's cluster; empty if the master does not report it.
     pub(crate) cluster: Arc<str>,
     /// Reason why the master cannot be watched at the moment; `None` if it answers.
@@ -132,7 +132,7 @@ impl MasterStatus {
         }
     }
 
-    /// Returns true if the address is none of a member, and leads to a follower. Behind a load balancer, only a new connection
+    /// Returns true if the address belongs to no member, and leads to a follower. Behind a load balancer, only a new connection
     /// reaches the next leader.
     fn may_lead_elsewhere(&self) -> bool {
         let is_follower = self.answers() && self.leads.is_none();
@@ -152,7 +152,7 @@ impl MasterStatus {
             ca_generation: 0,
             term: 0,
             members: Arc::default(),
-            names: Arc::default(),
+            leader: Arc::default(),
             cluster: Arc::default(),
             error: Some("not contacted yet".into()),
             connection: 0,
@@ -164,8 +164,8 @@ impl MasterStatus {
 
 impl fmt::Display for MasterStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let does_not_lead = if self.leads.is_some() { "leads" } else { "does not lead" };
-        write!(f, "{}: {}", self.master, self.error.as_deref().unwrap_or(does_not_lead))
+        let role = if self.leads.is_some() { "leads" } else { "does not lead" };
+        write!(f, "{}: {}", self.master, self.error.as_deref().unwrap_or(role))
     }
 }
 
@@ -175,17 +175,22 @@ pub async fn news(statuses: &mut [watch::Receiver<MasterStatus>]) {
     let all: Vec<_> = statuses.iter().map(|status| status.borrow().clone()).collect();
     let (term, leader) = newest_report(&all);
     let missed = missed(all, term, &leader);
-    missed
-        .iter()
-        .filter(|status| status.master == leader)
-        .for_each(|status| status.handle_indirect_report(term));
+    for status in &missed {
+        if status.master == leader {
+            status.handle_indirect_report(term);
+        }
+    }
+
     // The delay is random, so that not all agents probe at the same moment.
     let wait = Backoff::between(PROBE_AFTER, PROBE_AFTER).next();
     let probe = async {
         sleep(wait).await;
-        missed.iter().for_each(MasterStatus::probe);
+        for status in &missed {
+            status.probe();
+        }
         pending::<()>().await;
     };
+
     // A closed channel means that the master is no longer watched.
     let mut changes: FuturesUnordered<_> = statuses.iter_mut().map(|status| status.changed()).collect();
     let change = async {
@@ -197,6 +202,7 @@ pub async fn news(statuses: &mut [watch::Receiver<MasterStatus>]) {
             }
         }
     };
+
     tokio::select! {
         () = change => {}
         () = probe => {}
@@ -205,7 +211,7 @@ pub async fn news(statuses: &mut [watch::Receiver<MasterStatus>]) {
 
 /// The newest term that any master reported, and its leader; empty if the leader is unknown.
 fn newest_report(all: &[MasterStatus]) -> (u64, Arc<str>) {
-    let reports = all.iter().map(|status| (status.term, status.names.clone()));
+    let reports = all.iter().map(|status| (status.term, status.leader.clone()));
     reports.max_by_key(|(term, leader)| (*term, !leader.is_empty())).unwrap_or_default()
 }
 
@@ -218,6 +224,7 @@ fn missed(mut all: Vec<MasterStatus>, term: u64, leader: &Arc<str>) -> Vec<Maste
     if all.iter().any(|status| status.leads.as_ref().is_some_and(|(leads, _)| *leads >= term)) {
         return Vec::new();
     }
+
     let may_be_leader =
         |status: &MasterStatus| if leader.is_empty() { status.is_member() } else { status.master == *leader };
     let is_direct = all.iter().any(|status| status.answers() && may_be_leader(status));
@@ -258,6 +265,7 @@ async fn follow_for_ever(
     let connector =
         connector.map_response(|stream| TokioIo::new(TrafficChannel::Link.meter(stream.into_inner())));
     let failures = metrics::counter!(MASTER_FAILURES);
+
     loop {
         let watched = async {
             let channel = endpoint(master)?.connect_with_connector(connector.clone()).await?;
@@ -267,11 +275,13 @@ async fn follow_for_ever(
             }
         };
         let Err(ended) = watched.await;
+
         failures.increment(1);
         let error = describe(&*ended);
         tracing::debug!(%master, %error, "the watch on a master ended");
         blank.connection += 1;
         let last = status.send_replace(MasterStatus { error: Some(error.into()), ..blank.clone() });
+
         let pause = if last.answers() {
             backoff = Backoff::between(RECONNECT_PAUSES.0, RECONNECT_PAUSES.1);
             // Retry soon, because perhaps only the connection broke.
@@ -292,17 +302,19 @@ async fn watch_once(
     blank: &MasterStatus,
     status: &watch::Sender<MasterStatus>,
 ) -> Result<Infallible, Box<dyn Error + Send + Sync>> {
-    status.send_modify(|now| now.error = Some("connected, but no response yet".into()));
+    status.send_modify(|status| status.error = Some("connected, but no response yet".into()));
     let mut client = AgentLinkClient::new(channel.clone());
-    let (mut changes, mut now) = ask(&mut client).await?;
+    let (mut changes, mut report) = watch_leader(&mut client).await?;
+
     loop {
         // Discard probe requests from before this answer.
         let _ = blank.probe_requested.notified().now_or_never();
-        let LeaderChange { term, leader, here, masters, cluster, ca_generation } = now;
+
+        let LeaderChange { term, leader, here, masters, cluster, ca_generation } = report;
         tracing::debug!(master = %blank.master, term, %leader, here, "received a leader report");
-        let leads = here.then(|| (term, channel.clone()));
+        let leads = if here { Some((term, channel.clone())) } else { None };
         let members = masters.into();
-        let names = leader.into();
+        let leader = leader.into();
         blank.handled_term.fetch_max(term, Relaxed);
         let cluster = cluster.into();
         status.send_replace(MasterStatus {
@@ -311,22 +323,23 @@ async fn watch_once(
             ca_generation,
             term,
             members,
-            names,
+            leader,
             cluster,
             error: None,
             ..blank.clone()
         });
-        let again = async {
+
+        let probe = async {
             blank.probe_requested.notified().await;
             if status.borrow().may_lead_elsewhere() {
                 return Err("does not lead".into());
             }
-            timeout(PROBE_TIMEOUT, ask(&mut client)).await.map_err(|_| "no response")?
+            timeout(PROBE_TIMEOUT, watch_leader(&mut client)).await.map_err(|_| "no response")?
         };
         // Any message that arrives meanwhile also answers the probe.
         tokio::select! {
-            next = changes.message() => now = next?.ok_or(ENDED)?,
-            answer = again => (changes, now) = answer?,
+            next = changes.message() => report = next?.ok_or(ENDED)?,
+            answer = probe => (changes, report) = answer?,
         }
     }
 }
@@ -348,12 +361,12 @@ async fn check_in(channel: Channel) -> Infallible {
 
 /// Subscribes to leader changes. The master sends the current state at once and every later change. There is no timeout
 /// here; keep-alive detects a dead connection.
-async fn ask(
+async fn watch_leader(
     client: &mut AgentLinkClient<Channel>,
 ) -> Result<(Streaming<LeaderChange>, LeaderChange), Box<dyn Error + Send + Sync>> {
     let mut changes = client.watch_leader(WatchLeaderRequest {}).await?.into_inner();
-    let now = changes.message().await?.ok_or(ENDED)?;
-    Ok((changes, now))
+    let report = changes.message().await?.ok_or(ENDED)?;
+    Ok((changes, report))
 }
 
 fn endpoint(master: &str) -> Result<Endpoint, tonic::transport::Error> {
@@ -407,10 +420,10 @@ mod tests {
 
     #[tokio::test]
     async fn masters_with_missing_reports_are_detected() {
-        let spoke = |master: &str, term, names: &str| MasterStatus {
+        let spoke = |master: &str, term, leader: &str| MasterStatus {
             term,
             members: Arc::default(),
-            names: names.into(),
+            leader: leader.into(),
             error: None,
             ..MasterStatus::unknown(master)
         };
@@ -442,7 +455,7 @@ mod tests {
             let follows = MasterStatus {
                 term,
                 members: Arc::default(),
-                names: "b".into(),
+                leader: "b".into(),
                 error: None,
                 ..MasterStatus::unknown("a")
             };

@@ -33,6 +33,7 @@ impl RouteWatch {
         if self.table.borrow().is_some() {
             sleep(FAILOVER_DELAY.mul_f32(0.5 + rand::random::<f32>() / 2.0)).await;
         }
+
         let mut backoff = Backoff::up_to(PAUSE_MAX);
         loop {
             let faults = Some(self.faults.borrow_and_update().clone());
@@ -74,6 +75,7 @@ async fn receive(
         port_min,
         rules_unavailable: rules_unavailable.unwrap_or_default().to_owned(),
     };
+
     let mut client = RoutesClient::new(leader.clone()).max_decoding_message_size(FRAME_BYTES_MAX);
     let mut updates = client.watch(request).await?.into_inner();
     let _guard = StreamGuard(has_leader);

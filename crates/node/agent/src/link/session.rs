@@ -93,15 +93,15 @@ impl From<tonic::Status> for LinkEnd {
 pub(super) struct Session {
     link: u64,
     requests: mpsc::Sender<Request>,
-    rules: Arc<LaunchValidator>,
+    validator: Arc<LaunchValidator>,
     progress: LoopProgress,
     attached: Arc<AtomicBool>,
     first_message_timeout: Duration,
-    /// Memory of the scheduler messages that wait for the runner or for their executor.
+    /// Memory of the scheduler messages that wait for the main loop or for their executor.
     messages: ByteBudget,
     /// The framework of the newest launch on this link.
-    launching: Option<FrameworkSpec>,
-    /// The conditions that the leader has last heard.
+    newest_framework: Option<FrameworkSpec>,
+    /// The conditions that were last reported to the leader.
     reported: AgentConditions,
     volume_requests: VolumeRequests,
 }
@@ -110,7 +110,7 @@ impl Session {
     pub(super) fn new(
         link: u64,
         requests: mpsc::Sender<Request>,
-        rules: Arc<LaunchValidator>,
+        validator: Arc<LaunchValidator>,
         progress: LoopProgress,
         attached: Arc<AtomicBool>,
         first_message_timeout: Duration,
@@ -120,12 +120,12 @@ impl Session {
             link,
             volume_requests: VolumeRequests::new(requests.clone()),
             requests,
-            rules,
+            validator,
             progress,
             attached,
             first_message_timeout,
             messages,
-            launching: None,
+            newest_framework: None,
             reported: AgentConditions::default(),
         }
     }
@@ -143,6 +143,7 @@ impl Session {
         let pongs = sender.downgrade();
         let master = leader.master.clone();
         self.submit(Request::LinkOpened { link: self.link, master, sender, open }).await?;
+
         let mut client = AgentLinkClient::new(leader.channel.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -156,6 +157,7 @@ impl Session {
             opened = timeout(self.first_message_timeout, opening) => opened.map_err(|_| LinkEnd::NoAnswer)??,
             () = leader.lost() => return Err(LinkEnd::NoAnswer),
         };
+
         let mut silence = SILENCE_MAX;
         loop {
             if let Some(to_agent::Kind::Attached(attached)) = &message.kind {
@@ -164,7 +166,8 @@ impl Session {
                     tracing::warn!("{warning}");
                 }
             }
-            self.take(message, &pongs).await?;
+
+            self.handle_message(message, &pongs).await?;
             message = tokio::select! {
                 message = timeout(silence, next(&mut stream)) => message.map_err(|_| LinkEnd::Silent)??,
                 _ = &mut given_up => return Err(LinkEnd::GivenUp),
@@ -172,7 +175,11 @@ impl Session {
         }
     }
 
-    async fn take(&mut self, message: ToAgent, pongs: &mpsc::WeakSender<FromAgent>) -> Result<(), LinkEnd> {
+    async fn handle_message(
+        &mut self,
+        message: ToAgent,
+        pongs: &mpsc::WeakSender<FromAgent>,
+    ) -> Result<(), LinkEnd> {
         use to_agent::Kind;
         let mut kind = message.kind.ok_or(InvalidField("kind"))?;
         if let Kind::Message(message) = &mut kind {
@@ -186,20 +193,22 @@ impl Session {
         {
             self.submit(Request::Drained { key: decode_key(kill.key.clone())? }).await?;
         }
+
         // The answer waits for a slow batch, which may still end in time for the leader.
         while matches!(kind, Kind::Ping(_)) && !self.progress.is_responsive() && !self.progress.is_stuck() {
             tokio::time::sleep(PROGRESS_POLL).await;
         }
         if matches!(kind, Kind::Ping(_)) && self.progress.is_stuck() {
             tracing::error!(
-                work_dir = %self.rules.work_dir.display(),
+                work_dir = %self.validator.work_dir.display(),
                 "not answering the leader, because the agent is waiting for the disk of its work directory"
             );
             return Ok(());
         }
+
         let unavailable = match kind {
             Kind::Attached(_) | Kind::Ping(_) | Kind::RunTask(_) | Kind::RunTaskGroup(_) => {
-                self.rules.shortage().await
+                self.validator.shortage().await
             }
             _ => None,
         };
@@ -207,9 +216,10 @@ impl Session {
             return self.pong(pongs, ping.number);
         }
         if unavailable.is_some() && !self.reported.contains(AgentCondition::WorkDiskFull) {
-            // The leader should hear this before it offers the resources of a refused launch again.
+            // The leader should know the condition before it offers the resources of a refused launch again.
             self.pong(pongs, 0)?;
         }
+
         let is_accepted = matches!(kind, Kind::Attached(_));
         self.attached.fetch_or(is_accepted, Ordering::Relaxed);
         let fence = decode_fence(message.fence.as_ref().ok_or(InvalidField("fence"))?)?;
@@ -220,8 +230,13 @@ impl Session {
             self.volume_requests.start(request, fence, pongs.clone());
             return Ok(());
         }
-        let Some(message) =
-            link_codec::master_message(kind, &self.rules, &mut self.launching, unavailable.as_ref())?
+
+        let Some(message) = link_codec::master_message(
+            kind,
+            &self.validator,
+            &mut self.newest_framework,
+            unavailable.as_ref(),
+        )?
         else {
             return Ok(());
         };
@@ -230,7 +245,7 @@ impl Session {
 
     /// Answers a ping, or reports with the number 0 that the agent has begun to refuse launches.
     fn pong(&mut self, pongs: &mpsc::WeakSender<FromAgent>, number: u64) -> Result<(), LinkEnd> {
-        self.reported = self.rules.conditions.get();
+        self.reported = self.validator.conditions.get();
         let pong =
             FromAgent { kind: Some(from_agent::Kind::Pong(Pong { number, conditions: self.reported.0 })) };
         let sender = pongs.upgrade().ok_or(LinkEnd::GivenUp)?;
@@ -244,18 +259,22 @@ impl Session {
 
 /// The maximum silence that the leader announces, if it does.
 fn announced_silence(attached: &Attached) -> Option<Duration> {
-    (attached.silence_ms_max > 0).then(|| Duration::from_millis(attached.silence_ms_max.into()))
+    if attached.silence_ms_max == 0 {
+        return None;
+    }
+    Some(Duration::from_millis(attached.silence_ms_max.into()))
 }
 
 /// Returns a warning if the clock of this machine differs much from the leader's. Timestamps of tasks and logs are then
 /// misleading, and certificates may seem to be invalid.
 fn clock_warning(here: u64, leader: u64) -> Option<String> {
     let seconds = here.abs_diff(leader) / 1000;
+    if leader == 0 || seconds < CLOCK_DIFFERENCE_SECONDS {
+        return None;
+    }
+
     let direction = if here > leader { "ahead of" } else { "behind" };
-    let differs = leader > 0 && seconds >= CLOCK_DIFFERENCE_SECONDS;
-    differs.then(|| {
-        format!("the clock of this machine is {seconds} s {direction} the leader's; check its time service")
-    })
+    Some(format!("the clock of this machine is {seconds} s {direction} the leader's; check its time service"))
 }
 
 async fn next(stream: &mut Streaming<ToAgent>) -> Result<ToAgent, LinkEnd> {
@@ -278,7 +297,7 @@ mod tests {
     async fn pings_are_answered_only_while_the_main_loop_makes_progress() {
         let (requests, _queue) = mpsc::channel(1);
         let work_dir = std::env::temp_dir();
-        let rules = LaunchValidator {
+        let validator = LaunchValidator {
             shutdown_grace: Default::default(),
             program: String::new(),
             work_dir,
@@ -287,7 +306,7 @@ mod tests {
         };
         let progress = LoopProgress::default();
         let mut session =
-            Session::new(1, requests, Arc::new(rules), progress.clone(), Arc::default(), Duration::ZERO);
+            Session::new(1, requests, Arc::new(validator), progress.clone(), Arc::default(), Duration::ZERO);
         let (sender, mut sent) = mpsc::channel(1);
         let pongs = sender.downgrade();
         let ping = |number| {
@@ -295,13 +314,13 @@ mod tests {
             ToAgent { kind, ..Default::default() }
         };
         progress.begin();
-        session.take(ping(1), &pongs).await.unwrap();
+        session.handle_message(ping(1), &pongs).await.unwrap();
         assert!(sent.try_recv().is_ok(), "a disk may be slow");
         assert!(progress.pass_time());
-        session.take(ping(2), &pongs).await.unwrap();
+        session.handle_message(ping(2), &pongs).await.unwrap();
         assert!(sent.try_recv().is_err());
         progress.end();
-        session.take(ping(3), &pongs).await.unwrap();
+        session.handle_message(ping(3), &pongs).await.unwrap();
         assert!(sent.try_recv().is_ok());
     }
 }

@@ -25,20 +25,7 @@ const INVENTORY_BYTES_MAX: usize = 6 << 20;
 const SHORT_BYTES: usize = 1024;
 
 /// Steps by which an inventory is shortened until it is small enough.
-const STEPS: [fn(&mut Inventory); 4] = [
-    |all| all.tasks.iter_mut().for_each(|task| shorten(&mut task.info, without_data)),
-    |all| all.frameworks.iter_mut().for_each(|(_, info)| shorten(info, framework_essentials)),
-    |all| {
-        all.tasks.iter_mut().for_each(|task| shorten(&mut task.info, essentials));
-        all.executors.iter_mut().for_each(|(_, info)| shorten(info, executor_essentials));
-    },
-    |all| {
-        all.tasks.iter_mut().for_each(|task| shorten(&mut task.info, task_name));
-        all.executors.iter_mut().for_each(|(_, info)| shorten(info, executor_name));
-        // Masters that do not know the framework learn its description when it subscribes again.
-        all.frameworks.retain(|(_, info)| info.len() <= SHORT_BYTES);
-    },
-];
+const STEPS: [fn(&mut Inventory); 4] = [remove_task_data, shorten_frameworks, keep_essentials, keep_names];
 
 /// Shortens the descriptions if they exceed [`INVENTORY_BYTES_MAX`].
 pub(crate) fn inventory(mut inventory: Inventory) -> Inventory {
@@ -49,6 +36,38 @@ pub(crate) fn inventory(mut inventory: Inventory) -> Inventory {
         step(&mut inventory);
     }
     inventory
+}
+
+fn remove_task_data(inventory: &mut Inventory) {
+    for task in &mut inventory.tasks {
+        shorten(&mut task.info, without_data);
+    }
+}
+
+fn shorten_frameworks(inventory: &mut Inventory) {
+    for (_, info) in &mut inventory.frameworks {
+        shorten(info, framework_essentials);
+    }
+}
+
+fn keep_essentials(inventory: &mut Inventory) {
+    for task in &mut inventory.tasks {
+        shorten(&mut task.info, essentials);
+    }
+    for (_, info) in &mut inventory.executors {
+        shorten(info, executor_essentials);
+    }
+}
+
+fn keep_names(inventory: &mut Inventory) {
+    for task in &mut inventory.tasks {
+        shorten(&mut task.info, task_name);
+    }
+    for (_, info) in &mut inventory.executors {
+        shorten(info, executor_name);
+    }
+    // Masters that do not know the framework learn its description when it subscribes again.
+    inventory.frameworks.retain(|(_, info)| info.len() <= SHORT_BYTES);
 }
 
 fn bytes(inventory: &Inventory) -> usize {
@@ -147,7 +166,9 @@ mod tests {
             assert_eq!(sent.tasks.len(), count);
             assert!(bytes(&sent) <= INVENTORY_BYTES_MAX);
             let infos = sent.tasks.iter().map(|task| TaskInfo::decode(task.info.clone()).unwrap());
-            infos.for_each(|info| assert!(info == *expect, "{count}"));
+            for info in infos {
+                assert!(info == *expect, "{count}");
+            }
         }
     }
 
@@ -172,9 +193,13 @@ mod tests {
             assert_eq!((sent.tasks.len(), sent.frameworks.len()), (COUNT, kept));
             let ids =
                 sent.tasks.iter().map(|task| TaskInfo::decode(task.info.clone()).unwrap().task_id.value);
-            ids.for_each(|id| assert_eq!(id, "t"));
+            for id in ids {
+                assert_eq!(id, "t");
+            }
             let infos = sent.frameworks.iter().map(|(_, info)| FrameworkInfo::decode(info.clone()).unwrap());
-            infos.for_each(|info| assert_eq!(info.roles, ["r"]));
+            for info in infos {
+                assert_eq!(info.roles, ["r"]);
+            }
         }
     }
 }

@@ -57,6 +57,7 @@ impl VolumeRequests {
         let is_pull = request.action() == Action::Pull;
         let running = if is_pull { &mut self.pulls } else { &mut self.running };
         while running.try_join_next().is_some() {}
+
         let number = request.number;
         if is_pull && running.len() >= PULLS_MAX {
             tracing::warn!(
@@ -68,7 +69,10 @@ impl VolumeRequests {
             let error = format!("the agent has {RUNNING_MAX} unanswered requests about volumes; retry later");
             return reply(&link, number, Err(io::Error::other(error)));
         }
-        let fence = self.attached.is_some_and(|attached| fence.admits_after(&attached)).then_some(fence);
+
+        let permits_changes = self.attached.is_some_and(|attached| fence.admits_after(&attached));
+        let fence = if permits_changes { Some(fence) } else { None };
+
         let main_loop = self.main_loop.clone();
         running.spawn(async move {
             let longest = match request.action() {
@@ -99,6 +103,7 @@ async fn answer(
     // Both fail only if the main loop has ended.
     let _ = main_loop.send(Request::State { reply }).await;
     let snapshot = snapshot.await.map_err(|_| io::Error::other("the agent is stopping"))?;
+
     if let Some(pull) = request.pull {
         let settings = snapshot.settings.clone();
         drop(snapshot);
@@ -106,10 +111,12 @@ async fn answer(
         set_login(&mut task, pull.registry_login);
         return pull_image(settings, task).await.map(|()| Vec::new());
     }
+
     check_fence(action, fence, snapshot.core.durable().fence)?;
     let in_use = volumes_in_use(&snapshot);
     let volumes = AgentVolumes::new(snapshot.settings.clone());
     drop(snapshot);
+
     let mut infos = if action == Action::List { volumes.list().await? } else { Vec::new() };
     for text in &request.volumes {
         let id = VolumeId::from(text.as_str());
@@ -129,6 +136,7 @@ async fn answer(
             }
         }
     }
+
     for info in &mut infos {
         info.is_in_use = in_use.contains(&VolumeId::from(info.id.as_str()));
     }

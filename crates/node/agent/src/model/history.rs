@@ -77,7 +77,9 @@ impl History {
     /// Builds the history from the stored records of a previous agent process. The counters start at zero.
     pub(crate) fn of(records: &[Record]) -> Self {
         let mut history = Self::default();
-        records.iter().for_each(|record| history.apply(record));
+        for record in records {
+            history.apply(record);
+        }
         Self { counts: Counts::default(), ..history }
     }
 

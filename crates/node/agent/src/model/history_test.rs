@@ -92,13 +92,17 @@ fn running_tasks_of_removed_frameworks_are_recorded_as_killed() {
 fn the_oldest_entries_are_evicted_first() {
     let mut history = History::default();
     let tasks = TASKS_MAX as u64 + 5;
-    (0..tasks).flat_map(|number| life(number, b"1234")).for_each(|record| history.apply(&record));
+    for record in (0..tasks).flat_map(|number| life(number, b"1234")) {
+        history.apply(&record);
+    }
     assert_eq!((history.completed().count(), history.ended().count()), (TASKS_MAX, RUNS_MAX));
     assert_eq!(history.completed().next().unwrap().0, key(5));
     assert_eq!(history.completed_bytes, TASKS_MAX * 4);
     static LARGE: [u8; TASKS_BYTES_MAX / 2] = [0; TASKS_BYTES_MAX / 2];
     for number in tasks..tasks + 3 {
-        life(number, &LARGE).iter().for_each(|record| history.apply(record));
+        for record in &life(number, &LARGE) {
+            history.apply(record);
+        }
     }
     assert_eq!(history.completed().count(), 2);
 }
@@ -155,7 +159,9 @@ fn only_drained_tasks_have_the_drain_reason() {
     };
     let reasons = |is_drained: bool| {
         let mut history = History::default();
-        [framework(), task(1, b"")].iter().for_each(|record| history.apply(record));
+        for record in &[framework(), task(1, b"")] {
+            history.apply(record);
+        }
         if is_drained {
             history.drained(&key(1));
         }

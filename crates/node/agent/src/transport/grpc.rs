@@ -50,7 +50,7 @@ pub(super) fn services(context: &HandlerContext) -> Services {
     })
 }
 
-fn parsed<M: ApiMessage>(bytes: &Bytes) -> Result<Box<M>, Status> {
+fn parse_call<M: ApiMessage>(bytes: &Bytes) -> Result<Box<M>, Status> {
     let call = decode(ContentType::Protobuf, bytes);
     call.map(Box::new).map_err(|error| Status::invalid_argument(format!("Failed to parse the call: {error}")))
 }
@@ -64,7 +64,7 @@ impl BytesService for Operator {
 
     fn method(name: &str) -> Option<Method<Self>> {
         match name {
-            "Submit" => Some(Method::Unary(|it, request| operate(it.0, request).boxed())),
+            "Submit" => Some(Method::Unary(|service, request| operate(service.0, request).boxed())),
             _ => None,
         }
     }
@@ -72,7 +72,7 @@ impl BytesService for Operator {
 
 async fn operate(context: HandlerContext, request: Request<Bytes>) -> Result<Response<Bytes>, Status> {
     let context = context.of(grpc::context(&request)?);
-    let call: Box<agent::Call> = parsed(request.get_ref())?;
+    let call: Box<agent::Call> = parse_call(request.get_ref())?;
     let kind = operator::kind(&call).map_err(Status::invalid_argument)?;
     Ok(Response::new(match operator::carry_out(&context, call, kind, ContentType::Protobuf).await? {
         Reply::Message(bytes) => bytes,
@@ -103,8 +103,8 @@ impl BytesService for Executor {
 
     fn method(name: &str) -> Option<Method<Self>> {
         match name {
-            "Subscribe" => Some(Method::Streaming(|it, request| subscribe(it.0, request).boxed())),
-            "Submit" => Some(Method::Unary(|it, request| submitted(it.0, request).boxed())),
+            "Subscribe" => Some(Method::Streaming(|service, request| subscribe(service.0, request).boxed())),
+            "Submit" => Some(Method::Unary(|service, request| submit_call(service.0, request).boxed())),
             _ => None,
         }
     }
@@ -115,10 +115,11 @@ async fn subscribe(
     request: Request<Bytes>,
 ) -> Result<Response<Outgoing<Bytes>>, Status> {
     let sender = authenticate(&context, &request)?;
-    let call: Box<executor::Call> = parsed(request.get_ref())?;
+    let call: Box<executor::Call> = parse_call(request.get_ref())?;
     if kind(&call).map_err(Status::invalid_argument)? != Type::Subscribe {
         return Err(Status::invalid_argument("Subscribe takes calls of type SUBSCRIBE only"));
     }
+
     let events = open(&context, call, sender, ContentType::Protobuf).await.map_err(refused)?;
     let events = stream::unfold(events, |mut events| async move {
         let frame = events.frames.recv().await?;
@@ -128,13 +129,14 @@ async fn subscribe(
 }
 
 /// Handles all calls except SUBSCRIBE. The empty response is an encoded `SubmitReply`.
-async fn submitted(context: HandlerContext, request: Request<Bytes>) -> Result<Response<Bytes>, Status> {
+async fn submit_call(context: HandlerContext, request: Request<Bytes>) -> Result<Response<Bytes>, Status> {
     let sender = authenticate(&context, &request)?;
-    let call: Box<executor::Call> = parsed(request.get_ref())?;
+    let call: Box<executor::Call> = parse_call(request.get_ref())?;
     let kind = kind(&call).map_err(Status::invalid_argument)?;
     if kind == Type::Subscribe {
         return Err(Status::invalid_argument("Submit takes calls of every type but SUBSCRIBE"));
     }
+
     submit(&context, call, sender, kind).await.map_err(refused)?;
     Ok(Response::new(Bytes::new()))
 }
@@ -165,11 +167,10 @@ struct AgentHealth(LoopProgress);
 
 impl AgentHealth {
     fn status(&self, service: &str) -> ServingStatus {
-        match service.is_empty() || SERVICES.contains(&service) {
-            true if self.0.is_stuck() => ServingStatus::NotServing,
-            true => ServingStatus::Serving,
-            false => ServingStatus::ServiceUnknown,
+        if !service.is_empty() && !SERVICES.contains(&service) {
+            return ServingStatus::ServiceUnknown;
         }
+        if self.0.is_stuck() { ServingStatus::NotServing } else { ServingStatus::Serving }
     }
 }
 

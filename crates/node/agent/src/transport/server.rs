@@ -43,9 +43,9 @@ pub(crate) async fn serve(
     names: Vec<String>,
     stop: CancellationToken,
 ) {
-    let most = connections_max(getrlimit(Resource::Nofile).current);
+    let connections = connections_max(getrlimit(Resource::Nofile).current);
     // The reserve is for frameworks, which do not connect to agents.
-    let limits = Limits { reserve: 0, ..options.limits(most) };
+    let limits = Limits { reserve: 0, ..options.limits(connections) };
     let services = grpc::services(&context);
     let port = AgentPort { context, drivers, services, names: names.into() };
     mesarch_http_server::serve(listener, port, limits, options.cross_origin_policy(), admission, stop).await;
@@ -72,13 +72,14 @@ impl ConnectionService for AgentPort {
     }
 
     fn access(&self, path: &str) -> EndpointAccess {
-        match is_call(path) {
-            true if is_method_of(HEALTH, path) => EndpointAccess::Open,
-            true if is_method_of(executor_server::SERVICE_NAME, path) => EndpointAccess::Open,
-            true => EndpointAccess::Realm(READ_WRITE_REALM),
-            false if libprocess::receiver(path).is_some() => EndpointAccess::Message,
-            false => access(path),
+        if is_call(path) {
+            let is_open = is_method_of(HEALTH, path) || is_method_of(executor_server::SERVICE_NAME, path);
+            return if is_open { EndpointAccess::Open } else { EndpointAccess::Realm(READ_WRITE_REALM) };
         }
+        if libprocess::receiver(path).is_some() {
+            return EndpointAccess::Message;
+        }
+        access(path)
     }
 
     async fn authenticate(
@@ -126,13 +127,18 @@ impl ConnectionService for AgentPort {
         if libprocess::receiver(request.uri().path()).is_some() {
             return self.drivers.answer(request, timeouts, context).await;
         }
+
         // The input of a session is one long request.
         let revoked = context.caller.revoked.clone();
         let context = self.context.of(context);
         let response = revoked.run_until_cancelled(route(&context, request.map(Body::new))).await;
-        response.map(|handled| handled.unwrap_or_else(|refused| *refused)).unwrap_or_else(|| {
-            mesarch_http_server::refusal(axum::http::StatusCode::FORBIDDEN, "the credential was revoked")
-        })
+        match response {
+            Some(Ok(response)) => response,
+            Some(Err(refused)) => *refused,
+            None => {
+                mesarch_http_server::refusal(axum::http::StatusCode::FORBIDDEN, "the credential was revoked")
+            }
+        }
     }
 
     fn spawn(&self, stream: BoxFuture<'static, ()>) {

@@ -23,9 +23,13 @@ pub(crate) fn disk_shortage(disk: &StatVfs, directory: &Path) -> Option<String> 
             "the disk of the agent is full: {free} more files can be created at {directory}, and a launch needs {FREE_INODES_MIN}"
         ));
     }
+
     let free = disk.f_bavail.saturating_mul(disk.f_frsize) / MB;
-    (free < FREE_DISK_MB_MIN).then(|| {
-        let directory = directory.display();
-        format!("the disk of the agent is full: {free} MB are free at {directory}, and a launch needs {FREE_DISK_MB_MIN} MB")
-    })
+    if free >= FREE_DISK_MB_MIN {
+        return None;
+    }
+    let directory = directory.display();
+    Some(format!(
+        "the disk of the agent is full: {free} MB are free at {directory}, and a launch needs {FREE_DISK_MB_MIN} MB"
+    ))
 }

@@ -50,6 +50,7 @@ pub(crate) fn has_rebooted(work_dir: &Path) -> bool {
     if recorded == current && !current.is_empty() {
         return false;
     }
+
     if let Err(error) = write(&record, &current) {
         tracing::warn!(path = %record.display(), %error, "cannot record the boot id");
     }
@@ -80,8 +81,8 @@ impl WorkDirOrigin {
         let both: Vec<_> = self.recorded.iter().zip(&self.current).collect();
         let (machine, created) = both.split_at(IDENTITIES.len());
         [machine, created].into_iter().any(|pairs| {
-            let known = pairs.iter().find(|(then, now)| !then.is_empty() && !now.is_empty());
-            known.is_some_and(|(then, now)| then != now)
+            let known = pairs.iter().find(|(recorded, current)| !recorded.is_empty() && !current.is_empty());
+            known.is_some_and(|(recorded, current)| recorded != current)
         })
     }
 

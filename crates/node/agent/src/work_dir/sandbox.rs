@@ -45,11 +45,15 @@ impl SandboxPaths {
 
     /// Opens the files for the executor's standard output and standard error.
     pub(crate) fn outputs(&self, owner: Option<&User>) -> io::Result<(File, File)> {
-        let open = |name| {
-            let file = File::options().create(true).append(true).open(self.sandbox.join(name))?;
-            owner.map_or(Ok(()), |owner| users::give_file(&file, owner)).map(|()| file)
-        };
-        Ok((open("stdout")?, open("stderr")?))
+        Ok((self.open_output("stdout", owner)?, self.open_output("stderr", owner)?))
+    }
+
+    fn open_output(&self, name: &str, owner: Option<&User>) -> io::Result<File> {
+        let file = File::options().create(true).append(true).open(self.sandbox.join(name))?;
+        if let Some(owner) = owner {
+            users::give_file(&file, owner)?;
+        }
+        Ok(file)
     }
 
     /// Replaces the link atomically: a new link is created and renamed.
@@ -57,6 +61,7 @@ impl SandboxPaths {
         let (Some(runs), Some(name)) = (self.sandbox.parent(), self.sandbox.file_name()) else {
             return Ok(());
         };
+
         let fresh = runs.join(".latest.new");
         match fs::remove_file(&fresh) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

@@ -23,7 +23,7 @@ use tokio::{
 const FILE: &str = "meta/routes";
 /// The least pause between two writes.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
-/// Writing may take one part in this many of the time.
+/// The pause after a write is at least this many times as long as the write.
 const TIME_SHARE_DIVISOR: u32 = 10;
 
 /// Returns the stored table, unless it is missing or damaged. Blocking.
@@ -32,7 +32,7 @@ pub(crate) fn load(work_dir: &Path) -> Option<Table> {
     let mut table = Table::default();
     table.apply(TableUpdate::decode(&bytes[..]).ok()?);
     // A loss of power can leave an empty file.
-    (!table.services.is_empty()).then_some(table)
+    if table.services.is_empty() { None } else { Some(table) }
 }
 
 /// Deletes the stored table, if there is one. Blocking.
@@ -45,11 +45,13 @@ fn store(work_dir: &Path, table: &Table) -> io::Result<()> {
         delete(work_dir);
         return Ok(());
     }
+
     let path = work_dir.join(FILE);
     let fresh = path.with_extension("new");
     let bytes = table.changes_since(&Table::default()).encode_to_vec();
     let stored = create_private(&fresh).and_then(|mut file| file.write_all(&bytes));
-    // The next agent process would replace the routes of a running forwarder by older ones.
+    // After a failure, the old file must not stay: the next agent process would replace the routes of a
+    // running forwarder by older ones.
     stored.and_then(|()| fs::rename(&fresh, &path)).inspect_err(|_| delete(work_dir))
 }
 
@@ -62,6 +64,7 @@ pub(crate) async fn keep(work_dir: PathBuf, mut tables: watch::Receiver<Option<T
         let work_dir = work_dir.clone();
         let stored =
             spawn_blocking(move || store(&work_dir, &table)).await.map_err(io::Error::other).flatten();
+
         if let Err(error) = &stored
             && !has_failed
         {

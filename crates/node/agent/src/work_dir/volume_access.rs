@@ -63,22 +63,24 @@ impl VolumeAccess {
             locks.retain(|_, lock| Arc::strong_count(lock) > 1);
             locks.entry(volume.clone()).or_default().clone()
         };
+
         let shown = volume.display().to_string();
         let done = async {
-            let turn = lock.lock_owned().await;
+            let guard = lock.lock_owned().await;
             let work = move || {
-                let _turn = turn;
+                let _guard = guard;
                 without_files(|| work(&volume))
             };
             tokio::task::spawn_blocking(work).await.map_err(io::Error::other).flatten()
         };
+
         let waited = ANSWER_WITHIN.as_secs();
-        let missing = |_| {
+        let timed_out = |_| {
             let message =
                 format!("the file system of the volume {shown} has not answered for {waited} seconds");
             io::Error::new(io::ErrorKind::TimedOut, message)
         };
-        timeout(ANSWER_WITHIN, done).await.map_err(missing).flatten()
+        timeout(ANSWER_WITHIN, done).await.map_err(timed_out).flatten()
     }
 }
 

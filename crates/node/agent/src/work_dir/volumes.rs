@@ -47,11 +47,13 @@ pub(crate) fn refusal_of_mount(
     let root_of = |disk: &Disk| root(work_dir, disk.source, &disk.info);
     let disk = disk.disk.as_ref().filter(|disk| disk.source == DiskSource::Mount)?;
     let root: PathBuf = root_of(disk)?.components().collect();
+
     let escaped = root.to_str()?.replace('\\', "\\134").replace(' ', "\\040").replace('\t', "\\011");
     let is_mounted = mounts.lines().any(|line| line.split(' ').nth(4) == Some(&escaped));
     if !is_mounted {
         return Some(format!("{} is not a mount point; mount the disk first", root.display()));
     }
+
     let roots = all.iter().filter_map(|other| root_of(other.disk.as_ref()?));
     if roots.filter(|other| other.starts_with(&root)).count() > 1 {
         return Some(format!(
@@ -59,10 +61,15 @@ pub(crate) fn refusal_of_mount(
             root.display()
         ));
     }
+
     let target = fs::canonicalize(work_dir).unwrap_or_default();
-    (work_dir.starts_with(&root) || target.starts_with(&root)).then(|| {
-        format!("{} contains the work directory, which would be deleted with a volume", root.display())
-    })
+    if work_dir.starts_with(&root) || target.starts_with(&root) {
+        return Some(format!(
+            "{} contains the work directory, which would be deleted with a volume",
+            root.display()
+        ));
+    }
+    None
 }
 
 /// Groups volumes by their disk, because each disk can be slow or not answer.
@@ -124,6 +131,7 @@ fn move_away(path: &Path, volumes: &Path) -> io::Result<Option<PathBuf>> {
     if let Err(error) = path.symlink_metadata() {
         return if error.kind() == ErrorKind::NotFound { Ok(None) } else { Err(error) };
     }
+
     let wiped = volumes.join(WIPED);
     let target = wiped.join(uuid::Uuid::new_v4().to_string());
     if let Err(error) = fs::create_dir_all(&wiped).and_then(|()| fs::rename(path, &target)) {
@@ -134,6 +142,7 @@ fn move_away(path: &Path, volumes: &Path) -> io::Result<Option<PathBuf>> {
         delete_tree(path)?;
         return fs::File::open(path.parent().unwrap_or(volumes))?.sync_all().map(|()| None);
     }
+
     for folder in [Some(wiped.as_path()), path.parent()].into_iter().flatten() {
         fs::File::open(folder)?.sync_all()?;
     }
@@ -146,11 +155,13 @@ fn empty(root: &Path) -> io::Result<()> {
     if mesarch_containers::users::can_switch() {
         mesarch_containers::users::take_back(root, 0, 0o755)?;
     }
+
     for entry in fs::read_dir(root)? {
         let entry = entry?;
-        match entry.file_type()?.is_dir() {
-            true => delete_tree(&entry.path())?,
-            false => fs::remove_file(entry.path())?,
+        if entry.file_type()?.is_dir() {
+            delete_tree(&entry.path())?;
+        } else {
+            fs::remove_file(entry.path())?;
         }
     }
     Ok(())
@@ -158,11 +169,8 @@ fn empty(root: &Path) -> io::Result<()> {
 
 /// Reason why a task's volumes cannot be linked into its sandbox, if any.
 pub(crate) fn refusal(resources: &[v1::Resource]) -> Option<String> {
-    let paths = resources.iter().filter_map(container_path);
-    let bad = paths.into_iter().find(|path| !is_inside(Path::new(path)));
-    bad.map(|path| {
-        format!("not implemented: persistent volumes at '{path}', which is not inside the sandbox")
-    })
+    let path = resources.iter().filter_map(container_path).find(|path| !is_inside(Path::new(path)))?;
+    Some(format!("not implemented: persistent volumes at '{path}', which is not inside the sandbox"))
 }
 
 /// Creates links to the volumes among `resources` in a sandbox, and gives the volumes to `owner`, except those whose
@@ -191,9 +199,9 @@ fn link_all(
         let Some((inside, volume)) = locate(work_dir, resource)? else { continue };
         // A volume of root may change its owner: it is new, or its tasks keep their access anyway.
         let keeps_owner = in_use.contains(&volume) && volume.metadata()?.uid() != 0;
-        let owner = owner.filter(|_| !keeps_owner);
         // The link target must be absolute, because a relative work directory refers to the agent's current directory.
         let volume = fs::canonicalize(volume)?;
+
         // Other users could otherwise read it. Once it has content, its tasks decide on the permissions. Tasks outside of teams
         // may share a volume as different users.
         let is_new =
@@ -204,9 +212,10 @@ fn link_all(
                 std::os::unix::fs::PermissionsExt::from_mode(volume.metadata()?.mode() & !0o007),
             )?;
         }
-        if let Some(owner) = owner {
+        if !keeps_owner && let Some(owner) = owner {
             chown(&volume, Some(owner.uid.as_raw()), Some(owner.gid.as_raw()))?;
         }
+
         let (directory, name) = open_parent(sandbox, inside)?;
         match readlinkat(&directory, name, Vec::new()) {
             Ok(target) if target.as_bytes() == volume.as_os_str().as_bytes() => continue,
@@ -259,7 +268,9 @@ mod tests {
 
     fn create(work_dir: &Path, volumes: &Resources) {
         let paths = volumes.iter().map(|volume| path(work_dir, volume).unwrap());
-        paths.for_each(|path| fs::create_dir_all(path).unwrap());
+        for path in paths {
+            fs::create_dir_all(path).unwrap();
+        }
     }
 
     #[test]

@@ -114,7 +114,9 @@ pub(crate) fn executor_program() -> PathBuf {
 fn end_executors(work_dir: &Path) {
     let notes = std::fs::read_dir(work_dir.join("meta/runs")).into_iter().flatten().flatten();
     let notes = notes.filter_map(|note| std::fs::read_to_string(note.path().join("process")).ok());
-    notes.filter_map(|note| leader_in(&note)).for_each(kill_session);
+    for leader in notes.filter_map(|note| leader_in(&note)) {
+        kill_session(leader);
+    }
 }
 
 /// Parses the process id in a run file.

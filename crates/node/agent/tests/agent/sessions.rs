@@ -166,7 +166,9 @@ async fn commands_that_cannot_run_are_rejected_with_the_reason() {
 async fn call(agent: &Process, kind: &str, parent: &ContainerId, more: Value) -> (u16, Value) {
     let id = json!({ "value": "nested", "parent": { "value": parent.value } });
     let mut fields = json!({ "container_id": id });
-    more.as_object().unwrap().iter().for_each(|(name, value)| fields[name] = value.clone());
+    for (name, value) in more.as_object().unwrap() {
+        fields[name] = value.clone();
+    }
     let call = json!({ "type": kind, kind.to_lowercase(): fields });
     let reply = mesarch_client::operator::call(&agent.address.to_string(), &call).await.unwrap();
     (reply.status, serde_json::from_slice(&reply.body).unwrap_or_default())

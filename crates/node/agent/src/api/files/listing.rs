@@ -54,13 +54,17 @@ pub(super) fn list(folder: &File, path: &str) -> io::Result<Option<Vec<FileInfo>
         if entries.len() == ENTRIES_MAX {
             return Ok(None);
         }
+
         match statat(folder.as_fd(), name, AtFlags::SYMLINK_NOFOLLOW) {
-            Ok(stat) => drop(entries.insert(name.to_string_lossy().into_owned(), stat)),
+            Ok(stat) => {
+                entries.insert(name.to_string_lossy().into_owned(), stat);
+            }
             // The entry was removed during the listing.
             Err(rustix::io::Errno::NOENT) => {}
             Err(error) => return Err(error.into()),
         }
     }
+
     let path = path.trim_end_matches('/');
     let shown = |(name, stat): (String, Stat)| info(format!("{path}/{name}"), &stat, &users, &groups);
     Ok(Some(entries.into_iter().map(shown).collect()))
@@ -73,6 +77,7 @@ pub(crate) fn part(file: &File, offset: u64, length: Option<u64>) -> io::Result<
     let size = fstat(file.as_fd())?.st_size.try_into().unwrap_or_default();
     let wanted = length.unwrap_or(u64::MAX).min(PART_BYTES_MAX).min(size_from(size, offset));
     let mut data = vec![0; usize::try_from(wanted).unwrap_or_default()];
+
     let mut read = 0;
     while read < data.len() {
         match file.read_at(&mut data[read..], offset + read as u64) {
@@ -82,6 +87,7 @@ pub(crate) fn part(file: &File, offset: u64, length: Option<u64>) -> io::Result<
             Err(error) => return Err(error),
         }
     }
+
     data.truncate(read);
     Ok((size, data))
 }

@@ -67,11 +67,11 @@ pub(crate) struct SandboxFile {
 impl SandboxFile {
     pub(crate) async fn find(context: &HandlerContext, path: String) -> Result<Self, FileError> {
         let location = sandbox_of(&context.facts, &path).ok_or(FileError::NotFound)?;
+
         // The output of tasks is read often, and must be readable while the main loop waits for a disk.
         let name = location.rest().file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        let is_output = location.rest().components().count() == 1
-            && ["stdout", "stderr"]
-                .contains(&name.trim_start_matches('.').split('.').next().unwrap_or_default());
+        let stem = name.trim_start_matches('.').split('.').next().unwrap_or_default();
+        let is_output = location.rest().components().count() == 1 && ["stdout", "stderr"].contains(&stem);
         let snapshot = if is_output { None } else { context.snapshot().await.ok() };
         let volumes = snapshot.map(|snapshot| volumes::of_sandbox(&snapshot, &location)).unwrap_or_default();
         Ok(Self { facts: context.facts.clone(), path, location, volumes })
@@ -84,6 +84,7 @@ impl SandboxFile {
             Kind::Folder => listing::list(&folder, &self.path)?.ok_or(FileError::TooMany)?,
             Kind::File(_) | Kind::Other => return Err(FileError::NotFound),
         };
+
         for entry in &mut entries {
             let path = self.location.rest().join(entry.path.rsplit('/').next().unwrap_or_default());
             if self.volumes.iter().any(|volume| volume.inside == path) {
@@ -129,6 +130,7 @@ pub(crate) fn names(snapshot: &AgentSnapshot) -> BTreeMap<String, String> {
     let running = durable.runs.iter().map(|(key, facts)| key.run(&facts.container));
     let ended = snapshot.history.ended().map(|past| past.run.clone());
     let Some(agent) = snapshot.core.id() else { return BTreeMap::new() };
+
     let mut names = BTreeMap::new();
     for run in running.chain(ended) {
         let real = SandboxPaths::new(&snapshot.facts.work_dir, agent, &run).sandbox.display().to_string();

@@ -69,6 +69,7 @@ pub(super) fn find(work_dir: &Path, agent: Option<&AgentId>, path: &str) -> Opti
     let ["frameworks", framework, "executors", executor, "runs", container, rest @ ..] = below else {
         return None;
     };
+
     let runs = ["slaves", &agent, "frameworks", framework, "executors", executor, "runs"];
     let runs = runs.iter().collect();
     let rest = rest.iter().collect();
@@ -84,7 +85,10 @@ fn plain_parts(path: &str) -> Option<Vec<&str>> {
         return None;
     }
     let parts: Vec<&str> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
-    (path.starts_with('/') && !parts.iter().any(|part| *part == ".." || part.contains('\0'))).then_some(parts)
+    if !path.starts_with('/') || parts.iter().any(|part| *part == ".." || part.contains('\0')) {
+        return None;
+    }
+    Some(parts)
 }
 
 /// Opens a file for reading. Does not wait for a writer if the file is a pipe. Blocking.

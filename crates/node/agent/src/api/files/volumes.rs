@@ -30,11 +30,13 @@ pub(super) fn of_sandbox(snapshot: &AgentSnapshot, sandbox: &SandboxPath) -> Vec
             .filter_map(|resource| volume_paths::locate(&snapshot.facts.work_dir, resource).ok()?);
         volumes.extend(located.map(|(inside, directory)| Volume { inside: base.join(inside), directory }));
     };
+
     for (key, facts) in &durable.runs {
         let run = key.run(&facts.container);
         if !sandbox.may_be_of(snapshot.core.id(), &run) {
             continue;
         }
+
         let executor = ExecutorInfo::decode(facts.spec.info.clone()).unwrap_or_default();
         let root = Path::new("");
         let running = durable.tasks_of(&run).filter(|(_, task)| !task.state.is_terminal());

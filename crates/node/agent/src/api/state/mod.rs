@@ -35,6 +35,7 @@ impl AgentSnapshot {
         let total = self.converted();
         let allocated = self.allocated();
         let none = serde_json::Map::new();
+
         let mut document = json!({
             "version": API_VERSION,
             "mesarch_version": env!("CARGO_PKG_VERSION"),
@@ -47,7 +48,7 @@ impl AgentSnapshot {
             "hostname": info.hostname,
             "port": info.port,
             "attached": self.core.attached(),
-            "capabilities": self.identity.capabilities.iter().map(|one| one.name()).collect::<Vec<_>>(),
+            "capabilities": self.identity.capabilities.iter().map(|capability| capability.name()).collect::<Vec<_>>(),
             "resources": amounts(&total),
             "reserved_resources": by_role(&total, amounts),
             "unreserved_resources": amounts(&unreserved(&total)),
@@ -61,6 +62,7 @@ impl AgentSnapshot {
             "frameworks": self.frameworks(),
             "completed_frameworks": self.completed_frameworks(),
         });
+
         if let Some((host, _)) = self.master.as_deref().and_then(|master| master.rsplit_once(':')) {
             document["master_hostname"] = json!(host);
         }
@@ -95,8 +97,9 @@ impl AgentSnapshot {
 
     fn completed_frameworks(&self) -> Vec<Value> {
         let (ended, completed) = self.past();
-        let over = ended.iter().filter(|(id, _)| !self.core.durable().frameworks.contains_key(**id));
-        let newest = over.filter_map(|(_, runs)| Some((&runs.last()?.framework, runs)));
+        let ended_frameworks =
+            ended.iter().filter(|(id, _)| !self.core.durable().frameworks.contains_key(**id));
+        let newest = ended_frameworks.filter_map(|(_, runs)| Some((&runs.last()?.framework, runs)));
         newest.map(|(spec, runs)| self.framework(spec, Vec::new(), runs, &completed)).collect()
     }
 
@@ -104,8 +107,8 @@ impl AgentSnapshot {
     fn past(&self) -> (BTreeMap<&FrameworkId, Vec<&CompletedExecutor>>, TasksByRun<'_>) {
         let mut runs = BTreeMap::<_, Vec<_>>::new();
         let mut tasks = BTreeMap::<_, Vec<_>>::new();
-        for over in self.history.ended() {
-            runs.entry(&over.run.framework).or_default().push(over);
+        for executor in self.history.ended() {
+            runs.entry(&executor.run.framework).or_default().push(executor);
         }
         for (key, entry) in self.history.completed() {
             if let Some(container) = &entry.container {
@@ -124,7 +127,8 @@ impl AgentSnapshot {
     ) -> Value {
         let info = FrameworkInfo::decode(spec.info.clone()).unwrap_or_default();
         let info_json = json_of(&info);
-        let over = ended.iter().map(|past| self.executor(&past.run, &past.spec, completed));
+        let completed_executors = ended.iter().map(|past| self.executor(&past.run, &past.spec, completed));
+
         let mut view = json!({
             "id": spec.id.as_str(),
             "name": info.name,
@@ -133,8 +137,9 @@ impl AgentSnapshot {
             "checkpoint": spec.checkpoint,
             "hostname": info.hostname.as_deref().unwrap_or_default(),
             "executors": executors,
-            "completed_executors": over.collect::<Vec<_>>(),
+            "completed_executors": completed_executors.collect::<Vec<_>>(),
         });
+
         if has_capability(&info, framework_info::capability::Type::MultiRole) {
             view["roles"] = json!(info.roles);
         } else {
@@ -147,14 +152,18 @@ impl AgentSnapshot {
     fn executor(&self, run: &Run, spec: &ExecutorSpec, completed: &TasksByRun<'_>) -> Value {
         let info = ExecutorInfo::decode(spec.info.clone()).unwrap_or_default();
         let info_json = json_of(&info);
+
         let (queued, open): (Vec<Task<'_>>, _) =
             self.tasks_of(run).into_iter().partition(|(key, entry)| self.is_queued(key, entry));
-        let (over, live): (Vec<_>, Vec<_>) = open.into_iter().partition(|(_, it)| it.state.is_terminal());
+        let (terminal, live): (Vec<_>, Vec<_>) =
+            open.into_iter().partition(|(_, entry)| entry.state.is_terminal());
         let past = completed.get(&run.container).into_iter().flatten().copied();
+
         let mut all = info.resources.clone();
         all.extend(live.iter().flat_map(|(_, task)| task_info(task).resources));
         let role = all.first().map(|resource| task::role_of(std::slice::from_ref(resource)));
         let view = |(key, entry): Task<'_>| task::view(key, entry, &self.renderer);
+
         let mut executor = json!({
             "id": run.executor.as_str(),
             "name": info.name.as_deref().unwrap_or_default(),
@@ -164,8 +173,9 @@ impl AgentSnapshot {
             "resources": amounts(&resources(&all)),
             "tasks": live.into_iter().map(view).collect::<Vec<_>>(),
             "queued_tasks": queued.into_iter().map(|(key, entry)| task::queued(key, entry, &self.renderer)).collect::<Vec<_>>(),
-            "completed_tasks": past.chain(over).map(view).collect::<Vec<_>>(),
+            "completed_tasks": past.chain(terminal).map(view).collect::<Vec<_>>(),
         });
+
         executor["role"] = json!(role.unwrap_or_else(|| "*".to_owned()));
         if info.r#type.is_some_and(|kind| kind != executor_info::Type::Unknown as i32) && !spec.command {
             copy(&info_json, &["type"], &mut executor);

@@ -23,6 +23,7 @@ pub(super) fn view(key: &TaskKey, entry: &TaskHistoryEntry, renderer: &StatusBui
         json!(info.executor.as_ref().map_or("", |executor| executor.executor_id.value.as_str()));
     view["state"] = json!(entry.state.name());
     view["statuses"] = entry.statuses.iter().map(status).collect();
+
     if !info.limits.is_empty() {
         view["limits"] = limits(&info);
     }
@@ -95,6 +96,7 @@ fn status(update: &Update) -> Value {
         "state": update.state.name(),
         "timestamp": status.timestamp.unwrap_or_else(|| seconds(update.wall)),
     });
+
     if let Some(labels) = message.pointer("/labels/labels") {
         view["labels"] = labels.clone();
     }

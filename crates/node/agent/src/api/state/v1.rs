@@ -28,13 +28,13 @@ pub(crate) fn write_state(snapshot: &AgentSnapshot, out: &mut MessageWriter<'_>)
 pub(crate) fn write_tasks(snapshot: &AgentSnapshot, out: &mut MessageWriter<'_>) {
     let live = || snapshot.history.live();
     let show = |(key, entry)| task(snapshot, key, entry);
-    let is_over = |entry: &TaskHistoryEntry| entry.state.is_terminal();
+    let is_terminal = |entry: &TaskHistoryEntry| entry.state.is_terminal();
     let queued = live().filter(|(key, entry)| snapshot.is_queued(key, entry));
-    let launched = live().filter(|(key, entry)| !is_over(entry) && !snapshot.is_queued(key, entry));
+    let launched = live().filter(|(key, entry)| !is_terminal(entry) && !snapshot.is_queued(key, entry));
     out.list(Field("pending_tasks", 1), [] as [Task; 0]);
     out.list(Field("queued_tasks", 2), queued.map(show));
     out.list(Field("launched_tasks", 3), launched.map(show));
-    out.list(Field("terminated_tasks", 4), live().filter(|(_, entry)| is_over(entry)).map(show));
+    out.list(Field("terminated_tasks", 4), live().filter(|(_, entry)| is_terminal(entry)).map(show));
     out.list(
         Field("completed_tasks", 5),
         snapshot.history.completed().map(|(key, entry)| show((key, entry))),
@@ -51,11 +51,12 @@ pub(crate) fn write_executors(snapshot: &AgentSnapshot, out: &mut MessageWriter<
 
 /// Writes all frameworks. A framework is completed if only ended executor runs are left of it.
 pub(crate) fn write_frameworks(snapshot: &AgentSnapshot, out: &mut MessageWriter<'_>) {
-    let here = &snapshot.core.durable().frameworks;
-    out.list(Field("frameworks", 1), here.values().map(|facts| framework(&facts.spec)));
+    let active = &snapshot.core.durable().frameworks;
+    out.list(Field("frameworks", 1), active.values().map(|facts| framework(&facts.spec)));
+
     let (ended, _) = snapshot.past();
-    let over = ended.into_iter().filter(|(id, _)| !here.contains_key(*id));
-    let newest = over.filter_map(|(_, runs)| Some(framework(&runs.last()?.framework)));
+    let completed = ended.into_iter().filter(|(id, _)| !active.contains_key(*id));
+    let newest = completed.filter_map(|(_, runs)| Some(framework(&runs.last()?.framework)));
     out.list(Field("completed_frameworks", 2), newest);
 }
 
@@ -85,14 +86,16 @@ fn task(snapshot: &AgentSnapshot, key: &TaskKey, entry: &TaskHistoryEntry) -> Ta
         executor: entry.executor.clone(),
         container: container.clone(),
     });
+
     // The field `data` is only for the framework.
     let status = |update| {
         let status =
             TaskStatus::decode(snapshot.renderer.status(key, update, run.as_ref())).unwrap_or_default();
         TaskStatus { data: None, ..status }
     };
+
     let newest = entry.statuses.back();
-    let course = TaskProgress {
+    let progress = TaskProgress {
         framework: key.framework.to_string(),
         agent: snapshot.renderer.agent.as_ref().map(ToString::to_string).unwrap_or_default(),
         state: v1_state(entry.state),
@@ -100,7 +103,7 @@ fn task(snapshot: &AgentSnapshot, key: &TaskKey, entry: &TaskHistoryEntry) -> Ta
         statuses: entry.statuses.iter().map(status).collect(),
         forwarded: newest.map(|update| (v1_state(update.state), Some(encode_uuid(update.uuid)))),
     };
-    task_to_v1(key.task.as_str(), info, course)
+    task_to_v1(key.task.as_str(), info, progress)
 }
 
 /// Converts a task state to the type of the API, which uses the same numbers.

@@ -33,13 +33,15 @@ impl Inner {
                 .report(&run, None, RunEnd::Clean, Input::ExecutorNeverStarted { run: run.clone() })
                 .await;
         }
+
         let mut session = None;
         let memory = self.watch_memory(&run);
-        let note = meta.join(PROCESS);
-        let record = self.identify(&run, &note, if rebooted { 1 } else { BUSY_TRIES }).await;
+        let record_path = meta.join(PROCESS);
+        let record = self.identify(&run, &record_path, if rebooted { 1 } else { BUSY_TRIES }).await;
         let is_of_earlier_boot =
             record.as_ref().map_or(rebooted, |record| record.process.is_of_earlier_boot());
         let mut end = if is_of_earlier_boot { RunEnd::Rebooted } else { RunEnd::Unclean };
+
         if let Some(RunRecord { process, starter }) = record {
             let mut process_state = process.read_state_with_retries().await;
             if starter.is_some_and(|starter| is_elsewhere(&starter.work_dir, &self.work_dir)) {
@@ -47,20 +49,26 @@ impl Inner {
                 process_state = ProcessState::Replaced;
                 end = RunEnd::Copied;
             }
+
             if process_state == ProcessState::Runs {
-                // Their connections have ended with the previous agent.
+                // The connections of the operators' sessions have ended with the previous agent.
                 let sessions = self.group(&run).map(|group| group.session_processes()).unwrap_or_default();
-                sessions.into_iter().for_each(|pid| send(pid, Signal::KILL));
-                if let Some(watched) = self.runs.lock().get_mut(&run.container) {
-                    watched.pid = Some(process.pid);
+                for pid in sessions {
+                    send(pid, Signal::KILL);
+                }
+                if let Some(tracked) = self.runs.lock().get_mut(&run.container) {
+                    tracked.pid = Some(process.pid);
                 }
                 tokio::select! {
                     () = process.ended_at_last() => {}
                     () = must_end(memory.as_ref(), &killed) => {}
                 }
             }
-            session = (process_state != ProcessState::Replaced).then_some(process.pid);
+            if process_state != ProcessState::Replaced {
+                session = Some(process.pid);
+            }
         }
+
         // The task of an ended executor may still run.
         end_run(session, self.group(&run)).await;
         let input = match end {
@@ -72,14 +80,15 @@ impl Inner {
 
     /// Identifies the executor of a run by the file that it has written, or else by its control group. Without control groups,
     /// only the environment is left, which a framework can change.
-    async fn identify(&self, run: &Run, note: &Path, tries: u32) -> Option<RunRecord> {
-        match noted(note, tries).await {
+    async fn identify(&self, run: &Run, record_path: &Path, tries: u32) -> Option<RunRecord> {
+        match read_record(record_path, tries).await {
             Ok(Some(record)) => return Some(record),
             Ok(None) => {}
             Err(error) => {
-                tracing::error!(path = %note.display(), %error, "cannot read the identity of an executor; searching for it");
+                tracing::error!(path = %record_path.display(), %error, "cannot read the identity of an executor; searching for it");
             }
         }
+
         loop {
             let container = run.container.clone();
             let work_dir = self.work_dir.clone();
@@ -94,6 +103,7 @@ impl Inner {
                 None => processes_in(is_of_run),
             })
             .await;
+
             match found.map_err(io::Error::other).flatten() {
                 Ok(found) if found.is_empty() => return None,
                 Ok(found) => match found.iter().find(|(pid, stat)| stat.session == *pid) {
@@ -103,7 +113,11 @@ impl Inner {
                         }
                     }
                     // The executor has ended, so the run has too.
-                    None => found.iter().for_each(|(pid, _)| send(*pid, Signal::KILL)),
+                    None => {
+                        for (pid, _) in &found {
+                            send(*pid, Signal::KILL);
+                        }
+                    }
                 },
                 Err(error) => {
                     tracing::error!(executor = %run.executor, %error, "cannot search for an executor; trying again");
@@ -116,7 +130,7 @@ impl Inner {
 
 /// Identifies the executor of a run by the file that it has written. It may just be writing the file, so this is tried several
 /// times. Returns `None` if the file is missing.
-async fn noted(path: &Path, tries: u32) -> io::Result<Option<RunRecord>> {
+async fn read_record(path: &Path, tries: u32) -> io::Result<Option<RunRecord>> {
     for _ in 0..tries {
         match fs::read_to_string(path) {
             Ok(text) => {

@@ -21,22 +21,22 @@ impl Inner {
     /// Kills a team's custom executor that keeps the memory of ended tasks, for which its quota is no longer charged.
     pub(super) async fn enforce_memory_limit(self: std::sync::Arc<Self>, run: Run) {
         tokio::time::sleep(MEMORY_FREED_WITHIN).await;
+
         // The lock keeps the limits of a new task from being overwritten.
-        let exceeded = {
+        let killed = {
             let mut runs = self.runs.lock();
             let Some(tracked) = runs.get_mut(&run.container) else { return };
             let Some((limits, group)) = tracked.limits_to_enforce.take().zip(self.group(&run)) else {
                 return;
             };
-            group
-                .force_memory_limit(&limits)
-                .is_err_and(|error| error.kind() == ErrorKind::ResourceBusy)
-                .then(|| tracked.killed.clone())
+            match group.force_memory_limit(&limits) {
+                Err(error) if error.kind() == ErrorKind::ResourceBusy => tracked.killed.clone(),
+                _ => return,
+            }
         };
-        if let Some(killed) = exceeded {
-            tracing::info!(executor = %run.executor, "killing an executor that keeps the memory of its ended tasks");
-            killed.cancel();
-        }
+
+        tracing::info!(executor = %run.executor, "killing an executor that keeps the memory of its ended tasks");
+        killed.cancel();
     }
 
     /// Begins to watch the memory of a custom executor and its tasks. Returns `None` for built-in executors, which control the
@@ -56,6 +56,7 @@ impl Inner {
             // Fails only if the main loop has ended, like the report below.
             let _ = self.requests.send(Request::Input(exceeded)).await;
         }
+
         if let Some(group) = self.group(run)
             && let Err(error) = end_group(group).await
         {
@@ -63,11 +64,13 @@ impl Inner {
         }
         let container = self.runs.lock().get(&run.container).and_then(|tracked| tracked.container.clone());
         self.spawn_removals(self.containers(&run.container).remove(container.as_ref(), end).await);
+
         let sandbox = self.runs.lock().get(&run.container).map(|tracked| tracked.sandbox.clone());
         if let Some(sandbox) = sandbox.and_then(|sandbox| fs::File::open(sandbox).ok()) {
             // The time for which the sandbox is kept begins now. If this fails, it began with the last new file.
             let _ = sandbox.set_modified(SystemTime::now());
         }
+
         let end_delays = self
             .runs
             .lock()
@@ -76,6 +79,7 @@ impl Inner {
             .unwrap_or_default();
         end_delays.close();
         drop(tokio::time::timeout(super::LAST_MESSAGES_WAIT, end_delays.wait()).await);
+
         self.runs.lock().remove(&run.container);
         self.settings.packet_rules.remove(&run.container);
         // Fails only if the main loop has ended. The next agent process then finds that the run has ended.

@@ -140,13 +140,18 @@ impl Containerizer {
     /// Changes the limits of a run, because its tasks have changed.
     pub(crate) fn limit(&self, run: &Run, limits: &Limits) {
         let mut runs = self.0.runs.lock();
-        let of_team = runs.get_mut(&run.container).filter(|tracked| tracked.is_of_team);
-        if of_team.is_some_and(|tracked| tracked.limits_to_enforce.replace(*limits).is_none()) {
-            self.0
-                .tasks
-                .spawn("memory limit of an executor", self.0.clone().enforce_memory_limit(run.clone()));
+        if let Some(tracked) = runs.get_mut(&run.container)
+            && tracked.is_of_team
+        {
+            let is_scheduled = tracked.limits_to_enforce.is_some();
+            tracked.limits_to_enforce = Some(*limits);
+            if !is_scheduled {
+                let enforcement = self.0.clone().enforce_memory_limit(run.clone());
+                self.0.tasks.spawn("memory limit of an executor", enforcement);
+            }
         }
         drop(runs);
+
         let first =
             self.0.runs.lock().get_mut(&run.container).and_then(|tracked| tracked.first_limits.take());
         if first != Some(*limits)
@@ -168,6 +173,7 @@ impl Containerizer {
         if task.resources.iter().all(|resource| resource.disk.is_none()) {
             return Ok(());
         }
+
         // This user was looked up when the executor started, so a directory service has it in its cache.
         let executor = task.executor.as_ref().and_then(|executor| executor.command.as_ref());
         let owner = self.0.user(&[task.command.as_ref(), executor], framework)?;
@@ -227,8 +233,8 @@ impl Containerizer {
 
     /// Kills a run. The task that tracks the run reports its end.
     pub(crate) fn kill(&self, run: &Run) {
-        if let Some(watched) = self.0.runs.lock().get(&run.container) {
-            watched.killed.cancel();
+        if let Some(tracked) = self.0.runs.lock().get(&run.container) {
+            tracked.killed.cancel();
         }
     }
 
@@ -258,7 +264,7 @@ impl Containerizer {
     /// Process ids of all runs.
     pub(crate) fn pids(&self) -> BTreeMap<ContainerId, i32> {
         let runs = self.0.runs.lock();
-        runs.iter().filter_map(|(container, watched)| Some((container.clone(), watched.pid?))).collect()
+        runs.iter().filter_map(|(container, tracked)| Some((container.clone(), tracked.pid?))).collect()
     }
 }
 
@@ -283,6 +289,7 @@ impl Inner {
             sandbox,
             first_limits,
         };
+
         self.runs.lock().insert(run.container.clone(), tracked);
         killed
     }
@@ -297,6 +304,7 @@ impl Inner {
         if !self.settings.switch_user {
             return Ok(None);
         }
+
         let requested = commands.iter().flatten().filter_map(|command| command.user.as_ref());
         match requested.chain([&framework.user]).find(|name| !name.is_empty()) {
             Some(name) => users::find(name).map(Some),
@@ -310,7 +318,9 @@ impl Inner {
     }
 
     fn spawn_removals(&self, removals: Vec<Removal>) {
-        removals.into_iter().for_each(|removal| self.tasks.spawn("removal of a container", removal));
+        for removal in removals {
+            self.tasks.spawn("removal of a container", removal);
+        }
     }
 
     /// The control group of a run.

@@ -64,13 +64,14 @@ pub(crate) async fn accept(listener: UnixListener, tokens: ExecutorTokens, reque
             continue;
         };
         while connections.try_join_next().is_some() {}
+
         let tokens = tokens.clone();
         let requests = requests.clone();
         connections.spawn(async move {
             let (mut calls, writer) = split(&mut socket);
             let Some(token) = calls.record().await? else { return Ok(()) };
             match tokens.verify(&token) {
-                Some(container) => pass(calls, writer, &container, &requests).await,
+                Some(container) => relay(calls, writer, &container, &requests).await,
                 None => refuse(writer, &TokenError::Invalid).await,
             }
         });
@@ -84,7 +85,7 @@ pub(super) async fn serve(
     requests: &mpsc::Sender<Request>,
 ) -> io::Result<()> {
     let (calls, writer) = split(&mut socket);
-    pass(calls, writer, container, requests).await
+    relay(calls, writer, container, requests).await
 }
 
 fn split(socket: &mut UnixStream) -> (Calls<'_>, WriteHalf<'_>) {
@@ -92,7 +93,7 @@ fn split(socket: &mut UnixStream) -> (Calls<'_>, WriteHalf<'_>) {
     (Calls { reader, decoder: recordio::Decoder::new(recordio::RECORD_BYTES_MAX) }, writer)
 }
 
-async fn pass(
+async fn relay(
     mut calls: Calls<'_>,
     writer: WriteHalf<'_>,
     container: &ContainerId,
@@ -101,16 +102,15 @@ async fn pass(
     let sender = || Some(container.clone());
     let Some(call) = calls.next().await? else { return Ok(()) };
     let content_type = ContentType::Protobuf;
-    let events =
-        match ask(requests, |reply| Request::Subscribe { call, sender: sender(), content_type, reply })
-            .await?
-        {
-            Ok(events) => events,
-            Err(refusal) => return refuse(writer, &refusal).await,
-        };
+    let subscribe = |reply| Request::Subscribe { call, sender: sender(), content_type, reply };
+    let events = match call_main_loop(requests, subscribe).await? {
+        Ok(events) => events,
+        Err(refusal) => return refuse(writer, &refusal).await,
+    };
+
     let submit = async {
         while let Some(call) = calls.next().await? {
-            ask(requests, |reply| Request::Call { call, sender: sender(), reply })
+            call_main_loop(requests, |reply| Request::Call { call, sender: sender(), reply })
                 .await?
                 .map_err(io::Error::other)?;
         }
@@ -130,7 +130,7 @@ async fn refuse(mut writer: WriteHalf<'_>, reason: &impl ToString) -> io::Result
 }
 
 /// Sends a request to the main loop and waits for its result.
-async fn ask<T>(
+async fn call_main_loop<T>(
     requests: &mpsc::Sender<Request>,
     request: impl FnOnce(oneshot::Sender<T>) -> Request,
 ) -> io::Result<T> {

@@ -79,6 +79,7 @@ impl Inner {
                 .map_err(StartError::PacketRules)?;
             let resources = ExecutorInfo::decode(start.executor.info.clone())?.resources;
             self.volumes.open_all(&self.work_dir, &resources).await.map_err(StartError::Volumes)?;
+
             let prepare = move || {
                 let prepared = inner.prepare(&agent, &start, &limits);
                 // The end of the run may already be reported.
@@ -94,11 +95,13 @@ impl Inner {
             prepared = prepared => prepared,
             () = killed.cancelled() => Err(StartError::Killed),
         };
+
         let memory = self.watch_memory(&run);
         let ended = match prepared {
             Ok(prepared) => self.watch(&run, prepared, memory.as_ref(), &killed).await,
             Err(error) => Err(error),
         };
+
         let end = if matches!(ended, Ok(0) | Err(_)) { RunEnd::Clean } else { RunEnd::Unclean };
         let input = match ended {
             Ok(status) => Input::ExecutorExited { run: run.clone(), status },
@@ -119,7 +122,8 @@ impl Inner {
         killed: &CancellationToken,
     ) -> Result<i32, StartError> {
         let mut launch = Launch::spawn(prepared.command).map_err(StartError::Spawn)?;
-        self.note_pid(run, &launch.child);
+        self.record_pid(run, &launch.child);
+
         let Some(program) = prepared.custom else {
             let session = pid_of(&launch.child);
             let group = self.group(run);
@@ -133,10 +137,13 @@ impl Inner {
                 status = watch_child(launch.child, killed.cancelled()) => status,
                 never = serve => never,
             };
+
             // The search for a session reads all processes of the machine. A successful executor has ended its tasks itself.
-            end_run(session.filter(|_| status != 0 || group.is_none()), group).await;
+            let must_search_session = status != 0 || group.is_none();
+            end_run(if must_search_session { session } else { None }, group).await;
             return Ok(status);
         };
+
         let started = tokio::select! {
             started = launch.run(&program) => started,
             // The launcher is killed below.
@@ -160,9 +167,11 @@ impl Inner {
         let owner = self.user(&[info.command.as_ref()], &framework).map_err(StartError::User)?;
         let user = owner.as_ref().map(|owner| owner.name.clone());
         let kind = ExecutorKind::of(start.executor.command, &info);
+
         let paths = SandboxPaths::new(&self.work_dir, agent, &start.run);
         paths.create().map_err(StartError::Sandbox)?;
         let (stdout, stderr) = paths.outputs(owner.as_ref()).map_err(StartError::Sandbox)?;
+
         // The executors that the agent provides have no command of their team, but its user.
         let is_of_team = info.command.as_ref().is_some_and(mesarch_mesos_api::team::is_marked)
             || user.as_deref().and_then(mesarch_types::team::team_user_id).is_some();
@@ -174,15 +183,18 @@ impl Inner {
             _ => users::give(&paths.sandbox, owner.as_ref()),
         };
         given.map_err(StartError::Sandbox)?;
+
         let group = self.group(&start.run).map(|run| create_groups(&run, kind, limits));
         let group = group.transpose().map_err(StartError::Group)?;
+
         let settings = &self.settings.containers;
         let mut command =
             settings.command(kind.map_or(launcher::SUBCOMMAND, ExecutorKind::subcommand), group.as_ref());
-        let address = start.checkpoint.then_some(self.common.address);
+        let address = if start.checkpoint { Some(self.common.address) } else { None };
         let starter = Starter { address, work_dir: self.work_dir.clone() };
         command.env(RUN_FILE, paths.meta.join(PROCESS)).env(RUN_STARTER, starter.to_string());
         command.current_dir(&paths.sandbox).stdout(stdout).stderr(stderr);
+
         let variables = environment::variables(&self.common, agent, start, &info, &paths.sandbox);
         if kind.is_none() {
             let volume = |resource| {
@@ -203,23 +215,28 @@ impl Inner {
             let program = container.main_program(&info.command.unwrap_or_default());
             return Ok(PreparedExecutor { command, custom: Some(program.map_err(StartError::Volumes)?) });
         }
+
         let settings = serde_json::to_string(settings).map_err(|error| StartError::Spawn(error.into()))?;
         command.envs(variables).env(SETTINGS, settings);
-        command.envs(user.map(|user| (TASK_USER, user)));
+        if let Some(user) = user {
+            command.env(TASK_USER, user);
+        }
         Ok(PreparedExecutor { command, custom: None })
     }
 
     /// Removes what [`Inner::prepare`] has created for a run that must not start. Its sandbox is deleted like any other.
     fn discard(&self, run: &Run) {
-        if let Some(error) = self.group(run).and_then(|group| group.remove().err()) {
+        if let Some(group) = self.group(run)
+            && let Err(error) = group.remove()
+        {
             tracing::warn!(executor = %run.executor, %error, "cannot remove the control group of a killed executor");
         }
         revoke_start(&run_meta(&self.work_dir, run));
     }
 
-    fn note_pid(&self, run: &Run, child: &Child) {
-        if let Some(watched) = self.runs.lock().get_mut(&run.container) {
-            watched.pid = pid_of(child);
+    fn record_pid(&self, run: &Run, child: &Child) {
+        if let Some(tracked) = self.runs.lock().get_mut(&run.container) {
+            tracked.pid = pid_of(child);
         }
     }
 }
@@ -231,8 +248,10 @@ fn create_groups(run: &Cgroup, kind: Option<ExecutorKind>, limits: &Limits) -> s
     if kind.is_some() {
         return Ok(run.child(EXECUTOR));
     }
+
     let custom = run.child(TASKS).child(EXECUTOR);
-    custom.create().map(|()| custom)
+    custom.create()?;
+    Ok(custom)
 }
 
 fn pid_of(child: &Child) -> Option<i32> {

@@ -45,7 +45,8 @@ pub(crate) fn unavailable(is_turned_off: bool) -> Option<&'static str> {
     NFT.unavailable().or_else(|| IP.unavailable())
 }
 
-/// Returns true if a program listens on a port at all addresses. Only such a program conflicts with an address that none names.
+/// Returns true if a program listens on a port at all addresses. The test binds an arbitrary loopback
+/// address, with which only such a program conflicts.
 fn is_in_use(port: &HostPort) -> bool {
     let address = (Ipv4Addr::new(127, 77, 77, 77), port.number);
     let bound =
@@ -77,16 +78,22 @@ impl PacketRules {
 
     /// Accepts no runs, and reports the reason as a fault if the cluster relies on the rules.
     pub(crate) fn disabled(reason: &str, are_expected: bool) -> Self {
-        let outcome = Outcome { fault: are_expected.then(|| reason.to_owned()), ..Outcome::default() };
+        let fault = if are_expected { Some(reason.to_owned()) } else { None };
+        let outcome = Outcome { fault, ..Outcome::default() };
         Self { outcome: watch::Sender::new(outcome), ..Self::default() }
     }
 
     /// Adds a run, if it needs rules. The next check covers it.
     pub(crate) fn add(&self, run: &ContainerId, network: impl FnOnce() -> Option<RunNetwork>) {
-        let Some(mut network) = self.is_enabled.then(network).flatten() else { return };
+        if !self.is_enabled {
+            return;
+        }
+
+        let Some(mut network) = network() else { return };
         if !network.has_own_network {
             network.group = self.groups.as_ref().and_then(|groups| groups.unified_path(run));
         }
+
         // A check would be in vain before `install` has created the control group.
         self.runs.send_if_modified(|runs| {
             runs.insert(run.clone(), network);
@@ -101,6 +108,7 @@ impl PacketRules {
     /// Starts a check, and waits until the rules cover a run. The error is the reason why they do not.
     pub(crate) async fn install(&self, run: &ContainerId) -> Result<(), String> {
         let Some(network) = self.runs.borrow().get(run).cloned() else { return Ok(()) };
+
         // The rules for `127.0.0.1:22` would close that port of the machine.
         if let Some(port) = network.ports.iter().find(|port| port.address.is_some() && is_in_use(port)) {
             self.remove(run);
@@ -110,21 +118,29 @@ impl PacketRules {
                 port.protocol()
             ));
         }
-        if let Some(groups) = self.groups.as_ref().filter(|_| network.group.is_some()) {
+
+        if let Some(groups) = &self.groups
+            && network.group.is_some()
+        {
             let group = groups.of(run);
             let created = spawn_blocking(move || group.create()).await.map_err(|error| error.to_string())?;
             created.map_err(|error| error.to_string())?;
         } else if network.is_of_team && !network.has_own_network {
             return Err(NO_GROUPS.to_owned());
         }
+
+        // Wake `keep`, which runs the check.
         self.runs.send_modify(|_| ());
         let mut outcomes = self.outcome.subscribe();
         let fault = async {
             let outcome = outcomes.wait_for(|outcome| outcome.runs.contains(run)).await;
             outcome.map_or_else(|error| Some(error.to_string()), |outcome| outcome.fault.clone())
         };
-        let late = |_| Some(format!("no result within {} s", INSTALL_WITHIN.as_secs()));
-        timeout(INSTALL_WITHIN, fault).await.unwrap_or_else(late).map_or(Ok(()), Err)
+        match timeout(INSTALL_WITHIN, fault).await {
+            Ok(None) => Ok(()),
+            Ok(Some(fault)) => Err(fault),
+            Err(_) => Err(format!("no result within {} s", INSTALL_WITHIN.as_secs())),
+        }
     }
 
     /// The reason why the rules cannot be installed now.
@@ -140,16 +156,18 @@ impl PacketRules {
                 "the agent's address is outside of --cluster-networks; add the machines that need its internal ports"
             );
         }
+
         let mut added = self.runs.subscribe();
         let mut installer = Installer { table: settings.table_name(), installed: None, may_exist: true };
         loop {
             let mut wanted = added.borrow_and_update().clone();
-            let mut runs = BTreeSet::from_iter(wanted.keys().cloned());
+            let mut runs: BTreeSet<_> = wanted.keys().cloned().collect();
             // `nft` refuses the name of a group that does not exist yet, or any more.
             for (run, network) in wanted.iter_mut().filter(|(_, network)| lacks_group(network)) {
                 network.group = None;
                 runs.remove(run);
             }
+
             let result = if wanted.is_empty() {
                 installer.remove().await;
                 Ok(())
@@ -162,6 +180,7 @@ impl PacketRules {
                 }
                 result
             };
+
             self.outcome.send_replace(Outcome { runs, fault: result.err().map(|error| error.to_string()) });
             let _ = timeout(CHECK_INTERVAL, added.changed()).await;
         }
@@ -173,10 +192,10 @@ fn lacks_group(network: &RunNetwork) -> bool {
 }
 
 async fn workload(runs: Vec<RunNetwork>, routes: &Table) -> Workload {
-    let names = BTreeSet::from_iter(runs.iter().map(|run| run.user.clone()));
+    let names: BTreeSet<_> = runs.iter().map(|run| run.user.clone()).collect();
     // A run whose user does not exist fails to start.
     let with_id = |name: String| users::find(&name).ok().map(|user| (name, user.uid.as_raw()));
-    let ids = spawn_blocking(move || BTreeMap::from_iter(names.into_iter().filter_map(with_id))).await;
+    let ids = spawn_blocking(move || names.into_iter().filter_map(with_id).collect::<BTreeMap<_, _>>()).await;
     let published = routes.services.values().flat_map(|route| &route.service.published).copied().collect();
     Workload { runs, user_ids: ids.unwrap_or_default(), published }
 }
@@ -203,6 +222,7 @@ impl Installer {
             }
             tracing::warn!("the agent's packet rules have changed or cannot be read; installing them again");
         }
+
         self.installed = None;
         self.may_exist = true;
         nft(&format!("{}\n{script}", self.deletion())).await?;
@@ -226,8 +246,12 @@ impl Installer {
     /// The routes stay, because other agents on this machine may need them. Without the table, no packet takes them.
     async fn remove(&mut self) {
         self.installed = None;
-        if std::mem::take(&mut self.may_exist)
-            && self.list_table().await.is_ok()
+        if !self.may_exist {
+            return;
+        }
+
+        self.may_exist = false;
+        if self.list_table().await.is_ok()
             && let Err(error) = nft(&self.deletion()).await
         {
             tracing::warn!(%error, table = %self.table, "cannot remove the agent's packet rules");
@@ -251,7 +275,8 @@ async fn add_routes() -> Result<(), ToolError> {
     for command in commands {
         match IP.run(&command, "").await {
             Err(ToolError::Failed(_, reason)) if reason.contains("File exists") => {}
-            result => drop(result?),
+            Err(error) => return Err(error),
+            Ok(_) => {}
         }
     }
     Ok(())

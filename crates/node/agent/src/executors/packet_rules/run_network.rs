@@ -30,6 +30,7 @@ impl RunNetwork {
         let framework = durable.frameworks.get(&run.framework).map(|framework| framework.spec.info.clone());
         let framework = FrameworkInfo::decode(framework.unwrap_or_default()).unwrap_or_default();
         let task = durable.tasks_of(run).find_map(|(_, task)| TaskInfo::decode(task.info.clone()).ok());
+
         let mut network = Self::new(&task.unwrap_or_default(), &executor, &framework.user)?;
         // Other executors use the agent's network, whatever their first task asks for.
         network.has_own_network &= spec.command;
@@ -47,7 +48,9 @@ impl RunNetwork {
             ports: host_ports(task),
             group: None,
         };
-        (network.is_of_team || is_isolated(task) || !network.ports.is_empty()).then_some(network)
+
+        let needs_rules = network.is_of_team || is_isolated(task) || !network.ports.is_empty();
+        if needs_rules { Some(network) } else { None }
     }
 }
 

@@ -62,6 +62,7 @@ pub(super) fn script(settings: &RuleSettings, workload: &Workload) -> String {
         sets = socket_sets(&table, workload);
         rules.extend(owner_rules(workload));
     }
+
     let own = settings.addresses.cluster;
     let fixed = fixed
         .replace("TABLE", &table)
@@ -69,8 +70,9 @@ pub(super) fn script(settings: &RuleSettings, workload: &Workload) -> String {
         .replace("BRIDGES", &format!("\"{BRIDGE_PREFIX}*\""))
         .replace("TO_CLUSTER_ADDRESS", &format!("{} daddr {own}", family(own)))
         .replace("MARK", &MARK.to_string());
+
     let added = rules.into_iter().map(|(chain, rule)| format!("add rule inet {table} {chain} {rule}\n"));
-    String::from_iter([fixed].into_iter().chain(sets).chain(added))
+    [fixed].into_iter().chain(sets).chain(added).collect()
 }
 
 fn rules(settings: &RuleSettings, workload: &Workload) -> Vec<Rule> {
@@ -94,7 +96,7 @@ fn rules(settings: &RuleSettings, workload: &Workload) -> Vec<Rule> {
 fn team_users(workload: &Workload) -> Vec<String> {
     let of_teams = workload.runs.iter().filter(|run| run.is_of_team);
     let ids = of_teams.filter_map(|run| workload.user_ids.get(&run.user).copied());
-    let accounts = BTreeSet::from_iter(ids.filter(|id| *id != 0 && !TEAM_USER_IDS.contains(id)));
+    let accounts: BTreeSet<_> = ids.filter(|id| *id != 0 && !TEAM_USER_IDS.contains(id)).collect();
     let range = format!("{}-{}", TEAM_USER_IDS.start(), TEAM_USER_IDS.end());
     [range].into_iter().chain(accounts.iter().map(u32::to_string)).collect()
 }
@@ -109,11 +111,14 @@ fn access_rules(port: &HostPort, has_own_network: bool, addresses: &AgentAddress
         let chain = if has_own_network { "no_team" } else { "no_team_container" };
         rules.push(("callers", format!("{to_port} goto {chain}")));
     }
+
     let to_address = format!("{to_port} {} daddr {address}", family(address));
     if has_own_network && port.address.is_some() {
         // Docker opens the port only at its address, so a program such as `sshd` may have the same number at another one.
         // Docker would also translate a neighbor's packet for the loopback address.
-        rules.extend(address.is_loopback().then(|| ("addresses", format!("{to_address} reject"))));
+        if address.is_loopback() {
+            rules.push(("addresses", format!("{to_address} reject")));
+        }
     } else if !address.is_unspecified() {
         if !address.is_loopback() {
             let verdict = if port.address.is_none() { "goto from_cluster" } else { "accept" };
@@ -127,12 +132,14 @@ fn access_rules(port: &HostPort, has_own_network: bool, addresses: &AgentAddress
 /// Returns the commands that fill the sets of `sockets.nft`, and that add a set with the group of each run that owns a port.
 fn socket_sets(table: &str, workload: &Workload) -> Vec<String> {
     let add = |set: &str, element: String| format!("add element inet {table} {set} {{ {element} }}\n");
-    let mut commands =
-        Vec::from_iter(workload.published.iter().map(|port| add("ports", format!("tcp . {port}"))));
+    let mut commands: Vec<_> =
+        workload.published.iter().map(|port| add("ports", format!("tcp . {port}"))).collect();
+
     for (index, run) in workload.runs.iter().enumerate() {
-        commands.extend(
-            run.ports.iter().map(|port| add("ports", format!("{} . {}", port.protocol(), port.number))),
-        );
+        for port in &run.ports {
+            commands.push(add("ports", format!("{} . {}", port.protocol(), port.number)));
+        }
+
         let Some(group) = &run.group else { continue };
         if !run.ports.is_empty() {
             commands.push(format!("add set inet {table} run_{index} {{ type cgroupsv2; }}\n"));
@@ -140,8 +147,9 @@ fn socket_sets(table: &str, workload: &Workload) -> Vec<String> {
         }
         if run.is_of_team {
             commands.push(add("team_runs", format!("\"{group}\"")));
-            commands
-                .extend(group.rsplit_once('/').map(|(parent, _)| add("all_runs", format!("\"{parent}\""))));
+            if let Some((parent, _)) = group.rsplit_once('/') {
+                commands.push(add("all_runs", format!("\"{parent}\"")));
+            }
         }
     }
     commands
@@ -153,6 +161,7 @@ fn owner_rules(workload: &Workload) -> Vec<Rule> {
     for users in team_users(workload) {
         rules.push(("replies", format!("meta skuid {users} meta l4proto . th sport @ports goto senders")));
     }
+
     for (index, run) in workload.runs.iter().enumerate().filter(|(_, run)| run.group.is_some()) {
         for port in &run.ports {
             let protocol = port.protocol();
@@ -166,6 +175,7 @@ fn owner_rules(workload: &Workload) -> Vec<Rule> {
             }
         }
     }
+
     rules.push(("receivers", "goto refuse".to_owned()));
     rules.push(("senders", "drop".to_owned()));
     rules

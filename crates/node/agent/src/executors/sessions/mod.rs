@@ -115,7 +115,15 @@ fn check_room<'a>(
     running: impl Iterator<Item = Option<&'a str>>,
     share: Option<&str>,
 ) -> Result<(), SessionError> {
-    let (all, own) = running.fold((0, 0), |(all, own), other| (all + 1, own + usize::from(other == share)));
+    let mut all = 0;
+    let mut own = 0;
+    for other in running {
+        all += 1;
+        if other == share {
+            own += 1;
+        }
+    }
+
     match share {
         _ if all >= SESSIONS_MAX => Err(SessionError::TooMany),
         Some(role) if own + 1 >= SESSIONS_MAX - all => Err(SessionError::ShareUsed(role.to_owned())),
@@ -169,12 +177,15 @@ impl Sessions {
         if self.exists(&id) {
             return Ok(false);
         }
+
         // Check the limit before the start, because a refused container would continue to run.
         check_room(running_shares(&self.0.known.lock()), parent.share.as_deref())?;
+
         let started =
             async { nested::launch(&parent.container(&self.0.containerizer).await?, id, command).await };
         let container = started.await.map_err(|error| SessionError::Start(error.to_string()))?;
-        self.watch(container, parent.share.clone(), parent.ended(&self.0.containerizer)).map(|()| true)
+        self.watch(container, parent.share.clone(), parent.ended(&self.0.containerizer))?;
+        Ok(true)
     }
 
     fn watch(
@@ -198,6 +209,7 @@ impl Sessions {
             share,
             rights: None,
         })?;
+
         self.0.tasks.spawn("nested container", async move {
             ended.send_replace(Some(container.watch(received, parent_ended).await));
         });
@@ -209,7 +221,7 @@ impl Sessions {
         let session = self.find(id)?;
         let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
         // The senders of an ended session are gone, so the output ends at once.
-        if session.status.borrow().is_none() && session.meta.is_none() {
+        if session.is_running() && session.meta.is_none() {
             session.readers.lock().push(sender);
         }
         Ok(chunks)
@@ -239,6 +251,7 @@ impl Sessions {
             share: parent.share.clone(),
             rights: Some(Arc::new(rights)),
         })?;
+
         let (output, chunks) = mpsc::channel(CHUNKS_MAX);
         let (reply, started) = oneshot::channel();
         let inner = self.0.clone();
@@ -257,6 +270,7 @@ impl Sessions {
                 Some(_) = received.recv() => Err(io::Error::other("killed during the start")),
                 () = &mut gone => Err(gone_error("the task")),
             };
+
             let status = match result {
                 Ok((streams, exec)) => {
                     // Fails only if the caller has gone away. Then the output is closed too.
@@ -271,6 +285,7 @@ impl Sessions {
             ended.send_replace(Some(status));
             readers.lock().clear();
         });
+
         started
             .await
             .unwrap_or_else(|_| Err(SessionError::Start("the agent is shutting down".to_owned())))?;
@@ -282,6 +297,7 @@ impl Sessions {
         if known.iter().any(|other| other.id == session.id) {
             return Err(SessionError::Exists(name(&session.id)));
         }
+
         let running = known.iter().filter(|session| session.is_running()).count();
         check_room(running_shares(&known), session.share.as_deref())?;
         if known.len() - running >= ENDED_MAX
@@ -331,11 +347,14 @@ impl Sessions {
     pub(crate) fn remove(&self, id: &ContainerId) -> bool {
         let mut known = self.0.known.lock();
         let Some(position) = known.iter().position(|session| session.id == *id) else { return true };
-        let has_ended = known.get(position).is_some_and(|session| session.status.borrow().is_some());
-        if has_ended && let Some(meta) = known.remove(position).and_then(|session| session.meta) {
+        if known[position].is_running() {
+            return false;
+        }
+
+        if let Some(meta) = known.remove(position).and_then(|session| session.meta) {
             delete_meta(meta);
         }
-        has_ended
+        true
     }
 }
 
@@ -373,6 +392,7 @@ async fn drive(
             };
             // The client can take as long as it wants to read what has arrived.
             let Some(chunk) = chunk else { return };
+
             let others = readers.lock().clone();
             for other in others {
                 if other.send(chunk.clone()).await.is_err() {
@@ -384,6 +404,7 @@ async fn drive(
             }
         }
     };
+
     let copy_input = copy_input(input, resize, inputs);
     tokio::pin!(copy_output, copy_input, container_ended);
     let mut has_output = true;
@@ -405,6 +426,7 @@ async fn drive(
             }
         }
     };
+
     over.send_replace(true);
     if has_output {
         copy_output.await;
@@ -423,7 +445,9 @@ async fn copy_input(
         // After an error, the command does not read its input any more.
         match (next, &resize) {
             // Fails if the command has ended.
-            (Input::Resize(size), Some(resize)) => drop(resize(size).await),
+            (Input::Resize(size), Some(resize)) => {
+                let _ = resize(size).await;
+            }
             (Input::Resize(_), None) => {}
             (Input::End, Some(_)) => write(&mut input, &[END_OF_TEXT]).await,
             (Input::End, None) => {

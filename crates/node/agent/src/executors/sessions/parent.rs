@@ -65,6 +65,7 @@ impl Parent {
         while let Some(parent) = &root.parent {
             root = parent;
         }
+
         let runs = snapshot.core.durable().runs.iter();
         let (key, facts) = runs.into_iter().find(|(_, facts)| facts.container.as_str() == root.value)?;
         Self::of_run(snapshot, key, facts, id)
@@ -81,11 +82,13 @@ impl Parent {
         let kind = ExecutorKind::of(facts.spec.command, &executor);
         let framework = snapshot.core.durable().frameworks.get(&run.framework)?;
         let sandbox = SandboxPaths::new(&snapshot.facts.work_dir, snapshot.core.id()?, &run).sandbox;
+
         let tasks = snapshot
             .history
             .live_of(&run.framework)
             .filter(|(_, task)| task.container.as_ref() == Some(&run.container) && !task.state.is_terminal());
         let tasks: Vec<_> = tasks.collect();
+
         // The id itself, or the nearest ancestor that belongs to a task.
         let ancestors = std::iter::successors(Some(id), |id| id.parent.as_deref());
         // Other executors could report any container.
@@ -97,6 +100,7 @@ impl Parent {
                 Some((id.value.clone(), *task, status.executor_pid))
             })
         });
+
         let (task, program) = match (&nested, kind) {
             (Some((_, task, program)), _) => (Some(*task), *program),
             (None, Some(ExecutorKind::Command)) => {
@@ -105,10 +109,12 @@ impl Parent {
             }
             (None, _) => (None, None),
         };
+
         let mut task = task.map(|task| snapshot.facts.secrets.reveal(&task.info)).transpose().ok()?;
         if let Some(task) = &mut task {
             gpus::describe_recorded(&snapshot.facts.work_dir, &run.container, task);
         }
+
         Some(Self {
             pid: *snapshot.pids.get(&run.container)?,
             run: run.clone(),
@@ -185,14 +191,16 @@ impl Parent {
         let variables = environment_of(self.pid).ok_or_else(|| gone_error("the executor of the task"))?;
         let mut executor_variables = environment::collect(variables);
         if self.kind.is_some() {
-            // The agent believes its own executors which tasks run, and in which processes.
+            // The agent trusts the reports of its own executors, so a session must not get their token.
             executor_variables.remove(mesarch_containers::environment::EXECUTOR_TOKEN);
         }
+
         let (kind, process) = match (self.nested, self.kind) {
             (Some(id), _) => (ContainerKind::GroupTask(id), self.program),
             (None, Some(ExecutorKind::Command)) => (ContainerKind::Task, None),
             (None, _) => (ContainerKind::Executor, Some(self.pid)),
         };
+
         Ok(Container {
             run: containerizer.containers(&self.run.container),
             kind,

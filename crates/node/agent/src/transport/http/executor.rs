@@ -34,11 +34,13 @@ pub(super) async fn handle(context: &HandlerContext, request: HttpRequest) -> Re
         Ok(sender) => sender,
         Err(error) => return unauthorized(error),
     };
+
     let bytes_max = body_bytes_max(&context.bodies);
     let (headers, call) = match request_parsing::call_up_to::<Call>(context, request, bytes_max).await {
         Ok(admitted) => admitted,
         Err(refused) => return *refused,
     };
+
     // Executors have no stream id, so framework and executor id identify the subscription.
     let client = format!("{}/{}", call.framework_id.value, call.executor_id.value);
     let mut response = match kind(&call) {

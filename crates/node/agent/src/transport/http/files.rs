@@ -80,11 +80,12 @@ pub(super) async fn download(context: &HandlerContext, query: Query) -> Handled 
     let Some(permit) = context.downloads.begin(context.caller.name()) else {
         return Err(ApiError::Unavailable("too many downloads; try again later\n".to_owned()));
     };
+
     let work = move || {
         let (file, bytes) = file.open_file()?;
-        let (pieces, body) = mpsc::channel(CHUNKS_MAX);
+        let (chunks, body) = mpsc::channel(CHUNKS_MAX);
         tasks.spawn("download", async move {
-            send(file, bytes, &pieces).await;
+            send(file, bytes, &chunks).await;
             drop(permit);
         });
         Ok(attachment(&path, bytes, Body::from_stream(ReceiverStream::new(body))))
@@ -96,21 +97,23 @@ pub(super) async fn download(context: &HandlerContext, query: Query) -> Handled 
 ///
 /// Stops if the client has disconnected or is too slow, or if reading fails. The client notices this, because the
 /// response is shorter than announced.
-async fn send(file: File, bytes: u64, pieces: &mpsc::Sender<io::Result<Bytes>>) {
+async fn send(file: File, bytes: u64, chunks: &mpsc::Sender<io::Result<Bytes>>) {
     let file = Arc::new(file);
     let mut offset = 0;
     while offset < bytes {
         let part = file.clone();
         let rest = bytes - offset;
         let read = tokio::task::spawn_blocking(move || listing::part(&part, offset, Some(rest))).await;
-        let piece = match read.map_err(io::Error::other).flatten() {
+        let chunk = match read.map_err(io::Error::other).flatten() {
             Ok((_, data)) if data.is_empty() => Err(io::ErrorKind::UnexpectedEof.into()),
             Ok((_, data)) => Ok(Bytes::from(data)),
             Err(error) => Err(error),
         };
-        offset += piece.as_ref().map_or(bytes, |piece| piece.len() as u64);
-        let taken = tokio::time::timeout(CHUNK_TIMEOUT, pieces.send(piece)).await;
-        if !matches!(taken, Ok(Ok(()))) {
+
+        // An error moves the offset to the end, so that the error is the last chunk.
+        offset += chunk.as_ref().map_or(bytes, |chunk| chunk.len() as u64);
+        let sent = tokio::time::timeout(CHUNK_TIMEOUT, chunks.send(chunk)).await;
+        if !matches!(sent, Ok(Ok(()))) {
             return;
         }
     }
@@ -120,6 +123,7 @@ fn attachment(path: &str, bytes: u64, body: Body) -> Response {
     let name = path.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
     let plain = |c: char| if c.is_ascii_graphic() && !matches!(c, '"' | '\\') || c == ' ' { c } else { '_' };
     let disposition = format!("attachment; filename=\"{}\"", name.chars().map(plain).collect::<String>());
+
     let mut response = body.into_response();
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type(name)));

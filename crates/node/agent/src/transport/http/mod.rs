@@ -60,6 +60,7 @@ pub(super) async fn route(context: &HandlerContext, request: HttpRequest) -> Res
         .and_then(endpoint)
         .ok_or_else(|| refuse(StatusCode::NOT_FOUND, "no such endpoint\n"))?;
     authorize(context, endpoint, &query).await?;
+
     Ok(match endpoint {
         Endpoint::Executor => executor::handle(context, request).await,
         Endpoint::Operator => operator::handle(context, request).await?,
@@ -247,12 +248,12 @@ fn endpoint(path: &str) -> Option<Endpoint> {
 
 /// Handles `/help`: lists the endpoints whose path starts with the rest of the request's path.
 fn help(path: &str, query: &Query) -> Response {
-    let asked = without_process(path).strip_prefix("/help").unwrap_or_default();
-    let asked = asked.strip_prefix("/slave(1)").unwrap_or(asked).trim_end_matches('/');
+    let prefix = without_process(path).strip_prefix("/help").unwrap_or_default();
+    let prefix = prefix.strip_prefix("/slave(1)").unwrap_or(prefix).trim_end_matches('/');
     let is_served =
         |endpoint: &Endpoint| !matches!(endpoint, Endpoint::Unimplemented(_) | Endpoint::OfMasters);
     let endpoints =
-        ENDPOINTS.iter().filter(|(path, endpoint, _)| is_served(endpoint) && path.starts_with(asked));
+        ENDPOINTS.iter().filter(|(path, endpoint, _)| is_served(endpoint) && path.starts_with(prefix));
     node::help(endpoints.map(|(path, _, text)| (*path, *text)), query)
 }
 

@@ -23,8 +23,10 @@ pub(super) async fn handle(context: &HandlerContext, request: Request) -> Result
     if is_stream(request.headers()) {
         return Ok(attach_input(context, request).await);
     }
+
     let (headers, call) = request_parsing::call::<Call>(context, request).await?;
     let kind = operator::kind(&call).map_err(ApiError::Invalid)?;
+
     // These two responses are streams of records, with their own rules for the header `Accept`.
     if kind == Type::AttachContainerOutput {
         let id = call.attach_container_output.unwrap_or_default().container_id;
@@ -34,6 +36,7 @@ pub(super) async fn handle(context: &HandlerContext, request: Request) -> Result
         let call = call.launch_nested_container_session.unwrap_or_default();
         return Ok(StreamType::of(&headers)?.response(sessions::launch_session(context, call).await?));
     }
+
     let content_type = negotiate(&headers)?;
     if kind == Type::AttachContainerInput {
         return Err(refuse(StatusCode::UNSUPPORTED_MEDIA_TYPE, NEEDS_RECORDIO));

@@ -80,12 +80,12 @@ impl StreamType {
             };
             Some((Ok::<Bytes, Infallible>(recordio::encode_message(records, &message)), output))
         }));
-        match self.is_recordio {
-            true => {
-                let kind = [(header::CONTENT_TYPE, RECORDIO), (MESSAGE_CONTENT_TYPE, records.as_str())];
-                (kind, body).into_response()
-            }
-            false => ([(header::CONTENT_TYPE, records.as_str())], body).into_response(),
+
+        if self.is_recordio {
+            let kind = [(header::CONTENT_TYPE, RECORDIO), (MESSAGE_CONTENT_TYPE, records.as_str())];
+            (kind, body).into_response()
+        } else {
+            ([(header::CONTENT_TYPE, records.as_str())], body).into_response()
         }
     }
 }
@@ -119,6 +119,7 @@ pub(super) async fn attach_input(context: &HandlerContext, request: HttpRequest)
     if ContentEncoding::of(&parts.headers) != Ok(ContentEncoding::Identity) {
         return *refuse(StatusCode::UNSUPPORTED_MEDIA_TYPE, "a stream of records must not be compressed");
     }
+
     let mut decoder = recordio::Decoder::new(INPUT_BYTES_MAX);
     let mut session: Option<ContainerId> = None;
     loop {
@@ -135,6 +136,7 @@ pub(super) async fn attach_input(context: &HandlerContext, request: HttpRequest)
             // The client has gone away.
             Some(Err(error)) => return *refuse(StatusCode::BAD_REQUEST, &error.to_string()),
         };
+
         decoder.push(&data);
         loop {
             let record = match decoder.next_record() {
@@ -142,7 +144,7 @@ pub(super) async fn attach_input(context: &HandlerContext, request: HttpRequest)
                 Ok(None) => break,
                 Err(error) => return *refuse(StatusCode::BAD_REQUEST, &error.to_string()),
             };
-            match pass(context, &mut session, records, &record).await {
+            match handle_record(context, &mut session, records, &record).await {
                 Ok(true) => {}
                 Ok(false) => return StatusCode::OK.into_response(),
                 Err(refused) => return *refused,
@@ -155,13 +157,15 @@ pub(super) async fn attach_input(context: &HandlerContext, request: HttpRequest)
 async fn ended(context: &HandlerContext, session: Option<&ContainerId>) {
     match session {
         // Fails only if the session was removed.
-        Some(id) => drop(context.sessions.wait(id).await),
+        Some(id) => {
+            let _ = context.sessions.wait(id).await;
+        }
         None => std::future::pending().await,
     }
 }
 
 /// Handles one record of the input. Returns false if the session has ended.
-async fn pass(
+async fn handle_record(
     context: &HandlerContext,
     session: &mut Option<ContainerId>,
     records: ContentType,
@@ -174,15 +178,18 @@ async fn pass(
     let Some(input) = call.attach_container_input else {
         return Err(bad("Expecting records of type ATTACH_CONTAINER_INPUT"));
     };
+
     let Some(id) = session else {
-        let id = input
-            .container_id
-            .filter(|_| input.r#type == Some(attach_container_input::Type::ContainerId as i32));
-        let id = id.ok_or_else(|| bad("Expecting the first record to be of type CONTAINER_ID"))?;
+        let has_id_type = input.r#type == Some(attach_container_input::Type::ContainerId as i32);
+        let id = match input.container_id {
+            Some(id) if has_id_type => id,
+            _ => return Err(bad("Expecting the first record to be of type CONTAINER_ID")),
+        };
         sessions::attach_input(context, &id).await?;
         *session = Some(id);
         return Ok(true);
     };
+
     match read(input) {
         Some(input) => context.sessions.input(id, input).await.map_err(|error| ApiError::from(error).into()),
         None => Ok(true),

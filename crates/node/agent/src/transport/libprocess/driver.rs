@@ -84,7 +84,8 @@ impl Driver {
         pid: Pid,
         link: Link,
     ) -> Self {
-        let (is_subscribed, has_warned) = Default::default();
+        let is_subscribed = AtomicBool::new(false);
+        let has_warned = AtomicBool::new(false);
         Self { context, containerizer, container, pid, link, is_subscribed, has_warned }
     }
 
@@ -120,6 +121,7 @@ impl Driver {
         if self.is_subscribed.load(Ordering::Relaxed) {
             return Ok(());
         }
+
         let run = Run {
             framework: call.framework_id.value.as_str().into(),
             executor: call.executor_id.value.as_str().into(),
@@ -145,6 +147,7 @@ impl Driver {
             }
             Registration::Recovered => self.reconnect(&mut subscriptions).await?,
         };
+
         loop {
             if let Err(error) = self.send_events(subscription, &mut is_registered).await {
                 self.warn("cannot send to the driver of an executor", error);
@@ -176,6 +179,7 @@ impl Driver {
             while self.containerizer.pid(&self.container).is_none() {
                 sleep(ADOPTION_INTERVAL).await;
             }
+
             let agent_id =
                 AgentId { value: self.context.facts.id().map(|id| id.to_string()).unwrap_or_default() };
             loop {
@@ -186,6 +190,7 @@ impl Driver {
                 sleep(RECONNECT_INTERVAL).await;
             }
         };
+
         tokio::select! {
             subscription = subscriptions.recv() => subscription,
             never = ask => never,
@@ -207,7 +212,8 @@ impl Driver {
         let _ = self.context.requests.send(Request::Input(input)).await;
     }
 
-    /// Logs what the driver cannot be told. Only the first problem is a warning, because an executor can cause any number.
+    /// Logs a problem that cannot be reported to the driver. Only the first problem is a warning, because an
+    /// executor can cause any number.
     fn warn(&self, text: &str, reason: impl Display) {
         let container = &self.container;
         let driver = &self.pid;

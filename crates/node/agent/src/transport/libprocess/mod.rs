@@ -69,7 +69,7 @@ enum Refusal {
 /// Returns the id of the receiver, if this is the path of a message.
 pub(super) fn receiver(path: &str) -> Option<&str> {
     let (id, name) = path.strip_prefix('/')?.split_once('/')?;
-    name.starts_with("mesos.internal.").then_some(id)
+    if name.starts_with("mesos.internal.") { Some(id) } else { None }
 }
 
 /// The drivers of all running executors.
@@ -102,6 +102,7 @@ impl Drivers {
         let runs = fs::read_dir(runs_meta(containerizer.work_dir())).into_iter().flatten().flatten();
         let drivers =
             Arc::new(Self { context, containerizer, address, is_enabled, by_container: Mutex::default() });
+
         for run in runs {
             let Ok(Ok(pid)) = fs::read_to_string(run.path().join(PID_FILE)).map(|text| text.parse()) else {
                 continue;
@@ -109,11 +110,9 @@ impl Drivers {
             let container = ContainerId::from(&*run.file_name().to_string_lossy());
             if is_enabled {
                 let mut all = drivers.by_container.lock();
-                all.extend(
-                    drivers
-                        .start(&container, pid, Registration::Recovered)
-                        .map(|mailbox| (container, mailbox)),
-                );
+                if let Some(mailbox) = drivers.start(&container, pid, Registration::Recovered) {
+                    all.insert(container, mailbox);
+                }
             } else {
                 tracing::warn!(%container, reason = %Refusal::Off, "cannot reconnect to an executor");
             }
@@ -132,6 +131,7 @@ impl Drivers {
         let Err(error) = self.receive(request, &timeouts, context).await else {
             return empty(StatusCode::ACCEPTED);
         };
+
         tracing::debug!(%address, %error, "refused a message of an executor's driver");
         let status = match &error {
             Refusal::Envelope(_) | Refusal::Malformed(_) => StatusCode::BAD_REQUEST,
@@ -142,6 +142,7 @@ impl Drivers {
             Refusal::Body(error) => error.status(),
             Refusal::Ending => StatusCode::SERVICE_UNAVAILABLE,
         };
+
         let mut response = refusal(status, &error.to_string());
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         response
@@ -162,6 +163,7 @@ impl Drivers {
             let _ = self.context.requests.send(Request::RefuseExecutor { container, message }).await;
             return Err(error);
         }
+
         let (head, body) = request.into_parts();
         let read = async {
             let body =
@@ -170,6 +172,7 @@ impl Drivers {
         };
         let (call, body) = read.await.inspect_err(|error| self.warn(&container, error))?;
         let Some(call) = call else { return Ok(()) };
+
         let calls = self.mailbox(container, from, &name, timeouts)?;
         // Further messages may wait in this connection until it has closed.
         context.client.extensions.lock().insert(delay.clone());
@@ -180,8 +183,9 @@ impl Drivers {
     /// Logs the first unreadable message of a driver. It may have been the last update of a task.
     fn warn(&self, container: &ContainerId, reason: &Refusal) {
         if let Some(mailbox) = self.by_container.lock().get_mut(container)
-            && !std::mem::replace(&mut mailbox.has_warned, true)
+            && !mailbox.has_warned
         {
+            mailbox.has_warned = true;
             tracing::warn!(%container, %reason, "closing the connection of an executor's driver");
         }
     }
@@ -208,6 +212,7 @@ impl Drivers {
             let mailbox = self.start(&container, sender.clone(), Registration::New);
             all.insert(container.clone(), mailbox.ok_or(Refusal::UnknownReceiver)?);
         }
+
         let mailbox =
             all.get_mut(&container).filter(|mailbox| mailbox.pid == sender).ok_or(Refusal::UnknownSender)?;
         mailbox.kept_open = Some(timeouts.busy());
@@ -230,6 +235,7 @@ impl Drivers {
             pid.clone(),
             link,
         );
+
         let (calls, queue) = mpsc::channel(QUEUED_CALLS_MAX);
         let drivers = self.clone();
         let container = container.clone();

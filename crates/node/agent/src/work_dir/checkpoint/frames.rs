@@ -60,16 +60,18 @@ pub(super) fn split(content: &[u8]) -> Result<Content<'_>, FrameError> {
         VERSION => *content[start..].first_chunk().ok_or(FrameError::Foreign)?,
         version => return Err(FrameError::Version(version)),
     };
+
     let mut batches = Vec::new();
     let mut at = start + marker.len();
     while let Some((batch, end)) = whole_frame(content, at, &marker) {
         batches.push((at, batch));
         at = end;
     }
-    match is_torn(content, at, &marker) {
-        true => Ok(Content { batches, good: at, marker }),
-        false => Err(FrameError::Broken(at)),
+
+    if !is_torn(content, at, &marker) {
+        return Err(FrameError::Broken(at));
     }
+    Ok(Content { batches, good: at, marker })
 }
 
 /// The batch of an intact frame at `at`, and the end of the frame. `None` if the frame is incomplete or damaged.
@@ -80,7 +82,10 @@ fn whole_frame<'a>(content: &'a [u8], at: usize, marker: &[u8]) -> Option<(&'a [
     let start = at + marker.len() + FRAME_HEADER_BYTES;
     let end = start.checked_add(length as usize)?;
     let batch = content.get(start..end)?;
-    (checksum(length.to_le_bytes(), batch) == sum).then_some((batch, end))
+    if checksum(length.to_le_bytes(), batch) != sum {
+        return None;
+    }
+    Some((batch, end))
 }
 
 /// Returns true if the bytes after the last intact frame are only an unfinished write.

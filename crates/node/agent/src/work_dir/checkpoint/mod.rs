@@ -168,8 +168,10 @@ impl Checkpoint {
         if !log.try_exists().map_err(|error| failed(&log, "looking for the log", error))? {
             refuse_foreign(work_dir)?;
         }
+
         fs::create_dir_all(&meta).map_err(|error| failed(&meta, "creating the directory", error))?;
         let lock = Arc::new(lock(&meta)?);
+
         let path = meta.join(LOG);
         if !path.exists() {
             create(&path)?;
@@ -183,6 +185,7 @@ impl Checkpoint {
         let folder = path.parent().unwrap_or(Path::new("/"));
         let synced = File::open(folder).and_then(|folder| folder.sync_all());
         synced.map_err(|error| failed(folder, "syncing the folder", error))?;
+
         let content = fs::read(&path).map_err(|error| failed(&path, "reading", error))?;
         let corrupt = |offset: usize, what: String| CheckpointError::Corrupt {
             path: path.clone(),
@@ -197,6 +200,7 @@ impl Checkpoint {
                 }
                 FrameError::Broken(offset) => corrupt(offset, "checksum mismatch".to_owned()),
             })?;
+
         // The first batch is the last rewrite.
         let compact_bytes = batches.get(1).map_or(good, |(offset, _)| *offset) as u64;
         let mut nonce = None;
@@ -204,12 +208,14 @@ impl Checkpoint {
         for (offset, batch) in batches {
             match cbor::from_slice(batch).map_err(|error| corrupt(offset, error.to_string()))? {
                 Batch::First { nonce: stored, records: first } => {
-                    (nonce, records) = (Some(stored), first.into_owned());
+                    nonce = Some(stored);
+                    records = first.into_owned();
                 }
                 Batch::Next(next) => records.extend(next.into_owned()),
             }
         }
         let nonce = nonce.ok_or_else(|| corrupt(good, "the first record is missing".to_owned()))?;
+
         let bytes = good as u64;
         let file = open_at(&path, bytes)?;
         let mut checkpoint =
@@ -233,17 +239,19 @@ impl Checkpoint {
     /// follow, because the log can end with a part of the batch.
     pub(crate) fn append(&mut self, records: &[Record]) -> Result<(), CheckpointError> {
         // Injected bug for the chaos suite: launches are started without being stored.
-        let kept: Vec<Record>;
-        let records = match on(Fault::LaunchUnstored) {
-            false => records,
-            true => {
-                kept = records.iter().filter(|it| !matches!(it, Record::Task(_))).cloned().collect();
-                &kept
-            }
+        let without_tasks: Vec<Record>;
+        let records = if on(Fault::LaunchUnstored) {
+            without_tasks =
+                records.iter().filter(|record| !matches!(record, Record::Task(_))).cloned().collect();
+            without_tasks.as_slice()
+        } else {
+            records
         };
+
         let frame = frames::frame(&self.marker, &cbor::to_vec(&Batch::Next(records.into())));
         self.log.write_all(&frame).map_err(|error| failed(&self.path, "writing", error))?;
         self.log.sync_data().map_err(|error| failed(&self.path, "syncing", error))?;
+
         self.bytes += frame.len() as u64;
         metrics::counter!(crate::metrics::CHECKPOINT_BYTES).increment(frame.len() as u64);
         Ok(())
@@ -283,34 +291,36 @@ impl Checkpoint {
 /// Returns an error if the work directory contains files of other programs. Accepted are the remains of an interrupted
 /// first start, and `lost+found`.
 fn refuse_foreign(work_dir: &Path) -> Result<(), CheckpointError> {
-    let listed = |error| failed(work_dir, "listing", error);
+    let listing_failed = |error| failed(work_dir, "listing", error);
     let entries = match fs::read_dir(work_dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        entries => entries.map_err(listed)?,
+        entries => entries.map_err(listing_failed)?,
     };
     for entry in entries {
-        let name = entry.map_err(listed)?.file_name();
+        let name = entry.map_err(listing_failed)?.file_name();
         if name != META && name != "lost+found" {
             let name = name.to_string_lossy().into_owned();
             return Err(CheckpointError::Occupied { path: work_dir.to_owned(), name });
         }
     }
+
     // Work directories of Apache Mesos agents also contain `meta`, with this directory in it.
-    match work_dir.join(META).join("slaves").exists() {
-        true => Err(CheckpointError::Foreign(work_dir.to_owned())),
-        false => Ok(()),
+    if work_dir.join(META).join("slaves").exists() {
+        return Err(CheckpointError::Foreign(work_dir.to_owned()));
     }
+    Ok(())
 }
 
 fn lock(meta: &Path) -> Result<File, CheckpointError> {
     let path = meta.join("lock");
-    let options = OpenOptions::new().create(true).truncate(false).write(true).mode(PRIVATE).open(&path);
-    let file = options.map_err(|error| failed(&path, "opening", error))?;
-    let give_up = Instant::now() + LOCK_WITHIN;
+    let opened = OpenOptions::new().create(true).truncate(false).write(true).mode(PRIVATE).open(&path);
+    let file = opened.map_err(|error| failed(&path, "opening", error))?;
+
+    let deadline = Instant::now() + LOCK_WITHIN;
     loop {
         match file.try_lock() {
             Ok(()) => return Ok(file),
-            Err(fs::TryLockError::WouldBlock) if Instant::now() < give_up => std::thread::sleep(LOCK_AGAIN),
+            Err(fs::TryLockError::WouldBlock) if Instant::now() < deadline => std::thread::sleep(LOCK_AGAIN),
             Err(fs::TryLockError::WouldBlock) => return Err(CheckpointError::InUse(meta.to_owned())),
             Err(fs::TryLockError::Error(error)) => return Err(failed(&path, "locking", error)),
         }
@@ -334,11 +344,13 @@ fn replace(
     // Once the log has moved, the error must not look like a shortage, after which the old log would be used again.
     let folder = path.parent().unwrap_or(Path::new("/"));
     let folder_file = File::open(folder).map_err(|error| failed(folder, "opening the folder", error))?;
+
     let mut file = open_private(&fresh).map_err(|error| failed(&fresh, "creating", error))?;
     let header = frames::header(&marker);
     let frame = frames::frame(&marker, &cbor::to_vec(&Batch::First { nonce, records: records.into() }));
     let written = file.write_all(&header).and_then(|()| file.write_all(&frame)).and_then(|()| sync(&file));
     written.map_err(|error| failed(&fresh, "writing", error))?;
+
     exchange(&fresh, path).map_err(|error| failed(path, "renaming over", error))?;
     sync(&folder_file).map_err(|error| failed(folder, "syncing the folder", io::Error::other(error)))?;
     Ok((file, marker, (header.len() + frame.len()) as u64))
@@ -357,9 +369,10 @@ fn exchange(fresh: &Path, path: &Path) -> io::Result<()> {
 
 /// Reserves disk space for a log with `bytes` of content. Some file systems cannot reserve space.
 fn reserve(log: &File, bytes: u64) -> io::Result<()> {
-    let mut parts = (0..bytes + RESERVE_BYTES).step_by(RESERVE_PART_BYTES);
-    let part = |at| fallocate(log, FallocateFlags::KEEP_SIZE, at, RESERVE_PART_BYTES as u64);
-    Ok(parts.try_for_each(part)?)
+    for offset in (0..bytes + RESERVE_BYTES).step_by(RESERVE_PART_BYTES) {
+        fallocate(log, FallocateFlags::KEEP_SIZE, offset, RESERVE_PART_BYTES as u64)?;
+    }
+    Ok(())
 }
 
 /// Opens the file for the next log. If it has much more disk space than a log with `bytes` of content needs, gives it back.
