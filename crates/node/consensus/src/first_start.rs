@@ -57,11 +57,13 @@ impl FirstStart {
         let is_creator = first == Some(&self.node);
         // No other master has to reach a single one, so it needs no address that others can use.
         let is_single = *members == BTreeMap::from([(self.node, self.advertise.clone())]);
-        let needed = match is_creator {
-            true if is_single => 0,
-            true => members.len(),
+        let needed = if !is_creator {
             // The other members wait for the creator.
-            false => 1,
+            1
+        } else if is_single {
+            0
+        } else {
+            members.len()
         };
         let needed = members.iter().take(needed);
         let needed: Vec<_> = needed.map(|(id, info)| (*id, info, self.dialer.peer(*id, info))).collect();

@@ -52,7 +52,9 @@ impl<O> PendingProposals<O> {
             _ => None,
         };
         if let Some(refusal) = refusal {
-            replies.into_iter().for_each(|reply| send_outcome(reply, Err(refusal)));
+            for reply in replies {
+                send_outcome(reply, Err(refusal));
+            }
             return None;
         }
         let first = table.next;

@@ -186,7 +186,9 @@ impl<O> Queue<O> {
         self.room.close();
         let mut waiting = self.waiting.lock();
         waiting.closed = true;
-        std::mem::take(&mut waiting.commands).into_iter().for_each(QueuedProposal::refuse);
+        for proposal in std::mem::take(&mut waiting.commands) {
+            proposal.refuse();
+        }
         (waiting.bytes, waiting.urgent) = (0, 0);
     }
 }
@@ -225,7 +227,9 @@ impl<O> Waiting<O> {
     }
 
     fn flush_batch(&mut self) {
-        self.commands.iter_mut().for_each(|held| held.due = None);
+        for proposal in &mut self.commands {
+            proposal.due = None;
+        }
         self.urgent = self.commands.len();
     }
 
@@ -304,7 +308,9 @@ mod tests {
             (&[true, true, true], true),
         ] {
             let queue = queue();
-            can_wait.iter().for_each(|can_wait| put(&queue, command(1, 1, *can_wait)));
+            for can_wait in can_wait.iter() {
+                put(&queue, command(1, 1, *can_wait));
+            }
             assert_eq!(is_batch_ready(&queue), batch_ready, "{can_wait:?}");
             assert_eq!(taken(&queue).len(), if batch_ready { can_wait.len() } else { 0 }, "{can_wait:?}");
         }
@@ -327,7 +333,9 @@ mod tests {
             });
             // The test runtime has one thread: the task runs until it waits, and runs again after a notification.
             tokio::task::yield_now().await;
-            lengths.iter().for_each(|bytes| put(&queue, command(1, *bytes, false)));
+            for bytes in lengths.iter() {
+                put(&queue, command(1, *bytes, false));
+            }
             tokio::task::yield_now().await;
             assert_eq!(waits.is_finished(), is_much, "{lengths:?}");
             waits.abort();
@@ -382,7 +390,9 @@ mod tests {
     #[tokio::test]
     async fn queue_slots_are_freed_on_take_and_bytes_on_append() {
         let queue = queue();
-        (0..BOUNDS.commands).for_each(|_| put(&queue, command(1, 25, false)));
+        for _ in 0..BOUNDS.commands {
+            put(&queue, command(1, 25, false));
+        }
         assert!(queue.reserve(1).now_or_never().is_none(), "full by number and by bytes");
         let batch = queue.take(BatchThreshold::Little, |packed, _| packed < 2);
         assert!(queue.reserve(1).now_or_never().is_none(), "full by bytes");

@@ -62,7 +62,7 @@ const ENTRIES_IN_FLIGHT: usize = 8;
 /// Number of entries in flight from which only full entries are sent, because an entry with one command costs every
 /// master nearly as much as an entry with many. The value is two, so that one entry can be written to disk while
 /// another is on the network.
-const ENTRIES_OF_FEW: usize = 2;
+const FULL_BATCHES_FROM: usize = 2;
 /// Pause before refused entries are sent again.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
 
@@ -106,8 +106,8 @@ pub(crate) struct ProposerDeps {
 }
 
 pub(crate) struct Proposer {
-    parts: ProposerDeps,
-    flights: FuturesUnordered<BoxFuture<'static, (InFlightEntry, AppendResult)>>,
+    deps: ProposerDeps,
+    in_flight: FuturesUnordered<BoxFuture<'static, (InFlightEntry, AppendResult)>>,
     /// Refused entries by first sequence number. No new entry is sent while this map is not empty.
     refused: BTreeMap<u64, InFlightEntry>,
     /// First sequence number of the newest entry that may have been appended. Older entries must not be appended after
@@ -121,10 +121,10 @@ pub(crate) struct Proposer {
 }
 
 impl Proposer {
-    pub(crate) fn new(parts: ProposerDeps) -> Self {
+    pub(crate) fn new(deps: ProposerDeps) -> Self {
         Self {
-            parts,
-            flights: FuturesUnordered::new(),
+            deps,
+            in_flight: FuturesUnordered::new(),
             refused: BTreeMap::new(),
             appended: 0,
             sent: Instant::now(),
@@ -134,27 +134,29 @@ impl Proposer {
     }
 
     pub(crate) async fn run(mut self) {
-        let proposals = self.parts.proposals.clone();
+        let proposals = self.deps.proposals.clone();
         loop {
             self.pack().await;
+
             // Read the remaining pause only once. If it ended between two reads, no branch of the `select!` would be
             // enabled.
             let pause = self.pause_left();
-            let may_send = self.has_place() && pause.is_zero();
-            let must_retry = self.flights.is_empty() && !self.refused.is_empty();
+            let may_send = self.has_capacity() && pause.is_zero();
+            let must_retry = self.in_flight.is_empty() && !self.refused.is_empty();
             let threshold = self.threshold();
+
             tokio::select! {
-                () = self.parts.stop.cancelled() => return,
+                () = self.deps.stop.cancelled() => return,
                 () = proposals.batch_ready(threshold), if may_send => {}
-                Some((flight, appended)) = self.flights.next() => self.finish_append(flight, appended),
+                Some((entry, appended)) = self.in_flight.next() => self.finish_append(entry, appended),
                 () = sleep(RETRY_PAUSE), if must_retry => self.retry().await,
                 () = sleep(pause), if !pause.is_zero() => {}
             }
         }
     }
 
-    fn has_place(&self) -> bool {
-        self.refused.is_empty() && self.flights.len() < ENTRIES_IN_FLIGHT
+    fn has_capacity(&self) -> bool {
+        self.refused.is_empty() && self.in_flight.len() < ENTRIES_IN_FLIGHT
     }
 
     fn pause_left(&self) -> Duration {
@@ -162,22 +164,23 @@ impl Proposer {
     }
 
     fn behind(&self) -> Duration {
-        let members = self.parts.members.borrow();
-        self.parts.throttle.behind(|node| members.voters.contains_key(&NodeId(node)))
+        let members = self.deps.members.borrow();
+        self.deps.throttle.behind(|node| members.voters.contains_key(&NodeId(node)))
     }
 
     fn threshold(&self) -> BatchThreshold {
-        if self.flights.len() < ENTRIES_OF_FEW { BatchThreshold::Little } else { BatchThreshold::Much }
+        if self.in_flight.len() < FULL_BATCHES_FROM { BatchThreshold::Little } else { BatchThreshold::Much }
     }
 
     async fn pack(&mut self) {
-        while self.has_place() && self.pause_left().is_zero() {
-            let packed = self.parts.proposals.pack(self.threshold(), fits, &|term| self.leads(term));
+        while self.has_capacity() && self.pause_left().is_zero() {
+            let packed = self.deps.proposals.pack(self.threshold(), fits, &|term| self.leads(term));
             let Some(packed) = packed else {
                 break;
             };
-            let flight = self.encode(packed);
-            self.launch(flight).await;
+
+            let entry = self.encode(packed);
+            self.send(entry).await;
         }
     }
 
@@ -186,61 +189,68 @@ impl Proposer {
         let Packed { term, first, commands, promised, room } = packed;
         let count = commands.len() as u64;
         self.metrics.entry_commands.record(count as f64);
-        let origin = self.parts.proposals.origin();
-        let stamp = (self.parts.clock)();
+
+        let origin = self.deps.proposals.origin();
+        let stamp = (self.deps.clock)();
         let payload = Envelope { origin, first, stamp, commands }.encode();
         debug_assert!(payload.0.len() <= ENTRY_BYTES_MAX);
         InFlightEntry { first, count, term, payload, promised, since: Instant::now(), _room: room }
     }
 
     fn leads(&self, term: u64) -> bool {
-        let leadership = self.parts.leadership.borrow();
+        let leadership = self.deps.leadership.borrow();
         leadership.is_self && leadership.term == term
     }
 
     /// Sends an entry to Raft. Raft appends entries in the order of these calls.
-    async fn launch(&mut self, flight: InFlightEntry) {
-        if !self.refused.is_empty() || !self.parts.election.borrow().accepts_entries(Instant::now()) {
-            return self.finish_append(flight, AppendResult::Refused);
+    async fn send(&mut self, entry: InFlightEntry) {
+        if !self.refused.is_empty() || !self.deps.election.borrow().accepts_entries(Instant::now()) {
+            return self.finish_append(entry, AppendResult::Refused);
         }
+
         self.sent = Instant::now();
         self.pause = pause(self.behind(), self.pause);
+
         let (responder, answer) = ProgressResponder::<Types, _>::complete_only();
-        let write = self.parts.raft.write(flight.payload.clone());
-        let sent = write.with_leader(committed_leader(flight.term)).responder(responder).await;
+        let write = self.deps.raft.write(entry.payload.clone());
+        let sent = write.with_leader(committed_leader(entry.term)).responder(responder).await;
+
         let appended = async move {
             let appended = match sent {
                 Ok(()) => answer.await.map_or(AppendResult::Appended, |result| append_result(&result)),
                 Err(_) => AppendResult::Appended,
             };
-            (flight, appended)
+            (entry, appended)
         };
-        self.flights.push(Box::pin(appended));
+        self.in_flight.push(Box::pin(appended));
     }
 
-    fn finish_append(&mut self, flight: InFlightEntry, appended: AppendResult) {
+    fn finish_append(&mut self, entry: InFlightEntry, appended: AppendResult) {
         match appended {
             AppendResult::Appended => {
-                self.appended = self.appended.max(flight.first);
-                self.metrics.commit_seconds.record(flight.since.elapsed());
+                self.appended = self.appended.max(entry.first);
+                self.metrics.commit_seconds.record(entry.since.elapsed());
             }
-            AppendResult::Refused => drop(self.refused.insert(flight.first, flight)),
+            AppendResult::Refused => {
+                self.refused.insert(entry.first, entry);
+            }
         }
     }
 
     /// Sends refused entries again, in order. Called only while no entry is in flight. Gives up an entry if a newer one
     /// may have been appended, if this node no longer leads in its term, or if its retry time is over.
     async fn retry(&mut self) {
-        for (first, flight) in std::mem::take(&mut self.refused) {
+        for (first, entry) in std::mem::take(&mut self.refused) {
             let keeps_order = first > self.appended;
-            let leads = self.leads(flight.term);
-            if keeps_order && leads && flight.since.elapsed() < self.parts.order_timeout {
-                self.launch(flight).await;
+            let leads = self.leads(entry.term);
+            if keeps_order && leads && entry.since.elapsed() < self.deps.order_timeout {
+                self.send(entry).await;
                 continue;
             }
-            self.parts.proposals.refuse(first, flight.count);
-            if leads && flight.promised {
-                self.parts.losses.send_modify(|count| *count += 1);
+
+            self.deps.proposals.refuse(first, entry.count);
+            if leads && entry.promised {
+                self.deps.losses.send_modify(|count| *count += 1);
             }
         }
     }
@@ -248,10 +258,10 @@ impl Proposer {
 
 impl Drop for Proposer {
     fn drop(&mut self) {
-        for (first, flight) in std::mem::take(&mut self.refused) {
-            self.parts.proposals.refuse(first, flight.count);
+        for (first, entry) in std::mem::take(&mut self.refused) {
+            self.deps.proposals.refuse(first, entry.count);
         }
-        self.parts.proposals.close_queue();
+        self.deps.proposals.close_queue();
     }
 }
 

@@ -42,7 +42,7 @@ const SHUTDOWN: &str = "because its machine was shut down";
 /// Signals for all processes of a container. Any signal cancels a start.
 pub type Signals = mpsc::Receiver<Signal>;
 
-/// The description of a container, which may not run.
+/// The description of a container, whether it runs or not.
 #[derive(Clone, Debug)]
 pub struct Container {
     /// The executor run to which the container belongs.
@@ -134,10 +134,12 @@ async fn is_shutting_down() -> bool {
     if !Path::new("/run/systemd/system").exists() {
         return false;
     }
+
     let mut command = tokio::process::Command::new("systemctl");
     command.arg("is-system-running").env_clear().env("PATH", PATH).current_dir("/");
     // Without a process group of its own, the executor would take the process for an orphan, and wait for it first.
     command.stdin(Stdio::null()).process_group(0).kill_on_drop(true);
+
     let answer = tokio::time::timeout(SYSTEMD_WITHIN, command.output()).await;
     matches!(answer, Ok(Ok(output)) if output.stdout.starts_with(b"stopping"))
 }
@@ -163,6 +165,7 @@ impl Container {
             self.remove_group().await;
             secret_files::remove(&self).await;
         }
+
         let Started { running, wait } = started?;
         let wait = Box::pin(async move {
             let ending = wait.await;
@@ -207,6 +210,7 @@ impl Container {
             owner: owner.as_ref(),
             link_targets: &self.link_targets()?,
         };
+
         let program = self.program(command).with_cache(&self.run.settings, command, owner.as_ref());
         let info = self.info_with_read_only_volumes()?;
         program.in_container(info.as_ref(), &sandbox)
@@ -238,13 +242,18 @@ impl Container {
 
     /// The directory in which the program runs.
     pub(crate) fn directory(&self) -> PathBuf {
-        let nested = |sandbox| task_directory(sandbox, &self.task.task_id.value);
-        self.parent_sandbox().map_or_else(|| self.sandbox.clone(), nested)
+        match self.parent_sandbox() {
+            Some(sandbox) => task_directory(sandbox, &self.task.task_id.value),
+            None => self.sandbox.clone(),
+        }
     }
 
     /// The sandbox of the executor, if the container is nested in the one of the executor.
     pub(crate) fn parent_sandbox(&self) -> Option<&Path> {
-        matches!(self.kind, ContainerKind::GroupTask(_)).then_some(&self.sandbox)
+        match self.kind {
+            ContainerKind::GroupTask(_) => Some(self.sandbox.as_path()),
+            ContainerKind::Task | ContainerKind::Executor => None,
+        }
     }
 
     /// The user that `command` requests, or else the user of the container.
@@ -261,16 +270,17 @@ impl Container {
 
     /// The environment variables of the program, unless it runs in an image.
     pub(crate) fn variables(&self) -> Variables {
-        let mut all = self.executor_variables.clone();
-        all.retain(|name, _| match self.kind {
+        let mut variables = self.executor_variables.clone();
+        variables.retain(|name, _| match self.kind {
             ContainerKind::Executor => !name.starts_with(PRIVATE),
             ContainerKind::Task => !name.starts_with(PRIVATE) && name != EXECUTOR_TOKEN,
             ContainerKind::GroupTask(_) => SHARED.contains(&name.as_str()),
         });
-        all.entry("PATH".to_owned()).or_insert_with(|| PATH.into());
-        all.insert("MESOS_SANDBOX".to_owned(), self.directory().into());
-        add_variables(&mut all, self.task.command.as_ref());
-        all
+
+        variables.entry("PATH".to_owned()).or_insert_with(|| PATH.into());
+        variables.insert("MESOS_SANDBOX".to_owned(), self.directory().into());
+        add_variables(&mut variables, self.task.command.as_ref());
+        variables
     }
 
     /// The variables that another command in the container inherits. A command of another user gets none of the task's,
@@ -286,6 +296,7 @@ impl Container {
     pub(crate) fn program(&self, command: &CommandInfo) -> Program {
         let mut variables = self.variables_for(command);
         add_variables(&mut variables, Some(command));
+
         let mut program =
             Program::new(&self.run.settings, command, variables, self.directory(), self.user(Some(command)));
         program.is_of_team |= self.is_of_team();
@@ -304,8 +315,8 @@ impl Container {
 
     /// Returns the persistent volumes of the task and of its executor, for [`Sandbox::link_targets`]. Blocking.
     pub(crate) fn link_targets(&self) -> io::Result<Vec<PathBuf>> {
-        let of_executor = self.task.executor.iter().flat_map(|executor| &executor.resources);
-        Ok([self.resolve_volumes()?, self.locate(of_executor)?].concat())
+        let executor_resources = self.task.executor.iter().flat_map(|executor| &executor.resources);
+        Ok([self.resolve_volumes()?, self.locate(executor_resources)?].concat())
     }
 
     /// Returns the canonical paths of the persistent volumes among these resources. Blocking.
@@ -322,7 +333,10 @@ impl Container {
         &self,
     ) -> io::Result<Option<mesarch_proto::mesos::v1::ContainerInfo>> {
         let mut info = self.task.container.clone();
-        info.iter_mut().for_each(|info| info.volumes.retain(|volume| !is_file(volume)));
+        if let Some(info) = &mut info {
+            info.volumes.retain(|volume| !is_file(volume));
+        }
+
         for path in self.read_only_volumes()?.iter().map(|volume| volume.display().to_string()) {
             if !rustix::process::geteuid().is_root() {
                 tracing::warn!(path, "the volume stays writable, because the agent does not run as root");
@@ -357,10 +371,14 @@ impl Container {
         if self.parent_sandbox().is_none() {
             return Ok(());
         }
-        if let Some(owner) = owner.filter(|_| self.is_of_team()) {
+
+        if let Some(owner) = owner
+            && self.is_of_team()
+        {
             // The tasks of a group share files in the sandbox of their executor.
             users::reserve_for_group(&self.sandbox, owner)?;
         }
+
         // The directories above it belong to the agent's user, so no task can replace them by links.
         fs::create_dir_all(self.directory())?;
         users::give(&self.directory(), owner)
@@ -380,11 +398,14 @@ impl Container {
         if uris.is_empty() {
             return Ok(());
         }
-        let nothing = CommandInfo { value: Some(":".to_owned()), uris, ..Default::default() };
-        let exec = LauncherExec::prepare(self, nothing, ExecMode::Check, |container, command, owner| {
+
+        // The launcher fetches the URIs of a command before it runs it. `:` is the shell's empty command.
+        let no_op = CommandInfo { value: Some(":".to_owned()), uris, ..Default::default() };
+        let exec = LauncherExec::prepare(self, no_op, ExecMode::Check, |container, command, owner| {
             container.create_directory(owner)?;
             Ok(container.program(command).with_cache(&container.run.settings, command, owner))
         });
+
         match run_to_end(exec.await?, Duration::MAX).await? {
             0 => Ok(()),
             status => {

@@ -379,9 +379,10 @@ mod tests {
                 let mut stream = stream.unwrap();
                 let mut request = [0; 1024];
                 let length = stream.read(&mut request).unwrap();
-                let answer: &[u8] = match request[..length].starts_with(b"GET /file ") {
-                    true => b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ntext",
-                    false => b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n",
+                let answer: &[u8] = if request[..length].starts_with(b"GET /file ") {
+                    b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ntext"
+                } else {
+                    b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n"
                 };
                 stream.write_all(answer).unwrap();
             }

@@ -38,10 +38,10 @@ pub fn delete_tree(path: &Path) -> io::Result<()> {
     let mut rm = Command::new("rm");
     rm.args(["--recursive", "--force", "--one-file-system", "--"]).arg(path);
     let output = rm.env_clear().env("PATH", PATH).stdin(Stdio::null()).output()?;
-    match output.status.success() {
-        true => Ok(()),
-        false => Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim().to_owned())),
+    if !output.status.success() {
+        return Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim().to_owned()));
     }
+    Ok(())
 }
 
 /// The space of a directory with everything in it. Symbolic links are not followed, and a file with several names counts once.

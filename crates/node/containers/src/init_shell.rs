@@ -34,7 +34,9 @@ impl InitShell {
             let programs =
                 tree(Some(shell), TaskProcesses::Group(shell)).into_iter().filter(|pid| *pid != shell);
             let programs: Vec<_> = programs.filter_map(|pid| ProcessId::of(pid).ok()).collect();
-            programs.iter().for_each(|program| send(program.pid, signal));
+            for program in &programs {
+                send(program.pid, signal);
+            }
             programs
         });
         for program in programs.await.unwrap_or_default() {

@@ -136,10 +136,12 @@ impl Program {
         user: Option<String>,
     ) -> Self {
         let value = command.value.clone().unwrap_or_default();
-        let (path, arguments) = match command.shell() {
-            true => ("/bin/sh".to_owned(), vec!["sh".to_owned(), "-c".to_owned(), value]),
-            false if command.arguments.is_empty() => (value.clone(), vec![value]),
-            false => (value, command.arguments.clone()),
+        let (path, arguments) = if command.shell() {
+            ("/bin/sh".to_owned(), vec!["sh".to_owned(), "-c".to_owned(), value])
+        } else if command.arguments.is_empty() {
+            (value.clone(), vec![value])
+        } else {
+            (value, command.arguments.clone())
         };
         let uris = command.uris.iter().map(Uri::encode_to_vec).collect();
         Self {
@@ -332,7 +334,9 @@ fn prepare(starter: &mut UnixStream) -> io::Result<(String, Command)> {
         join_mounts(process, user.as_ref())?;
         enter()?;
     }
-    program.open_files.into_iter().for_each(inherited::limit_open_files);
+    if let Some(limit) = program.open_files {
+        inherited::limit_open_files(limit);
+    }
     set_limits(&RLimitInfo::decode(program.limits.as_slice())?)?;
     if let Some(user) = user {
         user.assume(own_group.is_some())?;

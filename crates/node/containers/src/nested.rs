@@ -176,7 +176,9 @@ impl Nested {
             None => return,
         };
         let processes = processes.unwrap_or_default().into_iter().filter(|pid| *pid != self.process.pid);
-        processes.for_each(|pid| send(pid, signal));
+        for pid in processes {
+            send(pid, signal);
+        }
     }
 
     /// Directory with the files about the container. Its sandbox is deleted with that of its parent.

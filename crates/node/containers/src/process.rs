@@ -342,7 +342,9 @@ pub(crate) fn kill_run(session: Option<i32>, group: Option<&Cgroup>) -> io::Resu
         if members.is_empty() {
             return Ok(members);
         }
-        members.into_iter().for_each(|pid| send(pid, Signal::KILL));
+        for pid in members {
+            send(pid, Signal::KILL);
+        }
         std::thread::yield_now();
     }
     members()
@@ -369,7 +371,13 @@ pub(crate) fn signal_tree(root: Option<i32>, scope: TaskProcesses<'_>, signal: S
             // Fails if the group has no processes.
             let _ = Pid::from_raw(group).map(|group| kill_process_group(group, signal));
         }
-        _ => tree(root, scope).into_iter().filter(|pid| *pid != own).for_each(|pid| send(pid, signal)),
+        _ => {
+            for pid in tree(root, scope) {
+                if pid != own {
+                    send(pid, signal);
+                }
+            }
+        }
     }
 }
 

@@ -122,6 +122,7 @@ pub async fn pull_image(settings: Arc<Settings>, task: TaskInfo) -> io::Result<(
         executor_variables: Variables::default(),
         process: None,
     };
+
     let runtime = select(container.task.container.as_ref());
     runtime.pull(&container).await
 }
@@ -140,7 +141,10 @@ pub fn resume_removals(settings: &Settings) -> Vec<Removal> {
 /// # Errors
 /// Returns [`io::ErrorKind::ResourceBusy`] while a container is being started.
 pub fn prune_images(settings: &Settings, kept: &[Image]) -> io::Result<()> {
-    RUNTIMES.iter().try_for_each(|runtime| runtime.prune_images(settings, kept))
+    for runtime in RUNTIMES {
+        runtime.prune_images(settings, kept)?;
+    }
+    Ok(())
 }
 
 /// Deletes pulled images outside the work directory, the least recently used first, before the free part of their disk falls
@@ -200,7 +204,9 @@ impl RunContainers {
     pub async fn remove(&self, executor: Option<&ContainerInfo>, end: RunEnd) -> Vec<Removal> {
         let mut removals = Vec::new();
         for runtime in RUNTIMES {
-            removals.extend(runtime.remove(self, executor, end).await);
+            if let Some(removal) = runtime.remove(self, executor, end).await {
+                removals.push(removal);
+            }
         }
         removals
     }

@@ -167,20 +167,23 @@ impl Sandbox<'_> {
             (Some(path), _) => path.clone(),
             _ => return bad("needs a host_path or a sandbox_path; other kinds are not implemented"),
         };
-        match is_clean(&host) {
-            false => bad("has a host_path that is empty or contains '..'"),
-            true if host.starts_with('/') => Ok(VolumePath::Machine(host.into())),
+        if !is_clean(&host) {
+            bad("has a host_path that is empty or contains '..'")
+        } else if host.starts_with('/') {
+            Ok(VolumePath::Machine(host.into()))
+        } else {
             // An older way to name a directory of the sandbox.
-            true => Ok(self.volume_path(self.directory, &host)),
+            Ok(self.volume_path(self.directory, &host))
         }
     }
 
     /// The mount of a volume for a program that sees the files of the machine.
     pub(crate) fn mount(&self, volume: &Volume) -> Result<Mount, String> {
         let path = &volume.container_path;
-        let target = match path.starts_with('/') {
-            true => VolumePath::Machine(path.into()),
-            false => self.volume_path(self.directory, path),
+        let target = if path.starts_with('/') {
+            VolumePath::Machine(path.into())
+        } else {
+            self.volume_path(self.directory, path)
         };
         Ok(Mount { source: self.source(volume)?, target, read_only: volume.mode() == volume::Mode::Ro })
     }

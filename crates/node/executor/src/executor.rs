@@ -48,7 +48,7 @@ pub(super) struct Executor {
     /// Sender for updates. The agent receives them in this order.
     updates: mpsc::Sender<TaskStatus>,
     /// Updates that are not sent yet: at most four per launched task, and those of its checks.
-    waiting: VecDeque<TaskStatus>,
+    unsent: VecDeque<TaskStatus>,
     /// Uuids of updates that the agent has not acknowledged.
     unacknowledged: BTreeSet<Bytes>,
     /// The framework wants to receive TASK_KILLING.
@@ -61,9 +61,10 @@ pub(super) struct Executor {
     started_sender: mpsc::Sender<Started>,
     checked: mpsc::Receiver<(String, CheckReport)>,
     checked_sender: mpsc::Sender<(String, CheckReport)>,
+    /// Number of task groups received so far, which is also the number of the newest one.
     groups: u64,
     /// The executor is shutting down and starts no more tasks.
-    ending: bool,
+    is_shutting_down: bool,
 }
 
 /// The next event in the main loop.
@@ -72,7 +73,7 @@ enum Next {
     Started(Option<Started>),
     Ended(Option<Result<Ended, tokio::task::JoinError>>),
     Checked(Option<(String, CheckReport)>),
-    Room,
+    UpdateSent,
     Due,
 }
 
@@ -83,7 +84,7 @@ impl Executor {
         Self {
             config,
             updates,
-            waiting: VecDeque::new(),
+            unsent: VecDeque::new(),
             unacknowledged: BTreeSet::new(),
             reports_killing: false,
             container: None,
@@ -94,7 +95,7 @@ impl Executor {
             checked,
             checked_sender,
             groups: 0,
-            ending: false,
+            is_shutting_down: false,
         }
     }
 
@@ -107,38 +108,40 @@ impl Executor {
                 started = self.started.recv() => Next::Started(started),
                 checked = self.checked.recv() => Next::Checked(checked),
                 ended = self.processes.join_next(), if !self.processes.is_empty() => Next::Ended(ended),
-                room = self.updates.reserve(), if !self.waiting.is_empty() => {
+                permit = self.updates.reserve(), if !self.unsent.is_empty() => {
                     // A failed reservation means that the subscription has ended, which the next event reports.
-                    if let (Ok(room), Some(status)) = (room, self.waiting.pop_front()) {
-                        room.send(status);
+                    if let (Ok(permit), Some(status)) = (permit, self.unsent.pop_front()) {
+                        permit.send(status);
                     }
-                    Next::Room
+                    Next::UpdateSent
                 }
-                () = at(due) => Next::Due,
+                () = sleep_until_due(due) => Next::Due,
             };
+
             match next {
-                Next::Event(Some(Ok(event))) => self.event(event),
+                Next::Event(Some(Ok(event))) => self.handle_event(event),
                 Next::Event(Some(Err(ended))) => return self.give_up(&ended.to_string()).await,
                 Next::Event(None) => return self.give_up("lost the connection to the agent").await,
                 Next::Started(Some((task, running))) => self.task_started(&task, running),
                 Next::Ended(Some(Ok((task, ending)))) => self.task_ended(&task, ending),
                 Next::Checked(Some((task, report))) => self.task_checked(&task, report),
-                Next::Checked(None) | Next::Started(None) | Next::Ended(_) | Next::Room => {}
-                Next::Due => self.due(),
+                Next::Checked(None) | Next::Started(None) | Next::Ended(_) | Next::UpdateSent => {}
+                Next::Due => self.handle_deadlines(),
             }
-            if self.is_over() {
+
+            if self.is_finished() {
                 return ExitCode::SUCCESS;
             }
         }
     }
 
     /// Returns true if the executor can end. An executor that has never received a task keeps waiting for one.
-    fn is_over(&self) -> bool {
-        let used = self.groups > 0 || self.ending;
-        used && self.tasks.is_empty() && self.waiting.is_empty() && self.unacknowledged.is_empty()
+    fn is_finished(&self) -> bool {
+        let may_end = self.groups > 0 || self.is_shutting_down;
+        may_end && self.tasks.is_empty() && self.unsent.is_empty() && self.unacknowledged.is_empty()
     }
 
-    fn event(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         match (event, self.config.kind) {
             (Event::Subscribed(subscribed), _) => self.subscribed(*subscribed),
             // A command executor runs only one task.
@@ -152,7 +155,9 @@ impl Executor {
                 self.report(task.status(TaskState::TaskFailed, Some(message)));
             }
             (Event::Kill { task, policy }, _) => self.kill(&task.value, policy.as_ref()),
-            (Event::Acknowledged { uuid, .. }, _) => drop(self.unacknowledged.remove(&uuid)),
+            (Event::Acknowledged { uuid, .. }, _) => {
+                self.unacknowledged.remove(&uuid);
+            }
             (Event::Shutdown, _) => self.shut_down(),
             // The SDK subscribes again and repeats unacknowledged updates. These executors do not support messages.
             (
@@ -169,29 +174,33 @@ impl Executor {
 
     /// Creates a container id for a task of a group, nested in the executor's container.
     fn nested_container(&self) -> Option<ContainerId> {
+        if self.config.kind != ExecutorKind::Default {
+            return None;
+        }
+
         let parent = self.container.clone().map(Box::new);
-        let nested = || ContainerId { value: uuid::Uuid::new_v4().to_string(), parent };
-        (self.config.kind == ExecutorKind::Default).then(nested)
+        Some(ContainerId { value: uuid::Uuid::new_v4().to_string(), parent })
     }
 
     /// Starts the tasks of a group. All of them are reported as TASK_STARTING before the first one starts.
     fn launch(&mut self, tasks: Vec<TaskInfo>) {
         self.groups += 1;
-        let mut ids = Vec::new();
+        let mut to_start = Vec::new();
         for mut info in tasks {
             swarm_templates::expand_task(&mut info);
-            let (signals, received) = mpsc::channel(QUEUE_MAX);
+            let (signals, signal_receiver) = mpsc::channel(QUEUE_MAX);
             let task = Task::new(info, self.groups, self.nested_container(), signals);
             self.report(task.status(TaskState::TaskStarting, None));
-            if self.ending {
+            if self.is_shutting_down {
                 let message = "The executor is shutting down".to_owned();
                 self.report(task.status(TaskState::TaskKilled, Some(message)));
                 continue;
             }
-            ids.push((task.info.task_id.value.clone(), received));
+            to_start.push((task.info.task_id.value.clone(), signal_receiver));
             self.tasks.insert(task.info.task_id.value.clone(), task);
         }
-        for (id, signals) in ids {
+
+        for (id, signals) in to_start {
             let Some(task) = self.tasks.get(&id) else { continue };
             let container = self.config.container(task, None);
             let sender = self.started_sender.clone();
@@ -212,9 +221,11 @@ impl Executor {
     fn task_started(&mut self, id: &str, running: Running) {
         // A program that starts after the kill is reported only when it has ended.
         let Some(task) = self.tasks.get_mut(id).filter(|task| !task.is_killed()) else { return };
+
         let container = self.config.container(task, running.pid.and_then(|pid| ProcessId::of(pid).ok()));
         let checks = checks::start(&task.info, &running, container, &self.checked_sender);
         task.started(running, checks);
+
         let status = task.status(TaskState::TaskRunning, None);
         self.report(status);
     }
@@ -222,9 +233,11 @@ impl Executor {
     /// Handles a new result of a check.
     fn task_checked(&mut self, id: &str, report: CheckReport) {
         let Some(task) = self.tasks.get_mut(id).filter(|task| !task.is_killed()) else { return };
+
         let kill = matches!(report, CheckReport::Health { kill: true, .. });
         let status = task.checked(report);
         self.report(status);
+
         if kill {
             self.kill(id, None);
         }
@@ -232,11 +245,14 @@ impl Executor {
 
     fn kill(&mut self, id: &str, policy: Option<&KillPolicy>) {
         let Some(task) = self.tasks.get_mut(id) else { return };
-        let default = match properties(task.info.container.as_ref()).uses_shutdown_grace {
-            true => self.config.shutdown_grace.saturating_sub(OWN_GRACE),
-            false => Duration::from_millis(KILL_GRACE_MS),
+        let default_grace = if properties(task.info.container.as_ref()).uses_shutdown_grace {
+            self.config.shutdown_grace.saturating_sub(OWN_GRACE)
+        } else {
+            Duration::from_millis(KILL_GRACE_MS)
         };
-        if task.kill(policy, default) && self.reports_killing {
+
+        let is_first_kill = task.kill(policy, default_grace);
+        if is_first_kill && self.reports_killing {
             let status = task.status(TaskState::TaskKilling, None);
             self.report(status);
         }
@@ -244,9 +260,11 @@ impl Executor {
 
     /// Kills all tasks of a group, each with its own kill policy.
     fn kill_group(&mut self, group: u64) {
-        let of_group = |(id, task): (&String, &Task)| (task.group == group).then(|| id.clone());
-        let ids: Vec<String> = self.tasks.iter().filter_map(of_group).collect();
-        ids.iter().for_each(|id| self.kill(id, None));
+        let members = self.tasks.iter().filter(|(_, task)| task.group == group);
+        let ids: Vec<String> = members.map(|(id, _)| id.clone()).collect();
+        for id in &ids {
+            self.kill(id, None);
+        }
     }
 
     /// Handles the end of a task. Unless the task has finished successfully, its group is killed too.
@@ -255,41 +273,53 @@ impl Executor {
         while let Ok((id, running)) = self.started.try_recv() {
             self.task_started(&id, running);
         }
+
         let Some(task) = self.tasks.remove(id) else { return };
         let status = task.ended(ending);
         let has_finished = status.state == TaskState::TaskFinished as i32;
         self.report(status);
+
         if !has_finished {
             self.kill_group(task.group);
         }
     }
 
-    fn due(&mut self) {
+    fn handle_deadlines(&mut self) {
         let now = Instant::now();
-        self.tasks.values_mut().for_each(|task| task.force(now));
-        self.tasks.values_mut().filter(|task| task.is_overdue(now)).for_each(Task::kill_overdue);
+        for task in self.tasks.values_mut() {
+            task.force(now);
+        }
+        for task in self.tasks.values_mut() {
+            if task.is_overdue(now) {
+                task.kill_overdue();
+            }
+        }
     }
 
     fn shut_down(&mut self) {
-        self.ending = true;
+        self.is_shutting_down = true;
         let grace = self.config.shutdown_grace.saturating_sub(OWN_GRACE);
         let nanoseconds = i64::try_from(grace.as_nanos()).unwrap_or(i64::MAX);
         let policy = KillPolicy { grace_period: Some(DurationInfo { nanoseconds }) };
+
         let ids: Vec<String> = self.tasks.keys().cloned().collect();
-        ids.iter().for_each(|id| self.kill(id, Some(&policy)));
+        for id in &ids {
+            self.kill(id, Some(&policy));
+        }
     }
 
     /// Ends all tasks like after SHUTDOWN, because no agent can control them or report their states any more.
-    async fn give_up(&mut self, why: &str) -> ExitCode {
+    async fn give_up(&mut self, reason: &str) -> ExitCode {
         use std::io::Write as _;
-        let _ = writeln!(std::io::stderr(), "executor: {why}");
+        let _ = writeln!(std::io::stderr(), "executor: {reason}");
         self.shut_down();
+
         let give_up_at = Instant::now() + self.config.shutdown_grace + GIVE_UP_MAX;
         while !self.processes.is_empty() {
             let due = self.tasks.values().filter_map(Task::due).min();
             tokio::select! {
                 Some(Ok((task, ending))) = self.processes.join_next() => self.task_ended(&task, ending),
-                () = at(due) => self.due(),
+                () = sleep_until_due(due) => self.handle_deadlines(),
                 // Processes that are blocked in the kernel are left to the next agent.
                 () = sleep_until(give_up_at) => break,
             }
@@ -298,12 +328,14 @@ impl Executor {
     }
 
     fn report(&mut self, status: TaskStatus) {
-        self.unacknowledged.extend(status.uuid.clone());
-        self.waiting.push_back(status);
+        if let Some(uuid) = &status.uuid {
+            self.unacknowledged.insert(uuid.clone());
+        }
+        self.unsent.push_back(status);
     }
 }
 
-async fn at(due: Option<Instant>) {
+async fn sleep_until_due(due: Option<Instant>) {
     match due {
         Some(due) => sleep_until(due).await,
         None => std::future::pending().await,

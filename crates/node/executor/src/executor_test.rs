@@ -344,15 +344,14 @@ fn engine(socket: &Path, silent: &'static str) -> mpsc::UnboundedReceiver<String
                     if is_silent.load(Ordering::Relaxed) {
                         std::future::pending::<()>().await;
                     }
-                    let (body, head) = match first.contains("/attach") {
-                        true => (
+                    let (body, head) = if first.contains("/attach") {
+                        (
                             "",
                             "HTTP/1.1 101 UPGRADED\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\n".to_owned(),
-                        ),
-                        false => {
-                            let body = r#"{"ApiVersion":"1.41","Id":"c","Warnings":[]}"#;
-                            (body, format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", body.len()))
-                        }
+                        )
+                    } else {
+                        let body = r#"{"ApiVersion":"1.41","Id":"c","Warnings":[]}"#;
+                        (body, format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", body.len()))
                     };
                     lines.get_mut().write_all(format!("{head}{body}").as_bytes()).await.unwrap();
                 }

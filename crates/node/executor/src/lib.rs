@@ -85,10 +85,12 @@ pub enum ExecutorKind {
 impl ExecutorKind {
     /// The built-in executor that a run needs, if any.
     pub fn of(is_command: bool, info: &ExecutorInfo) -> Option<Self> {
-        match info.r#type() {
-            _ if is_command => Some(Self::Command),
-            executor_info::Type::Default => Some(Self::Default),
-            _ => None,
+        if is_command {
+            Some(Self::Command)
+        } else if info.r#type() == executor_info::Type::Default {
+            Some(Self::Default)
+        } else {
+            None
         }
     }
 
@@ -122,16 +124,17 @@ impl ExecutorConfig {
     /// Describes the container of a task. `process` is its first process, if it runs.
     fn container(&self, task: &Task, process: Option<ProcessId>) -> Arc<Container> {
         // The agent has failed the launch if a volume has no valid path.
-        let volume = |resource| {
+        let persistent_volumes = task.info.resources.iter().filter_map(|resource| {
             let (_, host_path) = volume_paths::locate(&self.run.settings.work_dir, resource).ok()??;
             Some(host_path)
-        };
+        });
+
         Arc::new(Container {
             run: self.run.clone(),
             kind: task.container.clone().map_or(ContainerKind::Task, |id| ContainerKind::GroupTask(id.value)),
             task: task.info.clone(),
             sandbox: self.sandbox.clone(),
-            persistent_volumes: task.info.resources.iter().filter_map(volume).collect(),
+            persistent_volumes: persistent_volumes.collect(),
             default_user: self.user.clone(),
             executor_variables: environment::collect(std::env::vars_os()),
             process,
@@ -152,28 +155,38 @@ pub fn run_if_requested() -> Option<ExitCode> {
         }
         name => ExecutorKind::of_subcommand(name)?,
     };
-    let ended = prepare(kind).and_then(|(environment, config)| {
-        // A process that was started as `/proc/self/exe` has the name `exe`.
-        nix::sys::prctl::set_name(c"mesarch-exec")?;
-        mesarch_telemetry::logs::init(None)?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let _runtime = runtime.enter();
-        // Scripts that reload or retire an agent by the name of its program also reach the executors.
-        let _ignored = (signal(SignalKind::hangup())?, signal(SignalKind::user_defined1())?);
-        let subscription = match launcher::take_socket()? {
-            Some(first) => {
-                let later = Some(config.run.settings.work_dir.join(SECURITY_FOLDER).join(EXECUTOR_SOCKET));
-                Subscription::start_on(first, later, environment)?
-            }
-            None => Subscription::start(environment, ContentType::Protobuf),
-        };
-        Ok(runtime.block_on(run(subscription, config)))
-    });
-    Some(ended.unwrap_or_else(|error| {
-        // Standard error is a file in the sandbox. There is no other place to report an error.
-        let _ = writeln!(std::io::stderr(), "cannot start the executor: {error}");
-        ExitCode::from(2)
-    }))
+
+    match set_up_and_run(kind) {
+        Ok(status) => Some(status),
+        Err(error) => {
+            // Standard error is a file in the sandbox. There is no other place to report an error.
+            let _ = writeln!(std::io::stderr(), "cannot start the executor: {error}");
+            Some(ExitCode::from(2))
+        }
+    }
+}
+
+/// Sets up this process, subscribes to the agent, and runs the executor to its end.
+fn set_up_and_run(kind: ExecutorKind) -> Result<ExitCode, Box<dyn std::error::Error>> {
+    let (environment, config) = prepare(kind)?;
+    // A process that was started as `/proc/self/exe` has the name `exe`.
+    nix::sys::prctl::set_name(c"mesarch-exec")?;
+    mesarch_telemetry::logs::init(None)?;
+
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let _runtime = runtime.enter();
+    // Scripts that reload or retire an agent by the name of its program also reach the executors.
+    let _ignored = (signal(SignalKind::hangup())?, signal(SignalKind::user_defined1())?);
+
+    let subscription = match launcher::take_socket()? {
+        Some(socket) => {
+            let reconnect_path =
+                Some(config.run.settings.work_dir.join(SECURITY_FOLDER).join(EXECUTOR_SOCKET));
+            Subscription::start_on(socket, reconnect_path, environment)?
+        }
+        None => Subscription::start(environment, ContentType::Protobuf),
+    };
+    Ok(runtime.block_on(run(subscription, config)))
 }
 
 /// Runs until no task is running and all updates are acknowledged, or until the agent is gone for good.
@@ -182,6 +195,7 @@ async fn run(subscription: Subscription, config: ExecutorConfig) -> ExitCode {
     if config.run.group.is_none() {
         tasks.spawn(adopt_orphans());
     }
+
     let (sender, events) = mpsc::channel(EVENTS_MAX);
     let (updates, outgoing) = mpsc::channel(UPDATES_MAX);
     tasks.spawn(async {
@@ -191,9 +205,11 @@ async fn run(subscription: Subscription, config: ExecutorConfig) -> ExitCode {
             Some(()) = terminated() => tracing::warn!("received SIGTERM; leaving the agent and ending all tasks"),
         }
     });
-    let has_groups = config.run.group.is_some();
+
+    let has_cgroup = config.run.group.is_some();
     let status = Executor::new(config, updates).run(events).await;
-    if !has_groups {
+
+    if !has_cgroup {
         kill_descendants();
     }
     tasks.shutdown().await;
@@ -213,6 +229,7 @@ fn prepare(kind: ExecutorKind) -> Result<(Environment, ExecutorConfig), Box<dyn 
     };
     environment.backoff_max = environment.backoff_max.min(BACKOFF_MAX);
     launcher::enter_session()?;
+
     let settings = match std::env::var(SETTINGS) {
         Ok(text) => serde_json::from_str(&text)?,
         // A framework runs this program as its custom executor.
@@ -220,6 +237,7 @@ fn prepare(kind: ExecutorKind) -> Result<(Environment, ExecutorConfig), Box<dyn 
     };
     // This program, even if its file was replaced.
     let settings = Settings { program: vec!["/proc/self/exe".into()], ..settings };
+
     // The directory of the sandbox has the name of the executor's container.
     let id = sandbox.file_name().unwrap_or_default().to_string_lossy().as_ref().into();
     let run = RunContainers { settings: Arc::new(settings), id, group: Cgroup::of_own_run() };
@@ -244,9 +262,10 @@ async fn exchange(
                 continue;
             }
         };
-        let over = event.is_err();
+
+        let is_last = event.is_err();
         // A failed send means that the executor has ended.
-        if events.send(event).await.is_err() || over {
+        if events.send(event).await.is_err() || is_last {
             return;
         }
     }

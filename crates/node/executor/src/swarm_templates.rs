@@ -16,7 +16,7 @@ pub(crate) fn expand_task(task: &mut TaskInfo) {
     let Some(values) = values(task) else { return };
     let environment = task.command.iter_mut().flat_map(|command| &mut command.environment);
     let variables = environment.flat_map(|environment| &mut environment.variables);
-    let mut texts = Vec::from_iter(variables.flat_map(|variable| &mut variable.value));
+    let mut texts: Vec<_> = variables.flat_map(|variable| &mut variable.value).collect();
     if let Some(container) = &mut task.container {
         texts.extend(container.hostname.as_mut());
         let parameters = container.docker.iter_mut().flat_map(|docker| &mut docker.parameters);

@@ -42,8 +42,8 @@ pub(super) struct Task {
     healthy: Option<bool>,
     /// `None` before the start, and unless the task has the health check of a stack.
     check_source: Option<CheckSource>,
-    /// Why the task is killed, if it has failed its health check too often.
-    sickness: Option<String>,
+    /// The last failure of the health check, if the task is killed for it.
+    health_failure: Option<String>,
     check_status: Option<CheckStatusInfo>,
     /// The running checks.
     checks: JoinSet<()>,
@@ -75,7 +75,7 @@ impl Task {
             ends_at: None,
             healthy: None,
             check_source: None,
-            sickness: None,
+            health_failure: None,
             check_status: None,
             checks: JoinSet::new(),
         }
@@ -85,7 +85,8 @@ impl Task {
     pub(super) fn started(&mut self, running: Running, checks: JoinSet<()>) {
         let chosen = StackCheck::choose(&self.info, running.image_check.as_deref());
         self.check_source = chosen.map(|chosen| chosen.source);
-        self.healthy = (self.check_source == Some(CheckSource::Nothing)).then_some(true);
+        self.healthy = if self.check_source == Some(CheckSource::Nothing) { Some(true) } else { None };
+
         self.running = running;
         self.checks = checks;
         self.check_status = self.info.check.as_ref().map(checks::unknown);
@@ -98,7 +99,7 @@ impl Task {
         let (reason, message) = match report {
             CheckReport::Health { failure, kill } => {
                 self.healthy = Some(failure.is_none());
-                self.sickness = failure.clone().filter(|_| kill);
+                self.health_failure = if kill { failure.clone() } else { None };
                 let message = failure.map(|failure| format!("Health check failed: {failure}"));
                 (Reason::TaskHealthCheckStatusUpdated, message)
             }
@@ -133,10 +134,12 @@ impl Task {
     pub(super) fn kill(&mut self, policy: Option<&KillPolicy>, default: Duration) -> bool {
         let own = kill_grace(self.info.kill_policy.as_ref());
         let grace = kill_grace(policy).or(own).map_or(default, |grace| Duration::from_millis(grace.0));
+
         if let Some(kill) = &mut self.kill {
             kill.force_at = kill.force_at.map(|at| at.min(kill.began + grace));
             return false;
         }
+
         let began = Instant::now();
         self.kill = Some(Kill { began, force_at: Some(began + grace), overdue: false });
         self.checks.abort_all();
@@ -153,8 +156,10 @@ impl Task {
 
     /// Sends SIGKILL if the grace period is over.
     pub(super) fn force(&mut self, now: Instant) {
-        let due = self.kill.as_mut().and_then(|kill| kill.force_at.take_if(|at| *at <= now));
-        if due.is_some() {
+        if let Some(kill) = &mut self.kill
+            && kill.force_at.is_some_and(|at| at <= now)
+        {
+            kill.force_at = None;
             self.signal(Signal::KILL);
         }
     }
@@ -170,7 +175,7 @@ impl Task {
         let exit = ending.as_ref().ok().and_then(|ending| ending.exit);
         let exceeded = ending.as_ref().ok().and_then(|ending| ending.exceeded_memory_mb);
         let exceeded = exceeded.map(|(limit, used)| Limitation::Memory { limit, used });
-        let mut limitation = None;
+
         let mut message = match &ending {
             Ok(ending) => match (exit, ending.circumstances) {
                 (Some(exit), None) => exit.to_string(),
@@ -181,9 +186,11 @@ impl Task {
             Err(error) => format!("The command cannot be started: {error}"),
         };
         message = message.replacen("Command", properties(self.info.container.as_ref()).noun, 1);
-        if let Some(sickness) = &self.sickness {
-            message = format!("{message}; killed because its health check failed: {sickness}");
+        if let Some(health_failure) = &self.health_failure {
+            message = format!("{message}; killed because its health check failed: {health_failure}");
         }
+
+        let mut limitation = None;
         let (state, reason) = match &self.kill {
             Some(kill) if kill.overdue => (TaskState::TaskFailed, Some(Reason::MaxCompletionTimeReached)),
             Some(_) => (TaskState::TaskKilled, None),
@@ -201,16 +208,18 @@ impl Task {
                 None => (TaskState::TaskFailed, None),
             },
         };
+
         let reason = reason.map(|reason| reason as i32);
         TaskStatus { reason, limitation, ..self.status(state, Some(message)) }
     }
 
-    /// The labels with the facts that only the image tells.
+    /// The labels with the facts that are known only from the image.
     fn labels(&self) -> Option<Labels> {
         let mut paths = self.running.anonymous_volumes.join(", ");
         paths.truncate(paths.floor_char_boundary(ANONYMOUS_VOLUMES_BYTES_MAX));
-        let paths = Some(paths).filter(|paths| !paths.is_empty());
+        let paths = if paths.is_empty() { None } else { Some(paths) };
         let check = self.check_source.as_ref().and_then(CheckSource::label_value).map(str::to_owned);
+
         let values = [
             (IMAGE_DIGEST_LABEL, self.running.image_digest.clone()),
             (ANONYMOUS_VOLUMES_LABEL, paths),
@@ -218,38 +227,22 @@ impl Task {
         ];
         let present = values.into_iter().filter(|(_, value)| value.is_some());
         let labels: Vec<Label> = present.map(|(key, value)| Label { key: key.to_owned(), value }).collect();
-        (!labels.is_empty()).then_some(Labels { labels })
+        if labels.is_empty() { None } else { Some(Labels { labels }) }
     }
 
     /// Creates an update.
     pub(super) fn status(&self, state: TaskState, message: Option<String>) -> TaskStatus {
         let is_running = state == TaskState::TaskRunning;
-        let Running { pid, addresses, details, .. } = &self.running;
-        let address = |ip: &IpAddr| {
-            let protocol = if ip.is_ipv6() { Protocol::IPv6 } else { Protocol::IPv4 };
-            IpAddress { protocol: Some(protocol as i32), ip_address: Some(ip.to_string()) }
-        };
-        // Frameworks launch the next task on the network that they find here.
-        let requested = self.info.container.as_ref().and_then(|container| container.network_infos.first());
-        let ip_addresses = addresses.iter().map(address).collect();
-        let network = NetworkInfo { ip_addresses, ..requested.cloned().unwrap_or_default() };
-        // The agent completes the status of tasks in the executor's own container.
-        let container = (self.container.is_some() || !addresses.is_empty()).then(|| ContainerStatus {
-            container_id: self.container.clone(),
-            executor_pid: pid.and_then(|pid| u32::try_from(pid).ok()),
-            network_infos: if addresses.is_empty() { Vec::new() } else { vec![network] },
-            ..Default::default()
-        });
         TaskStatus {
             task_id: self.info.task_id.clone(),
             state: state as i32,
             message,
             uuid: Some(Bytes::copy_from_slice(uuid::Uuid::new_v4().as_bytes())),
-            container_status: container,
+            container_status: self.container_status(),
             labels: self.labels(),
-            data: details.clone().filter(|_| is_running),
+            data: if is_running { self.running.details.clone() } else { None },
             // In the last updates, only a failed health check that has ended the task counts.
-            healthy: self.healthy.filter(|_| is_running || self.sickness.is_some()),
+            healthy: if is_running || self.health_failure.is_some() { self.healthy } else { None },
             check_status: match &self.info.check {
                 Some(check) if !is_running && self.check_status.is_some() => Some(checks::unknown(check)),
                 _ => self.check_status,
@@ -257,4 +250,29 @@ impl Task {
             ..Default::default()
         }
     }
+
+    fn container_status(&self) -> Option<ContainerStatus> {
+        let Running { pid, addresses, .. } = &self.running;
+        // The agent completes the status of tasks in the executor's own container.
+        if self.container.is_none() && addresses.is_empty() {
+            return None;
+        }
+
+        // Frameworks launch the next task on the network that they find here.
+        let requested = self.info.container.as_ref().and_then(|container| container.network_infos.first());
+        let ip_addresses = addresses.iter().map(to_ip_address).collect();
+        let network = NetworkInfo { ip_addresses, ..requested.cloned().unwrap_or_default() };
+
+        Some(ContainerStatus {
+            container_id: self.container.clone(),
+            executor_pid: pid.and_then(|pid| u32::try_from(pid).ok()),
+            network_infos: if addresses.is_empty() { Vec::new() } else { vec![network] },
+            ..Default::default()
+        })
+    }
+}
+
+fn to_ip_address(ip: &IpAddr) -> IpAddress {
+    let protocol = if ip.is_ipv6() { Protocol::IPv6 } else { Protocol::IPv4 };
+    IpAddress { protocol: Some(protocol as i32), ip_address: Some(ip.to_string()) }
 }

@@ -196,7 +196,8 @@ mod tests {
     #[test]
     fn a_holder_leaves_room_for_others() {
         let budget = Budget::new(100);
-        let take_all = |holder| Vec::from_iter(std::iter::from_fn(|| budget.acquire(holder, "client").ok()));
+        let take_all =
+            |holder| std::iter::from_fn(|| budget.acquire(holder, "client").ok()).collect::<Vec<_>>();
         let permits = ["a", "b", "c"].map(take_all);
         assert_eq!(permits.each_ref().map(Vec::len), [75, 19, 5]);
         assert_eq!(budget.full_holder().as_deref(), Some("c"));
@@ -208,7 +209,8 @@ mod tests {
     #[test]
     fn a_client_that_holds_all_connections_of_a_port_makes_room_for_others() {
         let budget = Budget::new(8);
-        let take_all = |source| Vec::from_iter(std::iter::from_fn(|| budget.acquire("port", source).ok()));
+        let take_all =
+            |source| std::iter::from_fn(|| budget.acquire("port", source).ok()).collect::<Vec<_>>();
         let first = take_all("a");
         let second = take_all("b");
         assert_eq!(are_open(first), [false, false, false, true, true, true]);
@@ -223,9 +225,9 @@ mod tests {
                 let acquire = |number| {
                     budget.acquire(&port.to_string(), &format!("{} {}", port / 8, number % addresses)).ok()
                 };
-                Vec::from_iter((0..count).map_while(acquire))
+                (0..count).map_while(acquire).collect::<Vec<_>>()
             };
-            let _held = Vec::from_iter((1..8).map(|port| take(port, 1000, stranger_addresses)));
+            let _held: Vec<_> = (1..8).map(|port| take(port, 1000, stranger_addresses)).collect();
             assert_eq!(are_open(take(8, 50, client_addresses)), [true; 50]);
             assert_ne!(budget.full_holder().as_deref(), Some("8"));
         }
@@ -234,8 +236,9 @@ mod tests {
     #[test]
     fn a_client_that_fills_several_ports_displaces_no_smaller_client() {
         let budget = Budget::new(1000);
-        let balancer = Vec::from_iter((0..500).map(|_| budget.acquire("0", "balancer").unwrap()));
-        let take_all = |port| Vec::from_iter(std::iter::from_fn(|| budget.acquire(port, "stranger").ok()));
+        let balancer: Vec<_> = (0..500).map(|_| budget.acquire("0", "balancer").unwrap()).collect();
+        let take_all =
+            |port| std::iter::from_fn(|| budget.acquire(port, "stranger").ok()).collect::<Vec<_>>();
         let _held = ["1", "2", "3", "4", "5", "6", "7"].map(take_all);
         let remaining = are_open(balancer).into_iter().filter(|is_open| *is_open).count();
         assert!(remaining > 400, "{remaining}");
@@ -245,9 +248,10 @@ mod tests {
     fn a_client_that_spreads_over_many_ports_blocks_no_smaller_client() {
         let budget = Budget::new(1000);
         let take = |port: u32, source, count| {
-            Vec::from_iter((0..count).map_while(|_| budget.acquire(&port.to_string(), source).ok()))
+            (0..count).map_while(|_| budget.acquire(&port.to_string(), source).ok()).collect::<Vec<_>>()
         };
-        let _held = (take(0, "balancer", 80), Vec::from_iter((1..20).map(|port| take(port, "stranger", 70))));
+        let _held =
+            (take(0, "balancer", 80), (1..20).map(|port| take(port, "stranger", 70)).collect::<Vec<_>>());
         assert_eq!(are_open(take(0, "balancer", 50)), [true; 50]);
     }
 

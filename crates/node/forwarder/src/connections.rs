@@ -1,4 +1,4 @@
-//! The three ways in which a connection arrives, and the choice of its instance.
+//! Serves a connection from a client, a container or another forwarder, and chooses its instance.
 
 use std::{
     hash::{BuildHasher, RandomState},
@@ -42,7 +42,8 @@ const INSTANCE_WITHIN: Duration = Duration::from_secs(10);
 /// Maximum number of instances that are tried before the table is read again.
 const ATTEMPTS_MAX: usize = 8;
 /// First and longest pause between two such rounds.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
+const PAUSE: Duration = Duration::from_millis(20);
+const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// Maximum time until a local instance accepts a connection. It is shorter than the time for which peers wait.
 const ACCEPT_WITHIN: Duration = Duration::from_secs(2);
 
@@ -108,6 +109,7 @@ pub(crate) async fn from_client(
         client: source.to_canonical().to_string(),
         ..ConnectRequest::default()
     };
+
     let permit = shared.published.acquire(&port_holder(request.port), &source_of(source))?;
     let forwarded = permit.run(forward(shared, std::future::ready(Some(client)), request, None)).await;
     forwarded.unwrap_or(Ok(())).map_err(|error| ServeError::Client { port, error })
@@ -121,7 +123,8 @@ fn team_holder(route: &Route) -> String {
     format!("role {}", route.team())
 }
 
-/// Awaits `client` only after an instance has accepted the connection.
+/// Connects a client with an instance, and copies the streams. Awaits `client` only after an instance has
+/// accepted the connection.
 async fn forward(
     shared: &Shared,
     client: impl Future<Output = Option<Socket>>,
@@ -130,6 +133,7 @@ async fn forward(
 ) -> Result<(), ForwardError> {
     let Opened { server, target, instance } = open(shared, request, destination).await?;
     let Some(client) = client.await else { return Ok(()) };
+
     let socket = server.socket.clone();
     let agent = &instance.agent;
     tokio::select! {
@@ -167,10 +171,12 @@ pub(crate) async fn from_container(
     let Some(container) = identify(shared, "containers", source, container_at(shared, source)).await else {
         return Ok(());
     };
+
     let caller = &container.instance;
     let holder = shared.table().service_of(&container.framework, caller).map(team_holder);
     let destination = container.destinations.borrow().get(position).cloned();
     let Some((holder, destination)) = holder.zip(destination) else { return Ok(()) };
+
     let failed = |error: ForwardError| ServeError::Container {
         service: caller.service.clone(),
         host: destination.name.clone(),
@@ -179,6 +185,7 @@ pub(crate) async fn from_container(
     };
     let permit =
         shared.internal.acquire(&holder, &caller.task).map_err(ForwardError::Limit).map_err(failed)?;
+
     let request =
         ConnectRequest { caller: Some(caller.clone()), port: port.into(), ..ConnectRequest::default() };
     permit.run(forward(shared, client, request, Some(&destination))).await.unwrap_or(Ok(())).map_err(failed)
@@ -202,8 +209,10 @@ pub(crate) async fn from_peer(shared: &Shared, stream: TcpStream, source: IpAddr
     let holder = if shared.peers.has_called_from(source) { "agents" } else { "strangers" };
     let identified = identify(shared, holder, source, read_request(&config, &socket)).await;
     let Some((mut stream, key, request)) = identified else { return };
+
     shared.peers.record_call(source);
     shared.staleness.lock().record_report(request.published_digest, Instant::now());
+
     let key = key.as_ref().map(|key| &key.0[..]);
     let requires_key = config.settings.requires_tls;
     let opened = async {
@@ -211,12 +220,14 @@ pub(crate) async fn from_peer(shared: &Shared, stream: TcpStream, source: IpAddr
         Ok::<_, RequestError>((permit, agent, open_local(shared, &request).await?))
     };
     let opened = opened.await;
+
     let has_route = |table: &Table| {
         request.target.as_ref().is_some_and(|target| match &request.caller {
             Some(caller) => table.admits(caller, key, &target.service, requires_key).is_some(),
             None => table.instance(target).is_some(),
         })
     };
+
     let error = opened.as_ref().err().map(RequestError::to_string).unwrap_or_default();
     let reply = ConnectReply { error, published_digest: shared.current_digest() };
     match (write_frame(&mut stream, &reply).await, opened) {
@@ -225,7 +236,9 @@ pub(crate) async fn from_peer(shared: &Shared, stream: TcpStream, source: IpAddr
             () = revocation(shared, [&server, &socket], agent.as_ref(), has_route) => {}
         },
         // A reset could overtake the reply.
-        _ => drop(stream.shutdown().await),
+        _ => {
+            let _ = stream.shutdown().await;
+        }
     }
 }
 
@@ -238,10 +251,12 @@ async fn read_request(
         Some(identity) => identity.accept(peers::buffered(socket), None).await.ok()?,
         None => (peers::buffered(socket), Peer::default()),
     };
+
     let is_agent = config.identities().any(|own| own.has_certified(&peer, MachineRole::Agent));
     if config.settings.requires_tls && !is_agent {
         return None;
     }
+
     let request = read_frame(&mut stream, PEER_FRAME_BYTES_MAX).await.ok()?;
     Some((stream, peer.fingerprint(), request))
 }
@@ -262,11 +277,15 @@ fn admit<'a>(
                 table.admits(caller, key, &target.service, requires_key).ok_or(RequestError::NoRoute)?;
             Ok((shared.internal.acquire(&team_holder(route), &caller.task)?, Some(agent.to_owned())))
         }
-        None if table.instance(target).is_some_and(|(_, it)| it.published.contains_key(&request.port)) => {
+        None => {
+            let (_, instance) = table.instance(target).ok_or(RequestError::NoRoute)?;
+            if !instance.published.contains_key(&request.port) {
+                return Err(RequestError::NoRoute);
+            }
+
             let source = request.client.parse().map(source_of).unwrap_or_default();
             Ok((shared.published.acquire(&port_holder(request.port), &source)?, None))
         }
-        None => Err(RequestError::NoRoute),
     }
 }
 
@@ -284,29 +303,36 @@ async fn open(
     destination: Option<&Destination>,
 ) -> Result<Opened, ForwardError> {
     let deadline = Instant::now() + INSTANCE_WITHIN;
-    let mut pauses = ExponentialDelay::new(PAUSES.0, PAUSES.1);
+    let mut pauses = ExponentialDelay::new(PAUSE, PAUSE_MAX);
     let mut error = ForwardError::NoInstance;
     let mut is_retry = false;
+
     loop {
         let table = shared.table();
         for (name, instance) in candidates(shared, &table, &request, destination) {
             request.target = Some(name.clone());
-            if std::mem::replace(&mut is_retry, true) && !shared.refusals.take_turn(&request, Instant::now())
-            {
-                continue;
+            if is_retry {
+                let has_turn = shared.refusals.take_turn(&request, Instant::now());
+                if !has_turn {
+                    continue;
+                }
             }
+            is_retry = true;
+
             let opened = if table.is_local(&instance) {
                 open_local(shared, &request).await.map(End::from).map_err(ForwardError::Local)
             } else {
                 Box::pin(peers::connect(shared, &instance, &request)).await.map_err(ForwardError::Peer)
             };
             shared.refusals.record(&request, opened.is_ok(), Instant::now());
+
             match opened {
                 Ok(server) => return Ok(Opened { server, target: name, instance }),
                 Err(failure) if Instant::now() >= deadline => return Err(failure),
                 Err(failure) => error = failure,
             }
         }
+
         if Instant::now() >= deadline {
             return Err(error);
         }
@@ -321,8 +347,8 @@ fn candidates(
     request: &ConnectRequest,
     destination: Option<&Destination>,
 ) -> Vec<(InstanceName, Arc<Instance>)> {
-    let of_caller = request.caller.as_ref().zip(destination);
-    let named = of_caller.map(|(caller, destination)| table.services_at(&caller.service, destination));
+    let call = request.caller.as_ref().zip(destination);
+    let named = call.map(|(caller, destination)| table.services_at(&caller.service, destination));
     let routes: Vec<_> = match &named {
         Some(names) => names.iter().filter_map(|name| table.services.get_key_value(name.as_str())).collect(),
         None => table
@@ -331,18 +357,22 @@ fn candidates(
             .filter(|(_, route)| route.service.published.contains(&request.port))
             .collect(),
     };
-    let all =
-        routes.into_iter().flat_map(|(service, route)| route.instances.iter().map(move |it| (service, it)));
-    let mut usable = Vec::from_iter(all.filter(|(_, (_, instance))| {
-        let serves_port = named.is_some() || instance.published.contains_key(&request.port);
-        let is_in_slot = destination.is_none_or(|destination| [0, instance.slot].contains(&destination.slot));
-        gets_connections(instance)
-            && !table.gone_agents.contains(&instance.agent)
-            && serves_port
-            && is_in_slot
-    }));
+
+    let mut usable = Vec::new();
+    for (service, route) in routes {
+        for (task, instance) in route.instances.iter() {
+            let is_available = gets_connections(instance) && !table.gone_agents.contains(&instance.agent);
+            let serves_port = named.is_some() || instance.published.contains_key(&request.port);
+            let is_in_slot =
+                destination.is_none_or(|destination| [0, instance.slot].contains(&destination.slot));
+            if is_available && serves_port && is_in_slot {
+                usable.push((service, task, instance));
+            }
+        }
+    }
+
     let random = RandomState::new();
-    usable.sort_by_cached_key(|(_, (task, instance))| {
+    usable.sort_by_cached_key(|(_, task, instance)| {
         let state = instance.state();
         (
             state != State::Ready,
@@ -351,10 +381,14 @@ fn candidates(
             random.hash_one(task),
         )
     });
-    let owned = |(service, (task, instance)): (&Arc<str>, (&Arc<str>, &Arc<Instance>))| {
-        (InstanceName { service: service.to_string(), task: task.to_string() }, instance.clone())
-    };
-    usable.into_iter().take(ATTEMPTS_MAX).map(owned).collect()
+    usable.truncate(ATTEMPTS_MAX);
+
+    usable
+        .into_iter()
+        .map(|(service, task, instance)| {
+            (InstanceName { service: service.to_string(), task: task.to_string() }, instance.clone())
+        })
+        .collect()
 }
 
 /// Connects to the target of a request, which must run on this agent.
@@ -362,11 +396,12 @@ async fn open_local(shared: &Shared, request: &ConnectRequest) -> Result<Socket,
     let table = shared.table();
     let name = request.target.as_ref().ok_or(DialError::NotRunning)?;
     let (route, instance) =
-        table.instance(name).filter(|(_, it)| table.is_local(it)).ok_or(DialError::NotRunning)?;
+        table.instance(name).filter(|(_, instance)| table.is_local(instance)).ok_or(DialError::NotRunning)?;
     let target = match request.caller {
         Some(_) => request.port,
         None => *instance.published.get(&request.port).ok_or(DialError::NotRunning)?,
     };
+
     let deadline = Instant::now() + ACCEPT_WITHIN;
     let config = shared.config().ok_or(DialError::NotRunning)?;
     if instance.has_own_network {
@@ -376,12 +411,13 @@ async fn open_local(shared: &Shared, request: &ConnectRequest) -> Result<Socket,
             .of_task(&route.service.framework, &name.task)
             .ok_or(DialError::NotRunning)?;
         let is_transparent = config.settings.has_packet_rules && request.caller.is_none();
-        let client = request.client.parse::<IpAddr>().ok().filter(|_| is_transparent);
+        let client = if is_transparent { request.client.parse::<IpAddr>().ok() } else { None };
         let source =
             client.and_then(|client| container.source_for(client)).map_or(Source::Any, Source::Client);
         let socket = dial(source, container.ip.into(), target, deadline).await?;
         return if container.is_running() { Ok(socket) } else { Err(DialError::NotRunning) };
     }
+
     // Any other port belongs to another program on the agent.
     let port = *instance.host_ports.get(&target).ok_or(DialError::UnknownPort(target))?;
     // Many programs trust connections from the loopback address, so the source is always the machine's own.
@@ -418,6 +454,7 @@ impl Source {
                 IpAddr::V4(ip)
             }
         };
+
         // A port that `bind` chooses is lost for all other connections of the machine.
         setsockopt(socket, IpBindAddressNoPort, &true)?;
         socket.bind((ip, 0).into())

@@ -139,7 +139,7 @@ fn addresses(shared: &Shared, container: &Registration, block: Block, name: &str
         Lookup::Destinations(destinations) => destinations,
     };
     let positions = destinations.iter().map_while(|destination| container.position_of(destination));
-    let addresses = Vec::from_iter(positions.map(|position| block.address(position)));
+    let addresses: Vec<_> = positions.map(|position| block.address(position)).collect();
     if addresses.len() < destinations.len() {
         let task = &container.instance.task;
         shared.record_failure(format!("{task} to {name}: the container has no addresses left; restart it"));
@@ -156,7 +156,7 @@ fn own_reply(
     let query = Packet::parse(bytes).ok()?;
     let question = query.questions.first()?;
     let labels = question.qname.as_bytes().map(|label| String::from_utf8_lossy(label).to_ascii_lowercase());
-    let mut addresses = addresses(&Vec::from_iter(labels).join("."))?;
+    let mut addresses = addresses(&labels.collect::<Vec<_>>().join("."))?;
     addresses.retain(|_| question.qtype == QTYPE::TYPE(TYPE::A));
     // Most clients take the first address.
     let first = usize::from(query.id()).checked_rem(addresses.len()).unwrap_or_default();

@@ -74,8 +74,10 @@ fn run() -> io::Result<()> {
     // Ctrl-C in the terminal of the agent must not end connections.
     rustix::process::setsid()?;
     let inherited = handover::take_over()?;
+
     let threads = std::thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
+
     let ended = runtime.block_on(async {
         // Scripts that reload or retire an agent by the name of its program also reach this process.
         let _ignored = (signal(SignalKind::hangup())?, signal(SignalKind::user_defined1())?);
@@ -84,14 +86,17 @@ fn run() -> io::Result<()> {
         let stop = async {
             terminate.recv().await;
         };
+
         tokio::select! {
             ended = serve(Path::new(&work_dir), listener, inherited, stop) => return ended,
             _ = replaced.recv() => {}
         }
+
         // The socket and the rules now belong to the successor. Only the tasks of open connections still run.
         tokio::time::sleep(HANDOVER_DRAIN).await;
         Ok(())
     });
+
     runtime.shutdown_background();
     ended
 }

@@ -126,7 +126,8 @@ async fn keep_ports(
         let is_stale = shared.staleness.lock().is_stale(Instant::now());
         let (wanted, mut faults) =
             shared.config().map(|config| wanted_ports(&config, &table, is_stale)).unwrap_or_default();
-        for (_, task) in Vec::from_iter(open.extract_if(.., |key, _| !wanted.contains(key))) {
+        let unwanted: Vec<_> = open.extract_if(.., |key, _| !wanted.contains(key)).collect();
+        for (_, task) in unwanted {
             // The port may be published again at once, and must not look like that of another program.
             AbortOnDropHandle::abort(&task);
             let _ = task.await;

@@ -158,7 +158,7 @@ fn parse_routes(table: &str) -> Vec<Network> {
     // The kernel prints the bytes of an address as a number in the order of this machine.
     let address = |word: &str| Some(Ipv4Addr::from(u32::from_str_radix(word, 16).ok()?.to_ne_bytes()));
     let route = |line: &str| {
-        let words = Vec::from_iter(line.split_whitespace());
+        let words: Vec<_> = line.split_whitespace().collect();
         Some(Network { address: address(words.get(1)?)?, mask: address(words.get(7)?)?.to_bits() })
     };
     table.lines().filter_map(route).collect()

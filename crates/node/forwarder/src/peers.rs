@@ -164,7 +164,7 @@ async fn exchange(
     let with_tls = |identity| {
         Some(Connector::of_machine(identity, SecurityMode::Required).to(MachineRole::Agent).to_key(key?))
     };
-    let mut connectors = Vec::from_iter(config.identities().filter_map(with_tls));
+    let mut connectors: Vec<_> = config.identities().filter_map(with_tls).collect();
     if connectors.is_empty() && !config.settings.requires_tls {
         connectors.push(Connector::default());
     }
@@ -209,9 +209,8 @@ pub(crate) async fn probe(shared: &Shared) -> Infallible {
                 let is_doubtful = !has_leader || has_silent_agent(instance);
                 contacts.get(**agent).is_none_or(|contact| contact.next_probe(is_doubtful) <= Instant::now())
             });
-            Vec::from_iter(
-                due.map(|(agent, instance)| (contacts.get(*agent).map(|contact| contact.at), *instance)),
-            )
+            due.map(|(agent, instance)| (contacts.get(*agent).map(|contact| contact.at), *instance))
+                .collect::<Vec<_>>()
         };
         // In a fixed order, all agents would probe the same new peer at the same time.
         let random = RandomState::new();

@@ -1,4 +1,5 @@
-//! The life of the forwarder, and its side of the Unix socket.
+//! The main loop of the forwarder: serves the agent and the executors on the Unix socket, and decides when
+//! the process ends.
 
 use std::{
     convert::Infallible,
@@ -54,6 +55,7 @@ pub async fn serve(
     let listener = UnixListener::from_std(listener)?;
     let shared = Arc::new(Shared::new());
     let socket = socket_path(work_dir);
+
     tokio::select! {
         () = stop => {}
         () = drained(&shared) => {}
@@ -62,6 +64,7 @@ pub async fn serve(
         never = keep_listeners(&shared, inherited) => match never {},
         never = peers::probe(&shared) => match never {},
     }
+
     // The agent starts no successor while the listener is open.
     clean_up(work_dir, shared.config().map(|config| config.settings.owner)).await;
     Ok(())
@@ -76,12 +79,14 @@ pub async fn clean_up(work_dir: &Path, owner: Option<u64>) {
     let _ = tokio::fs::remove_file(socket_path(work_dir)).await;
 }
 
-/// Completes when the table is empty, no container needs the resolver, and the connections have ended or had their time.
+/// Completes when the table is empty, no container needs the resolver, and the connections have ended or
+/// timed out.
 async fn drained(shared: &Shared) {
     let mut tables = shared.table.subscribe();
     let is_empty = |table: &Option<Table>| table.as_ref().is_some_and(|table| table.services.is_empty());
     loop {
         drop(tables.wait_for(is_empty).await);
+
         let idle = async {
             while !(shared.published.is_unused() && shared.internal.is_unused()) {
                 sleep(DRAIN_POLL).await;
@@ -94,10 +99,12 @@ async fn drained(shared: &Shared) {
             drop(containers.wait_for(|containers| has_left || !containers.has_caller()).await);
             let _ = timeout(if has_left { DRAIN_WITHIN } else { DELIVER_WITHIN }, idle).await;
         };
+
         tokio::select! {
             () = unneeded => {}
             _ = tables.changed() => continue,
         }
+
         if is_empty(&tables.borrow()) {
             return;
         }
@@ -111,9 +118,10 @@ async fn abandoned(shared: &Shared, socket: &Path) {
     loop {
         sleep(TICK).await;
         absent = if shared.agents.load(Relaxed) > 0 { Duration::ZERO } else { absent + TICK };
+
         let limit = shared.config().map(|config| Duration::from_millis(config.settings.recovery_timeout_ms));
         if absent > limit.unwrap_or(FIRST_AGENT_WITHIN)
-            || tokio::fs::try_exists(socket).await.is_ok_and(|is| !is)
+            || tokio::fs::try_exists(socket).await.is_ok_and(|exists| !exists)
         {
             return;
         }
@@ -128,10 +136,13 @@ async fn accept(shared: &Arc<Shared>, listener: &UnixListener) -> Infallible {
             sleep(ACCEPT_PAUSE).await;
             continue;
         };
+
+        // Forget the sessions that have ended.
         while sessions.try_join_next().is_some() {}
         if !stream.peer_cred().is_ok_and(|peer| peer.uid() == own_user) {
             continue;
         }
+
         let shared = shared.clone();
         sessions.spawn(async move {
             match read_frame::<Control>(&mut stream, FRAME_BYTES_MAX).await?.kind {
@@ -153,6 +164,7 @@ async fn configure(shared: &Shared, settings: Settings) -> io::Result<()> {
 
 async fn serve_agent(shared: &Shared, mut stream: UnixStream, settings: Settings) -> io::Result<()> {
     configure(shared, settings).await?;
+
     let (mut reader, mut writer) = stream.split();
     let read = async {
         let mut table = Table::default();
@@ -176,6 +188,7 @@ async fn serve_agent(shared: &Shared, mut stream: UnixStream, settings: Settings
             write_frame(&mut writer, &status(shared)).await?;
         }
     };
+
     shared.agents.fetch_add(1, Relaxed);
     let ended = tokio::select! {
         ended = read => ended,
@@ -188,6 +201,7 @@ async fn serve_agent(shared: &Shared, mut stream: UnixStream, settings: Settings
 fn status(shared: &Shared) -> Status {
     let mut faults = shared.faults.lock().clone();
     faults.peers = shared.peers.faults();
+
     if let Some(reason) = &*shared.names_fault.lock() {
         faults.general.push(format!("gives containers no names, because {reason}"));
     }
@@ -201,6 +215,7 @@ fn status(shared: &Shared) -> Status {
             .general
             .push("gets no connections from containers; allow input from the bridges mesarch*".to_owned());
     }
+
     let full = [&shared.published, &shared.internal].into_iter().filter_map(Budget::full_holder);
     faults.general.extend(full.map(|holder| format!("has reached its limit of connections for {holder}")));
     Status { faults: Some(faults), failures: shared.take_failures() }
@@ -214,9 +229,12 @@ async fn prepare(shared: &Shared, mut stream: UnixStream, instance: &InstanceNam
         let is_caller = |table: &Table| table.instance(instance).map(|(route, _)| route.service.is_caller);
         let table =
             tables.wait_for(|table| table.as_ref().and_then(is_caller).is_some()).await.ok()?.clone()?;
-        is_caller(&table)?.then_some(())?;
+        if !is_caller(&table)? {
+            return None;
+        }
         blocks.wait_for(Option::is_some).await.ok()?.flatten()
     };
+
     let address = tokio::select! {
         block = block => block.map(|block| block.resolver().to_string()).unwrap_or_default(),
         _ = stream.read_u8() => return Ok(()),
@@ -228,6 +246,7 @@ async fn register(shared: &Shared, mut stream: UnixStream, container: Container)
     let Some(container) = Registration::new(container, &routes().await).map(Arc::new) else { return Ok(()) };
     let mut destinations = container.destinations.subscribe();
     shared.containers.send_modify(|containers| containers.insert(container.clone()));
+
     let (mut reader, mut writer) = stream.split();
     let write = async {
         while destinations.changed().await.is_ok() {
@@ -240,6 +259,7 @@ async fn register(shared: &Shared, mut stream: UnixStream, container: Container)
         ended = reader.read_u8() => ended.map(drop),
         ended = write => ended,
     };
+
     shared.containers.send_modify(|containers| containers.remove(&container));
     ended
 }

@@ -128,7 +128,8 @@ impl Redirect {
         let mut own = None;
         let mut table = None;
         for line in chains.lines() {
-            match Vec::from_iter(line.split_whitespace())[..] {
+            let words: Vec<_> = line.split_whitespace().collect();
+            match words[..] {
                 ["table", _, name, ..] => {
                     table = name.strip_prefix(TABLE_PREFIX).and_then(|number| number.parse().ok()).map(Block);
                     all.extend(table);
@@ -213,7 +214,7 @@ mod tests {
     fn the_block_is_in_the_range_and_avoids_other_agents_and_the_networks_of_the_machine() {
         let network = |text: &str| Network::parse(text).unwrap();
         let chosen = |range: &str, taken: &[Block], routes: &[&str]| {
-            let routes = Vec::from_iter(routes.iter().copied().map(network));
+            let routes: Vec<_> = routes.iter().copied().map(network).collect();
             free_block(network(range), Block(65), taken, &routes)
         };
         let first = chosen("198.18.0.0/16", &[], &[]).unwrap();

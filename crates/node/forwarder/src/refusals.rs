@@ -82,7 +82,9 @@ mod tests {
         refusals.record(&request(1), false, now);
         assert_eq!([1, 5432].map(|port| refusals.take_turn(&request(port), now)), [false, true]);
 
-        (2..100).for_each(|port| refusals.record(&request(port), false, now));
+        for port in 2..100 {
+            refusals.record(&request(port), false, now);
+        }
         assert_eq!(
             (1..100).filter(|port| refusals.take_turn(&request(*port), now + RETRY_INTERVAL)).count(),
             PORTS_MAX + 1

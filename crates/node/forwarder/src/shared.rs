@@ -148,7 +148,7 @@ impl Shared {
     pub(crate) fn set_table(&self, table: Table) {
         let instances = table.services.values().flat_map(|route| &route.instances);
         let silent = instances.filter(|(_, instance)| has_silent_agent(instance));
-        let silent = Vec::from_iter(silent.map(|(task, instance)| (task.clone(), instance.state())));
+        let silent: Vec<_> = silent.map(|(task, instance)| (task.clone(), instance.state())).collect();
         self.table.send_replace(Some(table));
         if *self.silent.borrow() != silent {
             self.silent.send_replace(silent);

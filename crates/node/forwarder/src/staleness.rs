@@ -89,20 +89,20 @@ mod tests {
 
     #[test]
     fn routes_are_stale_until_the_leader_is_back() {
-        assert_eq!(stale_seconds(|second| Some(second >= 50), |_| Some(OTHER)), Vec::from_iter(15..50));
+        assert_eq!(stale_seconds(|second| Some(second >= 50), |_| Some(OTHER)), (15..50).collect::<Vec<_>>());
     }
 
     #[test]
     fn routes_are_no_longer_stale_when_the_peers_have_lost_the_masters_too() {
         let report = |second| (second <= 20).then_some(OTHER);
-        assert_eq!(stale_seconds(|_| Some(false), report), Vec::from_iter(15..50));
+        assert_eq!(stale_seconds(|_| Some(false), report), (15..50).collect::<Vec<_>>());
     }
 
     #[test]
     fn an_absent_agent_has_no_leader() {
         assert_eq!(
             stale_seconds(|second| (second == 0).then_some(true), |_| Some(OTHER)),
-            Vec::from_iter(20..120)
+            (20..120).collect::<Vec<_>>()
         );
     }
 

@@ -177,8 +177,8 @@ async fn publish(instances: &[(State, SocketAddr)]) -> (SocketAddr, [Agent; 2]) 
     let mut first = Agent::start("a", &authority).await;
     let mut second = Agent::start("b", &authority).await;
     let published = vec![public.port().into()];
-    let instances =
-        Vec::from_iter(instances.iter().map(|(state, at)| second.instance(*state, *at, &published)));
+    let instances: Vec<_> =
+        instances.iter().map(|(state, at)| second.instance(*state, *at, &published)).collect();
     second.route("web", Service::default(), &instances).await;
     first.route("web", Service { published, ..Service::default() }, &instances).await;
     (public, [first, second])
@@ -188,7 +188,7 @@ async fn publish(instances: &[(State, SocketAddr)]) -> (SocketAddr, [Agent; 2]) 
 async fn a_half_closed_connection_delivers_all_data_in_both_directions() {
     let (listener, address) = server().await;
     let (public, _agents) = publish(&[(State::Ready, address)]).await;
-    let data = Vec::from_iter((0..1_000_000_u32).map(|number| (number % 251) as u8));
+    let data: Vec<_> = (0..1_000_000_u32).map(|number| (number % 251) as u8).collect();
     let mut client = connect(public).await;
     let mut server = accept(&listener).await;
     for (from, to) in [(0, 1), (1, 0)] {

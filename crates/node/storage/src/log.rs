@@ -31,7 +31,7 @@ pub struct Log {
 }
 
 struct Shared {
-    held: Mutex<InMemoryLog>,
+    memory: Mutex<InMemoryLog>,
     gauges: LogGauges,
     times: Arc<Mutex<WriteTimes>>,
     thread: Mutex<Option<Running>>,
@@ -51,15 +51,17 @@ struct InMemoryLog {
 impl Log {
     /// Reads the log from `backend` and starts the storage thread. `path` is used only in error messages.
     pub fn open(path: &Path, mut backend: Box<dyn LogBackend>, fatal: Fatal) -> Result<Self, DiskError> {
-        let held = InMemoryLog::load(path, &mut *backend)?;
+        let memory = InMemoryLog::load(path, &mut *backend)?;
+
         let (ops, queue) = mpsc::channel(QUEUE_OPS);
         let times = Arc::<Mutex<WriteTimes>>::default();
         let thread = log_thread::spawn(backend, queue, times.clone(), fatal)
             .map_err(|source| DiskError::io(path, "start the storage thread", source))?;
+
         let thread = Mutex::new(Some(thread));
-        let shared = Shared { held: Mutex::new(held), gauges: LogGauges::new(), times, thread };
+        let shared = Shared { memory: Mutex::new(memory), gauges: LogGauges::new(), times, thread };
         let log = Self { shared: Arc::new(shared), ops };
-        log.gauge();
+        log.update_gauges();
         Ok(log)
     }
 
@@ -68,6 +70,7 @@ impl Log {
         let (done, on_disk) = oneshot::channel();
         self.send(Op::Close(done)).await?;
         on_disk.await.map_err(|_| gone())??;
+
         let thread = self.shared.thread.lock().take();
         match thread {
             Some(thread) => log_thread::ended(thread).await,
@@ -77,12 +80,12 @@ impl Log {
 
     /// Total size of the entries in the log, in bytes.
     pub fn bytes(&self) -> u64 {
-        self.held().bytes
+        self.memory().bytes
     }
 
     /// Number of entries in the log.
     pub fn entries(&self) -> usize {
-        self.held().entries.len()
+        self.memory().entries.len()
     }
 
     /// Time for which the current write or sync has been running. Zero if there is none.
@@ -102,73 +105,73 @@ impl Log {
         if self.shared.times.lock().busy_since.is_none() {
             let (done, _) = oneshot::channel();
             // A full queue has other writes.
-            drop(self.ops.try_send(Op::Sync(done)));
+            let _ = self.ops.try_send(Op::Sync(done));
         }
     }
 
     /// Log id of the last entry, which may be purged or not yet on disk. `None` if there never was one.
     pub fn last(&self) -> Option<LogId> {
-        let held = self.held();
-        held.entries.back().map(|entry| entry.log_id).or(held.purged)
+        let memory = self.memory();
+        memory.entries.back().map(|entry| entry.log_id).or(memory.purged)
     }
 
     /// The stored vote.
     pub fn vote(&self) -> Option<Vote> {
-        self.held().vote
+        self.memory().vote
     }
 
     /// Log id of the last purged entry, or `None` if nothing was purged.
     pub fn purged(&self) -> Option<LogId> {
-        self.held().purged
+        self.memory().purged
     }
 
     /// Returns true if the entry `id` is in the log or is the last purged entry.
     pub fn holds(&self, id: &LogId) -> bool {
-        let held = self.held();
-        let entry = held.range(id.index, id.index + 1).next();
-        entry.map(|entry| entry.log_id).or(held.purged) == Some(*id)
+        let memory = self.memory();
+        let entry = memory.range(id.index, id.index + 1).next();
+        entry.map(|entry| entry.log_id).or(memory.purged) == Some(*id)
     }
 
     /// Returns true if nothing was ever stored: no vote and no entry.
     pub fn is_blank(&self) -> bool {
-        let held = self.held();
-        held.vote.is_none() && held.entries.is_empty() && held.purged.is_none()
+        let memory = self.memory();
+        memory.vote.is_none() && memory.entries.is_empty() && memory.purged.is_none()
     }
 
     /// Total size of the entries after `index`, in bytes.
     pub fn bytes_after(&self, index: u64) -> u64 {
-        let held = self.held();
-        let newest_first = held.entries.iter().rev();
+        let memory = self.memory();
+        let newest_first = memory.entries.iter().rev();
         newest_first.take_while(|entry| entry.log_id.index > index).map(entry_bytes).sum()
     }
 
     /// Returns the index up to which the log must be purged so that at most `bytes` remain, or `None` if the log is
     /// already small enough.
     pub fn purge_point(&self, bytes: u64) -> Option<u64> {
-        let held = self.held();
-        let mut kept = 0;
-        for entry in held.entries.iter().rev() {
-            kept += entry_bytes(entry);
-            if kept > bytes {
+        let memory = self.memory();
+        let mut remaining = 0;
+        for entry in memory.entries.iter().rev() {
+            remaining += entry_bytes(entry);
+            if remaining > bytes {
                 return Some(entry.log_id.index);
             }
         }
         None
     }
 
-    fn held(&self) -> MutexGuard<'_, InMemoryLog> {
-        self.shared.held.lock()
+    fn memory(&self) -> MutexGuard<'_, InMemoryLog> {
+        self.shared.memory.lock()
     }
 
     /// Returns true if this node has already voted for the same candidate in the same term.
-    fn is_given(&self, vote: &Vote) -> bool {
-        self.held().vote.is_some_and(|given| given.leader_id == vote.leader_id)
+    fn has_voted_for(&self, vote: &Vote) -> bool {
+        self.memory().vote.is_some_and(|given| given.leader_id == vote.leader_id)
     }
 
-    fn gauge(&self) {
-        let held = self.held();
-        self.shared.gauges.bytes.set(held.bytes as f64);
-        self.shared.gauges.entries.set(held.entries.len() as f64);
+    fn update_gauges(&self) {
+        let memory = self.memory();
+        self.shared.gauges.bytes.set(memory.bytes as f64);
+        self.shared.gauges.entries.set(memory.entries.len() as f64);
     }
 
     async fn send(&self, op: Op) -> io::Result<()> {
@@ -185,29 +188,30 @@ impl Log {
 impl InMemoryLog {
     fn load(path: &Path, backend: &mut dyn LogBackend) -> Result<Self, DiskError> {
         let loaded = backend.load()?;
-        let wrong = |error: crate::codec::CodecError| DiskError::corrupt(path, error.to_string());
-        let mut held = Self::default();
+        let corrupt = |error: crate::codec::CodecError| DiskError::corrupt(path, error.to_string());
+        let mut memory = Self::default();
         for (key, value) in &loaded.meta {
             match key {
-                MetaKey::Vote => held.vote = Some(decode_vote(value).map_err(wrong)?),
-                MetaKey::Committed => held.committed = decode_log_id(value).map_err(wrong)?,
-                MetaKey::Purged => held.purged = decode_log_id(value).map_err(wrong)?,
+                MetaKey::Vote => memory.vote = Some(decode_vote(value).map_err(corrupt)?),
+                MetaKey::Committed => memory.committed = decode_log_id(value).map_err(corrupt)?,
+                MetaKey::Purged => memory.purged = decode_log_id(value).map_err(corrupt)?,
             }
         }
+
         // After a crash, the purged log id can be stored while the purged entries are still on disk. Skip them.
-        let first = held.purged.map_or(0, |id| id.index + 1);
+        let first = memory.purged.map_or(0, |id| id.index + 1);
         let mut expected = first;
         for record in loaded.records.iter().skip_while(|record| record.index < first) {
-            let entry = decode_entry(&record.bytes).map_err(wrong)?;
+            let entry = decode_entry(&record.bytes).map_err(corrupt)?;
             let index = entry.log_id.index;
             if index != record.index || index != expected {
                 let what = format!("found entry {index} in place of entry {expected}");
                 return Err(DiskError::corrupt(path, what));
             }
             expected = index + 1;
-            held.push(entry);
+            memory.push(entry);
         }
-        Ok(held)
+        Ok(memory)
     }
 
     fn push(&mut self, entry: Entry) {
@@ -246,16 +250,16 @@ impl InMemoryLog {
     fn split_off(&mut self, from: u64) -> VecDeque<Entry> {
         let first = self.first_index().unwrap_or(from);
         let keep = (from.saturating_sub(first) as usize).min(self.entries.len());
-        let cut = self.entries.split_off(keep);
-        self.bytes -= cut.iter().map(entry_bytes).sum::<u64>();
-        cut
+        let removed = self.entries.split_off(keep);
+        self.bytes -= removed.iter().map(entry_bytes).sum::<u64>();
+        removed
     }
 
     fn purge(&mut self, upto: LogId) -> VecDeque<Entry> {
         self.purged = Some(upto);
-        let kept = self.split_off(upto.index + 1);
-        self.bytes = kept.iter().map(entry_bytes).sum();
-        std::mem::replace(&mut self.entries, kept)
+        let remaining = self.split_off(upto.index + 1);
+        self.bytes = remaining.iter().map(entry_bytes).sum();
+        std::mem::replace(&mut self.entries, remaining)
     }
 }
 
@@ -274,22 +278,27 @@ impl RaftLogReader<Types> for Log {
             Bound::Excluded(to) => *to,
             Bound::Unbounded => u64::MAX,
         };
-        Ok(self.held().range(from, to).cloned().collect())
+
+        Ok(self.memory().range(from, to).cloned().collect())
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        Ok(self.held().vote)
+        Ok(self.memory().vote)
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        let held = self.held();
+        let memory = self.memory();
         let mut bytes = 0;
-        let within = held.range(start, end).take_while(|entry| {
-            let begins_within = bytes == 0 || bytes + entry_bytes(entry) <= REPLICATION_BYTES;
-            bytes += entry_bytes(entry);
-            begins_within
-        });
-        Ok(within.cloned().collect())
+        let mut entries = Vec::new();
+        for entry in memory.range(start, end) {
+            let size = entry_bytes(entry);
+            if bytes > 0 && bytes + size > REPLICATION_BYTES {
+                break;
+            }
+            bytes += size;
+            entries.push(entry.clone());
+        }
+        Ok(entries)
     }
 }
 
@@ -306,25 +315,26 @@ impl RaftLogStorage<Types> for Log {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let value = encode_vote(vote);
-        if self.is_given(vote) {
+        if self.has_voted_for(vote) {
             // The vote for this candidate is already on disk, so this node rejects all other candidates of the term.
             // The `committed` flag can wait for the next sync. Syncing now would only delay every election.
             self.send(Op::Meta(MetaKey::Vote, value, None)).await?;
         } else {
             self.send_and_wait(|done| Op::Meta(MetaKey::Vote, value, Some(done))).await?;
         }
-        self.held().vote = Some(*vote);
+
+        self.memory().vote = Some(*vote);
         Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        self.held().committed = committed;
+        self.memory().committed = committed;
         let value = committed.as_ref().map(encode_log_id).unwrap_or_default();
         self.send(Op::Meta(MetaKey::Committed, value, None)).await
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
-        Ok(self.held().committed)
+        Ok(self.memory().committed)
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> Result<(), io::Error>
@@ -333,24 +343,25 @@ impl RaftLogStorage<Types> for Log {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        self.held().append(&entries)?;
+        self.memory().append(&entries)?;
         self.send(Op::Append(entries, callback)).await?;
-        self.gauge();
+        self.update_gauges();
         Ok(())
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         let from = last_log_id.map_or(0, |id| id.index + 1);
-        let cut = self.held().split_off(from);
-        drop(cut);
+        let removed = self.memory().split_off(from);
+        drop(removed);
         self.send_and_wait(|done| Op::Truncate(from, done)).await
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         // Drop the entries after the lock is released: there can be many.
-        let gone = self.held().purge(log_id);
-        drop(gone);
-        self.gauge();
+        let purged = self.memory().purge(log_id);
+        drop(purged);
+
+        self.update_gauges();
         self.send(Op::Meta(MetaKey::Purged, encode_log_id(&log_id), None)).await?;
         self.send(Op::Purge(log_id.index)).await
     }

@@ -181,42 +181,46 @@ impl Worker {
         if !close {
             self.housekeep_while_idle();
         }
+
         self.times.lock().busy_since = None;
         close
     }
 
     fn begin_write(&self) {
         let mut times = self.times.lock();
-        (times.busy_since, times.bytes) = (Some(tokio::time::Instant::now()), 0);
+        times.busy_since = Some(tokio::time::Instant::now());
+        times.bytes = 0;
     }
 
     fn fill_group(&mut self, first: Op) {
         self.begin_write();
         self.group.records.append(&mut self.unwritten);
+
         let mut next = Some(first);
         while let Some(op) = next {
-            let result = self.take(op);
-            self.note(result);
-            let full = self.group.close || self.group.bytes >= GROUP_BYTES;
-            next = if full { None } else { self.queue.try_recv().ok() };
+            let result = self.add_to_group(op);
+            self.record_failure(result);
+            let is_full = self.group.close || self.group.bytes >= GROUP_BYTES;
+            next = if is_full { None } else { self.queue.try_recv().ok() };
         }
+
         // Injected fault: acknowledge records that are not on disk. A process crash then loses them, as a host crash
         // would.
         if on(Fault::AckBeforeSync) && !self.group.close {
             self.keep_unwritten();
         }
+
         let result = self.write_records();
-        self.note(result);
+        self.record_failure(result);
     }
 
     fn keep_unwritten(&mut self) {
-        let waits = self.group.records.len();
-        if waits <= UNWRITTEN_MAX {
+        if self.group.records.len() <= UNWRITTEN_MAX {
             self.unwritten = std::mem::take(&mut self.group.records);
         }
     }
 
-    fn take(&mut self, op: Op) -> Result<(), DiskError> {
+    fn add_to_group(&mut self, op: Op) -> Result<(), DiskError> {
         match op {
             Op::Append(entries, flushed) => {
                 self.add_entries(&entries);
@@ -234,13 +238,13 @@ impl Worker {
                 if on(Fault::VoteUnsaved) && key == MetaKey::Vote {
                     return Ok(());
                 }
-                self.ordered(|backend| backend.put_meta(key, &value))
+                self.write_in_order(|backend| backend.put_meta(key, &value))
             }
             Op::Truncate(from, done) => {
                 self.group.done.push(done);
-                self.ordered(|backend| backend.truncate(from))
+                self.write_in_order(|backend| backend.truncate(from))
             }
-            Op::Purge(upto) => self.ordered(|backend| backend.purge(upto)),
+            Op::Purge(upto) => self.write_in_order(|backend| backend.purge(upto)),
             Op::Sync(done) => {
                 self.group.done.push(done);
                 Ok(())
@@ -264,7 +268,7 @@ impl Worker {
     }
 
     /// Runs `write` after all appends that were queued before it.
-    fn ordered(
+    fn write_in_order(
         &mut self,
         write: impl FnOnce(&mut dyn LogBackend) -> Result<(), DiskError>,
     ) -> Result<(), DiskError> {
@@ -280,7 +284,7 @@ impl Worker {
         self.backend.append(&records)
     }
 
-    fn note(&mut self, result: Result<(), DiskError>) {
+    fn record_failure(&mut self, result: Result<(), DiskError>) {
         if let Err(error) = result
             && self.failed.is_none()
         {
@@ -291,14 +295,16 @@ impl Worker {
 
     fn commit_group(&mut self) {
         let group = std::mem::take(&mut self.group);
-        if (!group.flushed.is_empty() || !group.done.is_empty()) && self.failed.is_none() {
+        let has_waiters = !group.flushed.is_empty() || !group.done.is_empty();
+        if has_waiters && self.failed.is_none() {
             let started = Instant::now();
             let result = self.backend.sync();
-            self.note(result);
+            self.record_failure(result);
             self.measure(&group, started.elapsed());
             let mut times = self.times.lock();
             times.last_synced = times.latency();
         }
+
         for flushed in group.flushed {
             flushed.io_completed(self.outcome());
         }
@@ -331,7 +337,7 @@ impl Worker {
             match self.backend.housekeep() {
                 Ok(true) => {}
                 Ok(false) => return,
-                Err(error) => self.note(Err(error)),
+                Err(error) => self.record_failure(Err(error)),
             }
         }
     }

@@ -182,7 +182,9 @@ impl SledLog {
         let extent = self.recorded.unwrap_or_else(|| self.sums.extent());
         let mut batch = sled::Batch::default();
         batch.insert(EXTENT, extent.encode());
-        also.iter().for_each(|(key, value)| batch.insert(*key, *value));
+        for (key, value) in also {
+            batch.insert(*key, *value);
+        }
         self.meta.apply_batch(batch).map_err(|error| self.error("write", error))
     }
 
@@ -392,7 +394,9 @@ impl LogBackend for SledLog {
         {
             return Err(self.corrupt(format!("entry {} was purged and is appended again", first.index)));
         }
-        records.iter().for_each(|record| self.sums.push(record));
+        for record in records {
+            self.sums.push(record);
+        }
         let mut batch = sled::Batch::default();
         let mut rest = records;
         while let Some(first) = rest.first() {

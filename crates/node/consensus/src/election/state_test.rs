@@ -29,7 +29,9 @@ impl Node {
         let began = Instant::now();
         let mut node = Self { state: ElectionState::new(me, timing, true, None, began), began };
         node.state.observe(view(1, Some(1)), began);
-        (1..=3).filter(|other| *other != me).for_each(|other| node.answer(other, 0, Duration::ZERO));
+        for other in (1..=3).filter(|other| *other != me) {
+            node.answer(other, 0, Duration::ZERO);
+        }
         node
     }
 

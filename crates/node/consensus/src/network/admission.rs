@@ -42,7 +42,10 @@ pub(super) struct Sender {
 impl Sender {
     /// Fails if the sender would not be admitted any more. Streams check each message, because they outlast a removal.
     pub(super) fn check(&self) -> Result<(), Status> {
-        self.keyed.as_ref().map_or(Ok(()), |(key, check)| check.check(*key, self.node))
+        match &self.keyed {
+            Some((key, key_check)) => key_check.check(*key, self.node),
+            None => Ok(()),
+        }
     }
 }
 
@@ -87,6 +90,7 @@ impl Admission {
         let server = RaftServer::new(service)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
+
         let keys = KeyCheck { verifier: verifier.clone(), raft: raft.clone(), transport, election };
         Self { server, verifier, raft, keys }
     }
@@ -102,6 +106,7 @@ impl Admission {
         if path == MEMBERSHIP_STATUS_PATH {
             return Ok(Sender { node: self.verifier.admit_former_member(metadata, &members)?, keyed: None });
         }
+
         if let Some((key, from)) = key.zip(claimed_sender(metadata)) {
             self.keys.check(key, from)?;
         }
@@ -113,6 +118,7 @@ impl Admission {
         if request.uri().path() == CLUSTER_PATH {
             return self.server.max_decoding_message_size(CLUSTER_REQUEST_BYTES_MAX).call(request).await;
         }
+
         let metadata = MetadataMap::from_headers(request.headers().clone());
         let key = request.extensions().get::<Option<Fingerprint>>().copied().flatten();
         let path = request.uri().path().to_owned();
@@ -120,6 +126,7 @@ impl Admission {
             Ok(sender) => sender,
             Err(status) => return Ok(status.into_http()),
         };
+
         let from = sender.node;
         request.extensions_mut().insert(sender);
         let mut response = self.server.call(request).await?;

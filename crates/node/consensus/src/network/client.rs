@@ -117,7 +117,6 @@ impl Dialer {
         transport: Transport,
         voters: VoterLogEnds,
     ) -> Self {
-        let (lease, transfers, throttle) = Default::default();
         Self {
             verifier,
             route,
@@ -126,10 +125,10 @@ impl Dialer {
             former: Arc::default(),
             moves: Moves::default(),
             runtime: tokio::runtime::Handle::current(),
-            lease,
+            lease: QuorumLease::default(),
             voters,
-            transfers,
-            throttle,
+            transfers: SnapshotTransfers::default(),
+            throttle: ApplyLagThrottle::default(),
         }
     }
 
@@ -154,16 +153,17 @@ impl Dialer {
     pub(crate) fn retain_links(&self, members: &Members) {
         let present: BTreeMap<_, _> =
             members.all().map(|(node, info)| (*node, self.dialed(*node, info))).collect();
+
         let mut links = self.links.lock();
         let mut former = self.former.lock();
         let unused = links.extract_if(.., |(node, address), _| present.get(node) != Some(address));
         former.extend(unused.map(|((node, _), link)| (node, Arc::downgrade(&link.address))));
+
         former.retain(|(node, address)| {
-            address
-                .upgrade()
-                .zip(present.get(node))
-                .map(|(address, present)| address.lock().clone_from(present))
-                .is_some()
+            let Some(address) = address.upgrade() else { return false };
+            let Some(present_address) = present.get(node) else { return false };
+            address.lock().clone_from(present_address);
+            true
         });
     }
 
@@ -285,6 +285,7 @@ impl Peer {
         let message = self.verifier.request(self.id, to_append(request))?;
         let lease_request = self.lease.ask(request.vote.leader_id.term);
         let reply = self.answer(option.hard_ttl(), client.append(message)).await?;
+
         let lease = ms_of(reply.lease_ms);
         let reply = append_reply_of(reply)?;
         if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
@@ -322,16 +323,18 @@ impl Peer {
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
         let unanswered = Arc::new(InFlightAppends::new(APPEND_DEADLINE));
-        let sending = unanswered.clone();
-        let asking = self.lease.clone();
+        let in_flight = unanswered.clone();
+        let quorum_lease = self.lease.clone();
         let requests = input.map(move |request| {
-            let lease_request = asking.ask(request.vote.leader_id.term);
-            sending.sent(lease_request, request.entries.iter().map(entry_bytes).sum());
+            let lease_request = quorum_lease.ask(request.vote.leader_id.term);
+            in_flight.sent(lease_request, request.entries.iter().map(entry_bytes).sum());
             to_append(&request)
         });
+
         let mut client = self.client();
         let message = self.verifier.request(self.id, requests)?;
         let replies = self.answer(option.hard_ttl(), client.stream_append(message)).await?;
+
         let lease = self.lease.clone();
         let throttle = self.throttle.clone();
         let answers = Answers { replies, unanswered, from: self.id, lease, throttle };
@@ -399,15 +402,18 @@ impl Peer {
         let mut client = self.client();
         let deadline = SNAPSHOT_DEADLINE + Duration::from_secs(file.bytes() / SNAPSHOT_RATE);
         let begin = pb::SnapshotBegin { vote: Some(to_vote(&vote)), bytes: file.bytes() };
+
         // Return an error here if the snapshot cannot be read. A later read error only ends the stream, and the
         // receiver rejects the snapshot because it is too short.
         file.read_at(0, 1).map_err(CallError::Snapshot)?;
         let begin = pb::SnapshotPart { part: Some(pb::snapshot_part::Part::Begin(begin)) };
+
         // Keep the transfer until the answer arrives: the receiver has installed the snapshot only then.
         let transfer = self.transfers.begin(self.id, file);
         let parts =
             stream::once(std::future::ready(begin)).chain(stream::unfold(transfer.clone(), next_part));
         let message = self.verifier.request(self.id, parts)?;
+
         let reply = self.answer(deadline, client.install_snapshot(message)).await?;
         Ok(SnapshotResponse::new(vote_of(reply.vote)?))
     }
@@ -431,17 +437,19 @@ async fn next_reply(
         reply = answers.replies.message() => reply.map_err(CallError::Call).transpose()?,
         () = answers.unanswered.overdue() => Err(CallError::Deadline),
     };
+
     let lease_request = answers.unanswered.answered();
     if let Ok(reply) = &reply {
         answers.throttle.note(answers.from, ms_of(reply.behind_ms));
     }
+
     let lease = reply.as_ref().map_or(Duration::ZERO, |reply| ms_of(reply.lease_ms));
     match reply.and_then(|reply| Ok(stream_reply_of(reply)?)) {
         Ok(result) => {
-            if !matches!(result, Err(StreamAppendError::HigherVote(_))) {
-                lease_request
-                    .into_iter()
-                    .for_each(|lease_request| answers.lease.grant(answers.from, lease_request, lease));
+            if !matches!(result, Err(StreamAppendError::HigherVote(_)))
+                && let Some(lease_request) = lease_request
+            {
+                answers.lease.grant(answers.from, lease_request, lease);
             }
             Some((Ok(result), Some(answers)))
         }
@@ -479,6 +487,7 @@ impl RaftNetworkV2<Types> for Peer {
             if let Some(common) = answered {
                 return Ok(stream::iter([Ok(Ok(Some(common)))]).boxed());
             }
+
             match self.open_stream(input, option).await {
                 Ok(replies) => Ok(replies as BoxStream<'s, _>),
                 Err(error) => {

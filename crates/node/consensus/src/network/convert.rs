@@ -184,6 +184,7 @@ pub(crate) fn to_heartbeat(
         Claim::Leads => Some(pb::heartbeat::Claim::Leads(true)),
         Claim::Resigns(successor) => Some(pb::heartbeat::Claim::Successor(successor)),
     };
+
     pb::Heartbeat {
         term,
         claim,
@@ -207,6 +208,7 @@ pub(crate) fn heartbeat_of(message: pb::Heartbeat) -> Heartbeat {
         Some(pb::heartbeat::Claim::Leads(true)) => Claim::Leads,
         Some(pb::heartbeat::Claim::Successor(successor)) => Claim::Resigns(successor),
     };
+
     let vitals = Vitals {
         delay: ms_of(message.delay_ms),
         quorum_delay: ms_of(message.quorum_delay_ms),
@@ -216,6 +218,7 @@ pub(crate) fn heartbeat_of(message: pb::Heartbeat) -> Heartbeat {
         is_on_probation: message.is_on_probation,
         is_misplaced: message.is_misplaced,
     };
+
     let by_all = message.unreached.iter().map(|node| (NodeId(*node), Blockage::All));
     let by_large =
         message.unreached_by_large_packets.iter().map(|node| (NodeId(*node), Blockage::LargePackets));
@@ -224,11 +227,11 @@ pub(crate) fn heartbeat_of(message: pb::Heartbeat) -> Heartbeat {
 }
 
 pub(crate) fn to_digests(checkpoints: &[Checkpoint]) -> pb::Digests {
-    let digest = |checkpoint: &Checkpoint| {
-        let digest = checkpoint.digest.to_le_bytes().to_vec().into();
-        pb::StateDigest { index: checkpoint.index, digest }
-    };
-    pb::Digests { digests: checkpoints.iter().map(digest).collect() }
+    let digests = checkpoints.iter().map(|checkpoint| pb::StateDigest {
+        index: checkpoint.index,
+        digest: checkpoint.digest.to_le_bytes().to_vec().into(),
+    });
+    pb::Digests { digests: digests.collect() }
 }
 
 /// Converts state digests. Only the newest [`CHECKPOINTS_KEPT`] are used.
@@ -247,8 +250,8 @@ pub(crate) fn level_of(message: pb::KnownLevelReply) -> Result<u32, MessageError
 }
 
 pub(crate) fn to_disks(known: &BTreeMap<u64, DiskId>) -> pb::NodeDisks {
-    let disk = |(node, disk): (&u64, &DiskId)| pb::NodeDisk { node: *node, disk: disk.0.to_vec().into() };
-    pb::NodeDisks { disks: known.iter().map(disk).collect() }
+    let disks = known.iter().map(|(node, disk)| pb::NodeDisk { node: *node, disk: disk.0.to_vec().into() });
+    pb::NodeDisks { disks: disks.collect() }
 }
 
 pub(crate) fn disks_of(message: pb::NodeDisks) -> Result<BTreeMap<u64, DiskId>, MessageError> {

@@ -19,8 +19,11 @@ impl Handshakes {
             let count = |address| self.0.iter().filter(|(other, _)| *other == address).count();
             // `max_by_key` returns the last of equal items, so the reversed list yields the oldest one.
             let oldest = self.0.iter().rev().max_by_key(|(address, _)| count(*address));
-            oldest.inspect(|(_, token)| token.cancel());
+            if let Some((_, oldest_token)) = oldest {
+                oldest_token.cancel();
+            }
         }
+
         self.0.push((address, token.clone()));
         token
     }

@@ -108,10 +108,13 @@ impl QuorumLease {
     pub(crate) fn is_valid(&self, me: u64, term: u64, voters: &[BTreeSet<u64>]) -> bool {
         let newest = self.0.newest.lock();
         let now = LeaseTime::now();
-        let holds = |(request, lease): &(LeaseRequest, Duration)| {
+        is_quorum(voters, |voter| {
+            if voter == me {
+                return true;
+            }
+            let Some((request, lease)) = newest.get(&voter) else { return false };
             request.term == term && now.since(request.at) < *lease
-        };
-        is_quorum(voters, |voter| voter == me || newest.get(&voter).is_some_and(holds))
+        })
     }
 
     /// Returns the newest request that a quorum of every set in `voters` has answered, with this node (`me`) as the
@@ -121,17 +124,26 @@ impl QuorumLease {
     pub(crate) fn of_quorum(&self, me: u64, term: u64, voters: &[BTreeSet<u64>]) -> Option<LeaseRequest> {
         let newest = self.0.newest.lock();
         let myself = LeaseRequest { term, number: u64::MAX, at: LeaseTime::now() };
-        let granted = |voter: &u64| match *voter == me {
-            true => Some(myself),
-            false => newest.get(voter).map(|(request, _)| *request).filter(|request| request.term == term),
-        };
-        let of_set = |set: &BTreeSet<u64>| {
-            let mut all: Vec<LeaseRequest> = set.iter().filter_map(granted).collect();
-            all.sort_by_key(|lease_request| Reverse(lease_request.number));
-            all.get(set.len() / 2).copied()
-        };
-        let of_sets = voters.iter().map(of_set).collect::<Option<Vec<LeaseRequest>>>()?;
-        of_sets.into_iter().min_by_key(|lease_request| lease_request.number)
+
+        let mut quorum_requests = Vec::new();
+        for set in voters {
+            let mut answered: Vec<LeaseRequest> = Vec::new();
+            for voter in set {
+                if *voter == me {
+                    answered.push(myself);
+                } else if let Some((request, _)) = newest.get(voter)
+                    && request.term == term
+                {
+                    answered.push(*request);
+                }
+            }
+
+            // With the newest first, a majority has answered the request at this position or a newer one.
+            answered.sort_by_key(|request| Reverse(request.number));
+            quorum_requests.push(*answered.get(set.len() / 2)?);
+        }
+
+        quorum_requests.into_iter().min_by_key(|request| request.number)
     }
 }
 

@@ -37,7 +37,8 @@ impl Link {
     /// Creates the link to `address`, which is `host:port`. Its tasks run on the current runtime.
     pub(super) fn new(address: &str, transport: Transport) -> Self {
         let address = Arc::new(Mutex::new(address.to_owned()));
-        let [control, replication] = [(); 2].map(|()| channel(&address, &transport));
+        let control = channel(&address, &transport);
+        let replication = channel(&address, &transport);
         Self { address, transport, control, replication }
     }
 
@@ -93,6 +94,7 @@ fn channel(name: &Address, transport: &Transport) -> Channel {
             transport.connect(&name).await.map(|stream| TokioIo::new(TrafficChannel::Raft.meter(stream)))
         }
     };
+
     Endpoint::from_static("http://master")
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_DEADLINE)

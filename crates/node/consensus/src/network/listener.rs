@@ -58,6 +58,7 @@ impl AcceptedConnections {
             let far = far.clone();
             move || run(&far)
         })?;
+
         // This sends a copy of the listener to the thread. The original is closed at the end of this function.
         send(&near, &listener)?;
         near.set_nonblocking(true)?;
@@ -113,10 +114,12 @@ fn run(link: &UnixStream) {
     if let Err(error) = leave_shared_descriptors(link) {
         tracing::info!(%error, "cannot separate the listener's files: if this master is killed, the others notice it late");
     }
+
     // There is no listener if the start of the node failed.
     let Ok(listener) = receive(link).map(TcpListener::from) else { return };
     let mut silent = Vec::new();
     while serve_once(&listener, &mut silent, link) {}
+
     // Close the listener before the connections. A master that sees its connection break and connects again must be
     // refused.
     drop(listener);
@@ -126,8 +129,10 @@ fn run(link: &UnixStream) {
 /// standard streams.
 fn leave_shared_descriptors(link: &UnixStream) -> io::Result<()> {
     const OPEN: &str = "/proc/thread-self/fd";
+    // Without `/proc`, the copies could not be closed, so fail before they are made.
     fs::read_dir(OPEN)?;
     unshare(CloneFlags::CLONE_FILES)?;
+
     let number = |entry: io::Result<fs::DirEntry>| entry.ok()?.file_name().to_str()?.parse::<RawFd>().ok();
     let open: Vec<RawFd> = fs::read_dir(OPEN)?.filter_map(number).collect();
     for copy in open.into_iter().filter(|copy| *copy > 2 && *copy != link.as_raw_fd()) {
@@ -148,16 +153,19 @@ fn serve_once(listener: &TcpListener, silent: &mut Vec<TcpStream>, link: &UnixSt
         }
         return true;
     }
-    let happened: Vec<bool> = polled.iter().map(|polled| !polled.revents().is_empty()).collect();
-    let [ended, called, readable @ ..] = happened.as_slice() else { return true };
-    if *ended {
+
+    let has_event: Vec<bool> = polled.iter().map(|polled| !polled.revents().is_empty()).collect();
+    let [is_link_closed, can_accept, readable @ ..] = has_event.as_slice() else { return true };
+    if *is_link_closed {
         return false;
     }
+
     let mut readable = readable.iter();
-    let mut speaking: Vec<TcpStream> = silent.extract_if(.., |_| readable.next() == Some(&true)).collect();
+    let mut for_server: Vec<TcpStream> = silent.extract_if(.., |_| readable.next() == Some(&true)).collect();
     // A connection is also readable when its peer has closed it. Drop such connections.
-    speaking.retain(|stream| matches!(stream.peek(&mut [0]), Ok(1)));
-    if *called {
+    for_server.retain(|stream| matches!(stream.peek(&mut [0]), Ok(1)));
+
+    if *can_accept {
         match accept(listener) {
             Ok(stream) => silent.push(stream),
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
@@ -167,10 +175,11 @@ fn serve_once(listener: &TcpListener, silent: &mut Vec<TcpStream>, link: &UnixSt
             }
         }
     }
+
     if silent.len() > SILENT_MAX {
-        speaking.push(silent.remove(0));
+        for_server.push(silent.remove(0));
     }
-    for stream in &speaking {
+    for stream in &for_server {
         // An error affects only this connection. The check of `link` above decides whether the thread ends.
         if let Err(error) = send(link, stream) {
             tracing::debug!(%error, "a connection of another master was lost before it was served");
@@ -206,6 +215,7 @@ fn receive(link: impl AsFd) -> io::Result<OwnedFd> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut attached = RecvAncillaryBuffer::new(&mut space);
     recvmsg(link, &mut [IoSliceMut::new(&mut [0])], &mut attached, RecvFlags::CMSG_CLOEXEC)?;
+
     let mut files = attached.drain().filter_map(|message| match message {
         RecvAncillaryMessage::ScmRights(files) => Some(files),
         _ => None,

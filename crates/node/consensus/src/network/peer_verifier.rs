@@ -107,14 +107,14 @@ impl PeerHeader {
 /// Minimum time between two log messages about the same refusal.
 const REPEAT_AFTER: Duration = Duration::from_secs(60);
 /// Maximum number of refusals whose last message is remembered.
-const NOTED_MAX: usize = 100;
+const LOGGED_MAX: usize = 100;
 
 /// Writes and verifies headers. Clones share their data.
 #[derive(Clone)]
 pub(crate) struct PeerVerifier {
     dir: Arc<DataDir>,
     /// Time of the last log message about each refusal.
-    noted: Arc<Mutex<HashMap<String, Instant>>>,
+    logged: Arc<Mutex<HashMap<String, Instant>>>,
     /// Reason why this node cannot join its cluster.
     obstacle: Arc<Mutex<Option<String>>>,
     /// Random id of this process.
@@ -125,7 +125,7 @@ impl PeerVerifier {
     pub(crate) fn new(dir: Arc<DataDir>) -> Self {
         Self {
             dir,
-            noted: Arc::default(),
+            logged: Arc::default(),
             obstacle: Arc::default(),
             process: mesarch_storage::unique_bytes(),
         }
@@ -142,7 +142,7 @@ impl PeerVerifier {
     pub(crate) fn reply_header(&self, to: u64) -> MetadataMap {
         let mut metadata = MetadataMap::new();
         // A node without a cluster accepts no request, so writing the header of a reply cannot fail.
-        drop(self.write(to, &mut metadata));
+        let _ = self.write(to, &mut metadata);
         metadata
     }
 
@@ -160,6 +160,7 @@ impl PeerVerifier {
                 adopted.map_err(|error| Refusal::Disk(error.to_string()))?;
                 *verifier.obstacle.lock() = None;
             }
+
             claim.check_cluster(&verifier.dir.identity())?;
             claim.check_member(&verifier.dir.identity(), &members)?;
             verifier.check_disk(&claim)?;
@@ -167,6 +168,7 @@ impl PeerVerifier {
             claim.check_own_disk(&verifier.dir.identity())?;
             Ok(claim.from)
         });
+
         let checked: Result<u64, Refusal> =
             checked.await.map_err(|error| Status::internal(error.to_string()))?;
         checked.map_err(|refusal| self.refuse(&refusal))
@@ -187,7 +189,7 @@ impl PeerVerifier {
 
     /// Records a refusal, and returns the status for the sender.
     pub(crate) fn refuse(&self, refusal: &Refusal) -> Status {
-        self.note(refusal);
+        self.record_refusal(refusal);
         Status::failed_precondition(refusal.to_string())
     }
 
@@ -200,13 +202,15 @@ impl PeerVerifier {
             if claim.from != from {
                 return Err(Refusal::OtherNode { meant: from, this: claim.from });
             }
+
             claim.check_target(&verifier.dir.identity())?;
             claim.check_cluster(&verifier.dir.identity())?;
             verifier.check_disk(&claim)?;
             claim.check_own_disk(&verifier.dir.identity())
         });
+
         let checked = checked.await.map_err(|error| Refusal::Disk(error.to_string()))?;
-        checked.inspect_err(|refusal| self.note(refusal))
+        checked.inspect_err(|refusal| self.record_refusal(refusal))
     }
 
     /// Returns the reason why this node cannot join its cluster, if there is one. Only another data directory or node id
@@ -254,15 +258,17 @@ impl PeerVerifier {
     }
 
     /// Counts a refusal, and logs it unless the same one was logged recently.
-    fn note(&self, refusal: &Refusal) {
+    fn record_refusal(&self, refusal: &Refusal) {
         metrics::counter!(REFUSED_PEERS).increment(1);
+
         let text = refusal.to_string();
         let now = Instant::now();
-        let mut noted = self.noted.lock();
-        noted.retain(|_, last| now.duration_since(*last) < REPEAT_AFTER);
-        if noted.contains_key(&text) || noted.len() >= NOTED_MAX {
+        let mut logged = self.logged.lock();
+        logged.retain(|_, last| now.duration_since(*last) < REPEAT_AFTER);
+        if logged.contains_key(&text) || logged.len() >= LOGGED_MAX {
             return;
         }
+
         match refusal {
             Refusal::NewDisk { .. } => {
                 tracing::error!("this master cannot join: {text}");
@@ -270,7 +276,7 @@ impl PeerVerifier {
             }
             _ => tracing::warn!(refusal = %text, "rejected a message of a master"),
         }
-        noted.insert(text, now);
+        logged.insert(text, now);
     }
 
     fn check_disk(&self, claim: &PeerHeader) -> Result<(), Refusal> {
@@ -291,6 +297,7 @@ fn read(metadata: &MetadataMap) -> Result<PeerHeader, Refusal> {
     let cluster = ClusterId::try_from(&header.cluster[..]).map_err(|_| Refusal::NoHeader)?;
     let disk = <[u8; 16]>::try_from(&header.disk[..]).map_err(|_| Refusal::NoHeader)?;
     let to_disk = <[u8; 16]>::try_from(&header.to_disk[..]).ok().map(DiskId);
+
     let pb::Header { incarnation, from, to, .. } = header;
     Ok(PeerHeader { cluster, incarnation, from, to, disk: DiskId(disk), to_disk })
 }

@@ -83,6 +83,7 @@ fn connections(
     let accepted = stream::unfold((accepting, stop.clone()), async |(mut accepting, stop)| {
         Some((stop.run_until_cancelled(accepting.next()).await??, (accepting, stop)))
     });
+
     let mut handshakes = Handshakes::default();
     let authenticate = move |accepted: io::Result<TcpStream>| {
         let transport = transport.clone();
@@ -98,6 +99,7 @@ fn connections(
             Some(Ok(Connection::new(admitted.inspect_err(log_rejection).ok()?, stop)))
         }
     };
+
     accepted.map(authenticate).buffer_unordered(2 * HANDSHAKES_MAX).filter_map(future::ready)
 }
 
@@ -142,6 +144,7 @@ impl RaftService for Service {
         let raft = self.raft.clone();
         let verifier = self.verifier.clone();
         let election = self.election.clone();
+
         let answers = request.into_inner().map(move |message| {
             let heartbeat = heartbeat_of(message?);
             let now = Instant::now();
@@ -159,26 +162,32 @@ impl RaftService for Service {
     ) -> Result<Response<Replies>, Status> {
         let sender = sender(&request)?;
         // Answers arrive in the order of the appends, so a queue matches them.
-        let (notices, mut answered) = mpsc::channel(UNANSWERED_MAX);
+        let (arrivals_sender, mut arrivals) = mpsc::channel(UNANSWERED_MAX);
         let raft = self.raft.clone();
         let verifier = self.verifier.clone();
         let election = self.election.clone();
         let appends = request.into_inner().scan((), move |(), message| {
-            let append = sender.check().and(message).and_then(|message| append_of(message).map_err(invalid));
-            let append = append
-                .and_then(|append| check_term(&raft, &verifier, append.vote.leader_id.term).map(|()| append));
-            let append = append
-                .inspect_err(|status| tracing::debug!(from = sender.node, %status, "an append stream ended"))
-                .ok();
+            let append = match check_append(&sender, &raft, &verifier, message) {
+                Ok(append) => append,
+                Err(status) => {
+                    tracing::debug!(from = sender.node, %status, "an append stream ended");
+                    return future::ready(None);
+                }
+            };
+
             // End the stream if its answers are no longer read, or if there are more than `UNANSWERED_MAX` unanswered
             // appends.
-            future::ready(append.filter(|append| notices.try_send(Arrival::of(append, &election)).is_ok()))
+            if arrivals_sender.try_send(Arrival::of(&append, &election)).is_err() {
+                return future::ready(None);
+            }
+            future::ready(Some(append))
         });
+
         let staleness = self.staleness.clone();
         let replies =
             self.raft.stream_append(appends).map(move |answer| -> Result<pb::AppendReply, Status> {
                 let result = answer.map_err(unavailable)?;
-                let arrival = answered.try_recv().map_err(unavailable)?;
+                let arrival = arrivals.try_recv().map_err(unavailable)?;
                 if result.is_ok() {
                     staleness.note(arrival.committed, arrival.at);
                 }
@@ -194,8 +203,9 @@ impl RaftService for Service {
         sender(&request)?.check()?;
         let append = append_of(request.into_inner()).map_err(invalid)?;
         self.check_term(&append.vote)?;
+
         let Arrival { committed, at, lease_ms } = Arrival::of(&append, &self.election);
-        let answer = within(self.raft.append_entries(append)).await?.map_err(unavailable)?;
+        let answer = with_deadline(self.raft.append_entries(append)).await?.map_err(unavailable)?;
         if matches!(answer, AppendEntriesResponse::Success) {
             self.staleness.note(committed, at);
         }
@@ -206,15 +216,18 @@ impl RaftService for Service {
         let node = sender(&request)?.node;
         let process = request.get_ref().process[..].try_into().map_or(0, u128::from_le_bytes);
         let mut vote = self.candidate_request(request).await?;
+
         let term = vote.vote.leader_id.term;
-        if !update(&self.election, |state| {
+        let is_admitted = update(&self.election, |state| {
             state.admit_process(node, term, process) && state.admit_vote(term, Instant::now())
-        }) {
+        });
+        if !is_admitted {
             return Ok(self.vote_reply(false));
         }
+
         // The lease is checked above. The flag keeps openraft from applying its own, which is much longer.
         vote.leadership_transfer = true;
-        let answer = within(self.raft.vote(vote)).await?.map_err(unavailable)?;
+        let answer = with_deadline(self.raft.vote(vote)).await?.map_err(unavailable)?;
         Ok(Response::new(to_vote_reply(&answer)))
     }
 
@@ -222,9 +235,10 @@ impl RaftService for Service {
         let from = sender(&request)?.node;
         let theirs = self.candidate_request(request).await?.last_log_id;
         let ours = self.log.last();
-        Ok(self.vote_reply(update(&self.election, |state| {
-            state.grant_pre_vote(from, theirs, ours, Instant::now())
-        })))
+
+        let is_granted =
+            update(&self.election, |state| state.grant_pre_vote(from, theirs, ours, Instant::now()));
+        Ok(self.vote_reply(is_granted))
     }
 
     async fn install_snapshot(
@@ -234,6 +248,7 @@ impl RaftService for Service {
         let sender = sender(&request)?;
         let (vote, file) = self.receive(request.into_inner()).await?;
         sender.check()?;
+
         let snapshot = Snapshot { meta: file.meta().clone(), snapshot: file };
         // No timeout here: the duration of the installation depends on the size, and the sender has a timeout.
         let answer = self.raft.install_full_snapshot(vote, snapshot).await.map_err(unavailable)?;
@@ -304,6 +319,19 @@ fn sender<T>(request: &Request<T>) -> Result<Sender, Status> {
     sender.cloned().ok_or_else(|| Status::internal("the request has no sender"))
 }
 
+/// Decodes a message of an append stream, and checks its sender and its term.
+fn check_append(
+    sender: &Sender,
+    raft: &Raft,
+    verifier: &PeerVerifier,
+    message: Result<pb::AppendRequest, Status>,
+) -> Result<AppendEntriesRequest<Types>, Status> {
+    sender.check()?;
+    let append = append_of(message?).map_err(invalid)?;
+    check_term(raft, verifier, append.vote.leader_id.term)?;
+    Ok(append)
+}
+
 /// Rejects a term that neither elections nor a restore can have reached. Terms are stored and never fall, so the highest
 /// possible term would end all elections for good. A node without a log has no term to compare with.
 fn check_term(raft: &Raft, verifier: &PeerVerifier, theirs: u64) -> Result<(), Status> {
@@ -331,6 +359,7 @@ impl Service {
         sender(&request)?.check()?;
         let vote = vote_request_of(request.into_inner()).map_err(invalid)?;
         self.check_term(&vote.vote)?;
+
         let mut election = self.election.subscribe();
         drop(timeout(VOTE_WAIT, election.wait_for(|state| !state.has_leader(Instant::now()))).await);
         Ok(vote)
@@ -349,6 +378,7 @@ impl Service {
         };
         let vote = vote_of(begin.vote).map_err(invalid)?;
         self.check_term(&vote)?;
+
         let store = self.snapshots.clone();
         let mut incoming = blocking(move || store.receive(begin.bytes)).await?;
         while let Some(part) = next_part(&mut parts).await? {
@@ -361,6 +391,7 @@ impl Service {
             })
             .await?;
         }
+
         let file = blocking(move || IncomingSnapshot::finish(incoming)).await?;
         Ok((vote, file))
     }
@@ -369,10 +400,11 @@ impl Service {
 async fn next_part(
     parts: &mut Streaming<pb::SnapshotPart>,
 ) -> Result<Option<pb::snapshot_part::Part>, Status> {
-    let next = timeout(SNAPSHOT_DEADLINE, parts.message()).await;
-    match next
-        .map_err(|_| Status::deadline_exceeded("the next part of the snapshot did not arrive in time"))??
-    {
+    let Ok(next) = timeout(SNAPSHOT_DEADLINE, parts.message()).await else {
+        return Err(Status::deadline_exceeded("the next part of the snapshot did not arrive in time"));
+    };
+
+    match next? {
         None => Ok(None),
         Some(pb::SnapshotPart { part: Some(part) }) => Ok(Some(part)),
         Some(pb::SnapshotPart { part: None }) => Err(Status::invalid_argument("an empty part of a snapshot")),
@@ -391,7 +423,7 @@ async fn blocking<T: Send + 'static>(
 }
 
 /// Waits for an answer of openraft, at most for [`ANSWER_DEADLINE`].
-async fn within<T>(answer: impl Future<Output = T>) -> Result<T, Status> {
+async fn with_deadline<T>(answer: impl Future<Output = T>) -> Result<T, Status> {
     let answered = timeout(ANSWER_DEADLINE, answer).await;
     answered.map_err(|_| Status::deadline_exceeded("Raft did not answer in time"))
 }

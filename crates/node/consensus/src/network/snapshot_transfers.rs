@@ -46,12 +46,13 @@ impl SnapshotTransfers {
 pub(super) async fn next_part(
     transfer: Arc<SnapshotTransfer>,
 ) -> Option<(pb::SnapshotPart, Arc<SnapshotTransfer>)> {
-    let at = transfer.sent.load(Ordering::Relaxed);
-    if at >= transfer.file.bytes() {
+    let offset = transfer.sent.load(Ordering::Relaxed);
+    if offset >= transfer.file.bytes() {
         return None;
     }
-    let reading = transfer.file.clone();
-    let part = run_blocking(move || reading.read_at(at, SNAPSHOT_PART_BYTES)).await;
+
+    let file = transfer.file.clone();
+    let part = run_blocking(move || file.read_at(offset, SNAPSHOT_PART_BYTES)).await;
     let data: Bytes = match part {
         Ok(Ok(data)) => data.into(),
         Ok(Err(error)) => {
@@ -60,6 +61,7 @@ pub(super) async fn next_part(
         }
         Err(_) => return None,
     };
+
     transfer.sent.fetch_add(data.len() as u64, Ordering::Relaxed);
     Some((pb::SnapshotPart { part: Some(pb::snapshot_part::Part::Data(data)) }, transfer))
 }

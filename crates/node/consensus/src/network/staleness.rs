@@ -40,7 +40,9 @@ struct CommitHistory {
 impl CommitHistory {
     /// Removes the commit indexes that are applied now, and updates `fresh`.
     fn settle(&mut self, applied: u64) {
-        while let Some((_, at)) = self.open.front().copied().filter(|(committed, _)| *committed <= applied) {
+        while let Some((committed, at)) = self.open.front().copied()
+            && committed <= applied
+        {
             self.open.pop_front();
             self.fresh = self.fresh.max(Some(at));
         }
@@ -58,11 +60,13 @@ impl StalenessTracker {
         if committed < memory.highest {
             return;
         }
+
         memory.highest = committed;
         match memory.open.back_mut() {
             Some((last, since)) if at.since(*since) < SAME_TIME => *last = committed,
             _ => memory.open.push_back((committed, at)),
         }
+
         memory.settle(self.applied());
         if committed <= self.applied() {
             memory.fresh = memory.fresh.max(Some(at));

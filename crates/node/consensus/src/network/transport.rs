@@ -63,6 +63,7 @@ impl Transport {
         if cfg!(feature = "turmoil") {
             return Ok(Box::new(timeout(CONNECT_DEADLINE, TcpStream::connect(address)).await??));
         }
+
         let connector = self.0.as_ref().map(|(identity, mode, _)| Connector::of_machine(identity, *mode));
         let connector = connector
             .unwrap_or_default()
@@ -77,12 +78,14 @@ impl Transport {
         let Some((identity, mode, _)) = self.0.clone() else {
             return Ok(Accepted::without_key(Box::new(stream)));
         };
+
         let (stream, peer) = timeout(HANDSHAKE_DEADLINE, identity.accept(stream, None)).await??;
         if identity.has_certified(&peer, MachineRole::Master) {
             let key = peer.fingerprint();
             let distrusted = async move { identity.distrusts(&peer, MachineRole::Master).await }.boxed();
             return Ok(Accepted { stream, key, distrusted });
         }
+
         match mode {
             SecurityMode::Required => {
                 Err(io::Error::other("the peer has no certificate of a master of this cluster"))

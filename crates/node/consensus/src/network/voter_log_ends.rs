@@ -31,11 +31,13 @@ impl VoterLogEnds {
 
     /// Records that `node`, whose last log entry is `last`, has voted for this node in `term`.
     pub(crate) fn note(&self, node: u64, term: u64, last: Option<LogId>) {
-        let common = last.filter(|last| self.log.as_ref().is_some_and(|log| log.holds(last)));
-        match common {
-            Some(last) => self.ends.lock().insert(node, (term, last)),
-            None => self.ends.lock().remove(&node),
-        };
+        if let Some(last) = last
+            && self.log.as_ref().is_some_and(|log| log.holds(&last))
+        {
+            self.ends.lock().insert(node, (term, last));
+        } else {
+            self.ends.lock().remove(&node);
+        }
     }
 
     /// Returns true if [`answer`](Self::answer) may return an entry for `node`.
@@ -48,9 +50,13 @@ impl VoterLogEnds {
     pub(crate) fn answer(&self, node: u64, request: &AppendEntriesRequest<Types>) -> Option<LogId> {
         let last = request.entries.last()?.log_id;
         let (term, end) = *self.ends.lock().get(&node)?;
-        let is_before = request.prev_log_id.is_none_or(|previous| previous.index < end.index);
-        let known = request.vote.leader_id.term == term && is_before;
-        known.then_some(if last.index < end.index { last } else { end })
+
+        let starts_before_end = request.prev_log_id.is_none_or(|previous| previous.index < end.index);
+        if request.vote.leader_id.term != term || !starts_before_end {
+            return None;
+        }
+
+        Some(if last.index < end.index { last } else { end })
     }
 }
 

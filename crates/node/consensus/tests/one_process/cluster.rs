@@ -85,7 +85,9 @@ async fn a_leader_slows_down_for_slower_followers() {
     cluster.commit(0).await;
     let (leader, _) = cluster.leader().await;
     let followers = || cluster.nodes.iter().filter(|(id, _)| **id != leader).map(|(_, node)| node);
-    followers().for_each(|node| node.entry_ms.store(10, Ordering::Relaxed));
+    for node in followers() {
+        node.entry_ms.store(10, Ordering::Relaxed);
+    }
     let numbers: Vec<u64> = (0..600).collect();
     for number in &numbers[1..] {
         // The leader reacts to a lag of 100 ms. On a fast machine, it would commit hundreds of entries before that.
@@ -511,7 +513,9 @@ async fn a_new_leader_is_stale_until_it_has_applied_the_entries_of_its_predecess
     let (old, _) = cluster.leader().await;
     let set_followers = |cluster: &Cluster, entry_ms| {
         let followers = cluster.nodes.iter().filter(|(id, _)| **id != old);
-        followers.for_each(|(_, node)| node.entry_ms.store(entry_ms, Ordering::Relaxed));
+        for (_, node) in followers {
+            node.entry_ms.store(entry_ms, Ordering::Relaxed);
+        }
     };
     set_followers(&cluster, BLOCKED);
     cluster.commit(1).await;

@@ -28,7 +28,9 @@ fn others(leader: u64) -> [u64; 2] {
 }
 
 fn set(cluster: &Cluster, nodes: &[u64], fault: Fault) {
-    nodes.iter().for_each(|node| *cluster.faults[node].lock() = fault);
+    for node in nodes {
+        *cluster.faults[node].lock() = fault;
+    }
 }
 
 fn newest_term(cluster: &Cluster) -> u64 {

@@ -139,9 +139,13 @@ impl Scene<'_> {
 
     fn crash(&mut self, nodes: &[String]) -> Result<(), String> {
         self.record(&format!("{nodes:?} crash"));
-        nodes.iter().for_each(|node| self.sim.crash(node.as_str()));
+        for node in nodes {
+            self.sim.crash(node.as_str());
+        }
         self.pass(LASTS_MS)?;
-        nodes.iter().for_each(|node| self.sim.bounce(node.as_str()));
+        for node in nodes {
+            self.sim.bounce(node.as_str());
+        }
         Ok(())
     }
 
@@ -199,6 +203,8 @@ impl Scene<'_> {
 
 fn pairs(side: &[String], other: &[String], mut each: impl FnMut(&str, &str)) {
     for one in side {
-        other.iter().for_each(|another| each(one, another));
+        for another in other {
+            each(one, another);
+        }
     }
 }

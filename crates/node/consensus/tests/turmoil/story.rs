@@ -98,7 +98,9 @@ impl Story {
         let missed = known.done[..before].iter().find(|(place, number)| history.get(*place) != Some(number));
         let broken = missed.map(|missed| format!("a read at node {node} missed {missed:?}"));
         drop(known);
-        broken.into_iter().for_each(|broken| self.breaks(broken));
+        if let Some(broken) = broken {
+            self.breaks(broken);
+        }
     }
 
     pub(crate) fn breaks(&self, what: String) {

@@ -41,17 +41,25 @@ impl Runtime for CommandRuntime {
         if info.hostname.is_some() {
             return Some("not implemented: hostnames of containers without an image".to_owned());
         }
-        refusal_of_launcher(info, used).or_else(|| {
-            let paths = || info.volumes.iter().map(|volume| Path::new(&volume.container_path));
-            let is_nested = |path: &&Path| paths().any(|other| *path != other && path.starts_with(other));
-            let path = paths().find(is_nested)?.display();
-            Some(format!("container.volumes: {path} is in another volume, which needs an image"))
-        })
+
+        if let Some(refusal) = refusal_of_launcher(info, used) {
+            return Some(refusal);
+        }
+
+        let paths = || info.volumes.iter().map(|volume| Path::new(&volume.container_path));
+        for path in paths() {
+            if paths().any(|other| path != other && path.starts_with(other)) {
+                let path = path.display();
+                return Some(format!("container.volumes: {path} is in another volume, which needs an image"));
+            }
+        }
+        None
     }
 
     async fn start(&self, container: Arc<Container>, mut signals: Signals) -> io::Result<Started> {
         unless_killed(&mut signals, container.fetch()).await?;
         let watch = unless_killed(&mut signals, data::prepare(&container, Store::WorkDir, &[], &[])).await?;
+
         let command = CommandInfo { uris: Vec::new(), ..container.task.command.clone().unwrap_or_default() };
         let mut process = TaskProcess::start(&container, &mut signals, move |container, owner| {
             secret_files::write_and_link(container, owner)?;
@@ -59,6 +67,7 @@ impl Runtime for CommandRuntime {
         })
         .await?;
         record_process(&container, process.pid());
+
         let running = Running { pid: Some(process.pid()), ..Running::default() };
         let wait = Box::pin(async move {
             let ending = process.wait(&mut signals, TaskProcess::signal).await;
@@ -78,6 +87,7 @@ impl Runtime for CommandRuntime {
             let recorded = || ProcessId::noted(&container.run.meta().join(PROGRAM));
             let process =
                 || container.process.clone().or_else(recorded).ok_or_else(|| gone_error("the task"));
+
             let info = container.info_with_read_only_volumes()?;
             let user = container.user(None);
             container.program(command).beside(info.as_ref(), user.as_deref(), process)
@@ -90,9 +100,11 @@ impl Runtime for CommandRuntime {
 fn record_process(container: &Container, pid: i32) {
     let has_volumes =
         container.info_with_read_only_volumes().ok().flatten().is_some_and(|info| !info.volumes.is_empty());
-    if has_volumes
-        && container.kind == ContainerKind::Task
-        && let Ok(process) = ProcessId::of(pid)
+    if !has_volumes || container.kind != ContainerKind::Task {
+        return;
+    }
+
+    if let Ok(process) = ProcessId::of(pid)
         && let Err(error) = fs::write(container.run.meta().join(PROGRAM), process.to_string())
     {
         tracing::warn!(%error, "no commands can run next to the task");

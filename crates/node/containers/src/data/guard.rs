@@ -184,8 +184,8 @@ struct Layout {
 impl Layout {
     fn of(container: &Container, mounts: &[DataMount], anonymous: &[String], of_image: &[String]) -> Self {
         let Some(slot) = anonymous::slot(container) else { return Self::default() };
-        let volume_paths =
-            Vec::from_iter(anonymous.iter().chain(of_image).map(|path| anonymous::normalize(path)));
+        let volume_paths: Vec<_> =
+            anonymous.iter().chain(of_image).map(|path| anonymous::normalize(path)).collect();
         let mut held = BTreeMap::from([(slot.clone(), Vec::<(String, Source)>::new())]);
         for mount in mounts {
             let mut paths = container_paths(container, mount, anonymous);
@@ -267,7 +267,7 @@ async fn check_other_agents(
     container: &Container,
     mounts: &[DataMount],
 ) -> io::Result<()> {
-    let local = Vec::from_iter(mounts.iter().filter(|mount| mount.scope != Scope::Shared));
+    let local: Vec<_> = mounts.iter().filter(|mount| mount.scope != Scope::Shared).collect();
     if local.is_empty() {
         return Ok(());
     }
@@ -292,7 +292,7 @@ async fn check_other_agents(
 fn has_other_options(mount: &DataMount, content: &Content) -> bool {
     let Some(actual) = &content.options else { return false };
     let declared = mount.declared.driver_options.iter().flat_map(|options| &options.parameter);
-    let declared = HashMap::from_iter(declared.map(|option| (option.key.clone(), option.value.clone())));
+    let declared: HashMap<_, _> = declared.map(|option| (option.key.clone(), option.value.clone())).collect();
     let is_declared = mount.scope == Scope::Local || needs_docker(&mount.declared);
     is_declared && (declared != *actual || !matches!(mount.declared.driver(), "" | "local"))
 }

@@ -272,7 +272,7 @@ async fn a_volume_at_a_new_path_does_not_replace_the_data_until_that_is_accepted
     machine.write(&slot, &path).await;
     let container = Arc::new(machine.container(&[(LOCAL_LABEL, &slot)]));
     let start = async |paths: &[&str]| {
-        let paths = Vec::from_iter(paths.iter().map(ToString::to_string));
+        let paths: Vec<_> = paths.iter().map(ToString::to_string).collect();
         prepare(&container, Store::WorkDir, &paths, &[]).await.map(drop).map_err(|error| error.to_string())
     };
     assert_eq!(start(&["/data", "/logs"]).await, Ok(()));

@@ -238,7 +238,8 @@ async fn describe_with_size(mark: Mark, contents: Vec<Content>, deadline: Instan
 fn bytes(contents: &[Content], deadline: Instant) -> Option<u64> {
     let mut sum = 0;
     let existing = contents.iter().filter(|content| content.exists);
-    for path in BTreeSet::from_iter(existing.map(|content| content.path.as_ref())) {
+    let paths: BTreeSet<_> = existing.map(|content| content.path.as_ref()).collect();
+    for path in paths {
         let path = path?;
         let metadata = fs::metadata(path).ok()?;
         sum += if metadata.is_dir() { bytes_below(path, Some(deadline))? } else { metadata.len() };

@@ -71,7 +71,7 @@ impl SeedOwner {
 pub(crate) async fn fill(container: &Container, store: Store, owner: SeedOwner) -> io::Result<()> {
     let volumes = AgentVolumes::new(container.run.settings.clone());
     let mut free_bytes = UNPACKED_BYTES_MAX;
-    for (path, secret) in Vec::from_iter(files(&container.task)) {
+    for (path, secret) in files(&container.task).collect::<Vec<_>>() {
         let label = path_label(&container.task, ARCHIVE_LABEL_PREFIX, path);
         let Some(target) = label.filter(|target| !target.is_empty()) else { continue };
         let failed =

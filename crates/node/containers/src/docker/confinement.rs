@@ -49,19 +49,25 @@ impl Confinement {
         let Some(ids) = container.blocking(|container| team_ids(container, None)).await? else {
             return Ok(Self::None);
         };
+
         let docker = reach(&container.run.settings.docker_socket).await?;
         let engine = docker.info().await.map_err(|error| io::Error::other(describe(&error)))?;
         let confinement = Self::choose(&engine, ids, needs_user_namespace(&container.task))?;
-        let close = move |container: &Container| match confinement {
+
+        container.blocking(move |container| confinement.prepare_directories(container)).await?;
+        Ok(confinement)
+    }
+
+    /// Closes the sandbox, and records a user namespace for [`user_of_command`]. Blocking.
+    fn prepare_directories(self, container: &Container) -> io::Result<()> {
+        match self {
             Self::None => Ok(()),
             Self::TeamUser { group, .. } => close_sandbox(&container.sandbox, group),
             Self::UserNamespace { group, .. } => {
                 users::create_private(&container.run.meta().join(USER_NAMESPACE))?;
                 close_sandbox(&container.sandbox, group)
             }
-        };
-        container.blocking(close).await?;
-        Ok(confinement)
+        }
     }
 
     fn choose(engine: &SystemInfo, team_ids: (u32, u32), needs_namespace: bool) -> io::Result<Self> {
@@ -70,16 +76,18 @@ impl Confinement {
             let (user, group) = remapped_root(engine).ok_or_else(unknown)?;
             return Ok(Self::UserNamespace { user, group });
         }
+
         if needs_namespace {
             return Err(io::Error::other(
                 "a team's container with a named volume, `user` or `group_add` needs a Docker Engine with the setting \"userns-remap\"",
             ));
         }
+
         let (user, group) = team_ids;
         Ok(Self::TeamUser { user, group })
     }
 
-    /// Writes the files of the container, with owners that it knows. Blocking.
+    /// Writes the files to mount, with owners that exist inside the container. Blocking.
     pub(super) fn write_files(self, container: &Container) -> io::Result<Vec<SecretFile>> {
         match self {
             Self::None => secret_files::write_for_mounts(container, None),
@@ -118,17 +126,19 @@ impl Confinement {
                 )
             }
         };
+
         host.cap_add = Some(capabilities);
         host.cap_drop = Some(vec!["ALL".to_owned()]);
         host.security_opt = Some(vec!["no-new-privileges".to_owned()]);
     }
 }
 
-/// Returns the user for Docker of a further command in a running container. `None` means that of the container. Blocking.
+/// Returns the user for a `docker exec` of the command. `None` means the user of the container. Blocking.
 pub(super) fn user_of_command(container: &Container, command: &CommandInfo) -> io::Result<Option<String>> {
     if container.run.meta().join(USER_NAMESPACE).try_exists()? {
         return Ok(command.user.clone());
     }
+
     let ids = team_ids(container, Some(command))?;
     Ok(ids.map(|(user, group)| format!("{user}:{group}")).or_else(|| command.user.clone()))
 }
@@ -138,7 +148,10 @@ fn team_ids(container: &Container, command: Option<&CommandInfo>) -> io::Result<
     if !is_confined(&container.task) {
         return Ok(None);
     }
-    Ok(container.owner(command)?.map(|user| user.uid.as_raw()).map(|uid| (uid, FIRST_GROUP + uid % GROUPS)))
+
+    let Some(owner) = container.owner(command)? else { return Ok(None) };
+    let uid = owner.uid.as_raw();
+    Ok(Some((uid, FIRST_GROUP + uid % GROUPS)))
 }
 
 /// The API has these ids only in the name of the engine's directory, such as `/var/lib/docker/100000.100000`.
@@ -208,7 +221,9 @@ mod tests {
     /// Returns the user, the user namespace, the added and dropped capabilities, and the security options.
     fn applied(confinement: Confinement, given: &[(&str, &str)]) -> [String; 5] {
         let mut request = ContainerCreateBody::default();
-        given.iter().for_each(|(key, value)| parameters::apply(&mut request, key, value).unwrap());
+        for (key, value) in given {
+            parameters::apply(&mut request, key, value).unwrap();
+        }
         confinement.apply(&mut request);
         let host = request.host_config.unwrap();
         let joined = |list: Option<Vec<String>>| list.unwrap_or_default().join(" ");

@@ -1,4 +1,4 @@
-//! A container from its creation to its removal.
+//! Creates, starts, signals and removes one container, while the daemon may hang or restart.
 
 use std::{pin::pin, time::Duration};
 
@@ -21,9 +21,9 @@ use tokio::{
 use super::{
     ANSWER_WITHIN, PAUSE, PAUSE_MAX, describe,
     end::{ContainerEnd, ENGINE_SILENT},
-    facts, is_missing, is_running, log_limit,
+    is_missing, is_running, log_limit,
     output::Attached,
-    parse_signal,
+    parse_signal, running_info,
 };
 use crate::{
     cgroup::{Cgroup, DOCKER_SLICE},
@@ -50,14 +50,16 @@ impl DockerContainer {
     /// Creates the container. Returns its output.
     pub(super) async fn create(&self, mut request: ContainerCreateBody) -> Result<Attached, Error> {
         self.create_in_group(&mut request).await?;
+
         // The daemon shows its default options for logs only in a container, and cannot change them there.
-        let found = self.docker.inspect_container(&self.name, None).await?;
-        if let Some(log) = found.host_config.and_then(|host| host.log_config).and_then(log_limit::add) {
+        let inspected = self.docker.inspect_container(&self.name, None).await?;
+        if let Some(log) = inspected.host_config.and_then(|host| host.log_config).and_then(log_limit::add) {
             let options = RemoveContainerOptionsBuilder::new().v(true).build();
             self.docker.remove_container(&self.name, Some(options)).await?;
             request.host_config.get_or_insert_default().log_config = Some(log);
             self.create_in_group(&mut request).await?;
         }
+
         self.attach().await
     }
 
@@ -65,6 +67,7 @@ impl DockerContainer {
     async fn create_in_group(&self, request: &mut ContainerCreateBody) -> Result<(), Error> {
         let options = CreateContainerOptionsBuilder::new().name(&self.name).build();
         let created = self.docker.create_container(Some(options.clone()), request.clone()).await;
+
         let is_slice_wanted = matches!(
             &created,
             Err(Error::DockerResponseServerError { message, .. }) if message.contains("cgroup-parent")
@@ -82,30 +85,32 @@ impl DockerContainer {
     /// Starts the created container. Returns its state.
     pub(super) async fn start(&self) -> Result<ContainerInspectResponse, Error> {
         self.docker.start_container(&self.name, None).await?;
-        let found = self.docker.inspect_container(&self.name, None).await?;
-        let host = found.host_config.as_ref();
+        let inspected = self.docker.inspect_container(&self.name, None).await?;
+
+        let host = inspected.host_config.as_ref();
         let shares = host.and_then(|host| host.cgroup_parent.as_deref().zip(host.cpu_shares));
         if let Some((DOCKER_SLICE, shares)) = shares
-            && let Some(group) = facts(&found).pid.and_then(Cgroup::of_process)
+            && let Some(group) = running_info(&inspected).pid.and_then(Cgroup::of_process)
             && let Err(error) = group.set_docker_shares(shares)
         {
             tracing::warn!(container = %self.name, %error, "cannot set the part of a container in the CPU time");
         }
-        Ok(found)
+
+        Ok(inspected)
     }
 
     /// Copies the output of a started container, and passes on signals, until the container has ended. `status_within` is the
     /// result of [`super::end::TaskKind::status_within`].
     pub(super) async fn finish(
         &self,
-        found: &ContainerInspectResponse,
+        inspected: &ContainerInspectResponse,
         attached: Attached,
         outputs: [OutputFile; 2],
         signals: &mut mpsc::Receiver<Signal>,
         status_within: Duration,
     ) -> ContainerEnd {
         let mut copy = pin!(self.copy_output(attached, outputs));
-        let mut watch = pin!(self.watch(found, signals, status_within));
+        let mut watch = pin!(self.watch(inspected, signals, status_within));
         tokio::select! {
             () = &mut copy => watch.await,
             end = &mut watch => {
@@ -124,14 +129,15 @@ impl DockerContainer {
     /// stays silent. A silent daemon alone is no end.
     async fn watch(
         &self,
-        found: &ContainerInspectResponse,
+        inspected: &ContainerInspectResponse,
         signals: &mut mpsc::Receiver<Signal>,
         mut status_within: Duration,
     ) -> ContainerEnd {
-        let stop = found.config.as_ref().and_then(|config| config.stop_signal.as_deref());
-        let first = first_process(found);
-        let signalled = first.clone().filter(may_signal);
-        let mut end = pin!(self.ended(found));
+        let stop_signal = inspected.config.as_ref().and_then(|config| config.stop_signal.as_deref());
+        let first = first_process(inspected);
+        let signal_target = first.clone().filter(may_signal);
+        let mut end = pin!(self.ended(inspected));
+
         let mut ended_at: Option<Instant> = None;
         let mut sending = None;
         loop {
@@ -140,9 +146,9 @@ impl DockerContainer {
                 end = &mut end => return end,
                 Some(signal) = signals.recv() => {
                     status_within = status_within.min(ANSWER_WITHIN);
-                    let name = if signal == Signal::KILL { "SIGKILL" } else { stop.unwrap_or(STOP_SIGNAL) };
+                    let name = if signal == Signal::KILL { "SIGKILL" } else { stop_signal.unwrap_or(STOP_SIGNAL) };
                     // An earlier signal may still wait for the daemon.
-                    sending = Some(self.signal(name, signalled.as_ref()).boxed());
+                    sending = Some(self.signal(name, signal_target.as_ref()).boxed());
                 }
                 () = async { if let Some(sending) = &mut sending { sending.await } }, if sending.is_some() => {
                     sending = None;
@@ -161,6 +167,7 @@ impl DockerContainer {
         let Some((first, signal)) = first.cloned().zip(parse_signal(name)) else {
             return self.signal_through_daemon(name).await;
         };
+
         let deliver = async move {
             if let Some(shell) = InitShell::find(&first, signal) {
                 return shell.terminate(signal).await;
@@ -179,7 +186,7 @@ impl DockerContainer {
             self.docker.kill_container(&self.name, Some(options.clone())).await
         };
         // Fails if the container has ended.
-        let _ = persist(send).await;
+        let _ = retry_until_answered(send).await;
     }
 
     /// Lets the processes continue, because frozen ones do not act on signals.
@@ -194,12 +201,13 @@ impl DockerContainer {
         loop {
             match self.docker.inspect_container(&self.name, None).await {
                 Err(error) if !is_missing(&error) => {
-                    if !std::mem::replace(&mut has_warned, true) {
+                    if !has_warned {
+                        has_warned = true;
                         tracing::warn!(container = %self.name, %error, "cannot inspect a Docker container; trying again");
                     }
                     tokio::time::sleep(INSPECT_PAUSE).await;
                 }
-                found => return found.ok(),
+                inspected => return inspected.ok(),
             }
         }
     }
@@ -209,13 +217,16 @@ impl DockerContainer {
         let options = RemoveContainerOptionsBuilder::new().force(true).v(true).build();
         let mut tries = 0;
         loop {
-            let removed = persist(|| self.docker.remove_container(&self.name, Some(options.clone()))).await;
+            let removed =
+                retry_until_answered(|| self.docker.remove_container(&self.name, Some(options.clone())))
+                    .await;
             let Err(error) = removed else { return RemovalResult::Removed };
             if is_missing(&error) {
                 return RemovalResult::Missing;
             }
+
             tries += 1;
-            if tries > REMOVE_TRIES && !self.inspect().await.is_some_and(|found| is_running(&found)) {
+            if tries > REMOVE_TRIES && !self.inspect().await.is_some_and(|inspected| is_running(&inspected)) {
                 tracing::error!(container = %self.name, %error, "an ended Docker container cannot be removed");
                 return RemovalResult::Failed;
             }
@@ -236,7 +247,7 @@ pub(super) enum RemovalResult {
 }
 
 /// Repeats a request until the daemon answers.
-async fn persist<T, F>(request: impl Fn() -> F) -> Result<T, Error>
+async fn retry_until_answered<T, F>(request: impl Fn() -> F) -> Result<T, Error>
 where
     F: Future<Output = Result<T, Error>>,
 {
@@ -254,11 +265,11 @@ where
 
 /// The first process of a container. `None` if it runs on another machine, or if the agent runs in a container itself and does
 /// not see it. There, the daemon's number belongs to another process, whose control group does not have the container's id.
-pub(super) fn first_process(found: &ContainerInspectResponse) -> Option<ProcessId> {
+pub(super) fn first_process(inspected: &ContainerInspectResponse) -> Option<ProcessId> {
     // The identity is read first. If the number is reused after that, the control group does not match.
-    let process = ProcessId::of(facts(found).pid?).ok()?;
+    let process = ProcessId::of(running_info(inspected).pid?).ok()?;
     let groups = std::fs::read_to_string(format!("/proc/{}/cgroup", process.pid)).ok()?;
-    groups.contains(found.id.as_deref()?).then_some(process)
+    if groups.contains(inspected.id.as_deref()?) { Some(process) } else { None }
 }
 
 /// Returns true if this process has the permission to send signals to another one.
@@ -277,9 +288,10 @@ async fn process_ended(process: Option<&ProcessId>) {
 /// Sends a signal to the first process of a container. If that process does not handle the signal, the kernel does not deliver it,
 /// and all others get it. Blocking.
 pub(super) fn signal_processes(first: &ProcessId, signal: Signal) {
-    if !first.read_state().is_ok_and(|read_state| read_state == ProcessState::Runs) {
+    if !first.read_state().is_ok_and(|state| state == ProcessState::Runs) {
         return;
     }
+
     let Ok(is_handled) = handles(first.pid, signal) else { return };
     if is_handled && signal != Signal::KILL {
         send(first.pid, signal);

@@ -15,6 +15,7 @@ use super::{ANSWER_WITHIN, probe};
 pub(super) async fn free_part(socket: &Path) -> io::Result<Option<f64>> {
     let settings = probe::settings(socket).await.map_err(io::Error::other)?;
     let Some(directory) = settings.and_then(|settings| settings.data_root) else { return Ok(None) };
+
     let disk = timeout(ANSWER_WITHIN, spawn_blocking(move || statvfs(directory))).await??;
     Ok(disk.ok().as_ref().map(free_part_of))
 }

@@ -26,7 +26,7 @@ const SERVICE_STATUS_WITHIN: Duration = Duration::from_secs(5);
 /// Maximum time for the daemon to report the exit status of any other task. That status is the task's result, so the task waits
 /// for a daemon that restarts.
 const RESULT_WITHIN: Duration = Duration::from_secs(60);
-/// Maximum time for the question about the cause of an exit. Without an answer, the exit status counts.
+/// Timeout of the request for the cause of an exit. Without an answer, the exit status counts.
 const CAUSE_WITHIN: Duration = Duration::from_secs(5);
 const MB: u64 = 1_048_576;
 
@@ -38,7 +38,7 @@ const ENGINE_ABSENT: &str = "while the Docker Engine of its agent was not runnin
 const RESTARTED: &str = "because it was restarted in the Docker Engine";
 const SIGNALLED: &str = "because it was stopped through the Docker Engine";
 
-/// The use of a container's exit status.
+/// The kind of a task, which decides how the exit status of its container is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TaskKind {
     /// An instance of a stack's service. The status 0 may keep it from starting again.
@@ -112,11 +112,11 @@ impl DockerContainer {
 
     /// Waits until the daemon reports the end of the container. `started` is its state after the start.
     pub(super) async fn ended(&self, started: &ContainerInspectResponse) -> ContainerEnd {
-        let start_time = |found: &ContainerInspectResponse| found.state.as_ref()?.started_at.clone();
+        let start_time = |inspected: &ContainerInspectResponse| inspected.state.as_ref()?.started_at.clone();
         loop {
             let result = self.wait().await;
-            let found = match self.docker.inspect_container(&self.name, None).await {
-                Ok(found) => Some(found),
+            let inspected = match self.docker.inspect_container(&self.name, None).await {
+                Ok(inspected) => Some(inspected),
                 Err(Error::DockerResponseServerError { .. } | Error::RequestTimeoutError) => {
                     self.inspect().await
                 }
@@ -125,27 +125,32 @@ impl DockerContainer {
                 Err(_) if result == WaitResult::Exited => return ContainerEnd::Lost(ENGINE_STOPPED),
                 Err(_) => self.inspect().await,
             };
-            match &found {
-                Some(found) if start_time(found) != start_time(started) => {
+
+            match &inspected {
+                Some(inspected) if start_time(inspected) != start_time(started) => {
                     return ContainerEnd::Lost(RESTARTED);
                 }
-                Some(found) if is_running(found) => {}
+                Some(inspected) if is_running(inspected) => {}
                 _ => {
-                    let circumstances = (result == WaitResult::Interrupted).then_some(ENGINE_ABSENT);
-                    return ContainerEnd::Reported(Ending { circumstances, ..ending(found.as_ref()) });
+                    let circumstances =
+                        if result == WaitResult::Interrupted { Some(ENGINE_ABSENT) } else { None };
+                    return ContainerEnd::Reported(Ending { circumstances, ..ending(inspected.as_ref()) });
                 }
             }
         }
     }
 
-    /// Drops the status 0 of an instance that was told to stop. PostgreSQL exits with it, and has not completed any work.
+    /// Drops the exit status 0 of an instance that was stopped. A stopped PostgreSQL, for example, exits with
+    /// 0 although it has not completed any work.
     pub(super) async fn without_false_success(&self, end: ContainerEnd, kind: TaskKind) -> ContainerEnd {
         let ContainerEnd::Reported(ending) = end else { return end };
         if kind == TaskKind::Other || ending.exit != Some(CommandExit::Exited(0)) {
             return end;
         }
+
         let cause = if kind == TaskKind::Service && ending.circumstances == Some(ENGINE_ABSENT) {
-            // A daemon that has ended knows no signals. A needless restart is better than a database that stays down.
+            // A restarted daemon has lost its `kill` events. A needless restart is better than a database
+            // that stays down.
             ENGINE_ABSENT
         } else if self.was_signalled().await {
             SIGNALLED
@@ -162,22 +167,22 @@ impl DockerContainer {
         let until = format!("{}.{:09}", now.as_secs(), now.subsec_nanos());
         let filters = HashMap::from([("container", vec![self.name.as_str()]), ("event", vec!["kill"])]);
         let options = EventsOptionsBuilder::new().since("1").until(&until).filters(&filters).build();
+
         let mut events = pin!(self.docker.events(Some(options)));
         matches!(timeout(CAUSE_WITHIN, events.next()).await, Ok(Some(Ok(_))))
     }
 }
 
-/// The exit status of a container. `found` is `None` if it does not exist any more.
-fn ending(found: Option<&ContainerInspectResponse>) -> Ending {
-    let state = found.and_then(|found| found.state.as_ref());
+/// The exit status of a container. `inspected` is `None` if it does not exist any more.
+fn ending(inspected: Option<&ContainerInspectResponse>) -> Ending {
+    let state = inspected.and_then(|inspected| inspected.state.as_ref());
     let exit = state.and_then(|state| state.exit_code).and_then(|status| i32::try_from(status).ok());
-    // Docker also sets this if the program has continued without the process that was killed.
-    let was_killed = exit != Some(0) && state.and_then(|state| state.oom_killed).unwrap_or(false);
-    let limit = found.and_then(|found| found.host_config.as_ref()?.memory);
-    let limit = limit.and_then(|bytes| u64::try_from(bytes).ok()).map(|bytes| bytes / MB);
-    Ending {
-        exit: exit.map(CommandExit::Exited),
-        exceeded_memory_mb: limit.filter(|_| was_killed).map(|limit| (limit, limit)),
-        circumstances: None,
-    }
+
+    // Docker also sets `oom_killed` if the program has continued without the process that was killed.
+    let was_oom_killed = exit != Some(0) && state.and_then(|state| state.oom_killed).unwrap_or(false);
+    let limit_bytes = inspected.and_then(|inspected| inspected.host_config.as_ref()?.memory);
+    let limit_mb = limit_bytes.and_then(|bytes| u64::try_from(bytes).ok()).map(|bytes| bytes / MB);
+    let exceeded_memory_mb = if was_oom_killed { limit_mb.map(|limit| (limit, limit)) } else { None };
+
+    Ending { exit: exit.map(CommandExit::Exited), exceeded_memory_mb, circumstances: None }
 }

@@ -1,4 +1,4 @@
-//! Runs further commands in running containers.
+//! Runs checks and interactive sessions in a running container, like `docker exec`.
 
 use std::{io, os::unix::process::ExitStatusExt, process::ExitStatus, time::Duration};
 
@@ -9,6 +9,7 @@ use bollard::{
     errors::Error,
     exec::{CreateExecOptions, ResizeExecOptions, StartExecOptions, StartExecResults},
 };
+use bytes::Bytes;
 use futures::{StreamExt, stream};
 use mesarch_proto::mesos::v1::{CommandInfo, tty_info::WindowSize};
 use mesarch_types::backoff::ExponentialDelay;
@@ -24,8 +25,8 @@ use crate::{
     process::{TaskProcesses, read_text, signal_tree},
 };
 
-/// First and longest pause before the next question for the exit status. The daemon learns it shortly after the end of the
-/// output, unless the command has closed its output before.
+/// First and longest pause between two polls of the exit status. The daemon learns the status shortly after
+/// the end of the output, unless the command has closed its output before.
 const STATUS_PAUSE: Duration = Duration::from_millis(20);
 const STATUS_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Exit status that the daemon reports after SIGKILL.
@@ -51,18 +52,20 @@ pub(super) async fn create(
         // The first argument is the name of the program, as for processes. Checks have the form of the task's command.
         command.arguments.remove(0);
     }
+
     let options = CreateExecOptions {
         cmd: Some(request::words(&command).map_err(|error| ExecError::Failed(io::Error::other(error)))?),
         env: Some(request::variables(&command)),
-        user: command.user.filter(|_| is_session),
+        user: if is_session { command.user } else { None },
         attach_stdin: Some(is_session),
         attach_stdout: Some(true),
         attach_stderr: Some(true),
         tty: Some(matches!(mode, ExecMode::Terminal(_))),
         ..Default::default()
     };
-    let docker = connect(&run.settings.docker_socket).map_err(failed)?;
-    let id = docker.create_exec(&name(run), options).await.map_err(not_created)?.id;
+
+    let docker = connect(&run.settings.docker_socket).map_err(io_error)?;
+    let id = docker.create_exec(&name(run), options).await.map_err(creation_error)?.id;
     Ok(Box::new(DockerExec { docker, id, mode, output_ended: CancellationToken::new() }))
 }
 
@@ -70,15 +73,22 @@ fn exit_status(code: i64) -> Option<ExitStatus> {
     Some(ExitStatus::from_raw(i32::try_from(code).ok()? << 8))
 }
 
-fn failed(error: Error) -> io::Error {
+fn split_chunk(chunk: LogOutput) -> (OutputStream, Bytes) {
+    match chunk {
+        LogOutput::StdErr { message } => (OutputStream::Stderr, message),
+        other => (OutputStream::Stdout, other.into_bytes()),
+    }
+}
+
+fn io_error(error: Error) -> io::Error {
     io::Error::other(describe(&error))
 }
 
 /// The daemon answers with a conflict if the container is paused or does not run.
-fn not_created(error: Error) -> ExecError {
+fn creation_error(error: Error) -> ExecError {
     match error {
-        Error::DockerResponseServerError { status_code: 409, .. } => ExecError::Failed(failed(error)),
-        _ => ExecError::NotRun(failed(error)),
+        Error::DockerResponseServerError { status_code: 409, .. } => ExecError::Failed(io_error(error)),
+        _ => ExecError::NotRun(io_error(error)),
     }
 }
 
@@ -88,18 +98,18 @@ impl Exec for DockerExec {
         let terminal = if let ExecMode::Terminal(info) = &self.mode { Some(info) } else { None };
         let start = StartExecOptions { tty: terminal.is_some(), ..Default::default() };
         let StartExecResults::Attached { output, input } =
-            self.docker.start_exec(&self.id, Some(start)).await.map_err(failed)?
+            self.docker.start_exec(&self.id, Some(start)).await.map_err(io_error)?
         else {
             return Err(io::Error::other("the Docker Engine has not attached the command").into());
         };
-        let chunk = |chunk: LogOutput| match chunk {
-            LogOutput::StdErr { message } => (OutputStream::Stderr, message),
-            other => (OutputStream::Stdout, other.into_bytes()),
-        };
+
+        // The stream owns the guard, so `output_ended` is cancelled when the stream ends or is dropped.
         let state = (output, self.output_ended.clone().drop_guard());
         let output = stream::unfold(state, move |(mut output, guard)| async move {
-            Some((chunk(output.next().await?.ok()?), (output, guard)))
+            let chunk = output.next().await?.ok()?;
+            Some((split_chunk(chunk), (output, guard)))
         });
+
         if let Some(size) = terminal.and_then(|info| info.window_size) {
             // Fails if the command has already ended.
             let _ = self.resize()(size).await;
@@ -109,11 +119,12 @@ impl Exec for DockerExec {
 
     async fn wait(&mut self) -> io::Result<ExitStatus> {
         self.output_ended.cancelled().await;
+
         let mut pauses = ExponentialDelay::new(STATUS_PAUSE, STATUS_PAUSE_MAX);
         loop {
-            let found = self.docker.inspect_exec(&self.id).await.map_err(failed)?;
-            if found.running != Some(true) {
-                let status = found.exit_code.and_then(exit_status);
+            let inspected = self.docker.inspect_exec(&self.id).await.map_err(io_error)?;
+            if inspected.running != Some(true) {
+                let status = inspected.exit_code.and_then(exit_status);
                 return status.ok_or_else(|| io::Error::other("the exit status of the command is unknown"));
             }
             tokio::time::sleep(pauses.next_delay()).await;
@@ -125,10 +136,13 @@ impl Exec for DockerExec {
         loop {
             match self.docker.inspect_exec(&self.id).await {
                 // A command that has not started has no exit status.
-                Ok(found) if found.exit_code.is_some() => {
-                    return Ok(found.exit_code.filter(|code| *code != STATUS_KILLED).and_then(exit_status));
+                Ok(inspected) if inspected.exit_code.is_some() => {
+                    return Ok(inspected
+                        .exit_code
+                        .filter(|code| *code != STATUS_KILLED)
+                        .and_then(exit_status));
                 }
-                Err(error) if is_missing(&error) => return Err(failed(error)),
+                Err(error) if is_missing(&error) => return Err(io_error(error)),
                 _ => self.signal(Signal::KILL).await,
             }
             tokio::time::sleep(pauses.next_delay()).await;
@@ -137,13 +151,18 @@ impl Exec for DockerExec {
 
     async fn signal(&mut self, signal: Signal) {
         // The daemon has no request for this.
-        let Ok(found) = self.docker.inspect_exec(&self.id).await else { return };
-        let pid = found.pid.and_then(|pid| i32::try_from(pid).ok()).filter(|pid| *pid > 0);
-        let Some(pid) = pid.filter(|_| found.running == Some(true)) else { return };
+        let Ok(inspected) = self.docker.inspect_exec(&self.id).await else { return };
+        let pid = inspected.pid.and_then(|pid| i32::try_from(pid).ok()).filter(|pid| *pid > 0);
+        let Some(pid) = pid else { return };
+        if inspected.running != Some(true) {
+            return;
+        }
+
         let is_allowed = Pid::from_raw(pid).map(test_kill_process) != Some(Err(Errno::PERM));
-        match (is_allowed, &found.container_id) {
-            (false, Some(container)) => self.signal_inside(container, pid, signal).await,
-            _ => signal_tree(Some(pid), TaskProcesses::Group(pid), signal),
+        if !is_allowed && let Some(container) = &inspected.container_id {
+            self.signal_inside(container, pid, signal).await;
+        } else {
+            signal_tree(Some(pid), TaskProcesses::Group(pid), signal);
         }
     }
 }
@@ -155,6 +174,7 @@ impl DockerExec {
         // The last id is the one in the innermost namespace.
         let ids = status.lines().find_map(|line| line.strip_prefix("NSpid:"));
         let Some(id) = ids.and_then(|ids| ids.split_whitespace().last()) else { return };
+
         let line = format!("kill -{} -{id}", signal.as_raw());
         let words = ["/bin/sh", "-c", &line].map(str::to_owned).to_vec();
         let options = CreateExecOptions { cmd: Some(words), ..Default::default() };
@@ -173,7 +193,7 @@ impl DockerExec {
             let size = ResizeExecOptions { height: characters(size.rows), width: characters(size.columns) };
             let docker = docker.clone();
             let id = id.clone();
-            Box::pin(async move { docker.resize_exec(&id, size).await.map_err(failed) })
+            Box::pin(async move { docker.resize_exec(&id, size).await.map_err(io_error) })
         })
     }
 }

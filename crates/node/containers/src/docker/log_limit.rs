@@ -14,6 +14,7 @@ pub(super) fn add(mut log: HostConfigLogConfig) -> Option<HostConfigLogConfig> {
     if log.typ.as_deref() != Some(JSON_FILE) || options.contains_key("max-size") {
         return None;
     }
+
     options.insert("max-size".to_owned(), FILE_SIZE_MAX.to_owned());
     options.entry("max-file".to_owned()).or_insert_with(|| FILES_MAX.to_owned());
     Some(log)

@@ -32,7 +32,6 @@ use std::{
 
 use async_trait::async_trait;
 use bollard::{Docker, errors::Error, models::ContainerInspectResponse};
-use futures::future::OptionFuture;
 use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo, TaskInfo, container_info};
 use rustix::process::Signal;
 use tokio::time::timeout;
@@ -112,6 +111,7 @@ impl Runtime for DockerRuntime {
         let settings = &container.run.settings;
         let info = container.task.container.as_ref().and_then(|info| info.docker.as_ref());
         let info = info.ok_or(io::ErrorKind::InvalidInput)?;
+
         // An engine that is down says nothing about the image.
         let Ok(docker) = reach(&settings.docker_socket).await else { return Ok(()) };
         let images = DockerImages::new(docker, settings);
@@ -121,24 +121,31 @@ impl Runtime for DockerRuntime {
 
     async fn start(&self, container: Arc<Container>, mut signals: Signals) -> io::Result<Started> {
         // These are opened before anything of the framework can change the sandbox.
-        let opened = container.blocking(|container| container.outputs(container.owner(None)?.as_ref()));
-        let outputs = unless_killed(&mut signals, opened).await?;
+        let open_outputs = container.blocking(|container| container.outputs(container.owner(None)?.as_ref()));
+        let outputs = unless_killed(&mut signals, open_outputs).await?;
         let confinement = unless_killed(&mut signals, Confinement::prepare(&container)).await?;
         unless_killed(&mut signals, container.fetch()).await?;
         unless_killed(&mut signals, container.blocking(create_sandbox_volumes)).await?;
+
         let files = container.blocking(move |container| confinement.write_files(container));
         let run = &container.run;
         let member = names::Member::of(&container).await;
-        let nameservers =
-            async { OptionFuture::from(member.as_ref().map(names::Member::nameservers)).await.transpose() };
+        let nameservers = async {
+            match &member {
+                Some(member) => member.nameservers().await,
+                None => Ok(Vec::new()),
+            }
+        };
+
         let missing_files =
             request::missing_time_zone_files(&container.task, |path| Path::new(path).exists());
         for path in &missing_files {
             tracing::warn!(%path, "the agent lacks this file, so the container gets no mount for it; set TZ instead");
         }
+
         let options = ContainerOptions {
             missing_files,
-            nameservers: unless_killed(&mut signals, nameservers).await?.unwrap_or_default(),
+            nameservers: unless_killed(&mut signals, nameservers).await?,
             name: name(run),
             confinement,
             sandbox: container.directory(),
@@ -149,12 +156,14 @@ impl Runtime for DockerRuntime {
             unused: run.meta().join(UNUSED),
             first_process: run.meta().join(FIRST_PROCESS),
         };
+
         let started = start(&container, options, outputs, signals).await?;
-        if let Some(Err(error)) =
-            started.running.pid.map(|pid| fs::write(run.meta().join(PID), pid.to_string()))
+        if let Some(pid) = started.running.pid
+            && let Err(error) = fs::write(run.meta().join(PID), pid.to_string())
         {
             tracing::warn!(%error, "the agent cannot measure the resources that the container uses");
         }
+
         Ok(match member {
             Some(member) => member.register(started),
             None => started,
@@ -241,16 +250,20 @@ fn create_sandbox_volumes(container: &Container) -> io::Result<()> {
     if info.docker.as_ref().is_some_and(|docker| docker.volume_driver.is_some()) {
         return Ok(());
     }
+
     let directory = container.directory();
     let owner = container.owner(None)?;
     let persistent = container.resolve_volumes()?;
     let sandbox =
         Sandbox { directory: &directory, parent: None, owner: owner.as_ref(), link_targets: &persistent };
+
     let paths = info.volumes.iter().filter_map(|volume| volume.host_path.as_deref());
-    paths.filter(|path| !path.starts_with('/')).try_for_each(|path| {
-        let failed = |error| io::Error::other(format!("cannot mount the volume {path:?}: {error}"));
-        sandbox.create_directory(path).map_err(failed)
-    })
+    for path in paths.filter(|path| !path.starts_with('/')) {
+        sandbox
+            .create_directory(path)
+            .map_err(|error| io::Error::other(format!("cannot mount the volume {path:?}: {error}")))?;
+    }
+    Ok(())
 }
 
 /// Name of the container for a run.
@@ -275,30 +288,38 @@ async fn start(
     let task = &description.task;
     let mut request = request::create(task, &options).map_err(io::Error::other)?;
     let failed = |error: Error| io::Error::other(describe(&error));
-    let pull = task.container.as_ref().and_then(|container| container.docker.as_ref());
-    let pull = pull.is_some_and(|docker| docker.force_pull_image());
+
+    let docker_info = task.container.as_ref().and_then(|container| container.docker.as_ref());
+    let must_pull = docker_info.is_some_and(|info| info.force_pull_image());
     let image = request.image.clone().unwrap_or_default();
     let docker = unless_killed(&mut signals, reach(&settings.docker_socket)).await?;
     let images = DockerImages::new(docker.clone(), settings);
-    let provided = unless_killed(&mut signals, images.provide(description, &image, pull)).await;
-    let (inspected, image_lock) = provided.map_err(|error| with_advice(error, description, &image))?;
+    let provided = unless_killed(&mut signals, images.provide(description, &image, must_pull)).await;
+    let (image_info, image_lock) = provided.map_err(|error| with_advice(error, description, &image))?;
     if description.is_of_team() {
         // Another pull could move the name to an image that the team may not read.
-        request.image = inspected.id.clone();
-        let of_image = inspected.config.iter().flat_map(|config| config.labels.iter().flatten());
-        request::blank_compose_labels(&mut request, of_image.map(|(key, _)| key));
+        request.image = image_info.id.clone();
+        let image_labels = image_info.config.iter().flat_map(|config| config.labels.iter().flatten());
+        request::blank_compose_labels(&mut request, image_labels.map(|(key, _)| key));
     }
+
     volumes::add_agent_label(&mut request, description);
-    let of_image = inspected.config.as_ref().and_then(|config| config.volumes.clone()).unwrap_or_default();
-    let anonymous_volumes = volumes::add_anonymous(&mut request, description, &of_image);
-    let watch =
-        unless_killed(&mut signals, data::prepare(description, Store::Docker, &anonymous_volumes, &of_image))
-            .await?;
-    let user = request.user.clone().or_else(|| inspected.config.as_ref()?.user.clone()).unwrap_or_default();
+    let image_volumes =
+        image_info.config.as_ref().and_then(|config| config.volumes.clone()).unwrap_or_default();
+    let anonymous_volumes = volumes::add_anonymous(&mut request, description, &image_volumes);
+    let data_watch = unless_killed(
+        &mut signals,
+        data::prepare(description, Store::Docker, &anonymous_volumes, &image_volumes),
+    )
+    .await?;
+
+    let user = request.user.clone().or_else(|| image_info.config.as_ref()?.user.clone()).unwrap_or_default();
     let owner = SeedOwner::of_docker(&user, options.confinement.root());
     unless_killed(&mut signals, seed::fill(description, Store::Docker, owner)).await?;
+
     let connected = network::apply(&docker, &mut request, &options.name, task, settings);
     let private_network = unless_killed(&mut signals, connected).await?;
+
     let container = DockerContainer { docker, name: options.name.clone() };
     // The daemon continues to create the container if this request is cancelled, and even if this process ends.
     options.record_unused()?;
@@ -309,39 +330,46 @@ async fn start(
     let attached = created.map_err(failed)?;
     // From here on, the container protects its image.
     drop(image_lock);
+
     let started = unless_killed(&mut signals, async { container.start().await.map_err(failed) }).await;
-    let found = match started {
-        Ok(found) => found,
+    let inspected = match started {
+        Ok(inspected) => inspected,
         Err(error) => {
             // It may have started.
             discard(&container, private_network.as_deref(), &options, &mut signals).await;
             return Err(error);
         }
     };
-    if let Some(first) = first_process(&found).filter(may_signal) {
+
+    if let Some(first) = first_process(&inspected).filter(may_signal) {
         // Without the file, the agent needs the daemon to end the container of a lost executor.
         let _ = fs::write(&options.first_process, first.to_string());
     }
     options.forget_unused();
+
     // Another pull may have moved the tag meanwhile.
-    let digests = inspected.repo_digests.filter(|_| inspected.id == found.image);
+    let digests = if image_info.id == inspected.image { image_info.repo_digests } else { None };
     let image_digest = digest(&image, &digests.unwrap_or_default());
-    let check = inspected.config.and_then(|config| config.healthcheck);
+    let check = image_info.config.and_then(|config| config.healthcheck);
     let image_check = check.and_then(|check| ImageCheck::new(&check, Arguments::AfterProgram)).map(Box::new);
-    let running = Running { image_digest, anonymous_volumes, image_check, ..facts(&found) };
+    let running = Running { image_digest, anonymous_volumes, image_check, ..running_info(&inspected) };
+
     let kind = TaskKind::of(task);
     let wait = Box::pin(async move {
-        let end = container.finish(&found, attached, outputs, &mut signals, kind.status_within()).await;
+        let end = container.finish(&inspected, attached, outputs, &mut signals, kind.status_within()).await;
         let end = container.without_false_success(end, kind).await;
-        if matches!(end, ContainerEnd::Lost(_)) || timeout(REMOVE_WITHIN, container.remove()).await.is_err() {
-            options.record_unused().unwrap_or_else(|error| {
+
+        let is_left_to_agent = match end {
+            ContainerEnd::Lost(_) => true,
+            ContainerEnd::Reported(_) => timeout(REMOVE_WITHIN, container.remove()).await.is_err(),
+        };
+        if is_left_to_agent && let Err(error) = options.record_unused() {
             tracing::error!(container = %options.name, %error, "an ended Docker container is not removed");
-        });
         }
         network::remove_private(&container.docker, private_network.as_deref()).await;
         Ok(end.into())
     });
-    Ok(watch.attach(Started { running, wait }))
+    Ok(data_watch.attach(Started { running, wait }))
 }
 
 /// Removes a container whose start has failed. If the daemon takes too long, or at the next signal, the agent removes the container
@@ -413,23 +441,28 @@ fn describe(error: &Error) -> String {
     }
 }
 
-fn is_running(found: &ContainerInspectResponse) -> bool {
-    found.state.as_ref().and_then(|state| state.running).unwrap_or(false)
+fn is_running(inspected: &ContainerInspectResponse) -> bool {
+    inspected.state.as_ref().and_then(|state| state.running).unwrap_or(false)
 }
 
 /// The first process and the addresses of a container. On the network of the machine, it has no address of its own.
-fn facts(found: &ContainerInspectResponse) -> Running {
+fn running_info(inspected: &ContainerInspectResponse) -> Running {
     // An ended container has the process 0.
-    let pid = found.state.as_ref().and_then(|state| i32::try_from(state.pid?).ok()).filter(|pid| *pid > 0);
-    let networks = found.network_settings.as_ref().and_then(|settings| settings.networks.as_ref());
+    let pid =
+        inspected.state.as_ref().and_then(|state| i32::try_from(state.pid?).ok()).filter(|pid| *pid > 0);
+
+    let networks = inspected.network_settings.as_ref().and_then(|settings| settings.networks.as_ref());
     let addresses = networks.into_iter().flat_map(|networks| networks.values());
     let addresses =
         addresses.flat_map(|network| [network.ip_address.clone(), network.global_ipv6_address.clone()]);
     let addresses = addresses.flatten().filter_map(|address| address.parse().ok()).collect();
+
     // The details reach the log and the framework, and variables may contain secrets.
-    let mut found = found.clone();
-    found.config.iter_mut().for_each(|config| config.env = None);
-    let details = serde_json::to_vec(&[found]).ok().map(Into::into);
+    let mut inspected = inspected.clone();
+    if let Some(config) = &mut inspected.config {
+        config.env = None;
+    }
+    let details = serde_json::to_vec(&[inspected]).ok().map(Into::into);
     Running { pid, addresses, details, ..Running::default() }
 }
 
@@ -448,7 +481,7 @@ mod tests {
     #[test]
     fn the_details_of_a_container_have_no_variables() {
         let found = serde_json::json!({ "Config": { "Image": "box", "Env": ["PASSWORD=swordfish"] } });
-        let details = facts(&serde_json::from_value(found).unwrap()).details.unwrap();
+        let details = running_info(&serde_json::from_value(found).unwrap()).details.unwrap();
         let details = String::from_utf8_lossy(&details);
         assert!(details.contains("box") && !details.contains("swordfish"), "{details}");
     }

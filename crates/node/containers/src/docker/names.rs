@@ -16,7 +16,7 @@ const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
 /// The API of the daemon does not show its setting `dns`.
 const DAEMON_SETTINGS: &str = "/etc/docker/daemon.json";
 
-/// A container whose task says that it is an instance. The forwarder checks that.
+/// A container whose task is labelled as an instance of a service. The forwarder verifies the claim.
 pub(super) struct Member {
     work_dir: PathBuf,
     /// File in which the start records the first process, if that runs on this machine.
@@ -35,11 +35,15 @@ impl Member {
         let label =
             container.task.labels.as_ref()?.labels.iter().rfind(|label| label.key == SERVICE_LABEL)?;
         let mut words = label.value().split(' ');
+
         let parameters = &container.task.container.as_ref()?.docker.as_ref()?.parameters;
-        let of_task = parameters.iter().filter(|parameter| parameter.key == "dns");
-        let of_task = Vec::from_iter(of_task.map(|parameter| parameter.value.clone()));
-        let own_nameservers =
-            if of_task.is_empty() { daemon_nameservers().await.unwrap_or_default() } else { of_task };
+        let dns_parameters = parameters.iter().filter(|parameter| parameter.key == "dns");
+        let mut own_nameservers: Vec<String> =
+            dns_parameters.map(|parameter| parameter.value.clone()).collect();
+        if own_nameservers.is_empty() {
+            own_nameservers = daemon_nameservers().await.unwrap_or_default();
+        }
+
         Some(Self {
             work_dir: container.run.settings.work_dir.clone(),
             first_process: container.run.meta().join(super::FIRST_PROCESS),
@@ -62,13 +66,14 @@ impl Member {
         let Some(resolver) = control::resolver(&self.work_dir, &self.instance).await? else {
             return Ok(Vec::new());
         };
-        let mut all = vec![resolver.to_string()];
-        all.extend_from_slice(&self.own_nameservers);
+
+        let mut servers = vec![resolver.to_string()];
+        servers.extend_from_slice(&self.own_nameservers);
         // Docker's resolver asks one after the other, but musl asks all at once and could believe that a service does not exist.
         if self.own_nameservers.is_empty() && self.has_docker_resolver {
-            all.extend(spare_nameservers().await);
+            servers.extend(fallback_nameservers().await);
         }
-        Ok(all)
+        Ok(servers)
     }
 
     /// Keeps the container registered until it ends.
@@ -77,15 +82,17 @@ impl Member {
         let Some(ip) = running.addresses.iter().find(|ip| ip.is_ipv4()).map(ToString::to_string) else {
             return Started { running, wait };
         };
+
         let container = forwarder::Container {
             framework,
             instance: Some(instance),
             ip,
-            pid: running.pid.filter(|_| first_process.exists()),
+            pid: if running.pid.is_some() && first_process.exists() { running.pid } else { None },
             destinations: Vec::new(),
             is_caller: needs_names,
             has_own_nameservers: !own_nameservers.is_empty(),
         };
+
         let wait = Box::pin(async move {
             tokio::select! {
                 ending = wait => ending,
@@ -103,7 +110,7 @@ async fn daemon_nameservers() -> Option<Vec<String>> {
 }
 
 /// The nameservers of the machine that a container reaches itself. They resolve outside names while no forwarder runs.
-async fn spare_nameservers() -> Vec<String> {
+async fn fallback_nameservers() -> Vec<String> {
     for file in [RESOLV_CONF, SYSTEMD_RESOLV_CONF] {
         let mut found = nameservers(file).await;
         found.retain(|ip| ip.is_ipv4() && !ip.is_loopback());

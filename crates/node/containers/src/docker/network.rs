@@ -25,9 +25,9 @@ use tokio::time::{sleep, timeout};
 use super::{REMOVE_WITHIN, describe, is_missing, probe::BRIDGE_NAME, request::BRIDGE};
 use crate::Settings;
 
-/// The start of the names of all these networks, which are also the names of their bridges.
+/// Prefix of the names of all these networks, which are also the names of their bridges.
 pub const BRIDGE_PREFIX: &str = "mesarch";
-/// The start of those of teams.
+/// Prefix of the names of the networks of teams.
 pub const TEAM_BRIDGE_PREFIX: &str = "mesarch-";
 /// Label of a network with the name of its team, which may be empty.
 const TEAM_LABEL: &str = "mesarch.team";
@@ -71,6 +71,7 @@ impl Bridge<'_> {
             Some(container) => (PRIVATE_POOL, PRIVATE_PREFIX, crc32c::crc32c(container.as_bytes())),
             None => (POOL, SHARED_PREFIX, 0),
         };
+
         let host_bits = 32 - prefix;
         let mut subnets = (0..=(!pool.mask >> host_bits)).map(|number| {
             let offset = (first.wrapping_add(number) << host_bits) & !pool.mask;
@@ -79,6 +80,7 @@ impl Bridge<'_> {
                 mask: u32::MAX << host_bits,
             }
         });
+
         let free = subnets.find(|subnet| !taken.iter().any(|other| other.overlaps(*subnet)))?;
         Some(format!("{}/{prefix}", free.address))
     }
@@ -95,22 +97,26 @@ pub(super) async fn apply(
     let is_private = request.hostname.is_some();
     let host = request.host_config.get_or_insert_default();
     bind_ports(host, task, &settings.addresses);
+
     if !settings.has_own_networks || !is_isolated(task) || host.network_mode.as_deref() != Some(BRIDGE) {
         return Ok(None);
     }
+
     if is_private {
         let filters = HashMap::from([("label", vec![PRIVATE_LABEL]), ("until", vec![PRIVATE_UNUSED_FOR])]);
         // This fails while another executor does the same.
         let _ =
             docker.prune_networks(Some(PruneNetworksOptionsBuilder::new().filters(&filters).build())).await;
     }
-    let bridge = Bridge { team: team::of_task(task), container: is_private.then_some(container) };
+
+    let bridge =
+        Bridge { team: team::of_task(task), container: if is_private { Some(container) } else { None } };
     let name = bridge.name();
     ensure(docker, &bridge).await.map_err(|error| {
         io::Error::other(format!("cannot create the Docker network {name}: {}", describe(&error)))
     })?;
     host.network_mode = Some(name.clone());
-    Ok(is_private.then_some(name))
+    Ok(if is_private { Some(name) } else { None })
 }
 
 /// Removes the private network of a removed container. If that fails, the creation of a later one removes it.
@@ -154,14 +160,19 @@ async fn create(docker: &Docker, bridge: &Bridge<'_>) -> Result<(), Error> {
         Err(error) if is_missing(&error) => {}
         found => return found.map(drop),
     }
+
     // The daemon applies its setting `mtu` only to the default bridge.
     let default = docker.inspect_network(BRIDGE, None).await.ok().and_then(|network| network.options);
     let mut options = default.unwrap_or_default();
     options.retain(|key, _| key == MTU);
     options.insert(BRIDGE_NAME.to_owned(), name.clone());
     options.insert(CONNECTS_CONTAINERS.to_owned(), "false".to_owned());
+
     let mut labels = HashMap::from([(TEAM_LABEL.to_owned(), bridge.team.unwrap_or_default().to_owned())]);
-    labels.extend(bridge.container.map(|container| (PRIVATE_LABEL.to_owned(), container.to_owned())));
+    if let Some(container) = bridge.container {
+        labels.insert(PRIVATE_LABEL.to_owned(), container.to_owned());
+    }
+
     let request = NetworkCreateRequest {
         name,
         options: Some(options),
@@ -178,11 +189,13 @@ async fn addresses(docker: &Docker, bridge: &Bridge<'_>) -> Result<Option<Ipam>,
     if pools.is_some_and(|pools| !pools.is_empty()) {
         return Ok(None);
     }
+
     let networks = docker.list_networks(None).await?;
     let configs = networks.into_iter().filter_map(|network| network.ipam?.config).flatten();
-    let mut taken = Vec::from_iter(configs.filter_map(|config| Network::parse(&config.subnet?)));
+    let mut taken: Vec<Network> = configs.filter_map(|config| Network::parse(&config.subnet?)).collect();
     // A wider route, such as the default one, says nothing about the use of the pool.
     taken.extend(routes().await.into_iter().filter(|route| route.mask >= POOL.mask));
+
     Ok(bridge.free_subnet(&taken).map(|subnet| Ipam {
         config: Some(vec![IpamConfig { subnet: Some(subnet), ..IpamConfig::default() }]),
         ..Ipam::default()
@@ -196,7 +209,7 @@ mod tests {
     #[test]
     fn a_new_network_avoids_those_in_use() {
         let beside = |taken: &[&str]| {
-            let taken = Vec::from_iter(taken.iter().copied().filter_map(Network::parse));
+            let taken: Vec<_> = taken.iter().copied().filter_map(Network::parse).collect();
             Bridge { team: None, container: None }.free_subnet(&taken)
         };
         assert_eq!(beside(&["172.17.0.0/16", "fd00::/64"]).as_deref(), Some("10.227.0.0/22"));

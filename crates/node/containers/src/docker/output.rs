@@ -48,8 +48,7 @@ impl DockerContainer {
 
     /// Copies the output of a started container. Returns when the container has ended and everything is copied.
     pub(super) async fn copy_output(&self, mut attached: Attached, [stdout, stderr]: [OutputFile; 2]) {
-        let [stdout, stderr] = [stdout, stderr].map(Output::new);
-        let mut outputs = Outputs { stdout, stderr };
+        let mut outputs = Outputs { stdout: Output::new(stdout), stderr: Output::new(stderr) };
         while !self.copy_attached(attached, &mut outputs).await {
             match self.catch_up(&mut outputs).await {
                 Some(next) => attached = next,
@@ -70,14 +69,19 @@ impl DockerContainer {
                 }
             }
         };
+
         let known_until = lost_at.unwrap_or_else(SystemTime::now);
-        (outputs.stdout.known_until, outputs.stderr.known_until) = (known_until, known_until);
+        outputs.stdout.known_until = known_until;
+        outputs.stderr.known_until = known_until;
         is_complete && lost_at.is_none()
     }
 
     /// Waits for the end of the container. If the daemon ends first, returns the time.
     async fn daemon_lost_at(&self) -> Option<SystemTime> {
-        (self.wait().await == WaitResult::Interrupted).then(SystemTime::now)
+        match self.wait().await {
+            WaitResult::Interrupted => Some(SystemTime::now()),
+            WaitResult::Exited | WaitResult::Refused => None,
+        }
     }
 
     /// Waits for the next daemon, and copies what is missing from its log. Returns the output that follows, unless the
@@ -134,11 +138,12 @@ struct LogPosition {
     repeated: u64,
     /// The end of the text that was skipped as repeated.
     skipped: Vec<u8>,
-    /// The first entry is new, so the log may have dropped entries that were never copied.
+    /// True if the first entry is new, so the log may have dropped entries that were never copied. `None`
+    /// before the first entry.
     starts_late: Option<bool>,
     /// Entries after this time are new.
     known_until: SystemTime,
-    /// Text of the entries since this time.
+    /// Text of the entries since `recent_from`.
     recent: Vec<u8>,
     recent_from: SystemTime,
 }
@@ -161,6 +166,7 @@ impl Outputs {
                     Err(error) => result = Err(error),
                 }
             }
+
             self.stdout.write(stdout).await;
             self.stderr.write(stderr).await;
         }
@@ -174,30 +180,33 @@ impl Outputs {
         recent_from: SystemTime,
     ) -> Result<[Vec<u8>; 2], Error> {
         for output in [&mut self.stdout, &mut self.stderr] {
-            let repeated = output.copied;
-            let known_until = output.known_until;
             output.log = Some(LogPosition {
-                repeated,
+                repeated: output.copied,
                 skipped: Vec::new(),
                 starts_late: None,
-                known_until,
+                known_until: output.known_until,
                 recent: Vec::new(),
                 recent_from,
             });
         }
+
         let copied = self.copy(log).await;
         for output in [&mut self.stdout, &mut self.stderr] {
             let unsent = output.log.as_mut().map(|log| log.take_unsent(&output.tail));
             output.write(unsent.unwrap_or_default()).await;
         }
+
         let logs = [&mut self.stdout, &mut self.stderr].map(|output| output.log.take());
         let has_copied = logs.iter().flatten().any(|log| log.repeated > 0);
-        let starts_late = logs.iter().flatten().filter_map(|log| log.starts_late).min() == Some(true);
-        if has_copied && starts_late {
+        let any_starts_late = logs.iter().flatten().any(|log| log.starts_late == Some(true));
+        let any_starts_in_time = logs.iter().flatten().any(|log| log.starts_late == Some(false));
+        if has_copied && any_starts_late && !any_starts_in_time {
             self.report("output may be missing, because the Docker Engine has restarted and rotated its log")
                 .await;
         }
-        copied.map(|()| logs.map(|log| log.map(|log| log.recent).unwrap_or_default()))
+
+        copied?;
+        Ok(logs.map(|log| log.map(|log| log.recent).unwrap_or_default()))
     }
 
     /// Writes a line that is not from the container, and therefore does not count as copied.
@@ -210,7 +219,8 @@ impl Outputs {
         let [known_stdout, known_stderr] = recent;
         let mut stdout = Vec::new();
         let mut stderr = Vec::new();
-        let begin = async {
+
+        let read_beginning = async {
             while stdout.len() < known_stdout.len() || stderr.len() < known_stderr.len() {
                 match attached.next().await {
                     Some(Ok(LogOutput::StdErr { message })) => stderr.extend(message),
@@ -220,7 +230,8 @@ impl Outputs {
             }
         };
         // The container may have written nothing since the connection exists.
-        let _ = timeout(REPEATED_WITHIN, begin).await;
+        let _ = timeout(REPEATED_WITHIN, read_beginning).await;
+
         self.stdout.write(without_overlap(&known_stdout, stdout)).await;
         self.stderr.write(without_overlap(&known_stderr, stderr)).await;
     }
@@ -249,8 +260,11 @@ impl Output {
         if time.is_some_and(|time| time >= log.recent_from) {
             log.recent.extend_from_slice(&text);
         }
+
         let new_time = time.filter(|time| *time > log.known_until);
-        log.starts_late.get_or_insert(new_time.is_some());
+        if log.starts_late.is_none() {
+            log.starts_late = Some(new_time.is_some());
+        }
         if let Some(time) = new_time {
             self.known_until = self.known_until.max(time);
         } else {
@@ -259,6 +273,7 @@ impl Output {
             log.repeated -= known as u64;
             log.skip(&text.split_to(known));
         }
+
         if text.is_empty() || log.skipped.is_empty() {
             return text;
         }
@@ -299,7 +314,10 @@ fn split_entry(entry: Bytes) -> (Option<SystemTime>, Bytes) {
         let time = std::str::from_utf8(entry.get(..end)?).ok()?.parse::<Timestamp>().ok()?;
         Some((SystemTime::try_from(time).ok()?, entry.slice(end + 1..)))
     });
-    split.map_or((None, entry), |(time, text)| (Some(time), text))
+    match split {
+        Some((time, text)) => (Some(time), text),
+        None => (None, entry),
+    }
 }
 
 /// Removes the longest beginning of `text` with which `known` ends.

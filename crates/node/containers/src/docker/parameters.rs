@@ -18,23 +18,23 @@ const RESERVED: [&str; 7] = ["name", "rm", "detach", "tty", "attach", "cidfile",
 /// The text names the parameter if it is unknown or its value is invalid.
 pub(super) fn apply(request: &mut ContainerCreateBody, key: &str, value: &str) -> Result<(), String> {
     let text = || value.to_owned();
-    let some = || Some(text());
-    let wrong = |form: &str| format!("the value {value:?} of the Docker parameter {key:?} is not {form}");
-    let number = || value.parse::<i64>().map_err(|_| wrong("a number"));
-    let bytes = || bytes(value).ok_or_else(|| wrong("a size such as 512m"));
-    let switch = || match value {
+    let some_text = || Some(text());
+    let invalid = |form: &str| format!("the value {value:?} of the Docker parameter {key:?} is not {form}");
+    let number = || value.parse::<i64>().map_err(|_| invalid("a number"));
+    let bytes = || bytes(value).ok_or_else(|| invalid("a size such as 512m"));
+    let boolean = || match value {
         "" | "true" => Ok(Some(true)),
         "false" => Ok(Some(false)),
-        _ => Err(wrong("true or false")),
+        _ => Err(invalid("true or false")),
     };
-    let pair = || value.split_once('=').ok_or_else(|| wrong("of the form name=value"));
-    let is_host_network = |network: &str| network == "host" || network.starts_with("container:");
+    let pair = || value.split_once('=').ok_or_else(|| invalid("of the form name=value"));
+
     let host = request.host_config.get_or_insert_default();
     match key {
-        "net" | "network" => host.network_mode = some(),
+        "net" | "network" => host.network_mode = some_text(),
         "net-alias" | "network-alias" => {
             let network = host.network_mode.clone().unwrap_or_default();
-            if is_host_network(&network) {
+            if network == "host" || network.starts_with("container:") {
                 return Err(format!("the Docker parameter {key:?} needs a network with names"));
             }
             let networks = request.networking_config.get_or_insert_with(NetworkingConfig::default);
@@ -48,42 +48,42 @@ pub(super) fn apply(request: &mut ContainerCreateBody, key: &str, value: &str) -
             host.cgroupns_mode = Some(match value {
                 "private" => HostConfigCgroupnsModeEnum::PRIVATE,
                 "host" => HostConfigCgroupnsModeEnum::HOST,
-                _ => return Err(wrong("private or host")),
+                _ => return Err(invalid("private or host")),
             });
         }
         "cpu-period" => host.cpu_period = Some(number()?),
         "cpu-quota" => host.cpu_quota = Some(number()?),
         "cpu-shares" => host.cpu_shares = Some(number()?),
-        "cpuset-cpus" => host.cpuset_cpus = some(),
-        "cpuset-mems" => host.cpuset_mems = some(),
+        "cpuset-cpus" => host.cpuset_cpus = some_text(),
+        "cpuset-mems" => host.cpuset_mems = some_text(),
         "device" => host.devices.get_or_insert_default().push(device(value)),
         "device-cgroup-rule" => push(&mut host.device_cgroup_rules, value),
         "dns" => push(&mut host.dns, value),
         "dns-opt" | "dns-option" => push(&mut host.dns_options, value),
         "dns-search" => push(&mut host.dns_search, value),
-        "domainname" => request.domainname = some(),
+        "domainname" => request.domainname = some_text(),
         "entrypoint" => request.entrypoint = Some(vec![text()]),
         "env" => push(&mut request.env, value),
         "expose" => {
             let port = if value.contains('/') { text() } else { format!("{value}/tcp") };
             request.exposed_ports.get_or_insert_default().push(port);
         }
-        "gpus" => host
-            .device_requests
-            .get_or_insert_default()
-            .push(gpus(value).ok_or_else(|| wrong("all, a number or device=NAMES"))?),
+        "gpus" => {
+            let requests = host.device_requests.get_or_insert_default();
+            requests.push(gpus(value).ok_or_else(|| invalid("all, a number or device=NAMES"))?);
+        }
         "group-add" => push(&mut host.group_add, value),
-        "hostname" => request.hostname = some(),
-        "init" => host.init = switch()?,
+        "hostname" => request.hostname = some_text(),
+        "init" => host.init = boolean()?,
         // Nothing writes to this input, so a shell waits and does not end.
-        "interactive" => request.open_stdin = switch()?,
-        "ipc" => host.ipc_mode = some(),
+        "interactive" => request.open_stdin = boolean()?,
+        "ipc" => host.ipc_mode = some_text(),
         "label" => {
             let (name, value) = value.split_once('=').unwrap_or((value, ""));
             insert(&mut request.labels, name, value);
         }
         "link" => push(&mut host.links, value),
-        "log-driver" => host.log_config.get_or_insert_with(HostConfigLogConfig::default).typ = some(),
+        "log-driver" => host.log_config.get_or_insert_with(HostConfigLogConfig::default).typ = some_text(),
         "log-opt" => {
             let (name, value) = pair()?;
             insert(&mut host.log_config.get_or_insert_with(HostConfigLogConfig::default).config, name, value);
@@ -92,24 +92,24 @@ pub(super) fn apply(request: &mut ContainerCreateBody, key: &str, value: &str) -
         "memory-reservation" => host.memory_reservation = Some(bytes()?),
         "memory-swap" => host.memory_swap = Some(bytes()?),
         "memory-swappiness" => host.memory_swappiness = Some(number()?),
-        "oom-kill-disable" => host.oom_kill_disable = switch()?,
+        "oom-kill-disable" => host.oom_kill_disable = boolean()?,
         "oom-score-adj" => host.oom_score_adj = Some(number()?),
-        "pid" => host.pid_mode = some(),
+        "pid" => host.pid_mode = some_text(),
         "pids-limit" => host.pids_limit = Some(number()?),
-        "privileged" => host.privileged = switch()?,
+        "privileged" => host.privileged = boolean()?,
         // The agent pulls the image before this request; see `may_pull`.
         "pull" if value == "never" => {}
-        "pull" => return Err(wrong("never; set force_pull_image to pull always")),
-        "read-only" => host.readonly_rootfs = switch()?,
-        "runtime" => host.runtime = some(),
+        "pull" => return Err(invalid("never; set force_pull_image to pull always")),
+        "read-only" => host.readonly_rootfs = boolean()?,
+        "runtime" => host.runtime = some_text(),
         "security-opt" => {
             if value.strip_prefix("seccomp=").is_some_and(|profile| profile != "unconfined") {
-                return Err(wrong("supported: seccomp profiles in files cannot be used"));
+                return Err(invalid("supported: seccomp profiles in files cannot be used"));
             }
             push(&mut host.security_opt, value);
         }
         "shm-size" => host.shm_size = Some(bytes()?),
-        "stop-signal" => request.stop_signal = some(),
+        "stop-signal" => request.stop_signal = some_text(),
         "storage-opt" => {
             let (name, value) = pair()?;
             insert(&mut host.storage_opt, name, value);
@@ -122,17 +122,17 @@ pub(super) fn apply(request: &mut ContainerCreateBody, key: &str, value: &str) -
             let (path, options) = value.split_once(':').unwrap_or((value, ""));
             insert(&mut host.tmpfs, path, options);
         }
-        "ulimit" => host
-            .ulimits
-            .get_or_insert_default()
-            .push(ulimit(value).ok_or_else(|| wrong("of the form name=soft:hard"))?),
-        "user" => request.user = some(),
-        "userns" => host.userns_mode = some(),
-        "uts" => host.uts_mode = some(),
+        "ulimit" => {
+            let limits = host.ulimits.get_or_insert_default();
+            limits.push(ulimit(value).ok_or_else(|| invalid("of the form name=soft:hard"))?);
+        }
+        "user" => request.user = some_text(),
+        "userns" => host.userns_mode = some_text(),
+        "uts" => host.uts_mode = some_text(),
         "volume" => push(&mut host.binds, value),
-        "volume-driver" => host.volume_driver = some(),
+        "volume-driver" => host.volume_driver = some_text(),
         "volumes-from" => push(&mut host.volumes_from, value),
-        "workdir" => request.working_dir = some(),
+        "workdir" => request.working_dir = some_text(),
         key if RESERVED.contains(&key) => {
             return Err(format!(
                 "the Docker parameter {key:?} is not possible, because the agent manages the container"
@@ -171,8 +171,7 @@ fn bytes(text: &str) -> Option<i64> {
 /// Parses `path[:path in the container][:permissions]`.
 fn device(text: &str) -> DeviceMapping {
     let mut parts: Vec<&str> = text.split(':').collect();
-    let is_permissions = |part: &&str| part.chars().all(|letter| "rwm".contains(letter));
-    let permissions = parts.pop_if(|part| is_permissions(&&**part)).unwrap_or("rwm");
+    let permissions = parts.pop_if(|part| part.chars().all(|letter| "rwm".contains(letter))).unwrap_or("rwm");
     let host = parts.first().copied().unwrap_or_default();
     DeviceMapping {
         path_on_host: Some(host.to_owned()),
@@ -254,7 +253,7 @@ mod tests {
     #[test]
     fn the_parameters_of_compose_files_reach_the_request() {
         for line in include_str!("../../../../protocol/compose/tests/docker_fields.txt").lines() {
-            let parts = Vec::from_iter(line.split(" => "));
+            let parts: Vec<_> = line.split(" => ").collect();
             let (request, _) = applied(&[parts[1].split_once('=').unwrap()]).unwrap();
             let (pointer, expected) = parts[2].split_once(' ').unwrap();
             let expected: serde_json::Value = serde_json::from_str(expected).unwrap();
@@ -287,6 +286,8 @@ mod tests {
             ("m", None),
             ("", None),
         ];
-        table.into_iter().for_each(|(text, expect)| assert_eq!(bytes(text), expect, "{text}"));
+        for (text, expect) in table {
+            assert_eq!(bytes(text), expect, "{text}");
+        }
     }
 }

@@ -77,9 +77,14 @@ fn answer<T>(result: Result<T, Error>) -> Result<Option<T>, EngineUnreachable> {
 pub async fn packet_rules(socket: &Path) -> Option<PacketRules> {
     let network = connect(socket).ok()?.inspect_network("bridge", None).await.ok()?;
     let bridge = network.options?.remove(BRIDGE_NAME)?;
+
     let mut command = Command::new("iptables");
     command.args(["--wait", "--table", "nat", "--list-rules"]).stdin(Stdio::null()).kill_on_drop(true);
-    let output = command.output().await.ok().filter(|output| output.status.success())?;
+    let output = command.output().await.ok()?;
+    if !output.status.success() {
+        return None;
+    }
+
     let are_present = translates_addresses(&String::from_utf8_lossy(&output.stdout), &bridge);
     Some(PacketRules { network: network.id?, are_present })
 }

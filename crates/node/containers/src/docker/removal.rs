@@ -22,17 +22,20 @@ const CREATED_WITHIN: Duration = Duration::from_secs(10 * 60);
 /// Removes the container of a run. Waits for the daemon only if the container may be running, because the daemon may start much
 /// later than the agent, or be slow.
 pub(super) async fn remove(run: &RunContainers, end: RunEnd) -> Option<Removal> {
-    match end {
-        RunEnd::Copied => None,
-        _ if end == RunEnd::Rebooted || run.meta().join(UNUSED).exists() => Some(record(run).await),
-        RunEnd::Clean => None,
-        _ => {
-            let name = name(run);
-            tokio::select! {
-                _ = remove_once(&run.settings.docker_socket, &name) => None,
-                () = kill_without_daemon(run) => Some(record(run).await),
-            }
-        }
+    if end == RunEnd::Copied {
+        return None;
+    }
+    if end == RunEnd::Rebooted || run.meta().join(UNUSED).exists() {
+        return Some(record(run).await);
+    }
+    if end == RunEnd::Clean {
+        return None;
+    }
+
+    let name = name(run);
+    tokio::select! {
+        _ = remove_once(&run.settings.docker_socket, &name) => None,
+        () = kill_without_daemon(run) => Some(record(run).await),
     }
 }
 
@@ -41,8 +44,13 @@ pub(super) async fn remove(run: &RunContainers, end: RunEnd) -> Option<Removal> 
 async fn kill_without_daemon(run: &RunContainers) {
     tokio::time::sleep(PAUSE).await;
     let file = run.meta().join(FIRST_PROCESS);
-    let kill = move || ProcessId::noted(&file).inspect(|first| signal_processes(first, Signal::KILL));
-    match tokio::task::spawn_blocking(kill).await {
+    let killed = tokio::task::spawn_blocking(move || {
+        let first = ProcessId::noted(&file)?;
+        signal_processes(&first, Signal::KILL);
+        Some(first)
+    });
+
+    match killed.await {
         Ok(Some(first)) => first.ended_at_last().await,
         _ => std::future::pending().await,
     }

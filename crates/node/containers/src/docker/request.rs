@@ -36,7 +36,6 @@ const NANOS_PER_SECOND: u64 = 1_000_000_000;
 /// # Errors
 /// The text names the field that is wrong or not supported.
 pub(super) fn create(task: &TaskInfo, options: &ContainerOptions) -> Result<ContainerCreateBody, String> {
-    let sandbox = options.sandbox.display();
     let container = task.container.clone().unwrap_or_default();
     let docker = container.docker.clone().ok_or("container.docker is missing")?;
     let command = task.command.clone().unwrap_or_default();
@@ -46,35 +45,9 @@ pub(super) fn create(task: &TaskInfo, options: &ContainerOptions) -> Result<Cont
     if container.hostname.is_some() && network == "host" {
         return Err("container.hostname is not possible on the host network".to_owned());
     }
-    // Unlike binds, mounts can have colons in their paths. Ids of tasks are part of the path of a sandbox.
-    let mut mounts = vec![mount(sandbox.to_string(), SANDBOX.to_owned())];
-    mounts.extend(options.volumes.iter().map(|volume| {
-        let path = volume.display().to_string();
-        let read_only = options.read_only.contains(volume).then_some(true);
-        Mount { read_only, ..mount(path.clone(), path) }
-    }));
-    mounts.extend(options.files.iter().map(|file| Mount {
-        read_only: Some(true),
-        ..mount(file.source.display().to_string(), file.target.clone())
-    }));
-    let mut binds = Vec::new();
-    for volume in container.volumes.iter().filter(|volume| !is_file(volume)) {
-        let (source, target) = paths(volume, &sandbox.to_string(), docker.volume_driver.is_some())?;
-        if options.missing_files.contains(&source.as_str()) {
-            continue;
-        }
-        let is_read_only = volume.mode() == volume::Mode::Ro;
-        let options = mount_options(task, volume)?;
-        if !source.contains(':') && !target.contains(':') {
-            binds.push(format!("{source}:{target}:{}{options}", if is_read_only { "ro" } else { "rw" }));
-        } else if options.is_empty() {
-            mounts.push(mount_of_volume(source, target, is_read_only)?);
-        } else {
-            return Err(format!(
-                "container.volumes: {target:?} cannot have options, because a path contains a colon"
-            ));
-        }
-    }
+
+    let (mounts, binds) =
+        mounts_and_binds(task, &container.volumes, docker.volume_driver.is_some(), options)?;
     let host = HostConfig {
         privileged: Some(docker.privileged()),
         cgroup_parent: options.group.as_ref().and_then(Cgroup::docker_path),
@@ -91,6 +64,7 @@ pub(super) fn create(task: &TaskInfo, options: &ContainerOptions) -> Result<Cont
         port_bindings: Some(bindings),
         ..Default::default()
     };
+
     let (entrypoint, arguments) = arguments(&command)?;
     // The executor runs the checks of stacks. The daemon would run the HEALTHCHECK of the image a second time.
     let no_check = HealthConfig { test: Some(vec!["NONE".to_owned()]), ..Default::default() };
@@ -99,25 +73,69 @@ pub(super) fn create(task: &TaskInfo, options: &ContainerOptions) -> Result<Cont
         hostname: container.hostname.clone(),
         env: Some(environment(task, &command, &options.name)),
         exposed_ports: Some(exposed),
-        healthcheck: has_variable(task, SLOT_VARIABLE).then_some(no_check),
+        healthcheck: if has_variable(task, SLOT_VARIABLE) { Some(no_check) } else { None },
         stop_timeout: stop_seconds(task),
         entrypoint,
-        cmd: Some(arguments).filter(|arguments| !arguments.is_empty()),
+        cmd: if arguments.is_empty() { None } else { Some(arguments) },
         host_config: Some(host),
         ..Default::default()
     };
-    // The names in a network depend on the network.
-    let is_network = |key: &str| ["net", "network"].contains(&key);
+
+    // The network is set first, because `network-alias` depends on it.
     let (networks, others): (Vec<_>, Vec<_>) =
-        docker.parameters.iter().partition(|parameter| is_network(&parameter.key));
+        docker.parameters.iter().partition(|parameter| matches!(parameter.key.as_str(), "net" | "network"));
     for parameter in networks.into_iter().chain(others) {
         parameters::apply(&mut request, &parameter.key, &parameter.value)?;
     }
+
     options.confinement.apply(&mut request);
     if !options.nameservers.is_empty() {
         request.host_config.get_or_insert_default().dns = Some(options.nameservers.clone());
     }
     Ok(request)
+}
+
+/// Returns everything to mount, in Docker's two forms: mounts, and binds (`SOURCE:TARGET:OPTIONS`).
+fn mounts_and_binds(
+    task: &TaskInfo,
+    volumes: &[Volume],
+    has_driver: bool,
+    options: &ContainerOptions,
+) -> Result<(Vec<Mount>, Vec<String>), String> {
+    // Unlike binds, mounts can have colons in their paths. Ids of tasks are part of the path of a sandbox.
+    let sandbox = options.sandbox.display().to_string();
+    let mut mounts = vec![mount(sandbox.clone(), SANDBOX.to_owned())];
+    for volume in &options.volumes {
+        let path = volume.display().to_string();
+        let read_only = if options.read_only.contains(volume) { Some(true) } else { None };
+        mounts.push(Mount { read_only, ..mount(path.clone(), path) });
+    }
+    for file in &options.files {
+        let source = file.source.display().to_string();
+        mounts.push(Mount { read_only: Some(true), ..mount(source, file.target.clone()) });
+    }
+
+    let mut binds = Vec::new();
+    for volume in volumes.iter().filter(|volume| !is_file(volume)) {
+        let (source, target) = paths(volume, &sandbox, has_driver)?;
+        if options.missing_files.contains(&source.as_str()) {
+            continue;
+        }
+
+        let is_read_only = volume.mode() == volume::Mode::Ro;
+        let bind_options = mount_options(task, volume)?;
+        if !source.contains(':') && !target.contains(':') {
+            let mode = if is_read_only { "ro" } else { "rw" };
+            binds.push(format!("{source}:{target}:{mode}{bind_options}"));
+        } else if bind_options.is_empty() {
+            mounts.push(mount_of_volume(source, target, is_read_only)?);
+        } else {
+            return Err(format!(
+                "container.volumes: {target:?} cannot have options, because a path contains a colon"
+            ));
+        }
+    }
+    Ok((mounts, binds))
 }
 
 /// Returns the time zone files that a task mounts and this machine lacks. Newer systems have no `/etc/timezone`, and Docker would
@@ -137,9 +155,9 @@ fn stop_seconds(task: &TaskInfo) -> Option<i64> {
 /// Keeps an image from naming another stack. A container inherits the labels of its image, and can only empty them.
 pub(super) fn blank_compose_labels<'a>(
     request: &mut ContainerCreateBody,
-    of_image: impl Iterator<Item = &'a String>,
+    image_labels: impl Iterator<Item = &'a String>,
 ) {
-    for key in of_image.filter(|key| key.starts_with(COMPOSE_LABEL_PREFIX)) {
+    for key in image_labels.filter(|key| key.starts_with(COMPOSE_LABEL_PREFIX)) {
         request.labels.get_or_insert_default().entry(key.clone()).or_default();
     }
 }
@@ -158,9 +176,7 @@ fn mount_options(task: &TaskInfo, volume: &Volume) -> Result<String, String> {
 }
 
 fn mount(source: String, target: String) -> Mount {
-    let source = Some(source);
-    let target = Some(target);
-    Mount { source, target, typ: Some(MountType::BIND), ..Default::default() }
+    Mount { source: Some(source), target: Some(target), typ: Some(MountType::BIND), ..Default::default() }
 }
 
 /// Mounts a directory of the machine. Docker creates missing directories for binds, and for mounts only on request.
@@ -177,6 +193,7 @@ fn gpus_of(task: &TaskInfo, command: &CommandInfo) -> Option<DeviceRequest> {
     if gpu_count(&task.resources) == 0.0 {
         return None;
     }
+
     let mut variables = command.environment.iter().flat_map(|environment| environment.variables.iter().rev());
     let numbers = variables.find(|variable| variable.name == NVIDIA_DEVICES)?.value().to_owned();
     Some(DeviceRequest {
@@ -212,24 +229,25 @@ fn ports(task: &TaskInfo, container: &ContainerInfo, network: &str) -> Result<Po
     let offered = task.resources.iter().filter(|resource| resource.name == "ports");
     let offered: Vec<_> =
         offered.filter_map(|resource| resource.ranges.as_ref()).flat_map(|ranges| &ranges.range).collect();
-    let of_instance = host_ports(task);
+    let instance_ports = host_ports(task);
+
     let (mut published, mut bindings) = Ports::default();
     for mapping in mappings {
         if ["host", "none"].contains(&network) {
             return Err(format!("container.docker.port_mappings are not possible on the network {network}"));
         }
+
         let host = u64::from(mapping.host_port);
-        let is_fixed = of_instance.iter().any(|port| u64::from(port.number) == host);
-        if !is_fixed && !offered.iter().any(|range| (range.begin..=range.end).contains(&host)) {
+        let is_fixed = instance_ports.iter().any(|port| u64::from(port.number) == host);
+        let is_offered = offered.iter().any(|range| (range.begin..=range.end).contains(&host));
+        if !is_fixed && !is_offered {
             return Err(format!(
                 "container.docker.port_mappings: the task has no resource for the host port {host}"
             ));
         }
-        let port = format!(
-            "{}/{}",
-            mapping.container_port,
-            mapping.protocol.as_deref().unwrap_or("tcp").to_lowercase()
-        );
+
+        let protocol = mapping.protocol.as_deref().unwrap_or("tcp").to_lowercase();
+        let port = format!("{}/{protocol}", mapping.container_port);
         let binding = PortBinding { host_ip: None, host_port: Some(host.to_string()) };
         bindings.entry(port.clone()).or_default().get_or_insert_default().push(binding);
         published.push(port);
@@ -241,7 +259,8 @@ fn ports(task: &TaskInfo, container: &ContainerInfo, network: &str) -> Result<Po
 /// of a volume.
 fn paths(volume: &Volume, sandbox: &str, has_driver: bool) -> Result<(String, String), String> {
     let path = &volume.container_path;
-    let inside = if path.starts_with('/') { path.clone() } else { format!("{SANDBOX}/{path}") };
+    let target = if path.starts_with('/') { path.clone() } else { format!("{SANDBOX}/{path}") };
+
     let docker = volume.source.as_ref().and_then(|source| source.docker_volume.as_ref());
     let source = match (&volume.host_path, docker) {
         (Some(host), _) if host.starts_with('/') || (has_driver && !host.is_empty()) => host.clone(),
@@ -256,7 +275,7 @@ fn paths(volume: &Volume, sandbox: &str, has_driver: bool) -> Result<(String, St
             return Err(format!("container.volumes: {path:?} has neither a host_path nor a Docker volume"));
         }
     };
-    Ok((source, inside))
+    Ok((source, target))
 }
 
 fn is_inside(path: &str) -> bool {
@@ -267,7 +286,7 @@ fn is_inside(path: &str) -> bool {
 fn arguments(command: &CommandInfo) -> Result<(Option<Vec<String>>, Vec<String>), String> {
     let mut words = words(command)?;
     // A shell replaces the entry point of the image.
-    let entrypoint = command.shell().then(|| vec![words.remove(0)]);
+    let entrypoint = if command.shell() { Some(vec![words.remove(0)]) } else { None };
     Ok((entrypoint, words))
 }
 
@@ -293,7 +312,9 @@ fn environment(task: &TaskInfo, command: &CommandInfo, name: &str) -> Vec<String
     // Later variables override earlier ones with the same name.
     let mut all = variables(command);
     all.extend([format!("MESOS_SANDBOX={SANDBOX}"), format!("{CONTAINER_NAME}={name}")]);
-    all.extend(role.map(|role| format!("MESOS_ALLOCATION_ROLE={role}")));
+    if let Some(role) = role {
+        all.push(format!("MESOS_ALLOCATION_ROLE={role}"));
+    }
     all
 }
 

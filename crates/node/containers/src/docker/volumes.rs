@@ -88,10 +88,11 @@ impl DockerVolumes {
     ) -> io::Result<HashMap<String, String>> {
         let filters = HashMap::from([("label", vec![AGENT_LABEL])]);
         let options = ListContainersOptionsBuilder::new().filters(&filters).build();
-        let own = agent_of(container);
+        let own_agent = agent_of(container);
+
         let mut written = HashMap::new();
         for other in self.0.list_containers(Some(options)).await.map_err(failed)? {
-            if other.labels.unwrap_or_default().get(AGENT_LABEL) == Some(&own) {
+            if other.labels.unwrap_or_default().get(AGENT_LABEL) == Some(&own_agent) {
                 continue;
             }
             let name = other.names.into_iter().flatten().next().unwrap_or_default();
@@ -116,10 +117,12 @@ impl DockerVolumes {
             labels: id.map(|id| HashMap::from([(ID_LABEL.to_owned(), id.to_string())])),
             ..Default::default()
         };
+
         let reason = match self.0.create_volume(request).await {
             Ok(_) | Err(Error::JsonDataError { .. }) => return Ok(()),
             Err(error) => describe(&error),
         };
+
         if is_volume_name(&volume.name) && self.find(&volume.name).await?.is_some() {
             return Ok(());
         }
@@ -148,13 +151,14 @@ fn details(volume: Volume, has_stable_time: bool) -> VolumeDetails {
         Some(_) => bound_directory(option).map(PathBuf::from),
         None => Some(PathBuf::from(&volume.mountpoint)),
     };
+
     let is_local = storage == Storage::Local;
     VolumeDetails {
         storage,
         mountpoint: volume.mountpoint,
-        directory: directory.filter(|_| is_local),
-        created_at: volume.created_at.filter(|_| is_local && has_stable_time),
-        options: (volume.driver == "local").then_some(volume.options),
+        directory: if is_local { directory } else { None },
+        created_at: if is_local && has_stable_time { volume.created_at } else { None },
+        options: if volume.driver == "local" { Some(volume.options) } else { None },
     }
 }
 
@@ -174,7 +178,7 @@ pub(super) fn add_agent_label(request: &mut ContainerCreateBody, container: &Con
 pub(super) fn add_anonymous(
     request: &mut ContainerCreateBody,
     container: &Container,
-    of_image: &[String],
+    image_volumes: &[String],
 ) -> Vec<String> {
     let slot = anonymous::slot(container);
     let host = request.host_config.get_or_insert_default();
@@ -182,7 +186,8 @@ pub(super) fn add_anonymous(
         host.mounts.iter().flatten().filter_map(|mount| mount.target.clone()).collect();
     mounted.extend(host.binds.iter().flatten().filter_map(|bind| bind.split(':').nth(1)).map(str::to_owned));
     mounted.extend(host.tmpfs.iter().flat_map(HashMap::keys).cloned());
-    let paths = anonymous::paths(container, of_image, &mounted);
+
+    let paths = anonymous::paths(container, image_volumes, &mounted);
     let declared = anonymous::declared(container);
     // The daemon itself adds the VOLUMEs of the image that end with the container.
     for path in paths.iter().filter(|path| slot.is_some() || declared.contains(path)) {

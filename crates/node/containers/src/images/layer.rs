@@ -47,9 +47,10 @@ pub(super) fn convert_whiteouts(layer: &Path) -> io::Result<()> {
     for path in output.stdout.split(|byte| *byte == 0).filter(|path| !path.is_empty()) {
         let path = Path::new(OsStr::from_bytes(path));
         let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else { continue };
-        match path.symlink_metadata()?.is_dir() {
-            true => delete_tree(path)?,
-            false => fs::remove_file(path)?,
+        if path.symlink_metadata()?.is_dir() {
+            delete_tree(path)?;
+        } else {
+            fs::remove_file(path)?;
         }
         let name = name.as_bytes();
         if name == OPAQUE.as_bytes() {

@@ -100,7 +100,9 @@ mod tests {
     fn rules_for_other_machines_and_capabilities_are_left_out() {
         let allow = |name: &str, more: Value| {
             let mut rule = json!({ "names": [name], "action": "SCMP_ACT_ALLOW", "args": null });
-            more.as_object().unwrap().iter().for_each(|(key, value)| rule[key] = value.clone());
+            for (key, value) in more.as_object().unwrap() {
+                rule[key] = value.clone();
+            }
             rule
         };
         let file = json!({ "defaultAction": "SCMP_ACT_ERRNO", "defaultErrnoRet": 38, "syscalls": [

@@ -215,9 +215,10 @@ impl ImageStore {
             return Ok(None);
         };
         let file = PathBuf::from(format!("{name}.tar"));
-        match file.components().all(|part| matches!(part, Component::Normal(_))) {
-            true => Ok(Some(Path::new(directory).join(file))),
-            false => Err(io::Error::other("it is outside the directory of this agent's images")),
+        if file.components().all(|part| matches!(part, Component::Normal(_))) {
+            Ok(Some(Path::new(directory).join(file)))
+        } else {
+            Err(io::Error::other("it is outside the directory of this agent's images"))
         }
     }
 
@@ -449,9 +450,10 @@ fn prune_store(directory: &Path, containers: &Path, kept: &[String]) -> io::Resu
     let mut blobs = BTreeSet::new();
     for image in entries(&directory.join("images")).filter(|path| !is_lock(path)) {
         let is_kept = image.file_name().is_some_and(|name| kept.iter().any(|kept| name == kept.as_str()));
-        match is_kept {
-            true => blobs.extend(blobs_of(directory, &image)?),
-            false => delete_complete(&image)?,
+        if is_kept {
+            blobs.extend(blobs_of(directory, &image)?);
+        } else {
+            delete_complete(&image)?;
         }
     }
     let containers = entries(containers).flat_map(|run| entries(&run).collect::<Vec<_>>());
@@ -520,10 +522,10 @@ pub(super) async fn finish(mut command: Command) -> io::Result<Vec<u8>> {
     let output = output.map_err(|error| {
         io::Error::new(error.kind(), format!("cannot run {name}: {error}; is it installed?"))
     })?;
-    match output.status.success() {
-        true => Ok(output.stdout),
-        false => Err(io::Error::other(message(&text(&output.stderr)))),
+    if !output.status.success() {
+        return Err(io::Error::other(message(&text(&output.stderr))));
     }
+    Ok(output.stdout)
 }
 
 #[cfg(test)]

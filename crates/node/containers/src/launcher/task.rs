@@ -124,7 +124,10 @@ impl TaskProcess {
     /// Sends a signal to all processes of the task. The sessions of operators get only SIGKILL, as in a container. Blocking.
     pub(crate) fn signal(&self, signal: Signal) {
         if signal != Signal::KILL && !self.sessions().is_empty() {
-            return self.processes().iter().for_each(|process| send(process.pid, signal));
+            for process in self.processes() {
+                send(process.pid, signal);
+            }
+            return;
         }
         signal_tree(self.launch.child.id().map(|_| self.pid()), self.scope(), signal);
         if signal == Signal::KILL {
@@ -169,8 +172,9 @@ async fn all_ended(processes: Vec<ProcessId>) {
 /// Limits the control group of a task if the task asks for limits of its own. All tasks of an executor share the others.
 fn limit_alone(group: &Cgroup, task: &TaskInfo) -> io::Result<()> {
     let linux = task.container.as_ref().and_then(|container| container.linux_info.as_ref());
-    match linux.is_some_and(|linux| !linux.share_cgroups()) {
-        true => group.limit(&Limits::new(&[], std::slice::from_ref(task))),
-        false => Ok(()),
+    if linux.is_some_and(|linux| !linux.share_cgroups()) {
+        group.limit(&Limits::new(&[], std::slice::from_ref(task)))
+    } else {
+        Ok(())
     }
 }

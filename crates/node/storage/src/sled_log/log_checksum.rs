@@ -72,11 +72,10 @@ impl RunningChecksums {
             let last = recorded.next - 1;
             return Err(format!("expected entries {} to {last}, found only {left}", recorded.first));
         }
-        match recorded.is_empty() || sums.up_to(recorded.next) == recorded.sum {
-            true => Ok(sums),
-            false => {
-                Err(format!("entries {} to {} contain outdated versions", recorded.first, recorded.next - 1))
-            }
+        if recorded.is_empty() || sums.up_to(recorded.next) == recorded.sum {
+            Ok(sums)
+        } else {
+            Err(format!("entries {} to {} contain outdated versions", recorded.first, recorded.next - 1))
         }
     }
 

@@ -83,7 +83,9 @@ fn an_incomplete_last_write_loses_no_synced_entries() {
         let found = reopened(copy.path()).records;
         assert!(found.len() >= 10 && records.starts_with(&found), "{} entries", found.len());
         lost += usize::from(found.len() < records.len());
-        written.iter().for_each(|at| torn[*at] = whole[*at]);
+        for at in written {
+            torn[*at] = whole[*at];
+        }
     }
     assert!(lost > 10, "{lost} of the writes were incomplete");
 }

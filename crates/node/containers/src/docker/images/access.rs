@@ -37,6 +37,7 @@ fn needed_proof(name: &str, image: &ImageInspect) -> Proof {
     let is_named = |known: &String| is_same_repository(known, name);
     let tags = image.repo_tags.as_deref().unwrap_or_default();
     let digests = image.repo_digests.as_deref().unwrap_or_default();
+
     // Each pull adds a digest for its repository.
     let was_pulled = digests.iter().any(is_named);
     if !was_pulled && tags.iter().any(is_named) {
@@ -57,9 +58,11 @@ async fn is_insecure(settings: &RegistryServiceConfig, registry: &str) -> bool {
     if let Some(named) = settings.index_configs.as_ref().and_then(|named| named.get(registry)) {
         return named.secure == Some(false);
     }
+
     let has_port = registry.rsplit_once(':').is_some_and(|(_, port)| !port.ends_with(']'));
     let server = if has_port { registry.to_owned() } else { format!("{registry}:443") };
     let Ok(mut addresses) = lookup_host(server).await else { return false };
+
     let networks = settings.insecure_registry_cidrs.as_deref().unwrap_or_default();
     let networks: Vec<IpNet> = networks.iter().filter_map(|network| network.parse().ok()).collect();
     addresses.any(|address| networks.iter().any(|network| network.contains(&address.ip())))
@@ -74,22 +77,24 @@ impl DockerImages {
         must_pull: bool,
     ) -> io::Result<(ImageInspect, ImageLock)> {
         let may_pull = parameters::may_pull(&container.task);
-        if !(must_pull && may_pull)
-            && let Some(lock) = self.lock(name).await
-        {
+        let is_pull_forced = must_pull && may_pull;
+        if !is_pull_forced && let Some(lock) = self.lock(name).await {
             let image = self.inspect(name).await?;
             if self.may_run(container, name, &image).await {
                 return Ok((image, lock));
             }
         }
+
         if !may_pull {
             return Err(io::Error::other(format!(
                 "the agent does not have the image {name}, and the pull policy is `never`; load the image, or change the policy"
             )));
         }
+
         let login = find_login(container, name).await?;
         let lock = self.pull(name, login.as_ref().map(Login::for_docker)).await?;
         let image = self.inspect(name).await?;
+
         if !self.may_run(container, name, &image).await {
             let proved = self.prove(container, name, &image, login.as_ref()).await;
             proved.map_err(|reason| io::Error::other(format!("cannot pull the image {name}: {reason}")))?;
@@ -107,6 +112,7 @@ impl DockerImages {
         if !container.is_of_team() || needed_proof(name, image) == Proof::LocalName {
             return true;
         }
+
         let id = image.id.clone().unwrap_or_default();
         let readers = self.with_records(move |records| records.readers(&id)).await;
         readers.is_ok_and(|readers| is_reader(&readers, Logins::of(container).owner()))
@@ -129,10 +135,11 @@ impl DockerImages {
                 format!("the agent has it from another repository, and this one has not proved to have it: {error}")
             });
         }
+
         // The pull of a tag has just asked for the manifest, and registries limit these requests.
         if name.contains('@') {
-            let shown = self.docker.inspect_registry_image(name, login.map(Login::for_docker)).await;
-            shown.map_err(|error| describe(&error))?;
+            let manifest = self.docker.inspect_registry_image(name, login.map(Login::for_docker)).await;
+            manifest.map_err(|error| describe(&error))?;
         }
         Ok(())
     }
@@ -146,7 +153,8 @@ impl DockerImages {
     }
 }
 
-/// The files in a sandbox do not count for teams, because the image would have no owner.
+/// Finds the login for the registry of an image. Teams cannot use a login file in their sandbox, because the
+/// image would have no owner.
 async fn find_login(container: &Container, name: &str) -> io::Result<Option<Login>> {
     let registry = registry_of(name);
     if !container.is_of_team()
@@ -154,6 +162,7 @@ async fn find_login(container: &Container, name: &str) -> io::Result<Option<Logi
     {
         return Ok(Some(login));
     }
+
     let found = Logins::of(container).find(registry).await;
     found.map_err(|error| io::Error::other(format!("cannot pull the image {name}: {error}")))
 }

@@ -53,6 +53,7 @@ pub(in crate::docker) async fn collect(settings: &Settings, headroom: f64) -> io
     if abandoned.is_empty() && is_empty {
         return Ok(());
     }
+
     let docker = connect(&settings.docker_socket).map_err(failed)?;
     let images = DockerImages::new(docker.negotiate_version().await.map_err(failed)?, settings);
     for (file, pull) in abandoned {
@@ -61,7 +62,8 @@ pub(in crate::docker) async fn collect(settings: &Settings, headroom: f64) -> io
         }
         spawn_blocking(move || fs::remove_file(file)).await??;
     }
-    let mut wanted = headroom + START_MARGIN;
+
+    let mut target_free = headroom + START_MARGIN;
     for image in images.unused().await? {
         // A time in the future comes from a clock that was wrong, and must not keep the image.
         let is_recent =
@@ -69,10 +71,11 @@ pub(in crate::docker) async fn collect(settings: &Settings, headroom: f64) -> io
         if is_recent {
             continue;
         }
-        if disk::free_part(&settings.docker_socket).await?.is_none_or(|free| free >= wanted) {
+        if disk::free_part(&settings.docker_socket).await?.is_none_or(|free| free >= target_free) {
             break;
         }
-        wanted = headroom + STOP_MARGIN;
+
+        target_free = headroom + STOP_MARGIN;
         images.delete(image).await?;
     }
     Ok(())
@@ -83,7 +86,10 @@ impl DockerImages {
     pub(super) async fn delete_oldest(&self, count: usize) -> io::Result<usize> {
         let mut deleted = 0;
         for image in self.unused().await? {
-            if deleted < count && self.delete(image).await? {
+            if deleted >= count {
+                break;
+            }
+            if self.delete(image).await? {
                 deleted += 1;
             }
         }
@@ -99,15 +105,21 @@ impl DockerImages {
         let containers = self.docker.list_containers(Some(options)).await.map_err(failed)?;
         let used: BTreeSet<String> =
             containers.into_iter().filter_map(|container| container.image_id).collect();
+
         self.with_records(move |records| {
             let mut unused = Vec::new();
             for record in all {
                 // A failed update is repeated in the next round. It must not prevent deletions on a full disk.
                 match state(&record, &images, &used) {
                     ImageState::Unused(names) => unused.push(UnusedImage { record, names }),
-                    ImageState::Needed => drop(records.lock_for_use(&record.id)),
+                    ImageState::Needed => {
+                        // Taking the lock updates the time of the last use.
+                        let _ = records.lock_for_use(&record.id);
+                    }
                     ImageState::Missing => {
-                        drop(records.lock_for_deletion(&record).map(|_lock| records.forget(&record.id)))
+                        if let Some(_lock) = records.lock_for_deletion(&record) {
+                            let _ = records.forget(&record.id);
+                        }
                     }
                 }
             }
@@ -116,13 +128,14 @@ impl DockerImages {
         .await
     }
 
-    /// Deletes an image. Returns false if it has got a use meanwhile, or if the daemon refuses.
+    /// Deletes an image. Returns false if it has been used meanwhile, or if the daemon refuses.
     async fn delete(&self, UnusedImage { record, names }: UnusedImage) -> io::Result<bool> {
         let id = record.id.clone();
         let Some(_lock) = self.with_records(move |records| Ok(records.lock_for_deletion(&record))).await?
         else {
             return Ok(false);
         };
+
         // The daemon deletes an image with its last name, so a name that somebody adds meanwhile keeps the image.
         let names = if names.is_empty() { Names::from([id.clone()]) } else { names };
         for name in &names {
@@ -135,6 +148,7 @@ impl DockerImages {
                 removed => removed.map_err(failed)?,
             }
         }
+
         tracing::info!(
             ?names,
             "deleted an unused image, because the disk of the Docker Engine is nearly full"

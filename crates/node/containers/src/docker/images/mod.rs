@@ -48,20 +48,26 @@ impl DockerImages {
     async fn lock(&self, name: &str) -> Option<ImageLock> {
         let id = match self.docker.inspect_image(name).await {
             Ok(image) => image.id.unwrap_or_default(),
-            // The answer to an invalid name is not that the image is missing. Pulling it fails with an error that contains the name.
+            // An invalid name also counts as missing: the pull then fails with an error that has the name.
             Err(Error::DockerResponseServerError { .. }) => return None,
             // The creation of the container reports a fault of the daemon.
             Err(_) => return Some(ImageLock { _record: None }),
         };
+
         let record = self.with_records(move |records| records.lock_for_use(&id)).await.ok();
         // A deletion may have come before the lock.
         let is_deleted = self.docker.inspect_image(name).await.is_err_and(|error| is_refusal(&error));
-        (!is_deleted).then_some(ImageLock { _record: record })
+        if is_deleted {
+            return None;
+        }
+
+        Some(ImageLock { _record: record })
     }
 
     /// Pulls an image, and locks it. If the disk is full, deletes unused images and tries again.
     async fn pull(&self, name: &str, login: Option<DockerCredentials>) -> io::Result<ImageLock> {
         let failed = |reason: &str| io::Error::other(format!("cannot pull the image {name}: {reason}"));
+
         // The size of the image is unknown. Doubling keeps both the deletions and the downloads few.
         let mut deletions = 1;
         while let Err(error) = self.pull_and_record(name, login.clone()).await {
@@ -69,6 +75,7 @@ impl DockerImages {
             if !reports_full_disk(&reason) {
                 return Err(failed(&reason));
             }
+
             let obstacle = match self.delete_oldest(deletions).await {
                 Ok(0) => "Mesarch has no unused image left to delete".to_owned(),
                 Err(error) => format!("old images cannot be deleted ({error})"),
@@ -79,6 +86,7 @@ impl DockerImages {
             };
             return Err(failed(&format!("the disk of the agent is full, and {obstacle}: {reason}")));
         }
+
         self.lock(name).await.ok_or_else(|| failed("the image was deleted right after the pull"))
     }
 
@@ -88,11 +96,14 @@ impl DockerImages {
         let pull = Pull { name: name.to_owned(), before };
         let begun = pull.clone();
         let in_progress = self.with_records(move |records| records.begin(&begun)).await;
+
         self.download(name, login).await?;
         if let Err(error) = self.complete(pull).await {
             tracing::warn!(image = name, %error, "cannot record a pulled image");
             // The agent tries again if this file exists.
-            drop(in_progress.map(|file| file.keep()));
+            if let Ok(file) = in_progress {
+                let _ = file.keep();
+            }
         }
         Ok(())
     }
@@ -102,12 +113,14 @@ impl DockerImages {
         let is_exact = image.contains('@') || image.rsplit('/').next().is_some_and(|last| last.contains(':'));
         let image = if is_exact { image.to_owned() } else { format!("{image}:latest") };
         let options = CreateImageOptionsBuilder::new().from_image(&image).build();
+
         let mut progress = self.docker.create_image(Some(options), None, login);
         while let Some(step) = timeout(PROGRESS_WITHIN, progress.next()).await.transpose() {
-            let silent = |_| Error::DockerStreamError {
-                error: format!("no progress for {} minutes", PROGRESS_WITHIN.as_secs() / 60),
+            let Ok(step) = step else {
+                let error = format!("no progress for {} minutes", PROGRESS_WITHIN.as_secs() / 60);
+                return Err(Error::DockerStreamError { error });
             };
-            step.map_err(silent)??;
+            step?;
         }
         Ok(())
     }
@@ -119,6 +132,7 @@ impl DockerImages {
             inspected => inspected.map_err(failed)?,
         };
         let Some(id) = image.id else { return Ok(()) };
+
         let names = image.repo_tags.into_iter().chain(image.repo_digests).flatten();
         let names: Names = names.filter(|name| is_same_repository(name, &pull.name)).collect();
         self.with_records(move |records| records.complete(&pull, &id, &names)).await

@@ -80,13 +80,7 @@ impl Records {
 
     /// Returns the pulls whose executors have died, each with its file. An incomplete file has no pull.
     pub(super) fn abandoned(&self) -> Vec<(PathBuf, Option<Pull>)> {
-        let read = |path: PathBuf| {
-            let file = File::open(&path).ok()?;
-            flock(&file, FlockOperation::NonBlockingLockExclusive).ok()?;
-            let pull = serde_json::from_slice(&fs::read(&path).ok()?).ok();
-            Some((path, pull))
-        };
-        files(&self.pulls()).into_iter().filter_map(read).collect()
+        files(&self.pulls()).into_iter().filter_map(read_abandoned_pull).collect()
     }
 
     /// Records the names that a pull has added to an image, unless the image belongs to somebody else.
@@ -96,8 +90,10 @@ impl Records {
         if before.is_some() && !path.exists() {
             return Ok(());
         }
+
         let added = names.iter().filter(|name| before.is_none_or(|before| !before.contains(*name)));
         let lines: String = added.map(|name| format!("{name}\n")).collect();
+
         fs::create_dir_all(self.pulled())?;
         let mut file = File::options().create(true).append(true).open(path)?;
         file.write_all(lines.as_bytes())?;
@@ -107,14 +103,8 @@ impl Records {
 
     /// Returns all records, the least recently used first.
     pub(super) fn all(&self) -> Vec<Record> {
-        let read = |path: PathBuf| {
-            Some(Record {
-                id: path.file_name()?.to_str()?.to_owned(),
-                names: fs::read_to_string(&path).ok()?.lines().map(str::to_owned).collect(),
-                last_use: path.metadata().ok()?.modified().ok()?,
-            })
-        };
-        let mut records: Vec<Record> = files(&self.pulled()).into_iter().filter_map(read).collect();
+        let mut records: Vec<Record> =
+            files(&self.pulled()).iter().filter_map(|path| read_record(path)).collect();
         records.sort_by_key(|record| record.last_use);
         records
     }
@@ -132,7 +122,8 @@ impl Records {
     pub(super) fn lock_for_deletion(&self, record: &Record) -> Option<File> {
         let file = File::open(self.pulled().join(&record.id)).ok()?;
         flock(&file, FlockOperation::NonBlockingLockExclusive).ok()?;
-        (file.metadata().ok()?.modified().ok()? == record.last_use).then_some(file)
+        let last_use = file.metadata().ok()?.modified().ok()?;
+        if last_use == record.last_use { Some(file) } else { None }
     }
 
     pub(super) fn forget(&self, id: &str) -> io::Result<()> {
@@ -140,6 +131,22 @@ impl Records {
         let _ = fs::remove_file(self.readers_file(id));
         fs::remove_file(self.pulled().join(id))
     }
+}
+
+/// Reads a file of `pulls/`. Returns `None` while its executor holds the lock.
+fn read_abandoned_pull(path: PathBuf) -> Option<(PathBuf, Option<Pull>)> {
+    let file = File::open(&path).ok()?;
+    flock(&file, FlockOperation::NonBlockingLockExclusive).ok()?;
+    let pull = serde_json::from_slice(&fs::read(&path).ok()?).ok();
+    Some((path, pull))
+}
+
+fn read_record(path: &Path) -> Option<Record> {
+    Some(Record {
+        id: path.file_name()?.to_str()?.to_owned(),
+        names: fs::read_to_string(path).ok()?.lines().map(str::to_owned).collect(),
+        last_use: path.metadata().ok()?.modified().ok()?,
+    })
 }
 
 fn files(directory: &Path) -> Vec<PathBuf> {
