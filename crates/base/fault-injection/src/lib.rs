@@ -122,18 +122,18 @@ impl Fault {
 
 /// Enabled faults, one bit each.
 #[cfg(feature = "on")]
-static SWITCHED: AtomicU32 = AtomicU32::new(0);
+static ENABLED: AtomicU32 = AtomicU32::new(0);
 
 /// Enables a fault in this process.
 #[cfg(feature = "on")]
 pub fn switch_on(fault: Fault) {
-    SWITCHED.fetch_or(1 << fault as u8, Ordering::Relaxed);
+    ENABLED.fetch_or(1 << fault as u8, Ordering::Relaxed);
 }
 
 /// Returns true if the fault is enabled in this process.
 #[cfg(feature = "on")]
 pub fn on(fault: Fault) -> bool {
-    SWITCHED.load(Ordering::Relaxed) & (1 << fault as u8) != 0
+    ENABLED.load(Ordering::Relaxed) & (1 << fault as u8) != 0
 }
 
 /// Always returns false, because the feature `on` is disabled.

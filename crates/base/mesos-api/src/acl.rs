@@ -286,7 +286,7 @@ mod tests {
         ] {
             let (acls, skipped) = import_acls(&text).unwrap();
             assert_eq!(acls.lists.values().flatten().count(), rules, "{text}");
-            assert_eq!(Vec::from_iter(skipped.iter().map(|it| it.allows_more)), [allows_more], "{text}");
+            assert_eq!(skipped.iter().map(|it| it.allows_more).collect::<Vec<_>>(), [allows_more], "{text}");
             assert!(parse_acls(&text).is_err());
         }
     }

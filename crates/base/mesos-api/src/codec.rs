@@ -51,6 +51,7 @@ pub fn decode<T: ApiMessage>(content_type: ContentType, bytes: &[u8]) -> Result<
         "task_status" | "operation_status" => STATUS_MEMORY_MAX,
         _ => usize::MAX,
     };
+
     mesarch_proto::budget::within(bytes_max, || match content_type {
         ContentType::Json => json::decode(bytes),
         ContentType::Protobuf => decode_protobuf(bytes),

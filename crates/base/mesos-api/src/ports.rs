@@ -71,7 +71,7 @@ pub fn ports_label(ports: &[HostPort]) -> Label {
         let address = port.address.map(|address| format!("@{address}")).unwrap_or_default();
         format!("{}/{}{address}", port.number, port.protocol())
     };
-    Label { key: PORTS_LABEL.to_owned(), value: Some(Vec::from_iter(ports.iter().map(word)).join(" ")) }
+    Label { key: PORTS_LABEL.to_owned(), value: Some(ports.iter().map(word).collect::<Vec<_>>().join(" ")) }
 }
 
 fn label<'a>(task: &'a TaskInfo, key: &str) -> Option<&'a str> {
@@ -93,7 +93,7 @@ pub fn host_ports(task: &TaskInfo) -> Vec<HostPort> {
         Some(HostPort { number: u16::try_from(mapping.host_port).ok()?, is_udp, address: None })
     });
     let mapped = mapped.filter(|port| has_resource(task, port.number));
-    let mut ports = Vec::from_iter(words.filter_map(HostPort::parse).chain(mapped));
+    let mut ports: Vec<_> = words.filter_map(HostPort::parse).chain(mapped).collect();
     // The sort is stable, so the first entry for a port counts.
     ports.sort_by_key(|port| (port.number, port.is_udp));
     ports.dedup_by_key(|port| (port.number, port.is_udp));

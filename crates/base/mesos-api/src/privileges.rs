@@ -131,7 +131,7 @@ fn without_docker(container: &ContainerInfo) -> Vec<Privilege<'_>> {
     // these paths exist.
     let has_image = container.mesos.as_ref().is_some_and(|mesos| mesos.image.is_some());
     let is_unsafe = |volume: &&Volume| if has_image { !is_file(volume) } else { is_outside_sandbox(volume) };
-    let mut found = Vec::from_iter(container.volumes.iter().filter(is_unsafe).map(of_volume));
+    let mut found: Vec<_> = container.volumes.iter().filter(is_unsafe).map(of_volume).collect();
     // The agent sets these limits as root. They let a task starve the agent.
     let mut limits = container.rlimit_info.iter().flat_map(|info| &info.rlimits);
     if limits.any(|limit| matches!(limit.r#type(), RlmtMemlock | RlmtNice | RlmtRtprio)) {
@@ -172,7 +172,7 @@ fn shared_files<'a>(container: &'a ContainerInfo, task: &TaskInfo, team: &str) -
     };
     // Docker follows links in host paths, even inside the sandbox, where another task can replace them.
     let shared = container.volumes.iter().filter(|volume| !is_harmless_file(volume, task) && !is_own(volume));
-    let mut found = Vec::from_iter(shared.map(of_volume));
+    let mut found: Vec<_> = shared.map(of_volume).collect();
     if task.command.iter().any(|command| !command.uris.is_empty()) {
         found.push(("x-mesarch.fetch", "URIs"));
     }
@@ -184,7 +184,7 @@ fn shared_files<'a>(container: &'a ContainerInfo, task: &TaskInfo, team: &str) -
 }
 
 fn of_docker(docker: &DockerInfo) -> Vec<Privilege<'_>> {
-    let mut found = Vec::from_iter(docker.parameters.iter().filter_map(of_parameter));
+    let mut found: Vec<_> = docker.parameters.iter().filter_map(of_parameter).collect();
     if docker.privileged() {
         found.push(("privileged", ""));
     }

@@ -10,7 +10,9 @@ fn task(path: &str, value: Value) -> TaskInfo {
         "container": {"type": "DOCKER", "docker": {"image": "app", "network": "BRIDGE"}}});
     *path.split('.').fold(&mut task, |part, key| &mut part[key]) = value;
     let mut task: TaskInfo = crate::json::decode(task.to_string().as_bytes()).unwrap();
-    task.command.iter_mut().for_each(|command| team::mark(command, "shop"));
+    if let Some(command) = &mut task.command {
+        team::mark(command, "shop");
+    }
     task
 }
 

@@ -119,9 +119,9 @@ mod tests {
         check("limit=5", Some(5));
         check("limit=%2B5", Some(5));
         check("limit=-1", Some(usize::MAX));
-        ["", "limit=", "limit=2147483648", "limit=-", "limit=x", "limit=1.5"]
-            .iter()
-            .for_each(|text| check(text, None));
+        for text in ["", "limit=", "limit=2147483648", "limit=-", "limit=x", "limit=1.5"] {
+            check(text, None);
+        }
     }
 
     #[test]

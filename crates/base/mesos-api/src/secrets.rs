@@ -88,9 +88,9 @@ pub fn files(task: &TaskInfo) -> impl Iterator<Item = (&str, &Secret)> {
 
 /// Empties the values of the files, for responses. They are sealed, but large.
 pub fn without_file_values(mut container: ContainerInfo) -> ContainerInfo {
-    file_secrets_mut(&mut container)
-        .flat_map(|secret| &mut secret.value)
-        .for_each(|value| *value = Default::default());
+    for value in file_secrets_mut(&mut container).flat_map(|secret| &mut secret.value) {
+        *value = Default::default();
+    }
     container
 }
 

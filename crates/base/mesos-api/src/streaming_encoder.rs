@@ -293,11 +293,12 @@ mod tests {
                 let got = message(content_type, |answer| {
                     answer.message(Field("get_tasks", 13), |lists| {
                         let field = Field("tasks", 2);
-                        match is_encoded {
-                            false => lists.list(field, tasks.tasks.clone()),
-                            true => lists.encoded::<Task, _>(field, &tasks.tasks, |task, out| {
+                        if is_encoded {
+                            lists.encoded::<Task, _>(field, &tasks.tasks, |task, out| {
                                 out.without(&task.encode_to_vec(), 0);
-                            }),
+                            });
+                        } else {
+                            lists.list(field, tasks.tasks.clone());
                         }
                         lists.list(Field("unreachable_tasks", 5), [] as [Task; 0]);
                         lists.list(Field("completed_tasks", 3), [] as [Task; 0]);

@@ -32,16 +32,19 @@ impl Amounts {
     /// Returns the total of all given resources.
     pub fn of<'a>(all: impl IntoIterator<Item = &'a Resources>) -> Self {
         let mut sum = Self::default();
-        all.into_iter().for_each(|resources| sum.add(resources));
+        for resources in all {
+            sum.add(resources);
+        }
         sum
     }
 
     /// Adds resources to the total.
     pub fn add(&mut self, resources: &Resources) {
         for resource in resources.iter() {
-            match resource.shared {
-                true => self.share(resource),
-                false => self.count(resource),
+            if resource.shared {
+                self.share(resource);
+            } else {
+                self.count(resource);
             }
         }
     }
@@ -51,10 +54,18 @@ impl Amounts {
         for (sum, amount) in self.always.iter_mut().zip(&other.always) {
             *sum = sum.saturating_add(*amount);
         }
-        other.scalars.iter().for_each(|(name, amount)| self.add_scalar(name.clone(), *amount));
-        other.ranges.iter().for_each(|(name, ranges)| self.add_ranges(name.clone(), ranges));
-        other.sets.iter().for_each(|(name, set)| self.add_set(name.clone(), set));
-        other.shared.iter().for_each(|resource| self.share(resource));
+        for (name, amount) in &other.scalars {
+            self.add_scalar(name.clone(), *amount);
+        }
+        for (name, ranges) in &other.ranges {
+            self.add_ranges(name.clone(), ranges);
+        }
+        for (name, set) in &other.sets {
+            self.add_set(name.clone(), set);
+        }
+        for resource in &other.shared {
+            self.share(resource);
+        }
     }
 
     fn share(&mut self, resource: &Resource) {
@@ -101,7 +112,9 @@ impl Amounts {
             return Cow::Borrowed(self);
         }
         let mut all = self.clone();
-        std::mem::take(&mut all.shared).iter().for_each(|resource| all.count(resource));
+        for resource in &std::mem::take(&mut all.shared) {
+            all.count(resource);
+        }
         Cow::Owned(all)
     }
 }

@@ -24,6 +24,7 @@ fn message_impl(message: &Message, out: &mut String) -> std::fmt::Result {
     let field_names: Vec<&str> = message.fields.iter().map(|field| field.name.as_str()).collect();
     writeln!(out, "    const FIELDS: &'static [&'static str] = &{field_names:?};")?;
     writeln!(out, "    const REQUIRED: u64 = {:#x};", required_bits(message))?;
+
     index_fn(message, out)?;
     read_fn(message, out)?;
     writeln!(out, "}}\njson_message!({path});")

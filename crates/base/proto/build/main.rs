@@ -43,6 +43,7 @@ fn compile(root: &Path) -> Result<FileDescriptorSet, Box<dyn Error>> {
     let mut files = Vec::new();
     list_protos(root, &mut files)?;
     files.sort();
+
     let mut compiler = protox::Compiler::new([root])?;
     compiler.include_imports(true).include_source_info(true);
     compiler.open_files(&files).map_err(|error| format!("{error:?}"))?;
@@ -72,8 +73,8 @@ fn write_descriptors(descriptors: &FileDescriptorSet, path: &Path) -> io::Result
 
 /// Returns the code that re-exports the packages `mesarch.*`, so that their path does not start with `mesarch`.
 fn exports(descriptors: &FileDescriptorSet) -> &'static str {
-    let ours = descriptors.file.iter().any(|file| file.package().starts_with("mesarch."));
-    if ours { "pub use self::mesarch::*;" } else { "" }
+    let has_own_packages = descriptors.file.iter().any(|file| file.package().starts_with("mesarch."));
+    if has_own_packages { "pub use self::mesarch::*;" } else { "" }
 }
 
 /// Generates messages and gRPC services, one file per package, and `modules.rs`, which nests them like the packages.
@@ -81,7 +82,10 @@ fn exports(descriptors: &FileDescriptorSet) -> &'static str {
 /// Clients can be created only from a channel. The caller can then set timeouts and limits for the channel. In
 /// addition, the generated function `connect` would conflict with a gRPC method of that name.
 fn generate_messages(mut descriptors: FileDescriptorSet) -> io::Result<()> {
-    descriptors.file.iter_mut().flat_map(|file| &mut file.message_type).for_each(forget_deprecation);
+    for message in descriptors.file.iter_mut().flat_map(|file| &mut file.message_type) {
+        remove_deprecation(message);
+    }
+
     with_cluster_json(tonic_prost_build::configure(), &descriptors)
         .bytes(".")
         .btree_map(".")
@@ -100,6 +104,7 @@ fn with_cluster_json(builder: Builder, descriptors: &FileDescriptorSet) -> Build
         .enum_attribute(PACKAGE, names)
         .message_attribute(PACKAGE, "#[derive(serde::Serialize)]")
         .message_attribute(format!("{PACKAGE}.Amounts"), "#[serde(transparent)]");
+
     let files = descriptors.file.iter().filter(|file| file.package() == &PACKAGE[1..]);
     for message in files.flat_map(|file| &file.message_type) {
         for field in message.field.iter().filter(|field| field.r#type() == Type::Enum) {
@@ -119,11 +124,13 @@ fn with_cluster_json(builder: Builder, descriptors: &FileDescriptorSet) -> Build
 
 /// Removes the deprecation of fields. Fields that Mesos has deprecated are still part of its API, so a warning for each
 /// use would not help.
-fn forget_deprecation(message: &mut DescriptorProto) {
+fn remove_deprecation(message: &mut DescriptorProto) {
     for field in &mut message.field {
         if let Some(options) = &mut field.options {
             options.deprecated = None;
         }
     }
-    message.nested_type.iter_mut().for_each(forget_deprecation);
+    for nested in &mut message.nested_type {
+        remove_deprecation(nested);
+    }
 }

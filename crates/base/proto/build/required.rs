@@ -9,15 +9,16 @@ use crate::schema::{Field, Kind, Label, Message, Schema};
 
 /// Returns the source code of all tables and of `impl Required` for each message.
 pub(crate) fn generate(schema: &Schema) -> String {
-    let demanding = containing(schema, |field| matches!(field.label, Label::Required));
-    let listing = containing(schema, is_list);
-    let leading = leading_to_maps(schema, &demanding);
+    let with_required = containing(schema, |field| matches!(field.label, Label::Required));
+    let with_lists = containing(schema, is_list);
+    let with_maps = leading_to_maps(schema, &with_required);
     let ids: BTreeMap<&str, usize> =
         schema.messages.iter().enumerate().map(|(id, message)| (message.name.as_str(), id)).collect();
+
     let mut out = String::new();
     for (id, message) in schema.messages.iter().enumerate() {
-        let leads = leading.contains(message.name.as_str());
-        table(id, message, leads, [&demanding, &listing], &ids, &mut out)
+        let leads = with_maps.contains(message.name.as_str());
+        table(id, message, leads, [&with_required, &with_lists], &ids, &mut out)
             .expect("writing to a String cannot fail");
     }
     out
@@ -27,17 +28,17 @@ fn is_list(field: &Field) -> bool {
     matches!((&field.label, &field.kind), (Label::Repeated, Kind::Message(_)))
 }
 
-/// Returns the names of all messages that have such a field, at any depth.
+/// Returns the names of all messages that have a field for which `is_wanted` is true, at any depth.
 fn containing(schema: &Schema, is_wanted: fn(&Field) -> bool) -> BTreeSet<&str> {
     let mut found = BTreeSet::new();
     loop {
         let before = found.len();
         for message in &schema.messages {
-            let demands = |field: &Field| {
+            let has_wanted_field = message.fields.iter().any(|field| {
                 is_wanted(field)
                     || matches!(&field.kind, Kind::Message(name) if found.contains(name.as_str()))
-            };
-            if message.fields.iter().any(demands) {
+            });
+            if has_wanted_field {
                 found.insert(message.name.as_str());
             }
         }
@@ -48,17 +49,19 @@ fn containing(schema: &Schema, is_wanted: fn(&Field) -> bool) -> BTreeSet<&str> 
 }
 
 /// Returns the names of all messages that contain, at any depth, a map whose values have required fields.
-fn leading_to_maps<'a>(schema: &'a Schema, demanding: &BTreeSet<&str>) -> BTreeSet<&'a str> {
+fn leading_to_maps<'a>(schema: &'a Schema, with_required: &BTreeSet<&str>) -> BTreeSet<&'a str> {
     let mut found = BTreeSet::new();
     loop {
         let before = found.len();
         for message in &schema.messages {
-            let leads = |field: &Field| match &field.kind {
-                Kind::Message(name) if matches!(field.label, Label::Map) => demanding.contains(name.as_str()),
+            let leads_to_map = message.fields.iter().any(|field| match &field.kind {
+                Kind::Message(name) if matches!(field.label, Label::Map) => {
+                    with_required.contains(name.as_str())
+                }
                 Kind::Message(name) => found.contains(name.as_str()),
                 _ => false,
-            };
-            if message.fields.iter().any(leads) {
+            });
+            if leads_to_map {
                 found.insert(message.name.as_str());
             }
         }
@@ -94,20 +97,25 @@ fn table(
         }
     }
     writeln!(out, "] }};")?;
+
     let path = names::type_path(&message.name);
     writeln!(out, "impl Required for {path} {{ fn table() -> &'static Table {{ &T{id} }} }}")
 }
 
 /// Returns the check for the field's value.
-fn check(field: &Field, [demanding, listing]: [&BTreeSet<&str>; 2], ids: &BTreeMap<&str, usize>) -> String {
+fn check(
+    field: &Field,
+    [with_required, with_lists]: [&BTreeSet<&str>; 2],
+    ids: &BTreeMap<&str, usize>,
+) -> String {
     match (&field.kind, &field.label) {
         (Kind::Enum(name), Label::Required) => format!("Check::Enum({}::is_valid)", names::type_path(name)),
         (Kind::Message(name), Label::Repeated) => {
             format!("Check::List(&T{}, size_of::<{}>())", ids[name.as_str()], names::type_path(name))
         }
         (Kind::Message(name), label)
-            if demanding.contains(name.as_str())
-                || (listing.contains(name.as_str()) && !matches!(label, Label::Map)) =>
+            if with_required.contains(name.as_str())
+                || (with_lists.contains(name.as_str()) && !matches!(label, Label::Map)) =>
         {
             let id = ids[name.as_str()];
             let path = names::type_path(name);

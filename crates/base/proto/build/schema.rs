@@ -59,11 +59,15 @@ impl Schema {
     /// Collects the messages and enums of `package` and its subpackages.
     pub(crate) fn of(descriptors: &FileDescriptorSet, package: &str) -> Self {
         let mut schema = Self { messages: Vec::new(), enums: Vec::new() };
-        let below = format!("{package}.");
+        let subpackage_prefix = format!("{package}.");
         for file in &descriptors.file {
-            if file.package() == package || file.package().starts_with(&below) {
-                file.message_type.iter().for_each(|message| schema.add(file.package(), message));
-                file.enum_type.iter().for_each(|it| schema.add_enum(file.package(), it.name()));
+            if file.package() == package || file.package().starts_with(&subpackage_prefix) {
+                for message in &file.message_type {
+                    schema.add(file.package(), message);
+                }
+                for enumeration in &file.enum_type {
+                    schema.add_enum(file.package(), enumeration.name());
+                }
             }
         }
         schema
@@ -73,10 +77,14 @@ impl Schema {
         let name = format!("{outer}.{}", message.name());
         let maps = map_entries(&name, message);
         let fields = message.field.iter().map(|field| Field::of(field, message, &maps)).collect();
+
         for nested in message.nested_type.iter().filter(|nested| !is_map_entry(nested)) {
             self.add(&name, nested);
         }
-        message.enum_type.iter().for_each(|it| self.add_enum(&name, it.name()));
+        for enumeration in &message.enum_type {
+            self.add_enum(&name, enumeration.name());
+        }
+
         self.messages.push(Message { name, fields });
     }
 
@@ -101,6 +109,7 @@ impl Field {
             (None, Some(index)) => Label::Oneof(message.oneof_decl[index as usize].name().to_owned()),
             (None, None) => Label::of(field.label()),
         };
+
         Self {
             name: field.name().to_owned(),
             number: field.number(),

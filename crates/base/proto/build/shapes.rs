@@ -20,6 +20,7 @@ const DURATION: &str = "S_DURATION";
 pub(crate) fn generate(schema: &Schema) -> String {
     let ids: BTreeMap<&str, usize> =
         schema.messages.iter().enumerate().map(|(id, message)| (message.name.as_str(), id)).collect();
+
     let mut out = String::new();
     write!(
         out,
@@ -28,6 +29,7 @@ pub(crate) fn generate(schema: &Schema) -> String {
             Field {{ number: 2, key: \"\\\"nanos\\\":\", label: Label::Required, kind: Kind::I32 }},\n]);\n"
     )
     .expect("writing to a String cannot fail");
+
     for (id, message) in schema.messages.iter().enumerate() {
         shape(id, message, &ids, &mut out).expect("writing to a String cannot fail");
     }
@@ -38,6 +40,7 @@ fn shape(id: usize, message: &Message, ids: &BTreeMap<&str, usize>, out: &mut St
     let mut oneofs: Vec<_> = message.fields.iter().filter_map(|field| field.label.oneof()).collect();
     oneofs.dedup();
     assert!(oneofs.len() <= 1, "{}: `transcode` supports one oneof per message", message.name);
+
     writeln!(out, "static S{id}: MessageLayout = MessageLayout(&[")?;
     for field in &message.fields {
         let number = field.number;
@@ -46,6 +49,7 @@ fn shape(id: usize, message: &Message, ids: &BTreeMap<&str, usize>, out: &mut St
         let kind = kind(message, field, ids);
         writeln!(out, "    Field {{ number: {number}, key: {key:?}, label: {label}, kind: {kind} }},")?;
     }
+
     let path = names::type_path(&message.name);
     writeln!(out, "]);\nimpl Shaped for {path} {{ fn shape() -> &'static MessageLayout {{ &S{id} }} }}")
 }
@@ -53,9 +57,11 @@ fn shape(id: usize, message: &Message, ids: &BTreeMap<&str, usize>, out: &mut St
 fn label(message: &Message, field: &Field) -> String {
     match &field.label {
         Label::Required if field.default.is_none() => "Label::Required".into(),
-        Label::Required | Label::Optional => match field.default.as_deref().filter(|_| !field.deprecated) {
-            Some(default) => format!("Label::Default({:?})", default_json(field, default)),
-            None => "Label::Optional".into(),
+        Label::Required | Label::Optional => match field.default.as_deref() {
+            Some(default) if !field.deprecated => {
+                format!("Label::Default({:?})", default_json(field, default))
+            }
+            _ => "Label::Optional".into(),
         },
         Label::Oneof(_) => "Label::Member".into(),
         Label::Repeated if always_written(message, field) => "Label::Always".into(),

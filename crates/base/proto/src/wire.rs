@@ -133,14 +133,18 @@ pub fn with(message: &[u8], field: u32, value: Value<'_>) -> Option<Vec<u8>> {
     while !rest.is_empty() {
         let begin = message.len() - rest.len();
         let (number, _) = record(&mut rest).ok()?;
-        if number > field {
-            value.take().into_iter().for_each(|value| put(field, value, &mut changed));
+        if number > field
+            && let Some(value) = value.take()
+        {
+            put(field, value, &mut changed);
         }
         if number != field {
             changed.extend_from_slice(&message[begin..message.len() - rest.len()]);
         }
     }
-    value.into_iter().for_each(|value| put(field, value, &mut changed));
+    if let Some(value) = value {
+        put(field, value, &mut changed);
+    }
     Some(changed)
 }
 

@@ -127,9 +127,10 @@ impl Verbosity {
     /// Registers the task that ends a change. If a newer change was made in the meantime, aborts the task.
     fn ends_with(&self, change: u64, end: tokio::task::AbortHandle) {
         let mut now = self.now.lock();
-        match now.change == change {
-            true => now.end = Some(end),
-            false => end.abort(),
+        if now.change == change {
+            now.end = Some(end);
+        } else {
+            end.abort();
         }
     }
 

@@ -218,7 +218,9 @@ mod tests {
     fn overfilled() -> (Arc<LineQueue>, io::PipeReader) {
         let (reader, writer) = io::pipe().unwrap();
         let queue = LineQueue::start(writer).unwrap();
-        (1..LINES).for_each(|number| queue.push(format!("{number:01000}\n").into_bytes()));
+        for number in 1..LINES {
+            queue.push(format!("{number:01000}\n").into_bytes());
+        }
         queue.push(b"last\n".to_vec());
         (queue, reader)
     }

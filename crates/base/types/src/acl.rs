@@ -175,7 +175,9 @@ impl Acls {
             Entity::Any => "ANY".to_owned(),
             Entity::None => "NONE".to_owned(),
             Entity::Some(values) => {
-                Vec::from_iter(values.iter().map(|value| format!("'{}'", value.escape_debug()))).join(", ")
+                let quoted: Vec<_> =
+                    values.iter().map(|value| format!("'{}'", value.escape_debug())).collect();
+                quoted.join(", ")
             }
         };
         let mut lines = vec![format!("permissive: {}", self.permissive)];
@@ -407,7 +409,7 @@ impl Permissions {
                 rules.push(format!(
                     "{name}: {} {}",
                     verb(*allows),
-                    Vec::from_iter(objects.iter().cloned()).join(", ")
+                    objects.iter().cloned().collect::<Vec<_>>().join(", ")
                 ));
             }
             let rest = if list.exceptions.is_empty() { "all" } else { "all others" };

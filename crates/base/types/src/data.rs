@@ -60,7 +60,7 @@ pub fn is_volume_name(name: &str) -> bool {
 /// The host directory that a volume of Docker's local driver binds, if any. `option` looks up the options of the volume.
 pub fn bound_directory<'a>(option: impl Fn(&str) -> Option<&'a str>) -> Option<&'a str> {
     let is_bind = option("o")?.split(',').any(|flag| matches!(flag, "bind" | "rbind"));
-    option("device").filter(|_| is_bind)
+    if is_bind { option("device") } else { None }
 }
 
 /// The storage of a named volume.

@@ -29,7 +29,7 @@ pub struct ShortHosts(BTreeMap<String, usize>);
 impl ShortHosts {
     /// Compares all hosts with each other.
     pub fn new<'a>(hosts: impl Iterator<Item = &'a str>) -> Self {
-        let mut hosts = Vec::from_iter(hosts);
+        let mut hosts: Vec<_> = hosts.collect();
         // In this order, the names with the most labels in common are neighbours.
         hosts.sort_unstable_by(|one, other| one.split('.').cmp(other.split('.')));
         hosts.dedup();
@@ -68,7 +68,8 @@ pub fn full_host<'a>(name: &'a str, known: &BTreeSet<&'a str>) -> Result<&'a str
     if known.contains(name) {
         return Ok(name);
     }
-    match Vec::from_iter(known.iter().copied().filter(|host| is_short_for(name, host)))[..] {
+    let candidates: Vec<_> = known.iter().copied().filter(|host| is_short_for(name, host)).collect();
+    match candidates[..] {
         [] => Ok(name),
         [host] => Ok(host),
         ref several => Err(AmbiguousHost { name: name.to_owned(), hosts: first_few(several) }),

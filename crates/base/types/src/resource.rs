@@ -227,10 +227,8 @@ impl Resource {
             .then_with(|| self.disk.cmp(&other.disk))
             .then_with(|| self.provider.cmp(&other.provider))
             .then_with(|| self.allocated_to.cmp(&other.allocated_to));
-        by_conditions.then_with(|| match self.is_indivisible() {
-            true => self.value.cmp(&other.value),
-            false => Ordering::Equal,
-        })
+        by_conditions
+            .then_with(|| if self.is_indivisible() { self.value.cmp(&other.value) } else { Ordering::Equal })
     }
 }
 

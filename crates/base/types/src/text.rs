@@ -13,7 +13,7 @@ pub fn first_few(items: impl IntoIterator<Item = impl ToString>) -> String {
 
 /// Returns the first `chars_max` characters, and marks a cut with `…`.
 pub fn shortened(mut chars: impl Iterator<Item = char>, chars_max: usize) -> String {
-    let mut text = String::from_iter(chars.by_ref().take(chars_max));
+    let mut text: String = chars.by_ref().take(chars_max).collect();
     text.extend(chars.next().map(|_| '…'));
     text
 }
@@ -47,7 +47,8 @@ pub fn service_of_one_off(job: &str) -> Option<&str> {
 
 /// Sorts ports, and joins neighbors to ranges such as `8000-8010`.
 pub fn port_ranges(ports: impl IntoIterator<Item = u16>) -> Vec<String> {
-    let ports = Vec::from_iter(std::collections::BTreeSet::from_iter(ports));
+    let ports: std::collections::BTreeSet<u16> = ports.into_iter().collect();
+    let ports: Vec<u16> = ports.into_iter().collect();
     let text = |range: &[u16]| match range {
         [first, .., last] => format!("{first}-{last}"),
         single => single.iter().map(u16::to_string).collect(),

@@ -187,7 +187,7 @@ pub(crate) fn devices(field: &Field) -> Vec<String> {
 
 pub(crate) fn hosts(field: &Field) -> Vec<String> {
     let of_entry = |(host, addresses): (&str, Field)| {
-        Vec::from_iter(addresses.texts().iter().map(|address| format!("{host}={address}")))
+        addresses.texts().iter().map(|address| format!("{host}={address}")).collect::<Vec<_>>()
     };
     let hosts: Vec<String> = if field.is_mapping() {
         field.entries().into_iter().flat_map(of_entry).collect()

@@ -53,11 +53,13 @@ impl Drop for Mapping<'_> {
     fn drop(&mut self) {
         for (key, field) in &self.entries {
             let is_extension = key.starts_with("x-") && *key != "x-mesarch";
-            if !is_extension && !self.known.iter().any(|known| known == key) {
-                match suggestion::closest(key, self.known.iter().map(String::as_str)) {
-                    Some(known) => field.error(format!("unknown field; did you mean `{known}`?")),
-                    None => field.error("unknown field"),
-                }
+            if is_extension || self.known.iter().any(|known| known == key) {
+                continue;
+            }
+
+            match suggestion::closest(key, self.known.iter().map(String::as_str)) {
+                Some(known) => field.error(format!("unknown field; did you mean `{known}`?")),
+                None => field.error("unknown field"),
             }
         }
     }
@@ -163,6 +165,7 @@ impl<'a> Field<'a> {
         entries.iter().map(|(key, node)| (key.as_str(), self.child(key, &node.place, &node.value))).collect()
     }
 
+    /// A mapping with fixed keys. Also records the line of each field, to locate errors of the masters.
     pub(crate) fn mapping(&self) -> Mapping<'a> {
         let entries = self.entries();
         let lines = entries
@@ -171,18 +174,26 @@ impl<'a> Field<'a> {
             .filter(|field| field.is_set())
             .map(|field| (field.path.clone(), (field.place.origin.file.clone(), field.place.line)));
         self.reader.lines.borrow_mut().extend(lines);
+
         Mapping { field: self.clone(), entries, known: Vec::new() }
     }
 
     /// The items of a list. A single value counts as a list with one item.
     pub(crate) fn items(&self) -> Vec<Self> {
         let Value::List(nodes) = self.value else {
-            return Vec::from_iter(self.is_set().then(|| self.clone()));
+            return if self.is_set() { vec![self.clone()] } else { Vec::new() };
         };
-        let items = nodes.iter().map(|node| Self { place: &node.place, value: &node.value, ..self.clone() });
+
+        let mut items = Vec::new();
+        for node in nodes {
+            let item = Self { place: &node.place, value: &node.value, ..self.clone() };
+            if item.is_set() {
+                items.push(item);
+            } else {
+                item.error("an item is empty");
+            }
+        }
         items
-            .filter_map(|item| if item.is_set() { Some(item) } else { item.fail("an item is empty") })
-            .collect()
     }
 
     pub(crate) fn check_count(&self, count: usize, max: usize) {
@@ -196,7 +207,10 @@ impl<'a> Field<'a> {
         match self.value {
             Value::Null => None,
             Value::Scalar(scalar) if scalar.text.contains('\0') => self.fail("contains a null character"),
-            Value::Scalar(scalar) => self.reader.charge(scalar.text.len()).ok().map(|()| scalar.clone()),
+            Value::Scalar(scalar) => {
+                self.reader.charge(scalar.text.len()).ok()?;
+                Some(scalar.clone())
+            }
             Value::List(_) | Value::Mapping(_) => {
                 self.fail("expected a single value; quote a text that contains `: `")
             }
@@ -218,9 +232,11 @@ impl<'a> Field<'a> {
         if self.is_list() {
             return Some(self.items().iter().map(|item| item.expanded().unwrap_or_default().text).collect());
         }
-        // Unlike Compose, `shlex` drops comments. No argument has a null character.
-        let words = shlex::split(&self.expanded()?.text.replace('#', "\0"))
-            .or_else(|| self.fail("the closing quote is missing"))?;
+
+        // Unlike Compose, `shlex` drops comments. So hide each `#` as a null character, which no text has.
+        let Some(words) = shlex::split(&self.expanded()?.text.replace('#', "\0")) else {
+            return self.fail("the closing quote is missing");
+        };
         Some(words.iter().map(|word| word.replace('\0', "#")).collect())
     }
 
@@ -233,6 +249,7 @@ impl<'a> Field<'a> {
                 .map(|(name, value)| (name.to_owned(), value.expanded()))
                 .collect();
         }
+
         let split = |item: Expanded| match item.text.split_once('=') {
             Some((name, value)) => (name.to_owned(), Some(Expanded { text: value.to_owned(), ..item })),
             None => (item.text, None),
@@ -283,7 +300,8 @@ impl<'a> Field<'a> {
     }
 
     pub(crate) fn positive_duration_ms(&self) -> Option<u64> {
-        self.duration_ms().and_then(|ms| if ms == 0 { self.fail("must be at least 1ms") } else { Some(ms) })
+        let ms = self.duration_ms()?;
+        if ms == 0 { self.fail("must be at least 1ms") } else { Some(ms) }
     }
 
     /// A duration, or [`u64::MAX`] for `never`.
@@ -313,6 +331,8 @@ fn parse_duration_ms(text: &str) -> Option<u64> {
     if text == "0" || text.is_empty() {
         return text.parse().ok();
     }
+
+    // A new part begins where a digit follows a letter: `1m30s` is `1m` and `30s`.
     let mut parts =
         text.as_bytes().chunk_by(|left, right| !(left.is_ascii_alphabetic() && right.is_ascii_digit()));
     parts.try_fold(0u64, |sum, part| {

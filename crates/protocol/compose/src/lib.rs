@@ -114,13 +114,18 @@ impl ComposeFile {
         let mut parts = error.split(": ");
         let service = parts.next().unwrap_or_default();
         let field = parts.next().unwrap_or_default();
+
+        // The field may be nested in the service. The shortest path wins; without one, use the service's line.
         let prefix = format!("{service}.");
         let suffix = format!(".{field}");
         let fields =
             self.lines.iter().filter(|(path, _)| path.starts_with(&prefix) && path.ends_with(&suffix));
-        let place =
-            fields.min_by_key(|(path, _)| path.len()).map(|(_, place)| place).or(self.lines.get(service));
-        let (file, line) = place.cloned().unwrap_or_else(|| (self.path.clone(), 0));
+        let location = fields
+            .min_by_key(|(path, _)| path.len())
+            .map(|(_, location)| location)
+            .or(self.lines.get(service));
+
+        let (file, line) = location.cloned().unwrap_or_else(|| (self.path.clone(), 0));
         Diagnostic { file, line, message: error.to_owned() }
     }
 }

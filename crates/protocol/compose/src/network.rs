@@ -117,7 +117,7 @@ pub(crate) fn join(draft: &mut Draft, external: &ExternalNetworks) {
     if draft.network_keys.is_empty() && draft.docker.network.is_none() {
         draft.network_keys.push(DEFAULT.to_owned());
     }
-    let names = BTreeSet::from_iter(draft.network_keys.iter().filter_map(|key| external.get(key)));
+    let names: BTreeSet<_> = draft.network_keys.iter().filter_map(|key| external.get(key)).collect();
     draft.service.networks = names.into_iter().cloned().collect();
 }
 
@@ -170,7 +170,9 @@ pub(crate) fn external_links(field: &Field, draft: &mut Draft) {
 
 /// Leaves each alias once. Host names ignore the case.
 pub(crate) fn finish(service: &mut Service) {
-    service.aliases.iter_mut().for_each(|alias| alias.make_ascii_lowercase());
+    for alias in &mut service.aliases {
+        alias.make_ascii_lowercase();
+    }
     service.aliases.retain(|alias| !alias.eq_ignore_ascii_case(&service.name));
     service.aliases.sort();
     service.aliases.dedup();

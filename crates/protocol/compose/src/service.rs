@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use mesarch_proto::mesos::v1::container_info::DockerInfo;
 use mesarch_proto::mesos::v1::environment::{Variable, variable};
 use mesarch_proto::mesos::v1::{
-    CommandInfo, DurationInfo, Environment, KillPolicy, Label, Parameter, TaskInfo, command_info,
+    CommandInfo, DurationInfo, Environment, KillPolicy, Label, Parameter, Secret, TaskInfo, command_info,
 };
 use mesarch_proto::stack::{Job, Service, Update, job::Overlap};
 use mesarch_types::ENTRYPOINT_WORDS_LABEL;
@@ -196,6 +196,7 @@ pub(crate) fn finish(mut fields: Mapping, mut draft: Draft, declarations: &Decla
     ports::finish(&field, &mut draft);
     network::finish(&mut draft.service);
     deploy::finish(&field, &mut draft);
+
     let (mut command, entrypoint_words) = match runtime {
         Runtime::Docker => docker_command(&mut fields, &mut draft.docker.parameters),
         Runtime::Command | Runtime::Runc => command(&mut fields, runtime),
@@ -203,10 +204,13 @@ pub(crate) fn finish(mut fields: Mapping, mut draft: Draft, declarations: &Decla
     command.environment = environment(&mut fields, &field.get("x-mesarch.secret_env"));
     let urls = draft.urls.into_iter();
     command.uris = urls.map(|value| command_info::Uri { value, ..Default::default() }).collect();
+
     let mounts = volumes::read(&mut fields, runtime, declarations);
     draft.docker.parameters.extend(mounts.parameters);
     let mut container = container::finish(runtime, draft.docker);
     container.volumes = mounts.volumes;
+    let needs_container = runtime != Runtime::Command || !container.volumes.is_empty();
+
     let grace_period_ms = draft.grace_period_ms.unwrap_or(STOP_GRACE_PERIOD_MS);
     if runtime == Runtime::Docker && grace_period_ms > ENGINE_STOP_SECONDS_MAX * 1000 {
         field.get("stop_grace_period").warn(format!(
@@ -214,9 +218,10 @@ pub(crate) fn finish(mut fields: Mapping, mut draft: Draft, declarations: &Decla
         ));
     }
     let grace_period = Some(DurationInfo { nanoseconds: grace_period_ms as i64 * 1_000_000 });
+
     let mut task = TaskInfo {
         command: Some(command),
-        container: (runtime != Runtime::Command || !container.volumes.is_empty()).then_some(container),
+        container: if needs_container { Some(container) } else { None },
         health_check: health::finish(&field, draft.check, runtime, &draft.service),
         kill_policy: Some(KillPolicy { grace_period }),
         labels: mounts.labels,
@@ -228,6 +233,7 @@ pub(crate) fn finish(mut fields: Mapping, mut draft: Draft, declarations: &Decla
         task.labels.get_or_insert_default().labels.push(label);
     }
     resources::finish(&field, draft.resources, &mut task);
+
     Service { task: Some(task), external_volumes: mounts.external_volumes, ..draft.service }
 }
 
@@ -237,7 +243,8 @@ pub(crate) fn shell_command(line: Option<String>) -> CommandInfo {
 
 /// A command without a shell. As in Mesos, the arguments begin with the name of the program, except in Docker.
 pub(crate) fn program(words: &[String], runtime: Runtime) -> CommandInfo {
-    let arguments = words.iter().skip((runtime == Runtime::Docker).into()).cloned().collect();
+    let skipped = if runtime == Runtime::Docker { 1 } else { 0 };
+    let arguments = words.iter().skip(skipped).cloned().collect();
     CommandInfo { shell: Some(false), value: words.first().cloned(), arguments, ..CommandInfo::default() }
 }
 
@@ -256,6 +263,7 @@ fn command(fields: &mut Mapping, runtime: Runtime) -> (CommandInfo, usize) {
             return (shell_command(command.text()), 0);
         }
     }
+
     let mut words = entrypoint.words().unwrap_or_default();
     let entrypoint_words = words.len();
     words.extend(command.words().unwrap_or_default());
@@ -275,31 +283,39 @@ fn docker_command(fields: &mut Mapping, parameters: &mut Vec<Parameter>) -> (Com
             .push(Parameter { key: "entrypoint".to_owned(), value: entrypoint.next().unwrap_or_default() });
         words.extend(entrypoint);
     }
+
     let entrypoint_words = words.len();
     words.extend(fields.take("command").words().unwrap_or_default());
     (program(&words, Runtime::Docker), entrypoint_words)
 }
 
+fn secret_variable(secret: Secret) -> Variable {
+    Variable { r#type: Some(variable::Type::Secret.into()), secret: Some(secret), ..Variable::default() }
+}
+
+fn sealed_variable(text: String) -> Variable {
+    secret_variable(inline_secret(text.into()))
+}
+
+/// Merges the variables of `env_file`, `environment` and `secret_env`. Later ones replace earlier ones.
 fn environment(fields: &mut Mapping, secret_env: &Field) -> Option<Environment> {
-    let secret = |secret| Variable {
-        r#type: Some(variable::Type::Secret.into()),
-        secret: Some(secret),
-        ..Variable::default()
-    };
-    let sealed = |text: String| secret(inline_secret(text.into()));
-    let mut all = BTreeMap::new();
     let field = fields.take("environment");
     let assignments = field.assignments();
     let of_files = env_file::read_field(&fields.take("env_file"), &assignments);
-    all.extend(of_files.into_iter().map(|(name, value)| (name, sealed(value))));
+    let mut by_name: BTreeMap<_, _> =
+        of_files.into_iter().map(|(name, value)| (name, sealed_variable(value))).collect();
+
     for (name, value) in &assignments {
         let variable = match value {
-            Some(value) if value.has_variable => Some(sealed(value.text.clone())),
+            Some(value) if value.has_variable => Some(sealed_variable(value.text.clone())),
             Some(value) => Some(Variable { value: Some(value.text.clone()), ..Variable::default() }),
-            None => inherited(&field, name).map(sealed),
+            None => inherited(&field, name).map(sealed_variable),
         };
-        all.extend(variable.map(|variable| (name.clone(), variable)));
+        if let Some(variable) = variable {
+            by_name.insert(name.clone(), variable);
+        }
     }
+
     for (name, entry) in secret_env.entries() {
         if assignments.contains_key(name) {
             entry.error("the variable is also in `environment`");
@@ -307,20 +323,31 @@ fn environment(fields: &mut Mapping, secret_env: &Field) -> Option<Environment> 
         if !entry.is_set() {
             entry.error("expected the name of a stored secret");
         }
-        all.extend(entry.text().map(|stored| (name.to_owned(), secret(stored_secret(stored)))));
+        if let Some(stored) = entry.text() {
+            by_name.insert(name.to_owned(), secret_variable(stored_secret(stored)));
+        }
     }
-    for name in all.keys().filter(|name| name.is_empty() || name.contains(['=', '\0'])) {
+
+    for name in by_name.keys().filter(|name| name.is_empty() || name.contains(['=', '\0'])) {
         field.error(format!("{name:?} is not the name of a variable"));
     }
-    let variables: Vec<_> = all.into_iter().map(|(name, variable)| Variable { name, ..variable }).collect();
-    (!variables.is_empty()).then_some(Environment { variables })
+
+    let variables: Vec<_> =
+        by_name.into_iter().map(|(name, variable)| Variable { name, ..variable }).collect();
+    if variables.is_empty() { None } else { Some(Environment { variables }) }
 }
 
 /// Returns the value for an entry of `environment` that has only a name.
 fn inherited(field: &Field, name: &str) -> Option<String> {
-    let Some(value) = field.variable(name).map_err(|error| field.error(error)).ok()? else {
+    let value = match field.variable(name) {
+        Ok(value) => value,
+        Err(error) => return field.fail(error),
+    };
+    let Some(value) = value else {
         field.reader.remark(name, "left out of `environment`, because there is no value here or in yours");
         return None;
     };
-    field.reader.charge(value.len()).ok().map(|()| value.clone())
+
+    field.reader.charge(value.len()).ok()?;
+    Some(value.clone())
 }

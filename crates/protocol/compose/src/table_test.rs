@@ -225,9 +225,9 @@ fn the_reference_page_agrees_with_the_tables() {
     let (refused, _) = rest.split_once("\n## ").unwrap();
     for (section, treatment) in [(ignored, Treatment::Ignored), (refused, Treatment::Refused)] {
         let first_cells = section.lines().filter_map(|line| line.split('|').nth(1));
-        assert_eq!(BTreeSet::from_iter(first_cells.flat_map(spans).map(str::to_owned)), paths(treatment));
+        assert_eq!(first_cells.flat_map(spans).map(str::to_owned).collect::<BTreeSet<_>>(), paths(treatment));
     }
-    let words = BTreeSet::from_iter(spans(effective).flat_map(|span| span.split(['.', ':', ' '])));
+    let words: BTreeSet<_> = spans(effective).flat_map(|span| span.split(['.', ':', ' '])).collect();
     let mut missing = paths(Treatment::Effect);
     missing.retain(|path| !words.contains(template(path).1));
     assert_eq!(missing, BTreeSet::new());

@@ -229,9 +229,10 @@ impl BodyReader {
         B: Body<Data = Bytes> + Unpin,
     {
         let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
-        let read = match announced > max {
-            true => Err(BodyError::TooLarge { max }),
-            false => self.collect(headers, &mut body, max).await,
+        let read = if announced > max {
+            Err(BodyError::TooLarge { max })
+        } else {
+            self.collect(headers, &mut body, max).await
         };
         if let Err(error) = &read {
             metrics::refused(error.reason());

@@ -29,7 +29,7 @@ pub struct ConnectionTimeouts {
     /// Time at which the last open request ended, or the connection started.
     idle_since: Mutex<Instant>,
     /// Time at which the connection is closed even if a request is open; `None` if there is no deadline.
-    cut: watch::Sender<Option<Instant>>,
+    deadline: watch::Sender<Option<Instant>>,
 }
 
 /// Reason for closing a connection.
@@ -57,7 +57,7 @@ impl ConnectionTimeouts {
             open: AtomicUsize::new(0),
             has_request: AtomicBool::new(false),
             idle_since: Mutex::new(Instant::now()),
-            cut: watch::Sender::new(None),
+            deadline: watch::Sender::new(None),
         })
     }
 
@@ -82,27 +82,31 @@ impl ConnectionTimeouts {
     /// set, the earlier one applies.
     pub fn cut_within(&self, wait: Duration) {
         let at = Instant::now() + wait;
-        self.cut.send_modify(|cut| *cut = Some(cut.map_or(at, |earlier| earlier.min(at))));
+        self.deadline
+            .send_modify(|deadline| *deadline = Some(deadline.map_or(at, |earlier| earlier.min(at))));
     }
 
     /// Removes the deadline, because the client has read all data.
     pub fn spare(&self) {
-        self.cut.send_replace(None);
+        self.deadline.send_replace(None);
     }
 
     /// Waits until the connection must be closed.
     pub(crate) async fn timed_out(&self) -> TimeoutReason {
-        let mut cut = self.cut.subscribe();
+        let mut deadline = self.deadline.subscribe();
         loop {
-            let cut_at = *cut.borrow_and_update();
+            let close_at = *deadline.borrow_and_update();
+            // Requests do not wake this loop, so it checks again when the timer fires.
+            let idle_check_at = self.idle_until().unwrap_or_else(|| Instant::now() + self.idle_wait);
+
             tokio::select! {
-                () = at(cut_at) => return TimeoutReason::Cut,
-                () = sleep_until(self.idle_until().unwrap_or_else(|| Instant::now() + self.idle_wait)) => {
+                () = sleep_until_or_forever(close_at) => return TimeoutReason::Cut,
+                () = sleep_until(idle_check_at) => {
                     if self.idle_until().is_some_and(|until| until <= Instant::now()) {
                         return TimeoutReason::Idle;
                     }
                 }
-                Ok(()) = cut.changed() => {}
+                Ok(()) = deadline.changed() => {}
             }
         }
     }
@@ -132,7 +136,7 @@ impl Drop for RequestGuard {
     }
 }
 
-async fn at(instant: Option<Instant>) {
+async fn sleep_until_or_forever(instant: Option<Instant>) {
     match instant {
         Some(instant) => sleep_until(instant).await,
         None => pending().await,

@@ -98,9 +98,12 @@ pub(crate) async fn answer(
     let bodies = context.bodies.clone();
     let is_counted = request.uri().path().ends_with(OPERATOR_CALL) && !context.caller.is_admin;
     request.extensions_mut().insert(context);
-    let work = call(services.clone(), &bodies, request).map(|response| match is_counted {
-        true => response.map(|body| Body::new(body.map_frame(|frame| count_unread(&UNREAD, frame)))),
-        false => response,
+    let work = call(services.clone(), &bodies, request).map(|response| {
+        if is_counted {
+            response.map(|body| Body::new(body.map_frame(|frame| count_unread(&UNREAD, frame))))
+        } else {
+            response
+        }
     });
     let Some(deadline) = deadline else { return work.await };
     // Check first: a timer can fire up to one millisecond late, and the call could already have started by then.

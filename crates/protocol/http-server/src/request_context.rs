@@ -56,9 +56,10 @@ impl RequestContext {
         let headers = request.headers();
         let is_call = grpc::is_call(request.uri().path());
         let after = if is_call { grpc::timeout_of(headers)? } else { None };
-        let consistency = match is_call {
-            true => Consistency::named(text(headers, &CONSISTENCY)),
-            false => Consistency::of_query(request.uri().query()),
+        let consistency = if is_call {
+            Consistency::named(text(headers, &CONSISTENCY))
+        } else {
+            Consistency::of_query(request.uri().query())
         };
         Ok(Self {
             id,

@@ -204,16 +204,20 @@ pub async fn serve<S: ConnectionService>(
     });
     let mut reloading = std::pin::pin!(port.admission.reload_certificate());
     let permits = ConnectionLimiter::new(&limits);
-    let strangers =
-        (port.admission.mode == SecurityMode::Required).then(|| Strangers::new(limits.connections_max));
+    let strangers = if port.admission.mode == SecurityMode::Required {
+        Some(Strangers::new(limits.connections_max))
+    } else {
+        None
+    };
     let mut connections = JoinSet::new();
     let mut warnings = Warnings::default();
+
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok((stream, peer)) => match permits.take() {
                     Some(permit) => {
-                        let stranger = strangers.as_ref().map(|all| Arc::new(all.enter()));
+                        let stranger = strangers.as_ref().map(|strangers| Arc::new(strangers.enter()));
                         let origin = Origin { address: peer.ip().to_canonical(), reserved: permit.reserved, stranger };
                         let work = connection(stream, origin, service.clone(), port.clone(), stop.clone());
                         connections.spawn(async move {
@@ -241,6 +245,7 @@ pub async fn serve<S: ConnectionService>(
             () = stop.cancelled() => break,
         }
     }
+
     drop(listener);
     let drained = async { while connections.join_next().await.is_some() {} };
     if tokio::time::timeout(limits.drain_wait, drained).await.is_err() {
@@ -273,11 +278,12 @@ impl ConnectionLimiter {
 
     /// Takes a permit. Uses a reserved permit only if no other one is free.
     fn take(&self) -> Option<ConnectionPermit> {
-        let take = |permits: &Arc<Semaphore>, reserved| {
-            let permit = permits.clone().try_acquire_owned().ok()?;
-            Some(ConnectionPermit { _permit: permit, reserved })
-        };
-        take(&self.common, false).or_else(|| take(&self.reserve, true))
+        if let Ok(permit) = self.common.clone().try_acquire_owned() {
+            return Some(ConnectionPermit { _permit: permit, reserved: false });
+        }
+
+        let permit = self.reserve.clone().try_acquire_owned().ok()?;
+        Some(ConnectionPermit { _permit: permit, reserved: true })
     }
 }
 
@@ -323,20 +329,23 @@ async fn connection<S: ConnectionService>(
     stop: CancellationToken,
 ) {
     metrics::connection_opened();
-    if let Err(error) = prepare(&stream) {
+    if let Err(error) = set_socket_options(&stream) {
         tracing::debug!(%error, "failed to set the socket options of a connection");
     }
+
     let limits = &port.limits;
     let local = stream.local_addr().ok();
     let first_wait = if reserved { limits.reserve_first_wait } else { limits.first_wait };
     let timeouts = ConnectionTimeouts::new(first_wait, limits.idle_wait);
     let mut must_close = std::pin::pin!(async {
-        match reserved {
+        if reserved {
             // Unused connections must not occupy the reserve.
-            true => timeouts.timed_out().await,
-            false => port.subscriptions.timed_out(&timeouts, address).await,
+            timeouts.timed_out().await
+        } else {
+            port.subscriptions.timed_out(&timeouts, address).await
         }
     });
+
     let evicted = stranger.as_ref().map(|stranger| stranger.evicted.clone()).unwrap_or_default();
     let accepted = tokio::select! {
         biased;
@@ -346,6 +355,7 @@ async fn connection<S: ConnectionService>(
         () = stop.cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),
         () = evicted.cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),
     };
+
     match accepted {
         Ok((stream, peer)) => {
             let entry = stranger.as_ref().map(Arc::downgrade).unwrap_or_default();
@@ -362,6 +372,7 @@ async fn connection<S: ConnectionService>(
         }
         Err(error) => tracing::debug!(%error, %address, "a connection ended before its first request"),
     }
+
     metrics::connection_closed();
 }
 
@@ -378,12 +389,15 @@ async fn master_distrusted(admission: &Admission, peer: &Peer) {
 async fn member_revoked(service: impl ConnectionService, client: &Client) {
     /// Interval between two checks.
     const INTERVAL: Duration = Duration::from_secs(10);
+
     if client.peer.fingerprint().is_none() || !service.is_member(client, None) {
         return std::future::pending().await;
     }
+
     while service.is_member(client, None) {
         tokio::time::sleep(INTERVAL).await;
     }
+
     // The agent still gets the order to shut down.
     tokio::time::sleep(SHUTDOWN_WAIT).await;
 }
@@ -414,14 +428,16 @@ async fn serve_requests<S: ConnectionService>(
     let account = handler.stranger.as_ref().map(|stranger| stranger.decoded.clone());
     let stream = ChargedStream::new(stream, account, InputCost::HTTP);
     let stream = MessageStream { stream: TrafficChannel::Api.meter(stream), newest: newest.clone() };
+
     let service = service_fn(move |request: Request<Incoming>| {
         let is_message = request.version() < Version::HTTP_2
             && handler.service.access(request.uri().path()) == EndpointAccess::Message;
         let guard = newest.begin(is_message);
         // Box the future, so that a connection with a long event stream does not keep the memory that the handler needed to
         // build the response.
-        handler.clone().pass(request, request_timeouts.clone()).inspect(move |_| drop(guard)).boxed()
+        handler.clone().handle(request, request_timeouts.clone()).inspect(move |_| drop(guard)).boxed()
     });
+
     let connection = builder.serve_connection(TokioIo::new(stream), service);
     tokio::pin!(connection);
     let finished = tokio::select! {
@@ -439,12 +455,13 @@ async fn serve_requests<S: ConnectionService>(
             Ok(())
         }
     };
+
     if let Err(error) = finished {
         tracing::debug!(error = %error, "a connection failed");
     }
 }
 
-fn prepare(stream: &TcpStream) -> io::Result<()> {
+fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
     // Without this option, a response of two segments waits for the peer's delayed acknowledgement.
     stream.set_nodelay(true)?;
     sockopt::set_tcp_keepidle(stream, TCP_KEEP_ALIVE_INTERVAL)?;
@@ -461,6 +478,7 @@ fn builder<S: ConnectionService>(port: &Port, spawner: Spawner<S>) -> Builder<Sp
         SecurityMode::Required => SECURE_STREAMS_PER_CONNECTION_MAX,
         SecurityMode::Optional | SecurityMode::Off => STREAMS_PER_CONNECTION_MAX,
     };
+
     // Some clients compare header names case-sensitively, in the form that Mesos sends.
     builder
         .http1()
@@ -469,6 +487,7 @@ fn builder<S: ConnectionService>(port: &Port, spawner: Spawner<S>) -> Builder<Sp
         // `ConnectionTimeouts` handles the timeouts, because they depend on the kind of connection.
         .header_read_timeout(None)
         .max_buf_size(HEAD_ROOM * limits.headers_bytes_max);
+
     builder
         .http2()
         .timer(TokioTimer::new())
@@ -531,37 +550,45 @@ async fn close_if_revoked(
 }
 
 impl<S: ConnectionService> ConnectionHandler<S> {
-    async fn pass(
+    /// Answers a request, and tracks the response until it is sent.
+    async fn handle(
         self,
         request: Request<Incoming>,
         connection: Arc<ConnectionTimeouts>,
     ) -> Result<Response<Body>, Infallible> {
-        let busy = connection.busy();
+        let request_guard = connection.busy();
         let id = RequestId::of(request.headers());
         let span = tracing::info_span!("request", %id);
-        let called = SubscriptionId::of(request.headers());
+        let request_subscription = SubscriptionId::of(request.headers());
         let subscriptions = self.port.subscriptions.clone();
         let host = self.client.address;
         let service = self.service.clone();
         let stranger = self.stranger.clone();
+
         let (mut response, mut sender) =
             self.answer(request, connection.clone(), id.clone()).instrument(span).await;
         metrics::responded(&response);
+
         if response.extensions().get::<OutlastsCredential>().is_some() {
             sender.caller = None;
         }
-        if response.body().size_hint().exact().is_none() {
+        let is_streaming = response.body().size_hint().exact().is_none();
+        if is_streaming {
             // By default, nginx holds events back until its buffer is full.
             response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
         }
-        let client = response.extensions_mut().remove().or_else(|| SubscriptionId::of(response.headers()));
-        let stream = client.or(called).and_then(|client| {
-            if response.body().size_hint().exact().is_none() {
-                return Some(subscriptions.open(client, host));
+
+        let response_subscription =
+            response.extensions_mut().remove().or_else(|| SubscriptionId::of(response.headers()));
+        let stream = match response_subscription.or(request_subscription) {
+            Some(subscription) if is_streaming => Some(subscriptions.open(subscription, host)),
+            Some(subscription) => {
+                subscriptions.called(&subscription, &connection);
+                None
             }
-            subscriptions.called(&client, &connection);
-            None
-        });
+            None => None,
+        };
+
         if let (Some(_), Some(caller), Some(stranger)) = (&stream, &sender.caller, stranger) {
             let sent = CancellationToken::new();
             service.spawn(
@@ -569,10 +596,12 @@ impl<S: ConnectionService> ConnectionHandler<S> {
             );
             sender.sent = Some(sent.drop_guard());
         }
+
         response.headers_mut().insert(REQUEST_ID, id.into_header());
-        Ok(response.map(|body| held(body, busy, stream, sender)))
+        Ok(response.map(|body| track_body(body, request_guard, stream, sender)))
     }
 
+    /// Checks and admits a request, and calls its handler.
     async fn answer(
         self,
         mut request: Request<Incoming>,
@@ -580,14 +609,16 @@ impl<S: ConnectionService> ConnectionHandler<S> {
         id: RequestId,
     ) -> (Response<Body>, Sender) {
         let count_stranger = || self.stranger.as_ref().and_then(|stranger| stranger.count_request());
-        if let Some(refused) = self.refused(&request) {
-            return (*refused, Sender::new(None, count_stranger()));
+        if let Some(response) = self.check_head(&request) {
+            return (*response, Sender::new(None, count_stranger()));
         }
+
         let is_of_browser = self.service.is_page(request.uri().path())
             && !request.headers().contains_key(header::AUTHORIZATION);
         if is_of_browser && let Some(credential) = self.service.session(request.headers()) {
             request.headers_mut().insert(header::AUTHORIZATION, credential);
         }
+
         let path = request.uri().path();
         let authorization = request.headers().get(header::AUTHORIZATION);
         let is_call = grpc::is_call(path);
@@ -608,19 +639,25 @@ impl<S: ConnectionService> ConnectionHandler<S> {
                 if rejection.is_temporary() && self.service.audience(path) == ClientKind::Frameworks {
                     self.service.client_refused(Some(ClientKind::Frameworks));
                 }
-                let permit = rejection.is_of_stranger().then(count_stranger).flatten();
-                let page = (is_of_browser && rejection.asks_for_credential())
-                    .then(|| self.service.sign_in_page(request.uri()));
+
+                let permit = if rejection.is_of_stranger() { count_stranger() } else { None };
+                let page = if is_of_browser && rejection.asks_for_credential() {
+                    self.service.sign_in_page(request.uri())
+                } else {
+                    None
+                };
                 let response = rejection.into_response(is_call);
-                return (page.flatten().unwrap_or(response), Sender::new(None, permit));
+                return (page.unwrap_or(response), Sender::new(None, permit));
             }
         };
+
         match (&self.stranger, owner) {
             (Some(_), _) if is_stranger => permit = count_stranger(),
             (Some(stranger), Some(owner)) => stranger.leave_for(&owner),
             (Some(stranger), None) => stranger.leave(),
             (None, _) => {}
         }
+
         let response = match RequestContext::of(&request, id, self.client, caller.clone(), bodies) {
             Ok(context) if is_call => Box::pin(grpc::answer(self.service.services(), request, context)).await,
             Ok(context) => self.service.answer(request, connection, context).await,
@@ -635,7 +672,7 @@ impl<S: ConnectionService> ConnectionHandler<S> {
 
     /// Checks the head of a request and returns an error response if it must not be handled. The response is boxed because
     /// most requests are accepted.
-    fn refused(&self, request: &Request<Incoming>) -> Option<Box<Response<Body>>> {
+    fn check_head(&self, request: &Request<Incoming>) -> Option<Box<Response<Body>>> {
         let Limits { uri_bytes_max, headers_bytes_max, .. } = self.port.limits;
         let uri = request.uri();
         let uri_bytes = uri.path().len() + uri.query().map_or(0, |query| query.len() + 1);
@@ -661,6 +698,7 @@ impl<S: ConnectionService> ConnectionHandler<S> {
         } else {
             return None;
         };
+
         metrics::refused(label);
         let mut response = refusal(status, &reason);
         // The rest of an HTTP/1 connection is not read. An HTTP/2 connection stays open, because other requests share
@@ -684,7 +722,7 @@ fn headers_bytes(headers: &HeaderMap) -> usize {
 /// A response body that marks its request as in flight until the client has received the whole body.
 struct TrackedBody {
     body: Body,
-    _busy: RequestGuard,
+    _request_guard: RequestGuard,
     _stream: Option<OpenStream>,
     _sender: Sender,
     /// Completes when the credential of the reader is revoked.
@@ -692,16 +730,16 @@ struct TrackedBody {
 }
 
 /// Wraps `body` in [`TrackedBody`]. Short bodies are not wrapped, because they are sent at once.
-fn held(body: Body, busy: RequestGuard, stream: Option<OpenStream>, sender: Sender) -> Body {
+fn track_body(body: Body, request_guard: RequestGuard, stream: Option<OpenStream>, sender: Sender) -> Body {
     const SHORT_BYTES: u64 = 16 * 1024;
-    match body.size_hint().exact() {
-        Some(bytes) if bytes <= SHORT_BYTES => body,
-        _ => {
-            let user = sender.caller.as_ref().filter(|caller| caller.kind != crate::CallerKind::Anonymous);
-            let revoked = user.map(|user| Box::pin(user.revoked.clone().cancelled_owned()));
-            Body::new(TrackedBody { body, _busy: busy, _stream: stream, _sender: sender, revoked })
-        }
+
+    if body.size_hint().exact().is_some_and(|bytes| bytes <= SHORT_BYTES) {
+        return body;
     }
+
+    let user = sender.caller.as_ref().filter(|caller| caller.kind != crate::CallerKind::Anonymous);
+    let revoked = user.map(|user| Box::pin(user.revoked.clone().cancelled_owned()));
+    Body::new(TrackedBody { body, _request_guard: request_guard, _stream: stream, _sender: sender, revoked })
 }
 
 impl http_body::Body for TrackedBody {
@@ -715,7 +753,8 @@ impl http_body::Body for TrackedBody {
         // A finished response is sent, because it may contain the caller's new token.
         let frame = Pin::new(&mut self.body).poll_frame(context);
         if frame.is_pending()
-            && self.revoked.as_mut().is_some_and(|revoked| revoked.as_mut().poll(context).is_ready())
+            && let Some(revoked) = &mut self.revoked
+            && revoked.as_mut().poll(context).is_ready()
         {
             self.revoked = None;
             self.body = Body::empty();

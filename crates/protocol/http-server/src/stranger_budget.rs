@@ -254,9 +254,13 @@ mod tests {
         let budget = Budget::new(100, 10);
         let accounts = [(); 4].map(|()| budget.account(CancellationToken::new()));
         accounts[0].close();
-        accounts.iter().for_each(|account| account.charge(5));
+        for account in &accounts {
+            account.charge(5);
+        }
         assert_eq!(is_evicted(&accounts), [false, true, false, false]);
-        accounts.iter().for_each(|account| account.close());
+        for account in &accounts {
+            account.close();
+        }
         assert_eq!(budget.open.lock().bytes, 0);
     }
 

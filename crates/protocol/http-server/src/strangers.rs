@@ -133,7 +133,9 @@ mod tests {
     #[test]
     fn too_many_unfinished_requests_close_the_connection() {
         let stranger = Strangers::new(4).enter();
-        (0..100).for_each(|_| drop(stranger.count_request()));
+        for _ in 0..100 {
+            drop(stranger.count_request());
+        }
         let _open: Vec<_> = (0..REQUESTS_MAX).map(|_| stranger.count_request()).collect();
         assert!(!stranger.evicted.is_cancelled());
         assert!(stranger.count_request().is_none() && stranger.evicted.is_cancelled());

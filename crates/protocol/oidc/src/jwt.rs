@@ -49,8 +49,10 @@ impl Keys {
     pub(crate) fn new(members: Vec<Value>) -> Self {
         let keys = members.into_iter().filter_map(|member| {
             let key: Jwk = serde_json::from_value(member).ok()?;
-            let signs = matches!(key.common.public_key_use, None | Some(PublicKeyUse::Signature));
-            let decoding_key = DecodingKey::from_jwk(&key).ok().filter(|_| signs)?;
+            if !matches!(key.common.public_key_use, None | Some(PublicKeyUse::Signature)) {
+                return None;
+            }
+            let decoding_key = DecodingKey::from_jwk(&key).ok()?;
             Some((key.common.key_id, decoding_key))
         });
         Self(keys.take(KEYS_MAX).collect())
@@ -78,14 +80,20 @@ impl<'a> Jwt<'a> {
     /// # Errors
     /// Fails also if the JWT has no signature, or one with a shared secret.
     pub fn parse(text: &'a str) -> Result<Self, Refusal> {
-        let part = text.split('.').nth(1).filter(|_| text.len() <= JWT_BYTES_MAX);
-        let json = part.and_then(|part| BASE64_URL_SAFE_NO_PAD.decode(part).ok());
+        if text.len() > JWT_BYTES_MAX {
+            return Err(Refusal::Malformed);
+        }
+
+        let payload = text.split('.').nth(1);
+        let json = payload.and_then(|payload| BASE64_URL_SAFE_NO_PAD.decode(payload).ok());
         let claims = json.and_then(|json| serde_json::from_slice(&json).ok()).ok_or(Refusal::Malformed)?;
+
         // The library has no algorithm `none`.
         let header = jsonwebtoken::decode_header(text).map_err(|_| Refusal::Algorithm)?;
         if matches!(header.alg, Algorithm::HS256 | Algorithm::HS384 | Algorithm::HS512) {
             return Err(Refusal::Algorithm);
         }
+
         Ok(Self { text, header, claims })
     }
 
@@ -110,19 +118,22 @@ impl<'a> Jwt<'a> {
     pub fn verify(&self, issuer: &Issuer, keys: &Keys, now: WallMillis) -> Result<Claims, Refusal> {
         self.check_issuer(issuer)?;
         self.check_signature(keys)?;
+
         let now = now.0 as f64 / 1000.0;
         let expires = self.claims.get("exp").and_then(Value::as_f64).ok_or(Refusal::Expired)?;
         if now >= expires + CLOCK_SKEW_SECONDS {
             return Err(Refusal::Expired);
         }
-        let begins = self.claims.get("nbf").map_or(Some(0.0), Value::as_f64).ok_or(Refusal::Early)?;
-        if now < begins - CLOCK_SKEW_SECONDS {
+        let not_before = self.claims.get("nbf").map_or(Some(0.0), Value::as_f64).ok_or(Refusal::Early)?;
+        if now < not_before - CLOCK_SKEW_SECONDS {
             return Err(Refusal::Early);
         }
+
         let subject = self.text_of("sub").unwrap_or_default();
         if !(1..=SUBJECT_BYTES_MAX).contains(&subject.len()) || subject.contains(char::is_control) {
             return Err(Refusal::Subject);
         }
+
         Ok(Claims(self.claims.clone()))
     }
 
@@ -131,6 +142,7 @@ impl<'a> Jwt<'a> {
         validation.required_spec_claims.clear();
         validation.validate_exp = false;
         validation.validate_aud = false;
+
         let mut candidates =
             keys.0.iter().filter(|(id, _)| self.header.kid.is_none() || *id == self.header.kid);
         let is_signed = candidates
@@ -155,11 +167,14 @@ impl Claims {
         if name == "email" && !self.0.get("email_verified").is_some_and(|flag| has_value(flag, "true")) {
             return None;
         }
-        self.0.get(name).or_else(|| {
-            let mut path = name.split('.');
-            let outer = self.0.get(path.next()?)?;
-            path.try_fold(outer, |value, member| value.get(member))
-        })
+
+        if let Some(claim) = self.0.get(name) {
+            return Some(claim);
+        }
+
+        let mut path = name.split('.');
+        let outer = self.0.get(path.next()?)?;
+        path.try_fold(outer, |value, member| value.get(member))
     }
 }
 

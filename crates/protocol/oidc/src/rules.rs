@@ -41,7 +41,7 @@ const OWNER_CLAIM_ENDINGS: [&str; 2] = ["groups", "roles"];
 /// Checks a new rule.
 ///
 /// # Errors
-/// The text names the limit and the way out.
+/// The text names the limit, and says how to correct the rule.
 pub fn check_rule(rule: &Rule) -> Result<(), String> {
     let is_plain =
         |text: &String| (1..=CLAIM_BYTES_MAX).contains(&text.len()) && !text.contains(char::is_control);
@@ -50,16 +50,15 @@ pub fn check_rule(rule: &Rule) -> Result<(), String> {
             "claims: at most {CLAIMS_MAX}, with names and values of 1 to {CLAIM_BYTES_MAX} bytes without control characters"
         ));
     }
+
     if rule.claims.values().any(|value| value.contains('*')) {
         return Err(
             "claims: values are compared exactly, and `*` is no pattern; add one rule for each value"
                 .to_owned(),
         );
     }
-    let names_owner = |name: &String| {
-        OWNER_CLAIMS.contains(&name.as_str()) || OWNER_CLAIM_ENDINGS.iter().any(|end| name.ends_with(end))
-    };
-    if !rule.claims.keys().any(names_owner) {
+
+    if !rule.claims.keys().any(|name| is_owner_claim(name)) {
         return Err(format!(
             "claims: this rule could admit every account of the provider; add a claim whose name ends with {}, or one of {}",
             OWNER_CLAIM_ENDINGS.join(" or "),
@@ -67,6 +66,10 @@ pub fn check_rule(rule: &Rule) -> Result<(), String> {
         ));
     }
     Ok(())
+}
+
+fn is_owner_claim(name: &str) -> bool {
+    OWNER_CLAIMS.contains(&name) || OWNER_CLAIM_ENDINGS.iter().any(|end| name.ends_with(end))
 }
 
 /// Returns the numbers of the rules whose claims the JWT has.
@@ -86,16 +89,18 @@ pub fn user_name(issuer_name: &str, issuer: &Issuer, claims: &Claims) -> String 
     // Entra ID verifies no address, and its `sub` is unreadable. Without the `@`, the label cannot pass for a verified one.
     let unverified = claims.0.get("email").and_then(Value::as_str).map(|email| email.replace('@', "_"));
     let email = verified.or(unverified).filter(|email| !email.is_empty());
-    let plain =
+    let sanitize =
         |letter: char| if letter.is_ascii_alphanumeric() || "@.+-_/".contains(letter) { letter } else { '_' };
     let label: String =
-        email.as_deref().unwrap_or(claims.subject()).chars().take(LABEL_BYTES_MAX).map(plain).collect();
+        email.as_deref().unwrap_or(claims.subject()).chars().take(LABEL_BYTES_MAX).map(sanitize).collect();
+
     let mut identity = vec![issuer.url.clone(), claims.subject().to_owned()];
     if issuer.client.is_none() {
         identity.extend(matching(issuer, claims).iter().map(u64::to_string));
     }
     let hash = sha256(identity.join("\n").as_bytes());
     let hash: String = hash[..8].iter().map(|byte| format!("{byte:02x}")).collect();
+
     format!("{label}({issuer_name}-{hash})")
 }
 

@@ -65,9 +65,14 @@ impl Default for Connector {
 
 impl Connector {
     fn new(tls: Tls) -> Self {
-        let connect_timeout = CONNECT_TIMEOUT;
-        let handshake_timeout = HANDSHAKE_TIMEOUT;
-        Self { tls, role: MachineRole::Master, key: None, local: None, connect_timeout, handshake_timeout }
+        Self {
+            tls,
+            role: MachineRole::Master,
+            key: None,
+            local: None,
+            connect_timeout: CONNECT_TIMEOUT,
+            handshake_timeout: HANDSHAKE_TIMEOUT,
+        }
     }
 
     /// Connects to masters as a client without a certificate.
@@ -147,11 +152,13 @@ impl Connector {
     /// See [`Connector::connect`].
     pub async fn relay(&self, address: &str, user: &str) -> io::Result<Stream> {
         let Some(config) = self.config()? else { return Ok(self.connect(address).await?.0) };
+
         let mut config = ClientConfig::clone(&config);
         // A server without this protocol ends the handshake.
         config.alpn_protocols = vec![RELAY_PROTOCOL.to_vec()];
         let connector = Self { tls: Tls::Client(Arc::new(config)), ..self.clone() };
         let (mut stream, _) = connector.connect(address).await?;
+
         let length = u16::try_from(user.len()).map_err(io::Error::other)?;
         stream.write_all(&[&length.to_be_bytes()[..], user.as_bytes()].concat()).await?;
         stream.flush().await?;
@@ -181,20 +188,26 @@ impl Connector {
         let mut attempts = JoinSet::new();
         let mut failure = io::Error::from(io::ErrorKind::AddrNotAvailable);
         let mut has_failed = false;
+
         loop {
             if let Some(remote) = remotes.next() {
                 attempts.spawn(self.clone().connect_to(remote));
             }
+
             match timeout(NEXT_ADDRESS_AFTER, attempts.join_next()).await {
-                Ok(Some(ended)) => match ended? {
+                Ok(Some(attempt)) => match attempt? {
                     Ok(connection) => return Ok(connection),
-                    // The answer of a server explains more than an address without one.
+                    // Keep the error of a server that has answered, because it explains more.
                     Err(_) if is_untrusted(&failure) => {}
                     // A refusal means that no process runs, which holds only if all addresses refuse.
                     Err(error) if error.kind() == io::ErrorKind::ConnectionRefused && has_failed => {}
-                    Err(error) => (failure, has_failed) = (error, true),
+                    Err(error) => {
+                        failure = error;
+                        has_failed = true;
+                    }
                 },
                 Ok(None) => return Err(failure),
+                // No attempt has ended in time, so the next address is tried too.
                 Err(_) => {}
             }
         }
@@ -204,10 +217,12 @@ impl Connector {
         let is_optional = matches!(self.tls, Tls::Machine { is_optional: true, .. });
         if let Some(config) = self.config()? {
             match self.handshake(Box::new(self.tcp(remote).await?), config).await {
+                // The server may have no TLS, so connect again without it.
                 Err(error) if is_optional && error.kind() != io::ErrorKind::TimedOut => {}
                 result => return result,
             }
         }
+
         Ok((Box::new(self.tcp(remote).await?) as Stream, Peer::default()))
     }
 
@@ -221,6 +236,7 @@ impl Connector {
         let handshake = TlsConnector::from(config).connect(server_name(self.role), stream);
         let stream = within(self.handshake_timeout, "TLS handshake", handshake).await;
         let stream = stream.map_err(|error| self.explain(error))?;
+
         let (_, connection) = stream.get_ref();
         let peer = Peer::with_chain(connection.peer_certificates().unwrap_or_default());
         if self.key.is_some_and(|key| peer.fingerprint() != Some(key)) {
@@ -260,9 +276,9 @@ async fn connect_from(local: Option<IpAddr>, remote: SocketAddr) -> io::Result<T
 }
 
 async fn within<T>(time: Duration, what: &str, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    let late =
+    let timed_out =
         |_| io::Error::new(io::ErrorKind::TimedOut, format!("no {what} within {} ms", time.as_millis()));
-    timeout(time, work).await.map_err(late)?
+    timeout(time, work).await.map_err(timed_out)?
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -129,6 +129,7 @@ impl Identity {
             }
         };
         let identity = Self::new(role, key, Some(dir.to_owned())).map_err(FileError::at(&path))?;
+
         let chain = read_optional(&dir.join(CHAIN_FILE))?;
         let roots = read_optional(&dir.join(ROOTS_FILE))?;
         if let (Some(chain), Some(roots)) = (chain, roots) {
@@ -172,8 +173,16 @@ impl Identity {
         let for_machines = server_config(own.clone(), true);
         let for_others = server_config(own.clone(), false);
         let configs = ArcSwap::from_pointee(Configs { own, trust: None, for_machines, for_others });
-        let (https, generation, installing) = Default::default();
-        Ok(Self(Arc::new(Shared { role, key, dir, configs, https, generation, installing })))
+
+        Ok(Self(Arc::new(Shared {
+            role,
+            key,
+            dir,
+            configs,
+            https: Default::default(),
+            generation: Default::default(),
+            installing: Mutex::new(()),
+        })))
     }
 
     /// This machine as its peers see it.
@@ -208,8 +217,10 @@ impl Identity {
         if *generation < self.generation() {
             return Ok(());
         }
+
         let path = |name| self.0.dir.as_deref().unwrap_or(Path::new("")).join(name);
         let configs = self.configs(chain, roots).map_err(FileError::at(&path(CHAIN_FILE)))?;
+
         // After a crash between the files, the cross certificate connects the new chain with the old roots.
         let store = || {
             write_private(&path(CHAIN_FILE), chain)?;
@@ -231,6 +242,7 @@ impl Identity {
         let own = certified(&self.0.key, chain.clone())?;
         // A machine that joins knows only the fingerprint of the root.
         let with_root = chain.into_iter().chain(certificates(roots)?.into_iter().take(1)).collect();
+
         Ok(Configs {
             trust: Some((trust.clone(), trust.client_config(Some(own.clone())))),
             for_machines: server_config(certified(&self.0.key, with_root)?, true),
@@ -255,12 +267,9 @@ impl Identity {
     }
 
     fn https_for(&self, name: &ServerName<'_>) -> Option<Arc<ServerConfig>> {
-        self.0
-            .https
-            .load()
-            .as_deref()
-            .filter(|(leaf, _)| has_name(leaf, name))
-            .map(|(_, config)| config.clone())
+        let https = self.0.https.load();
+        let (leaf, config) = https.as_deref()?;
+        if has_name(leaf, name) { Some(config.clone()) } else { None }
     }
 
     /// Returns true if a CA that this machine trusts has certified the peer for `role`.
@@ -269,8 +278,10 @@ impl Identity {
         let (Some((trust, _)), Some((leaf, chain))) = (&configs.trust, peer.chain.split_first()) else {
             return false;
         };
+
         let verdict = &mut peer.verdicts.lock()[usize::from(role == MachineRole::Master)];
-        if !std::ptr::eq(verdict.configs.as_ptr(), Arc::as_ptr(&configs)) {
+        let is_current = std::ptr::eq(verdict.configs.as_ptr(), Arc::as_ptr(&configs));
+        if !is_current {
             let is_certified = trust.verify(leaf, chain, &server_name(role)).is_ok();
             *verdict = Verdict { configs: Arc::downgrade(&configs), is_certified };
         }
@@ -280,7 +291,11 @@ impl Identity {
     /// Waits until [`Identity::has_certified`] is false, for example because the peer's CA was retired.
     pub async fn distrusts(&self, peer: &Peer, role: MachineRole) {
         let mut generation = self.0.generation.subscribe();
-        while self.has_certified(peer, role) && generation.changed().await.is_ok() {}
+        while self.has_certified(peer, role) {
+            if generation.changed().await.is_err() {
+                return;
+            }
+        }
     }
 
     /// The settings for connections to other machines. `pinned` replaces the trusted CAs. `None` if none is trusted.
@@ -313,9 +328,11 @@ impl Identity {
         if !self.has_certified(&peer, MachineRole::Master) {
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, "only masters relay connections"));
         }
+
         let mut user = vec![0; stream.read_u16().await?.into()];
         stream.read_exact(&mut user).await?;
         let relayed_for = Some(Arc::from(String::from_utf8_lossy(&user)));
+
         let (stream, peer, _) = self.handshake(stream, local).await?;
         Ok((stream, Peer { relayed_for, ..peer }))
     }
@@ -327,6 +344,7 @@ impl Identity {
         if stream.fill_buf().await?.first() != Some(&HANDSHAKE_RECORD) {
             return Ok((Box::new(stream), Peer::default(), false));
         }
+
         let start = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
         let configs = self.0.configs.load_full();
         let for_name = |name: Option<ServerName<'_>>| {
@@ -337,6 +355,7 @@ impl Identity {
             Some(name) => for_name(name.try_into().ok()),
             None => for_name(local.map(ServerName::from)),
         };
+
         let stream = start.into_stream(config).await?;
         let (_, connection) = stream.get_ref();
         let peer = Peer::with_chain(connection.peer_certificates().unwrap_or_default());
@@ -371,6 +390,7 @@ fn server_config(own: Arc<CertifiedKey>, requests_certificate: bool) -> Arc<Serv
         .expect("the provider has cipher suites for TLS 1.2 and 1.3")
         .with_client_cert_verifier(clients)
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
+
     // Clients that offer both expect the behavior of Mesos, such as the case of header names. gRPC offers only `h2`.
     config.alpn_protocols =
         vec![b"http/1.1".to_vec(), b"h2".to_vec(), b"http/1.0".to_vec(), RELAY_PROTOCOL.to_vec()];

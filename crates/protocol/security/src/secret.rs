@@ -55,7 +55,9 @@ pub fn sha256(bytes: &[u8]) -> [u8; 32] {
 /// Returns the HMAC-SHA-256 of the concatenated `parts`.
 pub fn mac(key: &[u8], parts: &[&[u8]]) -> [u8; 32] {
     let mut context = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, key));
-    parts.iter().for_each(|part| context.update(part));
+    for part in parts {
+        context.update(part);
+    }
     context.sign().as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 

@@ -234,9 +234,10 @@ impl ClientCertVerifier for AnyClient {
     ) -> Result<ClientCertVerified, Error> {
         /// Four cross certificates and the root. The search for a path through a long chain can take a second.
         const INTERMEDIATES_MAX: usize = 5;
-        match intermediates.len() <= INTERMEDIATES_MAX {
-            true => Ok(ClientCertVerified::assertion()),
-            false => Err(Error::General("the chain of certificates is too long".to_owned())),
+        if intermediates.len() <= INTERMEDIATES_MAX {
+            Ok(ClientCertVerified::assertion())
+        } else {
+            Err(Error::General("the chain of certificates is too long".to_owned()))
         }
     }
 

@@ -85,12 +85,14 @@ pub fn constraints_from_v1(message: &OfferConstraints) -> Result<BTreeMap<Role, 
     let roles = &message.role_constraints;
     check_count(field, roles.len())?;
     check_totals(message)?;
-    let one = |(role, constraints): (&String, &_)| {
+
+    let mut by_role = BTreeMap::new();
+    for (role, constraints) in roles {
         let role = parse_role(field, role)?;
-        let constraints = of_role(&role, constraints)?;
-        Ok((role, constraints))
-    };
-    roles.iter().map(one).collect()
+        let constraints = role_constraints_from_v1(&role, constraints)?;
+        by_role.insert(role, constraints);
+    }
+    Ok(by_role)
 }
 
 /// Checks the limits before any pattern is compiled.
@@ -100,26 +102,33 @@ fn check_totals(message: &OfferConstraints) -> Result<(), InvalidRules> {
     if count > CONSTRAINTS_MAX {
         return Err(InvalidRules::ConstraintsTotal { count });
     }
-    let pattern_bytes = |constraint: &AttributeConstraint| match &constraint.predicate.predicate {
-        Some(V1Predicate::TextMatches(text)) => text.regex.len(),
-        Some(V1Predicate::TextNotMatches(text)) => text.regex.len(),
-        _ => 0,
-    };
+
     let bytes = groups().flat_map(|group| &group.attribute_constraints).map(pattern_bytes).sum();
     if bytes > PATTERNS_BYTES_MAX { Err(InvalidRules::PatternsTotal { bytes }) } else { Ok(()) }
 }
 
-fn of_role(role: &Role, message: &RoleConstraints) -> Result<Constraints, InvalidRules> {
+fn pattern_bytes(constraint: &AttributeConstraint) -> usize {
+    match &constraint.predicate.predicate {
+        Some(V1Predicate::TextMatches(text)) => text.regex.len(),
+        Some(V1Predicate::TextNotMatches(text)) => text.regex.len(),
+        _ => 0,
+    }
+}
+
+fn role_constraints_from_v1(role: &Role, message: &RoleConstraints) -> Result<Constraints, InvalidRules> {
     let mut groups = Vec::with_capacity(message.groups.len());
     for (group, members) in message.groups.iter().enumerate() {
-        let constraint = |(constraint, one): (usize, &AttributeConstraint)| {
-            let wrong = |problem| InvalidRules::Constraint { role: role.clone(), group, constraint, problem };
-            let selector = selector(&one.selector).ok_or(wrong(ConstraintProblem::Selector))?;
-            Ok(Constraint { selector, predicate: predicate(&one.predicate).map_err(wrong)? })
-        };
-        let members = members.attribute_constraints.iter().enumerate().map(constraint);
-        groups.push(members.collect::<Result<Vec<_>, InvalidRules>>()?);
+        let mut constraints = Vec::new();
+        for (constraint, member) in members.attribute_constraints.iter().enumerate() {
+            let invalid =
+                |problem| InvalidRules::Constraint { role: role.clone(), group, constraint, problem };
+            let selector = selector(&member.selector).ok_or(invalid(ConstraintProblem::Selector))?;
+            let predicate = predicate(&member.predicate).map_err(invalid)?;
+            constraints.push(Constraint { selector, predicate });
+        }
+        groups.push(constraints);
     }
+
     Constraints::new(groups).map_err(|error| InvalidRules::Constraints { role: role.clone(), error })
 }
 
@@ -149,17 +158,18 @@ fn predicate(message: &attribute_constraint::Predicate) -> Result<Predicate, Con
 
 /// Converts offer constraints back to the v1 API, for clients that read a framework's settings.
 pub fn constraints_to_v1(rules: &BTreeMap<Role, Constraints>) -> OfferConstraints {
-    let role = |(role, constraints): (&Role, &Constraints)| {
+    let roles = rules.iter().map(|(role, constraints)| {
         let groups = constraints.groups().map(|group| role_constraints::Group {
             attribute_constraints: group.iter().map(constraint_to_v1).collect(),
         });
         (role.to_string(), RoleConstraints { groups: groups.collect() })
-    };
-    OfferConstraints { role_constraints: rules.iter().map(role).collect() }
+    });
+    OfferConstraints { role_constraints: roles.collect() }
 }
 
 fn constraint_to_v1(constraint: &Constraint) -> AttributeConstraint {
     use attribute_constraint::predicate as v1;
+
     let pseudo = |pseudo: PseudoattributeType| V1Selector::PseudoattributeType(pseudo as i32);
     let selector = match &constraint.selector {
         Selector::Attribute(name) => V1Selector::AttributeName(name.to_string()),
@@ -167,6 +177,7 @@ fn constraint_to_v1(constraint: &Constraint) -> AttributeConstraint {
         Selector::Region => pseudo(PseudoattributeType::Region),
         Selector::Zone => pseudo(PseudoattributeType::Zone),
     };
+
     let predicate = match &constraint.predicate {
         Predicate::Exists => V1Predicate::Exists(v1::Exists {}),
         Predicate::NotExists => V1Predicate::NotExists(v1::NotExists {}),
@@ -181,6 +192,7 @@ fn constraint_to_v1(constraint: &Constraint) -> AttributeConstraint {
             V1Predicate::TextNotMatches(v1::TextNotMatches { regex: pattern.as_str().to_owned() })
         }
     };
+
     AttributeConstraint {
         selector: attribute_constraint::Selector { selector: Some(selector) },
         predicate: attribute_constraint::Predicate { predicate: Some(predicate) },
@@ -193,28 +205,30 @@ pub fn min_allocatable_from_v1(
 ) -> Result<BTreeMap<Role, Vec<Quantities>>, InvalidRules> {
     let field = "offer_filters";
     check_count(field, filters.len())?;
-    let least = filters.values().filter_map(|filters| filters.min_allocatable_resources.as_ref());
-    let count = least.flat_map(|least| &least.quantities).map(|one| one.quantities.len()).sum();
+    let minimum = filters.values().filter_map(|filters| filters.min_allocatable_resources.as_ref());
+    let count =
+        minimum.flat_map(|minimum| &minimum.quantities).map(|alternative| alternative.quantities.len()).sum();
     if count > AMOUNTS_MAX {
         return Err(InvalidRules::AmountsTotal { count });
     }
-    let mut all = BTreeMap::new();
+
+    let mut by_role = BTreeMap::new();
     for (role, filters) in filters {
         let role = parse_role(field, role)?;
-        let Some(least) = &filters.min_allocatable_resources else { continue };
-        let count = least.quantities.len();
+        let Some(minimum) = &filters.min_allocatable_resources else { continue };
+        let count = minimum.quantities.len();
         if count > ALTERNATIVES_MAX {
             return Err(InvalidRules::Alternatives { role, count });
         }
-        let alternatives = least.quantities.iter().enumerate();
-        let alternatives = alternatives.map(|(position, one)| {
-            let amounts = one.quantities.iter().map(|(kind, scalar)| (kind.as_str(), scalar.value));
-            quantities(&role, position, amounts)
-        });
-        let alternatives = alternatives.collect::<Result<_, _>>()?;
-        all.insert(role, alternatives);
+
+        let mut alternatives = Vec::new();
+        for (position, alternative) in minimum.quantities.iter().enumerate() {
+            let amounts = alternative.quantities.iter().map(|(kind, scalar)| (kind.as_str(), scalar.value));
+            alternatives.push(quantities(&role, position, amounts)?);
+        }
+        by_role.insert(role, alternatives);
     }
-    Ok(all)
+    Ok(by_role)
 }
 
 fn quantities<'a>(
@@ -222,15 +236,18 @@ fn quantities<'a>(
     position: usize,
     amounts: impl Iterator<Item = (&'a str, f64)>,
 ) -> Result<Quantities, InvalidRules> {
-    let amount = |(kind, value): (&str, f64)| match Scalar::from_f64(value).filter(|amount| amount.0 >= 0) {
-        Some(amount) => Ok((Arc::from(kind), amount)),
-        None => Err(InvalidRules::Quantity { role: role.clone(), position, kind: kind.to_owned() }),
-    };
-    let amounts = amounts.map(amount).collect::<Result<Vec<_>, _>>()?;
-    match amounts.is_empty() {
-        true => Err(InvalidRules::NoQuantity { role: role.clone(), position }),
-        false => Ok(amounts.into_iter().collect()),
+    let mut converted: Vec<(Arc<str>, Scalar)> = Vec::new();
+    for (kind, value) in amounts {
+        let Some(amount) = Scalar::from_f64(value).filter(|amount| amount.0 >= 0) else {
+            return Err(InvalidRules::Quantity { role: role.clone(), position, kind: kind.to_owned() });
+        };
+        converted.push((Arc::from(kind), amount));
     }
+
+    if converted.is_empty() {
+        return Err(InvalidRules::NoQuantity { role: role.clone(), position });
+    }
+    Ok(converted.into_iter().collect())
 }
 
 fn check_count(field: &'static str, count: usize) -> Result<(), InvalidRules> {

@@ -12,7 +12,7 @@ use mesarch_types::{
 };
 use prost::Message;
 
-use super::resource_check::{InvalidResource, Written, check};
+use super::resource_check::{InvalidResource, ReservationFormat, check};
 use crate::protobuf_writer::Encoder;
 
 /// Format of reservations in a response.
@@ -32,26 +32,27 @@ pub const RESOURCES_MAX: usize = 1000;
 
 /// Converts the resources of one task, executor, operation or agent, at most [`RESOURCES_MAX`].
 pub fn requested_resources_from_v1(list: &[v1::Resource]) -> Result<Resources, InvalidResource> {
-    match list.len() {
-        count if count > RESOURCES_MAX => Err(InvalidResource::TooMany { count }),
-        _ => resources_from_v1(list),
+    if list.len() > RESOURCES_MAX {
+        return Err(InvalidResource::TooMany { count: list.len() });
     }
+    resources_from_v1(list)
 }
 
 /// Converts resources that a client has sent. Returns the first rule that a resource violates.
 pub fn resources_from_v1(list: &[v1::Resource]) -> Result<Resources, InvalidResource> {
-    let mut seen = Written::Neutral;
+    let mut list_format = ReservationFormat::Unreserved;
     let mut out = Vec::with_capacity(list.len());
     for resource in list {
-        let written = check(resource)?;
-        if written != Written::Neutral {
-            if seen != Written::Neutral && seen != written {
+        let format = check(resource)?;
+        if format != ReservationFormat::Unreserved {
+            if list_format != ReservationFormat::Unreserved && list_format != format {
                 return Err(InvalidResource::MixedFormats);
             }
-            seen = written;
+            list_format = format;
         }
         out.push(from_v1(resource)?);
     }
+
     Ok(Resources::new(out)?)
 }
 
@@ -91,6 +92,7 @@ fn scalar_from_v1(resource: &v1::Resource, amount: f64) -> Result<Scalar, Invali
     let scalar = Scalar::from_f64(amount)
         .filter(|scalar| *scalar >= Scalar::ZERO && amount >= 0.0 && !is_rounded_to_zero(*scalar))
         .ok_or_else(|| InvalidResource::Scalar { name: name() })?;
+
     if resource.name == "gpus" && scalar.thousandths() % 1000 != 0 {
         return Err(InvalidResource::Fraction { name: name() });
     }
@@ -101,15 +103,16 @@ fn reservations_from_v1(resource: &v1::Resource) -> Vec<Reservation> {
     if !resource.reservations.is_empty() {
         return resource.reservations.iter().map(reservation_from_v1).collect();
     }
+
     let Some(role) = resource.role.as_deref().filter(|role| *role != "*") else {
         return Vec::new();
     };
     let role = Role::from(role);
-    let one = match &resource.reservation {
+    let reservation = match &resource.reservation {
         Some(old) => Reservation { kind: ReservationKind::Dynamic, role, ..reservation_from_v1(old) },
         None => Reservation { kind: ReservationKind::Static, role, principal: None, labels: Bytes::new() },
     };
-    vec![one]
+    vec![reservation]
 }
 
 fn reservation_from_v1(info: &v1::resource::ReservationInfo) -> Reservation {
@@ -154,8 +157,10 @@ pub fn resource_to_v1(resource: &Resource, form: ResourceForm) -> Option<v1::Res
         shared: resource.shared.then(Default::default),
         ..Default::default()
     };
+
     value_to_v1(&resource.value, &mut out);
-    write_reservations(&resource.reservations, form, &mut out).then_some(out)
+    let is_expressible = write_reservations(&resource.reservations, form, &mut out);
+    if is_expressible { Some(out) } else { None }
 }
 
 /// Encodes the result of [`resource_to_v1`] as the field `number`. Writes nothing if `form` cannot express the
@@ -165,6 +170,7 @@ pub fn encode_resource(number: u32, resource: &Resource, form: ResourceForm, out
         && resource.disk.is_none()
         && resource.provider.is_none()
         && !(resource.revocable || resource.shared);
+
     match &resource.value {
         Value::Scalar(amount) if is_plain => out.message(number, |out| {
             out.bytes(1, resource.name.as_bytes());
@@ -214,6 +220,7 @@ fn write_reservations(reservations: &[Reservation], form: ResourceForm, out: &mu
         (ResourceForm::Old | ResourceForm::Both, [] | [_]) => write_old(reservations.first(), out),
         (ResourceForm::New | ResourceForm::Both, _) => {}
     }
+
     if form != ResourceForm::Old {
         out.reservations = reservations.iter().map(reservation_to_v1).collect();
     }
@@ -221,11 +228,12 @@ fn write_reservations(reservations: &[Reservation], form: ResourceForm, out: &mu
 }
 
 fn write_old(reservation: Option<&Reservation>, out: &mut v1::Resource) {
-    out.role = Some(reservation.map_or("*", |one| one.role.as_str()).to_owned());
-    out.reservation = reservation.filter(|one| one.kind == ReservationKind::Dynamic).map(|one| {
-        let new = reservation_to_v1(one);
-        v1::resource::ReservationInfo { r#type: None, role: None, ..new }
-    });
+    out.role = Some(reservation.map_or("*", |reservation| reservation.role.as_str()).to_owned());
+    out.reservation =
+        reservation.filter(|reservation| reservation.kind == ReservationKind::Dynamic).map(|reservation| {
+            let new = reservation_to_v1(reservation);
+            v1::resource::ReservationInfo { r#type: None, role: None, ..new }
+        });
 }
 
 fn reservation_to_v1(reservation: &Reservation) -> v1::resource::ReservationInfo {
@@ -233,11 +241,16 @@ fn reservation_to_v1(reservation: &Reservation) -> v1::resource::ReservationInfo
         ReservationKind::Static => reservation_info::Type::Static,
         ReservationKind::Dynamic => reservation_info::Type::Dynamic,
     };
-    let labels = (!reservation.labels.is_empty()).then(|| v1::Labels::decode(reservation.labels.clone()));
+    let labels = if reservation.labels.is_empty() {
+        None
+    } else {
+        v1::Labels::decode(reservation.labels.clone()).ok()
+    };
+
     v1::resource::ReservationInfo {
         r#type: Some(kind as i32),
         role: Some(reservation.role.to_string()),
         principal: reservation.principal.as_ref().map(|principal| principal.to_string()),
-        labels: labels.and_then(Result::ok),
+        labels,
     }
 }

@@ -39,15 +39,15 @@ pub enum InvalidResource {
 
 /// The reservation format that a resource uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Written {
+pub(super) enum ReservationFormat {
     /// The resource has no reservation.
-    Neutral,
+    Unreserved,
     Old,
     New,
 }
 
 /// Checks a single resource. Returns its reservation format.
-pub(super) fn check(resource: &v1::Resource) -> Result<Written, InvalidResource> {
+pub(super) fn check(resource: &v1::Resource) -> Result<ReservationFormat, InvalidResource> {
     if resource.name.is_empty() {
         return Err(InvalidResource::NoName);
     }
@@ -68,6 +68,7 @@ fn check_value(resource: &v1::Resource) -> Result<(), InvalidResource> {
     if present != wanted {
         return Err(InvalidResource::Value { name: name() });
     }
+
     if let Some(set) = &resource.set {
         let mut items: Vec<&String> = set.item.iter().collect();
         items.sort();
@@ -75,13 +76,14 @@ fn check_value(resource: &v1::Resource) -> Result<(), InvalidResource> {
             return Err(InvalidResource::Set { name: name() });
         }
     }
+
     match &resource.ranges {
-        Some(ranges) if !ranges_are_apart(&ranges.range) => Err(InvalidResource::Ranges { name: name() }),
+        Some(ranges) if !ranges_are_disjoint(&ranges.range) => Err(InvalidResource::Ranges { name: name() }),
         _ => Ok(()),
     }
 }
 
-fn ranges_are_apart(ranges: &[value::Range]) -> bool {
+fn ranges_are_disjoint(ranges: &[value::Range]) -> bool {
     let mut sorted: Vec<(u64, u64)> = ranges.iter().map(|range| (range.begin, range.end)).collect();
     sorted.sort_unstable();
     let mut neighbours = sorted.iter().zip(sorted.iter().skip(1));
@@ -98,6 +100,7 @@ fn check_disk(resource: &v1::Resource) -> Result<(), InvalidResource> {
             None => Ok(()),
         };
     };
+
     if resource.name != "disk" {
         return fail("only 'disk' may have disk information");
     }
@@ -108,6 +111,7 @@ fn check_disk(resource: &v1::Resource) -> Result<(), InvalidResource> {
     if disk.volume.as_ref().is_some_and(|volume| volume.image.is_some() || volume.source.is_some()) {
         return fail("the volume of a disk has neither image nor source");
     }
+
     let Some(source) = &disk.source else { return Ok(()) };
     match Type::try_from(source.r#type) {
         Ok(Type::Raw | Type::Block) if source.mount.is_some() || source.path.is_some() => {
@@ -118,15 +122,16 @@ fn check_disk(resource: &v1::Resource) -> Result<(), InvalidResource> {
     }
 }
 
-fn check_reservations(resource: &v1::Resource) -> Result<Written, InvalidResource> {
+fn check_reservations(resource: &v1::Resource) -> Result<ReservationFormat, InvalidResource> {
     let old_role = resource.role.as_deref().unwrap_or("*");
     parse_role(resource, old_role)?;
+
     match resource.reservations.as_slice() {
         [] => check_old(resource, old_role),
         new => {
             check_new(resource, new)?;
             check_both(resource, old_role, new)?;
-            Ok(Written::New)
+            Ok(ReservationFormat::New)
         }
     }
 }
@@ -135,15 +140,15 @@ fn parse_role(resource: &v1::Resource, role: &str) -> Result<Role, InvalidResour
     Role::parse(role).map_err(|source| InvalidResource::Role { name: resource.name.clone(), source })
 }
 
-fn check_old(resource: &v1::Resource, role: &str) -> Result<Written, InvalidResource> {
+fn check_old(resource: &v1::Resource, role: &str) -> Result<ReservationFormat, InvalidResource> {
     let fail = |reason| Err(InvalidResource::Reservation { name: resource.name.clone(), reason });
     match &resource.reservation {
         Some(old) if old.r#type.is_some() || old.role.is_some() => {
             fail("'reservation' must not contain 'type' or 'role'; use 'reservations' instead")
         }
         Some(_) if role == "*" => fail("role \"*\" cannot be dynamically reserved"),
-        None if role == "*" => Ok(Written::Neutral),
-        _ => Ok(Written::Old),
+        None if role == "*" => Ok(ReservationFormat::Unreserved),
+        _ => Ok(ReservationFormat::Old),
     }
 }
 
@@ -155,11 +160,12 @@ fn check_new(
     let mut outer: Option<Role> = None;
     for reservation in reservations {
         let kind = reservation.r#type.and_then(|number| reservation_info::Type::try_from(number).ok());
-        let dynamic = match kind {
+        let is_dynamic = match kind {
             Some(reservation_info::Type::Static) => false,
             Some(reservation_info::Type::Dynamic) => true,
             Some(reservation_info::Type::Unknown) | None => return fail("a reservation needs a type"),
         };
+
         let Some(role) = &reservation.role else {
             return fail("a reservation needs a role");
         };
@@ -167,8 +173,9 @@ fn check_new(
         if role.is_any() {
             return fail("role \"*\" cannot be reserved");
         }
+
         if let Some(outer) = &outer {
-            if !dynamic {
+            if !is_dynamic {
                 return fail("a refined reservation must be DYNAMIC");
             }
             if !outer.is_ancestor_of(&role) {
@@ -188,20 +195,27 @@ fn check_both(
     reservations: &[v1::resource::ReservationInfo],
 ) -> Result<(), InvalidResource> {
     let has_old = old_role != "*" || resource.reservation.is_some();
-    let agrees = |new: &v1::resource::ReservationInfo| {
-        let dynamic = new.r#type == Some(reservation_info::Type::Dynamic as i32);
-        new.role.as_deref() == Some(old_role)
-            && match &resource.reservation {
-                Some(old) => dynamic && old.principal == new.principal && old.labels == new.labels,
-                None => !dynamic,
-            }
-    };
+    if !has_old {
+        return Ok(());
+    }
+
     match reservations {
-        _ if !has_old => Ok(()),
-        [one] if agrees(one) => Ok(()),
+        [new] if formats_agree(resource, old_role, new) => Ok(()),
         _ => Err(InvalidResource::Reservation {
             name: resource.name.clone(),
             reason: "the old fields (role, reservation) contradict 'reservations'",
         }),
+    }
+}
+
+fn formats_agree(resource: &v1::Resource, old_role: &str, new: &v1::resource::ReservationInfo) -> bool {
+    if new.role.as_deref() != Some(old_role) {
+        return false;
+    }
+
+    let is_dynamic = new.r#type == Some(reservation_info::Type::Dynamic as i32);
+    match &resource.reservation {
+        Some(old) => is_dynamic && old.principal == new.principal && old.labels == new.labels,
+        None => !is_dynamic,
     }
 }

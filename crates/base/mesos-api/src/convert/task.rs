@@ -24,20 +24,21 @@ pub struct TaskProgress {
 }
 
 /// Builds the message. `id` overrides the task id in `info`.
-pub fn task_to_v1(id: &str, info: TaskInfo, course: TaskProgress) -> Task {
+pub fn task_to_v1(id: &str, info: TaskInfo, progress: TaskProgress) -> Task {
     let executor_command = info.executor.as_ref().and_then(|executor| executor.command.as_ref());
     let user = info.command.as_ref().or(executor_command).and_then(|command| command.user.clone());
-    let (forwarded_state, forwarded_uuid) = course.forwarded.unzip();
+    let (forwarded_state, forwarded_uuid) = progress.forwarded.unzip();
+
     Task {
         name: info.name,
         task_id: TaskId { value: id.to_owned() },
-        framework_id: FrameworkId { value: course.framework },
+        framework_id: FrameworkId { value: progress.framework },
         // A command task has no executor id, because it uses the agent's built-in executor.
         executor_id: info.executor.map(|executor| ExecutorId { value: executor.executor_id.value }),
-        agent_id: AgentId { value: course.agent },
-        state: course.state as i32,
-        resources: course.resources,
-        statuses: course.statuses,
+        agent_id: AgentId { value: progress.agent },
+        state: progress.state as i32,
+        resources: progress.resources,
+        statuses: progress.statuses,
         status_update_state: forwarded_state.map(|state| state as i32),
         status_update_uuid: forwarded_uuid.flatten(),
         labels: info.labels,

@@ -23,7 +23,9 @@ fn corpus() -> Vec<String> {
 fn every_corpus_entry_is_decoded_or_rejected() {
     let corpus = corpus();
     assert!(corpus.len() > 80);
-    corpus.iter().for_each(|text| read_all(text));
+    for text in &corpus {
+        read_all(text);
+    }
 }
 
 proptest! {

@@ -32,10 +32,12 @@ impl Rows {
         let files = FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).expect("our own descriptors").file;
         let mut rows = Self::default();
         for file in files.iter().filter(|file| file.package().starts_with("mesos.v1")) {
-            file.message_type
-                .iter()
-                .for_each(|message| rows.message(file.package(), message.name(), message));
-            file.enum_type.iter().for_each(|it| rows.enumeration(file.package(), it.name(), it));
+            for message in &file.message_type {
+                rows.message(file.package(), message.name(), message);
+            }
+            for enumeration in &file.enum_type {
+                rows.enumeration(file.package(), enumeration.name(), enumeration);
+            }
         }
         rows
     }
@@ -50,11 +52,12 @@ impl Rows {
         if message.field.is_empty() {
             self.fields.insert(format!("{package}\t{name}\t\t\t(no fields)"));
         }
-        nested.iter().for_each(|it| self.message(package, &format!("{name}.{}", it.name()), it));
-        message
-            .enum_type
-            .iter()
-            .for_each(|it| self.enumeration(package, &format!("{name}.{}", it.name()), it));
+        for inner in nested {
+            self.message(package, &format!("{name}.{}", inner.name()), inner);
+        }
+        for enumeration in &message.enum_type {
+            self.enumeration(package, &format!("{name}.{}", enumeration.name()), enumeration);
+        }
     }
 
     fn enumeration(&mut self, package: &str, name: &str, it: &EnumDescriptorProto) {

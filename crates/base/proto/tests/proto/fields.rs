@@ -35,7 +35,7 @@ fn the_field_numbers_are_those_of_the_messages() {
         }));
         let task = TaskInfo(&task);
         assert_eq!((task.name(), task.user(), task.image()), ("n", Some("u"), Some("i")));
-        assert_eq!(Vec::from_iter(task.labels()), [("a", ""), ("k", "v")]);
+        assert_eq!(task.labels().collect::<Vec<_>>(), [("a", ""), ("k", "v")]);
     }
 
     let container = json!({ "container_id": { "value": "inner", "parent": { "value": "other", "parent": { "value": "outer" } } } });

@@ -46,13 +46,19 @@ fn value_with_defaults(value: &Value) -> Value {
 /// Removes the special cases of responses to operators: empty lists and the additional field `checkpoint`.
 fn without_quirks(value: &mut JsonValue) {
     match value {
-        JsonValue::Array(list) => list.iter_mut().for_each(without_quirks),
+        JsonValue::Array(list) => {
+            for item in list {
+                without_quirks(item);
+            }
+        }
         JsonValue::Object(map) => {
             map.retain(|_, value| *value != JsonValue::Array(Vec::new()));
             if let Some(JsonValue::Object(info)) = map.get_mut("agent_info") {
                 info.remove("checkpoint");
             }
-            map.values_mut().for_each(without_quirks);
+            for member in map.values_mut() {
+                without_quirks(member);
+            }
         }
         _ => {}
     }

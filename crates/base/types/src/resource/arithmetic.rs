@@ -25,12 +25,12 @@ impl Entry {
 
     fn saturating_add(&self, other: &Self) -> Self {
         self.checked_add(other).unwrap_or_else(|| {
-            let mut most = self.clone();
-            match &mut most.resource.value {
+            let mut capped = self.clone();
+            match &mut capped.resource.value {
                 Value::Scalar(amount) if !self.resource.is_indivisible() => *amount = Scalar::MAX,
-                _ => most.copies = u32::MAX,
+                _ => capped.copies = u32::MAX,
             }
-            most
+            capped
         })
     }
 
@@ -46,12 +46,17 @@ impl Entry {
     fn saturating_sub(&self, other: &Self) -> Option<Self> {
         if self.resource.is_indivisible() {
             let copies = self.copies.saturating_sub(other.copies);
-            return (copies > 0).then(|| Self { copies, ..self.clone() });
+            if copies == 0 {
+                return None;
+            }
+            return Some(Self { copies, ..self.clone() });
         }
+
         let value = self.resource.value.saturating_sub(&other.resource.value);
         if value.is_empty() {
             return None;
         }
+
         let mut rest = self.clone();
         rest.resource.value = value;
         Some(rest)
@@ -65,7 +70,7 @@ enum MergeItem<'a> {
     Both(&'a Entry, &'a Entry),
 }
 
-fn walk<'a>(mut left: &'a [Entry], mut right: &'a [Entry]) -> impl Iterator<Item = MergeItem<'a>> {
+fn merge_pass<'a>(mut left: &'a [Entry], mut right: &'a [Entry]) -> impl Iterator<Item = MergeItem<'a>> {
     std::iter::from_fn(move || {
         let order = match (left.first(), right.first()) {
             (Some(mine), Some(theirs)) => mine.resource.cmp_key(&theirs.resource),
@@ -73,6 +78,7 @@ fn walk<'a>(mut left: &'a [Entry], mut right: &'a [Entry]) -> impl Iterator<Item
             (None, Some(_)) => Ordering::Greater,
             (None, None) => return None,
         };
+
         let mine = if order.is_le() { take_first(&mut left) } else { None };
         let theirs = if order.is_ge() { take_first(&mut right) } else { None };
         match (mine, theirs) {
@@ -94,7 +100,7 @@ impl Resources {
     /// not.
     pub fn contains(&self, other: &Self) -> bool {
         self.ptr_eq(other)
-            || walk(&self.0, &other.0).all(|met| match met {
+            || merge_pass(&self.0, &other.0).all(|item| match item {
                 MergeItem::Left(_) => true,
                 MergeItem::Right(_) => false,
                 MergeItem::Both(mine, theirs) => mine.contains(theirs),
@@ -104,26 +110,32 @@ impl Resources {
     /// Adds two collections; `None` if an amount overflows or a name would have values of two kinds. As in Mesos, the
     /// sum of ranges or sets is their union.
     pub fn checked_add(&self, other: &Self) -> Option<Self> {
-        if let Some(sum) = self.add_nothing(other) {
+        if let Some(sum) = self.sum_if_either_is_empty(other) {
             return Some(sum);
         }
-        let sum: Option<Vec<Entry>> = walk(&self.0, &other.0)
-            .map(|met| match met {
+
+        let sum: Option<Vec<Entry>> = merge_pass(&self.0, &other.0)
+            .map(|item| match item {
                 MergeItem::Left(entry) | MergeItem::Right(entry) => Some(entry.clone()),
                 MergeItem::Both(mine, theirs) => mine.checked_add(theirs),
             })
             .collect();
         let sum = sum?;
-        kind_conflict(&sum).is_none().then(|| Self::from_canonical(sum))
+        if kind_conflict(&sum).is_some() {
+            return None;
+        }
+
+        Some(Self::from_canonical(sum))
     }
 
     /// Adds two collections. Amounts are capped at [`Scalar::MAX`], and one name may have values of several kinds. Use
     /// this only for display and comparison; accounting uses [`Resources::checked_add`].
     pub fn saturating_add(&self, other: &Self) -> Self {
-        if let Some(sum) = self.add_nothing(other) {
+        if let Some(sum) = self.sum_if_either_is_empty(other) {
             return sum;
         }
-        let sum = walk(&self.0, &other.0).map(|met| match met {
+
+        let sum = merge_pass(&self.0, &other.0).map(|item| match item {
             MergeItem::Left(entry) | MergeItem::Right(entry) => entry.clone(),
             MergeItem::Both(mine, theirs) => mine.saturating_add(theirs),
         });
@@ -140,19 +152,23 @@ impl Resources {
         if more.peek().is_none() {
             return first.clone();
         }
+
         Self::normalize(first.0.iter().chain(more.flat_map(|part| part.0.iter())).cloned().collect())
     }
 
-    fn add_nothing(&self, other: &Self) -> Option<Self> {
+    fn sum_if_either_is_empty(&self, other: &Self) -> Option<Self> {
         if other.is_empty() {
-            return Some(self.clone());
+            Some(self.clone())
+        } else if self.is_empty() {
+            Some(other.clone())
+        } else {
+            None
         }
-        self.is_empty().then(|| other.clone())
     }
 
     /// Subtracts `other`; `None` unless `self` contains `other`.
     pub fn checked_sub(&self, other: &Self) -> Option<Self> {
-        self.contains(other).then(|| self.saturating_sub(other))
+        if self.contains(other) { Some(self.saturating_sub(other)) } else { None }
     }
 
     /// Resources that remain available when a holder takes `part`. Shared resources stay available, and one copy of
@@ -162,8 +178,11 @@ impl Resources {
         if shared.is_empty() {
             return self.checked_sub(part);
         }
-        let is_there = self.contains(&shared.once());
-        is_there.then(|| self.checked_sub(&part.non_shared())).flatten()
+        if !self.contains(&shared.once()) {
+            return None;
+        }
+
+        self.checked_sub(&part.non_shared())
     }
 
     /// Returns the collection with a single copy of each shared resource.
@@ -171,11 +190,12 @@ impl Resources {
         if !self.0.iter().any(|entry| entry.resource.shared && entry.copies > 1) {
             return self.clone();
         }
-        let once = |entry: &Entry| {
+
+        let entries = self.0.iter().map(|entry| {
             let copies = if entry.resource.shared { 1 } else { entry.copies };
             Entry { copies, ..entry.clone() }
-        };
-        Self::from_canonical(self.0.iter().map(once).collect())
+        });
+        Self::from_canonical(entries.collect())
     }
 
     /// Subtracts as much of `other` as `self` contains.
@@ -186,7 +206,8 @@ impl Resources {
         if self.ptr_eq(other) {
             return Self::default();
         }
-        let rest = walk(&self.0, &other.0).filter_map(|met| match met {
+
+        let rest = merge_pass(&self.0, &other.0).filter_map(|item| match item {
             MergeItem::Left(entry) => Some(entry.clone()),
             MergeItem::Right(_) => None,
             MergeItem::Both(mine, theirs) => mine.saturating_sub(theirs),
@@ -206,19 +227,21 @@ impl Resources {
     }
 
     fn shrink(&self, target: &Quantities, keep_unnamed: bool) -> Self {
-        let mut left = target.clone();
-        let kept = self.0.iter().filter_map(|entry| {
-            let amount = entry.resource.value.as_scalar();
-            match amount.and_then(|_| left.get_exact(&entry.resource.name)) {
-                None => keep_unnamed.then(|| entry.clone()),
-                Some(room) => {
-                    let (cut, used) = entry.cut_to(room)?;
-                    left.take_one(&entry.resource.name, used);
-                    Some(cut)
-                }
+        let mut remaining = target.clone();
+        let mut entries = Vec::new();
+        for entry in self.0.iter() {
+            let name = &entry.resource.name;
+            let is_scalar = entry.resource.value.as_scalar().is_some();
+            if is_scalar && let Some(room) = remaining.get_exact(name) {
+                let Some((cut, used)) = entry.cut_to(room) else { continue };
+                remaining.take_one(name, used);
+                entries.push(cut);
+            } else if keep_unnamed {
+                entries.push(entry.clone());
             }
-        });
-        Self::from_canonical(kept.collect())
+        }
+
+        Self::from_canonical(entries)
     }
 
     /// Sorts and merges entries after their keys have changed.
@@ -238,11 +261,12 @@ impl Entry {
             let fitting = u32::try_from(room.0.checked_div(amount.0)?.max(0)).unwrap_or(u32::MAX);
             cut.copies = self.copies.min(fitting);
             let used = Scalar(amount.0.saturating_mul(i64::from(cut.copies)));
-            return (cut.copies > 0).then_some((cut, used));
+            return if cut.copies > 0 { Some((cut, used)) } else { None };
         }
+
         let used = amount.min(room);
         cut.resource.value = Value::Scalar(used);
-        (used > Scalar::ZERO).then_some((cut, used))
+        if used > Scalar::ZERO { Some((cut, used)) } else { None }
     }
 }
 

@@ -6,9 +6,8 @@ use bytes::Bytes;
 use minicbor::{Decode, Encode};
 use serde::Serialize;
 
-use super::{
-    Disk, Quantities, Reservation, ReservationKind, Reservations, Resource, Resources, Scalar, Value,
-};
+use super::{Disk, Reservation, ReservationKind, Reservations, Resource, Resources, Scalar, Value};
+use crate::Role;
 
 /// A requested conversion. The replicated state and the allocator apply the same value.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
@@ -110,10 +109,10 @@ impl Conversion {
     /// have one.
     pub fn sides(&self) -> Result<(Resources, Resources), ConversionError> {
         Ok(match self {
-            Self::Reserve(named) => (map(named, without_reservation)?, named.clone()),
-            Self::Unreserve(named) => (named.clone(), map(named, without_reservation)?),
-            Self::Create(named) => (map(named, without_volume)?, named.clone()),
-            Self::Destroy(named) => (named.clone(), map(named, without_volume)?),
+            Self::Reserve(resources) => (map(resources, without_reservation)?, resources.clone()),
+            Self::Unreserve(resources) => (resources.clone(), map(resources, without_reservation)?),
+            Self::Create(resources) => (map(resources, without_volume)?, resources.clone()),
+            Self::Destroy(resources) => (resources.clone(), map(resources, without_volume)?),
             Self::Grow { volume, addition } => grow(volume, addition)?,
             Self::Shrink { volume, subtract } => shrink(volume, *subtract)?,
             Self::Rereserve { source, target } => rereserve(source, target)?,
@@ -122,12 +121,12 @@ impl Conversion {
 
     /// Returns the conversion without an allocated role on its resources.
     pub fn without_allocation(&self) -> Self {
-        let plain = |one: &Resource| Resource { allocated_to: None, ..one.clone() };
+        let plain = |resource: &Resource| Resource { allocated_to: None, ..resource.clone() };
         match self {
-            Self::Reserve(named) => Self::Reserve(named.without_allocation()),
-            Self::Unreserve(named) => Self::Unreserve(named.without_allocation()),
-            Self::Create(named) => Self::Create(named.without_allocation()),
-            Self::Destroy(named) => Self::Destroy(named.without_allocation()),
+            Self::Reserve(resources) => Self::Reserve(resources.without_allocation()),
+            Self::Unreserve(resources) => Self::Unreserve(resources.without_allocation()),
+            Self::Create(resources) => Self::Create(resources.without_allocation()),
+            Self::Destroy(resources) => Self::Destroy(resources.without_allocation()),
             Self::Grow { volume, addition } => {
                 Self::Grow { volume: plain(volume), addition: plain(addition) }
             }
@@ -144,40 +143,38 @@ impl Resources {
     ///
     /// The total amount of each kind stays the same, and other resources do not change.
     pub fn apply(&self, operation: &Conversion) -> Result<Self, ConversionError> {
-        let (consumed, made) = operation.sides()?;
+        let (consumed, produced) = operation.sides()?;
         if let Conversion::Create(volumes) = operation {
-            self.check_new(volumes)?;
+            self.check_unique_volume_ids(volumes)?;
         }
+
         let rest = self.checked_sub(&consumed).ok_or_else(|| ConversionError::NotThere {
             missing: consumed.clone(),
             available: self.clone(),
         })?;
-        let result = rest.checked_add(&made).ok_or(ConversionError::Overflow)?;
-        debug_assert!(amounts(&result) == amounts(self), "{result} is not as much as {self}");
+        let result = rest.checked_add(&produced).ok_or(ConversionError::Overflow)?;
+        debug_assert!(result.quantities() == self.quantities(), "{result} is not as much as {self}");
         Ok(result)
     }
 
     /// Checks that volume ids are unique per role on the agent.
-    fn check_new(&self, volumes: &Self) -> Result<(), ConversionError> {
-        let name = |volume: &Resource| {
-            let id = volume.disk.as_ref().and_then(|disk| disk.persistence_id.clone())?;
-            Some((volume.reserved_role().cloned(), id))
-        };
-        let mut names: Vec<_> = self.iter().filter_map(name).collect();
-        for new in volumes.iter().filter_map(name) {
-            if names.contains(&new) {
-                let (_, id) = new;
+    fn check_unique_volume_ids(&self, volumes: &Self) -> Result<(), ConversionError> {
+        let mut keys: Vec<_> = self.iter().filter_map(volume_key).collect();
+        for key in volumes.iter().filter_map(volume_key) {
+            if keys.contains(&key) {
+                let (_, id) = key;
                 return Err(ConversionError::VolumeExists { id });
             }
-            names.push(new);
+            keys.push(key);
         }
         Ok(())
     }
 }
 
-/// Total amounts, regardless of the form of disks.
-fn amounts(resources: &Resources) -> Quantities {
-    resources.quantities()
+/// The role and the id of a persistent volume; `None` for other resources.
+fn volume_key(resource: &Resource) -> Option<(Option<Role>, Arc<str>)> {
+    let id = resource.disk.as_ref()?.persistence_id.clone()?;
+    Some((resource.reserved_role().cloned(), id))
 }
 
 fn map(
@@ -187,57 +184,68 @@ fn map(
     if resources.is_empty() {
         return Err(ConversionError::Nothing);
     }
+
     let changed: Result<Vec<Resource>, ConversionError> = resources.iter().map(change).collect();
     Resources::new(changed?).map_err(|_| ConversionError::Overflow)
 }
 
-fn without_reservation(resource: &Resource) -> Result<Resource, ConversionError> {
-    let named = || resource.to_string();
+fn check_reservable(resource: &Resource) -> Result<(), ConversionError> {
     if resource.revocable {
-        return Err(ConversionError::Revocable { resource: named() });
+        return Err(ConversionError::Revocable { resource: resource.to_string() });
     }
     if resource.is_persistent() {
-        return Err(ConversionError::IsVolume { resource: named() });
+        return Err(ConversionError::IsVolume { resource: resource.to_string() });
     }
+    Ok(())
+}
+
+fn without_any_reservation(resource: &Resource) -> Result<Resource, ConversionError> {
+    check_reservable(resource)?;
+    Ok(Resource { reservations: Reservations::default(), ..resource.clone() })
+}
+
+/// Removes the innermost reservation, which must be dynamic.
+fn without_reservation(resource: &Resource) -> Result<Resource, ConversionError> {
+    check_reservable(resource)?;
+
     match resource.reservations.split_innermost() {
         Some((outer, innermost)) if innermost.kind == ReservationKind::Dynamic => {
             Ok(Resource { reservations: outer, ..resource.clone() })
         }
-        _ => Err(ConversionError::NotDynamic { resource: named() }),
+        _ => Err(ConversionError::NotDynamic { resource: resource.to_string() }),
     }
 }
 
 /// Returns both sides of [`Conversion::Rereserve`]. Common outer reservations stay. All others must be dynamic.
 fn rereserve(source: &Resources, target: &Resources) -> Result<(Resources, Resources), ConversionError> {
-    let bare = |one: &Resource| match (one.revocable, one.is_persistent()) {
-        (true, _) => Err(ConversionError::Revocable { resource: one.to_string() }),
-        (_, true) => Err(ConversionError::IsVolume { resource: one.to_string() }),
-        _ => Ok(Resource { reservations: Reservations::default(), ..one.clone() }),
-    };
-    if map(source, bare)? != map(target, bare)? {
+    if map(source, without_any_reservation)? != map(target, without_any_reservation)? {
         return Err(ConversionError::OtherResources { target: target.clone(), found: source.clone() });
     }
-    let from = uniform(source)?;
-    let to = uniform(target)?;
-    let common = from.iter().zip(to.iter()).take_while(|(one, other)| one == other).count();
-    let made = |list: &[Reservation]| list.iter().all(|one| one.kind == ReservationKind::Dynamic);
-    let is_dynamic = to.last().is_some_and(|innermost| innermost.kind == ReservationKind::Dynamic);
-    for (resources, good) in [(source, made(&from[common..])), (target, made(&to[common..]) && is_dynamic)] {
-        if !good {
-            return Err(ConversionError::NotDynamic { resource: resources.to_string() });
-        }
+
+    let from = common_reservations(source)?;
+    let to = common_reservations(target)?;
+    let common = from.iter().zip(to.iter()).take_while(|(old, new)| old == new).count();
+
+    let is_dynamic = |reservation: &Reservation| reservation.kind == ReservationKind::Dynamic;
+    if !from[common..].iter().all(is_dynamic) {
+        return Err(ConversionError::NotDynamic { resource: source.to_string() });
     }
+    let ends_dynamic = to.last().is_some_and(is_dynamic);
+    if !ends_dynamic || !to[common..].iter().all(is_dynamic) {
+        return Err(ConversionError::NotDynamic { resource: target.to_string() });
+    }
+
     Ok((source.clone(), target.clone()))
 }
 
 /// The reservations that all resources have in common; an error if they differ.
-fn uniform(resources: &Resources) -> Result<Reservations, ConversionError> {
-    let mut all = resources.iter().map(|one| &one.reservations);
-    let first = all.next().ok_or(ConversionError::Nothing)?;
-    match all.all(|other| other == first) {
-        true => Ok(first.clone()),
-        false => Err(ConversionError::MixedReservations { resources: resources.clone() }),
+fn common_reservations(resources: &Resources) -> Result<Reservations, ConversionError> {
+    let mut stacks = resources.iter().map(|resource| &resource.reservations);
+    let first = stacks.next().ok_or(ConversionError::Nothing)?;
+    if stacks.any(|other| other != first) {
+        return Err(ConversionError::MixedReservations { resources: resources.clone() });
     }
+    Ok(first.clone())
 }
 
 fn without_volume(volume: &Resource) -> Result<Resource, ConversionError> {
@@ -252,47 +260,49 @@ fn without_volume(volume: &Resource) -> Result<Resource, ConversionError> {
 
 /// The consumed resources and the larger volume.
 fn grow(volume: &Resource, addition: &Resource) -> Result<(Resources, Resources), ConversionError> {
-    let below = resizable(volume)?;
+    let disk = resizable_disk(volume)?;
     let size = amount(volume);
     let more = amount(addition);
-    if (Resource { value: Value::Scalar(more), ..below }) != *addition || more <= Scalar::ZERO {
+    let expected_addition = Resource { value: Value::Scalar(more), ..disk };
+    if expected_addition != *addition || more <= Scalar::ZERO {
         return Err(ConversionError::OtherKind {
             addition: addition.to_string(),
             volume: volume.to_string(),
         });
     }
+
     let sum = size.checked_add(more).ok_or(ConversionError::Overflow)?;
     let grown = Resource { value: Value::Scalar(sum), ..volume.clone() };
-    Ok((some([volume.clone(), addition.clone()])?, some([grown])?))
+    Ok((resources_of([volume.clone(), addition.clone()])?, resources_of([grown])?))
 }
 
 /// The consumed volume, and the smaller volume with the freed disk.
 fn shrink(volume: &Resource, subtract: Scalar) -> Result<(Resources, Resources), ConversionError> {
-    let below = resizable(volume)?;
+    let disk = resizable_disk(volume)?;
     let rest = Scalar(amount(volume).0.saturating_sub(subtract.0));
     if subtract <= Scalar::ZERO || rest <= Scalar::ZERO {
         return Err(ConversionError::BadShrink { volume: volume.to_string(), subtract });
     }
+
     let shrunk = Resource { value: Value::Scalar(rest), ..volume.clone() };
-    let freed = Resource { value: Value::Scalar(subtract), ..below };
-    Ok((some([volume.clone()])?, some([shrunk, freed])?))
+    let freed = Resource { value: Value::Scalar(subtract), ..disk };
+    Ok((resources_of([volume.clone()])?, resources_of([shrunk, freed])?))
 }
 
 /// The disk of a volume that can be resized.
-fn resizable(volume: &Resource) -> Result<Resource, ConversionError> {
-    let below = without_volume(volume)?;
-    let whole = below.is_indivisible() || volume.shared || below.value.as_scalar().is_none();
-    match whole {
-        true => Err(ConversionError::FixedSize { resource: volume.to_string() }),
-        false => Ok(below),
+fn resizable_disk(volume: &Resource) -> Result<Resource, ConversionError> {
+    let disk = without_volume(volume)?;
+    if disk.is_indivisible() || volume.shared || disk.value.as_scalar().is_none() {
+        return Err(ConversionError::FixedSize { resource: volume.to_string() });
     }
+    Ok(disk)
 }
 
 fn amount(resource: &Resource) -> Scalar {
     resource.value.as_scalar().unwrap_or(Scalar::ZERO)
 }
 
-fn some<const N: usize>(list: [Resource; N]) -> Result<Resources, ConversionError> {
+fn resources_of<const N: usize>(list: [Resource; N]) -> Result<Resources, ConversionError> {
     Resources::new(list).map_err(|_| ConversionError::Overflow)
 }
 
@@ -304,7 +314,7 @@ impl Disk {
     pub fn without_volume(&self) -> Option<Self> {
         let info = keep_field(&self.info, SOURCE_FIELD);
         let disk = Self { info, persistence_id: None, ..self.clone() };
-        (disk != Self::default()).then_some(disk)
+        if disk == Self::default() { None } else { Some(disk) }
     }
 }
 
@@ -312,9 +322,10 @@ impl Disk {
 /// canonical.
 fn keep_field(message: &Bytes, wanted: u64) -> Bytes {
     let mut rest = &message[..];
-    let mut kept = Vec::new();
+    let mut encoded = Vec::new();
     while !rest.is_empty() {
         let start = rest;
+        // A key is the field number, followed by three bits for the wire type. Type 2 is length-delimited.
         let field = varint(&mut rest).zip(varint(&mut rest));
         let Some((key, length)) = field.filter(|(key, _)| key & 7 == 2) else {
             return Bytes::new();
@@ -324,11 +335,13 @@ fn keep_field(message: &Bytes, wanted: u64) -> Bytes {
             return Bytes::new();
         };
         rest = after;
+
         if key >> 3 == wanted {
-            kept.extend_from_slice(&start[..start.len() - rest.len()]);
+            encoded.extend_from_slice(&start[..start.len() - rest.len()]);
         }
     }
-    kept.into()
+
+    encoded.into()
 }
 
 fn varint(bytes: &mut &[u8]) -> Option<u64> {

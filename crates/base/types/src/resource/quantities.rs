@@ -84,13 +84,15 @@ impl Quantities {
 
     /// Subtracts `other`; `None` unless `self` contains `other`.
     pub fn checked_sub(&self, other: &Self) -> Option<Self> {
-        self.contains(other).then(|| self.saturating_sub(other))
+        if self.contains(other) { Some(self.saturating_sub(other)) } else { None }
     }
 
     /// Subtracts `other`. Amounts stop at zero, and their entries are kept.
     pub fn saturating_sub(&self, other: &Self) -> Self {
         let mut rest = self.clone();
-        other.iter().for_each(|(name, amount)| rest.take_one(name, amount));
+        for (name, amount) in other.iter() {
+            rest.take_one(name, amount);
+        }
         rest
     }
 
@@ -134,8 +136,11 @@ impl FromStr for Quantities {
         if let Some(other) = list.iter().find(|resource| !is_plain_scalar(resource)) {
             return Err(ResourceTextError::NotAQuantity { piece: other.to_string() });
         }
-        let named = list.iter().filter_map(|one| Some((one.name.clone(), one.value.as_scalar()?)));
+
+        let named =
+            list.iter().filter_map(|resource| Some((resource.name.clone(), resource.value.as_scalar()?)));
         let quantities = named.collect();
+
         // Checks names, signs and sums like those of other resources.
         Resources::new(list)?;
         Ok(quantities)

@@ -27,6 +27,7 @@ impl Ranges {
 
     fn coalesce(mut ranges: Vec<Range>) -> Self {
         ranges.sort_unstable();
+
         let mut out: Vec<Range> = Vec::with_capacity(ranges.len());
         for range in ranges {
             match out.last_mut() {
@@ -76,6 +77,7 @@ impl Ranges {
     pub fn difference(&self, other: &Self) -> Self {
         let mut out = Vec::with_capacity(self.0.len() + other.0.len());
         for mine in self.iter() {
+            // The first number of `mine` that is not handled yet; `None` if there is none.
             let mut begin = Some(mine.begin);
             let first = other.0.partition_point(|theirs| theirs.end < mine.begin);
             for theirs in other.0[first..].iter().take_while(|theirs| theirs.begin <= mine.end) {
@@ -85,8 +87,12 @@ impl Ranges {
                 }
                 begin = theirs.end.checked_add(1).filter(|next| *next <= mine.end);
             }
-            out.extend(begin.map(|begin| Range { begin, end: mine.end }));
+
+            if let Some(begin) = begin {
+                out.push(Range { begin, end: mine.end });
+            }
         }
+
         Self(out.into())
     }
 }

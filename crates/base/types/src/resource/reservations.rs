@@ -35,7 +35,7 @@ impl Deref for Reservations {
 impl From<Vec<Reservation>> for Reservations {
     fn from(stack: Vec<Reservation>) -> Self {
         // An empty list is always stored as `None`.
-        Self((!stack.is_empty()).then(|| stack.into()))
+        if stack.is_empty() { Self(None) } else { Self(Some(stack.into())) }
     }
 }
 

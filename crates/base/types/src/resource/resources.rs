@@ -41,6 +41,7 @@ impl Resources {
                 entries.push(Entry { resource, copies: 1 });
             }
         }
+
         let merged = merge(entries, &|left, right| left.checked_add(right).ok_or_else(|| overflow(right)))?;
         match kind_conflict(&merged) {
             Some(name) => Err(ResourceError::KindConflict { name }),
@@ -70,13 +71,14 @@ impl Resources {
 
     /// The resources for which `keep` returns true.
     pub fn filter(&self, mut keep: impl FnMut(&Resource) -> bool) -> Self {
-        let Some(first_out) = self.0.iter().position(|entry| !keep(&entry.resource)) else {
+        let Some(first_removed) = self.0.iter().position(|entry| !keep(&entry.resource)) else {
             return self.clone();
         };
-        let before = &self.0[..first_out];
-        let after = &self.0[first_out + 1..];
-        let kept = before.iter().chain(after.iter().filter(|entry| keep(&entry.resource)));
-        Self::from_canonical(kept.cloned().collect())
+
+        let before = &self.0[..first_removed];
+        let after = &self.0[first_removed + 1..];
+        let remaining = before.iter().chain(after.iter().filter(|entry| keep(&entry.resource)));
+        Self::from_canonical(remaining.cloned().collect())
     }
 
     /// Unreserved resources.
@@ -139,17 +141,19 @@ impl Resources {
         if self.0.iter().all(|entry| entry.resource.allocated_to.as_ref() == role) {
             return self.clone();
         }
-        let stamp = |entry: &Entry| {
+
+        let entries = self.0.iter().map(|entry| {
             let resource = Resource { allocated_to: role.cloned(), ..entry.resource.clone() };
             Entry { resource, copies: entry.copies }
-        };
-        let stamped = self.0.iter().map(stamp).collect();
+        });
+
         // If all entries had the same allocated role, the change keeps their order and makes no two of them equal.
-        let mut stamps = self.0.iter().map(|entry| &entry.resource.allocated_to);
-        let first = stamps.next();
-        match stamps.all(|stamp| Some(stamp) == first) {
-            true => Self::from_canonical(stamped),
-            false => Self::normalize(stamped),
+        let mut old_roles = self.0.iter().map(|entry| &entry.resource.allocated_to);
+        let first = old_roles.next();
+        if old_roles.all(|old_role| Some(old_role) == first) {
+            Self::from_canonical(entries.collect())
+        } else {
+            Self::normalize(entries.collect())
         }
     }
 
@@ -176,23 +180,27 @@ impl Resources {
         fn id(resource: &Resource) -> Option<(&str, Option<&Role>)> {
             Some((resource.disk.as_ref()?.persistence_id.as_deref()?, resource.reserved_role()))
         }
+
         if !self.iter().any(Resource::is_persistent) {
             return self.clone();
         }
+
         let disks: std::collections::BTreeMap<_, _> = known
             .0
             .iter()
             .filter_map(|entry| id(&entry.resource).zip(entry.resource.disk.as_ref()))
             .collect();
-        let replace = |entry: &Entry| {
-            let source = || entry.resource.disk.as_ref().and_then(|disk| disk.without_volume());
-            let disk = id(&entry.resource)
-                .and_then(|id| disks.get(&id))
-                .filter(|disk| disk.without_volume() == source());
-            let disk = disk.copied().or(entry.resource.disk.as_ref()).cloned();
-            Entry { resource: Resource { disk, ..entry.resource.clone() }, copies: entry.copies }
-        };
-        Self::normalize(self.0.iter().map(replace).collect())
+
+        let mut entries = self.0.to_vec();
+        for entry in &mut entries {
+            let Some(key) = id(&entry.resource) else { continue };
+            let Some(known_disk) = disks.get(&key).copied().cloned() else { continue };
+            let source = entry.resource.disk.as_ref().and_then(|disk| disk.without_volume());
+            if known_disk.without_volume() == source {
+                entry.resource.disk = Some(known_disk);
+            }
+        }
+        Self::normalize(entries)
     }
 
     /// Totals of the scalars by name, including reserved and revocable ones. A shared resource counts once.
@@ -234,6 +242,7 @@ pub(super) fn merge<E>(
         let (left, right) = run.split_at(run.len() / 2);
         add(&by_halves(left, add)?, &by_halves(right, add)?)
     }
+
     entries.sort_by(|left, right| left.resource.cmp_key(&right.resource));
     let runs = entries.chunk_by(|left, right| left.resource.cmp_key(&right.resource).is_eq());
     runs.map(|run| by_halves(run, add)).collect()

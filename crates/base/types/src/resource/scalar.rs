@@ -83,7 +83,7 @@ impl Scalar {
         let thousandths = (value * 1000.0).round();
         // 2^63 is exact as a `double`, and every smaller `double` fits into an `i64`.
         let fits = thousandths.is_finite() && thousandths.abs() < 9_223_372_036_854_775_808.0;
-        fits.then_some(Self(thousandths as i64))
+        if fits { Some(Self(thousandths as i64)) } else { None }
     }
 
     /// Converts to the `double` that is nearest to the decimal value, for the API.
@@ -105,6 +105,7 @@ impl fmt::Display for Scalar {
         if thousandths == 0 {
             return write!(f, "{sign}{units}");
         }
+
         let decimals = format!("{thousandths:03}");
         write!(f, "{sign}{units}.{}", decimals.trim_end_matches('0'))
     }
@@ -124,6 +125,7 @@ impl FromStr for Scalar {
         if whole.len() + fraction.len() == 0 || !all_digits(whole) || !all_digits(fraction) {
             return Err(ScalarTextError::Syntax);
         }
+
         let magnitude = thousandths_of(whole, fraction).ok_or(ScalarTextError::Range)?;
         Ok(Self(if negative { -magnitude } else { magnitude }))
     }
@@ -131,10 +133,10 @@ impl FromStr for Scalar {
 
 fn thousandths_of(whole: &str, fraction: &str) -> Option<i64> {
     let units: i64 = if whole.is_empty() { 0 } else { whole.parse().ok()? };
-    let digit = |place: usize| fraction.as_bytes().get(place).map_or(0, |byte| i64::from(byte - b'0'));
-    let kept = (0..DECIMALS).fold(0, |sum, place| sum * 10 + digit(place));
+    let digit = |position: usize| fraction.as_bytes().get(position).map_or(0, |byte| i64::from(byte - b'0'));
+    let decimals = (0..DECIMALS).fold(0, |sum, position| sum * 10 + digit(position));
     let rounded_up = i64::from(digit(DECIMALS) >= 5);
-    units.checked_mul(THOUSANDTHS)?.checked_add(kept + rounded_up)
+    units.checked_mul(THOUSANDTHS)?.checked_add(decimals + rounded_up)
 }
 
 #[cfg(test)]

@@ -99,19 +99,24 @@ fn parse_resource(piece: &str, default_role: &Role) -> Result<Resource, Resource
     let syntax = || ResourceTextError::Syntax { piece: piece.to_owned() };
     let name_end = piece.find(['(', '{', '[', ':']).filter(|end| *end > 0).ok_or_else(syntax)?;
     let (name, mut rest) = piece.split_at(name_end);
+
     let mut reservations = Vec::new();
     while let Some(group) = rest.strip_prefix('(') {
         let (inside, after) = group.split_once(')').ok_or_else(syntax)?;
         reservations.extend(parse_reservation(inside, piece)?);
         rest = after;
     }
+
     let revocable = rest.starts_with("{REV}");
     rest = rest.strip_prefix("{REV}").unwrap_or(rest);
     let value = parse_value(name, rest.strip_prefix(':').ok_or_else(syntax)?, piece)?;
-    if piece[name_end..].starts_with([':', '{']) && default_role.as_str() != "*" {
+
+    let names_no_role = piece[name_end..].starts_with([':', '{']);
+    if names_no_role && default_role.as_str() != "*" {
         reservations.push(static_to(default_role.clone()));
     }
     check_refinement(&reservations, piece)?;
+
     Ok(Resource { reservations: reservations.into(), revocable, ..Resource::new(name, value) })
 }
 
@@ -127,26 +132,28 @@ fn parse_reservation(inside: &str, piece: &str) -> Result<Option<Reservation>, R
     };
     let role =
         Role::parse(role).map_err(|source| ResourceTextError::Role { piece: piece.to_owned(), source })?;
+
     match (role.as_str(), principal) {
         ("*", None) => Ok(None),
         ("*", Some(_)) => Err(ResourceTextError::Syntax { piece: piece.to_owned() }),
         (_, None) => Ok(Some(static_to(role))),
         (_, Some(principal)) => Ok(Some(Reservation {
             kind: ReservationKind::Dynamic,
-            principal: (!principal.is_empty()).then(|| Arc::from(principal)),
+            principal: if principal.is_empty() { None } else { Some(Arc::from(principal)) },
             ..static_to(role)
         })),
     }
 }
 
 fn check_refinement(reservations: &[Reservation], piece: &str) -> Result<(), ResourceTextError> {
-    let refines = |pair: &[Reservation]| {
-        pair[1].kind == ReservationKind::Dynamic && pair[0].role.is_ancestor_of(&pair[1].role)
-    };
-    match reservations.windows(2).all(refines) {
-        true => Ok(()),
-        false => Err(ResourceTextError::Refinement { piece: piece.to_owned() }),
+    for pair in reservations.windows(2) {
+        let outer = &pair[0];
+        let inner = &pair[1];
+        if inner.kind != ReservationKind::Dynamic || !outer.role.is_ancestor_of(&inner.role) {
+            return Err(ResourceTextError::Refinement { piece: piece.to_owned() });
+        }
     }
+    Ok(())
 }
 
 fn parse_value(name: &str, text: &str, piece: &str) -> Result<Value, ResourceTextError> {
@@ -165,9 +172,10 @@ fn parse_value(name: &str, text: &str, piece: &str) -> Result<Value, ResourceTex
             let amount: super::Scalar =
                 text.parse().map_err(|source| ResourceTextError::Scalar { piece: piece(), source })?;
             let rounded_away = amount.is_zero() && text.bytes().any(|byte| matches!(byte, b'1'..=b'9'));
-            match rounded_away {
-                true => Err(ResourceTextError::TooSmall { piece: piece() }),
-                false => Ok(Value::Scalar(amount)),
+            if rounded_away {
+                Err(ResourceTextError::TooSmall { piece: piece() })
+            } else {
+                Ok(Value::Scalar(amount))
             }
         }
     }
@@ -176,23 +184,29 @@ fn parse_value(name: &str, text: &str, piece: &str) -> Result<Value, ResourceTex
 /// Parses `[1-2,5-9]`. The text must not contain spaces.
 pub(crate) fn parse_ranges(text: &str) -> Option<Ranges> {
     let inside = text.strip_prefix('[')?.strip_suffix(']')?;
-    let pairs: Option<Vec<(u64, u64)>> = inside
-        .split(',')
-        .filter(|_| !inside.is_empty())
-        .map(|range| {
-            let (begin, end) = range.split_once('-')?;
-            Some((begin.parse().ok()?, end.parse().ok()?))
-        })
-        .collect();
-    Ranges::new(pairs?)
+    if inside.is_empty() {
+        return Some(Ranges::default());
+    }
+
+    let mut pairs: Vec<(u64, u64)> = Vec::new();
+    for range in inside.split(',') {
+        let (begin, end) = range.split_once('-')?;
+        pairs.push((begin.parse().ok()?, end.parse().ok()?));
+    }
+    Ranges::new(pairs)
 }
 
 /// Parses `{a,b}`. The text must not contain spaces.
 fn parse_set(text: &str) -> Option<Set> {
     let inside = text.strip_prefix('{')?.strip_suffix('}')?;
-    let names: Vec<&str> = inside.split(',').filter(|_| !inside.is_empty()).collect();
+    if inside.is_empty() {
+        return Some(Set::default());
+    }
+
+    let names: Vec<&str> = inside.split(',').collect();
     let set: Set = names.iter().copied().collect();
-    (set.count() == names.len() && !names.contains(&"")).then_some(set)
+    let has_duplicates = set.count() != names.len();
+    if has_duplicates || names.contains(&"") { None } else { Some(set) }
 }
 
 #[cfg(test)]

@@ -79,7 +79,7 @@ impl Value {
 
     /// Subtracts `other`; `None` unless `self` contains `other`.
     pub fn checked_sub(&self, other: &Self) -> Option<Self> {
-        self.contains(other).then(|| self.saturating_sub(other))
+        if self.contains(other) { Some(self.saturating_sub(other)) } else { None }
     }
 
     /// Subtracts as much of `other` as `self` contains. Returns `self` unchanged if the kinds differ.

@@ -26,7 +26,9 @@ fn corpus() -> Vec<String> {
 
 #[test]
 fn the_corpus_is_parsed_or_rejected_without_panic() {
-    corpus().iter().for_each(|text| read_all(text));
+    for text in &corpus() {
+        read_all(text);
+    }
 }
 
 proptest! {

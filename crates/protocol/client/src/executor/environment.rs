@@ -78,6 +78,7 @@ impl Environment {
                 mesarch_types::duration::parse(&text).map_err(|_| EnvironmentError::Duration { name, text })
             }
         };
+
         Ok(Self {
             agent: required("MESOS_AGENT_ENDPOINT")?,
             framework: FrameworkId { value: required("MESOS_FRAMEWORK_ID")? },

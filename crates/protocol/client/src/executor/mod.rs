@@ -149,6 +149,7 @@ impl Executor {
         if let Some((event, _)) = self.events.recv().await {
             return Ok(event);
         }
+
         let closed = Ended::AgentLost("the subscription was closed before".to_owned());
         match self.session.take() {
             Some(session) => Err(session.await.unwrap_or(closed)),
@@ -176,7 +177,8 @@ impl Calls {
     /// order of these calls.
     pub async fn update(&self, status: TaskStatus) -> Result<Bytes, Ended> {
         let (status, uuid) = complete(status);
-        self.send(Queued::Update(Box::new(status))).await.map(|()| uuid)
+        self.send(Queued::Update(Box::new(status))).await?;
+        Ok(uuid)
     }
 
     /// Sends a message to the scheduler. It is delivered at most once.

@@ -22,7 +22,7 @@ use crate::ContentType;
 use crate::backoff::{self, Backoff};
 use crate::event_budget::{EventBudget, QueuedEvent};
 use crate::http::{Connection, TransportError, read_body, read_reason, request};
-use crate::v1::executor::{Call, Event as Wire, call, event};
+use crate::v1::executor::{Call, Event as WireEvent, call, event};
 use crate::v1::{TaskId, TaskInfo, TaskStatus};
 
 const PATH: &str = "/api/v1/executor";
@@ -41,7 +41,7 @@ pub(super) struct Session {
     events: mpsc::Sender<QueuedEvent<Event>>,
     budget: EventBudget,
     queue: mpsc::Receiver<Queued>,
-    held: Unacknowledged,
+    unacknowledged: Unacknowledged,
     /// Unacknowledged updates that did not fit into the last SUBSCRIBE, in order.
     not_repeated: VecDeque<TaskStatus>,
     /// See [`ANSWER_WITHIN`].
@@ -65,21 +65,25 @@ impl Unacknowledged {
     /// Creates a SUBSCRIBE with as many updates as fit, and returns the remaining updates.
     fn subscribe(&self) -> (call::Subscribe, VecDeque<TaskStatus>) {
         let mut bytes = 0;
-        let mut fits = |status: &&TaskStatus| {
+        let mut count = 0;
+        for status in &self.updates {
             bytes += status.encoded_len();
-            bytes <= SUBSCRIBE_UPDATES_BYTES_MAX
-        };
-        let count = self.updates.iter().take_while(&mut fits).count();
+            if bytes > SUBSCRIBE_UPDATES_BYTES_MAX {
+                break;
+            }
+            count += 1;
+        }
         let (first, others) = self.updates.split_at(count);
+
         // The agent uses only the task id.
-        let named = |task: &TaskInfo| TaskInfo {
+        let tasks = self.tasks.values().map(|task| TaskInfo {
             name: task.name.clone(),
             task_id: task.task_id.clone(),
             agent_id: task.agent_id.clone(),
             ..TaskInfo::default()
-        };
+        });
         let subscribe = call::Subscribe {
-            unacknowledged_tasks: self.tasks.values().map(named).collect(),
+            unacknowledged_tasks: tasks.collect(),
             unacknowledged_updates: first
                 .iter()
                 .map(|status| call::Update { status: status.clone() })
@@ -97,7 +101,7 @@ impl Unacknowledged {
 /// Reason why the event stream ended.
 enum StreamError {
     Lost(String),
-    Over(Ended),
+    Ended(Ended),
 }
 
 impl From<TransportError> for StreamError {
@@ -127,12 +131,15 @@ impl Sockets {
     /// Returns the connection for the next subscription, or `None` for HTTP.
     async fn next(&mut self, token: Option<&Token>) -> std::io::Result<Option<UnixStream>> {
         self.has_existed = self.has_existed || self.later.as_ref().is_some_and(|path| path.exists());
-        let Some(path) = self.later.as_ref().filter(|_| self.has_existed && self.first.is_none()) else {
+        if self.first.is_some() || !self.has_existed {
             return Ok(self.first.take());
-        };
-        // The address of a socket has at most 107 bytes.
+        }
+        let Some(path) = &self.later else { return Ok(None) };
+
+        // The address of a socket has at most 107 bytes, so connect through a file descriptor.
         let file = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
         let mut socket = UnixStream::connect(format!("/proc/self/fd/{}", file.as_raw_fd())).await?;
+
         let authorization = format!("Bearer {}", token.map_or("", |token| &token.0));
         socket.write_all(&recordio::encode(authorization.as_bytes())).await?;
         Ok(Some(socket))
@@ -161,7 +168,8 @@ impl Transport {
             },
             Self::Socket(socket) => {
                 let mut data = Vec::with_capacity(READ_BYTES);
-                Ok((socket.read_buf(&mut data).await? > 0).then(|| data.into()))
+                let bytes = socket.read_buf(&mut data).await?;
+                if bytes == 0 { Ok(None) } else { Ok(Some(data.into())) }
             }
         }
     }
@@ -174,11 +182,16 @@ impl Session {
         events: mpsc::Sender<QueuedEvent<Event>>,
         queue: mpsc::Receiver<Queued>,
     ) -> Self {
-        let held = Unacknowledged::default();
-        let not_repeated = VecDeque::new();
-        let answer_within = ANSWER_WITHIN;
-        let budget = EventBudget::new();
-        Self { environment, content_type, events, budget, queue, held, not_repeated, answer_within }
+        Self {
+            environment,
+            content_type,
+            events,
+            budget: EventBudget::new(),
+            queue,
+            unacknowledged: Unacknowledged::default(),
+            not_repeated: VecDeque::new(),
+            answer_within: ANSWER_WITHIN,
+        }
     }
 
     /// Sets a shorter timeout for subscriptions.
@@ -191,16 +204,18 @@ impl Session {
     /// Runs until the agent is lost or ends the executor.
     pub(super) async fn run(mut self, mut sockets: Sockets) -> Ended {
         let mut lost_at = Instant::now();
-        let mut ever = false;
+        let mut was_ever_subscribed = false;
         let mut backoff = Backoff::up_to(self.environment.backoff_max);
         loop {
             let opened = Instant::now();
-            let (reason, was_up) = match self.one_stream(&mut sockets).await {
-                (StreamError::Over(ended), _) => return ended,
-                (StreamError::Lost(reason), was_up) => (reason, was_up),
+            let (reason, was_subscribed) = match self.run_stream(&mut sockets).await {
+                (StreamError::Ended(ended), _) => return ended,
+                (StreamError::Lost(reason), was_subscribed) => (reason, was_subscribed),
             };
-            if was_up {
-                (lost_at, ever) = (Instant::now(), true);
+
+            if was_subscribed {
+                lost_at = Instant::now();
+                was_ever_subscribed = true;
                 // Reset the backoff only after a stable stream. A stream that broke at once may contain an unreadable
                 // event, and would break again.
                 if opened.elapsed() > backoff::LONGEST {
@@ -210,7 +225,8 @@ impl Session {
                     return Ended::AgentLost(reason);
                 }
             }
-            let reconnect_timeout = if ever && !self.environment.checkpoint {
+
+            let reconnect_timeout = if was_ever_subscribed && !self.environment.checkpoint {
                 Duration::ZERO
             } else {
                 self.environment.recovery_max
@@ -223,27 +239,27 @@ impl Session {
     }
 
     /// Subscribes and processes one event stream. Also returns whether SUBSCRIBED was received.
-    async fn one_stream(&mut self, sockets: &mut Sockets) -> (StreamError, bool) {
-        let mut up = false;
-        let broke = match self.subscribe(sockets).await {
-            Ok(transport) => self.serve(transport, &mut up).await,
-            Err(broke) => broke,
+    async fn run_stream(&mut self, sockets: &mut Sockets) -> (StreamError, bool) {
+        let mut is_subscribed = false;
+        let error = match self.subscribe(sockets).await {
+            Ok(transport) => self.serve(transport, &mut is_subscribed).await,
+            Err(error) => error,
         };
-        (broke, up)
+        (error, is_subscribed)
     }
 
     async fn subscribe(&mut self, sockets: &mut Sockets) -> Result<Transport, StreamError> {
-        let (subscribe, others) = self.held.subscribe();
+        let (subscribe, others) = self.unacknowledged.subscribe();
         self.not_repeated = others;
         let call = Call { subscribe: Some(subscribe), ..self.call(call::Type::Subscribe) };
-        if let Some(mut transport) =
-            sockets.next(self.environment.token.as_ref()).await?.map(Transport::Socket)
-        {
-            return self.send(call, &mut transport).await.map(|()| transport);
+
+        if let Some(socket) = sockets.next(self.environment.token.as_ref()).await? {
+            let mut transport = Transport::Socket(socket);
+            self.send(call, &mut transport).await?;
+            return Ok(transport);
         }
-        let mut connection =
-            Connection::open(&crate::Access::default(), crate::MachineRole::Agent, &self.environment.agent)
-                .await?;
+
+        let mut connection = self.connect().await?;
         let response = self.post(&mut connection, &call, self.answer_within).await?;
         match response.status() {
             StatusCode::OK => {
@@ -253,7 +269,7 @@ impl Session {
             // executor has no tasks there any more, and nobody would receive its updates. A rejected token means that the agent
             // has another work directory now, or has started the executor again.
             StatusCode::BAD_REQUEST | StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-                Err(StreamError::Over(Ended::Refused(read_reason(response).await)))
+                Err(StreamError::Ended(Ended::Refused(read_reason(response).await)))
             }
             status => {
                 Err(StreamError::Lost(format!("{} ({})", read_reason(response).await, status.as_u16())))
@@ -261,14 +277,18 @@ impl Session {
         }
     }
 
-    async fn serve(&mut self, mut transport: Transport, up: &mut bool) -> StreamError {
+    async fn connect(&self) -> Result<Connection, TransportError> {
+        Connection::open(&crate::Access::default(), crate::MachineRole::Agent, &self.environment.agent).await
+    }
+
+    async fn serve(&mut self, mut transport: Transport, is_subscribed: &mut bool) -> StreamError {
         let mut decoder = recordio::Decoder::new(recordio::EVENT_BYTES_MAX);
-        let greeted_by = Instant::now() + self.answer_within;
+        let subscribe_deadline = Instant::now() + self.answer_within;
         loop {
             tokio::select! {
                 // There is no timeout after SUBSCRIBED. An idle agent may send nothing for half an hour. A dead agent
                 // closes its connections, because it runs on the same machine.
-                () = sleep_until(greeted_by), if !*up => {
+                () = sleep_until(subscribe_deadline), if !*is_subscribed => {
                     let waited = self.answer_within.as_millis();
                     return StreamError::Lost(format!("the agent did not say SUBSCRIBED within {waited} ms"));
                 }
@@ -276,33 +296,33 @@ impl Session {
                     let data = match data {
                         Ok(Some(data)) => data,
                         Ok(None) => return StreamError::Lost("the agent closed the stream".to_owned()),
-                        Err(broke) => return broke,
+                        Err(error) => return error,
                     };
-                    if let Err(broke) = self.take_records(&mut decoder, &data, up).await {
-                        return broke;
+                    if let Err(error) = self.handle_records(&mut decoder, &data, is_subscribed).await {
+                        return error;
                     }
                 }
-                () = std::future::ready(()), if *up && !self.not_repeated.is_empty() => {
+                () = std::future::ready(()), if *is_subscribed && !self.not_repeated.is_empty() => {
                     if let Some(status) = self.not_repeated.pop_front()
-                        && let Err(broke) = self.send(self.update(status), &mut transport).await
+                        && let Err(error) = self.send(self.update(status), &mut transport).await
                     {
-                        return broke;
+                        return error;
                     }
                 }
-                Some(queued) = self.queue.recv(), if *up && self.not_repeated.is_empty() => {
-                    if let Err(broke) = self.send_queued(queued, &mut transport).await {
-                        return broke;
+                Some(queued) = self.queue.recv(), if *is_subscribed && self.not_repeated.is_empty() => {
+                    if let Err(error) = self.send_queued(queued, &mut transport).await {
+                        return error;
                     }
                 }
             }
         }
     }
 
-    async fn take_records(
+    async fn handle_records(
         &mut self,
         decoder: &mut recordio::Decoder,
         data: &[u8],
-        up: &mut bool,
+        is_subscribed: &mut bool,
     ) -> Result<(), StreamError> {
         decoder.push(data);
         let unreadable = |error: recordio::RecordError| {
@@ -310,49 +330,56 @@ impl Session {
             StreamError::Lost(error.to_string())
         };
         while let Some(record) = decoder.next_record().map_err(unreadable)? {
-            let wire: Wire = mesarch_mesos_api::decode(self.content_type, &record)
+            let wire: WireEvent = mesarch_mesos_api::decode(self.content_type, &record)
                 .map_err(|error| StreamError::Lost(format!("cannot decode a record: {error}")))?;
             let Some(event) = self.read(wire)? else {
                 continue;
             };
-            *up |= matches!(event, Event::Subscribed(_));
-            let gone = |_| StreamError::Over(Ended::AgentLost("the executor was dropped".to_owned()));
+            *is_subscribed |= matches!(event, Event::Subscribed(_));
+
+            let dropped = |_| StreamError::Ended(Ended::AgentLost("the executor was dropped".to_owned()));
             let share = self.budget.reserve(record.len()).await;
-            self.events.send((event, share)).await.map_err(gone)?;
+            self.events.send((event, share)).await.map_err(dropped)?;
         }
         Ok(())
     }
 
     /// Converts one record, and updates the list of unacknowledged items.
-    fn read(&mut self, wire: Wire) -> Result<Option<Event>, StreamError> {
+    fn read(&mut self, wire: WireEvent) -> Result<Option<Event>, StreamError> {
         use event::Type;
+
         Ok(match wire.r#type() {
-            Type::Subscribed => wire.subscribed.map(|s| {
+            Type::Subscribed => wire.subscribed.map(|subscribed| {
                 Event::Subscribed(Box::new(Subscribed {
-                    executor: s.executor_info,
-                    framework: s.framework_info,
-                    agent: s.agent_info,
-                    container: s.container_id,
+                    executor: subscribed.executor_info,
+                    framework: subscribed.framework_info,
+                    agent: subscribed.agent_info,
+                    container: subscribed.container_id,
                 }))
             }),
-            Type::Launch => wire.launch.map(|launch| {
-                self.held.launched(&launch.task);
-                Event::Launch(Box::new(launch.task))
-            }),
-            Type::LaunchGroup => wire.launch_group.map(|group| {
-                group.task_group.tasks.iter().for_each(|task| self.held.launched(task));
-                Event::LaunchGroup(group.task_group.tasks)
-            }),
+            Type::Launch => {
+                let Some(launch) = wire.launch else { return Ok(None) };
+                self.unacknowledged.launched(&launch.task);
+                Some(Event::Launch(Box::new(launch.task)))
+            }
+            Type::LaunchGroup => {
+                let Some(group) = wire.launch_group else { return Ok(None) };
+                for task in &group.task_group.tasks {
+                    self.unacknowledged.launched(task);
+                }
+                Some(Event::LaunchGroup(group.task_group.tasks))
+            }
             Type::Kill => wire.kill.map(|kill| Event::Kill { task: kill.task_id, policy: kill.kill_policy }),
-            Type::Acknowledged => wire.acknowledged.map(|acknowledged| {
-                self.held.acknowledged(&acknowledged.task_id, &acknowledged.uuid);
-                Event::Acknowledged { task: acknowledged.task_id, uuid: acknowledged.uuid }
-            }),
+            Type::Acknowledged => {
+                let Some(acknowledged) = wire.acknowledged else { return Ok(None) };
+                self.unacknowledged.acknowledged(&acknowledged.task_id, &acknowledged.uuid);
+                Some(Event::Acknowledged { task: acknowledged.task_id, uuid: acknowledged.uuid })
+            }
             Type::Message => wire.message.map(|message| Event::Message(message.data)),
             Type::Shutdown => Some(Event::Shutdown),
             Type::Error => {
                 let message = wire.error.map_or_else(String::new, |error| error.message);
-                return Err(StreamError::Over(Ended::Refused(message)));
+                return Err(StreamError::Ended(Ended::Refused(message)));
             }
             Type::Heartbeat | Type::Unknown => None,
         })
@@ -366,7 +393,7 @@ impl Session {
         let call = match queued {
             Queued::Update(status) => {
                 // Store the update first, so that the next SUBSCRIBE repeats it if the connection breaks now.
-                self.held.updates.push((*status).clone());
+                self.unacknowledged.updates.push((*status).clone());
                 self.update(*status)
             }
             Queued::Message(data) => {
@@ -388,31 +415,28 @@ impl Session {
                 return Ok(written.map_err(std::io::Error::from)??);
             }
         };
+
         let connection = match calls.take().filter(Connection::is_ready) {
             Some(connection) => calls.insert(connection),
-            None => calls.insert(
-                Connection::open(
-                    &crate::Access::default(),
-                    crate::MachineRole::Agent,
-                    &self.environment.agent,
-                )
-                .await?,
-            ),
+            None => calls.insert(self.connect().await?),
         };
+
         let response = self.post(connection, &call, within).await?;
         let status = response.status();
         if status.is_success() {
             read_body(response, ANSWER_BYTES_MAX, within).await?;
             return Ok(());
         }
+
         let reason = read_reason(response).await;
         *calls = None;
         if status.is_server_error() || matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
             return Err(StreamError::Lost(format!("{reason} ({})", status.as_u16())));
         }
+
         tracing::error!(%reason, status = status.as_u16(), "the agent rejected a call; not retrying");
         if let Some(update) = call.update {
-            self.held.updates.retain(|held| held.uuid != update.status.uuid);
+            self.unacknowledged.updates.retain(|stored| stored.uuid != update.status.uuid);
         }
         Ok(())
     }
@@ -426,7 +450,10 @@ impl Session {
         let media = self.content_type.as_str();
         let authorization = self.environment.token.as_ref().map(|token| format!("Bearer {}", token.0));
         let mut headers = vec![("content-type", media), ("accept", media)];
-        headers.extend(authorization.as_deref().map(|value| ("authorization", value)));
+        if let Some(value) = authorization.as_deref() {
+            headers.push(("authorization", value));
+        }
+
         let body = mesarch_mesos_api::encode(self.content_type, call);
         let request = request(Method::POST, &self.environment.agent, PATH, &headers, body)?;
         connection.send(request, within).await

@@ -111,7 +111,9 @@ impl Operator {
         loop {
             let reasons = match self.ask_for_leader().await {
                 Ok(NamedLeader { leader, members }) => {
-                    self.learned.iter().for_each(|learned| learned.store(&members));
+                    if let Some(learned) = &self.learned {
+                        learned.store(&members);
+                    }
                     return Ok(leader);
                 }
                 Err(reasons) => reasons,
@@ -238,7 +240,8 @@ async fn named_by(access: &Access, master: &str) -> Result<NamedLeader, String> 
     match timeout(RESOLVE_WITHIN, mesarch_security::resolve(master)).await {
         Err(_) => Err(format!("{master}: no answer from DNS within {} s", RESOLVE_WITHIN.as_secs())),
         Ok(Ok(addresses)) if addresses.len() > 1 => {
-            named_by_any(access, &Vec::from_iter(addresses.iter().map(ToString::to_string))).await
+            let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+            named_by_any(access, &addresses).await
         }
         Ok(_) => named_at(access, master).await,
     }

@@ -322,7 +322,9 @@ impl Calls {
                 Ok(up) => up?,
                 Err(_) => return Err(unknown.unwrap_or(last)),
             };
-            calls.iter_mut().for_each(|call| fill_in(call, &up.framework));
+            for call in &mut calls {
+                fill_in(call, &up.framework);
+            }
             let tried = tokio::select! {
                 tried = self.try_once(&up, &calls, deadline) => tried,
                 // A leader that was lost may never answer, so the attempt ends when another subscription exists.
@@ -348,10 +350,12 @@ impl Calls {
             };
             let (why, pause) = match tried {
                 AttemptResult::Done => return Ok(()),
-                AttemptResult::Refused { status, reason } => match self.stands(&up) {
-                    true => return Err(CallError::Refused { status, reason }),
-                    false => (CallError::Unavailable { last: reason }, None),
-                },
+                AttemptResult::Refused { status, reason } => {
+                    if self.stands(&up) {
+                        return Err(CallError::Refused { status, reason });
+                    }
+                    (CallError::Unavailable { last: reason }, None)
+                }
                 AttemptResult::Unknown(cause) if !again => return Err(CallError::OutcomeUnknown { cause }),
                 AttemptResult::Unknown(cause) => {
                     unknown = Some(CallError::OutcomeUnknown { cause: cause.clone() });

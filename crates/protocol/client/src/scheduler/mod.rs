@@ -124,8 +124,9 @@ impl Scheduler {
         let (phase_sender, phase) =
             watch::channel(Phase::Searching { last: "no master has answered".to_owned() });
         let (acknowledgements, queue) = mpsc::channel(ACKNOWLEDGEMENTS_QUEUED_MAX);
-        let terms = SubscriptionState::new(&options);
-        let calls = Calls::new(phase.clone(), terms.clone(), &options);
+        let subscription_state = SubscriptionState::new(&options);
+        let calls = Calls::new(phase.clone(), subscription_state.clone(), &options);
+
         Self {
             masters: options.masters.join(", "),
             events,
@@ -134,7 +135,9 @@ impl Scheduler {
             acknowledge: options.acknowledge,
             acknowledgements,
             unacknowledged: None,
-            session: tokio::spawn(Session::new(options, terms, event_sender, phase_sender).run()),
+            session: tokio::spawn(
+                Session::new(options, subscription_state, event_sender, phase_sender).run(),
+            ),
             acknowledger: tokio::spawn(calls::acknowledge_all(calls, queue)),
         }
     }
@@ -154,6 +157,7 @@ impl Scheduler {
             }
         })
         .await;
+
         decided.unwrap_or_else(|_| match &*self.phase.borrow() {
             Phase::Up(_) => Ok(()),
             Phase::Ended(ended) => Err(ended.clone()),
@@ -182,9 +186,11 @@ impl Scheduler {
     /// the stream breaks, the next event is [`Event::Disconnected`], and the SDK resumes the stream. Cancel-safe.
     pub async fn next(&mut self) -> Result<Event, Ended> {
         self.acknowledge_last().await;
+
         let Some((event, _)) = self.events.recv().await else {
             return Err(self.end());
         };
+
         if let Event::Update(status) = &event
             && self.acknowledge
             && status.uuid.is_some()
@@ -198,6 +204,7 @@ impl Scheduler {
         if self.unacknowledged.is_none() {
             return;
         }
+
         // Reserve the slot first. If this future is dropped while it waits, the update is acknowledged later.
         if let Ok(permit) = self.acknowledgements.reserve().await
             && let Some(status) = self.unacknowledged.take()

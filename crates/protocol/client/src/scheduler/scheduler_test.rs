@@ -528,7 +528,9 @@ async fn a_sick_follower_does_not_hide_a_new_leader() {
     for _ in 0..4 {
         followers.push(start_teller().await);
     }
-    followers.iter().for_each(|(_, leads)| drop(leads.send_replace(report(1, &old))));
+    for (_, leads) in &followers {
+        leads.send_replace(report(1, &old));
+    }
     let masters = followers.iter().map(|(address, _)| address.clone()).chain([old.address.clone()]);
     let options = Options::new(masters.collect(), framework("f"));
     let (_scheduler, mut _stream) = subscribed_with(options, &mut old).await;

@@ -30,7 +30,7 @@ use crate::error::Ended;
 use crate::event_budget::{EventBudget, QueuedEvent};
 use crate::http::{Connection, TransportError, not_a_master, read_reason, redirect_target, request};
 use crate::v1;
-use crate::v1::scheduler::{Call, Event as Wire, call};
+use crate::v1::scheduler::{Call, Event as WireEvent, call};
 
 pub(super) const PATH: &str = "/api/v1/scheduler";
 /// Header with the id of the subscription's stream.
@@ -43,15 +43,15 @@ const REQUESTED_ID: &str = "mesarch-stream-id";
 const CLUSTER: &str = "mesarch-cluster";
 /// First timeout for the response to SUBSCRIBE. It is needed because a suspended master accepts connections but never
 /// answers. It covers a commit on slow disks, and does not delay the requests to other masters.
-const ANSWER_FIRST: Duration = Duration::from_secs(8);
+const ANSWER_TIMEOUT_FIRST: Duration = Duration::from_secs(8);
 /// Upper bound of this timeout, which doubles after each failure, so that an overloaded leader gets enough time.
-const ANSWER_LONGEST: Duration = Duration::from_secs(32);
+const ANSWER_TIMEOUT_MAX: Duration = Duration::from_secs(32);
 /// Heartbeat interval until SUBSCRIBED contains another value.
 const HEARTBEAT_DEFAULT: Duration = Duration::from_secs(15);
 /// Maximum number of redirects without a pause. Two masters may redirect to each other for a moment.
 const REDIRECTS_MAX: usize = 4;
 /// Time for the answer of a master before the next one is asked as well.
-const NEXT_AFTER: Duration = Duration::from_millis(200);
+const NEXT_MASTER_AFTER: Duration = Duration::from_millis(200);
 
 /// The current subscription, as calls need it.
 #[derive(Clone, Debug)]
@@ -84,8 +84,8 @@ enum AttemptResult {
     /// Nothing was sent, because this master has an unanswered request under another name.
     AlreadyAsked,
     /// This master does not lead or cannot be reached. The text is the reason.
-    Elsewhere(String),
-    Silent(String),
+    Unavailable(String),
+    TimedOut(String),
     Refused(String),
 }
 
@@ -109,9 +109,9 @@ pub(super) struct Session {
     ///
     /// Sending this event must never wait for the framework: the framework may be waiting for a call, and the call
     /// waits for the next leader.
-    farewell: Option<mpsc::OwnedPermit<QueuedEvent<Event>>>,
+    disconnect_permit: Option<mpsc::OwnedPermit<QueuedEvent<Event>>>,
     phase: watch::Sender<Phase>,
-    terms: SubscriptionState,
+    subscription_state: SubscriptionState,
     serial: u64,
     /// Id of the stream to resume.
     last_stream: Option<Arc<str>>,
@@ -129,13 +129,13 @@ pub(super) struct Session {
     /// The cluster that accepted the first subscription.
     cluster: OwnCluster,
     /// Addresses that have rejected SUBSCRIBE since the last subscription. A warning is logged once for each.
-    refusing: BTreeSet<String>,
+    rejecting_masters: BTreeSet<String>,
 }
 
 impl Session {
     pub(super) fn new(
         options: Options,
-        terms: SubscriptionState,
+        subscription_state: SubscriptionState,
         events: mpsc::Sender<QueuedEvent<Event>>,
         phase: watch::Sender<Phase>,
     ) -> Self {
@@ -143,59 +143,63 @@ impl Session {
         let watch = LeaderWatch::start(options.access.clone(), options.masters.clone(), cluster.clone());
         Self {
             options,
-            terms,
+            subscription_state,
             events,
             budget: EventBudget::new(),
-            farewell: None,
+            disconnect_permit: None,
             phase,
             serial: 0,
             last_stream: None,
             requested_id: Uuid::new_v4().to_string(),
-            answer_max: ANSWER_FIRST,
+            answer_max: ANSWER_TIMEOUT_FIRST,
             asked_masters: AskedMasters::default(),
             watch,
             handled_term: 0,
             names: Vec::new(),
             cluster,
-            refusing: BTreeSet::new(),
+            rejecting_masters: BTreeSet::new(),
         }
     }
 
     /// Runs until the subscription ends for good or the [`Scheduler`](super::Scheduler) is dropped.
     pub(super) async fn run(mut self) {
-        let mut left = None;
+        let mut lost_leader = None;
         let mut backoff = Backoff::new();
         let mut requests = Requests::new();
         loop {
             let found = match later_stream(&mut requests).await {
                 Some(stream) => Ok(stream),
-                None => self.find_leader(left.as_deref(), &mut requests).await,
+                None => self.find_leader(lost_leader.as_deref(), &mut requests).await,
             };
             let stream = match found {
                 Ok(stream) => stream,
                 Err(refused) => return self.finish(Ended::Refused(refused)),
             };
+
             let leader = stream.leader.clone();
             let opened = Instant::now();
             match self.read_stream(stream).await {
-                StreamError::Over(ended) => return self.finish(ended),
+                StreamError::Ended(ended) => return self.finish(ended),
                 StreamError::Lost(reason) => {
                     tracing::debug!(%leader, %reason, "the scheduler stream failed");
                     self.phase.send_replace(Phase::Searching { last: reason.clone() });
-                    if let Some(room) = self.farewell.take() {
+                    if let Some(room) = self.disconnect_permit.take() {
                         room.send((Event::Disconnected { reason }, None));
                     }
                 }
             }
-            left = Some(leader);
-            if opened.elapsed() > ANSWER_FIRST {
+
+            lost_leader = Some(leader);
+            if opened.elapsed() > ANSWER_TIMEOUT_FIRST {
                 requests.clear();
             }
+
             // Reset the backoff only after a stable stream. A stream that broke at once may contain an unreadable
             // event, and would break again.
-            match opened.elapsed() > backoff::LONGEST {
-                true => backoff.reset(),
-                false => sleep(backoff.next()).await,
+            if opened.elapsed() > backoff::LONGEST {
+                backoff.reset();
+            } else {
+                sleep(backoff.next()).await;
             }
         }
     }
@@ -211,14 +215,19 @@ impl Session {
     /// Returns an error if all masters reject the first subscription. Later subscriptions are retried forever: a master
     /// that knows the framework ends it with an ERROR event, so a rejection must come from another service at that
     /// address.
-    async fn find_leader(&mut self, left: Option<&str>, requests: &mut Requests) -> Result<Stream, String> {
+    async fn find_leader(
+        &mut self,
+        lost_leader: Option<&str>,
+        requests: &mut Requests,
+    ) -> Result<Stream, String> {
         requests.clear();
         let mut backoff = Backoff::new();
-        let mut round = round(&self.masters(), left);
+        let mut round = new_round(&self.masters(), lost_leader);
         let reported = self.watch.newest().leader;
-        if !reported.is_empty() && Some(reported.as_str()) != left {
+        if !reported.is_empty() && Some(reported.as_str()) != lost_leader {
             round.push_front(reported);
         }
+
         let mut redirects = 0;
         // State of this round: the last rejection, and whether any master may still accept the subscription later.
         let mut refusal = None;
@@ -226,13 +235,15 @@ impl Session {
         // The addresses of the requests without an answer.
         let mut asked = BTreeSet::new();
         loop {
+            // Ask the next master that has no unanswered request.
             while let Some(master) = round.pop_front() {
                 if asked.insert(master.clone()) {
                     requests.push(self.subscribe(master).boxed());
                     break;
                 }
             }
-            let pause = if round.is_empty() { backoff.next() } else { NEXT_AFTER };
+
+            let pause = if round.is_empty() { backoff.next() } else { NEXT_MASTER_AFTER };
             let answer = async {
                 match requests.next().await {
                     Some(answer) => answer,
@@ -241,19 +252,22 @@ impl Session {
             };
             let Ok((master, result)) = timeout(pause, answer).await else {
                 if round.is_empty() {
-                    round = self::round(&self.masters(), None);
-                    (redirects, refusal, may_accept) = (0, None, !asked.is_empty());
+                    round = new_round(&self.masters(), None);
+                    redirects = 0;
+                    refusal = None;
+                    may_accept = !asked.is_empty();
                 }
                 continue;
             };
+
             asked.remove(&master);
             let last = match result {
                 AttemptResult::Stream(stream) => {
-                    self.answer_max = ANSWER_FIRST;
+                    self.answer_max = ANSWER_TIMEOUT_FIRST;
                     return Ok(*stream);
                 }
                 AttemptResult::Refused(reason) => {
-                    if self.refusing.insert(master) {
+                    if self.rejecting_masters.insert(master) {
                         tracing::warn!(%reason, "a master rejected the subscription; trying the others");
                     }
                     refusal = Some(reason.clone());
@@ -262,27 +276,34 @@ impl Session {
                 AttemptResult::Redirect(leader) => {
                     tracing::debug!(%master, %leader, "redirected to the leader");
                     redirects += 1;
-                    match redirects <= REDIRECTS_MAX {
-                        true => round.push_front(leader),
-                        false => may_accept = true,
+                    if redirects <= REDIRECTS_MAX {
+                        round.push_front(leader);
+                    } else {
+                        may_accept = true;
                     }
                     continue;
                 }
                 AttemptResult::AlreadyAsked => continue,
-                AttemptResult::Silent(reason) => {
-                    self.answer_max = doubled(self.answer_max, ANSWER_LONGEST);
+                AttemptResult::TimedOut(reason) => {
+                    self.answer_max = doubled(self.answer_max, ANSWER_TIMEOUT_MAX);
                     may_accept = true;
                     reason
                 }
-                AttemptResult::Elsewhere(reason) => {
+                AttemptResult::Unavailable(reason) => {
                     may_accept = true;
                     reason
                 }
             };
+
             tracing::debug!(%last, "searching for the leader");
             self.phase.send_replace(Phase::Searching { last });
+
             let is_over = round.is_empty() && asked.is_empty() && !may_accept;
-            if let Some(refusal) = refusal.take_if(|_| is_over && self.last_stream.is_none()) {
+            let is_first_subscription = self.last_stream.is_none();
+            if is_over
+                && is_first_subscription
+                && let Some(refusal) = refusal.take()
+            {
                 return Err(refusal);
             }
         }
@@ -301,8 +322,13 @@ impl Session {
             ("accept", media.to_owned()),
             (REQUESTED_ID, self.requested_id.clone()),
         ];
-        headers.extend(self.last_stream.iter().map(|stream| (RESUME, stream.to_string())));
-        headers.extend(self.cluster.get().map(|cluster| (CLUSTER, cluster.clone())));
+        if let Some(stream) = &self.last_stream {
+            headers.push((RESUME, stream.to_string()));
+        }
+        if let Some(cluster) = self.cluster.get() {
+            headers.push((CLUSTER, cluster.clone()));
+        }
+
         let body = mesarch_mesos_api::encode(self.options.content_type, &self.subscribe_call());
         let answer_max = self.answer_max;
         let access = self.options.access.clone();
@@ -310,16 +336,18 @@ impl Session {
         async move {
             let result = match subscribe_at(&access, &asked, &master, &headers, body, answer_max).await {
                 Ok(result) => result,
-                Err(error @ TransportError::Silent(_)) => AttemptResult::Silent(format!("{master}: {error}")),
+                Err(error @ TransportError::Silent(_)) => {
+                    AttemptResult::TimedOut(format!("{master}: {error}"))
+                }
                 Err(error) if error.is_untrusted() => AttemptResult::Refused(format!("{master}: {error}")),
-                Err(error) => AttemptResult::Elsewhere(format!("{master}: {error}")),
+                Err(error) => AttemptResult::Unavailable(format!("{master}: {error}")),
             };
             (master, result)
         }
     }
 
     fn subscribe_call(&self) -> Call {
-        let subscribe = self.terms.now();
+        let subscribe = self.subscription_state.now();
         Call {
             framework_id: subscribe.framework_info.id.clone(),
             r#type: Some(call::Type::Subscribe as i32),
@@ -335,6 +363,7 @@ impl Session {
         // The addresses of this leader are unknown until SUBSCRIBED. Reports are ignored until then, because a report
         // about this leader must not end its own stream.
         self.names.clear();
+
         loop {
             let frame = tokio::select! {
                 frame = timeout(silence_max, stream.response.body_mut().frame()) => match frame {
@@ -353,6 +382,7 @@ impl Session {
             let Ok(data) = frame.into_data() else {
                 continue;
             };
+
             decoder.push(&data);
             loop {
                 let record = match decoder.next_record() {
@@ -363,22 +393,26 @@ impl Session {
                         return StreamError::Lost(error.to_string());
                     }
                 };
-                match self.take_record(record, &stream).await {
+                match self.handle_record(record, &stream).await {
                     Ok(Some(heartbeat)) => silence_max = self.silence_max(heartbeat),
                     Ok(None) => {}
-                    Err(broke) => return broke,
+                    Err(error) => return error,
                 }
             }
         }
     }
 
     /// Processes one record. Returns the heartbeat interval if the record is SUBSCRIBED.
-    async fn take_record(&mut self, record: Bytes, stream: &Stream) -> Result<Option<Duration>, StreamError> {
-        let wire: Wire = mesarch_mesos_api::decode(self.options.content_type, &record)
+    async fn handle_record(
+        &mut self,
+        record: Bytes,
+        stream: &Stream,
+    ) -> Result<Option<Duration>, StreamError> {
+        let wire: WireEvent = mesarch_mesos_api::decode(self.options.content_type, &record)
             .map_err(|error| StreamError::Lost(format!("cannot decode a record: {error}")))?;
         let event = match event::read(wire) {
             Read::Nothing => return Ok(None),
-            Read::Error(message) => return Err(StreamError::Over(Ended::Refused(message))),
+            Read::Error(message) => return Err(StreamError::Ended(Ended::Refused(message))),
             Read::Event(event) => event,
             Read::Subscribed(subscribed) => {
                 let cluster = subscribed.master_info.as_ref().and_then(|master| cluster_of(&master.id));
@@ -393,20 +427,23 @@ impl Session {
                         "{leader} belongs to cluster {cluster}, not to {own}"
                     )));
                 }
+
                 let interval = subscribed.heartbeat_interval_seconds;
-                let begun = self.begin(subscribed, stream);
-                let (room, _) = self.room(0).await?;
-                let (farewell, _) = self.room(0).await?;
-                room.send((begun, None));
-                self.farewell = Some(farewell);
-                return Ok(interval.and_then(|s| Duration::try_from_secs_f64(s).ok()));
+                let event = self.begin(subscribed, stream);
+                let (room, _) = self.reserve_room(0).await?;
+                let (disconnect_permit, _) = self.reserve_room(0).await?;
+                room.send((event, None));
+                self.disconnect_permit = Some(disconnect_permit);
+                return Ok(interval.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok()));
             }
         };
-        self.hand_over(event, record.len()).await.map(|()| None)
+
+        self.queue_event(event, record.len()).await?;
+        Ok(None)
     }
 
     /// Queues an event whose record has `bytes` bytes.
-    async fn hand_over(&mut self, event: Event, bytes: usize) -> Result<(), StreamError> {
+    async fn queue_event(&mut self, event: Event, bytes: usize) -> Result<(), StreamError> {
         let room = self.events.clone().try_reserve_owned().ok();
         let (room, share) = match room.zip(self.budget.try_reserve(bytes)) {
             Some((room, share)) => (room, Some(share)),
@@ -415,7 +452,7 @@ impl Session {
                     EVENTS_QUEUED_MAX,
                     "the framework does not read its events; the stream is paused"
                 );
-                self.room(bytes).await?
+                self.reserve_room(bytes).await?
             }
         };
         room.send((event, share));
@@ -424,15 +461,16 @@ impl Session {
 
     /// Waits for room in the event queue. The stream is not read meanwhile, so only a report can show that the leader is
     /// lost.
-    async fn room(&mut self, bytes: usize) -> Result<QueueRoom, StreamError> {
+    async fn reserve_room(&mut self, bytes: usize) -> Result<QueueReservation, StreamError> {
         let events = self.events.clone();
         let budget = self.budget.clone();
         let room = async move { Ok((events.reserve_owned().await?, budget.reserve(bytes).await)) };
         tokio::pin!(room);
+
         loop {
             let newer = tokio::select! {
                 room = &mut room => {
-                    return room.map_err(|_: SendError<()>| StreamError::Over(Ended::Closed));
+                    return room.map_err(|_: SendError<()>| StreamError::Ended(Ended::Closed));
                 }
                 Ok(()) = self.watch.reports.changed(), if !self.names.is_empty() => self.reported_leader(),
             };
@@ -455,21 +493,23 @@ impl Session {
         let resumed = self.last_stream.as_ref() == Some(&stream.stream_id);
         self.last_stream = Some(stream.stream_id.clone());
         self.requested_id = Uuid::new_v4().to_string();
-        self.terms.set_id(subscribed.framework_id.clone());
+        self.subscription_state.set_id(subscribed.framework_id.clone());
         self.names = names(&stream.leader, subscribed.master_info.as_ref());
-        self.refusing.clear();
-        let cluster = subscribed.master_info.as_ref().and_then(|master| cluster_of(&master.id));
-        if cluster.is_some_and(|cluster| self.cluster.set(cluster.to_owned()).is_ok())
-            && self.watch.follows_other_cluster()
-        {
-            self.watch = LeaderWatch::start(
-                self.options.access.clone(),
-                self.options.masters.clone(),
-                self.cluster.clone(),
-            );
+        self.rejecting_masters.clear();
+
+        if let Some(cluster) = subscribed.master_info.as_ref().and_then(|master| cluster_of(&master.id)) {
+            let is_first_cluster = self.cluster.set(cluster.to_owned()).is_ok();
+            if is_first_cluster && self.watch.follows_other_cluster() {
+                self.watch = LeaderWatch::start(
+                    self.options.access.clone(),
+                    self.options.masters.clone(),
+                    self.cluster.clone(),
+                );
+            }
         }
         // Check the reports that arrived during the search for the leader.
         self.watch.reports.mark_changed();
+
         self.phase.send_replace(Phase::Up(ActiveSubscription {
             serial: self.serial,
             leader: Arc::from(stream.leader.as_str()),
@@ -496,7 +536,7 @@ async fn later_stream(requests: &mut Requests) -> Option<Stream> {
             }
         }
     };
-    timeout(NEXT_AFTER, stream).await.ok()?
+    timeout(NEXT_MASTER_AFTER, stream).await.ok()?
 }
 
 async fn subscribe_at(
@@ -515,9 +555,11 @@ async fn subscribe_at(
         ),
     };
     let Some(_guard) = asked.insert(identity) else { return Ok(AttemptResult::AlreadyAsked) };
+
     let headers: Vec<_> = headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
     let request = request(Method::POST, master, PATH, &headers, body)?;
     let response = connection.send(request, answer_max).await?;
+
     if let Some(leader) = redirect_target(&response) {
         return Ok(AttemptResult::Redirect(leader));
     }
@@ -530,9 +572,10 @@ async fn subscribe_at(
                 leader: master.to_owned(),
                 stream_id,
             })),
-            None => AttemptResult::Elsewhere(format!("{master} answered without a stream id")),
+            None => AttemptResult::Unavailable(format!("{master} answered without a stream id")),
         });
     }
+
     if status == StatusCode::NOT_FOUND {
         return Ok(AttemptResult::Refused(not_a_master(master)));
     }
@@ -540,17 +583,17 @@ async fn subscribe_at(
     Ok(if status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS {
         AttemptResult::Refused(reason)
     } else {
-        AttemptResult::Elsewhere(reason)
+        AttemptResult::Unavailable(reason)
     })
 }
 
 /// A free slot in the event queue, and the share of the next event in the memory limit.
-type QueueRoom = (mpsc::OwnedPermit<QueuedEvent<Event>>, Option<OwnedSemaphorePermit>);
+type QueueReservation = (mpsc::OwnedPermit<QueuedEvent<Event>>, Option<OwnedSemaphorePermit>);
 
 /// Reason why an event stream ended.
 enum StreamError {
     Lost(String),
-    Over(Ended),
+    Ended(Ended),
 }
 
 /// All addresses that a report may use for the current leader.
@@ -560,8 +603,10 @@ fn names(asked: &str, info: Option<&v1::MasterInfo>) -> Vec<String> {
         let hosts = address.ip.iter().chain(&address.hostname);
         names.extend(hosts.map(|host| authority(host, address.port)));
     }
-    if let Some((host, port)) = info.and_then(|info| Some((info.hostname.as_ref()?, info.port))) {
-        names.push(authority(host, port));
+    if let Some(info) = info
+        && let Some(host) = &info.hostname
+    {
+        names.push(authority(host, info.port));
     }
     names
 }
@@ -569,7 +614,7 @@ fn names(asked: &str, info: Option<&v1::MasterInfo>) -> Vec<String> {
 /// The cluster in a master's id, which has the form `<cluster>-M<number>`. Apache Mesos masters have other ids.
 fn cluster_of(master: &str) -> Option<&str> {
     let (cluster, _) = master.rsplit_once("-M")?;
-    Uuid::parse_str(cluster).is_ok().then_some(cluster)
+    if Uuid::parse_str(cluster).is_ok() { Some(cluster) } else { None }
 }
 
 fn stream_id(response: &Response<Incoming>) -> Option<Arc<str>> {
@@ -577,9 +622,9 @@ fn stream_id(response: &Response<Incoming>) -> Option<Arc<str>> {
 }
 
 /// Random order in which the masters are asked. The master that was just lost comes last.
-fn round(masters: &[String], left: Option<&str>) -> VecDeque<String> {
+fn new_round(masters: &[String], lost_leader: Option<&str>) -> VecDeque<String> {
     let mut order = masters.to_vec();
     order.shuffle(&mut rand::rng());
-    order.sort_by_key(|master| Some(master.as_str()) == left);
+    order.sort_by_key(|master| Some(master.as_str()) == lost_leader);
     order.into()
 }

@@ -72,14 +72,17 @@ fn change(terms: &mut Subscribe, call: &Call) -> bool {
 /// with such a role would end the subscription.
 fn meant(framework: &FrameworkInfo, named: Vec<String>) -> Vec<String> {
     let multi_role = Some(capability::Type::MultiRole as i32);
-    let all = match framework.capabilities.iter().any(|one| one.r#type == multi_role) {
-        true => framework.roles.clone(),
-        false => vec![framework.role().to_owned()],
+    let all = if framework.capabilities.iter().any(|one| one.r#type == multi_role) {
+        framework.roles.clone()
+    } else {
+        vec![framework.role().to_owned()]
     };
-    match named.iter().all(|role| all.contains(role)) {
-        true if named.is_empty() => all,
-        true => named,
-        false => Vec::new(),
+    if named.is_empty() {
+        all
+    } else if named.iter().all(|role| all.contains(role)) {
+        named
+    } else {
+        Vec::new()
     }
 }
 

@@ -43,7 +43,7 @@ pub(crate) fn read_field(field: &Field, environment: &BTreeMap<String, Option<Ex
         if field.reader.charge(outer.clone().map(|(name, value)| name.len() + value.len()).sum()).is_err() {
             break;
         }
-        let outer = Variables::from_iter(outer.map(|(name, value)| (name.clone(), value.clone())));
+        let outer: Variables = outer.map(|(name, value)| (name.clone(), value.clone())).collect();
         match field.reader.read_text(&file) {
             Ok(text) if is_raw => parse_raw(field.reader, &file, &text, &outer, &mut variables),
             Ok(text) => parse(field.reader, &file, &text, &outer, &mut variables),

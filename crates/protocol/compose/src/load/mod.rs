@@ -43,7 +43,7 @@ pub(crate) fn load(reader: &mut Reader, project: &Project) -> Option<Node> {
     }
     let name = project::name(reader, project, &documents)?;
     let reader = &*reader;
-    let documents = Vec::from_iter(documents.iter().map(|document| substitute(reader, "", document)));
+    let documents: Vec<_> = documents.iter().map(|document| substitute(reader, "", document)).collect();
     let root = references::combine(reader, &documents, &mut Vec::new())?;
     if root.entries().is_none() {
         let field = Field::root(reader, &root);

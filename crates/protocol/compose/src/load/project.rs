@@ -148,9 +148,9 @@ fn default_files(reader: &Reader, start: &Path) -> Option<Vec<PathBuf>> {
 fn first_of(reader: &Reader, folder: &Path, names: [&str; 4]) -> Option<PathBuf> {
     let mut found = names.into_iter().map(|name| folder.join(name)).filter(|file| file.exists());
     let first = found.next()?;
-    found.for_each(|other| {
-        reader.warn(&other, 0, format!("ignored, because {} comes first", first.display()))
-    });
+    for other in found {
+        reader.warn(&other, 0, format!("ignored, because {} comes first", first.display()));
+    }
     Some(first)
 }
 

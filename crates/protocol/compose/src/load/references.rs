@@ -41,7 +41,7 @@ fn resolve_includes(reader: &Reader, document: &Node, chain: &mut Vec<PathBuf>) 
 }
 
 fn load_included(item: &Field, chain: &mut Vec<PathBuf>) -> Option<Node> {
-    let paths = |field: &Field| Vec::from_iter(field.texts().iter().map(|text| field.resolve(text)));
+    let paths = |field: &Field| field.texts().iter().map(|text| field.resolve(text)).collect::<Vec<_>>();
     let (files, folder, mut env_files) = if item.is_mapping() {
         let mut fields = item.mapping();
         (

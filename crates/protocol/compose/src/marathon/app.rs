@@ -50,7 +50,9 @@ pub(super) fn convert(fields: &Object, id: &[&str], name: &str, stack: &mut Valu
     app.labels();
     app.health_checks();
     app.scheduling();
-    fields.take("constraints").items().iter().for_each(|constraint| app.constraint(constraint));
+    for constraint in &fields.take("constraints").items() {
+        app.constraint(constraint);
+    }
     app.user();
     app.service
 }
@@ -265,7 +267,9 @@ impl App<'_, '_> {
             "LIKE" | "UNLIKE" => match literals(value).filter(|texts| operator == "UNLIKE" || texts.len() == 1) {
                 Some(texts) => {
                     let sign = if operator == "LIKE" { "==" } else { "!=" };
-                    texts.iter().for_each(|text| push(&mut placement["constraints"], format!("{selector:.300} {sign} {text}")));
+                    for text in &texts {
+                        push(&mut placement["constraints"], format!("{selector:.300} {sign} {text}"));
+                    }
                     if value.replace("\\.", "").contains('.') {
                         field.note("`.` now matches only a dot");
                     }

@@ -139,7 +139,10 @@ fn collect<'a>(
     if sources.len() > SERVICES_MAX {
         return;
     } else if field.value.is_array() {
-        return field.items().iter().for_each(|item| collect(item, group, inherited, sources));
+        for item in &field.items() {
+            collect(item, group, inherited, sources);
+        }
+        return;
     } else if !field.value.is_object() {
         return field.error("expected an app, a list of apps or a group");
     } else if has("containers") || field.child("spec").child("containers").is_set() {
@@ -156,7 +159,9 @@ fn collect<'a>(
     if !is_group {
         return sources.push(Source { id, fields, dependencies });
     }
-    fields.take("pods").items().iter().for_each(|pod| pod.error(PODS));
+    for pod in &fields.take("pods").items() {
+        pod.error(PODS);
+    }
     for member in ["apps", "groups"].iter().flat_map(|key| fields.take(key).items()) {
         collect(&member, &id, &dependencies, sources);
     }

@@ -88,7 +88,9 @@ impl<'a> App<'a, '_> {
     /// Reads the network and the ports in the syntax before Marathon 1.5, and in the later one.
     pub(super) fn network(&mut self, container: &Object<'a>, docker: &Object<'a>, has_image: bool) {
         let networks = self.fields.take("networks").items();
-        networks.iter().skip(1).for_each(|network| network.dropped("a service has one network"));
+        for network in networks.iter().skip(1) {
+            network.dropped("a service has one network");
+        }
         let mut field = docker.take("network");
         let network = networks.first().map(Field::object);
         let mut mode = field.choice(&["HOST", "BRIDGE", "USER", "NONE"]).unwrap_or("HOST");
@@ -111,9 +113,12 @@ impl<'a> App<'a, '_> {
         if has_mappings {
             self.ports = mappings.iter().flat_map(Field::items).map(|item| Port::mapping(&item)).collect();
             // Old responses repeat the service ports in these fields.
-            [definitions, numbers].iter().for_each(Field::omit);
+            definitions.omit();
+            numbers.omit();
         } else {
-            mappings.iter().for_each(|field| field.dropped("the agent's network has no mappings"));
+            for field in &mappings {
+                field.dropped("the agent's network has no mappings");
+            }
             numbers.omit();
             let list = if definitions.is_set() { definitions } else { numbers };
             self.ports = list.items().iter().map(|item| Port::definition(item, is_required)).collect();
@@ -122,9 +127,9 @@ impl<'a> App<'a, '_> {
         }
         let used: Vec<u32> = self.ports.iter().map(|port| port.target).collect();
         let unnumbered = self.ports.iter_mut().filter(|port| port.target == 0 && !self.is_on_bridge);
-        unnumbered
-            .zip((FIRST_TARGET..).filter(|free| !used.contains(free)))
-            .for_each(|(port, free)| port.target = free);
+        for (port, free) in unnumbered.zip((FIRST_TARGET..).filter(|free| !used.contains(free))) {
+            port.target = free;
+        }
     }
 
     /// Converts the labels, and writes the ports, on which those of marathon-lb have an effect.
@@ -166,7 +171,9 @@ impl<'a> App<'a, '_> {
             first.extend(entries.next());
             further.extend(entries);
         }
-        first.into_iter().chain(further).for_each(|entry| push(&mut self.service["ports"], entry));
+        for entry in first.into_iter().chain(further) {
+            push(&mut self.service["ports"], entry);
+        }
     }
 
     fn router(&mut self, index: usize, hosts: &Field, paths: &Value) {
@@ -235,7 +242,8 @@ impl<'a> App<'a, '_> {
             let command = check.take("command").object();
             let line = command.require("value").and_then(|_| self.shell_line(&command.take("value")));
             healthcheck["test"] = line.into();
-            ["path", "portIndex"].iter().for_each(|key| check.take(key).omit());
+            check.take("path").omit();
+            check.take("portIndex").omit();
         } else {
             let Some(probe) = self.port_check(check, protocol) else { return Value::Null };
             self.service["x-mesarch"]["check"] = probe;

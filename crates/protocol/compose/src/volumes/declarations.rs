@@ -139,7 +139,7 @@ fn declare_volume(entry: &Field, stack: &str, key: &str) -> (DockerVolume, bool)
             "the name of a volume has at most {TEXT_ID_BYTES_MAX} letters, digits, `-`, `_` and `.`"
         ));
     }
-    let parameter = Vec::from_iter(draft.options.into_iter().map(|(key, value)| Parameter { key, value }));
+    let parameter: Vec<_> = draft.options.into_iter().map(|(key, value)| Parameter { key, value }).collect();
     let driver_options = (!parameter.is_empty()).then_some(Parameters { parameter });
     (DockerVolume { name, driver: draft.driver, driver_options }, draft.is_external)
 }

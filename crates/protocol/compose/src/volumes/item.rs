@@ -109,7 +109,7 @@ impl Item {
 
     fn short(field: &Field) -> Option<Self> {
         let parts = field.parse("TARGET, SOURCE:TARGET or SOURCE:TARGET:OPTIONS", |text| {
-            let parts = Vec::from_iter(text.split(':').map(str::to_owned));
+            let parts: Vec<_> = text.split(':').map(str::to_owned).collect();
             (parts.len() <= 3 && !parts.iter().take(2).any(String::is_empty)).then_some(parts)
         })?;
         let mut item = Self {

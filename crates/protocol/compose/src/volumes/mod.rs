@@ -103,9 +103,12 @@ pub(crate) fn read(fields: &mut Mapping, runtime: Runtime, declarations: &Declar
     }
     check_files(&fields.field, &mounts);
     let mut result = Mounts::default();
-    mounts.into_iter().for_each(|(target, mount)| result.add(target, mount));
+    for (target, mount) in mounts {
+        result.add(target, mount);
+    }
     result.volumes.sort_by(|one, other| one.container_path.cmp(&other.container_path));
-    result.external_volumes = Vec::from_iter(BTreeSet::from_iter(result.external_volumes));
+    let external_volumes: BTreeSet<_> = result.external_volumes.into_iter().collect();
+    result.external_volumes = external_volumes.into_iter().collect();
     result
 }
 
@@ -116,11 +119,14 @@ fn check_files(service: &Field, mounts: &BTreeMap<String, Mount>) {
             "{conflict} or a copied folder; move it into that folder, or choose another target"
         ));
     }
-    let copies = Vec::from_iter(mounts.values().filter_map(|mount| match mount {
-        Mount::File { copy, .. } => Some(copy),
-        Mount::Named { seed, .. } => seed.as_ref(),
-        _ => None,
-    }));
+    let copies: Vec<_> = mounts
+        .values()
+        .filter_map(|mount| match mount {
+            Mount::File { copy, .. } => Some(copy),
+            Mount::Named { seed, .. } => seed.as_ref(),
+            _ => None,
+        })
+        .collect();
     let bytes: usize = copies.iter().map(|copy| copy.bytes()).sum();
     let unpacked_bytes: usize = copies.iter().filter_map(|copy| copy.unpacked_bytes).sum();
     for (form, bytes, max) in
@@ -273,7 +279,7 @@ fn volume(field: &Field, runtime: Runtime, declarations: &Declarations) -> Optio
             if runtime == Runtime::Runc && (volume.driver.is_some() || volume.driver_options.is_some()) {
                 return field.fail(format!("a volume with `driver` or `driver_opts` {NEEDS_DOCKER}"));
             }
-            let options = Vec::from_iter(item.options.contains(&"nocopy").then_some("nocopy"));
+            let options = if item.options.contains(&"nocopy") { vec!["nocopy"] } else { Vec::new() };
             Mount::Named { volume, is_external, seed: None, access: access(options) }
         }
         (Kind::Bind, Some(path)) if item.relative_source().is_none() => {
@@ -310,7 +316,7 @@ fn host_options(field: &Field, item: &Item, path: &str, runtime: Runtime) -> Opt
     if item.must_exist {
         return field.fail("agents create a missing path; remove `create_host_path`");
     }
-    let options = Vec::from_iter(item.options.iter().copied().filter(|option| *option != "nocopy"));
+    let options: Vec<_> = item.options.iter().copied().filter(|option| *option != "nocopy").collect();
     if let Some(option) = options.first().filter(|_| runtime != Runtime::Docker) {
         return field.fail(format!("the option {option} {NEEDS_DOCKER}"));
     }

@@ -112,7 +112,8 @@ impl Draft<'_> {
         let parts = [self.name, place]
             .into_iter()
             .flat_map(|text| text.split(|letter: char| !letter.is_ascii_alphanumeric()));
-        let mut stem = Vec::from_iter(parts.filter(|part| !part.is_empty())).join("_").to_ascii_uppercase();
+        let mut stem =
+            parts.filter(|part| !part.is_empty()).collect::<Vec<_>>().join("_").to_ascii_uppercase();
         if !stem.starts_with(|letter: char| letter.is_ascii_alphabetic()) {
             stem.insert(0, '_');
         }

@@ -48,8 +48,8 @@ fn folder_of(volume: &str) -> Option<String> {
 
 /// Removes the files that fill a volume of the service.
 fn take_seeds(volumes: &mut Vec<Volume>, labels: &mut Vec<Label>) -> Vec<Seed> {
-    let named =
-        Vec::from_iter(volumes.iter().filter_map(|volume| volume.source.as_ref()?.docker_volume.clone()));
+    let named: Vec<_> =
+        volumes.iter().filter_map(|volume| volume.source.as_ref()?.docker_volume.clone()).collect();
     let mut seeds = Vec::new();
     for volume in take(volumes) {
         match Seed::of(&volume).filter(|seed| named.iter().any(|named| seed.fills(named))) {
@@ -68,8 +68,9 @@ fn item(kind: &str, source: &str, target: &str, is_read_only: bool, labels: &mut
     if source.contains(':') || target.contains(':') || source.starts_with('.') {
         return json!({ "type": kind, "source": source, "target": target, "read_only": is_read_only.then_some(true) });
     }
-    let options = take_label(labels, &format!("{MOUNT_LABEL_PREFIX}{target}"));
-    let options = Vec::from_iter(is_read_only.then(|| "ro".to_owned()).into_iter().chain(options)).join(",");
+    let mut options = if is_read_only { vec!["ro".to_owned()] } else { Vec::new() };
+    options.extend(take_label(labels, &format!("{MOUNT_LABEL_PREFIX}{target}")));
+    let options = options.join(",");
     Value::String(if options.is_empty() {
         format!("{source}:{target}")
     } else {
@@ -121,7 +122,7 @@ impl Draft<'_> {
     fn declare_volume(&mut self, volume: DockerVolume, external: &[String]) -> String {
         let DockerVolume { name, driver, driver_options } = volume;
         let options = driver_options.unwrap_or_default().parameter.into_iter();
-        let options = Map::from_iter(options.map(|option| (option.key, Value::String(option.value))));
+        let options: Map<_, _> = options.map(|option| (option.key, Value::String(option.value))).collect();
         let is_external = external.contains(&name).then_some(true);
         let declaration = yaml::literal(
             json!({ "name": name, "external": is_external, "driver": driver, "driver_opts": options }),

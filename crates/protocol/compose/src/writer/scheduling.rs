@@ -89,7 +89,7 @@ impl Draft<'_> {
     }
 
     pub(super) fn network(&mut self, service: &mut Service) {
-        self.set("ports", Vec::from_iter(take(&mut service.ports).into_iter().map(port)));
+        self.set("ports", take(&mut service.ports).into_iter().map(port).collect::<Vec<_>>());
         let aliases = take(&mut service.aliases);
         let mut keys = Vec::new();
         for name in take(&mut service.networks) {
@@ -105,7 +105,7 @@ impl Draft<'_> {
             self.set("networks", keys);
         } else {
             let attachments = keys.into_iter().map(|key| (key, json!({ "aliases": aliases })));
-            self.set("networks", serde_json::Map::from_iter(attachments));
+            self.set("networks", attachments.collect::<serde_json::Map<_, _>>());
         }
         for (alias, other) in take(&mut service.links) {
             self.push("external_links", format!("{other}:{alias}"));

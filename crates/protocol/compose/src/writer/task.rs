@@ -142,7 +142,7 @@ impl Draft<'_> {
                 Some(line) => self.set("healthcheck.test", line),
                 None => {
                     let words = std::iter::once("CMD".to_owned()).chain(take_words(&mut command, runtime));
-                    self.set("healthcheck.test", Vec::from_iter(words));
+                    self.set("healthcheck.test", words.collect::<Vec<_>>());
                 }
             }
             self.rest("healthcheck.test", &command);

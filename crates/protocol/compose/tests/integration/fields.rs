@@ -79,7 +79,7 @@ fn ports_are_published_on_every_agent_or_on_their_own() {
             let protocol = if port.is_udp { "/udp" } else { "" };
             format!("{}|{}|{}|{}{protocol}", port.address, port.published, port.host, port.target)
         });
-        assert_eq!(Vec::from_iter(ports).join(" "), expected, "{fields}");
+        assert_eq!(ports.collect::<Vec<_>>().join(" "), expected, "{fields}");
     }
 }
 
@@ -117,7 +117,7 @@ fn a_limit_reserves_nothing_and_zero_is_no_limit() {
     );
     let task = file.definition.services[0].task.as_ref().unwrap();
     assert!(task.resources.is_empty());
-    assert_eq!(Vec::from_iter(task.limits.keys().map(String::as_str)), ["mem"]);
+    assert_eq!(task.limits.keys().map(String::as_str).collect::<Vec<_>>(), ["mem"]);
 }
 
 #[test]

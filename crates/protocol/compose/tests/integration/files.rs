@@ -89,7 +89,7 @@ fn a_file_becomes_a_definition() {
     let docker = container.docker.unwrap();
     assert_eq!(docker.image, "shop/web:42");
     assert_eq!(
-        Vec::from_iter(docker.parameters.iter().map(|parameter| &*parameter.value)),
+        docker.parameters.iter().map(|parameter| &*parameter.value).collect::<Vec<_>>(),
         ["nofile=1:2", "tini"]
     );
     for (error, place) in
@@ -128,7 +128,10 @@ fn variables_are_substituted_and_sealed() {
         Some(secret) => format!("{}~{}", variable.name, str::from_utf8(&secret.value.unwrap().data).unwrap()),
         None => format!("{}={}", variable.name, variable.value()),
     });
-    assert_eq!(Vec::from_iter(texts), ["A=$x $(y) $1", "B~dot!", "C~a b", "D~$C\n", "E~a b\t\"$", "TAG~42"]);
+    assert_eq!(
+        texts.collect::<Vec<_>>(),
+        ["A=$x $(y) $1", "B~dot!", "C~a b", "D~$C\n", "E~a b\t\"$", "TAG~42"]
+    );
     for (text, expected) in rows(
         "A B=1 => NAME=VALUE\nA='x => quote is missing\nA='x'y => comment\nA=${NO?} => .env:1: the variable NO",
     ) {
@@ -240,9 +243,9 @@ fn invalid_fields_of_containers_are_refused() {
         volumes: ['v:/c'], configs: [c] => used twice
         secrets: [c] => not declared in `secrets`
         configs: [{ source: c, mode: 4755 }] => octal"#;
-    rows(table).for_each(|(fields, expected)| {
-        assert_refused(&service(&format!("image: i, {fields}")), &[], expected)
-    });
+    for (fields, expected) in rows(table) {
+        assert_refused(&service(&format!("image: i, {fields}")), &[], expected);
+    }
 }
 
 #[test]
@@ -283,9 +286,9 @@ fn invalid_files_are_refused() {
         [a]: 1 => a key must
         <<: 1 => only mappings
         --- 1 => one YAML document";
-    rows(table).for_each(|(line, expected)| {
-        assert_refused(&format!("services: {{ a: {{ image: i }} }}\n{line}"), &[], expected)
-    });
+    for (line, expected) in rows(table) {
+        assert_refused(&format!("services: {{ a: {{ image: i }} }}\n{line}"), &[], expected);
+    }
     for (text, expected) in [
         ("", "empty"),
         ("\0", "UTF-8"),
@@ -352,7 +355,7 @@ fn services_that_can_never_start_are_refused() {
     let is_accepted = |(fields, expected): &(&str, &str)| {
         !read_with(&service(fields), &[]).is_err_and(|errors| errors[0].contains(expected))
     };
-    assert_eq!(Vec::from_iter(rows(table).filter(is_accepted)), []);
+    assert_eq!(rows(table).filter(is_accepted).collect::<Vec<_>>(), []);
     task(
         "image: 'Host:1/a_b/c-d.e:V1@sha256:0', volumes: ['/dev/x:/dev/x', 'v:/c/d'], entrypoint: e, command: ['']",
         &[],
@@ -414,8 +417,8 @@ fn a_port_keeps_its_address() {
     let fields = "image: x, ports: [1, '127.0.0.1:80:2', '[::1]:81:3', '127.0.0.1::4', { target: 5, mode: host }, \
                   { target: 6, published: 82, host_ip: 10.0.0.1, mode: host }]";
     let service = read_with(&service(fields), &[]).unwrap().definition.services.remove(0);
-    let ports =
-        Vec::from_iter(service.ports.iter().map(|port| (port.address.as_str(), port.published, port.host)));
+    let ports: Vec<_> =
+        service.ports.iter().map(|port| (port.address.as_str(), port.published, port.host)).collect();
     assert_eq!(
         ports,
         [
@@ -434,13 +437,13 @@ fn a_service_has_published_ports_links_and_labels_for_traefik() {
     let fields = "image: x, ports: ['80:3000', { target: 1, published: 2 }], external_links: [a/db, 'b/db:other'], \
                   labels: [traefik.a=1, traefik.b=2, own=3], deploy: { labels: [traefik.b=4] }";
     let mut service = read_with(&service(fields), &[]).unwrap().definition.services.remove(0);
-    let ports = Vec::from_iter(service.ports.iter().map(|port| (port.published, port.host, port.target)));
+    let ports: Vec<_> = service.ports.iter().map(|port| (port.published, port.host, port.target)).collect();
     assert_eq!(ports, [(80, 0, 3000), (2, 0, 1)]);
     assert_eq!(format!("{:?}", service.links), r#"{"db": "a/db", "other": "b/db"}"#);
     assert_eq!(format!("{:?}", service.labels), r#"{"traefik.a": "1", "traefik.b": "4"}"#);
     let parameters = service.task.take().unwrap().container.unwrap().docker.unwrap().parameters;
     assert_eq!(
-        Vec::from_iter(parameters.iter().map(|parameter| &*parameter.value)),
+        parameters.iter().map(|parameter| &*parameter.value).collect::<Vec<_>>(),
         ["own=3", "traefik.a=1", "traefik.b=2"]
     );
 }
@@ -457,7 +460,7 @@ fn anonymous_volumes_become_labels() {
         let task = task(&format!("image: i, volumes: {volumes}, x-mesarch: {{ runtime: {runtime} }}"), &[]);
         let labels = task.labels.unwrap().labels;
         assert!(labels.iter().all(|label| label.key == ANONYMOUS_VOLUME_LABEL), "{labels:?}");
-        assert_eq!(Vec::from_iter(labels.iter().map(|label| label.value())), ["/a", "/b", "/c"]);
+        assert_eq!(labels.iter().map(|label| label.value()).collect::<Vec<_>>(), ["/a", "/b", "/c"]);
         assert!(task.container.unwrap().volumes.is_empty());
     }
 }
@@ -494,7 +497,7 @@ fn driver_options_are_passed_on_and_need_docker() {
     let nfs = "driver_opts: { type: nfs, o: 'addr=nas,rw', device: ':/export' }";
     let task = read_with(&file("docker", nfs), &[]).unwrap().definition.services.remove(0).task.unwrap();
     let options = &named_volumes(&task)[0].driver_options.as_ref().unwrap().parameter;
-    let options = Vec::from_iter(options.iter().map(|option| format!("{}={}", option.key, option.value)));
+    let options: Vec<_> = options.iter().map(|option| format!("{}={}", option.key, option.value)).collect();
     assert_eq!(options, ["device=:/export", "o=addr=nas,rw", "type=nfs"]);
     read_with(&file("runc", "driver: local"), &[]).unwrap();
     for volume in [nfs, "driver: plugin"] {

@@ -21,7 +21,9 @@ impl Folder {
         let folder =
             Self { path: temporary.path().canonicalize().unwrap().join("shop"), _temporary: temporary };
         std::fs::create_dir(&folder.path).unwrap();
-        files.iter().for_each(|(name, text)| folder.write(name, text));
+        for (name, text) in files {
+            folder.write(name, text);
+        }
         folder
     }
 
@@ -39,7 +41,7 @@ impl Folder {
         let deployer = Deployer { contains_token: |data| data.ends_with(b"token"), ..Deployer::default() };
         mesarch_compose::read_project(&Project { folder: self.path.clone(), ..project }, deployer).map_err(
             |errors| {
-                let lines = Vec::from_iter(errors.iter().map(ToString::to_string));
+                let lines: Vec<_> = errors.iter().map(ToString::to_string).collect();
                 lines.join("\n").replace(&format!("{}/", self.path.display()), "")
             },
         )
@@ -55,7 +57,7 @@ impl Folder {
             .iter()
             .zip('a'..)
             .map(|(items, name)| format!("  {name}: {{ image: i, volumes: [{items}] }}\n"));
-        self.write("compose.yml", format!("volumes: {{ v: }}\nservices:\n{}", String::from_iter(services)));
+        self.write("compose.yml", format!("volumes: {{ v: }}\nservices:\n{}", services.collect::<String>()));
         self.read()
     }
 }
@@ -324,8 +326,8 @@ fn a_folder_that_nobody_writes_is_copied() {
     std::fs::set_permissions(folder.path.join("site/sub/run"), std::fs::Permissions::from_mode(0o700))
         .unwrap();
     let file = folder.mounting(&["'./site:/www/:ro', './absent:/none:ro'"]).unwrap();
-    let found =
-        Vec::from_iter(entries(task(&file, 0), "/www").into_iter().map(|entry| (entry.path, entry.kind)));
+    let found: Vec<_> =
+        entries(task(&file, 0), "/www").into_iter().map(|entry| (entry.path, entry.kind)).collect();
     let expected =
         [("", Kind::Folder), ("page", Kind::File), ("sub", Kind::Folder), ("sub/run", Kind::Program)];
     assert_eq!(found, expected.map(|(path, kind)| (path.to_owned(), kind)));

@@ -17,8 +17,8 @@ use serde::Serialize;
 pub fn json(value: &impl Serialize, query: &Query) -> Response<Body> {
     match serde_json::to_vec(value) {
         Ok(bytes) => {
-            let (bytes, kind) = query.wrap(bytes);
-            with(kind, bytes)
+            let (bytes, content_type) = query.wrap(bytes);
+            response_with(content_type, bytes)
         }
         Err(error) => {
             tracing::error!(%error, "failed to write a response");
@@ -27,9 +27,9 @@ pub fn json(value: &impl Serialize, query: &Query) -> Response<Body> {
     }
 }
 
-fn with(kind: &'static str, body: impl Into<Body>) -> Response<Body> {
+fn response_with(content_type: &'static str, body: impl Into<Body>) -> Response<Body> {
     let mut response = Response::new(body.into());
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }
 
@@ -50,6 +50,7 @@ pub fn version(query: &Query) -> Response<Body> {
         build_time: f64,
         build_user: &'static str,
     }
+
     let version = Version {
         version: API_VERSION,
         mesarch_version: env!("CARGO_PKG_VERSION"),
@@ -68,7 +69,7 @@ pub fn flags(flags: &impl Serialize, query: &Query) -> Response<Body> {
 /// Answers `/metrics` with the text that `render` returns. `None` means that the node records no metrics.
 pub fn prometheus(render: Option<impl FnOnce() -> String>) -> Response<Body> {
     match render {
-        Some(render) => with("text/plain; version=0.0.4; charset=utf-8", render()),
+        Some(render) => response_with("text/plain; version=0.0.4; charset=utf-8", render()),
         None => refusal(StatusCode::NOT_FOUND, "this process was started without metrics"),
     }
 }
@@ -78,22 +79,25 @@ pub fn prometheus(render: Option<impl FnOnce() -> String>) -> Response<Body> {
 /// # Errors
 /// Returns a 400 response if it is not a duration.
 pub fn check_timeout(query: &Query) -> Result<(), Box<Response<Body>>> {
-    let Some(text) = query.get("timeout").filter(|text| mesarch_types::duration::parse(text).is_err()) else {
+    let Some(text) = query.get("timeout") else { return Ok(()) };
+    if mesarch_types::duration::parse(text).is_ok() {
         return Ok(());
-    };
+    }
+
     let reason = format!("timeout: {text:?} is not a duration, for example 5secs");
     Err(Box::new(refusal(StatusCode::BAD_REQUEST, &reason)))
 }
 
 /// Answers `/logging/toggle`: returns the log level, or changes it for a limited time.
 pub fn logging(query: &Query) -> Response<Body> {
-    let toggled = query.toggle().and_then(|toggle| match toggle {
-        Toggle::Show => Ok(refusal(StatusCode::OK, &format!("{}\n", logs::verbosity()))),
-        Toggle::Set { level, duration } => logs::set_verbosity(level, duration)
-            .map(|()| empty(StatusCode::OK))
-            .map_err(|error| error.to_string()),
-    });
-    toggled.unwrap_or_else(|reason| refusal(StatusCode::BAD_REQUEST, &reason))
+    match query.toggle() {
+        Ok(Toggle::Show) => refusal(StatusCode::OK, &format!("{}\n", logs::verbosity())),
+        Ok(Toggle::Set { level, duration }) => match logs::set_verbosity(level, duration) {
+            Ok(()) => empty(StatusCode::OK),
+            Err(error) => refusal(StatusCode::BAD_REQUEST, &error.to_string()),
+        },
+        Err(reason) => refusal(StatusCode::BAD_REQUEST, &reason),
+    }
 }
 
 /// Answers `/system/stats.json`.
@@ -116,6 +120,6 @@ pub fn help(endpoints: impl Iterator<Item = (&'static str, &'static str)>, query
     let view = HelpView::of(endpoints);
     match query.get("format") {
         Some("json") => json(&view, query),
-        _ => with("text/html", view.page()),
+        _ => response_with("text/html", view.page()),
     }
 }

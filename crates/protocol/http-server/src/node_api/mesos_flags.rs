@@ -25,6 +25,7 @@ pub fn domain(value: &str) -> Result<FaultDomain, String> {
     if !text.starts_with('{') {
         return text.parse::<FaultDomain>().map_err(|error| error.to_string());
     }
+
     let json: Value = serde_json::from_str(&text).map_err(|error| error.to_string())?;
     let name = |part: &str| {
         let name = json["fault_domain"][part]["name"].as_str().filter(|name| !name.is_empty());

@@ -45,6 +45,7 @@ where
     if *method != Method::POST {
         return Err(Box::new(method_not_allowed(&["POST"])));
     }
+
     // The usual capitalization of the name.
     let title = if *encoding == header::CONTENT_TYPE { "Content-Type" } else { "Message-Content-Type" };
     let Some(content_type) = headers.get(encoding) else {
@@ -54,6 +55,7 @@ where
         let reason = format!("Expecting '{title}' of application/json or application/x-protobuf");
         return Err(refuse(StatusCode::UNSUPPORTED_MEDIA_TYPE, &reason));
     };
+
     let read = bodies.read_up_to(headers, body, bytes_max).await;
     Ok((content_type, read.map_err(|error| refuse(error.status(), &error.to_string()))?))
 }
@@ -65,8 +67,9 @@ where
 pub fn negotiate(headers: &HeaderMap) -> Result<ContentType, ErrorResponse> {
     // Values that are not text match no encoding.
     let accepted: Vec<_> =
-        headers.get_all(header::ACCEPT).iter().map(|one| one.to_str().unwrap_or("-")).collect();
-    let accepted = (!accepted.is_empty()).then(|| accepted.join(","));
+        headers.get_all(header::ACCEPT).iter().map(|value| value.to_str().unwrap_or("-")).collect();
+    let accepted = if accepted.is_empty() { None } else { Some(accepted.join(",")) };
+
     let reason = "Expecting 'Accept' to allow application/json or application/x-protobuf";
     ContentType::negotiate(accepted.as_deref()).ok_or_else(|| refuse(StatusCode::NOT_ACCEPTABLE, reason))
 }
