@@ -134,9 +134,10 @@ pub(crate) async fn run(args: Args, logs: &Logs) -> anyhow::Result<Report> {
         args.shape().unwrap_or_else(|why| clap::Error::raw(ErrorKind::ValueValidation, why + "\n").exit());
     let mut all = Run::default();
     for _ in 0..args.runs {
-        let run = match args.filtered {
-            true => measure::filtered(shape, args.rounds)?,
-            false => measure::full(shape, args.rounds)?,
+        let run = if args.filtered {
+            measure::filtered(shape, args.rounds)?
+        } else {
+            measure::full(shape, args.rounds)?
         };
         all.add(run);
     }

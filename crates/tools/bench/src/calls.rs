@@ -108,13 +108,12 @@ async fn start_agents(cluster: &Cluster, count: usize) -> anyhow::Result<Vec<Sim
 fn request(leader: &str, protobuf: bool, subscription: &(FrameworkId, String), call: Call) -> Vec<u8> {
     let (framework, stream) = subscription;
     let call = Call { framework_id: Some(framework.clone()), ..call };
-    let (kind, body) = match protobuf {
-        true => ("x-protobuf", call.encode_to_vec()),
-        false => {
-            let mut body = Vec::new();
-            call.write_json(&mut body);
-            ("json", body)
-        }
+    let (kind, body) = if protobuf {
+        ("x-protobuf", call.encode_to_vec())
+    } else {
+        let mut body = Vec::new();
+        call.write_json(&mut body);
+        ("json", body)
     };
     let headers = format!("Content-Type: application/{kind}\r\nMesos-Stream-Id: {stream}\r\n");
     post(leader, "/api/v1/scheduler", &headers, &body)

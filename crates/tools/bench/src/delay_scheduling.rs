@@ -66,9 +66,10 @@ pub(crate) struct Args {
 
 fn wait(text: &str) -> Result<Millis, String> {
     let seconds: f64 = text.parse().map_err(|_| "must be a number of seconds".to_owned())?;
-    match (0.0..=3600.0).contains(&seconds) {
-        true => Ok(Millis((seconds * 1e3).round() as u64)),
-        false => Err("must be between 0 and 3600 seconds".to_owned()),
+    if (0.0..=3600.0).contains(&seconds) {
+        Ok(Millis((seconds * 1e3).round() as u64))
+    } else {
+        Err("must be between 0 and 3600 seconds".to_owned())
     }
 }
 

@@ -130,11 +130,13 @@ async fn run(cli: Cli) -> anyhow::Result<ExitCode> {
 /// Runs a benchmark. If it fails, the masters' logs are kept and their directory is printed.
 async fn measure(bench: Bench) -> anyhow::Result<Report> {
     let logs = Logs::new()?;
+
     // Handle signals, so that an interrupted benchmark removes its processes and data.
     let outcome = tokio::select! {
         outcome = bench.run(&logs) => outcome,
         signal_result = wait_for_stop_signal() => signal_result.and_then(|()| bail!("interrupted")),
     };
+
     if !outcome.as_ref().is_ok_and(Report::is_complete)
         && let Some(folder) = logs.keep()
     {

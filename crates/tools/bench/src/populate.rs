@@ -423,9 +423,10 @@ impl Share {
         for offer in offers {
             let most = self.per_offer.min(room(&offer));
             let tasks: Vec<TaskInfo> = (0..most).map_while(|_| self.task(&offer)).collect();
-            match tasks.is_empty() {
-                true => left.push(offer),
-                false => launches.push((offer.id, tasks)),
+            if tasks.is_empty() {
+                left.push(offer);
+            } else {
+                launches.push((offer.id, tasks));
             }
         }
         let is_complete = self.running + self.done == 0;

@@ -154,7 +154,9 @@ async fn serve(channel: Channel, tasks: &mut Tasks, attached: impl Fn(u64)) -> a
             let fence = message.fence.context("a message without a fence")?;
             if let Some(kind) = message.kind {
                 welcome = welcome.or(matches!(kind, Hear::Attached(_)).then_some(fence.term));
-                tasks.hear(&fence, kind)?.into_iter().for_each(|answer| add_message(&mut answers, answer));
+                for answer in tasks.hear(&fence, kind)? {
+                    add_message(&mut answers, answer);
+                }
             }
             room -= 1;
             // Messages that have already arrived are answered together. Real agents do the same, because they store
@@ -165,7 +167,9 @@ async fn serve(channel: Channel, tasks: &mut Tasks, attached: impl Fn(u64)) -> a
         for answer in answers {
             out.send(say(answer)).await?;
         }
-        welcome.into_iter().for_each(&attached);
+        if let Some(term) = welcome {
+            attached(term);
+        }
     }
 }
 

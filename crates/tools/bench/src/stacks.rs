@@ -150,7 +150,7 @@ impl<'a> Scene<'a> {
         let mut fleet = Fleet::new(args.agents, MASTERS)?;
         let cluster = security::start_cluster(MASTERS, 0, logs.settings()).await?;
         let host = |number| Spec { finish: Finish::Named(CRASHING), ..populate::host(number) };
-        fleet.add(&cluster.addresses(), &Vec::from_iter((0..args.agents).map(host)), 1, DEADLINE).await?;
+        fleet.add(&cluster.addresses(), &(0..args.agents).map(host).collect::<Vec<_>>(), 1, DEADLINE).await?;
         let operator = cluster.operator().with_leader_timeout(DEADLINE);
         Ok(Self { args, figures, fleet, cluster, operator })
     }

@@ -105,12 +105,10 @@ impl<'a> Play<'a> {
             let others = self.replicas.iter().enumerate().filter(|(other, _)| *other != who);
             others.filter(|(_, replica)| took(replica, index)).count()
         });
-        match sound * 2 <= self.replicas.len() || self.replicas[who].stopped {
-            true => Ok(()),
-            false => {
-                Err(self
-                    .violation(format!("replica {who}, damaged before command {position}, keeps running")))
-            }
+        if sound * 2 <= self.replicas.len() || self.replicas[who].stopped {
+            Ok(())
+        } else {
+            Err(self.violation(format!("replica {who}, damaged before command {position}, keeps running")))
         }
     }
 
@@ -166,9 +164,10 @@ impl<'a> Play<'a> {
             return Ok(());
         }
         let which = self.rng.index(self.under_way.len());
-        let (from, to, record_digests) = match self.rng.chance(20) {
-            true => self.under_way[which].clone(),
-            false => self.under_way.swap_remove(which),
+        let (from, to, record_digests) = if self.rng.chance(20) {
+            self.under_way[which].clone()
+        } else {
+            self.under_way.swap_remove(which)
         };
         self.send_digests(from, to, &record_digests)
     }
@@ -198,9 +197,10 @@ impl<'a> Play<'a> {
         let from = Some(self.rng.index(self.replicas.len())).filter(sound).unwrap_or(who);
         // Once the damage has happened, it must persist. Otherwise there would be nothing to detect.
         let keeps = self.damage.is_some_and(|(damaged, at)| damaged == who && self.replicas[who].next > at);
-        let saved = match keeps {
-            true => (self.replicas[who].state.clone(), self.replicas[who].next),
-            false => self.replicas[from].saved.clone(),
+        let saved = if keeps {
+            (self.replicas[who].state.clone(), self.replicas[who].next)
+        } else {
+            self.replicas[from].saved.clone()
         };
         // A snapshot that covers the position of the damage would repair it.
         let undoes = self.damage.is_some_and(|(damaged, at)| damaged == who && from != who && saved.1 > at);

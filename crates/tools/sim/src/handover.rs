@@ -57,10 +57,12 @@ pub(crate) fn play(seed: u64) -> Result<(), Violation> {
     let are_all_sick = play.is_sick.iter().all(|is_sick| *is_sick);
     while play.now < HEALTHY_FOR + SICK_FOR {
         play.step(latency);
-        let allowed = match are_all_sick {
-            _ if play.now < HEALTHY_FOR => 0,
-            true => count,
-            false => count / 2,
+        let allowed = if play.now < HEALTHY_FOR {
+            0
+        } else if are_all_sick {
+            count
+        } else {
+            count / 2
         };
         if play.handovers > allowed {
             return Err(play.violation("the leadership does not circle"));
@@ -146,7 +148,9 @@ impl Play {
         let mut report: Vec<Vitals> = (0..voters).map(|master| self.vitals(master)).collect();
         let mut delays: Vec<Duration> = report.iter().map(|vitals| vitals.delay).collect();
         delays.sort();
-        report.iter_mut().for_each(|vitals| vitals.quorum_delay = delays[voters / 2]);
+        for vitals in &mut report {
+            vitals.quorum_delay = delays[voters / 2];
+        }
         self.reports.push_back(report);
         self.reports.drain(..self.reports.len().saturating_sub(latency));
         let leader = self.leader;

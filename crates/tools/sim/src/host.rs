@@ -77,7 +77,9 @@ impl World {
         if self.rng.chance(20) {
             host.disk = core.snapshot();
         }
-        host.processes.values_mut().for_each(|process| process.subscribed = false);
+        for process in host.processes.values_mut() {
+            process.subscribed = false;
+        }
         if let Some(conn) = host.conn.take() {
             self.cut(conn);
             self.soon(1, 2000, Event::LeaderEndGone { conn });

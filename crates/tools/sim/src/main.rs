@@ -108,7 +108,9 @@ const REPORT_EVERY: Duration = Duration::from_secs(10);
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     #[cfg(feature = "faults")]
-    arguments.faults.iter().copied().for_each(mesarch_fault_injection::switch_on);
+    for fault in &arguments.faults {
+        mesarch_fault_injection::switch_on(*fault);
+    }
     let seeds = arguments.seeds();
     let began = Instant::now();
     let mut played = 0_u64;
@@ -157,7 +159,9 @@ fn play(arguments: &Arguments, mut hear: impl FnMut(u64, Option<Report>)) {
             });
         }
         drop(sender);
-        told.into_iter().for_each(|(seed, report)| hear(seed, report));
+        for (seed, report) in told {
+            hear(seed, report);
+        }
     });
 }
 
@@ -180,7 +184,9 @@ fn is_good(arguments: &Arguments, seed: u64, report: Option<&Report>) -> bool {
         );
     }
     if report.violation.is_some() || arguments.trace && arguments.seed.is_some() {
-        report.lines.iter().for_each(|line| eprintln!("  {line}"));
+        for line in &report.lines {
+            eprintln!("  {line}");
+        }
     }
     if let Some(violation) = &report.violation {
         eprintln!("seed {seed} FAILED: {violation}");

@@ -121,9 +121,10 @@ impl World {
         }
         self.master.held.push_back(applied);
         self.master.held.extend(answers);
-        match self.rng.chance(75) {
-            true => self.drain(term),
-            false => self.soon(1, 25, Event::Drain { term }),
+        if self.rng.chance(75) {
+            self.drain(term);
+        } else {
+            self.soon(1, 25, Event::Drain { term });
         }
     }
 
@@ -184,7 +185,9 @@ impl World {
         for (framework, task) in launched(&command, &applied.outcome) {
             let owner =
                 |scheduler: &&mut crate::scheduler::Scheduler| scheduler.id.as_ref() == Some(framework);
-            self.schedulers.iter_mut().filter(owner).for_each(|scheduler| scheduler.begin(framework, task));
+            for scheduler in self.schedulers.iter_mut().filter(owner) {
+                scheduler.begin(framework, task);
+            }
         }
         applied
     }
@@ -231,10 +234,7 @@ impl World {
     fn config(&self) -> Config {
         let impatient = !self.options.seed.is_multiple_of(2);
         let config = Config { agent_removal_limit_percent: 100, ..Config::default() };
-        match impatient {
-            true => Config { agent_reregister_timeout: Millis(8_000), ..config },
-            false => config,
-        }
+        if impatient { Config { agent_reregister_timeout: Millis(8_000), ..config } } else { config }
     }
 
     pub(crate) fn leader_dies(&mut self) {

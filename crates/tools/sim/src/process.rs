@@ -120,7 +120,9 @@ impl World {
         match event {
             ExecutorEvent::Launch(info) => self.launched(agent, run, &info),
             ExecutorEvent::LaunchGroup(infos) => {
-                infos.iter().for_each(|info| self.launched(agent, run, info));
+                for info in &infos {
+                    self.launched(agent, run, info);
+                }
             }
             ExecutorEvent::Kill(task, _) => {
                 // A successor that does not wait must meet its predecessor.

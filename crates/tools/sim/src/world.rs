@@ -160,7 +160,9 @@ pub fn run(options: Options) -> Report {
         scheduler.offers_seen = 0;
     }
     // REVIVE removes the filters, so that each scheduler can get an offer in the rest of the run.
-    (0..options.schedulers).for_each(|scheduler| world.revive(scheduler));
+    for scheduler in 0..options.schedulers {
+        world.revive(scheduler);
+    }
     world.play(Millis(options.chaos_ms + options.heal_ms));
     world.finish()
 }

@@ -86,7 +86,7 @@ pub struct Cluster {
     /// Masters that were replaced by others.
     pub replaced: Vec<Node>,
     /// Configuration of each master in `masters`.
-    seats: Vec<MasterConfig>,
+    master_configs: Vec<MasterConfig>,
     settings: Settings,
     access: Access,
     dir: TempDir,
@@ -108,8 +108,11 @@ struct MasterConfig {
 impl MasterConfig {
     /// Returns the master in the format of the operators' commands: `number=host:raftport/clientport`.
     fn member(&self) -> String {
-        let named = self.host_name.as_ref().map(|name| format!("{name}:{}", self.raft.port()));
-        format!("{}={}/{}", self.number, named.unwrap_or_else(|| self.raft.to_string()), self.client.port())
+        let raft = match &self.host_name {
+            Some(name) => format!("{name}:{}", self.raft.port()),
+            None => self.raft.to_string(),
+        };
+        format!("{}={raft}/{}", self.number, self.client.port())
     }
 }
 
@@ -120,6 +123,7 @@ impl Cluster {
         if settings.piped_logs {
             cluster.masters.iter_mut().chain(&mut cluster.agents).try_for_each(Node::pipe_log)?;
         }
+
         if settings.secure {
             let config = cluster.admin_config();
             cluster.access =
@@ -127,6 +131,7 @@ impl Cluster {
         } else {
             cluster.masters.iter_mut().chain(&mut cluster.agents).try_for_each(Node::start)?;
         }
+
         cluster.wait_until_complete().await?;
         Ok(cluster)
     }
@@ -135,7 +140,7 @@ impl Cluster {
     /// cluster only when it is added as a member.
     pub fn add_master(&mut self, flags: &[String]) -> Result<usize> {
         let addresses = free_addresses(2)?;
-        let seat = self.next_seat(addresses[0], addresses[1]);
+        let config = self.next_master_config(addresses[0], addresses[1]);
         let log_dir = self.settings.log_dir.clone();
         let settings = Settings {
             secure: self.settings.secure,
@@ -144,11 +149,13 @@ impl Cluster {
             log_dir,
             ..Settings::default()
         };
-        let kit = NodeTemplate { program: &self.program, dir: self.dir.path(), settings: &settings };
-        let mut node = kit.master(&seat, None);
+
+        let template = NodeTemplate { program: &self.program, dir: self.dir.path(), settings: &settings };
+        let mut node = template.master(&config, None);
         node.start()?;
+
         self.masters.push(node);
-        self.seats.push(seat);
+        self.master_configs.push(config);
         Ok(self.masters.len() - 1)
     }
 
@@ -156,8 +163,8 @@ impl Cluster {
     /// master has the same addresses, flags and environment, and the additional `flags`. Without a token in them, it
     /// joins the cluster only when it is added as a member.
     pub fn replace_master(&mut self, index: usize, flags: &[String]) -> Result<()> {
-        let seat = self.successor(index)?;
-        self.start_successor(index, seat, flags)
+        let config = self.successor(index)?;
+        self.start_successor(index, config, flags)
     }
 
     /// Replaces master `index`, which must have ended, by a master that continues from a backup as the only member of
@@ -168,31 +175,40 @@ impl Cluster {
 
     /// Same as [`Cluster::restore_master`], with additional flags for the new master.
     pub fn restore_master_with(&mut self, index: usize, backup: &Path, flags: &[String]) -> Result<()> {
-        let seat = self.successor(index)?;
+        let config = self.successor(index)?;
+
         let mut restore = Command::new(&self.program);
-        restore.args(["snapshot", "restore"]).arg(backup).args(["--member", &seat.member()]);
-        let output = restore.arg("--data-dir").arg(&seat.data_dir).output();
+        restore.args(["snapshot", "restore"]).arg(backup).args(["--member", &config.member()]);
+        let output = restore.arg("--data-dir").arg(&config.data_dir).output();
         let output = output.context("cannot run mesarch snapshot restore")?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
-        self.start_successor(index, seat, flags)
+
+        self.start_successor(index, config, flags)
     }
 
     /// Returns the configuration of the next master at the addresses of master `index`.
     fn successor(&self, index: usize) -> Result<MasterConfig> {
         ensure!(self.masters[index].pid().is_none(), "{} is still running", self.masters[index].name);
-        let MasterConfig { client, raft, .. } = self.seats[index];
-        Ok(MasterConfig { host_name: self.seats[index].host_name.clone(), ..self.next_seat(client, raft) })
+        let MasterConfig { client, raft, .. } = self.master_configs[index];
+        Ok(MasterConfig {
+            host_name: self.master_configs[index].host_name.clone(),
+            ..self.next_master_config(client, raft)
+        })
     }
 
-    fn start_successor(&mut self, index: usize, seat: MasterConfig, flags: &[String]) -> Result<()> {
-        let kit = NodeTemplate { program: &self.program, dir: self.dir.path(), settings: &self.settings };
-        let mut node = kit.master(&seat, self.settings.hosts.get(index));
+    fn start_successor(&mut self, index: usize, config: MasterConfig, flags: &[String]) -> Result<()> {
+        let template =
+            NodeTemplate { program: &self.program, dir: self.dir.path(), settings: &self.settings };
+        let mut node = template.master(&config, self.settings.hosts.get(index));
         // The environment belongs to the host, so the new master gets the same one.
         node.add_environment(self.masters[index].environment().iter().cloned());
-        flags.iter().for_each(|flag| node.add_flag(flag));
+        for flag in flags {
+            node.add_flag(flag);
+        }
         node.start()?;
+
         self.replaced.push(std::mem::replace(&mut self.masters[index], node));
-        self.seats[index] = seat;
+        self.master_configs[index] = config;
         Ok(())
     }
 
@@ -205,6 +221,7 @@ impl Cluster {
         // Ignore errors of single files: sandbox files can disappear during the copy.
         let is_copied = work_dir.join("meta/agent.log").is_file();
         ensure!(is_copied, "cannot copy the work directory: {}", String::from_utf8_lossy(&errors).trim());
+
         let mut copy = self.spare_agent(index, name)?;
         copy.start()?;
         Ok(copy)
@@ -218,9 +235,12 @@ impl Cluster {
             Some(host) => SocketAddr::from((host.address, SPARE_PORT)),
             None => free_addresses(1)?[0],
         };
-        let kit = NodeTemplate { program: &self.program, dir: self.dir.path(), settings: &self.settings };
-        Ok(kit.agent(
-            (name.to_owned(), &self.dir.path().join(name)),
+
+        let template =
+            NodeTemplate { program: &self.program, dir: self.dir.path(), settings: &self.settings };
+        Ok(template.agent(
+            name.to_owned(),
+            &self.dir.path().join(name),
             address,
             &self.addresses().join(","),
             host,
@@ -231,39 +251,40 @@ impl Cluster {
     /// id `first`. They run on `host`, or on loopback.
     pub fn spares(&self, first: usize, host: Option<Host>) -> Result<Spares> {
         let addresses = match &host {
-            Some(host) => usual_ports(1, std::slice::from_ref(host)),
+            Some(host) => default_addresses(1, std::slice::from_ref(host)),
             None => free_addresses(2)?,
         };
+
         let settings = self.settings.clone();
         let program = self.program.clone();
         let dir = self.dir().to_owned();
         Ok(Spares { settings, program, dir, host, client: addresses[0], raft: addresses[1], next: first })
     }
 
-    fn next_seat(&self, client: SocketAddr, raft: SocketAddr) -> MasterConfig {
-        let number = 1 + self.seats.iter().map(|seat| seat.number).max().unwrap_or_default();
+    fn next_master_config(&self, client: SocketAddr, raft: SocketAddr) -> MasterConfig {
+        let number = 1 + self.master_configs.iter().map(|config| config.number).max().unwrap_or_default();
         let data_dir = self.dir.path().join(master_name(number));
         MasterConfig { number, client, raft, host_name: None, data_dir }
     }
 
     /// Returns a master in the format of the operators' commands: `number=host:raftport/clientport`.
     pub fn member(&self, index: usize) -> String {
-        self.seats[index].member()
+        self.master_configs[index].member()
     }
 
     /// Returns the node id of a master.
     pub fn node_id(&self, index: usize) -> usize {
-        self.seats[index].number
+        self.master_configs[index].number
     }
 
     /// Returns the data directory of a master.
     pub fn data_dir(&self, index: usize) -> PathBuf {
-        self.seats[index].data_dir.clone()
+        self.master_configs[index].data_dir.clone()
     }
 
     /// Returns the size of a master's data directory, in bytes.
     pub fn data_bytes(&self, index: usize) -> std::io::Result<u64> {
-        bytes_below(&self.seats[index].data_dir)
+        bytes_below(&self.master_configs[index].data_dir)
     }
 
     fn prepare(masters: usize, agents: usize, settings: &Settings) -> Result<Self> {
@@ -272,14 +293,16 @@ impl Cluster {
             .prefix("mesarch-test-")
             .tempdir()
             .context("cannot create a directory")?;
+
         let hosts = &settings.hosts;
         let addresses = match hosts.len() {
             0 => free_addresses(masters * 2 + agents)?,
-            count if count == masters + agents => usual_ports(masters, hosts),
+            count if count == masters + agents => default_addresses(masters, hosts),
             count => bail!("{count} hosts for {masters} masters and {agents} agents"),
         };
         let (of_masters, of_agents) = addresses.split_at(masters * 2);
-        let seats: Vec<MasterConfig> = of_masters
+
+        let master_configs: Vec<MasterConfig> = of_masters
             .chunks(2)
             .zip(1..)
             .map(|(pair, number)| {
@@ -289,26 +312,34 @@ impl Cluster {
                 MasterConfig { number, client: pair[0], raft: pair[1], host_name, data_dir }
             })
             .collect();
-        let members = seats.iter().map(MasterConfig::member).collect::<Vec<_>>().join(",");
-        let kit = NodeTemplate { program: &program, dir: dir.path(), settings };
-        let mut masters: Vec<Node> =
-            seats.iter().enumerate().map(|(index, seat)| kit.master(seat, hosts.get(index))).collect();
-        for master in masters.iter_mut().filter(|_| !settings.secure) {
-            master.add_flag(&format!("--initial-masters={members}"));
+
+        let members = master_configs.iter().map(MasterConfig::member).collect::<Vec<_>>().join(",");
+        let template = NodeTemplate { program: &program, dir: dir.path(), settings };
+        let mut masters: Vec<Node> = master_configs
+            .iter()
+            .enumerate()
+            .map(|(index, config)| template.master(config, hosts.get(index)))
+            .collect();
+        if !settings.secure {
+            for master in &mut masters {
+                master.add_flag(&format!("--initial-masters={members}"));
+            }
         }
+
         let clients = addresses_of(&masters).join(",");
         let agents = of_agents.iter().zip(1..).map(|(address, number)| {
             let name = format!("agent-{number}");
             let work_dir = work_dir(dir.path(), settings, number - 1);
-            kit.agent((name, &work_dir), *address, &clients, hosts.get(seats.len() + number - 1))
+            template.agent(name, &work_dir, *address, &clients, hosts.get(master_configs.len() + number - 1))
         });
         let agents = agents.collect();
+
         let settings = settings.clone();
         Ok(Self {
             masters,
             agents,
             replaced: Vec::new(),
-            seats,
+            master_configs,
             settings,
             access: Access::default(),
             dir,
@@ -392,10 +423,10 @@ impl Cluster {
 
     /// Waits until the number of active agents equals the number of running agent processes.
     pub async fn wait_until_ready(&mut self) -> Result<()> {
-        let expect = self.agents.iter().filter(|agent| agent.pid().is_some()).count();
-        wait_for(&format!("a leader and {expect} active agents"), async || {
+        let expected = self.agents.iter().filter(|agent| agent.pid().is_some()).count();
+        wait_for(&format!("a leader and {expected} active agents"), async || {
             let state = self.operator().state().await.ok()?;
-            (readiness::active_agents(&state) == expect).then_some(())
+            if readiness::active_agents(&state) == expected { Some(()) } else { None }
         })
         .await
     }
@@ -431,10 +462,13 @@ impl Drop for Cluster {
                 eprintln!("--- {} ({}):\n{}", node.name, node.address, node.log_tail());
             }
         }
+
         self.agents.clear();
         self.masters.clear();
         self.replaced.clear();
-        self.sandbox_roots().for_each(orphans::kill_orphans);
+        for root in self.sandbox_roots() {
+            orphans::kill_orphans(root);
+        }
     }
 }
 
@@ -475,12 +509,15 @@ impl Spares {
         let number = self.next;
         self.next += 1;
         let data_dir = self.dir.join(master_name(number));
-        let seat = MasterConfig { number, client: self.client, raft: self.raft, host_name: None, data_dir };
-        let kit = NodeTemplate { program: &self.program, dir: &self.dir, settings: &self.settings };
-        let mut node = kit.master(&seat, self.host.as_ref());
-        flags.iter().for_each(|flag| node.add_flag(flag));
+        let config = MasterConfig { number, client: self.client, raft: self.raft, host_name: None, data_dir };
+
+        let template = NodeTemplate { program: &self.program, dir: &self.dir, settings: &self.settings };
+        let mut node = template.master(&config, self.host.as_ref());
+        for flag in flags {
+            node.add_flag(flag);
+        }
         node.start()?;
-        Ok(SpareMaster { node, number, member: seat.member(), data_dir: seat.data_dir })
+        Ok(SpareMaster { node, number, member: config.member(), data_dir: config.data_dir })
     }
 }
 
@@ -490,8 +527,8 @@ fn bytes_below(folder: &Path) -> std::io::Result<u64> {
     for entry in std::fs::read_dir(folder)? {
         let entry = entry?;
         sum += match entry.metadata() {
-            Ok(about) if about.is_dir() => bytes_below(&entry.path())?,
-            Ok(about) => about.len(),
+            Ok(metadata) if metadata.is_dir() => bytes_below(&entry.path())?,
+            Ok(metadata) => metadata.len(),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => 0,
             Err(error) => return Err(error),
         };
@@ -500,7 +537,7 @@ fn bytes_below(folder: &Path) -> std::io::Result<u64> {
 }
 
 /// Returns the default addresses: two for each master, one for each agent.
-fn usual_ports(masters: usize, hosts: &[Host]) -> Vec<SocketAddr> {
+fn default_addresses(masters: usize, hosts: &[Host]) -> Vec<SocketAddr> {
     let (of_masters, of_agents) = hosts.split_at(masters);
     let masters = of_masters.iter().flat_map(|host| [(host.address, 5050), (host.address, 5052)]);
     masters.chain(of_agents.iter().map(|host| (host.address, 5051))).map(SocketAddr::from).collect()
@@ -529,24 +566,25 @@ struct NodeTemplate<'a> {
 
 impl NodeTemplate<'_> {
     /// Creates a master without starting it. It waits until it is added to a cluster.
-    fn master(&self, seat: &MasterConfig, host: Option<&Host>) -> Node {
+    fn master(&self, config: &MasterConfig, host: Option<&Host>) -> Node {
         let mut arguments = vec![
             "master".to_owned(),
-            format!("--node-id={}", seat.number),
-            format!("--listen={}", seat.client),
-            format!("--raft-listen={}", seat.raft),
-            format!("--data-dir={}", seat.data_dir.display()),
+            format!("--node-id={}", config.number),
+            format!("--listen={}", config.client),
+            format!("--raft-listen={}", config.raft),
+            format!("--data-dir={}", config.data_dir.display()),
             "--cluster=test".to_owned(),
         ];
         arguments.extend(self.settings.master_flags.iter().cloned());
-        let mut node = self.node(master_name(seat.number), seat.client, arguments, host);
+
+        let mut node = self.node(master_name(config.number), config.client, arguments, host);
         // The wait would delay every test.
         node.add_environment([("MESARCH_MASTER_BOOTSTRAP_WAIT".to_owned(), "0s".to_owned())]);
         let timers = self.settings.timers.environment().iter();
         node.add_environment(timers.map(|(name, value)| ((*name).to_owned(), (*value).to_owned())));
-        if let Some(name) = &seat.host_name {
+        if let Some(name) = &config.host_name {
             node.add_flag(&format!("--advertise={name}"));
-            node.advertised = format!("{name}:{}", seat.client.port());
+            node.advertised = format!("{name}:{}", config.client.port());
         }
         node
     }
@@ -555,7 +593,8 @@ impl NodeTemplate<'_> {
     /// masters.
     fn agent(
         &self,
-        (name, work_dir): (String, &Path),
+        name: String,
+        work_dir: &Path,
         address: SocketAddr,
         masters: &str,
         host: Option<&Host>,
@@ -569,8 +608,11 @@ impl NodeTemplate<'_> {
         // Without a free port, the forwarder reports that the default one is in use.
         arguments.extend(free_address().map(|free| format!("--forwarder-port={}", free.port())));
         // Tests must not change the network of their machine.
-        arguments.extend(host.is_none().then(|| "--no-packet-rules".to_owned()));
+        if host.is_none() {
+            arguments.push("--no-packet-rules".to_owned());
+        }
         arguments.extend(self.settings.agent_flags.iter().cloned());
+
         let mut node = self.node(name, address, arguments, host);
         // Tests read the sandboxes of ended tasks, also on a machine with little free disk space. A test's flag overrides this.
         node.add_environment([("MESARCH_AGENT_GC_DISK_HEADROOM".to_owned(), "0".to_owned())]);
@@ -584,16 +626,18 @@ impl NodeTemplate<'_> {
         mut arguments: Vec<String>,
         host: Option<&Host>,
     ) -> Node {
-        let flags = self.settings.node_flags.iter().filter(|(of, _)| *of == name);
+        let flags = self.settings.node_flags.iter().filter(|(node_name, _)| *node_name == name);
         arguments.extend(flags.map(|(_, flag)| flag.clone()));
-        let environment = self.settings.node_environment.iter().filter(|(of, _)| *of == name);
+        let environment = self.settings.node_environment.iter().filter(|(node_name, _)| *node_name == name);
         let environment: Vec<_> = environment.map(|(_, variable)| variable.clone()).collect();
+
         let log = self.settings.log_dir.as_deref().unwrap_or(self.dir).join(format!("{name}.log"));
         let mut node = Node::new(name, address, self.program.to_owned(), arguments, log);
         node.add_environment(environment);
-        node.add_environment(
-            (!self.settings.secure).then(|| ("MESARCH_INSECURE".to_owned(), "true".to_owned())),
-        );
+        if !self.settings.secure {
+            node.add_environment([("MESARCH_INSECURE".to_owned(), "true".to_owned())]);
+        }
+
         match host {
             Some(host) => node.inside(host.enter.clone()),
             None => node,

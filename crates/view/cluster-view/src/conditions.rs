@@ -28,7 +28,7 @@ impl View {
             )
         };
         let in_service = self.agents.iter().filter(is_in_service);
-        let rows = Vec::from_iter(in_service.filter(|row| self.conditions_of(row).contains(condition)));
+        let rows: Vec<_> = in_service.filter(|row| self.conditions_of(row).contains(condition)).collect();
         if rows.is_empty() {
             return None;
         }

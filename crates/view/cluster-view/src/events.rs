@@ -52,7 +52,7 @@ fn of_election(start: &TermStart) -> Option<Event> {
 
 fn condition_names(conditions: AgentConditions) -> String {
     let present = AgentCondition::ALL.into_iter().filter(|condition| conditions.contains(*condition));
-    let names = Vec::from_iter(present.map(AgentCondition::name));
+    let names: Vec<_> = present.map(AgentCondition::name).collect();
     if names.is_empty() { "none".to_owned() } else { names.join(", ") }
 }
 

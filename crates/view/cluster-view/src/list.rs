@@ -33,7 +33,7 @@ fn states<S: FromStr + VariantArray + ToString + PartialEq>(
     let mut states = Vec::new();
     for name in &request.states {
         let state = name.to_lowercase().trim_start_matches("task_").parse().map_err(|_| {
-            let known = Vec::from_iter(S::VARIANTS.iter().map(S::to_string)).join(", ");
+            let known = S::VARIANTS.iter().map(S::to_string).collect::<Vec<_>>().join(", ");
             QueryError::Invalid(format!("state: {:?} is not one of {known}", shortened(name)))
         })?;
         if !states.contains(&state) {

@@ -371,7 +371,8 @@ impl View {
                 objects.total = objects.stacks.len() as u64;
             }
             Kind::Role => {
-                objects.roles = newest(Vec::from_iter(self.role_messages().remove(name)), &mut objects.total)
+                let roles: Vec<_> = self.role_messages().remove(name).into_iter().collect();
+                objects.roles = newest(roles, &mut objects.total);
             }
             Kind::Unspecified | Kind::Master | Kind::Offer => return Err(unnamed_kind()),
         }
@@ -411,7 +412,7 @@ impl View {
         let hashes: HashSet<u32, FixedState> = rows.iter().map(|row| row.id_hash).collect();
         let ids = self.tasks.iter().filter(|row| hashes.contains(&row.id_hash)).map(TaskRow::id);
         let names = self.tasks.iter().filter(|row| hashes.contains(&row.name_hash)).map(TaskRow::name);
-        unique_prefixes(&Vec::from_iter(rows.iter().map(|row| row.id())), ids.chain(names))
+        unique_prefixes(&rows.iter().map(|row| row.id()).collect::<Vec<_>>(), ids.chain(names))
     }
 }
 

@@ -24,7 +24,9 @@ pub(crate) fn task_state(state: TaskState) -> cluster::task::State {
 /// Sums the scalar resources by name. Omits revocable ones, because they are a second use of other resources.
 fn amounts<'a>(resources: impl IntoIterator<Item = &'a Resource>) -> BTreeMap<String, f64> {
     let mut sums = BTreeMap::new();
-    resources.into_iter().for_each(|resource| add(&mut sums, resource));
+    for resource in resources {
+        add(&mut sums, resource);
+    }
     sums
 }
 
@@ -218,10 +220,12 @@ impl View {
             (message.guarantee, message.limit) = (quantities(quota.guarantees()), quantities(quota.limits()));
         }
         let mut others: Vec<Role> = self.state.weights().map(|(role, _)| role.clone()).collect();
-        others.extend(Vec::from_iter(
-            roles.keys().chain(&others).flat_map(|role| role.ancestors().map(Role::from)),
-        ));
-        others.into_iter().for_each(|role| _ = roles.entry(role).or_default());
+        let ancestors: Vec<_> =
+            roles.keys().chain(&others).flat_map(|role| role.ancestors().map(Role::from)).collect();
+        others.extend(ancestors);
+        for role in others {
+            roles.entry(role).or_default();
+        }
         let complete = |(role, message): (Role, cluster::Role)| {
             let weight = self.state.weight(&role).thousandths() as f64 / 1000.0;
             let consumed = quantities(&self.consumption(&role));

@@ -21,8 +21,10 @@ use crate::{
 const IDS_MAX: usize = 100;
 /// Maximum number of problems with one code.
 pub(crate) const SAME_CODE_MAX: usize = 20;
-/// Elections are frequent if this many terms began within the time, and the last of them is younger than half of it.
-const FREQUENT_ELECTIONS: (usize, u64) = (3, 30_000);
+/// Number of terms within [`ELECTION_WINDOW_MS`] from which elections count as frequent.
+const FREQUENT_ELECTIONS_MIN: usize = 3;
+/// Time in which elections are counted. The problem ends after half of this time without an election.
+const ELECTION_WINDOW_MS: u64 = 30_000;
 /// Time for which a drain without live tasks may wait for frameworks, in milliseconds.
 const DRAIN_WAIT_MS: u64 = 10_000;
 /// Number of minutes in which failures count as recent.
@@ -31,6 +33,9 @@ const RECENT_MINUTES: usize = 10;
 const FAILURES_TOLERATED: usize = 5;
 /// Number of failures in a row from which an agent is suspected.
 const FAILURES_IN_A_ROW: usize = 3;
+
+/// Positions of agents with running or finished tasks, by framework and [`View::template_of`].
+type Successes<'a> = BTreeMap<(usize, Option<(&'a str, Fingerprint)>), BTreeSet<Option<usize>>>;
 
 pub(crate) fn problem(
     code: Code,
@@ -55,6 +60,7 @@ pub(crate) fn problem(
     Problem { code: code.into(), is_critical, cause, consequence, remedy, ..Problem::default() }
 }
 
+/// Adds the affected objects and the start time to a problem.
 pub(crate) fn about(
     problem: Problem,
     kind: Kind,
@@ -68,35 +74,43 @@ pub(crate) fn about(
 impl View {
     /// Returns all problems, the most urgent one first.
     pub fn problems(&self, health: &Health) -> Vec<Problem> {
-        let mut problems = Vec::from_iter(leadership(health));
+        let mut problems: Vec<Problem> = Vec::new();
+        problems.extend(leadership(health));
         problems.extend(health.members.iter().filter_map(|member| of_master(health, member)));
         let paths = health.blocked_paths.iter().filter_map(|path| of_blocked_path(health, path));
         problems.extend(paths.take(SAME_CODE_MAX));
+
         problems.extend(self.frequent_elections(health.now_ms));
         problems.extend(held_removals(health));
         problems.extend(self.forwarder_problems(&health.forwarders));
         problems.extend(self.problems_of_rows.get_or_init(|| self.of_rows()).iter().cloned());
+
         for code in [Code::FrameworkDisconnected, Code::FrameworkHoarding, Code::FrameworkStarving] {
             let rows = self.frameworks.iter().filter(|row| row.problem(health) == Some(code));
             problems.extend(rows.take(SAME_CODE_MAX).map(|row| self.of_framework(row, code, health)));
         }
+
         point_to_path_to_leader(health, &mut problems);
         problems.sort_by_key(|problem| problem.code);
         problems
     }
 
     fn frequent_elections(&self, now_ms: u64) -> Option<Problem> {
-        let (terms_min, within_ms) = FREQUENT_ELECTIONS;
         let starts = self.state.term_starts();
-        let last = starts.last().filter(|last| last.at.0 + within_ms / 2 > now_ms)?;
-        let recent: Vec<_> = starts.iter().filter(|start| start.at.0 + within_ms > last.at.0).collect();
+        let last = starts.last().filter(|last| last.at.0 + ELECTION_WINDOW_MS / 2 > now_ms)?;
+        let recent: Vec<_> =
+            starts.iter().filter(|start| start.at.0 + ELECTION_WINDOW_MS > last.at.0).collect();
+        if recent.len() < FREQUENT_ELECTIONS_MIN {
+            return None;
+        }
+
         let found = problem(
             Code::FrequentElections,
-            format!("A leader was elected {} times within {}", recent.len(), duration(within_ms)),
+            format!("A leader was elected {} times within {}", recent.len(), duration(ELECTION_WINDOW_MS)),
             "Agents and frameworks must connect again each time",
             "`mesarch events elected` has the cause of each election",
         );
-        (recent.len() >= terms_min).then(|| about(found, Kind::Master, [""; 0], Some(recent[0].at)))
+        Some(about(found, Kind::Master, [""; 0], Some(recent[0].at)))
     }
 
     fn of_rows(&self) -> Vec<Problem> {
@@ -128,21 +142,23 @@ impl View {
                 format!("{} are {state}{}: {names}", counted(rows.len(), "agent"), common_location(&rows))
             }
         };
+
         let mut affected = match rows.iter().map(|row| row.tasks).sum() {
             0 if self.is_restricted => "No task that you may see is affected".to_owned(),
             0 => "No task is affected".to_owned(),
             tasks => format!("{} may still run there", counted(tasks, "task")),
         };
-        let mut check =
+        let mut remedy =
             "Check the machine and its agent. `mesarch gone` removes a machine that never returns".to_owned();
         let volumes = first_few(rows.iter().flat_map(|row| self.volumes_on(&row.agent.id)));
         if !volumes.is_empty() {
             affected += &format!(". The data of {volumes} is there, and its users start nowhere else");
-            check += ". Then copy its volumes from a backup to another agent, and run `mesarch stack volume assign`";
+            remedy += ". Then copy its volumes from a backup to another agent, and run `mesarch stack volume assign`";
         }
+
         let mut found = match state {
-            AgentState::Unreachable => problem(Code::AgentsUnreachable, cause, affected, check),
-            AgentState::Disconnected => problem(Code::AgentsDisconnected, cause, affected, check),
+            AgentState::Unreachable => problem(Code::AgentsUnreachable, cause, affected, remedy),
+            AgentState::Disconnected => problem(Code::AgentsDisconnected, cause, affected, remedy),
             AgentState::Unresponsive => problem(
                 Code::AgentsUnresponsive,
                 cause,
@@ -163,12 +179,14 @@ impl View {
                 "Free the disk of the work directory. The log of the agent has the figures",
             ),
         };
+
         let missing = self.agents.iter().filter(|row| is_missing(row.state)).count();
         if is_missing(state) && missing > 1 && 2 * missing > self.agents.len() {
             found
                 .remedy
                 .insert_str(0, "Most agents are missing, so check the network of the masters first. ");
         }
+
         let since = rows.iter().filter_map(|row| row.since).max();
         Some(about(found, Kind::Agent, rows.iter().map(|row| &row.agent.id), since))
     }
@@ -178,63 +196,57 @@ impl View {
     /// A program that fails everywhere says nothing about its agent. The executors of different programs must therefore have failed
     /// to start, or the framework must have success on another agent. In a stack, only an instance with the same template counts as that success.
     fn failing_agents(&self) -> impl Iterator<Item = Problem> {
-        let has_run =
-            |row: &TaskRow| row.task.statuses.iter().any(|status| status.state == TaskState::Running);
-        let is_good = |row: &TaskRow| matches!(row.state, TaskState::Running | TaskState::Finished);
         let is_suspect =
             |agent: &&AgentRow| agent.state == AgentState::Active && agent.failures >= FAILURES_IN_A_ROW;
         let suspects: Vec<_> = self.agents.iter().filter(is_suspect).collect();
-        // Two agents are enough to know that a framework has success on another one.
-        let mut successes = BTreeMap::<_, BTreeSet<Option<usize>>>::new();
-        for row in self.tasks.iter().filter(|row| !suspects.is_empty() && is_good(row)) {
+        let successes = if suspects.is_empty() { Successes::new() } else { self.successes() };
+        suspects.into_iter().filter_map(move |agent| self.failing_agent(agent, &successes))
+    }
+
+    fn successes(&self) -> Successes<'_> {
+        let mut successes = Successes::new();
+        for row in self.tasks.iter().filter(|row| is_successful(row)) {
             let agents = successes.entry((row.framework, self.template_of(row))).or_default();
+            // Two agents are enough to know that a framework has success on another one.
             if agents.len() < 2 {
                 agents.insert(row.agent);
             }
         }
-        suspects.into_iter().filter_map(move |agent| {
-            // Tasks that a crash of the machine has ended say nothing about the next ones.
-            let is_recent = |row: &TaskRow| !has_run(row) || row.started() >= agent.agent.reregistered;
-            let has_failed = |row: &TaskRow| row.failed_since(self.hour_ago()).is_some() && is_recent(row);
-            let mut newest: Vec<_> =
-                self.tasks_on(agent).filter(|row| is_good(row) || has_failed(row)).collect();
-            newest.sort_by_key(|row| Reverse(row.launch));
-            let failed: Vec<_> = newest.into_iter().take_while(|row| has_failed(row)).collect();
-            let last = failed.first()?;
-            let could_not_start = |row: &TaskRow| match row
-                .task
-                .statuses
-                .last()
-                .and_then(|status| Some((status.reason?, status.source)))
-            {
-                // An executor reports this for a wrong program, image or URL, which is usually the user's mistake.
-                Some((Reason::ContainerLaunchFailed, source)) => source != Source::Executor,
-                Some((Reason::ExecutorTerminated | Reason::ExecutorRegistrationTimeout, _)) => {
-                    row.task.spec.executor.is_none() && !has_run(row)
-                }
-                _ => false,
-            };
-            let not_started = failed.iter().filter(|row| could_not_start(row));
-            let programs = not_started.map(|row| match self.template_of(row) {
-                Some((service, _)) => (Some(row.framework), service),
-                None => (None, row.name()),
-            });
-            let are_different = BTreeSet::from_iter(programs).len() > 1;
-            let blames_agent = |row: &&&TaskRow| {
-                let elsewhere = successes.get(&(row.framework, self.template_of(row))).into_iter().flatten();
-                are_different && could_not_start(row)
-                    || elsewhere.into_iter().any(|other| *other != row.agent)
-            };
-            let found = problem(
-                Code::AgentFailing,
-                format!("The last {} on {} failed", counted(failed.len(), "task"), self.agent_label(agent)),
-                shortened(&reports::last_message(&last.task)),
-                self.failing_agent_remedy(agent),
-            );
-            (failed.iter().filter(blames_agent).count() >= FAILURES_IN_A_ROW).then(|| {
-                about(found, Kind::Agent, [&agent.agent.id], failed.last().and_then(|row| row.ended()))
-            })
-        })
+        successes
+    }
+
+    fn failing_agent(&self, agent: &AgentRow, successes: &Successes<'_>) -> Option<Problem> {
+        // Tasks that a crash of the machine has ended say nothing about the next ones.
+        let is_recent = |row: &TaskRow| !has_run(row) || row.started() >= agent.agent.reregistered;
+        let has_failed = |row: &TaskRow| row.failed_since(self.hour_ago()).is_some() && is_recent(row);
+        let mut newest: Vec<_> =
+            self.tasks_on(agent).filter(|row| is_successful(row) || has_failed(row)).collect();
+        newest.sort_by_key(|row| Reverse(row.launch));
+        let failed: Vec<_> = newest.into_iter().take_while(|row| has_failed(row)).collect();
+        let last = failed.first()?;
+
+        let not_started = failed.iter().filter(|row| could_not_start(row));
+        let programs = not_started.map(|row| match self.template_of(row) {
+            Some((service, _)) => (Some(row.framework), service),
+            None => (None, row.name()),
+        });
+        let are_different = programs.collect::<BTreeSet<_>>().len() > 1;
+        let caused_by_agent = failed.iter().filter(|row| {
+            let agents = successes.get(&(row.framework, self.template_of(row)));
+            let succeeds_elsewhere = agents.into_iter().flatten().any(|other| *other != row.agent);
+            (are_different && could_not_start(row)) || succeeds_elsewhere
+        });
+        if caused_by_agent.count() < FAILURES_IN_A_ROW {
+            return None;
+        }
+
+        let found = problem(
+            Code::AgentFailing,
+            format!("The last {} on {} failed", counted(failed.len(), "task"), self.agent_label(agent)),
+            shortened(&reports::last_message(&last.task)),
+            self.failing_agent_remedy(agent),
+        );
+        Some(about(found, Kind::Agent, [&agent.agent.id], failed.last().and_then(|row| row.ended())))
     }
 
     fn failing_agent_remedy(&self, agent: &AgentRow) -> String {
@@ -257,8 +269,12 @@ impl View {
         if row.state != AgentState::Draining || row.tasks > 0 || self.is_restricted {
             return None;
         }
+
         let since = self.tasks_on(row).filter_map(TaskRow::ended).chain(row.since).max();
-        since.filter(|since| since.0 + DRAIN_WAIT_MS < self.built.0)?;
+        if since?.0 + DRAIN_WAIT_MS >= self.built.0 {
+            return None;
+        }
+
         let of_operations = row.agent.operations.iter().map(|(id, _)| id);
         let owners: BTreeSet<_> = row.agent.tasks.iter().map(|(id, _)| id).chain(of_operations).collect();
         let owners = owners.iter().filter_map(|id| Some(self.framework_label(self.framework(id.as_str())?)));
@@ -281,6 +297,7 @@ impl View {
         if recent <= FAILURES_TOLERATED.max(3 * usual) {
             return None;
         }
+
         let recently = self.built.0.saturating_sub(RECENT_MINUTES as u64 * MINUTE_MS);
         let (framework, reason, tasks) = self.failure_reasons(recently).into_iter().next()?;
         let usually =
@@ -288,6 +305,7 @@ impl View {
         let owner = &self.frameworks[framework];
         let kind = if owner.framework.is_built_in() { "stack" } else { "framework" };
         let part = percent(share(tasks as f64, recent as f64));
+
         let found = problem(
             Code::TasksFailing,
             format!("{} failed in {RECENT_MINUTES} minutes{usually}", counted(recent, "task")),
@@ -340,6 +358,7 @@ impl View {
             Some(..MINUTE_MS) => "soon".to_owned(),
             Some(left) => format!("in about {}", duration(left.max(2 * MINUTE_MS))),
         };
+
         match row.live_tasks {
             0 => format!("It will be removed {when} unless it reconnects"),
             tasks => format!("Its {} will be killed {when} unless it reconnects", counted(tasks, "task")),
@@ -353,21 +372,41 @@ impl FrameworkRow {
         let id = self.framework.id.as_str();
         let allocation = &health.allocation;
         let is_idle = self.live_tasks == 0 && self.framework.offers.is_empty() && !self.has_filters;
-        let starves = || {
-            allocation
-                .starving
-                .range((id.to_owned(), String::new())..)
-                .next()
-                .is_some_and(|(first, _)| first == id)
-        };
+
         match self.state {
             // The slots of a stack say what it lacks.
             _ if self.framework.is_built_in() => None,
             FrameworkState::Disconnected => Some(Code::FrameworkDisconnected),
             FrameworkState::Active if allocation.hoarding.contains(id) => Some(Code::FrameworkHoarding),
-            FrameworkState::Active if is_idle && starves() => Some(Code::FrameworkStarving),
+            FrameworkState::Active if is_idle && is_starving(health, id) => Some(Code::FrameworkStarving),
             _ => None,
         }
+    }
+}
+
+fn is_starving(health: &Health, framework: &str) -> bool {
+    let first = health.allocation.starving.range((framework.to_owned(), String::new())..).next();
+    first.is_some_and(|(id, _)| id == framework)
+}
+
+fn has_run(row: &TaskRow) -> bool {
+    row.task.statuses.iter().any(|status| status.state == TaskState::Running)
+}
+
+fn is_successful(row: &TaskRow) -> bool {
+    matches!(row.state, TaskState::Running | TaskState::Finished)
+}
+
+/// Returns true if the agent has failed to start the container or the built-in executor of a task.
+fn could_not_start(row: &TaskRow) -> bool {
+    let Some(status) = row.task.statuses.last() else { return false };
+    match status.reason {
+        // An executor reports this for a wrong program, image or URL, which is usually the user's mistake.
+        Some(Reason::ContainerLaunchFailed) => status.source != Source::Executor,
+        Some(Reason::ExecutorTerminated | Reason::ExecutorRegistrationTimeout) => {
+            row.task.spec.executor.is_none() && !has_run(row)
+        }
+        _ => false,
     }
 }
 
@@ -405,8 +444,12 @@ pub(crate) fn of_master(health: &Health, member: &Member) -> Option<Problem> {
         Some(0) => "If another master fails, the cluster accepts no changes".to_owned(),
         None => "It does not count for the quorum".to_owned(),
     };
+
     // A blocked path is a problem of its own, and explains why a master is silent or behind.
     let is_blocked = health.is_blocked(member);
+    let is_unhealthy = member.is_healthy == Some(false);
+    let is_stalled = vitals.stall_ms.is_some() && health.leader.is_some();
+
     let found = if vitals.is_misplaced {
         let cause = format!("{name} runs at another address than the one in the membership");
         let remedy =
@@ -422,7 +465,9 @@ pub(crate) fn of_master(health: &Health, member: &Member) -> Option<Problem> {
         let cause = format!("{name} needs {} for a write to its disk", precise_duration(ms));
         let remedy = "Check the disk, and stop other work on it";
         problem(Code::MasterSlow, cause, "Every change waits for the disks of a majority", remedy)
-    } else if let Some(ms) = vitals.stall_ms.filter(|_| state == master::State::Leader) {
+    } else if state == master::State::Leader
+        && let Some(ms) = vitals.stall_ms
+    {
         let cause = format!("{name} leads, and has committed nothing for {}", duration(ms));
         problem(
             Code::CommitsStalled,
@@ -438,17 +483,15 @@ pub(crate) fn of_master(health: &Health, member: &Member) -> Option<Problem> {
             "It cannot work as the leader",
             "Check the firewalls before its client port",
         )
-    } else if member.is_healthy == Some(false) && !is_blocked
-        || vitals.stall_ms.is_some() && health.leader.is_some()
-    {
+    } else if (is_unhealthy && !is_blocked) || is_stalled {
         let remedy = "`mesarch members list` shows whether it catches up";
         problem(Code::MasterBehind, format!("{name} is behind the leader"), consequence, remedy)
     } else {
         return None;
     };
-    let is_unhealthy = member.is_healthy == Some(false);
-    let is_critical = found.is_critical || is_unhealthy && member.is_voter;
-    let since = member.health_changed_ms.filter(|_| is_unhealthy).map(WallMillis);
+
+    let is_critical = found.is_critical || (is_unhealthy && member.is_voter);
+    let since = if is_unhealthy { member.health_changed_ms.map(WallMillis) } else { None };
     Some(about(Problem { is_critical, ..found }, Kind::Master, [member.node], since))
 }
 
@@ -460,6 +503,7 @@ fn of_blocked_path(health: &Health, path: &BlockedPath) -> Option<Problem> {
         Some(0) => "If a master fails, the others may elect no leader".to_owned(),
         None => "Elections can fail".to_owned(),
     };
+
     let found = if path.loses_only_large_packets {
         let cause = format!("Large packets from master {from} do not reach master {to}");
         problem(
@@ -477,6 +521,7 @@ fn of_blocked_path(health: &Health, path: &BlockedPath) -> Option<Problem> {
             "Check the firewalls, routes and DNS names in this direction",
         )
     };
+
     let is_critical = health.failures_tolerated.unwrap_or(0) == 0;
     Some(about(Problem { is_critical, ..found }, Kind::Master, [path.from, path.to], None))
 }
@@ -489,8 +534,12 @@ fn is_missing(state: AgentState) -> bool {
 fn point_to_path_to_leader(health: &Health, problems: &mut [Problem]) {
     let Some(leader) = health.leader.and_then(|node| health.member(node)) else { return };
     let missing = leader.vitals.unwrap_or_default().missing_agents as usize;
+    if missing == 0 {
+        return;
+    }
+
     let absences = [Code::AgentsUnreachable, Code::AgentsDisconnected, Code::AgentsUnresponsive];
-    for problem in problems.iter_mut().filter(|problem| missing > 0 && absences.contains(&problem.code())) {
+    for problem in problems.iter_mut().filter(|problem| absences.contains(&problem.code())) {
         problem.remedy = format!(
             "{} {} another master, but not the leader, master {} ({}). Check the firewalls and routes to it",
             counted(missing, "agent"),
@@ -503,6 +552,10 @@ fn point_to_path_to_leader(health: &Health, problems: &mut [Problem]) {
 
 fn held_removals(health: &Health) -> Option<Problem> {
     let held = health.allocation.removals_held as usize;
+    if held == 0 {
+        return None;
+    }
+
     let found = problem(
         Code::RemovalsHeld,
         format!(
@@ -512,23 +565,33 @@ fn held_removals(health: &Health) -> Option<Problem> {
         "Their tasks seem to run, because too many agents are disconnected at once",
         "Check the network of the masters, or raise --agent-removal-limit-percent",
     );
-    (held > 0).then(|| about(found, Kind::Agent, [""; 0], None))
+    Some(about(found, Kind::Agent, [""; 0], None))
 }
 
 /// Names the zone and the racks of agents, if they have one zone and at most two racks.
 fn common_location(rows: &[&AgentRow]) -> String {
-    let rack = |row: &&AgentRow| {
-        let attribute = row.agent.spec.attributes.iter().find(|attribute| &*attribute.name == "rack")?;
-        Some(shortened(&attribute.value.to_string()))
-    };
+    let mut parts: Vec<String> = Vec::new();
+
     let zones: BTreeSet<&str> = rows.iter().map(|row| &*row.zone).collect();
-    let zone = zones.first().filter(|zone| zones.len() == 1 && !zone.is_empty()).map(|zone| shortened(zone));
-    let racks = rows.iter().map(rack).collect::<Option<BTreeSet<_>>>().filter(|racks| racks.len() <= 2);
-    let racks = racks.map(|racks| {
-        format!("{} {}", agreeing(racks.len(), "rack", "racks"), Vec::from_iter(racks).join(" and "))
-    });
-    match Vec::from_iter(zone.into_iter().chain(racks)).join(", ") {
-        location if location.is_empty() => location,
-        location => format!(", all in {location}"),
+    if zones.len() == 1
+        && let Some(zone) = zones.first()
+        && !zone.is_empty()
+    {
+        parts.push(shortened(zone));
     }
+
+    let racks: Option<BTreeSet<_>> = rows.iter().copied().map(rack).collect();
+    if let Some(racks) = racks
+        && racks.len() <= 2
+    {
+        let names: Vec<_> = racks.into_iter().collect();
+        parts.push(format!("{} {}", agreeing(names.len(), "rack", "racks"), names.join(" and ")));
+    }
+
+    if parts.is_empty() { String::new() } else { format!(", all in {}", parts.join(", ")) }
+}
+
+fn rack(row: &AgentRow) -> Option<String> {
+    let attribute = row.agent.spec.attributes.iter().find(|attribute| &*attribute.name == "rack")?;
+    Some(shortened(&attribute.value.to_string()))
 }

@@ -199,14 +199,17 @@ impl TaskRow {
 
     /// The time of the last status of an ended task.
     pub fn ended(&self) -> Option<WallMillis> {
-        self.times.filter(|_| self.state.is_terminal()).map(|(_, last)| last)
+        if self.state.is_terminal() { self.times.map(|(_, last)| last) } else { None }
     }
 
     /// Returns the time of the failure, if the task has ended since `since`, and neither by success nor on request.
     pub fn failed_since(&self, since: u64) -> Option<WallMillis> {
         use TaskState::{Dropped, Error, Failed, Gone, Lost};
-        self.ended()
-            .filter(|ended| matches!(self.state, Failed | Error | Lost | Dropped | Gone) && ended.0 >= since)
+
+        if !matches!(self.state, Failed | Error | Lost | Dropped | Gone) {
+            return None;
+        }
+        self.ended().filter(|ended| ended.0 >= since)
     }
 }
 
@@ -254,11 +257,10 @@ pub(crate) fn has_stack_principal(framework: &Framework) -> bool {
 
 /// The beginning of the random id of a stack's framework. If two are equal, only the first framework uses it.
 fn short_stack_id(framework: &Framework) -> Option<&str> {
-    framework
-        .id
-        .as_str()
-        .get(..SHORT_STACK_ID_BYTES)
-        .filter(|id| has_stack_principal(framework) && is_short_stack_id(id))
+    if !has_stack_principal(framework) {
+        return None;
+    }
+    framework.id.as_str().get(..SHORT_STACK_ID_BYTES).filter(|id| is_short_stack_id(id))
 }
 
 /// Returns the id that a name in a path stands for. The result does not depend on the ids that frameworks choose, so that no
@@ -298,10 +300,12 @@ impl View {
         earlier: Option<&Self>,
     ) -> Self {
         let is_restricted = !Viewer(permissions).sees_all();
-        let state = match is_restricted {
-            true => Viewer(permissions).restrict(&published.state),
-            false => published.state.clone(),
+        let state = if is_restricted {
+            Viewer(permissions).restrict(&published.state)
+        } else {
+            published.state.clone()
         };
+
         let mut view = Self {
             prefix: id_prefix(&state),
             state: state.clone(),
@@ -325,6 +329,7 @@ impl View {
             volumes_by_agent: OnceLock::new(),
             consumption: OnceLock::new(),
         };
+
         view.add_frameworks(&state);
         view.add_agents(&state, &published.state, agent_health);
         let earlier = earlier.map_or_else(EarlierRows::default, |earlier| EarlierRows {
@@ -335,25 +340,27 @@ impl View {
                 .map(|row| view.agent_positions.get(&row.agent.id).copied())
                 .collect(),
         });
-        (0..view.frameworks.len()).for_each(|position| view.add_tasks(&state, position, &earlier));
+
+        for position in 0..view.frameworks.len() {
+            view.add_tasks(&state, position, &earlier);
+        }
         view
     }
 
     fn add_frameworks(&mut self, state: &State) {
         let filtering: HashSet<_> = state.filters().map(|filter| filter.framework).collect();
         let present = state.frameworks().map(|framework| (Arc::new(framework.clone()), None));
-        let removed =
-            state.removed_frameworks().filter_map(|(_, it)| Some((it.record.clone()?, Some(it.wall))));
+        let removed = state
+            .removed_frameworks()
+            .filter_map(|(_, removed)| Some((removed.record.clone()?, Some(removed.wall))));
+
         let mut stack_ids = HashSet::new();
         for (framework, removed) in present.chain(removed) {
             self.framework_positions.insert(framework.id.clone(), self.frameworks.len());
             let has_filters = filtering.contains(&framework.id);
-            let usage = Usage::default();
-            let tasks = 0..0;
-            let live_tasks = 0;
-            let failures = 0;
             let name = Some(&*framework.spec.name).filter(|name| !name.trim().is_empty());
             let id = framework.id.as_str();
+
             let (state, since) = match (removed, &framework.connection) {
                 (Some(at), _) => (FrameworkState::Removed, Some(at)),
                 (_, Connection::Disconnected { at, .. }) => {
@@ -361,19 +368,26 @@ impl View {
                 }
                 _ => (FrameworkState::Active, None),
             };
+
             let needs_mark = is_short_id(id) || is_short_stack_id(id) || id.starts_with(WHOLE_ID_MARK);
-            let of_stack =
-                short_stack_id(&framework).map(str::to_owned).filter(|id| stack_ids.insert(id.clone()));
+            let mut short_id = if needs_mark { Some(format!("{WHOLE_ID_MARK}{id}")) } else { None };
+            if let Some(stack_id) = short_stack_id(&framework) {
+                let is_first_use = stack_ids.insert(stack_id.to_owned());
+                if is_first_use {
+                    short_id = Some(stack_id.to_owned());
+                }
+            }
+
             self.frameworks.push(FrameworkRow {
-                short_id: of_stack.or_else(|| needs_mark.then(|| format!("{WHOLE_ID_MARK}{id}"))),
+                short_id,
                 name: shortened(name.unwrap_or(id)),
                 framework,
                 state,
                 since,
-                usage,
-                tasks,
-                live_tasks,
-                failures,
+                usage: Usage::default(),
+                tasks: 0..0,
+                live_tasks: 0,
+                failures: 0,
                 has_filters,
             });
         }
@@ -386,26 +400,29 @@ impl View {
             }
             Attachment::Attached { .. } | Attachment::Expected => (agent, None),
         });
-        let unreachable = state.unreachable_agents().map(|away| {
-            (
-                &away.agent,
-                Some((if away.has_left { AgentState::Down } else { AgentState::Unreachable }, away.wall)),
-            )
+        let unreachable = state.unreachable_agents().map(|record| {
+            let status = if record.has_left { AgentState::Down } else { AgentState::Unreachable };
+            (&record.agent, Some((status, record.wall)))
         });
+
         let agents: Vec<_> = present.chain(unreachable).collect();
         self.agents.reserve(agents.len());
         self.agent_positions.reserve(agents.len());
+
+        // An absent agent counts as replaced if a newer agent has registered with its address.
         let mut newest_at = HashMap::with_capacity_and_hasher(agents.len(), FixedState::default());
         for (agent, _) in &agents {
             let newest = newest_at.entry((&agent.spec.hostname, agent.spec.port)).or_insert(agent.registered);
             *newest = agent.registered.max(*newest);
         }
+
         for (agent, absence) in agents {
             let administration = agent.administration;
             let conditions = agent_health.conditions.get(agent.id.as_str()).copied().unwrap_or_default();
             let drain = agent.administration.drain;
             let has_successor = || newest_at[&(&agent.spec.hostname, agent.spec.port)] > agent.registered;
             let is_unresponsive = agent.silence.is_some();
+
             let (status, since) = match (absence, drain) {
                 (Some((_, at)), _) if state.is_down(&agent.spec.hostname) => (AgentState::Down, Some(at)),
                 (Some((_, at)), _) if has_successor() => (AgentState::Replaced, Some(at)),
@@ -420,9 +437,10 @@ impl View {
                 _ if conditions.contains(AgentCondition::WorkDiskFull) => (AgentState::Full, None),
                 _ => (AgentState::Active, None),
             };
-            let whole = self.shows_hidden_load().then(|| unrestricted.agent(&agent.id)).flatten();
+
+            let whole = if self.shows_hidden_load() { unrestricted.agent(&agent.id) } else { None };
             let whole = whole.map_or_else(|| agent.clone(), |whole| Arc::new(whole.clone()));
-            self.add_agent([agent, &whole], status, since, absence);
+            self.add_agent(agent, &whole, status, since, absence);
         }
     }
 
@@ -433,7 +451,8 @@ impl View {
 
     fn add_agent(
         &mut self,
-        [agent, whole]: [&Arc<Agent>; 2],
+        agent: &Arc<Agent>,
+        whole: &Arc<Agent>,
         state: AgentState,
         since: Option<WallMillis>,
         absence: Option<(AgentState, WallMillis)>,
@@ -441,8 +460,8 @@ impl View {
         let total = Amounts::of(&whole.total());
         let none = Amounts::default();
         let mut usage = Usage::default();
-        let used = whole.ledger.used().iter().map(|(holder, it)| (holder, Amounts::of(it), none));
-        let offered = whole.ledger.offered().iter().map(|(holder, it)| (holder, none, Amounts::of(it)));
+        let used = whole.ledger.used().iter().map(|(holder, held)| (holder, Amounts::of(held), none));
+        let offered = whole.ledger.offered().iter().map(|(holder, held)| (holder, none, Amounts::of(held)));
         for ((framework, role), used, offered) in used.chain(offered) {
             let held = Usage { used, offered };
             usage += held;
@@ -454,22 +473,21 @@ impl View {
                 self.frameworks[*position].usage += held;
             }
         }
+
         if !matches!(absence, Some((AgentState::Unreachable, _))) {
             self.total += total;
         }
+
         let zone = fields::AgentInfo(&agent.spec.info)
             .fault_domain()
             .map(|(region, zone)| shortened(&format!("{region}/{zone}")))
             .unwrap_or_default();
         let (_, load) = usage.used.largest_share(total, &[Kind::Cpus, Kind::Memory, Kind::Gpus]);
+
         *self.agent_counts.entry(state).or_default() += 1;
         self.agent_positions.insert(agent.id.clone(), self.agents.len());
-        let agent = agent.clone();
-        let tasks = 0;
-        let task_positions = Vec::new();
-        let failures = 0;
         self.agents.push(AgentRow {
-            agent,
+            agent: agent.clone(),
             whole: whole.clone(),
             state,
             since,
@@ -478,9 +496,9 @@ impl View {
             total,
             usage,
             load,
-            tasks,
-            task_positions,
-            failures,
+            tasks: 0,
+            task_positions: Vec::new(),
+            failures: 0,
         });
     }
 
@@ -490,6 +508,7 @@ impl View {
             let agent = row.agent.map_or_else(find_agent, |position| earlier.agents[position]);
             return TaskRow { framework, agent, ..TaskRow::clone(row) };
         }
+
         TaskRow {
             task: task.clone(),
             framework,
@@ -508,15 +527,20 @@ impl View {
         let unreachable = framework.unreachable.iter().filter_map(|(task, agent)| {
             state.unreachable_agent(agent)?.tasks.get(&(framework.id.clone(), task.clone()))
         });
+
         let mut ended = HashSet::new();
         let all =
             state.task_arcs_of(&framework.id).chain(unreachable).chain(framework.completed.iter().rev());
         for task in all {
             let row = self.task_row(task, position, earlier);
             // A task is listed as ended once more whenever its agent returns before the end is acknowledged.
-            if row.state.is_terminal() && !ended.insert((row.launch, row.id_hash)) {
-                continue;
+            if row.state.is_terminal() {
+                let is_duplicate = !ended.insert((row.launch, row.id_hash));
+                if is_duplicate {
+                    continue;
+                }
             }
+
             let live = usize::from(!row.state.is_terminal());
             let failed = usize::from(row.failed_since(self.hour_ago()).is_some());
             self.frameworks[position].live_tasks += live;
@@ -528,6 +552,7 @@ impl View {
             }
             self.tasks.push(row);
         }
+
         self.frameworks[position].tasks = first..self.tasks.len();
     }
 
@@ -609,10 +634,10 @@ impl View {
 
     /// The host name of a task's agent, or its short id if it was removed.
     pub(crate) fn host_of<'a>(&'a self, row: &'a TaskRow) -> &'a str {
-        row.agent.map_or_else(
-            || self.short(&row.task.agent),
-            |position| &self.agents[position].agent.spec.hostname,
-        )
+        match row.agent {
+            Some(position) => &self.agents[position].agent.spec.hostname,
+            None => self.short(&row.task.agent),
+        }
     }
 
     pub(crate) fn agent_label(&self, row: &AgentRow) -> String {

@@ -162,10 +162,10 @@ impl Reader {
             let progress = *self.progress.borrow_and_update();
             if let Some(next) = self.at.next.get().cloned() {
                 self.at = next;
-                match self.at.piece.is_empty() {
-                    true => continue,
-                    false => return Some(Ok(self.at.piece.clone())),
+                if self.at.piece.is_empty() {
+                    continue;
                 }
+                return Some(Ok(self.at.piece.clone()));
             }
             match progress {
                 Progress::Aborted => return Some(Err(Aborted)),

@@ -89,12 +89,11 @@ impl FragmentCache {
     }
 
     fn keep(&self, list: (ListKey, bool), groups: Groups) {
-        let before = match groups.is_empty() {
-            true => self.0.lock().remove(&list),
-            false => {
-                let kept = List { groups: Arc::new(groups), used: Instant::now() };
-                self.0.lock().insert(list, kept)
-            }
+        let before = if groups.is_empty() {
+            self.0.lock().remove(&list)
+        } else {
+            let kept = List { groups: Arc::new(groups), used: Instant::now() };
+            self.0.lock().insert(list, kept)
         };
         // Drop the old groups after releasing the lock, because there may be many.
         drop(before);
@@ -205,7 +204,9 @@ fn append<T: CachedItem>(group: &[&Arc<T>], mut leads: bool, text: &mut Vec<u8>)
                 text.push(b',');
             }
             entity.write(text)?;
-            entity.held().into_iter().for_each(|more| held.add(more));
+            if let Some(resources) = entity.held() {
+                held.add(resources);
+            }
         }
     }
     Ok(held)
@@ -289,7 +290,9 @@ mod tests {
             let expect: Vec<String> = self.items.iter().map(|item| item.number.to_string()).collect();
             assert!(text == format!("[{}]", expect.join(",")).as_bytes());
             let mut all = Amounts::default();
-            self.items.iter().for_each(|item| all.add(&item.held));
+            for item in &self.items {
+                all.add(&item.held);
+            }
             assert_eq!(held, all);
             self.written.load(Ordering::Relaxed)
         }

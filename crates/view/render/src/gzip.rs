@@ -125,11 +125,11 @@ mod tests {
             let mut stream = Vec::new();
             for (is_part, length, period) in all {
                 let text: Vec<u8> = (0..length).map(|at| (at % period * period % 251) as u8).collect();
-                match is_part {
-                    true => gzip.put(&CompressedFragment::of(&text).expect("compressed")),
-                    false => gzip.write(&text),
+                if is_part {
+                    gzip.put(&CompressedFragment::of(&text).expect("compressed")).expect("compressed");
+                } else {
+                    gzip.write(&text).expect("compressed");
                 }
-                .expect("compressed");
                 expect.extend(text);
                 stream.append(gzip.out());
             }

@@ -83,18 +83,16 @@ fn resources(offer: &Offer, form: ResourceForm, has_role: bool) -> Vec<v1::Resou
     let written =
         offer.resources.iter().filter(visible).filter_map(|resource| resource_to_v1(resource, form));
     written
-        .map(|resource| match has_role {
-            true => resource,
-            false => v1::Resource { allocation_info: None, ..resource },
-        })
+        .map(|resource| if has_role { resource } else { v1::Resource { allocation_info: None, ..resource } })
         .collect()
 }
 
 /// Returns the format in which the framework expects reservations.
 pub fn form(framework: &Framework) -> ResourceForm {
-    match framework.spec.capabilities.has(FrameworkCapability::ReservationRefinement) {
-        true => ResourceForm::New,
-        false => ResourceForm::Old,
+    if framework.spec.capabilities.has(FrameworkCapability::ReservationRefinement) {
+        ResourceForm::New
+    } else {
+        ResourceForm::Old
     }
 }
 

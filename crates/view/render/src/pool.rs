@@ -185,12 +185,12 @@ impl PendingResponse {
 
 /// The renderings of one key.
 struct InFlightRenders {
-    now: Arc<PendingResponse>,
+    current: Arc<PendingResponse>,
     /// Starts when the current rendering ends.
     next: Option<Job>,
 }
 
-type Rows = Arc<Mutex<HashMap<CacheKey, InFlightRenders>>>;
+type InFlightByKey = Arc<Mutex<HashMap<CacheKey, InFlightRenders>>>;
 
 struct Job {
     key: CacheKey,
@@ -214,7 +214,7 @@ impl Job {
 /// Writes responses on its own threads and shares them between identical requests.
 pub struct RenderPool {
     jobs: mpsc::Sender<Job>,
-    rows: Rows,
+    in_flight: InFlightByKey,
     source: Arc<StateSource>,
 }
 
@@ -233,15 +233,16 @@ impl RenderPool {
     pub fn new(source: Arc<StateSource>, master: MasterView, begin: fn()) -> io::Result<Self> {
         let (jobs, queue) = mpsc::channel(JOBS_MAX);
         let queue = Arc::new(Mutex::new(queue));
-        let rows = Rows::default();
+        let in_flight = InFlightByKey::default();
         let fragments = Arc::<FragmentCache>::default();
         let master = Arc::new(master);
         tokio::spawn(FragmentCache::forget_in_time(Arc::downgrade(&fragments)));
+
         for _ in 0..THREADS {
             let worker = Worker {
                 queue: queue.clone(),
                 jobs: jobs.downgrade(),
-                rows: rows.clone(),
+                in_flight: in_flight.clone(),
                 fragments: fragments.clone(),
                 source: Arc::downgrade(&source),
                 master: master.clone(),
@@ -252,7 +253,8 @@ impl RenderPool {
             };
             std::thread::Builder::new().name("render".to_owned()).spawn(work)?;
         }
-        Ok(Self { jobs, rows, source })
+
+        Ok(Self { jobs, in_flight, source })
     }
 
     /// Returns the newest state and its version, for responses that the caller writes.
@@ -269,6 +271,7 @@ impl RenderPool {
         let (mut reader, rendering) = self.reader(key, leader).await?;
         let first = tokio::time::timeout(BEGIN_WAIT, reader.next()).await.map_err(|_| RenderError::Busy)?;
         let first = first.unwrap_or(Ok(Bytes::new())).map_err(|Aborted| RenderError::Failed)?;
+
         let version = *rendering.version.get().ok_or(RenderError::Failed)?;
         let is_compressed = rendering.is_compressed.get().copied().unwrap_or(false);
         let rest = if reader.is_at_end() { None } else { Some(reader) };
@@ -280,23 +283,27 @@ impl RenderPool {
         key: CacheKey,
         leader: Option<LeaderInfo>,
     ) -> Result<(chunk_stream::Reader, Arc<PendingResponse>), RenderError> {
-        if let Some(joined) = self.join(&self.rows.lock(), &key) {
+        if let Some(joined) = self.join(&self.in_flight.lock(), &key) {
             return Ok(joined);
         }
+
         let permit = tokio::time::timeout(PERMIT_WAIT, self.jobs.reserve()).await;
         let permit = permit.map_err(|_| RenderError::Busy)?.map_err(|_| RenderError::Failed)?;
-        let mut rows = self.rows.lock();
-        if let Some(joined) = self.join(&rows, &key) {
+
+        // An identical request may have started a response during the wait.
+        let mut in_flight = self.in_flight.lock();
+        if let Some(joined) = self.join(&in_flight, &key) {
             return Ok(joined);
         }
+
         let job = Job::new(key.clone(), leader);
         let rendering = job.rendering.clone();
         let reader = rendering.join(0).ok_or(RenderError::Failed)?;
-        match rows.get_mut(&key) {
+        match in_flight.get_mut(&key) {
             // The next rendering does not exist yet. Otherwise the request would have joined it.
-            Some(row) => row.next = Some(job),
+            Some(renders) => renders.next = Some(job),
             None => {
-                rows.insert(key, InFlightRenders { now: rendering.clone(), next: None });
+                in_flight.insert(key, InFlightRenders { current: rendering.clone(), next: None });
                 permit.send(job);
             }
         }
@@ -307,13 +314,16 @@ impl RenderPool {
     /// will use a state at least as new as the current one.
     fn join(
         &self,
-        rows: &HashMap<CacheKey, InFlightRenders>,
+        in_flight: &HashMap<CacheKey, InFlightRenders>,
         key: &CacheKey,
     ) -> Option<(chunk_stream::Reader, Arc<PendingResponse>)> {
         let index = self.source.published.borrow().index;
-        let row = rows.get(key)?;
-        let candidates = [Some(&row.now), row.next.as_ref().map(|job| &job.rendering)];
-        candidates.into_iter().flatten().find_map(|one| Some((one.join(index)?, one.clone())))
+        let renders = in_flight.get(key)?;
+        let candidates = [Some(&renders.current), renders.next.as_ref().map(|job| &job.rendering)];
+        candidates
+            .into_iter()
+            .flatten()
+            .find_map(|rendering| Some((rendering.join(index)?, rendering.clone())))
     }
 }
 
@@ -321,7 +331,7 @@ struct Worker {
     queue: Arc<Mutex<mpsc::Receiver<Job>>>,
     /// A weak reference, so that the queue closes when the `RenderPool` is dropped.
     jobs: mpsc::WeakSender<Job>,
-    rows: Rows,
+    in_flight: InFlightByKey,
     fragments: Arc<FragmentCache>,
     source: Weak<StateSource>,
     master: Arc<MasterView>,
@@ -332,20 +342,23 @@ impl Worker {
         loop {
             let job = self.queue.lock().blocking_recv();
             let Some(mut job) = job else { return };
+
             // Continue with the next job of the same key if the queue does not accept it.
-            while let Some(next) = self.carry_out(job) {
-                match self.pass_on(next) {
+            while let Some(next) = self.render(job) {
+                match self.requeue(next) {
                     None => break,
-                    Some(kept) => job = kept,
+                    Some(rejected) => job = rejected,
                 }
             }
         }
     }
 
     /// Renders a response. Returns the next job of the same key.
-    fn carry_out(&self, job: Job) -> Option<Job> {
+    fn render(&self, job: Job) -> Option<Job> {
         let Job { key, leader, rendering, writer } = job;
-        if let Some(source) = self.source.upgrade().filter(|_| writer.is_wanted()) {
+        if let Some(source) = self.source.upgrade()
+            && writer.is_wanted()
+        {
             let written =
                 catch_unwind(AssertUnwindSafe(|| self.write(&source, &key, leader, &rendering, writer)));
             match written {
@@ -354,11 +367,14 @@ impl Worker {
                 Err(_) => tracing::error!(read = %key.kind, "the renderer of a response panicked"),
             }
         }
-        let mut rows = self.rows.lock();
-        let next = rows.get_mut(&key).and_then(|row| row.next.take());
-        match (&next, rows.get_mut(&key)) {
-            (Some(next), Some(row)) => row.now = next.rendering.clone(),
-            _ => drop(rows.remove(&key)),
+
+        let mut in_flight = self.in_flight.lock();
+        let next = in_flight.get_mut(&key).and_then(|renders| renders.next.take());
+        match (&next, in_flight.get_mut(&key)) {
+            (Some(next), Some(renders)) => renders.current = next.rendering.clone(),
+            _ => {
+                in_flight.remove(&key);
+            }
         }
         next
     }
@@ -372,12 +388,14 @@ impl Worker {
         writer: Writer,
     ) -> io::Result<()> {
         let (published, version) = {
-            let _rows = self.rows.lock();
+            // No request may join between the read of the state and the update of the version.
+            let _in_flight = self.in_flight.lock();
             let (published, version) = (source.read)();
             // A job runs only once, so the value is not set yet.
             let _ = rendering.version.set(version);
             (published, version)
         };
+
         let source = source.clone();
         let joined = rendering.clone();
         let before_chunk = move || {
@@ -387,15 +405,21 @@ impl Worker {
                 drop(joined.start.lock().take());
             }
         };
+
         let is_compressed = rendering.is_compressed.clone();
         let viewer = Viewer(&key.permissions);
-        let restricted = (!viewer.sees_all_details()).then(|| viewer.restrict(&published.state));
+        let restricted =
+            if viewer.sees_all_details() { None } else { Some(viewer.restrict(&published.state)) };
         // The fragments of a restricted copy are of no use to anyone else.
         let fragments = if restricted.is_some() { Arc::default() } else { self.fragments.clone() };
         let mut writer =
             ResponseWriter::new(writer, key.gzip, is_compressed, Box::new(before_chunk), fragments);
+
         let mut master = MasterView::clone(&self.master);
-        master.flags.retain(|_, _| key.permissions.allows(Action::ViewFlags, None));
+        if !key.permissions.allows(Action::ViewFlags, None) {
+            master.flags.clear();
+        }
+
         let state = restricted.as_ref().unwrap_or(&published.state);
         write_response(&key.kind, &master, leader, state, viewer, &mut writer)?;
         writer.end()
@@ -403,7 +427,7 @@ impl Worker {
 
     /// Moves a job to the end of the queue, so that other jobs get their turn. Returns the job if the queue is full or
     /// closed.
-    fn pass_on(&self, job: Job) -> Option<Job> {
+    fn requeue(&self, job: Job) -> Option<Job> {
         let Some(jobs) = self.jobs.upgrade() else { return Some(job) };
         jobs.try_send(job).err().map(|error| match error {
             mpsc::error::TrySendError::Full(job) | mpsc::error::TrySendError::Closed(job) => job,

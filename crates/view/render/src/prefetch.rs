@@ -38,7 +38,9 @@ pub(crate) fn fetch<'a>(group: impl Iterator<Item = &'a Task> + Clone) {
     let reports = || tasks().flat_map(|task| &task.statuses);
     let first = |bytes: &[u8]| bytes.first().copied().map_or(0, usize::from);
     let mut read = 0;
-    tasks().for_each(|task| read ^= task.spec.info.len() ^ task.statuses.len() ^ task.state as usize);
+    for task in tasks() {
+        read ^= task.spec.info.len() ^ task.statuses.len() ^ task.state as usize;
+    }
     for task in tasks() {
         let middle = task.spec.info.len() / 2;
         let last = task.spec.info.last();
@@ -55,9 +57,12 @@ pub(crate) fn fetch<'a>(group: impl Iterator<Item = &'a Task> + Clone) {
             |resource: &Resource| first(resource.name.as_bytes()) ^ usize::from(resource.value.is_empty());
         read ^= task.spec.resources.iter_counted().fold(0, |sum, (resource, _)| sum ^ name(resource));
     }
-    reports().for_each(|report| read ^= report.status.len() ^ usize::from(report.uuid.is_some()));
-    reports()
-        .for_each(|report| read ^= first(&report.status) ^ first(&report.status[report.status.len() / 2..]));
+    for report in reports() {
+        read ^= report.status.len() ^ usize::from(report.uuid.is_some());
+    }
+    for report in reports() {
+        read ^= first(&report.status) ^ first(&report.status[report.status.len() / 2..]);
+    }
     black_box(read);
 }
 

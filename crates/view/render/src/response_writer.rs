@@ -52,9 +52,10 @@ impl ResponseWriter {
 
     /// Takes the contents of `bytes`, for renderers with their own buffer. Returns false if the renderer should stop.
     pub(crate) fn take(&mut self, bytes: &mut Vec<u8>) -> bool {
-        match self.buffer.is_empty() {
-            true => std::mem::swap(&mut self.buffer, bytes),
-            false => self.buffer.append(bytes),
+        if self.buffer.is_empty() {
+            std::mem::swap(&mut self.buffer, bytes);
+        } else {
+            self.buffer.append(bytes);
         }
         self.buffer.len() < PIECE_BYTES || self.spill().is_ok()
     }
@@ -71,9 +72,10 @@ impl ResponseWriter {
 
     /// Creates a fragment for [`put`](Self::put). Other responses with the same compression can use it too.
     pub(crate) fn part(&self, text: Vec<u8>) -> io::Result<EncodedFragment> {
-        Ok(match self.wants_gzip {
-            true => EncodedFragment::CompressedFragment(CompressedFragment::of(&text)?),
-            false => EncodedFragment::Plain(text.into()),
+        Ok(if self.wants_gzip {
+            EncodedFragment::CompressedFragment(CompressedFragment::of(&text)?)
+        } else {
+            EncodedFragment::Plain(text.into())
         })
     }
 
@@ -104,17 +106,14 @@ impl ResponseWriter {
             self.buffer.clear();
             return self.push_compressed();
         }
-        let piece = match self.buffer.len() < self.buffer.capacity() / 2 {
+        let piece = if self.buffer.len() < self.buffer.capacity() / 2 {
             // Copy short chunks, so that a chunk that waits for a slow reader uses no more memory than necessary.
-            true => {
-                let piece = Bytes::copy_from_slice(&self.buffer);
-                self.buffer.clear();
-                piece
-            }
-            false => {
-                let empty = Vec::with_capacity(self.buffer.capacity());
-                std::mem::replace(&mut self.buffer, empty).into()
-            }
+            let piece = Bytes::copy_from_slice(&self.buffer);
+            self.buffer.clear();
+            piece
+        } else {
+            let empty = Vec::with_capacity(self.buffer.capacity());
+            std::mem::replace(&mut self.buffer, empty).into()
         };
         self.push(piece)
     }
@@ -233,7 +232,9 @@ mod tests {
             let (mut sink, reader) = sink(wants_gzip, Arc::default());
             let is_compressed = sink.is_compressed.clone();
             let text: Vec<u8> = (0..bytes).map(|at| (at * at % 251) as u8).collect();
-            text.chunks(1000).for_each(|part| sink.write_all(part).unwrap());
+            for part in text.chunks(1000) {
+                sink.write_all(part).unwrap();
+            }
             sink.end().unwrap();
             let pieces = read(reader).await;
             assert_eq!(is_compressed.get(), Some(&expect), "{bytes} bytes");

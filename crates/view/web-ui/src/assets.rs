@@ -47,9 +47,10 @@ impl FromStr for BarColor {
             share => ((share + 0.055) / 1.055).powf(2.4),
         });
         let contrast = 1.05 / (0.2126 * red + 0.7152 * green + 0.0722 * blue + 0.05);
-        match contrast >= CONTRAST_MIN {
-            true => Ok(Self(color)),
-            false => Err(BarColorError::TooLight((contrast * 10.0).floor() / 10.0)),
+        if contrast >= CONTRAST_MIN {
+            Ok(Self(color))
+        } else {
+            Err(BarColorError::TooLight((contrast * 10.0).floor() / 10.0))
         }
     }
 }

@@ -83,8 +83,12 @@ impl PageContext {
         (self.view.index, self.now.0 / MINUTE_MS, self.own_node, self.assets.version()).hash(&mut hasher);
         (&self.visitor, self.theme, self.is_stale(), more).hash(&mut hasher);
         (masters.term, masters.leader, masters.failures_tolerated, &masters.allocation).hash(&mut hasher);
-        self.view.problems(masters).iter().for_each(|problem| (problem.code, &problem.ids).hash(&mut hasher));
-        masters.members.iter().for_each(|it| (it.node, it.is_voter, it.is_healthy).hash(&mut hasher));
+        for problem in &self.view.problems(masters) {
+            (problem.code, &problem.ids).hash(&mut hasher);
+        }
+        for member in &masters.members {
+            (member.node, member.is_voter, member.is_healthy).hash(&mut hasher);
+        }
         format!("W/\"{:016x}\"", hasher.finish())
     }
 }

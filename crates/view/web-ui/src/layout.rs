@@ -183,8 +183,8 @@ impl PageContext {
 
     /// Writes the banner that the script shows when this master stops answering.
     fn offline_banner(&self) -> Markup {
-        let others =
-            Vec::from_iter(self.masters.members.iter().filter(|member| member.node != self.own_node));
+        let others: Vec<_> =
+            self.masters.members.iter().filter(|member| member.node != self.own_node).collect();
         html! {
             p.banner #offline role="alert" hidden {
                 b { "This page is out of date." }

@@ -5,7 +5,7 @@
 //! - [`View`]: the model of `mesarch_cluster_view`, with the paths of its objects
 //! - [`PageContext::render`]: writes a page; the files in `pages/` have one topic each
 //! - [`Action`]: a confirmation page and its form; [`Action::operation`] parses the form
-//! - [`TaskSandbox`]: the place of a task's files, and the user whose permission they need
+//! - [`TaskSandbox`]: the location of a task's files, and the user whose permission they need
 //! - [`Assets`]: the stylesheet, the script and the icon
 //!
 //! # Invariants

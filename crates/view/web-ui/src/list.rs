@@ -126,9 +126,10 @@ impl List<'_> {
     pub(crate) fn heading(&self, label: &str, class: &str, sort: &str) -> Markup {
         let (column, is_descending) = self.sort();
         let is_current = sort.trim_start_matches('-') == column;
-        let (direction, reversed) = match is_descending {
-            true => ("descending", column.to_owned()),
-            false => ("ascending", format!("-{column}")),
+        let (direction, reversed) = if is_descending {
+            ("descending", column.to_owned())
+        } else {
+            ("ascending", format!("-{column}"))
         };
         html! {
             th scope="col" class=(class) aria-sort=[is_current.then_some(direction)] {

@@ -16,7 +16,7 @@ pub(crate) fn with_short_names(text: &str, hosts: &ShortHosts) -> String {
         let (name, punctuation) = word.split_at(word.trim_end_matches([' ', ',', ':', ';', '.']).len());
         [hosts.of(name), punctuation]
     });
-    with_short_uuids(&String::from_iter(words))
+    with_short_uuids(&words.collect::<String>())
 }
 
 fn with_short_uuids(text: &str) -> String {

@@ -109,7 +109,9 @@ impl<'a, R: Rng> Cluster<'a, R> {
             for PlannedOffer { framework, role, agent, resources, .. } in &plans {
                 self.allocator.take(framework, role, agent, resources);
             }
-            plans.iter().for_each(|plan| self.answer(plan));
+            for plan in &plans {
+                self.answer(plan);
+            }
         }
     }
 

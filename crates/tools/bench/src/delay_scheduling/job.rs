@@ -62,7 +62,9 @@ impl Job {
     pub(super) fn new(file: &File, nodes: usize, wait: Millis) -> Self {
         let mut on_node = vec![Vec::new(); nodes];
         for (block, replicas) in file.replicas.iter().enumerate() {
-            replicas.iter().for_each(|node| on_node[*node].push(block));
+            for node in replicas {
+                on_node[*node].push(block);
+            }
         }
         let pending = file.replicas.len();
         Self {
@@ -176,7 +178,9 @@ mod tests {
             assert_eq!(job.offered(node, Millis(at)), expected, "node {node} at {at} ms");
         }
         assert_eq!((job.local(), job.wants_more()), (3, false));
-        (0..6).for_each(|number| job.ended(Millis(3000 + number)));
+        for number in 0..6 {
+            job.ended(Millis(3000 + number));
+        }
         assert_eq!(job.finished_at(), Some(Millis(3005)));
     }
 

@@ -69,7 +69,9 @@ impl Threads {
 impl Drop for Threads {
     fn drop(&mut self) {
         // Waiting for the threads is not allowed inside another runtime.
-        self.0.take().into_iter().for_each(Runtime::shutdown_background);
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
     }
 }
 

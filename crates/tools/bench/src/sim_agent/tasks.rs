@@ -217,9 +217,10 @@ impl Tasks {
     }
 
     fn kill(&mut self, of: &TaskKey) -> Vec<Say> {
-        match self.live.contains_key(&name(of)) {
-            true => vec![self.update(of, TaskState::TaskKilled)],
-            false => Vec::new(),
+        if self.live.contains_key(&name(of)) {
+            vec![self.update(of, TaskState::TaskKilled)]
+        } else {
+            Vec::new()
         }
     }
 

@@ -105,6 +105,8 @@ mod tests {
     #[test]
     fn the_corpus_has_valid_messages() {
         let target = crate::TARGETS.iter().find(|target| target.home.ends_with("libprocess-corpus")).unwrap();
-        target.corpus().iter().for_each(|text| assert!(super::is_valid(text), "{text}"));
+        for text in &target.corpus() {
+            assert!(super::is_valid(text), "{text}");
+        }
     }
 }

@@ -178,7 +178,9 @@ mod tests {
         for target in &TARGETS {
             let corpus = target.corpus();
             assert!(corpus.len() > 10, "{}", target.name);
-            corpus.iter().for_each(|text| (target.check)(text));
+            for text in &corpus {
+                (target.check)(text);
+            }
         }
     }
 }

@@ -70,7 +70,9 @@ impl TerminalUpdates {
                 }
             }
             (Command::AcknowledgeUpdates(acknowledge), _) => {
-                acknowledge.items.iter().for_each(|item| self.acknowledged(item));
+                for item in &acknowledge.items {
+                    self.acknowledged(item);
+                }
             }
             _ => {}
         }

@@ -91,7 +91,7 @@ impl Places {
     ) -> Result<(), Violation> {
         let framework = SHOP.into();
         let live = state.tasks_of(&framework).filter(|task| !task.state.is_terminal());
-        let live = Vec::from_iter(live.map(|task| (slot_of(&task.spec.id), task)));
+        let live: Vec<_> = live.map(|task| (slot_of(&task.spec.id), task)).collect();
         self.0.retain(|(service, number), place| {
             let in_slot = live.iter().filter(|(slot, _)| *slot == (service.as_str(), *number));
             let is_wanted = replicas.get(service).is_none_or(|replicas| *number <= *replicas);

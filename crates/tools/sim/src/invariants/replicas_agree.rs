@@ -10,8 +10,9 @@ pub(crate) fn check(state: &State, log: &[(CommandStamp, Command)]) -> Result<()
     for (at, command) in log {
         replica.apply(*at, command.clone());
     }
-    match replica.digest() == state.digest() {
-        true => Ok(()),
-        false => Err(Violation::new("replicas agree", "a replay of the log produces another state")),
+    if replica.digest() == state.digest() {
+        Ok(())
+    } else {
+        Err(Violation::new("replicas agree", "a replay of the log produces another state"))
     }
 }

@@ -20,12 +20,11 @@ impl Runs {
         task: &TaskId,
         life: u64,
     ) -> Result<(), Violation> {
-        match self.started.insert((framework.clone(), task.clone(), life)) {
-            true => Ok(()),
-            false => {
-                let what = format!("launch {life} of {framework}/{task} was started twice");
-                Err(Violation::new("no task runs twice", what))
-            }
+        if self.started.insert((framework.clone(), task.clone(), life)) {
+            Ok(())
+        } else {
+            let what = format!("launch {life} of {framework}/{task} was started twice");
+            Err(Violation::new("no task runs twice", what))
         }
     }
 }

@@ -235,7 +235,7 @@ impl StackRules {
             self.launched_for.entry(task.spec.id.clone()).or_insert(self.scheduled);
         }
         let ids = live(state, JOB).map(|task| &task.spec.id);
-        let ids = Vec::from_iter(ids.filter(|id| !self.were_unreachable.contains(*id)));
+        let ids: Vec<_> = ids.filter(|id| !self.were_unreachable.contains(*id)).collect();
         require(ids.len() <= 1, "a run does not start beside its predecessor", &ids)
     }
 

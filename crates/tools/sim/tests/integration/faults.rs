@@ -10,7 +10,8 @@ fn assert_detected(fault: Fault, invariant: &str) {
     simulator.args(["--stacks", "--quick", "--operators", "--seeds=200", "--fault", fault.name()]);
     let output = simulator.output().expect("the simulator starts");
     let errors = String::from_utf8_lossy(&output.stderr);
-    let violations = Vec::from_iter(errors.lines().filter_map(|line| Some(line.split_once(" FAILED: ")?.1)));
+    let violations: Vec<_> =
+        errors.lines().filter_map(|line| Some(line.split_once(" FAILED: ")?.1)).collect();
     assert!(violations.iter().any(|violation| violation.starts_with(invariant)), "{violations:#?}");
 }
 

@@ -50,7 +50,9 @@ fn equal_seeds_produce_equal_logs() {
 
 #[test]
 fn clusters_survive_random_faults() {
-    (0..4).for_each(play);
+    for seed in 0..4 {
+        play(seed);
+    }
 }
 
 #[test]
@@ -93,7 +95,9 @@ mod long {
     #[test]
     #[ignore = "long"]
     fn clusters_survive_more_random_faults() {
-        (4..200).for_each(play);
+        for seed in 4..200 {
+            play(seed);
+        }
     }
 
     #[test]

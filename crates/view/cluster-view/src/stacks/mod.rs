@@ -186,7 +186,7 @@ impl View {
         };
         let framework = self.framework(row.stack.framework.as_str());
         let tasks = framework.map_or(&[][..], |framework| self.tasks_of(framework));
-        let mut instances = Vec::from_iter(tasks.iter().filter(is_meant));
+        let mut instances: Vec<_> = tasks.iter().filter(is_meant).collect();
         instances.sort_by_key(|task| task.launch);
         instances
     }

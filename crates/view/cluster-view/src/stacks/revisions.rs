@@ -99,7 +99,7 @@ impl View {
         let file = |number: u32| match stack.revisions.get(&number) {
             Some(revision) => Ok(self.compose_file(stack, revision, &origins)),
             None => Err(QueryError::UnknownRevision(
-                Vec::from_iter(stack.revisions.keys().map(u32::to_string)).join(", "),
+                stack.revisions.keys().map(u32::to_string).collect::<Vec<_>>().join(", "),
             )),
         };
         let revision = if request.revision == 0 { stack.revision() } else { request.revision };
@@ -128,7 +128,9 @@ impl View {
         let mut definition = Definition { user: self.user_of(stack).to_owned(), ..Definition::default() };
         for (name, spec) in &revision.services {
             let mut service = decompile(name, spec, &stack.role);
-            service.task.iter_mut().for_each(|task| origins.hide(name, task));
+            if let Some(task) = &mut service.task {
+                origins.hide(name, task);
+            }
             definition.services.push(service);
         }
         remarks(revision) + &mesarch_compose::write(&stack.name, definition)

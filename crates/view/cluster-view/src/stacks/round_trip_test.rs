@@ -181,7 +181,7 @@ fn defaults_are_not_printed_except_for_the_reservations() {
     let services =
         read(folder.path(), "{ name: shop, services: { web: { image: web, ports: [80] } } }").unwrap();
     assert_eq!(
-        Vec::from_iter(print(&deploy(services)).split_whitespace()).join(" "),
+        print(&deploy(services)).split_whitespace().collect::<Vec<_>>().join(" "),
         "name: shop services: web: image: web ports: - 80 deploy: resources: reservations: cpus: 0.1 memory: 128M restart: always"
     );
 }

@@ -38,26 +38,32 @@ pub(super) struct ShortFramework<'a> {
 
 /// The resources of a framework on all agents.
 #[derive(Default, Serialize)]
-pub(super) struct Held {
+pub(super) struct FrameworkResources {
     used_resources: Amounts,
     offered_resources: Amounts,
 }
 
 /// Converts a registered framework for `/state-summary`.
-pub(super) fn short<'a>(state: &'a State, framework: &'a Framework) -> (ShortFramework<'a>, Held) {
+pub(super) fn short<'a>(
+    state: &'a State,
+    framework: &'a Framework,
+) -> (ShortFramework<'a>, FrameworkResources) {
     let info = v1::FrameworkInfo::decode(framework.spec.info.clone()).unwrap_or_default();
     let mut used = used_by_executors(state, framework);
-    state.tasks_of(&framework.id).filter_map(Task::held).for_each(|held| used.add(held));
+    for held in state.tasks_of(&framework.id).filter_map(Task::held) {
+        used.add(held);
+    }
+
     let offers = framework.offers.iter().filter_map(|id| state.offer(id));
     let offered_resources = Amounts::of(offers.map(|offer| &offer.resources));
-    (bare_short(framework, &info), Held { used_resources: used, offered_resources })
+    (short_fields(framework, &info), FrameworkResources { used_resources: used, offered_resources })
 }
 
 fn used_by_executors(state: &State, framework: &Framework) -> Amounts {
     Amounts::of(state.executors_of(&framework.id).map(|executor| &executor.spec.resources))
 }
 
-fn bare_short<'a>(framework: &'a Framework, info: &v1::FrameworkInfo) -> ShortFramework<'a> {
+fn short_fields<'a>(framework: &'a Framework, info: &v1::FrameworkInfo) -> ShortFramework<'a> {
     let spec = &framework.spec;
     ShortFramework {
         id: framework.id.as_str(),
@@ -97,7 +103,7 @@ struct FrameworkHead<'a> {
 #[derive(Serialize)]
 struct FrameworkTail {
     #[serde(flatten)]
-    held: Held,
+    held: FrameworkResources,
     resources: Amounts,
     #[serde(skip_serializing_if = "Option::is_none")]
     labels: Option<Vec<Raw>>,
@@ -116,49 +122,55 @@ pub(super) fn frameworks(state: &State, only: Option<&str>, out: &mut JsonWriter
 
 /// Writes the registered and the completed frameworks.
 pub(super) fn lists(state: &State, only: Option<&str>, out: &mut JsonWriter<'_>) -> io::Result<()> {
-    let wanted = |id: &FrameworkId| only.is_none_or(|only| id.as_str() == only);
-    let registered = state.frameworks().filter(|framework| wanted(&framework.id));
+    let is_wanted = |id: &FrameworkId| only.is_none_or(|only| id.as_str() == only);
+    let registered = state.frameworks().filter(|framework| is_wanted(&framework.id));
     out.list("frameworks", registered, |framework, out| write_registered(state, framework, out))?;
-    let gone = state.removed_frameworks().filter(|(id, _)| wanted(id));
-    let gone = gone.filter_map(|(_, removed)| Some((removed.record.as_deref()?, removed.wall)));
-    out.list("completed_frameworks", gone, |(framework, at), out| write_gone(framework, at, out))
+
+    let removed = state.removed_frameworks().filter(|(id, _)| is_wanted(id));
+    let removed = removed.filter_map(|(_, removed)| Some((removed.record.as_deref()?, removed.wall)));
+    out.list("completed_frameworks", removed, |(framework, at), out| write_removed(framework, at, out))
 }
 
 fn write_registered(state: &State, framework: &Framework, out: &mut JsonWriter<'_>) -> io::Result<()> {
     let offers: Vec<&Offer> = framework.offers.iter().filter_map(|id| state.offer(id)).collect();
     let mut used = used_by_executors(state, framework);
-    let (head, tail) = bare(framework);
+    let (head, tail) = common_fields(framework);
+
     out.begin(&head)?;
-    used.merge(&out.listed("tasks", framework.id.as_str(), state.task_arcs_of(&framework.id))?);
+    used.merge(&out.cached_list("tasks", framework.id.as_str(), state.task_arcs_of(&framework.id))?);
     out.list("unreachable_tasks", unreachable_tasks(state, framework), |view, out| view.write(out))?;
     write_completed(framework, out)?;
-    out.list("offers", &offers, |one, out| out.value(&offer(one)))?;
-    out.list("executors", state.executors_of(&framework.id), |one, out| out.value(&executor(one)))?;
-    let mut both = used.clone();
-    offers.iter().for_each(|offer| both.add(&offer.resources));
+    out.list("offers", &offers, |offer, out| out.value(&offer_view(offer)))?;
+    out.list("executors", state.executors_of(&framework.id), |executor, out| {
+        out.value(&executor_view(executor))
+    })?;
+
+    let mut total = used.clone();
+    for offer in &offers {
+        total.add(&offer.resources);
+    }
     let offered_resources = Amounts::of(offers.iter().map(|offer| &offer.resources));
-    let held = Held { used_resources: used, offered_resources };
-    out.end(&FrameworkTail { held, resources: both, ..tail })
+    let held = FrameworkResources { used_resources: used, offered_resources };
+    out.end(&FrameworkTail { held, resources: total, ..tail })
 }
 
 fn write_completed(framework: &Framework, out: &mut JsonWriter<'_>) -> io::Result<()> {
-    out.listed("completed_tasks", framework.id.as_str(), framework.completed.iter()).map(|_| ())
+    out.cached_list("completed_tasks", framework.id.as_str(), framework.completed.iter()).map(|_| ())
 }
 
 /// Writes a removed framework with the tasks that the state still contains.
-fn write_gone(framework: &Framework, at: WallMillis, out: &mut JsonWriter<'_>) -> io::Result<()> {
-    let (bare, tail) = bare(framework);
-    let short = ShortFramework { active: false, connected: false, recovered: false, ..bare.short };
-    let head = FrameworkHead { short, unregistered_time: seconds(at), ..bare };
-    let none = |name: &'static str| move |out: &mut JsonWriter<'_>| out.list(name, [(); 0], |(), _| Ok(()));
-    let lists = |out: &mut JsonWriter<'_>| {
-        none("tasks")(out)?;
-        none("unreachable_tasks")(out)?;
-        write_completed(framework, out)?;
-        none("offers")(out)?;
-        none("executors")(out)
-    };
-    out.object(&head, lists, &tail)
+fn write_removed(framework: &Framework, at: WallMillis, out: &mut JsonWriter<'_>) -> io::Result<()> {
+    let (head, tail) = common_fields(framework);
+    let short = ShortFramework { active: false, connected: false, recovered: false, ..head.short };
+    let head = FrameworkHead { short, unregistered_time: seconds(at), ..head };
+
+    out.begin(&head)?;
+    out.empty_list("tasks")?;
+    out.empty_list("unreachable_tasks")?;
+    write_completed(framework, out)?;
+    out.empty_list("offers")?;
+    out.empty_list("executors")?;
+    out.end(&tail)
 }
 
 pub(super) fn unreachable_tasks<'a>(
@@ -167,8 +179,8 @@ pub(super) fn unreachable_tasks<'a>(
 ) -> impl Iterator<Item = TaskView<'a>> {
     let partition_aware = framework.is_partition_aware();
     framework.unreachable.iter().filter_map(move |(task, agent)| {
-        let away: &UnreachableAgent = state.unreachable_agent(agent)?;
-        let task = away.tasks.get(&(framework.id.clone(), task.clone()))?;
+        let unreachable: &UnreachableAgent = state.unreachable_agent(agent)?;
+        let task = unreachable.tasks.get(&(framework.id.clone(), task.clone()))?;
         let reported = mesarch_types::TaskState::Unreachable;
         let reported = if partition_aware { reported } else { reported.for_partition_unaware() };
         Some(TaskView { task, state: reported })
@@ -176,13 +188,14 @@ pub(super) fn unreachable_tasks<'a>(
 }
 
 /// Converts the fields that registered and removed frameworks have in common.
-fn bare(framework: &Framework) -> (FrameworkHead<'_>, FrameworkTail) {
+fn common_fields(framework: &Framework) -> (FrameworkHead<'_>, FrameworkTail) {
     let spec = &framework.spec;
     let info = v1::FrameworkInfo::decode(spec.info.clone()).unwrap_or_default();
     let multi_role = spec.capabilities.has(FrameworkCapability::MultiRole);
     let roles: Vec<&str> = spec.roles.iter().map(|role| role.as_str()).collect();
+
     let head = FrameworkHead {
-        short: bare_short(framework, &info),
+        short: short_fields(framework, &info),
         user: &spec.user,
         failover_timeout: failover_seconds(spec.failover_timeout, info.failover_timeout),
         checkpoint: spec.checkpoint,
@@ -191,10 +204,11 @@ fn bare(framework: &Framework) -> (FrameworkHead<'_>, FrameworkTail) {
         principal: spec.principal.as_deref(),
         reregistered_time: framework.reregistered.map(seconds),
         role: if multi_role { None } else { roles.first().copied() },
-        roles: multi_role.then_some(roles),
+        roles: if multi_role { Some(roles) } else { None },
     };
+
     let tail = FrameworkTail {
-        held: Held::default(),
+        held: FrameworkResources::default(),
         resources: Amounts::default(),
         labels: info.labels.map(|labels| labels.labels.iter().filter_map(raw).collect()),
         offer_constraints: raw(&constraints_to_v1(&spec.rules.constraints)),
@@ -203,8 +217,8 @@ fn bare(framework: &Framework) -> (FrameworkHead<'_>, FrameworkTail) {
 }
 
 /// Returns the failover timeout exactly as the framework has set it. The state contains it rounded to milliseconds.
-fn failover_seconds(decided: Millis, exact: Option<f64>) -> f64 {
-    exact.unwrap_or(decided.0 as f64 / 1000.0)
+fn failover_seconds(rounded: Millis, exact: Option<f64>) -> f64 {
+    exact.unwrap_or(rounded.0 as f64 / 1000.0)
 }
 
 #[derive(Serialize)]
@@ -221,7 +235,7 @@ struct RoleView<'a> {
     role: &'a str,
 }
 
-fn offer(offer: &Offer) -> OfferView<'_> {
+fn offer_view(offer: &Offer) -> OfferView<'_> {
     OfferView {
         id: offer.id.as_str(),
         framework_id: offer.framework.as_str(),
@@ -263,10 +277,11 @@ struct UriView {
     executable: bool,
 }
 
-fn executor(executor: &Executor) -> ExecutorView<'_> {
+fn executor_view(executor: &Executor) -> ExecutorView<'_> {
     let info = v1::ExecutorInfo::decode(executor.spec.info.clone()).unwrap_or_default();
     let kind = info.r#type.and_then(|number| v1::executor_info::Type::try_from(number).ok());
     let command = info.command.unwrap_or_default();
+
     ExecutorView {
         executor_id: executor.key.executor.as_str(),
         name: info.name.unwrap_or_default(),

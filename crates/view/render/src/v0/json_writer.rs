@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Minimum size at which the buffer is sent as a chunk, without a copy.
-const PASSED_BYTES_MIN: usize = PIECE_BYTES;
+const FLUSH_BYTES_MIN: usize = PIECE_BYTES;
 
 pub(super) struct JsonWriter<'a> {
     text: Vec<u8>,
@@ -32,10 +32,10 @@ impl JsonWriter<'_> {
         sink: &mut ResponseWriter,
         write: impl FnOnce(&mut JsonWriter<'_>) -> io::Result<()>,
     ) -> io::Result<()> {
-        let text = Vec::with_capacity(PASSED_BYTES_MIN + PASSED_BYTES_MIN / 8);
+        let text = Vec::with_capacity(FLUSH_BYTES_MIN + FLUSH_BYTES_MIN / 8);
         let mut out = JsonWriter { text, sink: Some(sink) };
         write(&mut out)?;
-        out.pass(0)
+        out.flush(0)
     }
 
     /// Returns a whole response, for callers that do not send it in chunks.
@@ -82,6 +82,7 @@ impl JsonWriter<'_> {
     /// Returns the same errors as [`value`](Self::value).
     pub(super) fn begin(&mut self, head: &impl Serialize) -> io::Result<()> {
         self.value(head)?;
+        // Remove the closing brace, so that more fields can follow.
         self.text.pop();
         Ok(())
     }
@@ -93,13 +94,13 @@ impl JsonWriter<'_> {
     pub(super) fn end(&mut self, tail: &impl Serialize) -> io::Result<()> {
         let end = self.text.len();
         self.value(tail)?;
-        match self.text.len() - end {
-            // `tail` has no fields.
-            2 => self.text.truncate(end),
-            _ => {
-                self.text[end] = b',';
-                self.text.pop();
-            }
+
+        if self.text.len() - end == "{}".len() {
+            self.text.truncate(end);
+        } else {
+            // Remove the braces of `tail`, so that its fields continue the open object.
+            self.text[end] = b',';
+            self.text.pop();
         }
         self.text.push(b'}');
         Ok(())
@@ -117,15 +118,22 @@ impl JsonWriter<'_> {
     ) -> io::Result<()> {
         key(&mut self.text, name);
         self.text.push(b'[');
+
         for (position, item) in items.into_iter().enumerate() {
             if position > 0 {
                 self.text.push(b',');
             }
             write(item, self)?;
-            self.pass(PASSED_BYTES_MIN)?;
+            self.flush(FLUSH_BYTES_MIN)?;
         }
+
         self.text.push(b']');
         Ok(())
+    }
+
+    /// Writes a list field without items.
+    pub(super) fn empty_list(&mut self, name: &str) -> io::Result<()> {
+        self.list(name, [(); 0], |(), _| Ok(()))
     }
 
     /// Writes a list field whose items are cached between responses. `of` is the id of the object that contains the
@@ -133,7 +141,7 @@ impl JsonWriter<'_> {
     ///
     /// # Errors
     /// Returns the same errors as [`list`](Self::list).
-    pub(super) fn listed<'t, T: CachedItem>(
+    pub(super) fn cached_list<'t, T: CachedItem>(
         &mut self,
         name: &'static str,
         of: &str,
@@ -141,24 +149,29 @@ impl JsonWriter<'_> {
     ) -> io::Result<Amounts> {
         key(&mut self.text, name);
         self.text.push(b'[');
-        self.pass(0)?;
+        self.flush(0)?;
+
         let held = match &mut self.sink {
             Some(sink) => write_list(sink, ListKey { name, of: of.to_owned() }, entities)?,
             None => append_list(&entities.collect::<Vec<_>>(), &mut self.text)?,
         };
+
         self.text.push(b']');
         Ok(held)
     }
 
     /// Sends the buffer if it contains at least `bytes_min` bytes.
-    fn pass(&mut self, bytes_min: usize) -> io::Result<()> {
-        let Some(sink) = self.sink.as_mut().filter(|_| self.text.len() >= bytes_min) else {
+    fn flush(&mut self, bytes_min: usize) -> io::Result<()> {
+        let Some(sink) = self.sink.as_mut() else { return Ok(()) };
+        if self.text.len() < bytes_min {
             return Ok(());
-        };
-        match sink.take(&mut self.text) {
-            true => Ok(()),
-            false => Err(io::Error::new(io::ErrorKind::BrokenPipe, "the response has no readers left")),
         }
+
+        let has_readers = sink.take(&mut self.text);
+        if !has_readers {
+            return Err(io::Error::new(io::ErrorKind::BrokenPipe, "the response has no readers left"));
+        }
+        Ok(())
     }
 }
 
@@ -193,12 +206,12 @@ pub(super) fn message<M: Json>(out: &mut Vec<u8>, name: &str, encoded: &[u8]) {
 pub(super) fn messages<'m, M: Json>(out: &mut Vec<u8>, name: &str, encoded: impl Iterator<Item = &'m [u8]>) {
     key(out, name);
     out.push(b'[');
-    for one in encoded {
+    for item in encoded {
         let before = out.len();
         if out.last() != Some(&b'[') {
             out.push(b',');
         }
-        if M::write_json_of(one, out).is_err() {
+        if M::write_json_of(item, out).is_err() {
             out.truncate(before);
         }
     }

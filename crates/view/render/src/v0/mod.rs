@@ -101,6 +101,7 @@ fn write_json(
 /// Returns an error if a value cannot be represented in JSON.
 pub fn past(state: &State) -> serde_json::Result<serde_json::Value> {
     let parsed = |text: io::Result<Vec<u8>>| serde_json::from_slice(&text.map_err(serde_json::Error::io)?);
+
     let mut all = serde_json::Map::new();
     for part in [
         parsed(JsonWriter::whole(|out| frameworks::frameworks(state, None, out)))?,

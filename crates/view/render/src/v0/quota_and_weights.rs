@@ -35,15 +35,15 @@ pub(super) fn weights(state: &State) -> Vec<WeightView<'_>> {
 pub(super) struct RegistryView<'a> {
     master: RegistryMaster,
     slaves: SlavesView,
-    unreachable: BTreeMap<&'static str, Vec<GoneView<'a>>>,
-    machines: Nothing,
-    schedules: [Nothing; 0],
+    unreachable: BTreeMap<&'static str, Vec<UnreachableView<'a>>>,
+    machines: Empty,
+    schedules: [Empty; 0],
     quota_configs: Vec<Raw>,
     weights: Vec<RegisteredWeight<'a>>,
 }
 
 #[derive(Serialize)]
-struct Nothing {}
+struct Empty {}
 
 #[derive(Serialize)]
 struct RegistryMaster {
@@ -64,7 +64,7 @@ struct AdmittedView {
 }
 
 #[derive(Serialize)]
-struct GoneView<'a> {
+struct UnreachableView<'a> {
     id: IdView<'a>,
     /// Not in Mesos.
     hostname: &'a str,
@@ -83,16 +83,17 @@ struct RegisteredWeight<'a> {
 
 /// Builds the contents of Mesos' registry from the replicated state.
 pub(super) fn registry<'a>(master: &MasterView, state: &'a State) -> RegistryView<'a> {
-    let gone = state.unreachable_agents().map(|away| GoneView {
-        id: IdView { value: away.agent.id.as_str() },
-        hostname: &away.agent.spec.hostname,
-        timestamp: raw(&status::time(away.wall)),
+    let unreachable = state.unreachable_agents().map(|record| UnreachableView {
+        id: IdView { value: record.agent.id.as_str() },
+        hostname: &record.agent.spec.hostname,
+        timestamp: raw(&status::time(record.wall)),
     });
+
     RegistryView {
         master: RegistryMaster { info: raw(&master.identity.within(state.cluster()).info()) },
         slaves: SlavesView { slaves: state.agents().map(admitted).collect() },
-        unreachable: BTreeMap::from([("slaves", gone.collect())]),
-        machines: Nothing {},
+        unreachable: BTreeMap::from([("slaves", unreachable.collect())]),
+        machines: Empty {},
         schedules: [],
         quota_configs: state.quotas().filter_map(|quota| raw(&quota_config(quota))).collect(),
         weights: weights(state).into_iter().map(|info| RegisteredWeight { info }).collect(),

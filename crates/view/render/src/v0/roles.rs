@@ -59,11 +59,13 @@ pub(crate) fn role_holdings<'a>(state: &'a State, viewer: Viewer<'_>) -> BTreeMa
     let mut names: BTreeSet<Role> = all.keys().cloned().collect();
     names.extend(state.weights().map(|(role, _)| role.clone()));
     names.extend(state.quotas().map(|quota| quota.role().clone()));
-    let above: Vec<Role> = names.iter().flat_map(|role| role.ancestors().map(Role::from)).collect();
-    names.extend(above);
+    let ancestors: Vec<Role> = names.iter().flat_map(|role| role.ancestors().map(Role::from)).collect();
+    names.extend(ancestors);
+
     for role in names {
         all.entry(role).or_default();
     }
+
     all.retain(|role, _| viewer.sees_role(role));
     all
 }
@@ -75,6 +77,7 @@ fn holdings(state: &State) -> BTreeMap<Role, RoleHoldings<'_>> {
             all.entry(role.clone()).or_default().frameworks.push(&framework.id);
         }
     }
+
     for agent in state.agents() {
         for ((_, role), used) in agent.ledger.used() {
             all.entry(role.clone()).or_default().allocated.push(used.clone());
@@ -84,8 +87,8 @@ fn holdings(state: &State) -> BTreeMap<Role, RoleHoldings<'_>> {
         }
         for resource in agent.total().iter() {
             if let Some(role) = resource.reserved_role() {
-                let one = Resources::new([resource.clone()]).unwrap_or_default();
-                all.entry(role.clone()).or_default().reserved.push(one);
+                let reserved = Resources::new([resource.clone()]).unwrap_or_default();
+                all.entry(role.clone()).or_default().reserved.push(reserved);
             }
         }
     }
@@ -93,18 +96,18 @@ fn holdings(state: &State) -> BTreeMap<Role, RoleHoldings<'_>> {
 }
 
 fn view<'a>(state: &'a State, role: &Role, held: &RoleHoldings<'a>) -> RoleView<'a> {
-    let unused = held.reserved.iter();
     let allocated = quantities(&held.allocated);
     let offered = quantities(&held.offered);
     let unreserved_use: Vec<Resources> = held.allocated.iter().map(Resources::unreserved).collect();
     let quota = state.quota(role);
+
     RoleView {
         weight: state.weight(role).thousandths() as f64 / 1000.0,
         quota: QuotaView {
             role: role.to_string(),
             guarantee: quota.map(|quota| amounts(quota.guarantees())).unwrap_or_default(),
             limit: quota.map(|quota| amounts(quota.limits())).unwrap_or_default(),
-            consumed: quantities(unused.chain(&unreserved_use)),
+            consumed: quantities(held.reserved.iter().chain(&unreserved_use)),
         },
         resources: quantities(held.allocated.iter().chain(&held.offered)),
         allocated,
@@ -131,6 +134,7 @@ fn quantities<'a>(all: impl IntoIterator<Item = &'a Resources>) -> Quantities {
         let amount = sum.entry(resource.name.to_string()).or_default();
         *amount = amount.saturating_add(thousandths);
     }
+
     sum.into_iter()
         .filter(|(_, amount)| *amount != 0)
         .map(|(name, amount)| (name, amount as f64 / 1000.0))

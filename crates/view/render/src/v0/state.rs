@@ -84,16 +84,11 @@ pub(super) fn state(
     state: &State,
     out: &mut JsonWriter<'_>,
 ) -> io::Result<()> {
-    let lists = |out: &mut JsonWriter<'_>| {
-        out.listed("slaves", "", state.agent_arcs())?;
-        out.list("recovered_slaves", [(); 0], |(), _| Ok(()))?;
-        frameworks::lists(state, None, out)
-    };
-    out.object(
-        &head(master, leader, state),
-        lists,
-        &StateTail { orphan_tasks: [], unregistered_frameworks: [] },
-    )
+    out.begin(&head(master, leader, state))?;
+    out.cached_list("slaves", "", state.agent_arcs())?;
+    out.empty_list("recovered_slaves")?;
+    frameworks::lists(state, None, out)?;
+    out.end(&StateTail { orphan_tasks: [], unregistered_frameworks: [] })
 }
 
 fn head<'a>(master: &'a MasterView, leader: Option<LeaderInfo>, state: &State) -> StateHead<'a> {
@@ -102,6 +97,7 @@ fn head<'a>(master: &'a MasterView, leader: Option<LeaderInfo>, state: &State) -
     let counts = state.counts();
     let elected = leader.as_ref().and_then(|leader| leader.elected);
     let leader = leader.map(|leader| leader.identity.within(state.cluster()));
+
     StateHead {
         version: API_VERSION,
         mesarch_version: env!("CARGO_PKG_VERSION"),
@@ -132,12 +128,12 @@ fn head<'a>(master: &'a MasterView, leader: Option<LeaderInfo>, state: &State) -
 pub(super) fn slaves(state: &State, only: Option<&str>, out: &mut JsonWriter<'_>) -> io::Result<()> {
     #[derive(Serialize)]
     struct Empty {}
+
     let wanted = state.agents().filter(|agent| only.is_none_or(|only| agent.id.as_str() == only));
-    let lists = |out: &mut JsonWriter<'_>| {
-        out.list("slaves", wanted, |agent, out| out.value(&slave(agent, true)))?;
-        out.list("recovered_slaves", [(); 0], |(), _| Ok(()))
-    };
-    out.object(&Empty {}, lists, &Empty {})
+    out.begin(&Empty {})?;
+    out.list("slaves", wanted, |agent, out| out.value(&slave(agent, true)))?;
+    out.empty_list("recovered_slaves")?;
+    out.end(&Empty {})
 }
 
 #[derive(Serialize)]
@@ -204,6 +200,7 @@ pub(super) fn slave(agent: &Agent, full: bool) -> SlaveView<'_> {
     // The master has encoded this message, so it is valid.
     let info = AgentInfoRef::decode(info.clone()).unwrap_or_default();
     let domain = info.domain.and_then(|domain| v1::DomainInfo::decode(domain).ok());
+
     SlaveView {
         id: agent.id.as_str(),
         hostname,
@@ -218,7 +215,7 @@ pub(super) fn slave(agent: &Agent, full: bool) -> SlaveView<'_> {
         offered_resources: Amounts::of(agent.ledger.offered().values()),
         reserved_resources: reserved(total)
             .into_iter()
-            .map(|(role, it)| (role, Amounts::of([&it])))
+            .map(|(role, resources)| (role, Amounts::of([&resources])))
             .collect(),
         unreserved_resources: Amounts::of([&total.unreserved()]),
         active: agent.is_active(),
@@ -227,7 +224,7 @@ pub(super) fn slave(agent: &Agent, full: bool) -> SlaveView<'_> {
         estimated_drain_start_time_seconds: agent.administration.drain.map(|drain| seconds(drain.since)),
         version,
         capabilities: capabilities.iter().map(|capability| capability.name()).collect(),
-        full: full.then(|| full_resources(agent)),
+        full: if full { Some(full_resources(agent)) } else { None },
     }
 }
 
@@ -245,17 +242,21 @@ fn reserved(total: &Resources) -> BTreeMap<String, Resources> {
 
 fn full_resources(agent: &Agent) -> FullResources {
     let total = &agent.total();
-    let held = |ledger: &BTreeMap<mesarch_state::model::Holder, Resources>| {
-        ledger.iter().flat_map(|((_, role), held)| raws(&held.allocated_to(role))).collect()
-    };
     FullResources {
-        reserved_resources_full: reserved(total).into_iter().map(|(role, it)| (role, raws(&it))).collect(),
-        unreserved_resources_full: raws(&total.unreserved()),
-        used_resources_full: held(agent.ledger.used()),
-        offered_resources_full: held(agent.ledger.offered()),
+        reserved_resources_full: reserved(total)
+            .into_iter()
+            .map(|(role, resources)| (role, resources_to_json(&resources)))
+            .collect(),
+        unreserved_resources_full: resources_to_json(&total.unreserved()),
+        used_resources_full: ledger_to_json(agent.ledger.used()),
+        offered_resources_full: ledger_to_json(agent.ledger.offered()),
     }
 }
 
-fn raws(resources: &Resources) -> Vec<Raw> {
+fn ledger_to_json(ledger: &BTreeMap<mesarch_state::model::Holder, Resources>) -> Vec<Raw> {
+    ledger.iter().flat_map(|((_, role), held)| resources_to_json(&held.allocated_to(role))).collect()
+}
+
+fn resources_to_json(resources: &Resources) -> Vec<Raw> {
     resources_to_v1(resources, ResourceForm::Both).iter().filter_map(raw).collect()
 }

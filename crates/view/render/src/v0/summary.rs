@@ -10,7 +10,7 @@ use serde::{
 };
 
 use super::{
-    frameworks::{Held, ShortFramework, short},
+    frameworks::{FrameworkResources, ShortFramework, short},
     lazy_seq::LazySeq,
     state::{SlaveView, slave},
 };
@@ -53,7 +53,7 @@ struct FrameworkSummary<'a> {
     #[serde(flatten)]
     framework: ShortFramework<'a>,
     #[serde(flatten)]
-    held: Held,
+    held: FrameworkResources,
     #[serde(flatten)]
     tasks: Counts,
     slave_ids: Vec<&'a str>,
@@ -85,7 +85,7 @@ impl Serialize for Counts {
 #[derive(Clone, Default)]
 struct Totals<'a> {
     counts: Counts,
-    others: Vec<&'a str>,
+    related_ids: Vec<&'a str>,
 }
 
 /// Result of one pass over all tasks of the registered frameworks.
@@ -96,26 +96,27 @@ struct TaskScan<'a> {
 
 impl<'a> TaskScan<'a> {
     fn over(state: &'a State) -> Self {
-        let mut pass = Self { of_agents: HashMap::new(), of_frameworks: Vec::new() };
+        let mut scan = Self { of_agents: HashMap::new(), of_frameworks: Vec::new() };
         for framework in state.frameworks() {
-            let mut found = Totals::default();
+            let mut totals = Totals::default();
             let live = state.tasks_of(&framework.id).map(|task| (&task.agent, task.state));
             let ended = framework.completed.iter().map(|task| (&task.agent, task.state));
-            let away = framework.unreachable.values().map(|agent| (agent, TaskState::Unreachable));
-            for (agent, task_state) in live.chain(ended).chain(away) {
+            let unreachable = framework.unreachable.values().map(|agent| (agent, TaskState::Unreachable));
+            for (agent, task_state) in live.chain(ended).chain(unreachable) {
                 let reported = match task_state {
                     TaskState::Unreachable if !framework.is_partition_aware() => {
                         task_state.for_partition_unaware()
                     }
                     _ => task_state,
                 };
-                found.counts.add(reported);
-                pass.add(agent, framework, reported, &mut found);
+                totals.counts.add(reported);
+                scan.add(agent, framework, reported, &mut totals);
             }
-            found.others.sort_unstable();
-            pass.of_frameworks.push(found);
+
+            totals.related_ids.sort_unstable();
+            scan.of_frameworks.push(totals);
         }
-        pass
+        scan
     }
 
     /// Counts a task for its agent. Frameworks are processed one after the other, so the agent has already counted this
@@ -125,13 +126,13 @@ impl<'a> TaskScan<'a> {
         agent: &'a AgentId,
         framework: &'a Framework,
         reported: TaskState,
-        found: &mut Totals<'a>,
+        totals: &mut Totals<'a>,
     ) {
         let on_agent = self.of_agents.entry(agent.as_str()).or_default();
         on_agent.counts.add(reported);
-        if on_agent.others.last() != Some(&framework.id.as_str()) {
-            on_agent.others.push(framework.id.as_str());
-            found.others.push(agent.as_str());
+        if on_agent.related_ids.last() != Some(&framework.id.as_str()) {
+            on_agent.related_ids.push(framework.id.as_str());
+            totals.related_ids.push(agent.as_str());
         }
     }
 }
@@ -139,20 +140,25 @@ impl<'a> TaskScan<'a> {
 pub(super) fn summary<'a>(master: &'a MasterView, state: &'a State) -> impl Serialize + use<'a> {
     let TaskScan { of_agents, of_frameworks } = TaskScan::over(state);
     let of_agents = Rc::new(of_agents);
+
     SummaryView {
         hostname: master.identity.host().to_owned(),
         cluster: &master.cluster,
         slaves: LazySeq(move || {
             let of_agents = of_agents.clone();
             state.agents().map(move |agent| {
-                let found = of_agents.get(agent.id.as_str()).cloned().unwrap_or_default();
-                SlaveSummary { slave: slave(agent, false), tasks: found.counts, framework_ids: found.others }
+                let totals = of_agents.get(agent.id.as_str()).cloned().unwrap_or_default();
+                SlaveSummary {
+                    slave: slave(agent, false),
+                    tasks: totals.counts,
+                    framework_ids: totals.related_ids,
+                }
             })
         }),
         frameworks: LazySeq(move || {
-            state.frameworks().zip(of_frameworks.clone()).map(|(framework, found)| {
+            state.frameworks().zip(of_frameworks.clone()).map(|(framework, totals)| {
                 let (framework, held) = short(state, framework);
-                FrameworkSummary { framework, held, tasks: found.counts, slave_ids: found.others }
+                FrameworkSummary { framework, held, tasks: totals.counts, slave_ids: totals.related_ids }
             })
         }),
     }

@@ -51,6 +51,7 @@ impl<'a> TaskView<'a> {
     fn append(self, out: &mut Vec<u8>) -> io::Result<()> {
         let task = self.task;
         let fields = TaskInfoRef::of(&task.spec.info);
+
         out.push(b'{');
         json_writer::text(out, "id", task.spec.id.as_str());
         json_writer::text(out, "name", task_fields::text(fields.name));
@@ -60,6 +61,7 @@ impl<'a> TaskView<'a> {
         json_writer::text(out, "executor_id", executor);
         json_writer::text(out, "slave_id", task.agent.as_str());
         json_writer::text(out, "state", self.state.name());
+
         key(out, "resources");
         resources(task, out)?;
         if fields.has_limits {
@@ -67,6 +69,7 @@ impl<'a> TaskView<'a> {
             serde_json::to_writer(&mut *out, &limits(&task.spec.info))?;
         }
         json_writer::text(out, "role", task.role.as_str());
+
         key(out, "statuses");
         out.push(b'[');
         for report in &task.statuses {
@@ -76,6 +79,7 @@ impl<'a> TaskView<'a> {
             status(report, out);
         }
         out.push(b']');
+
         options(&fields, out);
         out.push(b'}');
         Ok(())
@@ -89,7 +93,7 @@ impl CachedItem for Task {
 
     /// Returns the resources of the task, or `None` if the task has ended.
     fn held(&self) -> Option<&Resources> {
-        (!self.state.is_terminal()).then_some(&self.spec.resources)
+        if self.state.is_terminal() { None } else { Some(&self.spec.resources) }
     }
 
     fn fetch(group: &[&Arc<Self>]) {
@@ -100,18 +104,19 @@ impl CachedItem for Task {
 /// Writes the resources of a task. If all are non-revocable standard scalars, which is the common case, this needs no
 /// intermediate map.
 fn resources(task: &Task, out: &mut Vec<u8>) -> io::Result<()> {
-    let mut usual = [0_i64; Amounts::ALWAYS.len()];
+    let mut scalars = [0_i64; Amounts::ALWAYS.len()];
     for resource in task.spec.resources.iter() {
         let position = Amounts::ALWAYS.iter().position(|name| **name == *resource.name);
         match (position, &resource.value) {
             (Some(position), Value::Scalar(amount)) if !resource.revocable => {
-                usual[position] = usual[position].saturating_add(amount.thousandths());
+                scalars[position] = scalars[position].saturating_add(amount.thousandths());
             }
             _ => return Ok(serde_json::to_writer(out, &Amounts::of([&task.spec.resources]))?),
         }
     }
+
     out.push(b'{');
-    for (name, amount) in Amounts::ALWAYS.iter().zip(usual) {
+    for (name, amount) in Amounts::ALWAYS.iter().zip(scalars) {
         key(out, name);
         text::thousandths(out, amount);
     }
@@ -140,10 +145,12 @@ fn options(fields: &TaskInfoRef<'_>, out: &mut Vec<u8>) {
 
 fn status(report: &Report, out: &mut Vec<u8>) {
     let fields = TaskStatusRef::of(report);
+
     out.push(b'{');
     json_writer::text(out, "state", report.state.name());
     key(out, "timestamp");
     text::double(out, fields.made(report));
+
     if let Some(labels) = fields.labels {
         json_writer::messages::<v1::Label>(out, "labels", task_fields::each(labels, 1));
     }
@@ -160,6 +167,7 @@ fn status(report: &Report, out: &mut Vec<u8>) {
 
 fn container_status(container: &[u8], out: &mut Vec<u8>) {
     const NETWORKS: u32 = 1;
+
     out.push(b'{');
     if let Some(id) = task_fields::inner(container, 4) {
         json_writer::message::<v1::ContainerId>(out, "container_id", id);
@@ -179,10 +187,7 @@ fn container_status(container: &[u8], out: &mut Vec<u8>) {
 
 fn limits(info: &bytes::Bytes) -> serde_json::Map<String, serde_json::Value> {
     let info = v1::TaskInfo::decode(info.clone()).unwrap_or_default();
-    let value = |limit: f64| match limit.is_finite() {
-        true => limit.into(),
-        false => "Infinity".into(),
-    };
+    let value = |limit: f64| if limit.is_finite() { limit.into() } else { "Infinity".into() };
     info.limits.iter().map(|(name, limit)| (name.clone(), value(limit.value))).collect()
 }
 
@@ -190,8 +195,10 @@ fn limits(info: &bytes::Bytes) -> serde_json::Map<String, serde_json::Value> {
 pub(super) fn list(state: &State, query: &Query, out: &mut JsonWriter<'_>) -> io::Result<()> {
     #[derive(Serialize)]
     struct Empty {}
+
     let limit = query.count("limit").unwrap_or(LIMIT);
     let offset = query.count("offset").unwrap_or(0);
+
     let all = state.frameworks().flat_map(|framework| {
         let live = state.tasks_of(&framework.id).map(TaskView::of);
         let completed = framework.completed.iter().map(|task| TaskView::of(task));
@@ -201,19 +208,21 @@ pub(super) fn list(state: &State, query: &Query, out: &mut JsonWriter<'_>) -> io
         .chain(removed(state))
         .filter(|view| query.get("framework_id").is_none_or(|only| view.task.framework.as_str() == only))
         .filter(|view| query.get("task_id").is_none_or(|only| view.task.spec.id.as_str() == only))
-        .map(|view| (began(view.task), view))
+        .map(|view| (start_time(view.task), view))
         .collect();
+
     tasks.sort_by(|(one, _), (other, _)| one.total_cmp(other));
     if query.get("order") != Some("asc") {
         tasks.reverse();
     }
+
     let shown = tasks.into_iter().skip(offset).take(limit);
     let lists = |out: &mut JsonWriter<'_>| out.list("tasks", shown, |(_, view), out| view.write(out));
     out.object(&Empty {}, lists, &Empty {})
 }
 
 /// Returns the time of the first status update.
-fn began(task: &Task) -> f64 {
+fn start_time(task: &Task) -> f64 {
     let first = task.statuses.first();
     first.map_or(0.0, |report| TaskStatusRef::of(report).made(report))
 }

@@ -9,7 +9,7 @@ use mesarch_mesos_api::{
 };
 use mesarch_proto::mesos::v1::{
     self, AgentInfo, DrainConfig, DrainInfo, DurationInfo, agent_info::Capability,
-    master::response::get_agents::Agent as Shown,
+    master::response::get_agents::Agent as AgentMessage,
 };
 use mesarch_state::{
     State,
@@ -23,15 +23,15 @@ use crate::status::time;
 /// Writes all agents. `recovered_agents` is always empty: agents that have not reattached after a change of leader
 /// count as registered, because the log contains them.
 pub(super) fn write(state: &State, out: &mut MessageWriter<'_>) {
-    out.list(Field("agents", 1), state.agents().map(shown));
+    out.list(Field("agents", 1), state.agents().map(to_message));
     out.list(Field("recovered_agents", 2), [] as [AgentInfo; 0]);
 }
 
-pub(super) fn shown(agent: &Agent) -> Shown {
+pub(super) fn to_message(agent: &Agent) -> AgentMessage {
     let spec = &agent.spec;
     // The master has encoded this message, so it is valid.
     let info = AgentInfo::decode(spec.info.clone()).unwrap_or_default();
-    Shown {
+    AgentMessage {
         agent_info: AgentInfo { id: Some(agent_id(&agent.id)), ..info },
         active: agent.is_active(),
         deactivated: Some(agent.administration.deactivated),
@@ -55,9 +55,10 @@ pub(crate) fn drain_info(drain: &Drain) -> DrainInfo {
         DrainState::Draining => v1::DrainState::Draining,
         DrainState::Drained => v1::DrainState::Drained,
     };
-    let longest = drain.max_grace_ns.map(|max| i64::try_from(max).unwrap_or(i64::MAX));
+
+    let max_grace_ns = drain.max_grace_ns.map(|max| i64::try_from(max).unwrap_or(i64::MAX));
     let config = DrainConfig {
-        max_grace_period: longest.map(|nanoseconds| DurationInfo { nanoseconds }),
+        max_grace_period: max_grace_ns.map(|nanoseconds| DurationInfo { nanoseconds }),
         mark_gone: Some(drain.mark_gone),
     };
     DrainInfo { state: state as i32, config }

@@ -12,7 +12,7 @@ use mesarch_proto::mesos::v1::{
 };
 use mesarch_state::{
     Change, State, Viewer,
-    model::{Framework, Report, Task},
+    model::{Framework, Task},
 };
 use mesarch_types::{AgentId, FrameworkId, Reason, TaskId, TaskState, WallMillis};
 use prost::Message;
@@ -22,7 +22,7 @@ use crate::status;
 
 /// Returns a HEARTBEAT event.
 pub fn heartbeat() -> Event {
-    of(Type::Heartbeat)
+    empty_event(Type::Heartbeat)
 }
 
 /// Returns the events for the changes of one log entry. Hidden objects, and those that the entry has both added and
@@ -30,9 +30,11 @@ pub fn heartbeat() -> Event {
 pub fn fold(before: &State, after: &State, changes: &[Change], viewer: Viewer<'_>) -> Vec<Event> {
     let agents = BTreeMap::new();
     let frameworks = BTreeMap::new();
-    let mut events = EventBuilder { before, after, viewer, agents, frameworks, events: Vec::new() };
-    changes.iter().for_each(|change| events.take(change));
-    events.events
+    let mut builder = EventBuilder { before, after, viewer, agents, frameworks, events: Vec::new() };
+    for change in changes {
+        builder.add_change(change);
+    }
+    builder.events
 }
 
 struct EventBuilder<'a> {
@@ -46,7 +48,7 @@ struct EventBuilder<'a> {
 }
 
 impl<'a> EventBuilder<'a> {
-    fn take(&mut self, change: &'a Change) {
+    fn add_change(&mut self, change: &'a Change) {
         let event = match change {
             Change::Agent(id) => self.agent(id),
             Change::AgentRemoved(id) => self.agent_removed(id),
@@ -78,41 +80,57 @@ impl<'a> EventBuilder<'a> {
 
     fn agent(&mut self, id: &'a AgentId) -> Option<Event> {
         let is_known = *self.agents.entry(id).or_insert_with(|| self.before.agent(id).is_some());
-        let agent = self.after.agent(id).filter(|_| !is_known)?;
+        if is_known {
+            return None;
+        }
+
+        let agent = self.after.agent(id)?;
         self.agents.insert(id, true);
-        let added = event::AgentAdded { agent: agents::shown(&self.viewer.agent(agent)) };
-        Some(Event { agent_added: Some(added), ..of(Type::AgentAdded) })
+        let added = event::AgentAdded { agent: agents::to_message(&self.viewer.agent(agent)) };
+        Some(Event { agent_added: Some(added), ..empty_event(Type::AgentAdded) })
     }
 
     fn agent_removed(&mut self, id: &'a AgentId) -> Option<Event> {
         let was_known = self.agents.insert(id, false).unwrap_or_else(|| self.before.agent(id).is_some());
+        if !was_known {
+            return None;
+        }
+
         let removed = event::AgentRemoved { agent_id: agent_id(id) };
-        was_known.then(|| Event { agent_removed: Some(removed), ..of(Type::AgentRemoved) })
+        Some(Event { agent_removed: Some(removed), ..empty_event(Type::AgentRemoved) })
     }
 
     fn framework(&mut self, id: &'a FrameworkId) -> Option<Event> {
         let is_known = *self.frameworks.entry(id).or_insert_with(|| self.before.framework(id).is_some());
         let framework = self.after.framework(id).filter(|framework| self.viewer.sees_framework(framework))?;
         self.frameworks.insert(id, true);
-        let shown = || frameworks::registered(self.after, framework);
+
         if !is_known {
-            let added = event::FrameworkAdded { framework: shown() };
-            return Some(Event { framework_added: Some(added), ..of(Type::FrameworkAdded) });
+            let added = event::FrameworkAdded { framework: frameworks::registered(self.after, framework) };
+            return Some(Event { framework_added: Some(added), ..empty_event(Type::FrameworkAdded) });
         }
+
         // Suppressed roles are not part of the event, so a change of them sends no update.
-        let same = self.before.framework(id).is_some_and(|earlier| looks_the_same(earlier, framework));
-        let updated = || event::FrameworkUpdated { framework: shown() };
-        (!same).then(|| Event { framework_updated: Some(updated()), ..of(Type::FrameworkUpdated) })
+        if self.before.framework(id).is_some_and(|earlier| looks_the_same(earlier, framework)) {
+            return None;
+        }
+
+        let updated = event::FrameworkUpdated { framework: frameworks::registered(self.after, framework) };
+        Some(Event { framework_updated: Some(updated), ..empty_event(Type::FrameworkUpdated) })
     }
 
     fn framework_removed(&mut self, id: &'a FrameworkId) -> Option<Event> {
         let before = self.before.framework(id);
         let was_known = self.frameworks.insert(id, false).unwrap_or(before.is_some());
+        if !was_known {
+            return None;
+        }
+
         let record = self.after.removed_framework(id).and_then(|removed| removed.record.as_deref());
-        let framework =
-            before.or(record).filter(|framework| was_known && self.viewer.sees_framework(framework))?;
+        let framework = before.or(record).filter(|framework| self.viewer.sees_framework(framework))?;
+
         let removed = event::FrameworkRemoved { framework_info: info(framework) };
-        Some(Event { framework_removed: Some(removed), ..of(Type::FrameworkRemoved) })
+        Some(Event { framework_removed: Some(removed), ..empty_event(Type::FrameworkRemoved) })
     }
 
     /// Reports a new task. A task that returns with its agent was never reported as removed, so only its state is
@@ -122,9 +140,11 @@ impl<'a> EventBuilder<'a> {
         if self.before.unreachable_task(&(framework.clone(), id.clone())).is_some() {
             return self.task_updated(framework, id, task.state);
         }
+
         let redacted = self.viewer.redacted(task);
-        let added = event::TaskAdded { task: tasks::shown(redacted.as_ref().unwrap_or(task), task.state) };
-        Some(Event { task_added: Some(added), ..of(Type::TaskAdded) })
+        let added =
+            event::TaskAdded { task: tasks::to_message(redacted.as_ref().unwrap_or(task), task.state) };
+        Some(Event { task_added: Some(added), ..empty_event(Type::TaskAdded) })
     }
 
     fn task_updated(&self, framework: &FrameworkId, id: &TaskId, state: TaskState) -> Option<Event> {
@@ -134,29 +154,34 @@ impl<'a> EventBuilder<'a> {
             status: status_of(task, state, self.after.wall()),
             state: state as i32,
         };
-        Some(Event { task_updated: Some(updated), ..of(Type::TaskUpdated) })
+        Some(Event { task_updated: Some(updated), ..empty_event(Type::TaskUpdated) })
     }
 
     /// Finds a visible task after the entry: among the active, unreachable and completed tasks.
     fn find(&self, framework: &FrameworkId, id: &TaskId) -> Option<&'a Task> {
         let live = self.after.task(framework, id);
-        let away = || self.after.unreachable_task(&(framework.clone(), id.clone()));
+        let unreachable = || self.after.unreachable_task(&(framework.clone(), id.clone()));
         let record = || self.after.removed_framework(framework)?.record.as_deref();
         let owner = || self.after.framework(framework).or_else(record);
-        let over = || owner()?.completed.iter().rev().map(|task| &**task).find(|task| task.spec.id == *id);
-        let task = live.or_else(away).or_else(over).or_else(|| self.before.task(framework, id))?;
+        let completed =
+            || owner()?.completed.iter().rev().map(|task| &**task).find(|task| task.spec.id == *id);
+        let task =
+            live.or_else(unreachable).or_else(completed).or_else(|| self.before.task(framework, id))?;
+
         let owner = owner().or_else(|| self.before.framework(framework));
-        owner
-            .map_or_else(|| self.viewer.sees_all(), |owner| self.viewer.sees_task(owner, task))
-            .then_some(task)
+        let is_visible = match owner {
+            Some(owner) => self.viewer.sees_task(owner, task),
+            None => self.viewer.sees_all(),
+        };
+        if is_visible { Some(task) } else { None }
     }
 }
 
 /// Returns the newest status with the given state. The agent may have announced the state before its status update was
 /// sent. In that case, returns the newest status.
 fn status_of(task: &Task, state: TaskState, now: WallMillis) -> v1::TaskStatus {
-    let newest = |wanted: &dyn Fn(&Report) -> bool| task.statuses.iter().rev().find(|report| wanted(report));
-    match newest(&|report: &Report| report.state == state).or_else(|| newest(&|_: &Report| true)) {
+    let with_state = task.statuses.iter().rev().find(|report| report.state == state);
+    match with_state.or(task.statuses.last()) {
         Some(report) => tasks::status(task, report),
         None => {
             let agent = Some(&task.agent);
@@ -179,6 +204,6 @@ fn info(framework: &Framework) -> FrameworkInfo {
     FrameworkInfo { id: Some(framework_id(&framework.id)), ..info }
 }
 
-fn of(kind: Type) -> Event {
+fn empty_event(kind: Type) -> Event {
     Event { r#type: Some(kind as i32), ..Event::default() }
 }

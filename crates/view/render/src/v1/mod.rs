@@ -69,6 +69,7 @@ pub(crate) fn write(
         Read::MaintenanceStatus => return write_short(&maintenance_status(state), content_type, out),
         Read::MaintenanceSchedule => return write_short(&maintenance_schedule(state), content_type, out),
     };
+
     message_in_pieces(content_type, &mut |bytes| out.take(bytes), |response| {
         response.symbol(Field("type", 1), kind.as_str_name(), kind as i32);
         response.message(field, |writer| lists(state, writer));
@@ -88,8 +89,9 @@ pub fn subscribed(
     content_type: ContentType,
     heartbeat_seconds: f64,
 ) -> Vec<u8> {
-    let restricted = (!viewer.sees_all_details()).then(|| viewer.restrict(state));
+    let restricted = if viewer.sees_all_details() { None } else { Some(viewer.restrict(state)) };
     let state = restricted.as_ref().unwrap_or(state);
+
     message(content_type, |event| {
         event.symbol(Field("type", 1), EventType::Subscribed.as_str_name(), EventType::Subscribed as i32);
         event.message(Field("subscribed", 2), |subscribed| {
@@ -108,7 +110,7 @@ fn write_state(state: &State, out: &mut MessageWriter<'_>) {
 }
 
 /// Creates an empty response of the given type.
-fn of(kind: Type) -> Response {
+fn empty_response(kind: Type) -> Response {
     Response { r#type: Some(kind as i32), ..Response::default() }
 }
 
@@ -127,13 +129,14 @@ fn operations(state: &State) -> Response {
             uuid: status::uuid(operation.uuid),
         })
     });
+
     let get_operations = response::GetOperations { operations: operations.collect() };
-    Response { get_operations: Some(get_operations), ..of(Type::GetOperations) }
+    Response { get_operations: Some(get_operations), ..empty_response(Type::GetOperations) }
 }
 
 fn roles(state: &State, viewer: Viewer<'_>) -> Response {
     let get_roles = response::GetRoles { roles: roles::list(state, viewer) };
-    Response { get_roles: Some(get_roles), ..of(Type::GetRoles) }
+    Response { get_roles: Some(get_roles), ..empty_response(Type::GetRoles) }
 }
 
 /// Lists the configured weights. Without any, the whole field is omitted, as in Mesos.
@@ -143,21 +146,24 @@ fn weights(state: &State) -> Response {
         role: Some(role.to_string()),
     });
     let weight_infos: Vec<WeightInfo> = weights.collect();
-    let get_weights = (!weight_infos.is_empty()).then_some(response::GetWeights { weight_infos });
-    Response { get_weights, ..of(Type::GetWeights) }
+    if weight_infos.is_empty() {
+        return empty_response(Type::GetWeights);
+    }
+
+    Response { get_weights: Some(response::GetWeights { weight_infos }), ..empty_response(Type::GetWeights) }
 }
 
 fn quota(state: &State) -> Response {
     let get_quota = response::GetQuota { status: roles::quota(state) };
-    Response { get_quota: Some(get_quota), ..of(Type::GetQuota) }
+    Response { get_quota: Some(get_quota), ..empty_response(Type::GetQuota) }
 }
 
 fn maintenance_schedule(state: &State) -> Response {
     let schedule = response::GetMaintenanceSchedule { schedule: maintenance::present_schedule(state) };
-    Response { get_maintenance_schedule: Some(schedule), ..of(Type::GetMaintenanceSchedule) }
+    Response { get_maintenance_schedule: Some(schedule), ..empty_response(Type::GetMaintenanceSchedule) }
 }
 
 fn maintenance_status(state: &State) -> Response {
     let status = response::GetMaintenanceStatus { status: maintenance::cluster_status(state) };
-    Response { get_maintenance_status: Some(status), ..of(Type::GetMaintenanceStatus) }
+    Response { get_maintenance_status: Some(status), ..empty_response(Type::GetMaintenanceStatus) }
 }

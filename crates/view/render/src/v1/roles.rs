@@ -2,7 +2,7 @@
 
 use mesarch_mesos_api::convert::framework_id;
 use mesarch_proto::mesos::v1::{
-    self, Resource, Role as Shown,
+    self, Resource, Role as RoleMessage,
     quota::{QuotaConfig, QuotaInfo, QuotaStatus},
     value,
 };
@@ -13,15 +13,15 @@ use crate::v0::{RoleHoldings, role_holdings};
 
 /// Lists all roles that have frameworks, resources, reservations, a weight or a quota, and their parent roles, sorted
 /// by name.
-pub(super) fn list(state: &State, viewer: Viewer<'_>) -> Vec<Shown> {
+pub(super) fn list(state: &State, viewer: Viewer<'_>) -> Vec<RoleMessage> {
     let holdings = role_holdings(state, viewer);
-    holdings.iter().map(|(role, held)| shown(state, role, held)).collect()
+    holdings.iter().map(|(role, held)| to_message(state, role, held)).collect()
 }
 
-fn shown(state: &State, role: &Role, held: &RoleHoldings<'_>) -> Shown {
+fn to_message(state: &State, role: &Role, held: &RoleHoldings<'_>) -> RoleMessage {
     let all = held.allocated.iter().chain(&held.offered).map(|resources| resources.quantities());
-    let sum = all.fold(Quantities::default(), |sum, one| sum.saturating_add(&one));
-    Shown {
+    let sum = all.fold(Quantities::default(), |sum, quantities| sum.saturating_add(&quantities));
+    RoleMessage {
         name: role.to_string(),
         weight: state.weight(role).thousandths() as f64 / 1000.0,
         frameworks: held.frameworks.iter().map(|framework| framework_id(framework)).collect(),
@@ -46,10 +46,10 @@ fn info(quota: &Quota) -> QuotaInfo {
 /// Converts a quota to the current format.
 pub(crate) fn config(quota: &Quota) -> QuotaConfig {
     let scalars = |amounts: &Quantities| {
-        let scalar = |(kind, amount): (&std::sync::Arc<str>, mesarch_types::Scalar)| {
-            (kind.to_string(), value::Scalar { value: amount.to_f64() })
-        };
-        amounts.iter().map(scalar).collect()
+        amounts
+            .iter()
+            .map(|(kind, amount)| (kind.to_string(), value::Scalar { value: amount.to_f64() }))
+            .collect()
     };
     QuotaConfig {
         role: quota.role().to_string(),
@@ -59,11 +59,14 @@ pub(crate) fn config(quota: &Quota) -> QuotaConfig {
 }
 
 fn amounts(amounts: &Quantities) -> Vec<Resource> {
-    let one = |(kind, amount): (&std::sync::Arc<str>, mesarch_types::Scalar)| Resource {
-        name: kind.to_string(),
-        r#type: value::Type::Scalar as i32,
-        scalar: Some(value::Scalar { value: amount.to_f64() }),
-        ..v1::Resource::default()
-    };
-    amounts.iter().filter(|(_, amount)| !amount.is_zero()).map(one).collect()
+    amounts
+        .iter()
+        .filter(|(_, amount)| !amount.is_zero())
+        .map(|(kind, amount)| Resource {
+            name: kind.to_string(),
+            r#type: value::Type::Scalar as i32,
+            scalar: Some(value::Scalar { value: amount.to_f64() }),
+            ..v1::Resource::default()
+        })
+        .collect()
 }

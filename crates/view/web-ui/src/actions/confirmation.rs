@@ -53,30 +53,27 @@ impl PageContext {
             Some((_, error)) => Problem::new(problem.kind, error.trim_end_matches('.')),
             None => problem,
         })?;
-        // A leader that is too busy for a plan must not prevent a rollback.
-        let refusal = plan
-            .and_then(|plan| plan.as_ref().err())
-            .filter(|problem| problem.kind != ProblemKind::Unavailable);
-        let obstacle = match action.check_permission(self).and(refusal.cloned().map_or(Ok(()), Err)) {
-            Err(problem) => Some(problem.text),
-            Ok(()) => {
-                self.masters.leader.is_none().then(|| "No master leads, so no change is accepted".to_owned())
-            }
-        };
+
+        let obstacle = self.obstacle(action, plan);
+        let shown_plan = if obstacle.is_none() { plan } else { None };
         let typed_name = action.typed_name(&self.view);
         // A host name can mean another agent by the time of the answer.
-        let agent =
-            self.view.find_agent(&action.object).ok().filter(|_| action.kind.section() == Section::Agents);
-        let path =
-            agent.map_or_else(|| action.path(), |row| action.kind.on(self.view.short(&row.agent.id)).path());
+        let path = if action.kind.section() == Section::Agents
+            && let Ok(row) = self.view.find_agent(&action.object)
+        {
+            action.kind.on(self.view.short(&row.agent.id)).path()
+        } else {
+            action.path()
+        };
         // The fields of such a form only lead to the plan.
         let lacks_plan = action.kind == ActionKind::Scale && plan.is_none();
+
         let main = html! {
             form.confirm #confirm method=(if lacks_plan { "get" } else { "post" }) action=(path) {
                 h1 #question { (question.title) }
                 p { (question.explanation) }
                 @if !question.consequences.is_empty() { ul { @for item in &question.consequences { li { (item) } } } }
-                @if let Some(plan) = plan.filter(|_| obstacle.is_none()) { (plan_section(plan, &self.view)) }
+                @if let Some(plan) = shown_plan { (plan_section(plan, &self.view)) }
                 @if let Some((_, error)) = attempt.filter(|(_, error)| Some(error) != obstacle.as_ref()) {
                     p.note.bad role="alert" { b { "The request failed. " } (error) }
                 }
@@ -98,6 +95,25 @@ impl PageContext {
             }
         };
         Ok(Document { is_live: false, ..Document::live(action.kind.section(), question.title, main) })
+    }
+
+    /// Returns the reason why the user cannot confirm the action now.
+    fn obstacle(&self, action: &Action, plan: Option<&Result<StackPlan, Problem>>) -> Option<String> {
+        if let Err(problem) = action.check_permission(self) {
+            return Some(problem.text);
+        }
+
+        // A leader that is too busy for a plan must not prevent a rollback.
+        if let Some(Err(problem)) = plan
+            && problem.kind != ProblemKind::Unavailable
+        {
+            return Some(problem.text.clone());
+        }
+
+        if self.masters.leader.is_none() {
+            return Some("No master leads, so no change is accepted".to_owned());
+        }
+        None
     }
 
     fn question(&self, action: &Action, form: Form<'_>) -> Result<Question, Problem> {
@@ -156,17 +172,20 @@ impl PageContext {
         let has_instances = self.view.tasks_on(row).any(|task| {
             !task.state.is_terminal() && self.view.frameworks[task.framework].framework.is_built_in()
         });
-        let moves = has_instances.then(|| {
-            html! {
+
+        let mut consequences = vec![self.affected_tasks(&[row], "will be killed")];
+        if has_instances {
+            consequences.push(html! {
                 b { "Instances of stacks move first" } ", and runs of jobs may finish. Global instances and those with a local "
                 "volume stop last. After 10 min, the rest is killed"
-            }
-        });
+            });
+        }
+
         Question {
             title: format!("Drain {}?", row.agent.spec.hostname),
             explanation: "Its tasks are killed, so that their frameworks start them elsewhere. It gets no new tasks until you \
                           reactivate it.",
-            consequences: [self.affected_tasks(&[row], "will be killed")].into_iter().chain(moves).collect(),
+            consequences,
             fields: grace.choice("Grace period", &GRACE_PERIODS),
             button: "Drain agent",
             command: html! { "drain " (self.agent_word(row)) (grace.argument(" --max-grace-period ")) },
@@ -230,6 +249,7 @@ impl PageContext {
                 "This agent has no dynamic reservation for this role",
             ));
         }
+
         // The form names what the user has seen, also after a failed attempt.
         let role_field = Form(None).field("role", role);
         let resources = Form(None).field("resources", reserved.to_string());
@@ -251,6 +271,7 @@ impl PageContext {
                 format!("This framework belongs to a stack. “mesarch stack rm {}” removes both", row.name);
             return Err(Problem::new(ProblemKind::Invalid, text));
         }
+
         Ok(Question {
             title: format!("Tear down {}?", row.name),
             explanation: "The framework is removed, and cannot subscribe again with its id. This cannot be undone.",
@@ -270,13 +291,14 @@ impl PageContext {
         if row.state.is_terminal() {
             return Err(Problem::new(ProblemKind::Invalid, "This task has already ended"));
         }
+
         let task = &row.task;
-        let place =
+        let location =
             html! { "It runs on " (self.agent_link(&task.agent)) " with the ID " span.mono { (row.id()) } };
         Ok(Question {
             title: format!("Stop {}?", TaskLabel::of(task).name),
             explanation: "The task is asked to end, and is killed after its grace period.",
-            consequences: [place].into_iter().chain(self.restart_warning(row)).collect(),
+            consequences: [location].into_iter().chain(self.restart_warning(row)).collect(),
             fields: form.field("launch", task.launch.to_string()).hidden(),
             button: "Stop task",
             command: html! { "stop --framework " (shell_word(self.view.short(&task.framework))) " " (last_argument(row.id())) },
@@ -290,7 +312,11 @@ impl PageContext {
                 html! { "Its framework " (self.framework_link(&row.task.framework)) " may start it again" },
             );
         };
-        let (name, ..) = stack.parse_task_id(&row.task.spec.id).filter(|_| !stack.is_run)?;
+        if stack.is_run {
+            return None;
+        }
+
+        let (name, ..) = stack.parse_task_id(&row.task.spec.id)?;
         let details = self.view.stack_details(self.view.find_stack(&stack.name).ok()?);
         let service = details.services.iter().find(|service| service.name == name)?;
         Some(html! {
@@ -311,16 +337,23 @@ impl PageContext {
         let limit = form.field("limit", text(quota.map(|quota| quota.limits())));
         let role = form.field("role", name);
         let force = form.field("force", "");
+
         let entered_role = Role::from(form.0.map_or(name, |entered| entered.get("role").trim_ascii()));
         let present = quota_text(&self.view, &entered_role);
-        let replaced = (form.0.is_some() && !present.is_empty())
-            .then(|| html! { "This replaces " (shortened(&present)) });
+        let consumed = self.view.consumption(&Role::from(name));
+        let mut consequences = Vec::new();
+        if !consumed.is_empty() {
+            consequences
+                .push(html! { "It uses and reserves " span.mono { (shortened(&consumed.to_string())) } });
+        }
+        if form.0.is_some() && !present.is_empty() {
+            consequences.push(html! { "This replaces " (shortened(&present)) });
+        }
+        if self.view.is_restricted && quota.is_none() {
+            consequences.push(html! { "A quota that you may not see is replaced" });
+        }
         let present = Form(None).field("present", present);
-        let hidden = (self.view.is_restricted && quota.is_none())
-            .then(|| html! { "A quota that you may not see is replaced" });
-        let consumed = Some(self.view.consumption(&Role::from(name))).filter(|consumed| !consumed.is_empty());
-        let consumed =
-            consumed.map(|it| html! { "It uses and reserves " span.mono { (shortened(&it.to_string())) } });
+
         Question {
             title: if name.is_empty() {
                 "Set a quota".to_owned()
@@ -329,7 +362,7 @@ impl PageContext {
             },
             explanation: "A guarantee keeps resources free for the role, and a limit ends its offers. No task is killed. Memory \
                           and disk take units such as 2G, or else are in MB. Empty both fields to remove the quota.",
-            consequences: consumed.into_iter().chain(replaced).chain(hidden).collect(),
+            consequences,
             fields: html! {
                 @if name.is_empty() { (role.required("Role", "batch")) } @else { (role.hidden()) }
                 (present.hidden())
@@ -405,9 +438,11 @@ impl PageContext {
         let group = self
             .machine_groups()
             .into_iter()
-            .find(|(_, it, machines)| *it == mode && machines.iter().any(is_named));
+            .find(|(_, group_mode, machines)| *group_mode == mode && machines.iter().any(is_named));
         let (.., group) = group.ok_or_else(|| Problem::not_found("Maintenance window", &action.object))?;
-        let machines = form.field("machines", group.iter().map(|it| format!("{it}\n")).collect::<String>());
+        let lines: String = group.iter().map(|machine| format!("{machine}\n")).collect();
+        let machines = form.field("machines", lines);
+
         let (title, explanation, button, consequences) = match action.kind {
             ActionKind::TakeDown => (
                 "Take machines down?",
@@ -428,6 +463,7 @@ impl PageContext {
                 Vec::new(),
             ),
         };
+
         let (_, verb) = action.kind.section_and_verb();
         let command = html! { "maintenance " (verb) (machines.arguments()) };
         let fields = machines.lines("Machines, one per line");
@@ -437,15 +473,20 @@ impl PageContext {
     /// A wrong host name must not look like an empty machine, which the operator would then switch off.
     fn effects_of_take_down(&self, machines: &[&MachineId]) -> Vec<Markup> {
         let hosts = self.hosts();
-        let unknown =
-            Vec::from_iter(machines.iter().filter(|machine| hosts.agents_on(&[machine]).is_empty()));
-        let warning = (!unknown.is_empty()).then(
-            || html! { b { "No agent has the host name " (first_few(&unknown)) } ". Check the spelling" },
-        );
+        let unknown: Vec<_> =
+            machines.iter().filter(|machine| hosts.agents_on(&[machine]).is_empty()).collect();
         let agents = hosts.agents_on(machines);
-        let tasks = (!agents.is_empty())
-            .then(|| self.affected_tasks(&agents, "on the machines of this window will be lost"));
-        warning.into_iter().chain(tasks).collect()
+
+        let mut effects = Vec::new();
+        if !unknown.is_empty() {
+            effects.push(
+                html! { b { "No agent has the host name " (first_few(&unknown)) } ". Check the spelling" },
+            );
+        }
+        if !agents.is_empty() {
+            effects.push(self.affected_tasks(&agents, "on the machines of this window will be lost"));
+        }
+        effects
     }
 
     fn ask_member(&self, action: &Action) -> Result<Question, Problem> {
@@ -453,6 +494,7 @@ impl PageContext {
         let member = member.ok_or_else(|| Problem::not_found("Master", &action.object))?;
         let node = member.node;
         let voters = self.masters.voters();
+
         let (title, explanation, button, verb, voters) = match action.kind {
             ActionKind::PromoteMaster => (
                 format!("Make master {node} a voter?"),
@@ -476,17 +518,20 @@ impl PageContext {
                 voters,
             ),
         };
+
         let quorum = html! {
             "The cluster will have " b { (counted(voters, "voter")) } ", of which at most " (voters.saturating_sub(1) / 2) " may fail"
         };
-        let own = (action.kind == ActionKind::RemoveMaster && node == self.own_node).then(
-            || html! { "This master serves the page, and stops. Open another master to see the result" },
-        );
-        let consequences = (action.kind != ActionKind::TransferLeadership)
-            .then_some(quorum)
-            .into_iter()
-            .chain(own)
-            .collect();
+        let mut consequences = Vec::new();
+        if action.kind != ActionKind::TransferLeadership {
+            consequences.push(quorum);
+        }
+        if action.kind == ActionKind::RemoveMaster && node == self.own_node {
+            consequences.push(
+                html! { "This master serves the page, and stops. Open another master to see the result" },
+            );
+        }
+
         let command = html! { "members " (verb) " " (node) };
         Ok(Question { title, explanation, consequences, button, command, ..Question::default() })
     }

@@ -6,12 +6,12 @@ use crate::Parameters;
 
 /// Quotes a text for a shell, if necessary. `quote` in `app.js` does the same.
 pub(crate) fn shell_word(text: &str) -> String {
-    match !text.is_empty()
-        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-+=:,./@".contains(&byte))
-    {
-        true => text.to_owned(),
-        false => format!("'{}'", text.replace('\'', r"'\''")),
+    let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-+=:,./@".contains(&byte));
+    if is_plain && !text.is_empty() {
+        return text.to_owned();
     }
+
+    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 /// Like [`shell_word`], for a name at the end of a command, where it could be taken for a flag.

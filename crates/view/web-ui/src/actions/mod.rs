@@ -165,10 +165,8 @@ impl Action {
                 return context.check_teardown(spec.principal.as_deref(), &spec.roles);
             }
             ActionKind::StopTask => {
-                return context
-                    .view
-                    .find_task_object(&self.object)
-                    .map_or(Ok(()), |row| context.check_stop(row));
+                let Some(row) = context.view.find_task_object(&self.object) else { return Ok(()) };
+                return context.check_stop(row);
             }
             ActionKind::Scale
             | ActionKind::Restart
@@ -200,6 +198,7 @@ impl Action {
                 };
             }
         };
+
         let allowed = context.visitor.permissions.check(permission, object);
         allowed.map_err(|denied| Problem::new(ProblemKind::NotAllowed, denied))
     }
@@ -212,10 +211,9 @@ impl Action {
                 let framework = &view.find_framework(&self.object).ok()?.framework;
                 let name = framework.spec.name.trim();
                 let is_plain = name.bytes().all(|byte| matches!(byte, b' '..=b'~')) && !name.contains("  ");
-                Some(
-                    if is_plain && (1..=40).contains(&name.len()) { name } else { view.short(&framework.id) }
-                        .to_owned(),
-                )
+                let is_easy_to_type = is_plain && (1..=40).contains(&name.len());
+                let text = if is_easy_to_type { name } else { view.short(&framework.id) };
+                Some(text.to_owned())
             }
             ActionKind::TakeDown => Some("down".to_owned()),
             ActionKind::RemoveMaster => Some(format!("master {}", self.object)),

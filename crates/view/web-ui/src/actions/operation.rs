@@ -64,9 +64,12 @@ impl Action {
     /// # Errors
     /// Fails if a field is invalid, if the typed name is wrong, or if `view` does not have the object.
     pub fn operation(&self, view: &View, form: &Parameters) -> Result<Operation, FormError> {
-        if let Some(name) = self.typed_name(view).filter(|name| name != form.get("confirm").trim()) {
+        if let Some(name) = self.typed_name(view)
+            && name != form.get("confirm").trim()
+        {
             return Err(FormError(format!("Type “{name}” to confirm.")));
         }
+
         let missing = |noun| FormError(format!("There is no {noun} {}.", shortened(&self.object)));
         let agent =
             || view.find_agent(&self.object).ok().map(|row| &row.agent).ok_or_else(|| missing("agent"));
@@ -74,6 +77,7 @@ impl Action {
         let node =
             || self.object.parse().ok().filter(|node| *node > 0).map(NodeId).ok_or_else(|| missing("master"));
         let role = || Role::parse(form.get("role").trim_ascii()).map_err(in_field("Role"));
+
         Ok(match self.kind {
             ActionKind::Drain => {
                 // A second drain would replace the settings of the first one.
@@ -153,9 +157,11 @@ impl Action {
 
     /// Returns the machines of the form. The confirmation has counted only the tasks of one window.
     fn machines_of_window(&self, view: &View, form: &Parameters) -> Result<Vec<MachineId>, FormError> {
-        let has_object = |window: &&Window| window.machines.iter().any(|it| it.to_string() == self.object);
+        let has_object =
+            |window: &&Window| window.machines.iter().any(|machine| machine.to_string() == self.object);
         let windows = view.state.schedule().iter().filter(has_object);
         let allowed: BTreeSet<_> = windows.flat_map(|window| &window.machines).collect();
+
         let machines = scheduled_machines(view, form);
         match machines.iter().find(|machine| !allowed.contains(machine)) {
             Some(other) => {
@@ -169,20 +175,19 @@ impl Action {
 fn reservation(text: &str) -> Result<Resources, FormError> {
     let resources = parse_resources(text.trim(), &Role::any()).map_err(in_field("Resources"))?;
     let is_dynamic = |resource: &Resource| {
-        resource.reservations.last().is_some_and(|it| it.kind == ReservationKind::Dynamic)
+        resource.reservations.last().is_some_and(|reservation| reservation.kind == ReservationKind::Dynamic)
     };
-    match !resources.is_empty() && resources.iter().all(is_dynamic) {
-        true => Ok(resources),
-        false => Err(in_field("Resources")("expected name(role,principal):amount, such as cpus(web,):2")),
+    if resources.is_empty() || !resources.iter().all(is_dynamic) {
+        return Err(in_field("Resources")("expected name(role,principal):amount, such as cpus(web,):2"));
     }
+    Ok(resources)
 }
 
 /// Describes the quota of a role; empty without one. The form repeats the text, so that it replaces only what the user has
 /// seen.
 pub(super) fn quota_text(view: &View, role: &Role) -> String {
-    let text =
-        |quota: &Quota| format!("the guarantee “{}” and the limit “{}”", quota.guarantees(), quota.limits());
-    view.state.quota(role).map(text).unwrap_or_default()
+    let Some(quota) = view.state.quota(role) else { return String::new() };
+    format!("the guarantee “{}” and the limit “{}”", quota.guarantees(), quota.limits())
 }
 
 fn quota(role: Role, form: &Parameters) -> Result<Quota, FormError> {
@@ -194,15 +199,16 @@ fn quota(role: Role, form: &Parameters) -> Result<Quota, FormError> {
 fn window(view: &View, form: &Parameters) -> Result<Window, FormError> {
     let hosts =
         view.agents.iter().filter(|row| !row.is_removed()).map(|row| &*row.agent.spec.hostname).collect();
-    let machine = |name: &str| {
+    let mut machines = Vec::new();
+    for name in machine_lines(form) {
         if !valid_host_name(name) {
             return Err(in_field("Host names")(format!("{} is not a host name", shortened(name))));
         }
         // Lists show hosts without their domains, and users copy them from there.
         let host = full_host(name, &hosts).map_err(in_field("Host names"))?;
-        Ok(MachineId { hostname: host.to_lowercase().into(), ip: "".into() })
-    };
-    let machines = machine_lines(form).map(machine).collect::<Result<_, _>>()?;
+        machines.push(MachineId { hostname: host.to_lowercase().into(), ip: "".into() });
+    }
+
     let start = instant(form.get("start").trim());
     let start_ns = start.ok_or_else(|| in_field("Start")("expected a time such as 2030-01-31T22:00:00Z"))?;
     let duration_ns = Some(nanoseconds(form.get("duration").trim()).map_err(in_field("Length"))?);
@@ -216,11 +222,12 @@ fn machine_lines(form: &Parameters) -> impl Iterator<Item = &str> {
 /// Returns the machines that the lines name. The operation rejects those that are not in the schedule.
 fn scheduled_machines(view: &View, form: &Parameters) -> Vec<MachineId> {
     let scheduled: BTreeMap<_, _> = view.state.machines().map(|(id, _)| (id.to_string(), id)).collect();
-    let machine = |line: &str| match scheduled.get(&line.to_lowercase()) {
-        Some(known) => (*known).clone(),
-        None => MachineId { hostname: line.into(), ip: "".into() },
-    };
-    machine_lines(form).map(machine).collect()
+    machine_lines(form)
+        .map(|line| match scheduled.get(&line.to_lowercase()) {
+            Some(known) => (*known).clone(),
+            None => MachineId { hostname: line.into(), ip: "".into() },
+        })
+        .collect()
 }
 
 /// Parses a duration such as `90m`.

@@ -74,6 +74,7 @@ impl Action {
                 "The stack has got a new revision since the plan. Check the new plan.".to_owned(),
             ));
         }
+
         Ok(ChangeRequest { idempotency_key: form.get("key").to_owned(), ..request })
     }
 }
@@ -85,6 +86,7 @@ impl PageContext {
         let object = shortened(&action.object);
         let service =
             || stack.services.get(part).ok_or_else(|| Problem::not_found("Service", &action.object));
+
         // The key stays after a failed attempt, so that a repetition cannot start a second run.
         let key = form.field("key", format!("ui-{}-{}-{}", self.own_node, self.view.index, self.now.0));
         let fields = html! { (Form(None).field("version", version(stack)).hidden()) (key.hidden()) };
@@ -98,6 +100,7 @@ impl PageContext {
                 ..Question::default()
             };
         let word = shell_word(&action.object);
+
         Ok(match action.kind {
             ActionKind::Scale => {
                 let present = service()?.replicas;
@@ -174,6 +177,7 @@ pub(super) fn plan_section(plan: &Result<StackPlan, Problem>, view: &View) -> Ma
             return html! { p.note.warn { b { "There is no plan. " } (problem.text.trim_end_matches('.')) "." } };
         }
     };
+
     let steps: usize =
         plan.services.iter().map(|service| service.starts as usize + service.stops as usize).sum();
     html! {

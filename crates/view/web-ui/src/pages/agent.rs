@@ -29,7 +29,7 @@ pub(crate) fn releasable(total: &Resources, role: &str) -> Resources {
     total.filter(|resource| {
         let top = resource.reservations.last();
         !resource.is_persistent()
-            && top.is_some_and(|it| it.kind == ReservationKind::Dynamic && it.role.as_str() == role)
+            && top.is_some_and(|top| top.kind == ReservationKind::Dynamic && top.role.as_str() == role)
     })
 }
 
@@ -40,6 +40,7 @@ impl PageContext {
             Err(QueryError::Ambiguous(text)) => return Err(Problem::new(ProblemKind::Invalid, text)),
             Err(_) => return self.gone_agent_page(name),
         };
+
         let agent = &row.agent;
         let usage = row.usage;
         let (host, domain) =
@@ -47,6 +48,7 @@ impl PageContext {
         let title = html! { span.name { (host) } span.soft { (domain) } " " (self.agent_status(row)) };
         let resources = capacity_table(row.total, usage.used, usage.offered, row.out_of_service());
         let offers: Vec<_> = self.view.state.offers().filter(|offer| offer.agent == agent.id).collect();
+
         let main = html! {
             (object_head(Section::Agents, title, self.agent_buttons(row)))
             (self.agent_facts(row))
@@ -64,9 +66,11 @@ impl PageContext {
     }
 
     fn gone_agent_page(&self, name: &str) -> Result<Document, Problem> {
-        let gone = |id: String| Some((self.view.state.gone_agent(&id.as_str().into())?, id));
-        let found = gone(self.view.full_id(name));
-        let (gone, id) = found.ok_or_else(|| Problem::not_found("Agent", name))?;
+        let id = self.view.full_id(name);
+        let Some(gone) = self.view.state.gone_agent(&id.as_str().into()) else {
+            return Err(Problem::not_found("Agent", name));
+        };
+
         let title = html! { (self.view.short(&id)) " " span.st.off { "Gone" } };
         let main = html! {
             (object_head(Section::Agents, title, html! {}))
@@ -95,8 +99,9 @@ impl PageContext {
     fn agent_facts(&self, row: &AgentRow) -> Markup {
         let agent = &row.agent;
         let spec = &row.agent.spec;
-        let outage =
-            agent.unavailability.filter(|_| self.visitor.permissions.allows(Action::GetSchedule, None));
+        let sees_schedule = self.visitor.permissions.allows(Action::GetSchedule, None);
+        let outage = if sees_schedule { agent.unavailability } else { None };
+
         html! {
             dl.facts {
                 (id_fact(agent.id.as_str()))
@@ -174,6 +179,7 @@ impl PageContext {
             ended.into_iter().filter(|task| task.failed_since(self.view.hour_ago()).is_some()).collect();
         let live = newest(live, PAGE_ROWS);
         let failed = newest(failed, SIDE_ROWS_MAX);
+
         let url = |state| Section::Tasks.url(&[("state", state), ("agent", self.view.short(&row.agent.id))]);
         html! {
             section #tasks {
@@ -196,6 +202,7 @@ impl PageContext {
         let id = self.view.short(&row.agent.id);
         let roles: BTreeMap<&str, &Role> =
             total.iter().filter_map(Resource::reserved_role).map(|role| (role.as_str(), role)).collect();
+
         let rows = html! {
             @for role in roles.values().take(PAGE_ROWS) {
                 @let amounts = Amounts::of(&total.reserved_to(role));
@@ -208,10 +215,12 @@ impl PageContext {
                 }
             }
         };
+
         let columns = headings(&[("Role", ""), ("CPUs", "n"), ("Memory", "n"), ("Disk", "n p2"), ("", "n")]);
-        let body = match roles.is_empty() {
-            true => html! { div.empty { p { "Every role can use all resources of this agent." } } },
-            false => table("", columns, rows),
+        let body = if roles.is_empty() {
+            html! { div.empty { p { "Every role can use all resources of this agent." } } }
+        } else {
+            table("", columns, rows)
         };
         section("Reservations", self.button(&ActionKind::Reserve.on(id), "Reserve", ""), body)
     }

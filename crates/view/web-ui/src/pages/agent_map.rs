@@ -104,10 +104,12 @@ impl Grid {
             let column = start / self.rows;
             let row = start % self.rows;
             let left = end - start;
-            let (columns, rows) = match row == 0 && left >= self.rows {
-                true => (left / self.rows, self.rows),
-                false => (1, left.min(self.rows - row)),
+            let (columns, rows) = if row == 0 && left >= self.rows {
+                (left / self.rows, self.rows)
+            } else {
+                (1, left.min(self.rows - row))
             };
+
             let [x, y, width, height] = [column, row, columns, rows].map(|cells| cells * self.pitch);
             path += &format!("M{x} {y}h{width}v{height}h-{width}z");
             start += columns * rows;
@@ -121,6 +123,7 @@ impl Grid {
         let starts = zone.cells.iter().scan(0, |end, cells| Some(std::mem::replace(end, *end + cells)));
         let name = if zone.name == NO_ZONE { "No zone".to_owned() } else { shortened(&zone.name) };
         let used = percent(share(zone.used_cpus, zone.cpus));
+
         html! {
             a.zone href=(Section::Agents.url(&[("zone", &zone.name), ("sort", "map")]))
                 data-rows=(self.rows) data-pitch=(self.pitch) data-count=(zone.agents) {
@@ -151,10 +154,12 @@ impl PageContext {
             });
             return section(&counted(agents.len(), "agent"), html! {}, self.agent_table(&rows, None));
         }
+
         let grid = Grid::for_agents(agents.len());
         let all = &self.view.overview().zones;
         let mut zones = first_by_key(all, ZONES_MAX, |zone| Reverse(zone.agents));
         zones.sort_by_key(|zone| &zone.name);
+
         let edge = grid.pitch as f32 - 0.5;
         let map = html! {
             svg.defs aria-hidden="true" {
@@ -167,6 +172,7 @@ impl PageContext {
             div.map { @for zone in zones { (grid.block(zone)) } }
             @if all.len() > ZONES_MAX { p { small { "The " (ZONES_MAX) " largest of " (count(all.len())) " zones." } } }
         };
+
         let colors: Vec<_> = COLORS.into_iter().rev().collect();
         section(&format!("{} by load", counted(agents.len(), "agent")), legend(&colors), map)
     }

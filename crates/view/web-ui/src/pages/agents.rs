@@ -41,6 +41,7 @@ fn compare(column: &str, one: &AgentRow, other: &AgentRow) -> Ordering {
             Kind::named(column).map_or(Ordering::Equal, |kind| used(one, kind).total_cmp(&used(other, kind)))
         }
     };
+
     let one = &one.agent;
     let other = &other.agent;
     first.then_with(|| (&one.spec.hostname, &one.id).cmp(&(&other.spec.hostname, &other.id)))
@@ -54,6 +55,7 @@ impl PageContext {
         if view.agents.is_empty() {
             return html! { (head) (self.first_agent_hint()) };
         }
+
         let list = List { section: Section::Agents, parameters, default_sort: "state" };
         let search = parameters.search();
         let zone = parameters.get("zone");
@@ -61,16 +63,21 @@ impl PageContext {
         let in_zone = view.agents.iter().filter(|row| zone.is_empty() || zone_name(row) == zone);
         let mut rows: Vec<_> =
             in_zone.filter(|row| matches(row, search, view.short(&row.agent.id))).collect();
+
         let mut counts: BTreeMap<_, _> = view.agent_counts.keys().map(|status| (*status, 0)).collect();
-        rows.iter().for_each(|row| *counts.entry(row.state).or_default() += 1);
-        let mut counts = Vec::from_iter(counts);
+        for row in &rows {
+            *counts.entry(row.state).or_default() += 1;
+        }
+        let mut counts: Vec<_> = counts.into_iter().collect();
         counts.sort_by_key(|(state, _)| urgency(*state));
         let tabs = counts.iter().map(|(state, agents)| (state.to_string(), agent_label(*state), *agents));
         let tabs = list.tabs([(String::new(), "All".to_owned(), rows.len())].into_iter().chain(tabs));
+
         let wanted = state.to_lowercase().parse().ok();
         rows.retain(|row| state.is_empty() || Some(row.state) == wanted);
         let (column, _) = list.sort();
         let page = list.sorted_page(rows, |one, other| compare(column, one, other));
+
         let zones = view.overview().zones.iter().filter(|zone| zone.name != NO_ZONE);
         let zones = list.choice("Zone", "zone", zones.map(|zone| (zone.name.clone(), shortened(&zone.name))));
         html! {
@@ -93,6 +100,7 @@ impl PageContext {
         let has_zones = self.view.overview().zones.iter().any(|zone| zone.name != NO_ZONE);
         let here =
             list.zip(self.parameters.number("at")).and_then(|((_, first), at)| at.checked_sub(first as u64));
+
         let columns = html! {
             (heading("Agent", "key", "host")) (heading("State", "", "state"))
             @if has_zones { (heading("Zone", "p2", "zone")) }
@@ -103,6 +111,7 @@ impl PageContext {
             (heading("Tasks", "n", "-tasks")) (heading("Failed, 1 h", "n p2", "-failed"))
             (heading("Joined", "n p3", "-registered"))
         };
+
         let rows = html! {
             @for (position, row) in (0..).zip(rows) {
                 tr id=[(here == Some(position)).then_some("here")] {

@@ -30,17 +30,17 @@ impl PageContext {
     fn problem_url(&self, problem: &Problem) -> String {
         match (problem.kind(), &problem.ids[..]) {
             (Kind::Agent, [id]) => self.view.agent_path(&id.as_str().into()),
-            (Kind::Agent, _) => Section::Agents.url(&[(
-                "state",
-                match problem.code() {
+            (Kind::Agent, _) => {
+                let state = match problem.code() {
                     Code::AgentsUnreachable => "unreachable",
                     Code::AgentsUnresponsive => "unresponsive",
                     Code::AgentsFull => "full",
                     Code::AgentsReplaced => "replaced",
                     Code::AgentsDisconnected => "disconnected",
                     _ => "",
-                },
-            )]),
+                };
+                Section::Agents.url(&[("state", state)])
+            }
             (Kind::Framework, [id]) => self.view.framework_path(&id.as_str().into()),
             (Kind::Stack, [name]) => Section::Stacks.object_path(name),
             (Kind::Stack, _) => Section::Stacks.url(&[("state", "problems")]),

@@ -28,6 +28,7 @@ fn words_and_separators(text: &str) -> Vec<&str> {
 fn difference(AuditRecord { action, before, after, .. }: &AuditRecord) -> Markup {
     /// Share of common words below which both values are shown in full.
     const COMMON_MIN: f32 = 0.6;
+
     if action == "set_acls" {
         return html! {
             div.changed-lines {
@@ -39,16 +40,18 @@ fn difference(AuditRecord { action, before, after, .. }: &AuditRecord) -> Markup
     if before.is_empty() || before == after {
         return html! { (after) };
     }
+
     let old = words_and_separators(before);
     let new = words_and_separators(after);
     let words = TextDiff::from_slices(&old, &new);
     if words.ratio() < COMMON_MIN {
         return html! { span.soft { (before) } " → " (after) };
     }
+
     let changes: Vec<_> = words.iter_all_changes().collect();
     html! {
         @for run in changes.chunk_by(|one, next| one.tag() == next.tag()) {
-            @let text = String::from_iter(run.iter().map(|change| change.value()));
+            @let text = run.iter().map(|change| change.value()).collect::<String>();
             @match run[0].tag() {
                 ChangeTag::Equal => span.soft { (text) },
                 ChangeTag::Delete => del { (text) },
@@ -61,7 +64,8 @@ fn difference(AuditRecord { action, before, after, .. }: &AuditRecord) -> Markup
 impl PageContext {
     /// The records that the user may read, newest first.
     pub(super) fn audit_records(&self) -> impl Iterator<Item = &AuditRecord> {
-        self.view.state.audit().rev().map(|record| &**record).take_while(|_| self.visitor.is_admin)
+        let limit = if self.visitor.is_admin { usize::MAX } else { 0 };
+        self.view.state.audit().rev().map(|record| &**record).take(limit)
     }
 
     /// Returns the object of a record without its id, if it is an agent or a framework: `ID (NAME)`.
@@ -69,12 +73,13 @@ impl PageContext {
         let (id, name) = record.object.split_once(" (").unwrap_or((&record.object, &record.object));
         let view = &self.view;
         let name = name.strip_suffix(')').unwrap_or(name);
-        match id {
-            _ if view.agent(id).is_some() || view.state.gone_agent(&id.into()).is_some() => {
-                (Some(view.agent_path(&id.into())), name)
-            }
-            _ if view.framework(id).is_some() => (Some(view.framework_path(&id.into())), name),
-            _ => (None, &record.object),
+
+        if view.agent(id).is_some() || view.state.gone_agent(&id.into()).is_some() {
+            (Some(view.agent_path(&id.into())), name)
+        } else if view.framework(id).is_some() {
+            (Some(view.framework_path(&id.into())), name)
+        } else {
+            (None, &record.object)
         }
     }
 
@@ -92,6 +97,7 @@ impl PageContext {
         if !self.visitor.is_admin {
             return Err(Problem::only_for_administrators());
         }
+
         let list = List { section: Section::Audit, parameters: &self.parameters, default_sort: "" };
         let search = self.parameters.search();
         let who = self.parameters.get("who");
@@ -104,12 +110,14 @@ impl PageContext {
             matches_author && matches_kind && texts.iter().any(|text| search.matches(text))
         };
         let page = list.page(self.audit_records().filter(is_wanted).collect());
+
         let authors: BTreeSet<_> = self.audit_records().map(author).collect();
         let actions: BTreeSet<_> = self.audit_records().map(|record| &*record.action).collect();
         let filters = html! {
             (list.choice("Who", "who", authors.iter().map(|name| (name.to_string(), name.to_string()))))
             (list.choice("Action", "kind", actions.iter().map(|action| (action.to_string(), words(action)))))
         };
+
         Ok(html! {
             (page_head("Audit log", "The newest 10,000 changes by operators, from the replicated state.", html! {}))
             (list.filter("Text", filters))
@@ -161,6 +169,7 @@ impl PageContext {
                 }
             }
         };
+
         let columns =
             [("When", ""), ("Who", ""), ("Action", ""), ("Object", ""), ("Change", ""), ("From", "p2")];
         table("list stack", headings(&columns), rows)

@@ -27,11 +27,12 @@ pub(super) struct Event {
 
 /// Returns the newest events that need no permission beyond those of the view.
 pub(super) fn recent_events(view: &View) -> Vec<Event> {
-    let with_status = |status| move |row: &AgentRow| row.since.filter(|_| row.state == status);
+    let with_status = |status| move |row: &AgentRow| if row.state == status { row.since } else { None };
     let mut events = agent_events(view, Tone::Plain, "joined", |row| Some(row.agent.registered));
     events.extend(agent_events(view, Tone::Bad, "became unreachable", with_status(AgentState::Unreachable)));
     events.extend(agent_events(view, Tone::Warn, "disconnected", with_status(AgentState::Disconnected)));
     events.extend(failure_events(view));
+
     for row in &view.frameworks {
         let framework = &row.framework;
         let (at, tone, verb) = match (row.state, row.since, framework.reregistered) {
@@ -47,6 +48,7 @@ pub(super) fn recent_events(view: &View) -> Vec<Event> {
             url: view.framework_path(&framework.id),
         });
     }
+
     let at = view.wall_time(view.state.term_began());
     let text = format!("Term {} began", view.state.term());
     events.push(Event { at, tone: Tone::Plain, text, url: Section::Masters.path().to_owned() });
@@ -64,19 +66,22 @@ fn agent_events(
     verb: &str,
     time: impl Fn(&AgentRow) -> Option<WallMillis>,
 ) -> Vec<Event> {
-    let mut minutes = BTreeMap::new();
+    let mut minutes: BTreeMap<u64, (usize, WallMillis, &AgentRow)> = BTreeMap::new();
     for (row, at) in view.agents.iter().filter_map(|row| Some((row, time(row)?))) {
         let (agents, last, _) = minutes.entry(at.0 / MINUTE_MS).or_insert((0, at, row));
-        (*agents, *last) = (*agents + 1, at.max(*last));
+        *agents += 1;
+        *last = at.max(*last);
     }
-    let event = |(agents, at, first): (usize, WallMillis, &AgentRow)| {
+
+    let mut events = Vec::new();
+    for (agents, at, first) in minutes.into_values().rev().take(EVENTS_MAX) {
         let (subject, url) = match agents {
             1 => (format!("Agent {}", first.agent.spec.hostname), view.agent_path(&first.agent.id)),
             _ => (counted(agents, "agent"), Section::Agents.path().to_owned()),
         };
-        Event { at, tone, text: format!("{subject} {verb}"), url }
-    };
-    minutes.into_values().rev().take(EVENTS_MAX).map(event).collect()
+        events.push(Event { at, tone, text: format!("{subject} {verb}"), url });
+    }
+    events
 }
 
 /// Returns one event for each framework with failed tasks, about the last minute in which it had any.

@@ -52,7 +52,7 @@ enum Effect {
     Suppressed,
 }
 
-/// Returns the position of a reason among the allocator's checks, its effect, its title and the way out.
+/// Returns the position of a reason among the allocator's checks, its effect, its title and the advice.
 fn describe(reason: &Reason) -> (u8, Effect, &'static str, String) {
     use Effect::{Blocks, BlocksByLimit, Harmless};
     let fixed = |order, effect, title, advice: &str| (order, effect, title, advice.to_owned());
@@ -188,6 +188,7 @@ impl Explanation {
             let new = Exclusion { role, title: title.to_owned(), advice, effect, agents: 0, example, holder };
             merged.entry((order, &why.role)).or_insert(new).agents += why.agents;
         }
+
         let surplus = merged.len().saturating_sub(REASONS_MAX);
         Self { reasons: merged.into_values().skip(surplus).collect() }
     }
@@ -241,9 +242,12 @@ impl PageContext {
 
     fn verdict(&self, row: &FrameworkRow, explanation: &Explanation) -> Markup {
         let Some(main) = explanation.main_reason() else { return html! {} };
-        let limited = main.role.as_deref().filter(|_| main.effect == Effect::BlocksByLimit).map(Role::from);
+        let limited =
+            if main.effect == Effect::BlocksByLimit { main.role.as_deref().map(Role::from) } else { None };
+        let named_role = if row.framework.spec.roles.len() > 1 { main.role.as_ref() } else { None };
         let quota = limited.and_then(|role| self.view.state.quota(&role.top_level().into()));
         let offers = row.framework.offers.len();
+
         html! {
             div.verdict.calm[main.effect >= Effect::Harmless || offers > 0] {
                 p {
@@ -251,7 +255,7 @@ impl PageContext {
                     @if let Some(quota) = quota {
                         b { "Role " (quota.role().as_str()) " is at its limit of " (shortened(&quota.limits().to_string())) "." }
                     } @else {
-                        @if let Some(role) = main.role.as_ref().filter(|_| row.framework.spec.roles.len() > 1) { "Role " (role) ": " }
+                        @if let Some(role) = named_role { "Role " (role) ": " }
                         b { (main.title) "." }
                     }
                     " " (main.advice)
@@ -269,12 +273,14 @@ impl PageContext {
         if reasons().len() < 2 {
             return html! {};
         }
+
         // With several roles, an agent has one reason for each.
         let has_one_role = row.framework.spec.roles.len() == 1;
         let remaining = reasons().scan(all, |left, reason| {
             *left -= u64::from(reason.agents);
             Some(*left)
         });
+
         let columns = html! {
             (headings(&[("Reason", ""), ("", "p2"), ("For example", "p2"), ("Agents", "n")]))
             (headings(&[if has_one_role { ("Remaining", "n") } else { ("Role", "") }]))
@@ -309,7 +315,7 @@ mod tests {
             why(8, Reason::Constraint),
         ];
         let merged = Explanation::new(&reasons).reasons.into_iter().map(|it| (it.agents, it.effect));
-        assert_eq!(Vec::from_iter(merged), [(8, Effect::Blocks), (3, Effect::Harmless)]);
+        assert_eq!(merged.collect::<Vec<_>>(), [(8, Effect::Blocks), (3, Effect::Harmless)]);
     }
 
     #[test]

@@ -29,6 +29,7 @@ fn compare(column: &str, one: &FrameworkRow, other: &FrameworkRow) -> Ordering {
         _ => Kind::named(column)
             .map_or(Ordering::Equal, |kind| one.usage.used[kind].total_cmp(&other.usage.used[kind])),
     };
+
     let one = &one.framework;
     let other = &other.framework;
     first.then_with(|| (one.registered, &one.id).cmp(&(other.registered, &other.id)))
@@ -40,6 +41,7 @@ impl PageContext {
         let parameters = &self.parameters;
         let head =
             page_head("Frameworks", "", html! { a.btn href="/frameworks?consistency=stale" { "As JSON" } });
+
         let list = List { section: Section::Frameworks, parameters, default_sort: "-cpus" };
         let search = parameters.search();
         let state = parameters.get("state");
@@ -47,21 +49,25 @@ impl PageContext {
             let id = &row.framework.id;
             let spec = &row.framework.spec;
             let mut texts =
-                [&*row.name, view.short(id)].into_iter().chain(spec.roles.iter().map(|it| it.as_str()));
+                [&*row.name, view.short(id)].into_iter().chain(spec.roles.iter().map(|role| role.as_str()));
             search.0 == id.as_str() || texts.any(|text| search.matches(text))
         };
         let found: Vec<_> = view.frameworks.iter().filter(is_found).collect();
+
         let in_tab = |tab: &str| -> Vec<_> {
             let is_in_tab = |row: &&FrameworkRow| match tab {
                 "problems" => row.problem(&self.masters).is_some(),
-                _ => row.is_present() != (tab == "ended"),
+                "ended" => !row.is_present(),
+                _ => row.is_present(),
             };
             found.iter().copied().filter(is_in_tab).collect()
         };
         let tabs = [("", "Present"), ("problems", "With problems"), ("ended", "Ended")];
         let tabs = list.tabs(tabs.map(|(tab, label)| (tab.to_owned(), label.to_owned(), in_tab(tab).len())));
+
         let (column, _) = list.sort();
         let page = list.sorted_page(in_tab(state), |one, other| compare(column, one, other));
+
         html! {
             (head) (tabs) (list.filter("Name, ID or role", html! {}))
             div #list {
@@ -86,6 +92,7 @@ impl PageContext {
             @if total[Kind::Gpus] > 0.0 { (list.heading("GPUs", "n p3", "-gpus")) }
             (headings(&[("Offers", "n p3")])) (list.heading("Subscribed", "n p3", "-registered"))
         };
+
         let rows = html! {
             @for row in rows {
                 @let framework = &row.framework;
@@ -128,6 +135,7 @@ impl PageContext {
         let row = view.find_framework(id).ok().ok_or_else(|| Problem::not_found("Framework", id))?;
         let framework = &row.framework;
         let short_id = view.short(&row.framework.id);
+
         let buttons = html! {
             @if framework.is_built_in() {
                 a.btn href=(Section::Stacks.object_path(&framework.spec.name)) { "Show its stack" }
@@ -136,6 +144,7 @@ impl PageContext {
                 (self.button(&ActionKind::Teardown.on(short_id), "Tear down", "danger"))
             }
         };
+
         let offers: Vec<_> = framework.offers.iter().filter_map(|offer| view.state.offer(offer)).collect();
         let main = html! {
             (object_head(Section::Frameworks, html! { (row.name) " " (self.framework_status(row)) }, buttons))
@@ -174,7 +183,8 @@ impl PageContext {
         let total = self.view.total;
         let rows = html! {
             @for kind in total.kinds() {
-                @let [used, offered] = [row.usage.used[kind], row.usage.offered[kind]];
+                @let used = row.usage.used[kind];
+                @let offered = row.usage.offered[kind];
                 @let used_share = share(used, total[kind]);
                 @let parts = [("used", used_share), ("offered", share(offered, total[kind]))];
                 tr {
@@ -186,6 +196,7 @@ impl PageContext {
                 }
             }
         };
+
         let columns =
             [("Resource", ""), ("Of the cluster", "n"), ("", "wide"), ("Used", "n"), ("Offered", "n")];
         section("Resources", html! {}, table("", headings(&columns), rows))
@@ -197,6 +208,7 @@ impl PageContext {
         let failed = first_by_key(failed, SIDE_ROWS_MAX, |task| Reverse(task.ended()));
         let others = all.iter().filter(|task| task.failed_since(0).is_none());
         let others = first_by_key(others, SIDE_ROWS_MAX, |task| Reverse(task.task.launch));
+
         html! {
             @for (title, state, link, rows) in [("Failed tasks", "failed", "All failed tasks", failed), ("Newest tasks", "", "All tasks", others)] {
                 @if !rows.is_empty() {

@@ -36,7 +36,9 @@ pub(crate) struct Hosts<'a>(HashMap<String, Vec<&'a AgentRow>>);
 impl<'a> Hosts<'a> {
     /// Returns the agents on these machines.
     pub(crate) fn agents_on(&self, machines: &[&MachineId]) -> Vec<&'a AgentRow> {
-        let names = machines.iter().map(|it| if it.hostname.is_empty() { &*it.ip } else { &*it.hostname });
+        let names = machines
+            .iter()
+            .map(|machine| if machine.hostname.is_empty() { &*machine.ip } else { &*machine.hostname });
         // A host can be in the schedule with several addresses.
         let names: std::collections::BTreeSet<_> = names.collect();
         names.into_iter().filter_map(|name| self.0.get(name)).flatten().copied().collect()
@@ -64,31 +66,36 @@ impl PageContext {
         let state = &self.view.state;
         let modes: std::collections::BTreeMap<_, _> =
             state.machines().map(|(id, machine)| (id, machine.mode)).collect();
-        let groups = state.schedule().iter().flat_map(|window| {
-            [MachineMode::Down, MachineMode::Draining].map(|mode| {
-                (
-                    window,
-                    mode,
-                    window.machines.iter().filter(|id| modes.get(id) == Some(&mode)).collect::<Vec<_>>(),
-                )
-            })
-        });
-        groups.filter(|(.., machines)| !machines.is_empty()).collect()
+
+        let mut groups = Vec::new();
+        for window in state.schedule() {
+            for mode in [MachineMode::Down, MachineMode::Draining] {
+                let machines: Vec<_> =
+                    window.machines.iter().filter(|id| modes.get(id) == Some(&mode)).collect();
+                if !machines.is_empty() {
+                    groups.push((window, mode, machines));
+                }
+            }
+        }
+        groups
     }
 
     pub(super) fn maintenance_page(&self) -> Result<Markup, Problem> {
         self.check_maintenance_is_visible()?;
+
         let list = List { section: Section::Maintenance, parameters: &self.parameters, default_sort: "" };
         let mut groups = self.machine_groups();
         groups.sort_by_key(|(window, ..)| window.unavailability.start_ns);
         let page = list.page(groups);
         let hosts = self.hosts();
+
         let columns = html! {
             (headings(&[("Machines", "key"), ("State", "")]))
             th.wide.p3 scope="col" { span.axis { @for label in ["6 h ago", "in 6 h", "in 18 h", "in 30 h", "in 42 h"] { span { (label) } } } }
             (headings(&[("Start", "n"), ("Length", "n p2"), ("Progress", "p2"), ("", "n")]))
         };
         let rows = html! { @for (window, mode, machines) in &page.rows { (self.window_row(window, *mode, machines, &hosts)) } };
+
         let sentence = "Frameworks are asked to leave before a window starts. A machine goes down only when you take it down.";
         let draining = self.view.agents_with(AgentState::Draining);
         Ok(html! {
@@ -125,10 +132,12 @@ impl PageContext {
             MachineMode::Draining if start <= self.now => (Tone::Warn, "Due", "warnf"),
             MachineMode::Draining => (Tone::Wait, "Planned", "used"),
         };
+
         let position =
             |ms: u64| 100.0 * share(ms as f64 - self.now.0 as f64 + AXIS_PAST_MS as f64, AXIS_MS as f64);
         let left = position(start.0);
         let right = position(start.0.saturating_add(length.unwrap_or(u64::MAX)));
+
         let first = machines.first().map(ToString::to_string).unwrap_or_default();
         let button = |kind: ActionKind, label| self.button(&kind.on(&first), label, "");
         html! {
@@ -166,8 +175,11 @@ impl PageContext {
         let mut counts = std::collections::BTreeMap::new();
         let tasks =
             agents.iter().flat_map(|row| self.view.tasks_on(row)).filter(|row| !row.state.is_terminal());
-        tasks.for_each(|row| *counts.entry(&row.task.framework).or_insert(0_usize) += 1);
-        let mut counts = Vec::from_iter(counts);
+        for row in tasks {
+            *counts.entry(&row.task.framework).or_insert(0_usize) += 1;
+        }
+
+        let mut counts: Vec<_> = counts.into_iter().collect();
         counts.sort_by_key(|(_, tasks)| std::cmp::Reverse(*tasks));
         few(counts.into_iter().map(|(id, tasks)| html! { (self.framework_link(id)) " (" (count(tasks)) ")" }))
     }

@@ -27,6 +27,7 @@ impl PageContext {
             healthy if healthy == all => format!("All {all} masters are healthy"),
             healthy => format!("{healthy} of {all} masters are healthy"),
         };
+
         match (masters.leader, masters.failures_tolerated) {
             _ if all == 0 => "This master belongs to no cluster yet.".to_owned(),
             (None, _) => format!("An election needs {} of {}.", masters.quorum(), counted(voters, "master")),
@@ -60,6 +61,7 @@ impl PageContext {
             ("Last answer", "n p3"),
             ("", "n"),
         ]);
+
         html! {
             (status_head(&title, &self.health_summary(), self.button(&ActionKind::AddMaster.on(""), "Add a master", "")))
             dl.facts {
@@ -82,6 +84,8 @@ impl PageContext {
         let node = member.node.to_string();
         let is_leader = self.masters.leader == Some(member.node);
         let button = |kind: ActionKind, label, class| self.button(&kind.on(&node), label, class);
+        let silent_ms = if is_leader { None } else { member.silent_ms };
+
         html! {
             tr id={ "master-" (node) } {
                 td.key { "Master " (node) @if member.node == self.own_node { " " small.p2 { "serves this page" } } }
@@ -97,7 +101,7 @@ impl PageContext {
                 td.addr.p3 { (member.raft) }
                 td.n.p3 { @if let Some(entries) = member.lag_entries { (count(entries)) } }
                 td.n.p3 {
-                    @match member.silent_ms.filter(|_| !is_leader) {
+                    @match silent_ms {
                         Some(ms @ ..10_000) => { (count(ms)) " ms ago" }
                         Some(ms) => { (duration(ms)) " ago" }
                         None => {}

@@ -143,6 +143,7 @@ impl PageContext {
             }
             Content::Problem(problem) => Err(problem.clone()),
         };
+
         let problem = document.as_ref().err().map(|problem| problem.kind);
         Page { html: self.layout(&document.unwrap_or_else(|problem| problem_page(&problem))), problem }
     }
@@ -181,6 +182,7 @@ fn problem_page(problem: &Problem) -> Document {
             }
         }
     };
+
     // A follower may not have applied the creation of an object yet, and an agent may come back.
     let is_live =
         problem.may_retry && (problem.missing.is_some() || problem.kind == ProblemKind::Unavailable);

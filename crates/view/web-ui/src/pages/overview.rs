@@ -37,7 +37,9 @@ pub(super) struct TaskCounts([usize; TaskState::ALL.len()]);
 impl TaskCounts {
     pub(super) fn of<'a>(rows: impl IntoIterator<Item = &'a TaskRow>) -> Self {
         let mut counts = Self::default();
-        rows.into_iter().for_each(|row| counts.0[row.state as usize] += 1);
+        for row in rows {
+            counts.0[row.state as usize] += 1;
+        }
         counts
     }
 
@@ -56,6 +58,7 @@ impl TaskCounts {
                 tr { td { a href=(url) { (task_status(state)) } } td.n { (count(tasks)) } }
             }
         };
+
         let body = match self.present().next() {
             Some(_) => table("", headings(&[("State", ""), ("Tasks", "n")]), rows),
             None => html! { div.empty { p { "None" } } },
@@ -69,6 +72,7 @@ fn chart(failures: &Failures) -> Markup {
     if peak == 0 {
         return html! { div.empty { p { "No task has failed in the last hour." } } };
     }
+
     // A single failure must not fill the chart.
     let height = |tasks: usize| 96.0 * tasks as f64 / peak.max(5) as f64;
     let summary = format!("peak {}, usually {} a minute", count(peak), count(failures.usual));
@@ -77,7 +81,7 @@ fn chart(failures: &Failures) -> Markup {
             svg viewBox="0 0 600 96" preserveAspectRatio="none" role="img"
                 aria-label={ "Failed tasks in the last hour: " (summary) } {
                 path.rule d="M0 .5H600M0 95.5H600" {}
-                @for (age, tasks) in failures.per_minute.iter().copied().enumerate().filter(|(_, it)| *it > 0) {
+                @for (age, tasks) in failures.per_minute.iter().copied().enumerate().filter(|(_, tasks)| *tasks > 0) {
                     rect class=(if tasks > 3 * failures.usual { "bad" } else { "calm" }) x=(591 - 10 * age) width="8"
                         y=(format!("{:.1}", 96.0 - height(tasks))) height=(format!("{:.1}", height(tasks))) {
                         title { (age) " min ago: " (count(tasks)) " failed" }
@@ -110,6 +114,7 @@ impl PageContext {
         let data = self.view.overview();
         let totals = self.view.totals();
         let problems = self.view.problems(&self.masters);
+
         let title = match problems.len() {
             _ if self.masters.leader.is_none() => "No master leads".to_owned(),
             0 if self.view.agents.is_empty() => "No agents yet".to_owned(),
@@ -122,6 +127,7 @@ impl PageContext {
             }
             number => format!("{} things need attention", count(number)),
         };
+
         let capacity =
             capacity_table(totals.capacity, totals.usage.used, totals.usage.offered, Amounts::default());
         let failed = html! { a href=(Section::Tasks.url(&[("state", "failed")])) { "Show failed tasks" } };
@@ -164,9 +170,10 @@ impl PageContext {
     pub(super) fn first_agent_hint(&self) -> Markup {
         let masters: Vec<&str> = self.masters.members.iter().map(|member| &*member.client).collect();
         let start = format!("mesarch agent --master={} --work-dir=/var/lib/mesarch-agent", masters.join(","));
-        let start = match self.visitor.name.is_empty() {
-            true => format!("{start} --insecure"),
-            false => format!("mesarch token create agent > token\n{start} --join=file://$PWD/token"),
+        let start = if self.visitor.name.is_empty() {
+            format!("{start} --insecure")
+        } else {
+            format!("mesarch token create agent > token\n{start} --join=file://$PWD/token")
         };
         html! { div.empty { p { "Start an agent on each machine that runs tasks. It then appears here." } (command(&start)) } }
     }

@@ -48,9 +48,11 @@ impl PageContext {
         let RevisionText { revision: number, text, .. } =
             self.view.revision_text(&request).map_err(problem)?;
         let revision = stack.revisions.get(&number).ok_or_else(|| Problem::not_found("Revision", name))?;
-        let others = Vec::from_iter(stack.revisions.keys().copied().filter(|other| *other != number));
+
+        let others: Vec<_> = stack.revisions.keys().copied().filter(|other| *other != number).collect();
         let chosen = self.parameters.get("base").parse::<u32>().ok().filter(|base| *base > 0);
         let base = chosen.or(others.iter().copied().rfind(|other| *other < number));
+
         let roll_back = ActionKind::RollBack.on(&format!("{name}/{number}"));
         let title = format!("Revision {number} of {name}");
         let main = html! {

@@ -28,28 +28,31 @@ pub(super) struct RoleRow<'a> {
 fn quota_lines(quota: &Quota, consumed: &Quantities) -> Markup {
     let names: BTreeSet<&str> =
         quota.limits().iter().chain(quota.guarantees().iter()).map(|(name, _)| &**name).collect();
-    let line = |name: &str| {
-        let text = |amount: Scalar| Kind::named(name).unwrap_or(Kind::Cpus).text(amount.to_f64());
-        let used = consumed.get(name);
-        let guarantee = quota.guarantees().get(name);
-        let limit = quota.limits().get_exact(name);
-        let end = limit.unwrap_or(guarantee.max(used)).to_f64();
-        let is_full = limit.is_some_and(|limit| used >= limit);
-        let class = if is_full { "warnf" } else { "used" };
-        let used_share = if is_full { 1.0 } else { share(used.to_f64(), end) };
-        let tick = (!guarantee.is_zero()).then(|| share(guarantee.to_f64(), end));
-        html! {
-            span.quota {
-                (bar("", &percent(used_share), &[(class, used_share)], tick))
-                small {
-                    (Kind::named(name).map_or(shortened(name), |kind| kind.label().to_owned())) ": " (text(used))
-                    @if let Some(limit) = limit { " of " (text(limit)) }
-                    @if !guarantee.is_zero() { ", guarantee " (text(guarantee)) }
-                }
+    html! { @for name in names.into_iter().take(QUOTA_KINDS_MAX) { (quota_line(quota, consumed, name)) } }
+}
+
+fn quota_line(quota: &Quota, consumed: &Quantities, name: &str) -> Markup {
+    let text = |amount: Scalar| Kind::named(name).unwrap_or(Kind::Cpus).text(amount.to_f64());
+    let used = consumed.get(name);
+    let guarantee = quota.guarantees().get(name);
+    let limit = quota.limits().get_exact(name);
+
+    let end = limit.unwrap_or(guarantee.max(used)).to_f64();
+    let is_full = limit.is_some_and(|limit| used >= limit);
+    let class = if is_full { "warnf" } else { "used" };
+    let used_share = if is_full { 1.0 } else { share(used.to_f64(), end) };
+    let tick = if guarantee.is_zero() { None } else { Some(share(guarantee.to_f64(), end)) };
+
+    html! {
+        span.quota {
+            (bar("", &percent(used_share), &[(class, used_share)], tick))
+            small {
+                (Kind::named(name).map_or(shortened(name), |kind| kind.label().to_owned())) ": " (text(used))
+                @if let Some(limit) = limit { " of " (text(limit)) }
+                @if !guarantee.is_zero() { ", guarantee " (text(guarantee)) }
             }
         }
-    };
-    html! { @for name in names.into_iter().take(QUOTA_KINDS_MAX) { (line(name)) } }
+    }
 }
 
 fn quota_status(quota: &Quota, consumed: &Quantities) -> Markup {
@@ -68,6 +71,7 @@ impl PageContext {
         fn with_ancestors(role: &Role) -> impl Iterator<Item = &str> {
             role.ancestors().chain([role.as_str()])
         }
+
         let view = &self.view;
         let mut roles = BTreeMap::<&str, RoleRow<'_>>::new();
         let configured =
@@ -76,13 +80,16 @@ impl PageContext {
             roles.entry(name).or_default();
         }
         for (role, usage) in &view.role_usage {
-            with_ancestors(role).for_each(|name| roles.entry(name).or_default().usage += *usage);
+            for name in with_ancestors(role) {
+                roles.entry(name).or_default().usage += *usage;
+            }
         }
         for framework in view.state.frameworks() {
             for role in &framework.spec.roles {
                 roles.entry(role.as_str()).or_default().frameworks.push(&framework.id);
             }
         }
+
         roles.retain(|name, _| {
             !view.is_restricted || Viewer(&self.visitor.permissions).sees_role(&Role::from(*name))
         });
@@ -93,6 +100,7 @@ impl PageContext {
         let list = List { section: Section::Roles, parameters: &self.parameters, default_sort: "" };
         let search = self.parameters.search();
         let page = list.page(self.roles().into_iter().filter(|(name, _)| search.matches(name)).collect());
+
         let policy = match self.view.state.policy() {
             "drf" => {
                 "Policy drf: the role with the smallest share for its weight gets offers first.".to_owned()
@@ -100,6 +108,7 @@ impl PageContext {
             "priority" => "Policy priority: the role with the highest priority gets offers first.".to_owned(),
             other => format!("Policy {other}."),
         };
+
         let buttons = html! {
             (self.button(&ActionKind::SetPolicy.on(""), "Change policy", ""))
             (self.button(&ActionKind::SetWeight.on(""), "Set a weight", ""))
@@ -115,6 +124,7 @@ impl PageContext {
             ("Frameworks", "p3"),
             ("", "n"),
         ]);
+
         html! {
             (page_head("Roles", &policy, buttons)) (list.filter("Name", html! {}))
             div #list {
@@ -138,6 +148,7 @@ impl PageContext {
         let used = row.usage.used;
         let (kind, largest) = used.largest_share(view.total, &Kind::ALL);
         let quota = view.state.quota(role).map(|quota| (quota, view.consumption(role)));
+
         html! {
             tr id={ "role-" (name) } {
                 td.key { a.sub[role.depth() > 1] href=(Section::Tasks.url(&[("role", name)])) { (name) } }

@@ -49,6 +49,7 @@ impl PageContext {
         };
         let title =
             if search.0.is_empty() { "Search".to_owned() } else { format!("Results for “{}”", search.0) };
+
         html! {
             (page_head(&title, "", html! {}))
             div #list {
@@ -67,6 +68,7 @@ impl PageContext {
         let is_found =
             |id: &str, name: &str| search.0 == id || search.matches(view.short(id)) || search.matches(name);
         let is_inexact = |id: &str, name: &str| ![id, view.short(id), name].contains(&search.0);
+
         let agents = results(
             (Section::Agents, "Agent"),
             search,
@@ -76,6 +78,7 @@ impl PageContext {
                 (self.agent_link(&row.agent.id), view.short(&row.agent.id).to_owned(), self.agent_status(row))
             },
         );
+
         let stacks = results(
             (Section::Stacks, "Stack"),
             search,
@@ -85,15 +88,14 @@ impl PageContext {
                 (stack_link(&row.stack.name), first_few(row.stack.services.keys()), stack_status(row.state))
             },
         );
+
         let frameworks = results(
             (Section::Frameworks, "Framework"),
             search,
             view.frameworks.iter().filter(|row| is_found(row.framework.id.as_str(), &row.name)),
             |row| {
-                (
-                    is_inexact(row.framework.id.as_str(), &row.name),
-                    row.since.filter(|_| !row.is_present()).map(Reverse),
-                )
+                let removed_at = if row.is_present() { None } else { row.since };
+                (is_inexact(row.framework.id.as_str(), &row.name), removed_at.map(Reverse))
             },
             |row| {
                 (
@@ -103,6 +105,7 @@ impl PageContext {
                 )
             },
         );
+
         let roles = results(
             (Section::Roles, "Role"),
             search,
@@ -110,6 +113,7 @@ impl PageContext {
             |name| (*name != search.0, *name),
             |name| (role_link(&(*name).into()), String::new(), html! {}),
         );
+
         let tasks = results(
             (Section::Tasks, "Task"),
             search,
@@ -123,6 +127,7 @@ impl PageContext {
                 )
             },
         );
+
         html! { (agents) (stacks) (frameworks) (roles) (tasks) }
     }
 }

@@ -30,6 +30,7 @@ fn port_link(port: u16, address: Option<IpAddr>, host: Option<&str>) -> Markup {
         Some(address) => Some(address.to_string()),
         None => host.map(str::to_owned),
     };
+
     let scheme = if matches!(port, 443 | 8443) { "https" } else { "http" };
     html! {
         @match host {
@@ -70,6 +71,7 @@ impl PageContext {
                 }
             }
         };
+
         let columns = [
             ("Service", "key"),
             ("Ready", "n"),
@@ -90,6 +92,7 @@ impl PageContext {
             let active = self.view.agents.iter().find(|agent| agent.state == AgentState::Active)?;
             Some(&*active.agent.spec.hostname)
         });
+
         // The addresses are details of the definition.
         if !row.shows_instances {
             return few(spec.published.keys().map(|port| html! { (port) }));
@@ -106,6 +109,7 @@ impl PageContext {
         let button = |kind: ActionKind, label: &str| {
             self.button(&kind.on(&format!("{}/{}", stack.name, service.name)), label, "")
         };
+
         html! {
             @if row.shows_instances { a.btn href=(output_path(&stack.name, &service.name)) { "Output" } }
             @if !stack.is_run && !is_one_off && !stack.is_removing_service(&service.name) {
@@ -128,6 +132,7 @@ impl PageContext {
         if running.is_empty() {
             return html! {};
         }
+
         let rows = html! {
             @for (service, instances) in &running {
                 tr data-service=(service) data-instances=(instances) { td.name { (service) } td.n {} td.n {} td.reason {} }
@@ -154,10 +159,12 @@ impl PageContext {
         if all == 0 && !row.stack.services.contains_key(service) {
             return Err(Problem::not_found("Service", service));
         }
+
         let skipped = self.parameters.skipped().min(all);
         let end = skipped + instances.len();
         let from =
             |skip: usize| with_parameters(&output_path(stack, service), [("skip", &*skip.to_string())]);
+
         let main = html! {
             div.head { div { p.crumb { (stack_link(stack)) } h1 { "Output of " (service) } } }
             @if all == 0 {
@@ -184,6 +191,7 @@ impl PageContext {
         let task = &sandbox.task;
         let (service, slot, _) = row.stack.parse_task_id(&task.spec.id).unwrap_or_default();
         let name = format!("{service}.{slot}");
+
         html! {
             section id={ "instance-" (task.launch.to_string()) } {
                 header {

@@ -90,20 +90,26 @@ impl PageContext {
         let is_found =
             |row: &&StackRow| stack_matches(row, search) || search.matches(row.stack.role.as_str());
         let found: Vec<_> = self.view.stacks().iter().filter(is_found).collect();
+
         let in_tab = |tab: &str| -> Vec<_> {
             let is_in_tab = |row: &&StackRow| match tab {
                 "problems" => row.has_problems(),
-                _ => row.is_ended_run() == (tab == "ended"),
+                "ended" => row.is_ended_run(),
+                _ => !row.is_ended_run(),
             };
             found.iter().copied().filter(is_in_tab).collect()
         };
         let tabs = [("", "Present"), ("problems", "With problems"), ("ended", "Ended runs")];
         let tabs = list.tabs(tabs.map(|(tab, label)| (tab.to_owned(), label.to_owned(), in_tab(tab).len())));
+
         let (column, _) = list.sort();
-        let urgency = |row: &StackRow| (column == "state").then(|| Reverse((row.has_problems(), row.state)));
+        let urgency = |row: &StackRow| {
+            if column == "state" { Some(Reverse((row.has_problems(), row.state))) } else { None }
+        };
         let page = list.sorted_page(in_tab(state), |one, other| {
             (urgency(one), &one.stack.name).cmp(&(urgency(other), &other.stack.name))
         });
+
         html! {
             (page_head("Stacks", "", html! { a.btn href="/v1/stacks" { "As JSON" } }))
             (tabs) (list.filter("Name, service or role", html! {}))
@@ -123,9 +129,10 @@ impl PageContext {
 
     /// Writes the stacks for the overview, those with problems first.
     pub(super) fn stack_overview(&self) -> Markup {
-        let all = Vec::from_iter(self.view.stacks().iter().filter(|row| !row.stack.is_run));
+        let all: Vec<_> = self.view.stacks().iter().filter(|row| !row.stack.is_run).collect();
         let urgency = |row: &&StackRow| (Reverse((row.has_problems(), row.state)), row.stack.name.clone());
         let shown = first_by_key(all.iter().copied(), OVERVIEW_ROWS_MAX, urgency);
+
         let link = html! { a href=(Section::Stacks.path()) { @if shown.len() < all.len() { "Show all " (count(all.len())) } @else { "Show the list" } } };
         let table = self.stack_table(&shown, headings(&[("Stack", "key"), ("State", "")]));
         html! { div #stacks { @if !all.is_empty() { (section("Stacks", link, table)) } } }
@@ -137,6 +144,7 @@ impl PageContext {
             (first_headings)
             (headings(&[("Ready", "n"), ("Reason", "reason"), ("Role", "p3"), ("Revision", "n p3"), ("Deployed", "n p2")]))
         };
+
         let rows = html! {
             @for row in rows {
                 @let stack = &row.stack;
@@ -160,11 +168,13 @@ impl PageContext {
         let row = view.find_stack(name).map_err(|_| Problem::not_found("Stack", name))?;
         let stack = view.stack_details(row);
         let framework = &row.stack.framework;
+
         let buttons = html! {
             @if view.shows_definitions(row) { a.btn href=(revision_path(name, row.stack.revision())) { "Definition" } }
             a.btn href=(Section::Tasks.url(&[("fw", view.short(framework))])) { "All tasks" }
             @if !row.stack.is_run && !row.stack.is_removing { (self.stack_buttons(row)) }
         };
+
         let main = html! {
             (object_head(Section::Stacks, html! { (name) " " (stack_status(row.state)) }, buttons))
             dl.facts {
@@ -205,11 +215,13 @@ impl PageContext {
 
     /// Writes a text as a link to a task, unless the state has dropped the task.
     fn instance_link(&self, stack: &Stack, task: &str, text: &str) -> Markup {
-        let framework = self.view.framework(&stack.framework_id).filter(|_| !task.is_empty());
-        match framework.and_then(|framework| self.view.task_of(framework, task)) {
-            Some(row) => html! { a href=(self.view.task_path(&row.task)) { (text) } },
-            None => html! { (text) },
+        if !task.is_empty()
+            && let Some(framework) = self.view.framework(&stack.framework_id)
+            && let Some(row) = self.view.task_of(framework, task)
+        {
+            return html! { a href=(self.view.task_path(&row.task)) { (text) } };
         }
+        html! { (text) }
     }
 
     fn slots(&self, row: &StackRow, stack: &Stack) -> Markup {
@@ -218,11 +230,13 @@ impl PageContext {
             .iter()
             .flat_map(|service| service.slots.iter().map(|slot| (&service.name, slot)))
             .collect();
+
         // The limit must not hide the slots that need attention.
         let is_fine = |slot: &StackSlot| matches!(slot.state(), SlotState::Ready | SlotState::Succeeded);
         let mut shown =
             first_by_key(&all, PAGE_ROWS, |(name, slot)| (is_fine(slot), slot.slot, *name, slot.run));
         shown.sort_by_key(|(name, slot)| (*name, slot.run, slot.slot, slot.revision));
+
         let rows = html! {
             @for (name, slot) in &shown {
                 tr {
@@ -238,6 +252,7 @@ impl PageContext {
                 }
             }
         };
+
         let columns = [
             ("Slot", ""),
             ("State", ""),
@@ -257,6 +272,7 @@ impl PageContext {
             .flat_map(|job| job.runs.iter().rev().enumerate().map(|(age, run)| (age, &job.name, run)));
         let mut shown = first_by_key(by_age.clone(), HISTORY_MAX, |(age, name, _)| (*age, *name));
         shown.sort_by_key(|(.., run)| Reverse(wall(run.start_time)));
+
         let rows = html! {
             @for (_, name, run) in &shown {
                 tr {
@@ -269,6 +285,7 @@ impl PageContext {
                 }
             }
         };
+
         let columns = [
             ("Run", ""),
             ("State", ""),
@@ -298,6 +315,7 @@ impl PageContext {
                 }
             }
         };
+
         let columns = [("Revision", ""), ("Change", "reason"), ("By", ""), ("Deployed", "n")];
         table_section("Revisions", [stack.revisions.len(); 2], &columns, rows)
     }

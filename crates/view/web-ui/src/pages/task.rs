@@ -52,10 +52,13 @@ fn outcome(task: &Task) -> Markup {
             }
         };
     };
-    let is_normal = !task.state.is_terminal() && task.state != TaskState::Unreachable
-        || task.state == TaskState::Finished;
-    let message =
-        Some(reports::message(last)).filter(|it| !it.is_empty()).unwrap_or(state_label(task.state).into());
+
+    let is_live = !task.state.is_terminal() && task.state != TaskState::Unreachable;
+    let is_normal = is_live || task.state == TaskState::Finished;
+    let message = Some(reports::message(last))
+        .filter(|text| !text.is_empty())
+        .unwrap_or(state_label(task.state).into());
+
     html! {
         @if !is_normal {
             p.note.bad[task.state != TaskState::Killed] { b { (message.trim_end_matches('.')) "." } " " (hint(last.reason, &message)) }
@@ -70,14 +73,15 @@ fn outcome(task: &Task) -> Markup {
 /// Writes the command and the image of a task. Omits its variables, which may contain secrets.
 fn program(task: &Task) -> Markup {
     let info = TaskInfo::decode(task.spec.info.clone()).unwrap_or_default();
-    let (title, line) = match info.executor.as_ref().filter(|_| info.command.is_none()) {
-        Some(executor) => {
+    let (title, line) = match &info.executor {
+        Some(executor) if info.command.is_none() => {
             let line =
                 executor.command.as_ref().map(|command| command_line(command, executor.container.as_ref()));
             ("Command of its executor", line.unwrap_or_default())
         }
-        None => ("Command", task_command_line(&info)),
+        _ => ("Command", task_command_line(&info)),
     };
+
     let image = fields::TaskInfo(&task.spec.info).image();
     html! {
         @if !line.is_empty() || image.is_some() {
@@ -131,6 +135,7 @@ impl PageContext {
                 }
             }
         };
+
         let name = TaskLabel::of(task).name;
         let stop = ActionKind::StopTask.on(&self.view.task_object(task));
         let buttons = html! { @if !task.state.is_terminal() { (self.button(&stop, "Stop", "danger")) } };
@@ -149,8 +154,10 @@ impl PageContext {
     fn usage_graphs(&self, task: &Task) -> Markup {
         let launch = task.launch.to_string();
         let url = with_parameters(&format!("{}/usage", self.view.task_path(task)), [("launch", &*launch)]);
-        // Agents measure executors, and only that of a command has exactly one task.
-        let request = task.spec.executor.is_none().then(|| Amounts::of(&task.spec.resources));
+        // Agents measure executors, and only the command executor has exactly one task.
+        let request =
+            if task.spec.executor.is_none() { Some(Amounts::of(&task.spec.resources)) } else { None };
+
         html! {
             section.usage id={ "usage-" (launch) } data-usage=(url) hidden {
                 header { h2 { "Measured use " @if request.is_none() { b { "of its executor, with all tasks in it" } } } }
@@ -264,6 +271,7 @@ impl PageContext {
                 }
             }
         };
+
         html! {
             section #files {
                 header {
@@ -288,6 +296,7 @@ impl PageContext {
         let at = |offset: u64| self.file_url(task, file, &[("offset", &offset.to_string())]);
         let has_earlier = part.offset > 0;
         let has_later = part.offset.saturating_add(PART_BYTES) < part.size;
+
         let main = html! {
             div.head { div { p.crumb { a href=(self.task_url(task)) { (name) } } h1 { (file) } } }
             nav.pager aria-label="Parts of the file" {

@@ -37,7 +37,9 @@ pub(super) fn failure_reasons<'a>(
     rows: impl Iterator<Item = &'a TaskRow>,
 ) -> Vec<((usize, Cow<'a, str>), usize)> {
     let mut counts = BTreeMap::new();
-    rows.for_each(|row| *counts.entry((row.framework, reports::last_message(&row.task))).or_insert(0) += 1);
+    for row in rows {
+        *counts.entry((row.framework, reports::last_message(&row.task))).or_insert(0) += 1;
+    }
     first_by_key(counts, REASONS_MAX, |(_, tasks)| Reverse(*tasks))
 }
 
@@ -59,21 +61,29 @@ impl PageContext {
             );
             return html! { (head) (hint) (command("mesarch run -- echo hello")) };
         }
+
         let list = List { section: Section::Tasks, parameters: &self.parameters, default_sort: "-started" };
         let mut rows = self.filtered_tasks();
+
         let state = self.parameters.get("state");
-        let wanted = TaskState::ALL.into_iter().find(|it| state_parameter(*it) == state);
+        let wanted = TaskState::ALL.into_iter().find(|known| state_parameter(*known) == state);
         let mut counts: Vec<_> = TaskCounts::of(rows.iter().copied()).present().collect();
-        counts
-            .extend(wanted.filter(|it| counts.iter().all(|(state, _)| state != it)).map(|state| (state, 0)));
+        // The selected state keeps its tab even without tasks.
+        if let Some(wanted) = wanted
+            && counts.iter().all(|(state, _)| *state != wanted)
+        {
+            counts.push((wanted, 0));
+        }
         let tabs =
             counts.into_iter().map(|(state, tasks)| (state_parameter(state), state_label(state), tasks));
         let tabs = list.tabs([(String::new(), "All".to_owned(), rows.len())].into_iter().chain(tabs));
+
         rows.retain(|row| state.is_empty() || Some(row.state) == wanted);
-        let reasons =
-            (wanted == Some(TaskState::Failed) && rows.len() > 1).then(|| self.failure_table(&rows, list));
+        let shows_reasons = wanted == Some(TaskState::Failed) && rows.len() > 1;
+        let reasons = if shows_reasons { Some(self.failure_table(&rows, list)) } else { None };
         let (column, _) = list.sort();
         let page = list.sorted_page(rows, |one, other| self.compare_tasks(column, one, other));
+
         html! {
             (head) (tabs) (list.filter("Name, ID or reason", self.task_filters(list)))
             div #list {
@@ -94,11 +104,13 @@ impl PageContext {
             "" => &view.tasks,
             id => view.find_framework(id).ok().map_or(&[][..], |row| view.tasks_of(row)),
         };
+
         let search = parameters.search();
         let role = parameters.get("role");
         let agent = parameters.get("agent");
         let agent_id =
             view.find_agent(agent).ok().map_or(view.full_id(agent), |row| row.agent.id.to_string());
+
         let is_wanted = |row: &&TaskRow| {
             let task = &row.task;
             let matches_agent = agent.is_empty() || agent_id == task.agent.as_str();
@@ -126,6 +138,7 @@ impl PageContext {
         let agent = self.parameters.get("agent");
         let host = view.find_agent(agent).ok().map(|row| view.short_hosts().of(&row.agent.spec.hostname));
         let agent = host.map(|host| (agent.to_owned(), host.to_owned()));
+
         html! {
             (list.choice("Framework", "fw", frameworks))
             (list.choice("Role", "role", roles))
@@ -137,6 +150,7 @@ impl PageContext {
         let framework = |row: &TaskRow| &self.view.frameworks[row.framework].name;
         let host = |row: &TaskRow| row.agent.map(|agent| &self.view.agents[agent].agent.spec.hostname);
         let amount = |row: &TaskRow, kind| Amounts::of(&row.task.spec.resources)[kind];
+
         let first = match column {
             "started" => Ordering::Equal,
             "name" => name_or_id(&one.task).cmp(name_or_id(&other.task)),
@@ -153,15 +167,17 @@ impl PageContext {
 
     /// Returns the time from the first status to the end or to the present, in milliseconds.
     fn run_time(&self, row: &TaskRow) -> Option<u64> {
-        if row.state.is_terminal() {
-            reports::present_status(&row.task)?;
+        if row.state.is_terminal() && reports::present_status(&row.task).is_none() {
+            return None;
         }
+
         Some(row.ended().unwrap_or(self.now).0.saturating_sub(row.started()?.0))
     }
 
     fn failure_table(&self, failed: &[&TaskRow], list: List<'_>) -> Markup {
         let reasons = failure_reasons(failed.iter().copied());
         let most = reasons.first().map_or(0, |(_, tasks)| *tasks);
+
         let rows = html! {
             @for ((framework, reason), tasks) in &reasons {
                 @let text = shortened(reason);
@@ -173,6 +189,7 @@ impl PageContext {
                 }
             }
         };
+
         let columns = headings(&[("Reason", ""), ("Framework", "p2"), ("", "wide"), ("Tasks", "n")]);
         section("Most frequent reasons", html! {}, table("reasons", columns, rows))
     }
@@ -190,6 +207,7 @@ impl PageContext {
         };
         let has_framework = columns != TaskColumns::OfFramework;
         let has_agent = columns != TaskColumns::OfAgent;
+
         let columns = html! {
             (heading("Task", "key", "name")) (heading("State", "", "state"))
             @if has_framework { (heading("Framework", "p2", "fw")) }
@@ -197,6 +215,7 @@ impl PageContext {
             (heading("CPUs", "n p3", "-cpus")) (heading("Memory", "n p3", "-mem"))
             (heading("Started", "n p2", "-started")) (heading("Ran for", "n p3", "-ran"))
         };
+
         let rows = html! {
             @for row in rows {
                 @let task = &row.task;

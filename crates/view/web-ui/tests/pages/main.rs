@@ -27,7 +27,9 @@ fn cluster_named(text: &str) -> Cluster {
     let ids: Vec<_> = (0..9).map(|number| format!("task{number}{text}")).collect();
     cluster.launch(&framework, &agents[0], &ids[..8], None);
     cluster.launch(&framework, &agents[1], &ids[8..], None);
-    ids[..7].iter().for_each(|id| cluster.fail(&framework, id, &format!("message{text}")));
+    for id in &ids[..7] {
+        cluster.fail(&framework, id, &format!("message{text}"));
+    }
     cluster.lose(&agents[1]);
     let quota = Quota::new(role.as_str().into(), Default::default(), "cpus:8".parse().expect("valid"))
         .expect("valid");
@@ -92,7 +94,7 @@ fn a_short_or_wrong_host_name_does_not_pass_for_an_empty_machine() {
     assert!(browser.open("/ui/agents/web").html.contains("matches 2 agents"));
     let Ok(Operation::AddWindow(window)) = plan("web.fra1%0Awbe") else { panic!("the form is valid") };
     assert_eq!(
-        Vec::from_iter(window.machines.iter().map(ToString::to_string)),
+        window.machines.iter().map(ToString::to_string).collect::<Vec<_>>(),
         ["web.fra1.example.com", "wbe"]
     );
     cluster.operate("ann", Command::SetSchedule(SetSchedule { windows: vec![window] }));

@@ -253,7 +253,7 @@ fn the_events_of_an_agent_outlast_its_faults() {
     let request = EventsRequest { kind: Kind::Agent.into(), id: agent.to_string(), ..Default::default() };
     let events = view(&cluster).events(&request, false).unwrap().events;
     let of_health = events.iter().filter(|event| !event.event.ends_with("registered"));
-    let lines = Vec::from_iter(of_health.map(|event| format!("{}:{}", event.event, event.detail)));
+    let lines: Vec<_> = of_health.map(|event| format!("{}:{}", event.event, event.detail)).collect();
     assert_eq!(lines, ["conditions:engine_hangs", "conditions:none", "silent:", "unreachable:", "returned:"]);
 }
 
@@ -320,7 +320,7 @@ fn pages_have_each_task_once_and_names_mean_the_live_task() {
     let mut next = |cluster: &Cluster| {
         let page = view(cluster).list(&request, &healthy()).unwrap();
         request.page = page.next_page;
-        (Vec::from_iter(page.tasks.into_iter().map(|task| task.id)), request.page.is_empty())
+        (page.tasks.into_iter().map(|task| task.id).collect::<Vec<_>>(), request.page.is_empty())
     };
     assert_eq!(next(&cluster), (ids(&["a1", "a2"]), false));
     cluster.fail(&framework, "a1", "");
@@ -359,7 +359,9 @@ fn one_task_id_in_two_frameworks_needs_the_framework() {
     let mut cluster = Cluster::new();
     let agent = cluster.agent("host", "z", "cpus:9;mem:999");
     let frameworks = ["f", "g"].map(|name| cluster.framework(name, "u", "r"));
-    frameworks.iter().for_each(|framework| cluster.launch(framework, &agent, &ids(&["t"]), None));
+    for framework in &frameworks {
+        cluster.launch(framework, &agent, &ids(&["t"]), None);
+    }
     // The live task of another principal does not take the id over.
     cluster.fail(&frameworks[0], "t", "");
     let get = |framework: Option<&str>| {
@@ -422,7 +424,7 @@ fn the_quota_comes_before_the_filter_that_it_causes() {
     };
     let lines = |cluster: &Cluster| {
         let reasons = explanation::ranked(&cluster.state, vec![why.clone()]);
-        Vec::from_iter(reasons.iter().map(|why| explanation::sentence(&cluster.state, why)))
+        reasons.iter().map(|why| explanation::sentence(&cluster.state, why)).collect::<Vec<_>>()
     };
     let filter = "role r, agent host: the framework has declined these resources until 2027-01-15T08:00:05Z";
     assert_eq!(lines(&cluster), [filter]);
@@ -470,7 +472,9 @@ fn an_agent_is_suspected_only_if_the_same_framework_has_success_elsewhere() {
     let [sick, well] = ["sick", "well"].map(|host| cluster.agent(host, "z", "cpus:9;mem:999"));
     let framework = cluster.framework("f", "u", "r");
     cluster.launch(&framework, &sick, &ids(&["a", "b", "c"]), None);
-    ["a", "b", "c"].into_iter().for_each(|id| cluster.fail(&framework, id, "no disk"));
+    for id in ["a", "b", "c"] {
+        cluster.fail(&framework, id, "no disk");
+    }
     assert_eq!(codes(&view(&cluster), &healthy()), []);
     for (agent, id, expect) in [(&well, "good", vec![Code::AgentFailing]), (&sick, "healed", vec![])] {
         cluster.launch(&framework, agent, &ids(&[id]), None);
@@ -484,16 +488,17 @@ fn wrong_programs_do_not_blame_an_agent_and_the_only_agent_is_not_to_be_deactiva
     use v1::task_status::{Reason, Source};
     let remedies = |source: Source, agents: usize| {
         let mut cluster = Cluster::new();
-        let agents = Vec::from_iter(
-            (0..agents).map(|number| cluster.agent(&format!("h{number}"), "z", "cpus:9;mem:999")),
-        );
+        let agents: Vec<_> =
+            (0..agents).map(|number| cluster.agent(&format!("h{number}"), "z", "cpus:9;mem:999")).collect();
         let framework = cluster.framework("f", "u", "r");
         cluster.launch(&framework, &agents[0], &ids(&["a", "b", "c"]), None);
         let source = Some(source.into());
         let reason = Some(Reason::ContainerLaunchFailed.into());
         let status = v1::TaskStatus { source, reason, ..Default::default() };
-        ["a", "b", "c"].into_iter().for_each(|id| cluster.update(&framework, id, TaskState::Failed, &status));
-        Vec::from_iter(view(&cluster).problems(&healthy()).into_iter().map(|problem| problem.remedy))
+        for id in ["a", "b", "c"] {
+            cluster.update(&framework, id, TaskState::Failed, &status);
+        }
+        view(&cluster).problems(&healthy()).into_iter().map(|problem| problem.remedy).collect::<Vec<_>>()
     };
     assert_eq!(remedies(Source::Executor, 2), [""; 0]);
     assert_eq!(remedies(Source::Agent, 1), ["Read the log of the agent"]);
@@ -510,7 +515,9 @@ fn executors_that_end_at_once_make_an_agent_suspect_until_it_is_out_of_service()
         reason: Some(v1::task_status::Reason::ExecutorTerminated.into()),
         ..Default::default()
     };
-    ["a", "b", "c"].into_iter().for_each(|id| cluster.update(&framework, id, TaskState::Failed, &status));
+    for id in ["a", "b", "c"] {
+        cluster.update(&framework, id, TaskState::Failed, &status);
+    }
     // A new link, as after an election, does not repair the agent.
     attach_again(&mut cluster, agent.clone());
     assert_eq!(codes(&view(&cluster), &healthy()), [Code::AgentFailing]);
@@ -529,7 +536,9 @@ fn tasks_that_a_reboot_has_ended_do_not_make_an_agent_suspect() {
         cluster.update(&framework, id, TaskState::Running, &Default::default());
     }
     attach_again(&mut cluster, agent);
-    ["a", "b", "c"].into_iter().for_each(|id| cluster.fail(&framework, id, "rebooted"));
+    for id in ["a", "b", "c"] {
+        cluster.fail(&framework, id, "rebooted");
+    }
     assert_eq!(codes(&view(&cluster), &healthy()), []);
 }
 

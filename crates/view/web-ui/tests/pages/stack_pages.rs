@@ -62,7 +62,7 @@ fn confirm(browser: &Browser, url: &str, later: &Browser) -> Result<Operation, S
         let (name, rest) = rest.split_once("\" value=\"").expect("a value");
         format!("{name}={}", rest.split('"').next().unwrap_or_default())
     });
-    let form = Parameters::parse(Vec::from_iter(fields).join("&").as_bytes());
+    let form = Parameters::parse(fields.collect::<Vec<_>>().join("&").as_bytes());
     let Route::Action(action) = Route::parse(url.split('?').next().unwrap_or(url)) else {
         panic!("{url} is no action")
     };
@@ -75,7 +75,7 @@ fn a_difference_says_that_a_sealed_value_has_changed_and_does_not_show_it() {
     let changed_lines = |revision, base| {
         let difference = text(&browser, revision, Some(base)).unwrap();
         let lines = difference.lines().skip(2).filter(|line| line.starts_with(['+', '-']));
-        Vec::from_iter(lines.map(|line| line[1..].trim().to_owned()))
+        lines.map(|line| line[1..].trim().to_owned()).collect::<Vec<_>>()
     };
     assert_eq!(changed_lines(2, 0), ["PLAIN: one", "PLAIN: \"<xss>\""]);
     assert_eq!(
@@ -207,7 +207,7 @@ fn only_ports_that_a_browser_can_reach_are_links() {
     shop.launch(Some(true));
     let html = shop.cluster.browser(None).open("/ui/stacks/shop").html;
     let links = html.split("href=\"http").skip(1).filter_map(|rest| rest.split('"').next());
-    assert_eq!(Vec::from_iter(links), ["s://[fd00::1]:443/", "://node1:8080/"]);
+    assert_eq!(links.collect::<Vec<_>>(), ["s://[fd00::1]:443/", "://node1:8080/"]);
     assert_contains(&html, ", 127.0.0.1:9090");
 }
 
@@ -222,7 +222,7 @@ fn the_output_of_a_service_has_its_crashed_instances_newest_first() {
     let browser = shop.cluster.browser(None);
     let positions = |url: &str| {
         let html = browser.open(url).html;
-        Vec::from_iter(tasks.iter().map(|task| html.find(&format!("stdout of {task}"))))
+        tasks.iter().map(|task| html.find(&format!("stdout of {task}"))).collect::<Vec<_>>()
     };
     let newest = positions("/ui/stacks/shop/web/output");
     assert!(

@@ -190,7 +190,7 @@ impl Shop {
         let view = self.view_after(seconds);
         let mut codes = codes(&view, &healthy());
         codes.retain(|code| *code != Code::AgentsUnreachable);
-        assert_eq!(codes, Vec::from_iter(view.stacks()[0].problems()));
+        assert_eq!(codes, view.stacks()[0].problems().collect::<Vec<_>>());
         codes
     }
 
@@ -651,7 +651,7 @@ fn the_history_marks_failed_revisions() {
     shop.change(StackChange::Deploy(revision(service(2))));
     shop.act([BeginRollout, RollBack("boom".into())]);
     let marks = shop.get().revisions.into_iter().map(|revision| revision.description.contains("failed"));
-    assert_eq!(Vec::from_iter(marks), [false, true]);
+    assert_eq!(marks.collect::<Vec<_>>(), [false, true]);
 }
 
 #[test]
@@ -671,12 +671,12 @@ fn a_full_leader_is_the_reason_for_an_empty_slot() {
     shop.crash(&task);
     let health = mesarch_cluster_view::AgentHealth { is_leader_full: true, ..Default::default() };
     let view = view_at(&shop.cluster, NOW, &health);
-    assert_eq!(Vec::from_iter(view.stacks()[0].problems()), MISSING);
+    assert_eq!(view.stacks()[0].problems().collect::<Vec<_>>(), MISSING);
     let stack = view.stack_details(&view.stacks()[0]);
     assert_eq!(stack.state(), StackState::Degraded);
-    [&stack.reason, &stack.services[0].slots[0].reason]
-        .iter()
-        .for_each(|text| assert_contains(text, "disk space"));
+    for text in [&stack.reason, &stack.services[0].slots[0].reason] {
+        assert_contains(text, "disk space");
+    }
 }
 
 #[test]
