@@ -14,10 +14,10 @@ if ((EUID != 0)); then
   exit 2
 fi
 
-source "$here/../clients/apt.sh"
+source "$here/../third-party/apt.sh"
 apt_install busybox-static docker.io docker-registry iproute2 nftables python3-venv skopeo
-bash "$here/../clients/soak/setup.sh" "$tools/python"
-bash "$here/../clients/nomad/setup.sh" "$tools/nomad"
+bash "$here/../third-party/soak.sh" "$tools/python"
+bash "$here/../third-party/nomad.sh" "$tools/nomad"
 
 # /tmp may be in memory, where the logs of Raft would be synced for free.
 work=$(mktemp --directory /var/tmp/comparison.XXXXXX)

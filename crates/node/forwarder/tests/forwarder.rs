@@ -1,4 +1,4 @@
-//! Forwarders in one process, with real sockets and TLS. `tests/networks/services.sh` covers containers and nftables.
+//! Forwarders in one process, with real sockets and TLS. `tests/system/scenarios/services.sh` covers containers and nftables.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 

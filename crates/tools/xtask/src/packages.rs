@@ -45,7 +45,7 @@ pub(crate) fn install() -> Result<()> {
     say(
         "The tests install their clients in target/clients, from PyPI, npm, conda-forge and Debian. Some clients also",
     )?;
-    say("install Debian packages. The scripts tests/clients/*/setup.sh name all of them.")?;
+    say("install Debian packages. The scripts in tests/third-party name all of them.")?;
 
     let missing: Vec<&str> =
         PACKAGES.iter().filter(|(probe, _)| !holds(probe)).map(|(_, package)| *package).collect();

@@ -11,7 +11,7 @@ use crate::world;
 
 fn texts() -> Vec<String> {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let folders = [here.join("tests/corpus"), here.join("../../../tests/scenarios")];
+    let folders = [here.join("tests/corpus"), here.join("../../../tests/conformance/allocator")];
     let paths = folders
         .iter()
         .flat_map(|folder| fs::read_dir(folder).expect("there").map(|entry| entry.expect("readable").path()));

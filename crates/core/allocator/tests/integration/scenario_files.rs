@@ -6,7 +6,7 @@ use std::{fs, path::PathBuf};
 use mesarch_allocator::scenario;
 
 fn folder() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../../tests/scenarios")
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../../tests/conformance/allocator")
 }
 
 #[test]

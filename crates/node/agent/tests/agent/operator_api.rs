@@ -353,7 +353,7 @@ async fn reservations_of_operators_are_shown() {
 }
 
 /// All metric names of Mesos, with variable parts in `<>`, and the component that provides each of them.
-const MESOS: &str = include_str!("../../../../../tests/metrics_of_mesos.tsv");
+const MESOS: &str = include_str!("../../../../../tests/conformance/metrics_of_mesos.tsv");
 /// The metrics that Mesarch does not provide, with the reasons.
 const NOT_HERE: &str = include_str!("../../../../../ops/docs/reference/metrics-of-mesos.md");
 

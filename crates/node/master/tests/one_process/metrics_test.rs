@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// All metric names of Mesos, with variable parts in `<>`, and the process that serves them.
-const MESOS: &str = include_str!("../../../../../tests/metrics_of_mesos.tsv");
+const MESOS: &str = include_str!("../../../../../tests/conformance/metrics_of_mesos.tsv");
 /// Documentation of the missing and the additional metrics.
 const NOT_HERE: &str = include_str!("../../../../../ops/docs/reference/metrics-of-mesos.md");
 

@@ -1,6 +1,6 @@
 //! The OpenAPI document for the JSON form of `mesarch.cluster`.
 //!
-//! The schemas follow from the messages. The paths are listed here, and `tests/tests/reference.rs` compares both with a master.
+//! The schemas follow from the messages. The paths are listed here, and `tests/e2e/docs/reference.rs` compares both with a master.
 
 use prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value, json};

@@ -109,7 +109,7 @@ pub async fn throw_at(address: SocketAddr) {
 
 /// Reads all recorded requests. Returns them with their file names.
 fn corpus() -> Vec<(String, Vec<u8>)> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/requests");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/conformance/requests");
     let files = fs::read_dir(folder).expect("there").map(|file| file.expect("readable").path());
     let named = files.map(|path| (path.display().to_string(), fs::read(path).expect("readable")));
     let mut corpus: Vec<_> = named.collect();

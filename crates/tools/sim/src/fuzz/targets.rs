@@ -39,7 +39,7 @@ pub(crate) static TARGETS: [Target; 5] = [
     Target {
         name: "scenarios",
         file: "scenario.json",
-        corpus: &["crates/core/allocator/tests/corpus", "tests/scenarios"],
+        corpus: &["crates/core/allocator/tests/corpus", "tests/conformance/allocator"],
         home: "crates/core/allocator/tests/corpus",
         test: "cargo test -p mesarch-allocator --test integration reader::",
         pieces: &scenarios::PIECES,

@@ -1,0 +1,8 @@
+//! Clients from other projects, which must work without changes.
+
+mod detectors;
+mod interface;
+mod mesos_cli;
+mod mesos_go_executor;
+mod native_driver;
+mod pymesos;

@@ -1,0 +1,7 @@
+//! The work of frameworks: tasks, task groups, reservations and failover timeouts.
+
+mod duplicate_accept;
+mod failover_timeouts;
+mod reservations;
+mod task_groups;
+pub(crate) mod task_lifecycle;

@@ -1,0 +1,243 @@
+//! Masters are added, removed and replaced with the commands of the runbook, while frameworks and agents continue.
+
+use anyhow::{Context, Result, ensure};
+use mesarch_testkit::{Cluster, Node, Settings, wait_for};
+use serde_json::Value;
+
+use crate::support::admin::{metric, set_weight};
+use crate::support::command::{Ended, run};
+use crate::support::long_running_task::LongRunningTask;
+
+const RUNBOOK: &str = include_str!("../../../ops/docs/how-to/runbook.md");
+
+/// The commands in a section of the runbook, without comments.
+pub(super) fn commands(section: &str) -> Result<Vec<String>> {
+    let text = RUNBOOK.split(&format!("## {section}\n")).nth(1).context("the runbook has this section")?;
+    let text = text.split("\n## ").next().unwrap_or_default();
+    let commands = text.lines().filter_map(|line| line.trim().strip_prefix("mesarch "));
+    Ok(commands.map(|command| command.split(" #").next().unwrap_or_default().trim().to_owned()).collect())
+}
+
+/// Runs a command of the runbook. `names` maps its placeholders to real values.
+pub(super) async fn follow(masters: &str, command: &str, names: &[(&str, &str)]) -> Result<Ended> {
+    let replace = |word: &str| {
+        let names = names.iter().filter(|(name, _)| word.contains(name));
+        names.fold(word.to_owned(), |word, (name, value)| word.replace(name, value))
+    };
+    let words: Vec<String> = command.split_whitespace().map(replace).collect();
+    run(masters, &words.iter().map(String::as_str).collect::<Vec<_>>()).await
+}
+
+/// Runs all commands of a section. All must succeed.
+async fn follow_all(masters: &str, section: &str, names: &[(&str, &str)]) -> Result<()> {
+    for command in commands(section)? {
+        let ended = follow(masters, &command, names).await?;
+        ensure!(ended.status == 0, "{command}: {ended:?}");
+    }
+    Ok(())
+}
+
+async fn good(masters: &str, arguments: &[&str]) -> Result<String> {
+    let ended = run(masters, arguments).await?;
+    ensure!(ended.status == 0, "{arguments:?}: {ended:?}");
+    Ok(ended.out)
+}
+
+async fn refused(masters: &str, arguments: &[&str], word: &str) -> Result<()> {
+    let ended = run(masters, arguments).await?;
+    ensure!(ended.status == 1 && ended.err.contains(word), "{arguments:?}, {word:?}: {ended:?}");
+    Ok(())
+}
+
+/// Node ids of the voters, and true if all members are healthy.
+async fn voters(masters: &str) -> Result<(Vec<u64>, bool)> {
+    let list: Value = serde_json::from_str(&good(masters, &["members", "list", "-o", "json"]).await?)?;
+    let members = list["members"].as_array().context("members")?;
+    let votes = members.iter().filter(|member| member["role"] != "learner");
+    let voters = votes.filter_map(|member| member["node"].as_u64()).collect();
+    Ok((voters, members.iter().all(|member| member["healthy"] == true)))
+}
+
+async fn grow_and_shrink() -> Result<()> {
+    let mut cluster = Cluster::start(3, 1, Settings::default()).await?;
+    let first = cluster.addresses().join(",");
+    let long_task = LongRunningTask::start(cluster.addresses(), "steady", 0.0, cluster.dir()).await?;
+    refused(&first, &["members", "add", "9=127.0.0.1:9/8"], "rule \"answers\"").await?;
+    refused(&first, &["members", "promote", "9"], "rule \"member\"").await?;
+    let fourth = cluster.add_master(&[])?;
+    // It knows no members yet, which is not an empty list.
+    refused(&cluster.addresses()[fourth], &["members", "list"], "master").await?;
+    ensure!(
+        cluster.masters[fourth].log().contains("belongs to no cluster"),
+        "its log says what it waits for"
+    );
+    good(&first, &["members", "add", &cluster.member(fourth)]).await?;
+    good(&first, &["members", "promote", "4"]).await?;
+    ensure!(voters(&first).await? == (vec![1, 2, 3, 4], true), "four vote");
+
+    let leader = cluster.wait_for_leader().await?;
+    let number = (leader + 1).to_string();
+    for _ in 0..2 {
+        good(&first, &["members", "remove", &number]).await?;
+    }
+    refused(&first, &["members", "remove", "9"], "rule \"member\"").await?;
+    let ended = wait_for("the removed master to stop", async || cluster.masters[leader].ended()).await?;
+    ensure!(ended.code() == Some(1), "it ends with {ended}");
+    ensure!(cluster.masters[leader].log().contains("removed this master from the cluster"), "it says why");
+    cluster.masters[leader].kill()?;
+    cluster.masters[leader].start()?;
+    let again = wait_for("its end at the next start", async || cluster.masters[leader].ended()).await?;
+    ensure!(again.code() == Some(3), "it does not come back: {again}");
+    cluster.masters[leader].kill()?;
+
+    let dead = cluster.kill_leader().await?;
+    cluster.wait_until_ready().await?;
+    long_task.check_runs().await?;
+    long_task.check_known(&cluster.operator().state().await?)?;
+    replace(&mut cluster, dead, &first).await?;
+    long_task.check_runs().await?;
+    long_task.check_known(&cluster.operator().state().await?)?;
+    Ok(())
+}
+
+/// A lost master must not be accepted again with its old node id and an empty disk.
+async fn refuse_lost(cluster: &mut Cluster, lost: usize, first: &str) -> Result<()> {
+    cluster.masters[lost].start()?;
+    refused(first, &["members", "add", &cluster.member(lost)], "needs a new node id").await?;
+    cluster.masters[lost].kill()
+}
+
+/// Replaces a master whose machine and disk are lost.
+async fn replace(cluster: &mut Cluster, dead: usize, first: &str) -> Result<()> {
+    std::fs::remove_dir_all(cluster.data_dir(dead))?;
+    let new = cluster.add_master(&[])?;
+    let old = (dead + 1).to_string();
+    let number = (new + 1).to_string();
+    let member = cluster.member(new);
+    let names = [("NEW=HOST:5052/5050", member.as_str()), ("NEW", number.as_str()), ("OLD", old.as_str())];
+    follow_all(first, "When a master's machine is lost", &names).await?;
+    let (voting, healthy) = voters(first).await?;
+    ensure!(voting.len() == 3 && voting.contains(&5) && healthy, "{voting:?}");
+    refuse_lost(cluster, dead, first).await?;
+    // The agent and the framework know the new master only from the other masters, not from their flags.
+    follow_all(first, "Before work on the leader's machine", &[("NUMBER", number.as_str())]).await?;
+    cluster.wait_until_ready().await?;
+    ensure!(cluster.leader().await == Some(new), "the new master leads");
+    // The new master has never communicated with the lost one, but must refuse it too.
+    refuse_lost(cluster, dead, first).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn replacing_masters_does_not_affect_tasks() {
+    grow_and_shrink().await.unwrap();
+}
+
+/// Number of commits while a master is away.
+const MISSED: u64 = 5;
+
+/// Waits until the cluster tolerates this number of failures, and returns the leader's `/v1/members`.
+async fn tolerating(cluster: &Cluster, failures: u64) -> Result<Value> {
+    wait_for(&format!("{failures} failures to be tolerated"), async || {
+        let roster = cluster.operator().get_json("/v1/members").await.ok()?;
+        (roster["failures_tolerated"] == failures).then_some(roster)
+    })
+    .await
+}
+
+/// A metric about one master from the leader's `/metrics`.
+async fn gauge(cluster: &Cluster, master: usize, name: &str) -> Result<f64> {
+    let leader = cluster.wait_for_leader().await?;
+    let name = format!("mesarch_raft_member_{name}{{node=\"{}\"}}", master + 1);
+    metric(cluster.masters[leader].address, &name).await
+}
+
+async fn shown(cluster: &Cluster, master: usize, healthy: f64) -> Result<()> {
+    wait_for(&format!("{healthy} as the gauge of its health"), async || {
+        (gauge(cluster, master, "healthy").await.ok()? == healthy).then_some(())
+    })
+    .await
+}
+
+/// Repeats a command until its output has this text.
+async fn prints(masters: &str, command: &str, text: &str) -> Result<()> {
+    let mut last = String::new();
+    let found = wait_for(&format!("`{command}` to print {text:?}"), async || {
+        last = run(masters, &[command]).await.ok()?.out;
+        last.contains(text).then_some(())
+    })
+    .await;
+    found.context(last)
+}
+
+/// Starts a master with another client port than the one that the cluster knows, and kills it when its log and `status` say so.
+async fn restart_on_wrong_port(master: &mut Node, masters: &str) -> Result<()> {
+    let known = master.address;
+    let free = std::net::TcpListener::bind((known.ip(), 0))?.local_addr()?;
+    master.forget_flag("--listen");
+    master.add_flag(&format!("--listen={free}"));
+    master.start()?;
+    let told = format!("client address {free}, but the cluster reaches it at {known}");
+    wait_for("the wrong port in its log", async || master.log().contains(&told).then_some(())).await?;
+    prints(masters, "status", &format!("({known}) runs at another address")).await?;
+    master.kill()?;
+    master.forget_flag("--listen");
+    master.add_flag(&format!("--listen={known}"));
+    Ok(())
+}
+
+async fn one_is_away() -> Result<()> {
+    let mut cluster = Cluster::start(3, 0, Settings::default()).await?;
+    let away = (cluster.wait_for_leader().await? + 1) % 3;
+    tolerating(&cluster, 1).await?;
+    shown(&cluster, away, 1.0).await?;
+
+    cluster.masters[away].kill()?;
+    let leader = cluster.wait_for_leader().await?;
+    for number in 1..=MISSED {
+        set_weight(cluster.masters[leader].address, "missed", number * 1_000).await?;
+    }
+    let roster = tolerating(&cluster, 0).await?;
+    let told = |field: &str| roster["members"][away][field].as_u64();
+    ensure!(roster["members"][away]["healthy"] == false, "{roster}");
+    ensure!(told("lag_entries") >= Some(MISSED), "what it lacks: {roster}");
+    ensure!(told("healthy_ms").is_some() && told("healthy_ms") < told("silent_ms"), "since when: {roster}");
+    shown(&cluster, away, 0.0).await?;
+    ensure!(gauge(&cluster, away, "lag_entries").await? >= MISSED as f64, "its gauge of what it lacks");
+    let stable = gauge(&cluster, away, "stable_seconds").await?;
+    let silent = gauge(&cluster, away, "silent_seconds").await?;
+    ensure!(stable < silent, "its gauges of time: {stable} and {silent} s");
+
+    let masters = cluster.addresses().join(",");
+    restart_on_wrong_port(&mut cluster.masters[away], &masters).await?;
+    cluster.masters[away].start()?;
+    let roster = tolerating(&cluster, 1).await?;
+    ensure!(roster["members"][away]["healthy"] == true, "{roster}");
+    shown(&cluster, away, 1.0).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn an_unavailable_master_is_reported_with_silence_and_lag() {
+    one_is_away().await.unwrap();
+}
+
+async fn elect_twice() -> Result<()> {
+    let mut cluster = Cluster::start(3, 0, Settings::default()).await?;
+    let masters = cluster.addresses().join(",");
+    tolerating(&cluster, 1).await?;
+    let first = cluster.wait_for_leader().await?;
+    let second = (first + 1) % 3;
+    let [first_id, second_id] = [first, second].map(|master| cluster.node_id(master).to_string());
+    good(&masters, &["members", "transfer", "--to", &second_id]).await?;
+    let handover = format!("{second_id}  elected  after master {first_id}: it handed over on request");
+    prints(&masters, "events", &handover).await?;
+    cluster.masters[second].kill()?;
+    prints(&masters, "events", &format!("elected  after master {second_id}: it refused connections")).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn events_say_who_was_elected_after_whom_and_why() {
+    elect_twice().await.unwrap();
+}

@@ -1,0 +1,12 @@
+//! The work of operators: starts, membership changes, drains, restores and upgrades.
+
+mod blocked_log;
+pub(crate) mod data_dir;
+mod drains;
+mod feature_levels;
+mod incident_review;
+mod members;
+mod restore;
+mod start_faults;
+mod systemd;
+mod upgrade;

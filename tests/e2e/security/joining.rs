@@ -1,0 +1,181 @@
+//! Masters that join with a token: replacements, and joins that an operator cancels.
+
+use anyhow::{Context, Result, ensure};
+use mesarch_testkit::{Cluster, Node, Settings, wait_for};
+use serde_json::Value;
+
+use super::{administer, run_as, secure};
+use crate::support::command::run;
+
+/// Waits until exactly these masters are members, and all of them are healthy voters.
+async fn wait_for_voters(cluster: &Cluster, expected: &[u64]) -> Result<()> {
+    wait_for(&format!("the voters {expected:?}"), async || {
+        let report = cluster.operator().get_json("/v1/members").await.ok()?;
+        let members = report["members"].as_array()?;
+        let votes = |member: &Value| member["role"] != "learner" && member["healthy"] == true;
+        let nodes: Vec<u64> = members.iter().filter_map(|member| member["node"].as_u64()).collect();
+        (nodes == expected && members.iter().all(votes) && report["changing"] == false).then_some(())
+    })
+    .await
+}
+
+async fn give_token(cluster: &mut Cluster, index: usize) -> Result<()> {
+    let token = administer(cluster, &["token", "create", "master"]).await?;
+    cluster.masters[index].add_environment([("MESARCH_JOIN".to_owned(), token)]);
+    Ok(())
+}
+
+async fn exits_with(node: &mut Node, code: i32, reason: &str) -> Result<()> {
+    let status = wait_for("the master to exit", async || node.newly_ended()).await?;
+    let log = node.log_tail();
+    ensure!(
+        status.code() == Some(code) && log.lines().last().is_some_and(|it| it.contains(reason)),
+        "{status}: {log}"
+    );
+    Ok(())
+}
+
+/// Starts a master that is admitted, but cannot become a member, and kills it. Its next start can. Returns its index.
+async fn interrupted_join(cluster: &mut Cluster) -> Result<usize> {
+    let token = administer(cluster, &["token", "create", "master"]).await?;
+    // The leader cannot reach it at this address.
+    let index = cluster.add_master(&[format!("--join={token}"), "--advertise=127.0.0.2".to_owned()])?;
+    let master = &mut cluster.masters[index];
+    wait_for("the admission", async || master.log().contains("this master serves").then_some(())).await?;
+    master.kill()?;
+    master.forget_flag("--advertise");
+    Ok(index)
+}
+
+async fn removed_while_joining() -> Result<()> {
+    let mut cluster = Cluster::start(1, 0, secure()).await?;
+    let new = interrupted_join(&mut cluster).await?;
+    // Without its file, the master does not promote itself.
+    let file = cluster.data_dir(new).join("security/joining");
+    let hidden = cluster.dir().join("joining");
+    std::fs::rename(&file, &hidden)?;
+    cluster.masters[new].start()?;
+    // The leader refuses a master that does not answer yet.
+    wait_for("the master to be added", async || {
+        administer(&cluster, &["members", "add", &cluster.member(new)]).await.ok()
+    })
+    .await?;
+    cluster.masters[new].kill()?;
+    std::fs::rename(&hidden, &file)?;
+
+    administer(&cluster, &["members", "remove", "2"]).await?;
+    // The first start can learn of the removal from Raft, and then exits with status 1.
+    cluster.masters[new].start()?;
+    wait_for("the master to exit", async || cluster.masters[new].newly_ended()).await?;
+    cluster.masters[new].start()?;
+    exits_with(&mut cluster.masters[new], 3, "removed").await?;
+    std::fs::remove_dir_all(cluster.data_dir(new))?;
+    cluster.masters[new].forget_flag("--join");
+    give_token(&mut cluster, new).await?;
+    cluster.masters[new].start()?;
+    exits_with(&mut cluster.masters[new], 1, "such as --node-id 3").await?;
+    wait_for_voters(&cluster, &[1]).await
+}
+
+async fn removed_after_admission() -> Result<()> {
+    let mut cluster = Cluster::start(1, 0, secure()).await?;
+    let new = interrupted_join(&mut cluster).await?;
+    administer(&cluster, &["members", "remove", "2"]).await?;
+    cluster.masters[new].start()?;
+    exits_with(&mut cluster.masters[new], 3, "was removed").await?;
+    wait_for_voters(&cluster, &[1]).await
+}
+
+async fn wiped_after_admission() -> Result<()> {
+    let mut cluster = Cluster::start(1, 0, secure()).await?;
+    let new = interrupted_join(&mut cluster).await?;
+    std::fs::remove_dir_all(cluster.data_dir(new))?;
+    cluster.masters[new].forget_flag("--join");
+    give_token(&mut cluster, new).await?;
+    cluster.masters[new].start()?;
+    exits_with(&mut cluster.masters[new], 1, "such as --node-id 3").await
+}
+
+async fn token_removed() -> Result<()> {
+    let mut cluster = Cluster::start(1, 0, secure()).await?;
+    let new = interrupted_join(&mut cluster).await?;
+    let tokens: Value = serde_json::from_str(&administer(&cluster, &["token", "list", "-o", "json"]).await?)?;
+    administer(&cluster, &["token", "remove", tokens[0]["id"].as_str().context("the token is listed")?])
+        .await?;
+    cluster.masters[new].start()?;
+    exits_with(&mut cluster.masters[new], 1, "join token").await?;
+    wait_for_voters(&cluster, &[1]).await?;
+
+    cluster.masters[new].forget_flag("--join");
+    give_token(&mut cluster, new).await?;
+    cluster.masters[new].start()?;
+    wait_for_voters(&cluster, &[1, 2]).await
+}
+
+async fn new_disk() -> Result<()> {
+    let mut cluster = Cluster::start(3, 0, secure()).await?;
+    give_token(&mut cluster, 1).await?;
+    cluster.masters[1].kill()?;
+    cluster.replace_master(1, &[])?;
+    wait_for_voters(&cluster, &[1, 3, 4]).await?;
+    administer(&cluster, &["members", "remove", "2"]).await?;
+    let reused = run_as(&cluster, None, &["members", "add", "2=127.0.0.1:9/8"]).await?;
+    ensure!(reused.status == 1 && reused.err.contains("needs a new node id"), "{reused:?}");
+    Ok(())
+}
+
+/// Without security there is no token, so the operator adds the master.
+async fn new_disk_without_token() -> Result<()> {
+    let mut cluster = Cluster::start(3, 0, Settings::default()).await?;
+    let masters = cluster.addresses().join(",");
+    let taken = run(&masters, &["members", "add", &cluster.member(1).replacen('2', "4", 1)]).await?;
+    ensure!(taken.status == 1 && taken.err.contains("rule \"address\""), "a running member stays: {taken:?}");
+    cluster.masters[1].kill()?;
+    cluster.replace_master(1, &[])?;
+    wait_for("the status to name the new master", async || {
+        let status = run(&masters, &["status"]).await.ok()?;
+        (status.out + &status.err).contains("instead of master 2").then_some(())
+    })
+    .await?;
+    for command in [["members", "add", &cluster.member(1)], ["members", "promote", "4"]] {
+        let ended = run(&masters, &command).await?;
+        ensure!(ended.status == 0, "{ended:?}");
+    }
+    wait_for_voters(&cluster, &[1, 3, 4]).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_removed_learner_does_not_add_itself_again() {
+    removed_while_joining().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn an_admitted_master_can_be_removed_before_it_is_a_member() {
+    removed_after_admission().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn an_admitted_node_id_is_refused_for_another_data_directory() {
+    wiped_after_admission().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn an_admitted_master_joins_only_while_its_token_is_valid() {
+    token_removed().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_new_master_replaces_the_member_at_its_address() {
+    new_disk().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn an_added_master_replaces_the_member_at_its_address_unless_that_runs() {
+    new_disk_without_token().await.unwrap();
+}
