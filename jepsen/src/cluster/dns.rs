@@ -12,11 +12,9 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use mesarch_testkit::Host;
+use mesarch_testkit::{Host, lab::network::CLIENTS};
 use parking_lot::Mutex;
 use tokio::{net::UdpSocket, task::JoinSet, time::sleep};
-
-use crate::cluster::network::CLIENTS;
 
 /// Shell command that makes `$0` the only name server. The resolver waits for the latest answer. The file may
 /// be a link into `/run`, which is empty in the run's mount namespace.

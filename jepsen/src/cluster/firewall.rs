@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::cluster::network::{CLIENTS, address, counted, inside};
+use mesarch_testkit::lab::network::{CLIENTS, address, inside};
+
+use crate::cluster::network::counted;
 
 /// Port on which the masters of a private network listen for each other.
 const RAFT_PORT: u16 = 5052;

@@ -1,64 +1,37 @@
-//! A private network for one run: a namespace for each node, and a bridge between them.
-//!
-//! The run itself continues in its own network and mount namespaces, see [`enter`]. The bridge and the
-//! namespaces of the nodes exist only there. They disappear with the last process of the run, and the
-//! machine's own network is never changed.
+//! Faults in the private network of a run. [`mesarch_testkit::lab::network`] builds the network.
 //!
 //! A partition drops packets silently between nodes. Clients are on the bridge, so it does not affect them. A
 //! [`PacketProxy`] can replace the bridge. Such a network cannot be partitioned, but delays, duplicates and
 //! reorders packets. The nodes' own firewalls (`firewall.rs`) work in both networks.
 
-use std::{
-    fmt::Write as _,
-    io::{ErrorKind, Write as _},
-    net::Ipv4Addr,
-    os::unix::process::CommandExt,
-    process::{Command, Stdio},
-};
+use std::fmt::Write as _;
 
-use anyhow::{Context, ensure};
-use mesarch_testkit::Host;
-use rustix::process::Pid;
+use anyhow::{Context, anyhow};
+use mesarch_testkit::{
+    Host,
+    lab::{
+        network::{self, CLIENTS, address, inside},
+        run_command,
+    },
+};
 
 use crate::cluster::packet_proxy::{Endpoint, PacketProxy};
 
-/// Environment variable that marks the process inside the private network.
-const INSIDE: &str = "MESARCH_JEPSEN_NETWORK";
-/// Arguments with which `unshare` creates separate network and mount namespaces.
-const UNSHARE: [&str; 4] = ["--net", "--mount", "--propagation", "private"];
-/// Shell command that tries everything that a private network needs.
-const PROBE: &str = "mount -t tmpfs none /run && ip link add br0 type bridge && ip netns add probe \
-    && ip link add v0 type veth peer name eth0 netns probe && nft add table bridge cut";
-/// Shell command that mounts a private `/run` and then becomes the program of the run.
-const EXEC_SCRIPT: &str = "mount -t tmpfs none /run && exec \"$0\" \"$@\"";
-/// Prefix of all addresses, from the range that is reserved for network tests. Forwarders use its other half,
-/// 198.18.0.0/16.
-const NET: [u8; 3] = [198, 19, 0];
-/// Address of the clients, on the bridge or on the clients' TUN device.
-pub(crate) const CLIENTS: Ipv4Addr = Ipv4Addr::new(NET[0], NET[1], NET[2], 254);
-
-/// Restarts the program in a private network. Returns `Ok` if the program already runs in one.
+/// Moves the run into a private network. The process must not have other threads yet.
 ///
 /// # Errors
 /// Namespaces, `ip` or `nft` are missing or not permitted.
 pub(crate) fn enter() -> anyhow::Result<()> {
-    if std::env::var_os(INSIDE).is_some() {
-        return Ok(());
-    }
+    // The probe has its own thread, so that the run can still use the machine's loopback after a failure.
+    std::thread::spawn(probe).join().map_err(|_| anyhow!("the network probe panicked"))??;
+    network::enter()
+}
 
-    let probe = Command::new("unshare").args(UNSHARE).args(["sh", "-c", PROBE]).output();
-    let probe = probe.context("cannot run unshare")?;
-    ensure!(probe.status.success(), "{}", String::from_utf8_lossy(&probe.stderr).trim());
-
-    let program = std::env::current_exe().context("cannot find the running program's own file")?;
-    let error = Command::new("unshare")
-        .args(UNSHARE)
-        .args(["sh", "-c", EXEC_SCRIPT])
-        .arg(program)
-        .args(std::env::args_os().skip(1))
-        .env(INSIDE, "1")
-        .exec();
-    Err(error).context("cannot run unshare")
+/// Tries everything that a private network needs.
+fn probe() -> anyhow::Result<()> {
+    network::enter()?;
+    network::create_bridged(1)?;
+    run_command(&["nft", "add", "table", "bridge", "cut"], "").map(drop)
 }
 
 /// Rule for dropping packets between nodes. Node numbers count the masters first, then the agents.
@@ -102,13 +75,7 @@ impl Network {
     /// # Errors
     /// An `ip` command failed.
     pub(crate) fn bridged(nodes: usize) -> anyhow::Result<Self> {
-        run_command(&["ip", "-batch", "-"], "link add br0 type bridge\n")?;
-        let wire = |node| {
-            format!(
-                "link add v{node} type veth peer name eth0 netns n{node}\nlink set v{node} master br0 up\n"
-            )
-        };
-        link(nodes, "br0", wire)?;
+        network::create_bridged(nodes)?;
         Ok(Self { nodes, forwarder: None })
     }
 
@@ -118,18 +85,18 @@ impl Network {
     /// # Errors
     /// An `ip` command failed, or there are no TUN devices.
     pub(crate) fn proxied(nodes: usize) -> anyhow::Result<Self> {
-        let of_nodes = (0..nodes).map(|node| Endpoint::open(&format!("t{node}"), address(node)));
+        let devices: Vec<String> = (0..nodes).map(|node| format!("t{node}")).collect();
+        let of_nodes = devices.iter().enumerate().map(|(node, device)| Endpoint::open(device, address(node)));
         let ends = of_nodes.chain([Endpoint::open("clients", CLIENTS)]).collect::<Result<_, _>>();
         let ends = ends.context("there are no TUN devices")?;
-        link(nodes, "clients", |node| format!("link set t{node} netns n{node} name eth0\n"))?;
+
+        network::create_with_devices(&devices, "clients")?;
         Ok(Self { nodes, forwarder: Some(PacketProxy::start(ends)) })
     }
 
     /// The nodes' addresses, and the commands that start a process in each node's namespace.
     pub(crate) fn hosts(&self) -> Vec<Host> {
-        let enter = |node| ["ip", "netns", "exec"].map(str::to_owned).into_iter().chain([name(node)]);
-        let host = |node| Host { address: address(node).into(), name: None, enter: enter(node).collect() };
-        (0..self.nodes).map(host).collect()
+        network::hosts(self.nodes)
     }
 
     /// Applies these rules at once and removes all earlier ones.
@@ -183,72 +150,10 @@ impl Network {
     }
 }
 
-/// Assigns addresses to the clients' device and to the nodes. `wire` returns the `ip` commands that create a
-/// node's `eth0`.
-fn link(nodes: usize, clients: &str, wire: impl Fn(usize) -> String) -> anyhow::Result<()> {
-    let mut batch = format!("link set lo up\naddr add {CLIENTS}/24 dev {clients}\nlink set {clients} up\n");
-    for node in 0..nodes {
-        batch += &format!("netns add n{node}\n{}", wire(node));
-    }
-    run_command(&["ip", "-batch", "-"], &batch)?;
-
-    for node in 0..nodes {
-        let batch = format!("link set lo up\naddr add {}/24 dev eth0\nlink set eth0 up\n", address(node));
-        run_command(&["ip", "-n", &name(node), "-batch", "-"], &batch)?;
-    }
-    Ok(())
-}
-
-/// Name of a node's namespace.
-pub(crate) fn name(node: usize) -> String {
-    format!("n{node}")
-}
-
-/// Returns the processes in a node's namespace.
-pub(crate) fn processes(node: usize) -> anyhow::Result<Vec<Pid>> {
-    let listed = run_command(&["ip", "netns", "pids", &name(node)], "")?;
-    Ok(listed.lines().filter_map(|line| Pid::from_raw(line.parse().ok()?)).collect())
-}
-
-/// Runs a command in a node's namespace, see [`run_command`].
-pub(crate) fn inside(node: usize, words: &[&str], input: &str) -> anyhow::Result<String> {
-    run_command(&[&["ip", "netns", "exec", &name(node)], words].concat(), input)
-}
-
-pub(crate) fn address(node: usize) -> Ipv4Addr {
-    let host = u8::try_from(node + 1).expect("the command line allows 29 nodes");
-    Ipv4Addr::new(NET[0], NET[1], NET[2], host)
-}
-
 /// Sum of all `counter packets N` in the output of `nft list`.
 pub(crate) fn counted(listed: &str) -> u64 {
     let counts = listed.split("counter packets ").skip(1);
     counts.filter_map(|rest| rest.split(' ').next()?.parse::<u64>().ok()).sum()
-}
-
-/// Runs a command with this standard input and returns its standard output.
-fn run_command(words: &[&str], input: &str) -> anyhow::Result<String> {
-    let [program, arguments @ ..] = words else { anyhow::bail!("no command") };
-    let mut child = Command::new(program)
-        .args(arguments)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .with_context(|| format!("cannot run {program}"))?;
-
-    if let Some(mut stdin) = child.stdin.take() {
-        match stdin.write_all(input.as_bytes()) {
-            // The command closed its input early; its exit status says why.
-            Err(error) if error.kind() != ErrorKind::BrokenPipe => return Err(error.into()),
-            _ => {}
-        }
-    }
-
-    let output = child.wait_with_output()?;
-    let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{}: {}", words.join(" "), errors.trim());
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 #[cfg(test)]

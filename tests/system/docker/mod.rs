@@ -12,8 +12,8 @@ use mesarch_client::builders::{carve, framework, is_terminal};
 use mesarch_client::scheduler::{Event, Options, Scheduler};
 use mesarch_client::v1::{TaskInfo, TaskState, TaskStatus, task_status::Reason};
 use mesarch_mesos_api::json;
+use mesarch_testkit::lab::{DockerEngine, network};
 use mesarch_testkit::{Cluster, DEADLINE, Settings, free_address, wait_for};
-use nix::sched::{CloneFlags, unshare};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -24,23 +24,24 @@ use crate::e2e::security::{administer, run_as, secure};
 use crate::support::command;
 use crate::support::script::{Script, folder, installed};
 
-/// A Docker Engine with its own folder.
+/// A [`DockerEngine`] with the image `box`, and the folder in which `engine.sh` works.
 struct Engine {
+    daemon: DockerEngine,
     folder: TempDir,
-    /// Flags for the next start of the daemon.
-    flags: Vec<&'static str>,
-    daemon: Option<Child>,
 }
 
 impl Engine {
     /// Starts an engine whose containers survive its restart. With a size, it has a disk of its own.
     async fn start(disk_size: Option<&str>) -> Result<Self> {
-        let mut engine = Self { folder: tempfile::tempdir()?, flags: vec!["--live-restore"], daemon: None };
+        let folder = tempfile::tempdir()?;
+        let mut engine = Self { daemon: DockerEngine::new(folder.path()), folder };
+        engine.daemon.flags.push("--live-restore");
+
         engine.script(&["prepare"])?;
         if let Some(size) = disk_size {
             engine.script(&["disk", size])?;
         }
-        engine.run().await?;
+        engine.daemon.start().await?;
         engine.script(&["image"])?;
         Ok(engine)
     }
@@ -59,52 +60,17 @@ impl Engine {
         Ok(())
     }
 
-    /// Starts the daemon. It ends with this thread.
-    async fn run(&mut self) -> Result<()> {
-        let log = std::fs::File::options().create(true).append(true).open(self.path("log"))?;
-        let flag = |name: &str, file: &str| format!("--{name}={}", self.path(file).display());
-        let daemon = Command::new("setpriv")
-            .args(["--pdeathsig", "TERM", "dockerd"])
-            .args(&self.flags)
-            .args([flag("data-root", "data"), flag("exec-root", "exec"), flag("pidfile", "pid")])
-            .arg(format!("--host=unix://{}", self.path("docker.sock").display()))
-            .stdout(log.try_clone()?)
-            .stderr(log)
-            .spawn()
-            .context("cannot start dockerd")?;
-        self.daemon = Some(daemon);
-        wait_for("the Docker Engine to answer", async || self.docker(&["version"]).ok()).await?;
-        Ok(())
-    }
-
-    async fn stop(&mut self) -> Result<()> {
-        let Some(mut daemon) = self.daemon.take() else { return Ok(()) };
-        command::send(daemon.id(), rustix::process::Signal::TERM)?;
-        wait_for("the Docker Engine to end", async || daemon.try_wait().ok().flatten()).await?;
-        Ok(())
-    }
-
     fn docker(&self, arguments: &[&str]) -> Result<String> {
-        let host = format!("unix://{}", self.path("docker.sock").display());
-        let output =
-            Command::new("docker").env("DOCKER_HOST", host).args(arguments).stdin(Stdio::null()).output()?;
-        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        Ok(String::from_utf8(output.stdout)?)
+        self.daemon.docker(arguments)
     }
 }
 
 impl Drop for Engine {
     fn drop(&mut self) {
-        if std::thread::panicking() {
-            let log = std::fs::read_to_string(self.path("log")).unwrap_or_default();
-            eprintln!("--- dockerd\n{log}");
-        }
-        // Errors are ignored: there is nothing left to remove then.
+        // With live-restore, containers and their mounts outlive the daemon. Errors are ignored: there is
+        // nothing left to remove then.
         let _ = self.script(&["clean"]);
-        if let Some(daemon) = &mut self.daemon {
-            let _ = command::send(daemon.id(), rustix::process::Signal::TERM);
-            let _ = daemon.wait();
-        }
+        self.daemon.shut_down();
         let _ = self.script(&["unmount"]);
     }
 }
@@ -157,7 +123,7 @@ struct Test {
 impl Test {
     /// `flags` are further ones for the agent.
     async fn start(engine: Engine, flags: &[&str]) -> Result<Self> {
-        let socket = format!("--docker-socket={}", engine.path("docker.sock").display());
+        let socket = engine.daemon.agent_flag();
         let resources = "--resources=cpus:4;mem:2048;disk:1024;ports:[31000-32000]".to_owned();
         let registry = Registry::start(&engine).await?;
         let images = format!("--docker-registry=http://{}", registry.address);
@@ -239,7 +205,7 @@ impl Test {
 
 /// A member of a team runs a container without further flags. It has no privileges, and the team's other tasks cannot reach it.
 async fn a_team_stays_inside_its_container(engine: &Engine) -> Result<()> {
-    let agent_flags = vec![format!("--docker-socket={}", engine.path("docker.sock").display())];
+    let agent_flags = vec![engine.daemon.agent_flag()];
     let cluster = Cluster::start(1, 1, Settings { agent_flags, ..secure() }).await?;
     std::fs::set_permissions(cluster.dir(), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
     administer(&cluster, &["team", "add", "shop"]).await?;
@@ -275,7 +241,7 @@ async fn a_team_stays_inside_its_container(engine: &Engine) -> Result<()> {
 async fn containers_run_and_end(task_processing: tokio::process::Command) -> Result<()> {
     let mut test = Test::start(Engine::start(None).await?, &[]).await?;
     a_team_stays_inside_its_container(&test.engine).await?;
-    let socket = format!("--docker-socket={}", test.engine.path("docker.sock").display());
+    let socket = test.engine.daemon.agent_flag();
     crate::e2e::docs::stacks::a_member_follows_the_page_with_docker(socket).await?;
 
     let file = test.engine.path("root/www/index.html").display().to_string();
@@ -448,9 +414,9 @@ async fn containers_outlive_the_agent_and_the_engine(test: &mut Test) -> Result<
     test.launch("long", json!({}), json!({}), json!({ "value": line })).await?;
     test.update(|state| state == TaskState::TaskRunning).await?;
     test.cluster.agents[0].kill()?;
-    test.engine.stop().await?;
+    test.engine.daemon.stop().await?;
     test.cluster.agents[0].start()?;
-    test.engine.run().await?;
+    test.engine.daemon.start().await?;
     let sandbox = command::files_below(test.cluster.dir()).into_iter();
     let sandbox = sandbox
         .filter(|file| file.ends_with("stdout") && file.to_string_lossy().contains("/executors/long/"));
@@ -487,13 +453,12 @@ async fn a_container_ends_with_its_executor(test: &mut Test, is_engine_hung: boo
         .as_ref()
         .and_then(|container| container.executor_pid)
         .context("no process id")?;
-    let daemon = test.engine.daemon.as_ref().context("the engine runs")?.id();
     if is_engine_hung {
-        command::send(daemon, rustix::process::Signal::STOP)?;
+        test.engine.daemon.signal(rustix::process::Signal::STOP)?;
     }
     command::send(pid, rustix::process::Signal::KILL)?;
     let ended = test.update(is_terminal).await;
-    command::send(daemon, rustix::process::Signal::CONT)?;
+    test.engine.daemon.signal(rustix::process::Signal::CONT)?;
     let status = ended?;
     ensure!(status.state() == TaskState::TaskFailed, "{status:?}");
     Ok(())
@@ -547,11 +512,10 @@ async fn a_paused_container_can_be_killed(test: &mut Test) -> Result<()> {
 async fn a_container_can_be_killed_while_the_engine_hangs(test: &mut Test) -> Result<()> {
     test.launch("stuck", json!({}), json!({}), json!({ "value": "sleep 1000" })).await?;
     let status = test.update(|state| state == TaskState::TaskRunning).await?;
-    let daemon = test.engine.daemon.as_ref().context("the engine runs")?.id();
-    command::send(daemon, rustix::process::Signal::STOP)?;
+    test.engine.daemon.signal(rustix::process::Signal::STOP)?;
     test.scheduler.calls().kill(&status.task_id, None, None).await?;
     let ended = test.update(is_terminal).await;
-    command::send(daemon, rustix::process::Signal::CONT)?;
+    test.engine.daemon.signal(rustix::process::Signal::CONT)?;
     let status = ended?;
     ensure!(status.state() == TaskState::TaskKilled, "{status:?}");
     Ok(())
@@ -573,7 +537,7 @@ async fn a_framework_runs_its_containers(test: &Test, mut python: tokio::process
 
 /// Tests containers of `runc` with the same image, while the engine is stopped.
 async fn images_run_without_the_engine(test: &mut Test) -> Result<()> {
-    test.engine.stop().await?;
+    test.engine.daemon.stop().await?;
     let masters = test.cluster.addresses().join(",");
     let run = async |arguments: &[&str]| {
         command::run(&masters, &[&["run", "--image", "box"], arguments].concat()).await
@@ -640,7 +604,7 @@ async fn images_run_without_the_engine(test: &mut Test) -> Result<()> {
         std::fs::read_dir(&containers).ok()?.next().is_none().then_some(())
     })
     .await?;
-    test.engine.run().await
+    test.engine.daemon.start().await
 }
 
 #[test]
@@ -653,7 +617,6 @@ fn tasks_run_in_docker_containers() -> Result<()> {
 
 /// Runs a test whose threads and processes share a private network, because the engine installs its firewall rules.
 fn in_private_network(test: impl Future<Output = Result<()>>) -> Result<()> {
-    unshare(CloneFlags::CLONE_NEWNET).context("cannot create a network namespace; this test needs root")?;
-    ensure!(Command::new("ip").args(["link", "set", "lo", "up"]).status()?.success());
+    network::enter_loopback_only()?;
     Runtime::new()?.block_on(test)
 }

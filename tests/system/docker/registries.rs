@@ -98,10 +98,8 @@ async fn cluster_with_helper(engine: &Engine, registry: &Registry) -> Result<Clu
     fs::set_permissions(&helper, PermissionsExt::from_mode(0o755))?;
     let config = format!(r#"{{"credHelpers":{{"{}":"test"}}}}"#, registry.address);
     fs::write(engine.path("config.json"), config)?;
-    let agent_flags = vec![
-        format!("--docker-socket={}", engine.path("docker.sock").display()),
-        format!("--docker-config={}", engine.path("config.json").display()),
-    ];
+    let agent_flags =
+        vec![engine.daemon.agent_flag(), format!("--docker-config={}", engine.path("config.json").display())];
     let path = format!("{}:{}", engine.folder.path().display(), std::env::var("PATH")?);
     let node_environment = vec![("agent-1".to_owned(), ("PATH".to_owned(), path))];
     let cluster = Cluster::start(1, 1, Settings { agent_flags, node_environment, ..secure() }).await?;

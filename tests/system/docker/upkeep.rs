@@ -89,13 +89,13 @@ fn a_task_ends_with_its_container_while_the_engine_is_away() -> Result<()> {
         let mut test = Test::start(Engine::start(None).await?, &[]).await?;
         let task = test.start_task("survivor", json!({}), service()).await?;
         let pid = test.inspect(&task, "{{.State.Pid}}")?.parse()?;
-        test.engine.stop().await?;
+        test.engine.daemon.stop().await?;
         let early = tokio::time::timeout(Duration::from_secs(7), test.update(is_terminal)).await;
         ensure!(early.is_err(), "the container still runs: {early:?}");
         send(pid, Signal::KILL)?;
         test.expect_end(TaskState::TaskFailed, "Docker Engine of its agent was stopped or did not").await?;
         test.restart_agent()?;
-        test.engine.run().await?;
+        test.engine.daemon.start().await?;
         test.expect_no_container().await?;
 
         // A task that is no service keeps its result.
@@ -103,18 +103,18 @@ fn a_task_ends_with_its_container_while_the_engine_is_away() -> Result<()> {
         let task = test.start_task("job", json!({}), command).await?;
         let pid = test.inspect(&task, "{{.State.Pid}}")?.parse()?;
         wait_for("the program", async || test.output("job").ok().filter(|text| !text.is_empty())).await?;
-        test.engine.stop().await?;
+        test.engine.daemon.stop().await?;
         send(pid, Signal::TERM)?;
         tokio::time::sleep(Duration::from_secs(7)).await;
-        test.engine.flags.clear();
-        test.engine.run().await?;
+        test.engine.daemon.flags.clear();
+        test.engine.daemon.start().await?;
         test.expect_end(TaskState::TaskFailed, "exited with status 3 while the Docker Engine").await?;
 
         // Without live-restore, the engine stops its containers.
         test.start_task("stopped", json!({}), service()).await?;
-        test.engine.stop().await?;
+        test.engine.daemon.stop().await?;
         test.expect_end(TaskState::TaskFailed, "the Docker Engine of its agent was stopped").await?;
-        test.engine.run().await?;
+        test.engine.daemon.start().await?;
         test.expect_no_container().await
     })
 }
@@ -159,16 +159,16 @@ fn the_log_of_the_engine_is_limited_and_the_sandbox_is_complete() -> Result<()> 
         .await?;
         expect_log(&mut test, "size", &[("log-opt", "max-size=1g")], "json-file map[max-size:1g]").await?;
         expect_log(&mut test, "driver", &[("log-driver", "local")], "local map[]").await?;
-        test.engine.stop().await?;
-        test.engine.flags.push("--log-opt=max-size=77m");
-        test.engine.run().await?;
+        test.engine.daemon.stop().await?;
+        test.engine.daemon.flags.push("--log-opt=max-size=77m");
+        test.engine.daemon.start().await?;
         expect_log(&mut test, "operator", &[], "json-file map[max-size:77m]").await
     })
 }
 
 async fn write_after_restart(test: &mut Test, task: &RunningTask) -> Result<()> {
-    test.engine.stop().await?;
-    test.engine.run().await?;
+    test.engine.daemon.stop().await?;
+    test.engine.daemon.start().await?;
     test.engine.docker(&["kill", "--signal=USR1", &task.container])?;
     wait_for("the last line in the log", async || {
         test.engine.docker(&["logs", "--tail=1", &task.container]).ok().filter(|log| log.starts_with("40500"))

@@ -14,12 +14,11 @@ use std::{
 use anyhow::{Context, ensure};
 use mesarch_client::{MachineRole, operator::Operator};
 use mesarch_proto::admin::TransferLeaderRequest;
-use mesarch_testkit::{Cluster, Settings, wait_for};
+use mesarch_testkit::{Cluster, Settings, lab::network, wait_for};
 use tokio::time::sleep;
 
 use crate::{
     cluster::{Logs, cpu_used, memory_kb},
-    network,
     populate::{self, Shape},
     report::Report,
     scale::admin,
@@ -87,7 +86,11 @@ impl Fault {
 impl Args {
     /// Moves this process into a private network if the fault needs one. The process must not have other threads yet.
     pub(crate) fn settle_in(&self) -> anyhow::Result<()> {
-        if self.fault == Fault::Cut { network::enter(self.masters) } else { Ok(()) }
+        if self.fault == Fault::Cut {
+            network::enter()?;
+            network::create_bridged(self.masters)?;
+        }
+        Ok(())
     }
 }
 
@@ -262,7 +265,7 @@ impl Scene {
         match fault {
             Fault::Kill => master.kill(),
             Fault::Freeze => master.pause(),
-            Fault::Cut => network::link(lost, false),
+            Fault::Cut => network::set_connected(lost, false),
             Fault::Terminate => master.terminate().await.map(drop),
             Fault::Transfer => {
                 let mut leader = admin(&master.address.to_string()).await?;
@@ -277,7 +280,7 @@ impl Scene {
         match fault {
             Fault::Kill | Fault::Terminate => master.start()?,
             Fault::Freeze => master.resume()?,
-            Fault::Cut => network::link(lost, true)?,
+            Fault::Cut => network::set_connected(lost, true)?,
             Fault::Transfer => {}
         }
         let address = master.address.to_string();

@@ -27,7 +27,6 @@ mod http1;
 mod idle;
 mod launch;
 mod metrics;
-mod network;
 mod populate;
 mod read;
 mod report;
@@ -41,6 +40,7 @@ use std::process::ExitCode;
 
 use anyhow::bail;
 use clap::{Parser, Subcommand};
+use mesarch_testkit::lab::network;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{cluster::Logs, report::Report};
@@ -112,7 +112,10 @@ fn main() -> anyhow::Result<ExitCode> {
     let cli = Cli::parse();
     match &cli.bench {
         Bench::Failover(args) | Bench::Reattach(args) => args.settle_in()?,
-        Bench::WorkerLoss(_) => network::enter(worker_loss::NODES)?,
+        Bench::WorkerLoss(_) => {
+            network::enter()?;
+            network::create_bridged(worker_loss::NODES)?;
+        }
         _ => {}
     }
     run(cli)

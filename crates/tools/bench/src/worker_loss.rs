@@ -11,7 +11,7 @@ use mesarch_proto::{
     cluster::{Kind, NameRequest, StackService},
     stack::{self as pb, change_request::Change},
 };
-use mesarch_testkit::{Cluster, Settings, wait_for_within};
+use mesarch_testkit::{Cluster, Settings, lab::network, wait_for_within};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -20,7 +20,6 @@ use tokio::{
 
 use crate::{
     cluster::{Logs, MASTERS},
-    network,
     report::Report,
     security,
 };
@@ -99,7 +98,7 @@ async fn lose_worker(cluster: &mut Cluster) -> anyhow::Result<WorkerLoss> {
     wait_until_served(survivor).await?;
 
     let began = Instant::now();
-    network::link(MASTERS + lost, false)?;
+    network::set_connected(MASTERS + lost, false)?;
     cluster.agents[lost].kill()?;
     orphans::kill_orphans(&cluster.work_dir(lost));
     let counts = async {
@@ -111,7 +110,7 @@ async fn lose_worker(cluster: &mut Cluster) -> anyhow::Result<WorkerLoss> {
     let requests = async { wait_until_served(survivor).await.map(|()| began.elapsed().as_secs_f64()) };
     let ((count_true, replacement_ready), replacement_serves) = tokio::try_join!(counts, requests)?;
 
-    network::link(MASTERS + lost, true)?;
+    network::set_connected(MASTERS + lost, true)?;
     cluster.agents[lost].start()?;
     cluster.wait_until_complete().await?;
     Ok(WorkerLoss { count_true, replacement_ready, replacement_serves })

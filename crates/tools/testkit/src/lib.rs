@@ -5,6 +5,7 @@
 //! - [`Node`]: one process, which a test can kill, pause and restart
 //! - [`wait_for`]: waits for a condition; tests must not sleep instead
 //! - [`RawHttp`]: sends and receives raw bytes, for tests of the protocol
+//! - [`lab`]: private networks and Docker Engines, for tests that run as root
 //!
 //! Invariants:
 //! - All processes of a [`Cluster`] end when it is dropped, even if the test panics. After a panic, the logs are
@@ -15,6 +16,7 @@
 pub mod cluster;
 pub mod faulty_host;
 pub mod file_fault;
+pub mod lab;
 pub mod raw_http;
 
 pub use cluster::{Cluster, Host, Settings, SpareMaster, Spares, Timers};

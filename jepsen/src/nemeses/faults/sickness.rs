@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use futures::future::OptionFuture;
 use mesarch_client::v1::TaskState;
-use mesarch_testkit::{BlockedLog, wait_for};
+use mesarch_testkit::{BlockedLog, lab::network::address, wait_for};
 use rand::{Rng, rngs::StdRng};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     checkers::{diagnosis::Diagnosis, liveness::COMMIT_WITHIN},
-    cluster::{disk::HungDisk, firewall::Firewalls, network::address},
+    cluster::{disk::HungDisk, firewall::Firewalls},
     history::{Event, Kind},
     nemeses::{
         Nemesis,

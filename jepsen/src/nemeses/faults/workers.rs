@@ -4,6 +4,7 @@ use std::{fs, net::IpAddr, time::Duration};
 
 use anyhow::{Context, anyhow, bail, ensure};
 use futures::future::OptionFuture;
+use mesarch_testkit::lab::network;
 use rand::{rngs::StdRng, seq::IteratorRandom};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::sleep;
@@ -14,10 +15,7 @@ use crate::{
         diagnosis::Diagnosis,
         service::{Impact, Instance, WorkerFault},
     },
-    cluster::{
-        engines::Engines,
-        network::{self, Rule},
-    },
+    cluster::{engines::Engines, network::Rule},
     history::{Event, Kind},
     nemeses::Nemesis,
     value_name,
