@@ -20,7 +20,7 @@ impl Listeners {
     }
 
     pub(crate) fn hosts(&self) -> String {
-        Vec::from_iter(self.0.iter().map(SocketAddr::to_string)).join(",")
+        self.0.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(",")
     }
 
     pub(crate) fn url(&self) -> String {

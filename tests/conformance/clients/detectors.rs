@@ -30,7 +30,7 @@ impl Scenario {
     /// Waits until the detector names the present leader. Fails if it reports more changes than there were terms.
     async fn expect_leader(&mut self, other_than: Option<usize>) -> Result<()> {
         let running = (0..3).filter(|index| Some(*index) != other_than);
-        let masters = Vec::from_iter(running.map(|index| self.cluster.masters[index].address));
+        let masters: Vec<_> = running.map(|index| self.cluster.masters[index].address).collect();
         loop {
             let (leader, term) = wait_for("a leader", async || {
                 for &master in &masters {

@@ -108,7 +108,9 @@ impl Drop for Dev {
                 return;
             }
             // An error means that the process has ended.
-            left.into_iter().for_each(|pid| drop(send(pid, Signal::KILL)));
+            for pid in left {
+                drop(send(pid, Signal::KILL));
+            }
         }
     }
 }

@@ -50,7 +50,7 @@ async fn first_commands() -> Result<()> {
     drop_root(&mut command);
     let dev = Dev::spawn(place, command).await?;
     let command = |line: &str| {
-        let mut command = dev.beside(&Vec::from_iter(line.split(' ')))?;
+        let mut command = dev.beside(&line.split(' ').collect::<Vec<_>>())?;
         drop_root(command.current_dir(dev.place.path()));
         anyhow::Ok(command)
     };

@@ -33,7 +33,7 @@ async fn follow(page: &str) -> Result<String> {
     let place = Arc::new(tempfile::tempdir()?);
     // Tasks of other Unix users must reach their sandboxes.
     std::fs::set_permissions(&*place, PermissionsExt::from_mode(0o755))?;
-    let mut command = mesarch("", &Vec::from_iter(arguments.split(' ')))?;
+    let mut command = mesarch("", &arguments.split(' ').collect::<Vec<_>>())?;
     // No other test gives these ports to tasks.
     command.env("MESARCH_AGENT_RESOURCES", "ports:[32600-32649]");
     let dev = Dev::spawn(place, command).await?;
@@ -127,7 +127,7 @@ async fn the_python_framework_finds_a_leader_that_its_file_does_not_name() -> Re
     let cluster = Cluster::start(3, 1, secure()).await?;
     let follower = &cluster.masters[(cluster.wait_for_leader().await? + 1) % 3];
     let file = administer(&cluster, &["user", "add", "ann", "--admin", "--config"]).await?;
-    let rest = Vec::from_iter(file.lines().filter(|line| !line.starts_with("master ="))).join("\n");
+    let rest = file.lines().filter(|line| !line.starts_with("master =")).collect::<Vec<_>>().join("\n");
     let config = cluster.dir().join("config.toml");
     std::fs::write(&config, format!("master = \"{}\"\n{rest}", follower.address))?;
     let [python, _] = examples(&config, "true")?;

@@ -21,8 +21,8 @@ fn resolved<'a>(document: &'a Value, item: &'a Value) -> &'a Value {
 fn conform(document: &Value, schema: &Value, value: &Value) -> Result<()> {
     let schema = resolved(document, schema);
     if let Some(choices) = schema["anyOf"].as_array() {
-        let errors =
-            Vec::from_iter(choices.iter().filter_map(|choice| conform(document, choice, value).err()));
+        let errors: Vec<_> =
+            choices.iter().filter_map(|choice| conform(document, choice, value).err()).collect();
         ensure!(errors.len() < choices.len(), "no choice fits: {errors:?}");
         return Ok(());
     }
@@ -110,9 +110,9 @@ async fn compare_api(master: &str) -> Result<()> {
         // The error for an unknown parameter lists the known ones.
         let message =
             text(&request(&document, master, path, "unknown=1", "default").await?["error"]["message"]);
-        let known = BTreeSet::from_iter(message.rsplit(": ").take(1).flat_map(|names| names.split(' ')));
+        let known: BTreeSet<_> = message.rsplit(": ").take(1).flat_map(|names| names.split(' ')).collect();
         let parameters = operation(&document, path)?.1["parameters"].as_array().into_iter().flatten();
-        let documented = BTreeSet::from_iter(parameters.filter_map(|parameter| parameter["name"].as_str()));
+        let documented: BTreeSet<_> = parameters.filter_map(|parameter| parameter["name"].as_str()).collect();
         // All lists know the parameters of tasks, and reject those that do not apply to them.
         let is_other_list = path != "/v1/tasks" && documented.contains("page");
         let agree = if is_other_list { documented.is_subset(&known) } else { known == documented };

@@ -89,7 +89,9 @@ mod long {
         disk.set(SYNC_MS, 0)?;
 
         let mut agent = cluster.spare_agent(0, "distant")?;
-        ["--master", "--hostname"].into_iter().for_each(|flag| agent.forget_flag(flag));
+        for flag in ["--master", "--hostname"] {
+            agent.forget_flag(flag);
+        }
         agent.add_flag(&format!("--master={master}"));
         agent.add_flag("--hostname=agent.slow");
         agent.add_environment(distant.iter().cloned().chain([("MESARCH_JOIN".to_owned(), token)]));

@@ -509,7 +509,9 @@ async fn restart(node: &mut Node, flag: Option<&str>) -> Result<()> {
     node.terminate().await?;
     node.add_environment([("MESARCH_INSECURE".to_owned(), "false".to_owned())]);
     node.forget_flag("--accept-insecure");
-    flag.into_iter().for_each(|flag| node.add_flag(flag));
+    if let Some(flag) = flag {
+        node.add_flag(flag);
+    }
     node.start()
 }
 

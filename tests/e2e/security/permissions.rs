@@ -171,7 +171,9 @@ fn calls(fill: &impl Fn(&str) -> String) -> Result<Vec<Case>> {
         };
         add(JSON, "/api/v1", &json);
         add(PROTOBUF, "/api/v1", &protobuf);
-        method.into_iter().for_each(|method| add(Protocol::Grpc, method, &protobuf));
+        if let Some(method) = method {
+            add(Protocol::Grpc, method, &protobuf);
+        }
     }
     Ok(cases)
 }
@@ -282,9 +284,10 @@ fn framework_calls(api: &str, fill: &impl Fn(&str) -> String) -> Result<Vec<Case
         let mut call: Value = serde_json::from_str(&fill(&row["body"]))?;
         call["type"] = name.as_str().into();
         let json = call.to_string().into_bytes();
-        let (service, protobuf) = match is_for_agent {
-            true => ("Executor", to_protobuf::<executor::Call>(&json)?),
-            false => ("Scheduler", to_protobuf::<scheduler::Call>(&json)?),
+        let (service, protobuf) = if is_for_agent {
+            ("Executor", to_protobuf::<executor::Call>(&json)?)
+        } else {
+            ("Scheduler", to_protobuf::<scheduler::Call>(&json)?)
         };
         let method =
             format!("/mesarch.api.{service}/{}", if name == "SUBSCRIBE" { "Subscribe" } else { "Submit" });

@@ -147,7 +147,9 @@ async fn many_secrets() -> Result<()> {
                         value: "unknown://file".to_owned(),
                         ..Default::default()
                     };
-                    task.command.iter_mut().for_each(|command| command.uris.push(uri.clone()));
+                    if let Some(command) = &mut task.command {
+                        command.uris.push(uri.clone());
+                    }
                     task
                 };
                 scheduler.calls().launch([offer.id.clone()], (0..TASKS).map(task)).await?;

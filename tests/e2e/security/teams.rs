@@ -245,7 +245,7 @@ async fn removed_names() -> Result<()> {
         ("user remove ann", true),
         (format!("{import} --inherit").as_str(), true),
     ] {
-        let ended = run_as(&cluster, None, &Vec::from_iter(command.split(' '))).await?;
+        let ended = run_as(&cluster, None, &command.split(' ').collect::<Vec<_>>()).await?;
         ensure!((ended.status == 0) == is_allowed, "{command}: {ended:?}");
         ensure!(is_allowed || ended.err.contains("add --inherit"), "{command}: {ended:?}");
     }
@@ -300,7 +300,7 @@ async fn hostile_file() -> Result<()> {
         "{ x-mesarch: { user: root }, services: { web: { image: i, volumes: ['/etc:/host:ro'] } } }",
     )?;
     let plan = administer(&cluster, &["stack", "plan", &path, "--team=blog"]).await?;
-    let privileges = Vec::from_iter(plan.lines().filter(|line| line.starts_with("  privilege ")));
+    let privileges: Vec<_> = plan.lines().filter(|line| line.starts_with("  privilege ")).collect();
     ensure!(["root", "/etc"].iter().all(|name| privileges.iter().any(|line| line.contains(name))), "{plan}");
     Ok(())
 }

@@ -130,7 +130,7 @@ fn the_log_of_the_engine_is_limited_and_the_sandbox_is_complete() -> Result<()> 
              seq 40000 | sed s/$/{padding}/; while :; do sleep 0.1; done"
         );
         let task = test.start_task("noisy", json!({}), json!({ "value": line })).await?;
-        let lines = |count: u32| String::from_iter((1..=count).map(|number| format!("{number}{padding}\n")));
+        let lines = |count: u32| (1..=count).map(|number| format!("{number}{padding}\n")).collect::<String>();
         let first_part = lines(40_000);
         wait_for("the output", async || test.output("noisy").ok().filter(|text| *text == first_part)).await?;
         let log = std::path::PathBuf::from(test.inspect(&task, "{{.LogPath}}")?);

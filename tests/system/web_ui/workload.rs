@@ -79,7 +79,9 @@ async fn answer(scheduler: &Scheduler, offer: Offer, jobs: &mut Vec<Job>) -> Res
             let mut task =
                 TaskBuilder::command(&job.id, &job.command).resources(resources).on(&offer.agent_id);
             task.name = job.id.split('.').next().unwrap_or_default().to_owned();
-            task.command.iter_mut().for_each(|command| command.user = job.user.map(str::to_owned));
+            if let Some(command) = &mut task.command {
+                command.user = job.user.map(str::to_owned);
+            }
             calls.launch([offer.id], [task]).await?;
             jobs.remove(position);
         }
