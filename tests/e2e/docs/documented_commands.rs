@@ -18,7 +18,7 @@ use tokio::process::Command;
 use crate::support::command::{Ended, WITHIN, files_below, finish_within};
 
 /// First line of each script. It prints the page and the line number before each command.
-const TRACE: &str = "PS4='+ $0:$LINENO: '; set -ex; ";
+const TRACE: &str = "PS4='+ $0:$LINENO: '; set -ex -o pipefail; ";
 
 /// The commands of a page.
 #[derive(Debug, Default)]

@@ -46,7 +46,9 @@ async fn follow_the_page(
         .and_then(|master| master.pid());
     let programs = binary()?.parent().context("a program is in a directory")?.to_owned();
     let mut bash = Command::new("bash");
-    bash.args(["-c", &format!("exec 2>&1; set -ex\n{script}")]).current_dir(cluster.dir()).kill_on_drop(true);
+    bash.args(["-c", &format!("exec 2>&1; set -ex -o pipefail\n{script}")])
+        .current_dir(cluster.dir())
+        .kill_on_drop(true);
     bash.env("PATH", format!("{}:{}", programs.display(), std::env::var("PATH")?))
         .env("XDG_CACHE_HOME", "/dev/null");
     bash.env("MESARCH_MASTER", cluster.addresses().join(","))

@@ -113,8 +113,23 @@ async fn deploy(member: &Member<'_>, image: &str) -> Result<()> {
         "deploy": { "update_config": { "monitor": "0s" } } });
     fs::write(&file, json!({ "name": "shop", "services": { "web": web } }).to_string())?;
     member.succeeds(&["stack", "deploy", &file]).await?;
-    let found = Command::new("grep").args(["-rlF", PASSWORD]).arg(member.cluster.dir()).output()?.stdout;
-    ensure!(found.is_empty(), "these files have the password: {}", String::from_utf8_lossy(&found));
+
+    let grep = Command::new("grep")
+        .env("LC_ALL", "C")
+        .args(["-rlF", PASSWORD])
+        .arg(member.cluster.dir())
+        .output()?;
+    ensure!(
+        grep.stdout.is_empty(),
+        "these files have the password: {}",
+        String::from_utf8_lossy(&grep.stdout)
+    );
+    // The cluster runs, so a temporary file may vanish during the search.
+    let errors = String::from_utf8_lossy(&grep.stderr);
+    let has_searched = grep.status.code().is_some()
+        && errors.lines().all(|line| line.ends_with("No such file or directory"));
+    ensure!(has_searched, "cannot search for the password: {grep:?}");
+
     member.succeeds(&["stack", "rm", "shop", "--yes"]).await.map(drop)
 }
 

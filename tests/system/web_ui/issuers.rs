@@ -48,7 +48,9 @@ impl Company {
             .replace("https://gitlab.example.org", &format!("{}/ci", self.provider_url));
         let programs = binary()?.parent().context("a program is in a directory")?.to_owned();
         let mut bash = Command::new("bash");
-        bash.args(["-c", &format!("set -ex\n{script}")]).current_dir(self.cluster.dir()).kill_on_drop(true);
+        bash.args(["-c", &format!("set -ex -o pipefail\n{script}")])
+            .current_dir(self.cluster.dir())
+            .kill_on_drop(true);
         bash.env("PATH", format!("{}:{}", programs.display(), std::env::var("PATH")?));
         bash.env("XDG_CACHE_HOME", "/dev/null").env("MESARCH_CONFIG", config).env_remove("MESARCH_MASTER");
         bash.env("ID_TOKEN", self.tell_provider("jwt").await?);
