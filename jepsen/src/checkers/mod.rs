@@ -29,8 +29,6 @@ pub(crate) mod service;
 pub(crate) mod stacks;
 pub(crate) mod stale_reads;
 pub(crate) mod tasks;
-#[cfg(test)]
-mod tasks_test;
 
 /// A broken guarantee.
 #[derive(Clone, Debug, PartialEq, Eq)]

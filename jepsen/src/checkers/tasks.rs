@@ -388,3 +388,6 @@ fn is_lost(state: TaskState) -> bool {
             | TaskState::TaskUnreachable
     )
 }
+
+#[cfg(test)]
+mod tests;

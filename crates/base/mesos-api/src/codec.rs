@@ -97,5 +97,4 @@ pub fn append<T: ApiMessage>(content_type: ContentType, message: &T, out: &mut V
 }
 
 #[cfg(test)]
-#[path = "codec_test.rs"]
 mod tests;

@@ -229,5 +229,4 @@ fn of_parameter(parameter: &Parameter) -> Option<Privilege<'_>> {
 }
 
 #[cfg(test)]
-#[path = "privileges_test.rs"]
 mod tests;

@@ -150,5 +150,4 @@ fn number(digits: &[u8]) -> Result<u64, RecordError> {
 }
 
 #[cfg(test)]
-#[path = "recordio_test.rs"]
 mod tests;

@@ -149,5 +149,4 @@ fn present<'a, T>(field: &'a Option<T>, name: &'static str) -> Result<&'a T, Inv
 }
 
 #[cfg(test)]
-#[path = "scheduler_test.rs"]
 mod tests;

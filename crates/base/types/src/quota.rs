@@ -309,5 +309,4 @@ impl Priority {
 }
 
 #[cfg(test)]
-#[path = "quota_test.rs"]
 mod tests;

@@ -14,9 +14,6 @@ mod set;
 mod text;
 mod value;
 
-#[cfg(test)]
-mod resources_test;
-
 use std::{cmp::Ordering, fmt, sync::Arc};
 
 use bytes::Bytes;

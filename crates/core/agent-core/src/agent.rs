@@ -333,3 +333,6 @@ impl Agent {
         self.durable.frameworks.get(framework).is_some_and(|facts| facts.ending)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -215,3 +215,6 @@ impl Agent {
 fn quiescent(task: &TaskFacts) -> bool {
     task.updates.is_empty() && task.acknowledged.is_some()
 }
+
+#[cfg(test)]
+mod tests;

@@ -466,3 +466,6 @@ fn describe(status: i32) -> String {
         _ => format!("{TERMINATED} (ended by signal {signal})"),
     }
 }
+
+#[cfg(test)]
+mod tests;

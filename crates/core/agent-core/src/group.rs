@@ -42,3 +42,6 @@ fn broken() -> LaunchRejection {
     let message = "Another task of the group had ended before the group reached the agent";
     LaunchRejection::new(TaskState::Dropped, Reason::TaskKilledDuringLaunch, message)
 }
+
+#[cfg(test)]
+mod tests;

@@ -61,19 +61,7 @@ mod task;
 mod updates;
 
 #[cfg(test)]
-mod agent_test;
-#[cfg(test)]
-mod attach_test;
-#[cfg(test)]
-mod executor_test;
-#[cfg(test)]
 mod fixture;
-#[cfg(test)]
-mod group_test;
-#[cfg(test)]
-mod resources_test;
-#[cfg(test)]
-mod updates_test;
 
 pub use agent::{Agent, Config, RunPhase, RunView};
 pub use attach::{Hello, Inventory, InventoryTask, LISTED_MAX};

@@ -81,3 +81,6 @@ fn volume_key(volume: &Resource) -> Option<VolumeKey<'_>> {
     let disk = volume.disk.as_ref()?;
     Some((volume.reserved_role()?, disk.persistence_id.as_deref()?, disk.source, disk.source_id.as_deref()))
 }
+
+#[cfg(test)]
+mod tests;

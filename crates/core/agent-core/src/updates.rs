@@ -168,3 +168,6 @@ impl Agent {
         out.master(ToMaster::Forgot { key: key.clone(), uuid });
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -543,5 +543,4 @@ impl Node {
 }
 
 #[cfg(test)]
-#[path = "role_tree_test.rs"]
 mod tests;

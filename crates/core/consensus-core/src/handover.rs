@@ -290,5 +290,4 @@ impl LeaderView<'_> {
 }
 
 #[cfg(test)]
-#[path = "handover_test.rs"]
 mod tests;

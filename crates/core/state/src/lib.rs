@@ -44,8 +44,6 @@ pub mod snapshot;
 
 #[cfg(test)]
 mod testing;
-#[cfg(test)]
-mod visibility_test;
 
 pub use allocation_policy::POLICY_DEFAULT;
 pub use apply::DroppedRequests;

@@ -231,3 +231,6 @@ fn pick<'a, K: Ord + Clone, V: Clone>(
 ) -> imbl::OrdMap<K, V> {
     map.iter().filter_map(|(key, value)| Some((key.clone(), pick(key, value)?))).collect()
 }
+
+#[cfg(test)]
+mod tests;

@@ -381,5 +381,4 @@ fn gauges(health: Option<&Health>) -> [(&'static str, f64); 6] {
 }
 
 #[cfg(test)]
-#[path = "membership_health_test.rs"]
 mod tests;

@@ -280,5 +280,4 @@ async fn ask(node: NodeId, info: &NodeInfo, dialer: &Dialer, ours: &[Checkpoint]
 }
 
 #[cfg(test)]
-#[path = "state_digest_test.rs"]
 mod tests;

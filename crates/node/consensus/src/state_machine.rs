@@ -232,5 +232,4 @@ impl RaftSnapshotBuilder<Types> for Builder {
 }
 
 #[cfg(test)]
-#[path = "state_machine_test.rs"]
 mod tests;

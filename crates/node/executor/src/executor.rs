@@ -341,3 +341,6 @@ async fn sleep_until_due(due: Option<Instant>) {
         None => std::future::pending().await,
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -25,9 +25,6 @@ mod swarm_templates;
 mod task;
 pub mod task_info;
 
-#[cfg(test)]
-mod executor_test;
-
 use std::{io::Write as _, path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
 
 use mesarch_client::{

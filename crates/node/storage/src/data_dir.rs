@@ -366,5 +366,4 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, DiskError> {
 }
 
 #[cfg(test)]
-#[path = "data_dir_test.rs"]
 mod tests;

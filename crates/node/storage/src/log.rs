@@ -373,5 +373,4 @@ pub fn open_in(folder: &Path, fatal: Fatal) -> Result<Log, DiskError> {
 }
 
 #[cfg(test)]
-#[path = "log_test.rs"]
 mod tests;

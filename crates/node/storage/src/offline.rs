@@ -211,5 +211,4 @@ fn copy_files(from: &Path, to: &Path) -> Result<(), DiskError> {
 }
 
 #[cfg(test)]
-#[path = "offline_test.rs"]
 mod tests;

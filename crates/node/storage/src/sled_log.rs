@@ -559,5 +559,4 @@ fn sled_error(path: &Path, action: &'static str, error: sled::Error) -> DiskErro
 }
 
 #[cfg(test)]
-#[path = "sled_log_test.rs"]
 mod tests;

@@ -514,5 +514,4 @@ fn checksum(file: &File, bytes: u64) -> io::Result<u32> {
 }
 
 #[cfg(test)]
-#[path = "snapshot_test.rs"]
 mod tests;

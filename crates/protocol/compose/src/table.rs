@@ -85,5 +85,4 @@ impl Field<'_> {
 }
 
 #[cfg(test)]
-#[path = "table_test.rs"]
 mod tests;

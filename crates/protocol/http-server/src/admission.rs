@@ -347,33 +347,4 @@ impl Rejection {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::BodyLimits;
-
-    #[test]
-    fn only_idle_principals_are_forgotten() {
-        let mut admission = Admission::default();
-        let bodies = BodyReader::new(BodyLimits::of(1000));
-        let admit = |admission: &Admission, name: &str| {
-            admission.count(Caller::unknown(), name.into(), &bodies).expect("below the limits")
-        };
-        drop(admit(&admission, "idle"));
-        let _permit = admit(&admission, "waiting").permit;
-        let _reader = admit(&admission, "sending").bodies;
-        drop(admit(&admission, "limited"));
-        let mut table = admission.usage.lock();
-        let rate = &mut table.by_principal.get_mut("limited").unwrap().rate;
-        // The bucket is empty at a time after the sweep.
-        rate.available(Millis::from_secs(3600));
-        rate.spend(usize::MAX);
-        drop(table);
-
-        admission.started -= Duration::from_millis(SWEEP_INTERVAL.0);
-        drop(admit(&admission, "new"));
-        let table = admission.usage.lock();
-        let mut names: Vec<&str> = table.by_principal.keys().map(|name| &**name).collect();
-        names.sort_unstable();
-        assert_eq!(names, ["limited", "new", "sending", "waiting"]);
-    }
-}
+mod tests;

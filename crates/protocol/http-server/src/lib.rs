@@ -24,8 +24,6 @@
 //! - On shutdown, [`serve`] returns within [`Limits::drain_wait`]. Requests that need more time are aborted.
 
 mod admission;
-#[cfg(test)]
-mod admission_test;
 mod body;
 mod byte_budget;
 mod bytes_codec;
@@ -44,8 +42,6 @@ mod request_context;
 pub mod request_id;
 mod request_stream;
 mod server;
-#[cfg(test)]
-mod server_test;
 mod stranger_budget;
 mod strangers;
 mod subscriptions;

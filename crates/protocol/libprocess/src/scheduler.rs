@@ -217,5 +217,4 @@ pub fn plain_credential(data: &[u8]) -> Option<(&str, &str)> {
 }
 
 #[cfg(test)]
-#[path = "scheduler_test.rs"]
 mod tests;

@@ -102,7 +102,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::jwt_test::{claims_with, signed};
+    use crate::jwt::tests::{claims_with, signed};
 
     fn flow() -> CodeFlow {
         CodeFlow::begin("corp", "https://m1/back".into(), "/ui/tasks", WallMillis(0))

@@ -188,3 +188,6 @@ pub(crate) fn has_value(claim: &Value, expected: &str) -> bool {
         Value::Null | Value::Object(_) => false,
     }
 }
+
+#[cfg(test)]
+pub(crate) mod tests;

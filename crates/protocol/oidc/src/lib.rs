@@ -15,8 +15,6 @@
 mod code_flow;
 mod http_client;
 mod jwt;
-#[cfg(test)]
-mod jwt_test;
 mod provider;
 pub mod rules;
 

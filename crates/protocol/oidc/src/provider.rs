@@ -322,7 +322,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::jwt_test::{claims_with, issuer, public_key, signed};
+    use crate::jwt::tests::{claims_with, issuer, public_key, signed};
 
     /// Answers each request with one document that is both the discovery document and the key set.
     async fn serve(listener: TcpListener, url: String, seed: Arc<AtomicU8>, requests: Arc<AtomicU8>) {

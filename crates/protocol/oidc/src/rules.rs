@@ -110,7 +110,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::jwt_test::issuer;
+    use crate::jwt::tests::issuer;
 
     fn rule(claims: &[(&str, &str)]) -> Rule {
         let claims = claims.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();

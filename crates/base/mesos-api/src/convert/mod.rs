@@ -12,9 +12,6 @@ mod resource;
 mod resource_check;
 mod task;
 
-#[cfg(test)]
-mod resource_test;
-
 pub use attribute::{attributes_from_v1, attributes_to_v1};
 pub use ids::{agent_id, executor_id, framework_id};
 pub use offer_rules::{

@@ -254,3 +254,6 @@ fn reservation_to_v1(reservation: &Reservation) -> v1::resource::ReservationInfo
         labels,
     }
 }
+
+#[cfg(test)]
+mod tests;

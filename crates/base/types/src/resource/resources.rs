@@ -279,3 +279,6 @@ impl fmt::Debug for Resources {
         write!(f, "{{{self}}}")
     }
 }
+
+#[cfg(test)]
+mod tests;

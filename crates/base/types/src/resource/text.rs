@@ -210,5 +210,4 @@ fn parse_set(text: &str) -> Option<Set> {
 }
 
 #[cfg(test)]
-#[path = "text_test.rs"]
 mod tests;

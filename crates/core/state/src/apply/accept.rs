@@ -420,3 +420,6 @@ pub(super) fn remaining_after<'a>(
         format!("Total resources {wanted} required by task and its executor is more than available {left}");
     Err(Rejection::new(LaunchRefusal::Resources, message))
 }
+
+#[cfg(test)]
+mod tests;

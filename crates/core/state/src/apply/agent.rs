@@ -226,3 +226,6 @@ fn disconnected(state: TaskState) -> GeneratedStatus {
     };
     GeneratedStatus::new(state, Reason::AgentDisconnected, message)
 }
+
+#[cfg(test)]
+mod tests;

@@ -337,3 +337,6 @@ fn bounded_policy(requested: Option<Bytes>, task: &Bytes, max_ns: Option<u64>) -
     let policy = KillPolicy { grace_period: Some(DurationInfo { nanoseconds }) };
     Some(policy.encode_to_vec().into())
 }
+
+#[cfg(test)]
+mod tests;

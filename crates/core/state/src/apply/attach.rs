@@ -306,3 +306,6 @@ fn check_link(known: &Agent, link: Link) -> Result<(), CommandRejection> {
     let ended = link == known.link && !known.is_present();
     if link < known.link || ended { Err(CommandRejection::StaleLink) } else { Ok(()) }
 }
+
+#[cfg(test)]
+mod tests;

@@ -380,3 +380,6 @@ fn check_fixed_fields(new: &FrameworkSpec, old: &FrameworkSpec) -> Result<(), Co
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests;

@@ -157,3 +157,6 @@ fn first_position(first: usize, tasks: usize) -> Result<u32, Rejection> {
     let message = format!("More than {LAUNCHES_PER_COMMAND_MAX} tasks in one ACCEPT");
     Err(Rejection::new(LaunchRefusal::InvalidGroup, message))
 }
+
+#[cfg(test)]
+mod tests;

@@ -121,3 +121,6 @@ impl ApplyContext<'_> {
         u32::try_from(offers).unwrap_or(u32::MAX)
     }
 }
+
+#[cfg(test)]
+mod tests;

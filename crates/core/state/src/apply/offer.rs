@@ -153,3 +153,6 @@ impl ApplyContext<'_> {
         Outcome::Done
     }
 }
+
+#[cfg(test)]
+mod tests;

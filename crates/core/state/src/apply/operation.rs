@@ -342,3 +342,6 @@ fn check_capabilities(agent: &Agent, feedback: bool, conversion: &Conversion) ->
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests;

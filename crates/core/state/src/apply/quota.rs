@@ -233,3 +233,6 @@ impl ApplyContext<'_> {
         if exceeds { Err(OfferRefusal::Quota) } else { Ok(()) }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -419,3 +419,6 @@ fn remember<T: Clone + PartialEq>(removed: &mut Vector<T>, entry: T) {
 pub(super) fn check_count(what: &'static str, count: usize, max: usize) -> Result<(), SecurityError> {
     if count > max { Err(SecurityError::Full { what, max }) } else { Ok(()) }
 }
+
+#[cfg(test)]
+pub(super) mod tests;

@@ -154,3 +154,6 @@ impl Security {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

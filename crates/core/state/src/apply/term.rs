@@ -93,3 +93,6 @@ impl ApplyContext<'_> {
         Ok(Outcome::Done)
     }
 }
+
+#[cfg(test)]
+mod tests;

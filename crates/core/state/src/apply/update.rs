@@ -212,3 +212,6 @@ impl ApplyContext<'_> {
         agent.set_hash.insert(task_hash(&task.framework, &task.spec.id, task.launch, Some(uuid)));
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -504,5 +504,4 @@ fn starts_or_ends_task(record: &Record) -> bool {
 }
 
 #[cfg(test)]
-#[path = "agent_loop_test.rs"]
 mod tests;

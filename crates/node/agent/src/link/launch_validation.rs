@@ -255,5 +255,4 @@ fn refusal_of_features(task: &TaskInfo) -> Option<String> {
 }
 
 #[cfg(test)]
-#[path = "launch_validation_test.rs"]
 mod tests;

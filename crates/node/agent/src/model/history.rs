@@ -311,5 +311,4 @@ fn first_of(framework: &FrameworkId) -> TaskKey {
 }
 
 #[cfg(test)]
-#[path = "history_test.rs"]
 mod tests;

@@ -649,5 +649,4 @@ impl ElectionState {
 }
 
 #[cfg(test)]
-#[path = "state_test.rs"]
 mod tests;

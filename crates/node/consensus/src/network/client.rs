@@ -527,5 +527,4 @@ impl RaftNetworkV2<Types> for Peer {
 }
 
 #[cfg(test)]
-#[path = "client_test.rs"]
 mod tests;

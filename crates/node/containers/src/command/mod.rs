@@ -1,8 +1,5 @@
 //! Runs tasks as plain commands, which see the files and the network of the machine.
 
-#[cfg(test)]
-mod command_test;
-
 use std::{fs, io, path::Path, sync::Arc};
 
 use async_trait::async_trait;
@@ -110,3 +107,6 @@ fn record_process(container: &Container, pid: i32) {
         tracing::warn!(%error, "no commands can run next to the task");
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -41,8 +41,6 @@
 pub(crate) mod anonymous;
 pub(crate) mod directory;
 mod guard;
-#[cfg(test)]
-mod guard_test;
 mod host_path;
 mod mark;
 mod requests;

@@ -486,5 +486,4 @@ fn role_of(resources: &[v1::Resource]) -> Role {
 }
 
 #[cfg(test)]
-#[path = "agent_link_codec_test.rs"]
 mod tests;

@@ -277,7 +277,7 @@ mod tests {
     use super::*;
     use mesarch_state::Published;
 
-    use crate::scheduler::reconcile_test::World;
+    use crate::scheduler::reconcile::tests::World;
 
     /// Memory of a queued heartbeat in protobuf.
     const HEARTBEAT_COST: usize = 2 + EVENT_OVERHEAD;

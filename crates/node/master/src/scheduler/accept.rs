@@ -220,7 +220,7 @@ mod tests {
     use offer::operation::Launch as LaunchOperation;
 
     use super::*;
-    use crate::security::secret_fields_test::{contains_secret, examples};
+    use crate::security::tests::secret_fields::{contains_secret, examples};
 
     fn operation(kind: Type, tasks: usize) -> offer::Operation {
         let launch = LaunchOperation { task_infos: vec![TaskInfo::default(); tasks] };

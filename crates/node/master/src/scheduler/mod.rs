@@ -7,13 +7,10 @@ pub(crate) mod agent_resource_limits;
 pub(crate) mod framework_validation;
 pub(crate) mod operation_validation;
 mod operations;
-mod reconcile;
+pub(crate) mod reconcile;
 mod subscribe;
 pub(crate) mod task_validation;
 mod update_framework;
-
-#[cfg(test)]
-pub(crate) mod reconcile_test;
 
 use std::{collections::BTreeSet, future::Future, sync::Arc, time::Duration};
 

@@ -120,3 +120,6 @@ fn of_unknown(
         None => Some(build_status(TaskState::Unknown, "Reconciliation: Task is unknown")),
     }
 }
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -407,3 +407,6 @@ impl Cache {
         self.users.get(name).cloned()
     }
 }
+
+#[cfg(test)]
+mod tests;

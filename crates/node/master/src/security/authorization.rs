@@ -472,3 +472,6 @@ fn images(container: &ContainerInfo) -> impl Iterator<Item = &str> {
     let image = container.mesos.as_ref().and_then(|mesos| mesos.image.as_ref()?.docker.as_ref());
     image.map(|image| &*image.name).into_iter().chain(container.docker.iter().map(|docker| &*docker.image))
 }
+
+#[cfg(test)]
+mod tests;

@@ -17,18 +17,12 @@
 //!   only while the token that admitted it is valid.
 
 mod authenticator;
-#[cfg(test)]
-mod authenticator_test;
 pub(crate) mod authorization;
-#[cfg(test)]
-mod authorization_test;
 mod cluster_keys;
 pub(crate) mod connection;
 pub(crate) mod issuers;
 pub(crate) mod joining;
 pub(crate) mod machines;
-#[cfg(test)]
-pub(crate) mod secret_fields_test;
 pub(crate) mod secrets;
 pub(crate) mod stacks;
 
@@ -247,3 +241,6 @@ pub(crate) fn own_names(options: &Options, address: &str) -> Vec<String> {
     names.retain(|name| seen.insert(name.clone()));
     names
 }
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -58,32 +58,37 @@ fn metrics() -> String {
     )
 }
 
-#[test]
-fn the_reference_is_current() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
-    let cli = crate::arguments::built(crate::Cli::command());
-    let protos = api::descriptors();
-    let page = |text: String| format!("{NOTICE}\n{}\n", text.trim_end());
-    let files = [
-        ("commands.md", page(commands::commands(&cli))),
-        ("settings.md", page(commands::settings(&cli))),
-        ("metrics.md", page(metrics())),
-        ("errors.md", page(api::errors(&protos))),
-        ("grpc.md", page(api::services(&protos))),
-        ("openapi.json", format!("{:#}\n", openapi::document(&protos))),
-    ];
-    for (name, text) in files {
-        let path = root.join("ops/docs/reference").join(name);
-        if std::env::var_os(UPDATE_VARIABLE).is_some() {
-            std::fs::write(&path, &text).unwrap();
-        }
-        let is_current = std::fs::read_to_string(&path).is_ok_and(|stored| stored == text);
-        assert!(is_current, "ops/docs/reference/{name} is out of date; run `cargo xtask reference`");
-    }
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-#[test]
-fn help_texts_do_not_break_tables() {
-    let row = [prose("a|b <c>\n  `<d>*` *")];
-    assert_eq!(table(["head"], [row]), "| head |\n|---|\n| a\\|b \\<c> `<d>*` \\* |\n\n");
+    #[test]
+    fn the_reference_is_current() {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
+        let cli = crate::arguments::built(crate::Cli::command());
+        let protos = api::descriptors();
+        let page = |text: String| format!("{NOTICE}\n{}\n", text.trim_end());
+        let files = [
+            ("commands.md", page(commands::commands(&cli))),
+            ("settings.md", page(commands::settings(&cli))),
+            ("metrics.md", page(metrics())),
+            ("errors.md", page(api::errors(&protos))),
+            ("grpc.md", page(api::services(&protos))),
+            ("openapi.json", format!("{:#}\n", openapi::document(&protos))),
+        ];
+        for (name, text) in files {
+            let path = root.join("ops/docs/reference").join(name);
+            if std::env::var_os(UPDATE_VARIABLE).is_some() {
+                std::fs::write(&path, &text).unwrap();
+            }
+            let is_current = std::fs::read_to_string(&path).is_ok_and(|stored| stored == text);
+            assert!(is_current, "ops/docs/reference/{name} is out of date; run `cargo xtask reference`");
+        }
+    }
+
+    #[test]
+    fn help_texts_do_not_break_tables() {
+        let row = [prose("a|b <c>\n  `<d>*` *")];
+        assert_eq!(table(["head"], [row]), "| head |\n|---|\n| a\\|b \\<c> `<d>*` \\* |\n\n");
+    }
 }

@@ -4,8 +4,6 @@
 //! updates. After a restart of the agent, it subscribes again and repeats them, so no update is lost.
 
 mod environment;
-#[cfg(test)]
-mod executor_test;
 mod session;
 
 use std::time::SystemTime;
@@ -213,3 +211,6 @@ fn new_uuid() -> Bytes {
     bytes[8] = (bytes[8] & 0x3f) | 0x80;
     Bytes::copy_from_slice(&bytes)
 }
+
+#[cfg(test)]
+mod tests;

@@ -13,8 +13,6 @@ mod event;
 #[cfg(test)]
 pub(crate) mod fake_master;
 mod leader_watch;
-#[cfg(test)]
-mod scheduler_test;
 mod session;
 mod subscription_state;
 
@@ -220,3 +218,6 @@ impl Scheduler {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

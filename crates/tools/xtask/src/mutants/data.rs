@@ -17,7 +17,7 @@ pub(super) const TARGETS: &[Target] = &[
         group: "core",
         name: "agent-core",
         programs: &["--lib"],
-        tests: &["resources_test"],
+        tests: &["resources::tests"],
         functions: &[(
             "resources.rs",
             "store_resources volumes_wiped confirm_resources confirmed_resources volumes_gone \
@@ -29,7 +29,7 @@ pub(super) const TARGETS: &[Target] = &[
         group: "core",
         name: "state",
         programs: &["--lib"],
-        tests: &["convert_test", "operation_test", "shared_volume_test"],
+        tests: &["convert::tests", "operation::tests", "tests::shared_volume"],
         functions: &[
             ("apply/convert.rs", "convert_resources offers_with overlaps check_unused"),
             ("apply/operation.rs", "note_leaving adopt_resources"),

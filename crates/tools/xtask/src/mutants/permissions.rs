@@ -86,7 +86,13 @@ pub(super) const TARGETS: &[Target] = &[
         group: "core",
         name: "state",
         programs: &["--lib"],
-        tests: &["security_test", "sign_in_test", "visibility_test", "framework_test", "operation_test"],
+        tests: &[
+            "security::tests",
+            "sign_in::tests",
+            "visibility::tests",
+            "framework::tests",
+            "operation::tests",
+        ],
         functions: &[
             ("apply/accept.rs", "check_team_share"),
             ("apply/attach.rs", "reserves_more_for_teams"),

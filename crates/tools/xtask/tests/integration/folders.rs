@@ -30,12 +30,14 @@ fn top_level(name: &str) -> Vec<PathBuf> {
 
 /// The code of a file, or of all files in a folder, without comments and tests.
 fn code(path: &Path) -> String {
+    if path.ends_with("tests") || path.ends_with("tests.rs") {
+        return String::new();
+    }
     if path.is_dir() {
         return entries(path).iter().map(|entry| code(entry)).collect();
     }
     let text = fs::read_to_string(path).unwrap_or_default();
-    let is_test = path.to_string_lossy().ends_with("_test.rs");
-    let text = text.split("#[cfg(test)]\nmod tests").next().filter(|_| !is_test).unwrap_or_default();
+    let text = text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
     text.lines().filter(|line| !line.trim_start().starts_with("//")).collect()
 }
 

@@ -5,8 +5,6 @@
 mod messages;
 mod problems;
 mod revisions;
-#[cfg(test)]
-mod round_trip_test;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -309,3 +307,6 @@ impl View {
 fn has_several_copies(slot: &Slot) -> bool {
     matches!(slot.wait, Some((WaitReason::VolumeCopies, _)))
 }
+
+#[cfg(test)]
+mod tests;

@@ -11,9 +11,6 @@ mod state;
 mod summary;
 mod tasks;
 
-#[cfg(test)]
-mod v0_test;
-
 use std::io::{self, Write};
 
 use mesarch_mesos_api::Query;
@@ -118,3 +115,6 @@ pub fn past(state: &State) -> serde_json::Result<serde_json::Value> {
 fn write_value(value: &impl Serialize, out: &mut ResponseWriter) -> io::Result<()> {
     serde_json::to_writer(out, value).map_err(io::Error::from)
 }
+
+#[cfg(test)]
+mod tests;

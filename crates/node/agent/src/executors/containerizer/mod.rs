@@ -9,9 +9,6 @@ mod end;
 pub(crate) mod socket;
 mod start;
 
-#[cfg(test)]
-mod containerizer_test;
-
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
@@ -328,3 +325,6 @@ impl Inner {
         self.settings.groups.as_ref().map(|groups| groups.of(&run.container))
     }
 }
+
+#[cfg(test)]
+mod tests;

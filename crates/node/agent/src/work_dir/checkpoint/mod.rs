@@ -423,5 +423,4 @@ fn failed(path: &Path, action: &'static str, source: io::Error) -> CheckpointErr
 }
 
 #[cfg(test)]
-#[path = "checkpoint_test.rs"]
 mod tests;

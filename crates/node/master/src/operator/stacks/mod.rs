@@ -3,8 +3,6 @@
 mod inputs;
 mod network_plan;
 mod request;
-#[cfg(test)]
-mod request_test;
 mod run;
 mod volume_list;
 mod volumes;

@@ -572,3 +572,6 @@ pub(super) fn check_volume_id(id: &str) -> Result<VolumeId, ApiError> {
     }
     Ok(id.into())
 }
+
+#[cfg(test)]
+mod tests;

@@ -160,3 +160,6 @@ fn validate_sharing(tasks: &[v1::TaskInfo], executor: &v1::ExecutorInfo, context
 fn is_docker(container: Option<&v1::ContainerInfo>) -> bool {
     container.is_some_and(|container| container.r#type == container_info::Type::Docker as i32)
 }
+
+#[cfg(test)]
+mod tests;

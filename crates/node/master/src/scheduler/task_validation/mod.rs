@@ -8,11 +8,6 @@ mod container;
 pub(crate) mod group;
 mod resources;
 
-#[cfg(test)]
-mod group_test;
-#[cfg(test)]
-mod table_test;
-
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
@@ -327,3 +322,6 @@ fn validate_executor_description(executor: &v1::ExecutorInfo, context: &Context)
 fn shares_cgroups(container: Option<&v1::ContainerInfo>) -> Option<bool> {
     container?.linux_info.as_ref()?.share_cgroups
 }
+
+#[cfg(test)]
+mod tests;

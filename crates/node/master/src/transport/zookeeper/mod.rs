@@ -10,8 +10,6 @@
 
 mod leader;
 mod protocol;
-#[cfg(test)]
-mod protocol_test;
 
 use std::{
     collections::HashMap,
@@ -208,3 +206,6 @@ async fn send(
     let mut output = futures::stream::iter(std::mem::take(output)).map(Bytes::from).map(Ok);
     Ok(timeout(SILENCE_MAX, packets.send_all(&mut output)).await?.is_ok())
 }
+
+#[cfg(test)]
+mod tests;

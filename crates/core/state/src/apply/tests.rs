@@ -1,0 +1,4 @@
+//! Tests of topics that span several modules.
+
+mod data;
+mod shared_volume;

@@ -1,0 +1,466 @@
+//! Tests of the rules for data, with host paths and named volumes in a temporary directory.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    fs,
+    os::unix::{fs::symlink, net::UnixListener},
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use mesarch_mesos_api::command_exit::CommandExit;
+use mesarch_proto::mesos::v1::{
+    ContainerInfo, Label, Labels, TaskInfo, Volume, container_info::DockerInfo, volume::source::DockerVolume,
+};
+use mesarch_types::data::{
+    ANONYMOUS_VOLUME_LABEL, EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, STACK_LABEL, USED_LABEL, VolumeId,
+    VolumeKind,
+};
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+
+use super::{DataMount, Scope, has_other_options, is_lost, refusal};
+use crate::data::{
+    AgentVolumes, Store, anonymous, directory,
+    mark::{Mark, MarkedSource},
+    prepare,
+    source::{Content, Source},
+    watch::DataWatch,
+};
+use crate::{Container, ContainerKind, Ending, RunContainers, Running, Settings, Started};
+
+struct Machine {
+    _dir: tempfile::TempDir,
+    root: PathBuf,
+    settings: Arc<Settings>,
+    volumes: AgentVolumes,
+}
+
+impl Machine {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().canonicalize().unwrap();
+        let shared_paths = vec![root.join("nfs")];
+        let settings = Arc::new(Settings {
+            work_dir: root.join("work"),
+            shared_paths,
+            docker_socket: root.join("docker.sock"),
+            ..Settings::default()
+        });
+        Self { _dir: dir, root, volumes: AgentVolumes::new(settings.clone()), settings }
+    }
+
+    fn host_path(&self, name: &str) -> (VolumeId, PathBuf) {
+        let path = self.root.join(name);
+        (VolumeId::of_source("shop", path.to_str().unwrap()), path)
+    }
+
+    fn container(&self, labels: &[(&str, &VolumeId)]) -> Container {
+        let label = |key: &str, value: &str| Label { key: key.to_owned(), value: Some(value.to_owned()) };
+        let mut all = vec![label(STACK_LABEL, "shop")];
+        let mut info = ContainerInfo::default();
+        for (key, id) in labels {
+            all.push(label(key, id.as_str()));
+            if let VolumeKind::Path(path) = id.kind() {
+                info.volumes.push(Volume { host_path: Some(path.to_owned()), ..Volume::default() });
+            }
+        }
+        Container {
+            run: RunContainers { settings: self.settings.clone(), id: "run".into(), group: None },
+            kind: ContainerKind::Task,
+            task: TaskInfo {
+                labels: Some(Labels { labels: all }),
+                container: Some(info),
+                ..TaskInfo::default()
+            },
+            sandbox: self.root.clone(),
+            persistent_volumes: Vec::new(),
+            default_user: None,
+            executor_variables: Default::default(),
+            process: None,
+        }
+    }
+
+    async fn start(&self, labels: &[(&str, &VolumeId)]) -> Result<DataWatch, String> {
+        let container = Arc::new(self.container(labels));
+        prepare(&container, Store::WorkDir, &["/data".to_owned()], &[])
+            .await
+            .map_err(|error| error.to_string())
+    }
+
+    async fn refusal(&self, key: &str, id: &VolumeId) -> Option<String> {
+        self.start(&[(key, id)]).await.err()
+    }
+
+    /// Runs a task that writes a file into its volume and crashes.
+    async fn write(&self, id: &VolumeId, path: &Path) {
+        let watch = self.start(&[(LOCAL_LABEL, id)]).await.unwrap();
+        fs::write(path.join("rows"), "1").unwrap();
+        end(watch, 1).await;
+    }
+
+    /// Deletes a volume. A child of another test may have inherited the lock of an ended task, until it runs its program.
+    async fn delete(&self, id: &VolumeId) -> Result<(), String> {
+        loop {
+            match self.volumes.delete(id, &BTreeSet::new()).await.map_err(|error| error.to_string()) {
+                Err(error) if error.contains("a task uses it") => tokio::task::yield_now().await,
+                result => return result,
+            }
+        }
+    }
+}
+
+async fn end(watch: DataWatch, status: i32) {
+    let running = Running::default();
+    let ending = Ending { exit: Some(CommandExit::Exited(status)), ..Ending::default() };
+    watch.attach(Started { running, wait: Box::pin(async move { Ok(ending) }) }).wait.await.unwrap();
+}
+
+#[tokio::test]
+async fn lost_data_prevents_the_start_until_it_is_accepted() {
+    let machine = Machine::new();
+    let (id, path) = machine.host_path("db");
+    let (new, new_path) = machine.host_path("new");
+    machine.write(&id, &path).await;
+    assert_eq!(machine.refusal(LOCAL_LABEL, &id).await, None);
+    fs::remove_dir_all(&path).unwrap();
+    let refusal = machine.start(&[(LOCAL_LABEL, &new), (LOCAL_LABEL, &id)]).await.err().unwrap();
+    assert!(refusal.contains("is missing or empty") && refusal.contains("assign shop"), "{refusal}");
+    assert!(!path.exists() && !new_path.exists());
+    fs::create_dir_all(path.join("lost+found")).unwrap();
+    fs::create_dir_all(path.join("mount/of/another")).unwrap();
+    fs::write(path.join("server.lock"), "1").unwrap();
+    let _socket = UnixListener::bind(path.join("socket")).unwrap();
+    assert!(machine.refusal(LOCAL_LABEL, &id).await.is_some());
+    machine.volumes.accept(&id).await.unwrap();
+    assert_eq!(machine.refusal(LOCAL_LABEL, &id).await, None);
+}
+
+#[tokio::test]
+async fn accepted_files_must_stay_and_a_long_path_leaves_room_for_the_way_out() {
+    let machine = Machine::new();
+    let (id, path) = machine.host_path(&"long/".repeat(100));
+    fs::create_dir_all(path.join("base")).unwrap();
+    fs::write(path.join("base/rows"), "1").unwrap();
+    assert!(machine.delete(&id).await.unwrap_err().contains("no instance has used it"));
+    machine.volumes.accept(&id).await.unwrap();
+    fs::remove_dir_all(&path).unwrap();
+    assert!(machine.refusal(LOCAL_LABEL, &id).await.unwrap().len() < 380);
+}
+
+#[tokio::test]
+async fn files_are_recorded_while_the_task_runs() {
+    let machine = Machine::new();
+    let (id, path) = machine.host_path("db");
+    let watch = machine.start(&[(LOCAL_LABEL, &id)]).await.unwrap();
+    let started =
+        watch.attach(Started { running: Running::default(), wait: Box::pin(std::future::pending()) });
+    let _task = tokio::spawn(started.wait);
+    fs::write(path.join("rows"), "1").unwrap();
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !machine.volumes.inspect(&id).await.unwrap().had_files {
+        assert!(Instant::now() < deadline, "the file is not recorded");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    assert!(machine.volumes.delete(&id, &BTreeSet::new()).await.is_err(), "the task holds its lock");
+}
+
+#[tokio::test]
+async fn a_program_that_exits_in_an_emptied_directory_does_not_start_again() {
+    let machine = Machine::new();
+    let (id, path) = machine.host_path("db");
+    machine.write(&id, &path).await;
+    let watch = machine.start(&[(LOCAL_LABEL, &id)]).await.unwrap();
+    fs::remove_file(path.join("rows")).unwrap();
+    end(watch, 0).await;
+    assert!(machine.refusal(LOCAL_LABEL, &id).await.is_some());
+}
+
+#[tokio::test]
+async fn external_and_shared_volumes_must_exist() {
+    let machine = Machine::new();
+    let id = VolumeId::from("data");
+    for key in [EXTERNAL_LABEL, SHARED_LABEL] {
+        assert!(machine.refusal(key, &id).await.unwrap().contains("does not exist"));
+    }
+    directory::create(&directory::of_volume(&machine.settings, "data")).unwrap();
+    for key in [EXTERNAL_LABEL, SHARED_LABEL] {
+        assert_eq!(machine.refusal(key, &id).await, None);
+    }
+}
+
+#[tokio::test]
+async fn a_shared_path_must_be_configured_and_mounted() {
+    let machine = Machine::new();
+    let (other, _) = machine.host_path("nfs2/db");
+    assert!(machine.refusal(SHARED_LABEL, &other).await.unwrap().contains("--shared-path"));
+    let (id, path) = machine.host_path("nfs/db");
+    assert!(machine.volumes.inspect(&id).await.unwrap().is_shared);
+    assert!(machine.refusal(SHARED_LABEL, &id).await.unwrap().contains("not mounted"));
+    fs::create_dir(machine.root.join("nfs")).unwrap();
+    assert!(machine.refusal(LOCAL_LABEL, &id).await.unwrap().contains("not mounted"));
+    fs::write(machine.root.join("nfs/file"), "").unwrap();
+    assert_eq!(machine.refusal(SHARED_LABEL, &id).await, None);
+    machine.write(&id, &path).await;
+    assert!(machine.delete(&id).await.unwrap_err().contains("shared"));
+}
+
+#[tokio::test]
+async fn a_shared_path_is_created_only_at_its_first_use() {
+    let machine = Machine::new();
+    let (id, path) = machine.host_path("nfs/db");
+    fs::create_dir_all(machine.root.join("nfs/other")).unwrap();
+    let used = [(SHARED_LABEL, &id), (USED_LABEL, &id)];
+    let refusal = machine.start(&used).await.err().unwrap();
+    assert!(refusal.contains("is missing") && refusal.contains("--empty"), "{refusal}");
+    assert!(!path.exists());
+    assert_eq!(machine.refusal(SHARED_LABEL, &id).await, None);
+    assert_eq!(machine.start(&used).await.err(), None);
+}
+
+#[tokio::test]
+async fn another_runtime_does_not_start_without_the_data() {
+    let machine = Machine::new();
+    let id = VolumeId::from("data");
+    let source = Source::Named(Store::Docker, "data".into());
+    machine.volumes.marks.update(&id, |mark| mark.entry(source).had_files = true).await.unwrap();
+    assert!(machine.refusal(LOCAL_LABEL, &id).await.unwrap().contains("is in Docker"));
+    assert!(machine.delete(&id).await.unwrap_err().contains("Docker Engine"));
+
+    let copy = directory::of_volume(&machine.settings, "data");
+    directory::create(&copy).unwrap();
+    fs::write(directory::content(&copy).join("rows"), "1").unwrap();
+    assert_eq!(machine.refusal(LOCAL_LABEL, &id).await, None, "the operator has copied the data");
+}
+
+#[tokio::test]
+async fn a_slot_keeps_its_anonymous_volumes_until_they_are_deleted() {
+    let machine = Machine::new();
+    let slot = VolumeId::of_slot("shop", "db", 7);
+    let path = directory::content(&directory::of_volume(&machine.settings, &anonymous::name(&slot, "/data")));
+    machine.write(&slot, &path).await;
+    let listed = machine.volumes.list().await.unwrap().remove(0);
+    assert!(listed.has_files && listed.had_files && listed.bytes.is_some() && listed.stack == "shop");
+    fs::remove_file(path.join("rows")).unwrap();
+    assert!(machine.refusal(LOCAL_LABEL, &slot).await.is_some());
+    machine.delete(&slot).await.unwrap();
+    machine.delete(&slot).await.unwrap();
+    assert!(!path.exists() && machine.volumes.list().await.unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn a_deletion_spares_the_files_of_others() {
+    let machine = Machine::new();
+    let (outer, outer_path) = machine.host_path("srv");
+    let (inner, inner_path) = machine.host_path("srv/db");
+    machine.write(&outer, &outer_path).await;
+    assert!(machine.volumes.delete(&outer, &[inner.clone()].into()).await.is_err());
+    machine.write(&inner, &inner_path).await;
+    assert!(machine.delete(&outer).await.unwrap_err().contains("overlaps"));
+    fs::remove_file(inner_path.join("rows")).unwrap();
+    machine.delete(&inner).await.unwrap();
+    machine.delete(&outer).await.unwrap();
+    assert!(!outer_path.exists());
+
+    let (link, link_path) = machine.host_path("link");
+    fs::create_dir(&outer_path).unwrap();
+    symlink(&outer_path, &link_path).unwrap();
+    machine.write(&link, &link_path).await;
+    assert!(machine.delete(&link).await.unwrap_err().contains("symbolic link"));
+    let (work_dir, work_path) = machine.host_path("work");
+    machine.write(&work_dir, &work_path).await;
+    assert!(machine.delete(&work_dir).await.unwrap_err().contains("had files before"));
+}
+
+#[tokio::test]
+async fn a_volume_at_a_new_path_does_not_replace_the_data_until_that_is_accepted() {
+    let machine = Machine::new();
+    let slot = VolumeId::of_slot("shop", "db", 7);
+    let path = directory::content(&directory::of_volume(&machine.settings, &anonymous::name(&slot, "/data")));
+    machine.write(&slot, &path).await;
+    let container = Arc::new(machine.container(&[(LOCAL_LABEL, &slot)]));
+    let start = async |paths: &[&str]| {
+        let paths: Vec<_> = paths.iter().map(ToString::to_string).collect();
+        prepare(&container, Store::WorkDir, &paths, &[]).await.map(drop).map_err(|error| error.to_string())
+    };
+    assert_eq!(start(&["/data", "/logs"]).await, Ok(()));
+    assert!(start(&["/new"]).await.unwrap_err().contains("an empty volume in place of its data at /data"));
+    machine.volumes.accept(&slot).await.unwrap();
+    assert_eq!(start(&["/new"]).await, Ok(()));
+    assert!(path.join("rows").exists());
+}
+
+#[tokio::test]
+async fn a_moved_volume_of_the_image_does_not_bypass_mounted_data_until_that_is_accepted() {
+    for (key, name) in [(LOCAL_LABEL, "db"), (SHARED_LABEL, "nfs/db")] {
+        let machine = Machine::new();
+        fs::create_dir_all(machine.root.join("nfs/other")).unwrap();
+        let (id, path) = machine.host_path(name);
+        // The task mounts the host path at /data. Its image has one VOLUME.
+        let start = async |service: &str, image: &str, volume: &str| {
+            let slot = VolumeId::of_slot("shop", service, 7);
+            let mut container = machine.container(&[(key, &id), (LOCAL_LABEL, &slot)]);
+            let info = container.task.container.as_mut().unwrap();
+            info.volumes[0].container_path = "/data".to_owned();
+            info.docker = Some(DockerInfo { image: image.to_owned(), ..DockerInfo::default() });
+            let of_image = [volume.to_owned()];
+            let anonymous = anonymous::paths(&container, &of_image, &["/data".to_owned()]);
+            let prepared = prepare(&Arc::new(container), Store::WorkDir, &anonymous, &of_image).await;
+            prepared.map(drop).map_err(|error| error.to_string())
+        };
+        assert_eq!(start("db", "hub:5000/db:1", "/data/").await, Ok(()));
+        fs::write(path.join("rows"), "1").unwrap();
+        assert_eq!(start("backup", "hub:5000/tool", "/new").await, Ok(()), "this is another program");
+        for (service, image) in [("db", "fork:1"), ("renamed", "hub:5000/db:2@sha256:0")] {
+            let refusal = start(service, image, "/new").await.unwrap_err();
+            assert!(refusal.contains("its data at /data") && refusal.contains("HOST --empty"), "{refusal}");
+        }
+        let listed = machine.volumes.list().await.unwrap();
+        assert_eq!(listed.iter().any(|info| info.id == id.as_str()), key == LOCAL_LABEL);
+        machine.volumes.accept(&id).await.unwrap();
+        assert_eq!(start("db", "hub:5000/db:2", "/new").await, Ok(()));
+    }
+}
+
+#[test]
+fn only_a_mount_at_the_same_path_covers_a_volume_of_the_image() {
+    let machine = Machine::new();
+    let mut container = machine.container(&[(ANONYMOUS_VOLUME_LABEL, &"/cache/".into())]);
+    let of_image = ["/a/", "/b/data", "/cache", "/", "c/../d"].map(str::to_owned);
+    let mounted = ["/a", "/b"].map(str::to_owned);
+    assert_eq!(anonymous::paths(&container, &of_image, &mounted), ["/b/data", "/cache", "/d"]);
+    assert_eq!(anonymous::paths(&container, &[], &[]), ["/cache"]);
+    container.kind = ContainerKind::GroupTask("nested".into());
+    assert!(anonymous::paths(&container, &[], &[]).is_empty());
+}
+
+#[tokio::test]
+async fn a_volume_that_never_had_files_may_stay_empty() {
+    let machine = Machine::new();
+    let (id, _) = machine.host_path("db");
+    end(machine.start(&[(LOCAL_LABEL, &id)]).await.unwrap(), 0).await;
+    assert_eq!(machine.refusal(LOCAL_LABEL, &id).await, None);
+}
+
+#[tokio::test]
+async fn files_from_before_the_first_use_must_stay() {
+    let machine = Machine::new();
+    let (id, path) = machine.host_path("db");
+    fs::create_dir(&path).unwrap();
+    fs::write(path.join("rows"), "1").unwrap();
+    assert_eq!(machine.refusal(LOCAL_LABEL, &id).await, None);
+
+    fs::remove_dir_all(&path).unwrap();
+    assert!(machine.refusal(LOCAL_LABEL, &id).await.unwrap().contains("is missing or empty"));
+}
+
+#[tokio::test]
+async fn the_mark_of_a_missing_volume_is_deleted_unless_a_task_uses_the_volume() {
+    let machine = Machine::new();
+    let (of_path, path) = machine.host_path("db");
+    let in_docker = Source::Named(Store::Docker, "data".into());
+
+    for (id, source) in [(of_path, Source::HostPath(path)), ("data".into(), in_docker)] {
+        machine.volumes.marks.update(&id, |mark| mark.entry(source).began_empty = true).await.unwrap();
+        assert!(machine.volumes.delete(&id, &[id.clone()].into()).await.is_err());
+
+        machine.volumes.delete(&id, &["other".into()].into()).await.unwrap();
+        assert!(machine.volumes.list().await.unwrap().is_empty());
+    }
+}
+
+#[tokio::test]
+async fn a_task_may_give_up_a_volume_if_it_gets_no_new_one() {
+    let machine = Machine::new();
+    let slot = VolumeId::of_slot("shop", "db", 7);
+    let path = directory::content(&directory::of_volume(&machine.settings, &anonymous::name(&slot, "/data")));
+    machine.write(&slot, &path).await;
+
+    let container = Arc::new(machine.container(&[(LOCAL_LABEL, &slot)]));
+    let paths = ["/data", "/logs"].map(str::to_owned);
+    prepare(&container, Store::WorkDir, &paths, &[]).await.unwrap();
+    prepare(&container, Store::WorkDir, &paths[1..], &[]).await.unwrap();
+}
+
+/// Plays a Docker Engine that only tells its version and lists these containers.
+async fn serve_docker(listener: tokio::net::UnixListener, containers: Value) {
+    let version = json!({"ApiVersion": "1.44"});
+    while let Ok((mut stream, _)) = listener.accept().await {
+        let mut lines = BufReader::new(&mut stream).lines();
+        let request = lines.next_line().await.unwrap().unwrap();
+        while lines.next_line().await.unwrap().is_some_and(|header| !header.is_empty()) {}
+
+        let body = if request.contains("/containers/") { &containers } else { &version };
+        let response = format!("HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n{body}");
+        stream.write_all(response.as_bytes()).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn no_task_starts_while_a_container_of_another_agent_writes_its_data() {
+    // The agent of the task has an empty id.
+    for (agent, writes, is_refused) in [("other", true, true), ("other", false, false), ("", true, false)] {
+        let machine = Machine::new();
+        let (id, path) = machine.host_path("db");
+        let running = json!([{
+            "Names": ["/old"], "Labels": {"mesarch.data.agent": agent}, "Mounts": [{"Source": path, "RW": writes}],
+        }]);
+        let listener = tokio::net::UnixListener::bind(&machine.settings.docker_socket).unwrap();
+        let _engine = tokio::spawn(serve_docker(listener, running));
+
+        let container = Arc::new(machine.container(&[(LOCAL_LABEL, &id)]));
+        let refusal = prepare(&container, Store::Docker, &[], &[]).await.err();
+        assert_eq!(refusal.is_some(), is_refused, "{refusal:?}");
+        assert!(refusal.is_none_or(|error| error.to_string().contains("`docker stop old`")));
+    }
+}
+
+#[test]
+fn a_volume_must_have_its_declared_options_unless_it_is_external() {
+    let mount = |scope| DataMount {
+        id: "data".into(),
+        scope,
+        source: Source::Named(Store::Docker, "data".into()),
+        declared: DockerVolume::default(),
+        was_used: false,
+    };
+    let plain = Content { options: Some(HashMap::new()), ..Content::opaque() };
+    let tmpfs = Content { options: Some([("type".into(), "tmpfs".into())].into()), ..Content::opaque() };
+    assert!(!has_other_options(&mount(Scope::Local), &plain));
+    assert!(has_other_options(&mount(Scope::Local), &tmpfs));
+    assert!(!has_other_options(&mount(Scope::External), &tmpfs));
+
+    let unused = Mark {
+        id: "data".into(),
+        stack: String::new(),
+        role: String::new(),
+        sources: Vec::new(),
+        held: Vec::new(),
+    };
+    let reason = refusal(&Settings::default(), "shop", &mount(Scope::Local), &unused, &tmpfs).unwrap();
+    assert!(reason.contains("other `driver_opts`"), "{reason}");
+}
+
+#[test]
+fn a_volume_that_the_agent_cannot_read_is_recognized_by_its_time() {
+    let source = Source::Named(Store::Docker, "data".into());
+    let marked = MarkedSource {
+        source: source.clone(),
+        had_files: true,
+        created_at: Some("1".into()),
+        began_empty: true,
+    };
+    let mark = Mark {
+        id: "data".into(),
+        stack: "s".into(),
+        role: "r".into(),
+        sources: vec![marked],
+        held: Vec::new(),
+    };
+    let created_at = |time: &str| Content { created_at: Some(time.into()), ..Content::opaque() };
+    assert!(!is_lost(&mark, &source, &created_at("1")));
+    assert!(is_lost(&mark, &source, &created_at("2")));
+    let restored = Content { path: Some("/volume".into()), ..created_at("2") };
+    assert!(!is_lost(&mark, &source, &restored));
+}

@@ -1,0 +1,3 @@
+//! Tests of topics that span several modules.
+
+pub(crate) mod secret_fields;
