@@ -53,7 +53,7 @@ async fn errors() -> Result<()> {
         (&["run"], STATUS_RUN),
         (&["run", "--mem", "1X", "true"], STATUS_RUN),
         (&["run", "-i", "--detach", "true"], STATUS_RUN),
-        (&["run", "--gpus=1", "--image=box"], STATUS_RUN),
+        (&["run", "--gpus=1", "--image=box", "--runtime=runc"], STATUS_RUN),
         (&["run", "--cpus", "-1", "--", "true"], STATUS_RUN),
         (&["run", "--role", "a//b", "--", "true"], STATUS_RUN),
         (&["run", "--cpus", "0", "--", "true"], STATUS_RUN),

@@ -72,8 +72,8 @@ async fn first_commands() -> Result<()> {
         ensure!(ended.status == 0 && warns != has_limits, "{line}: {ended:?}");
     }
 
-    prints(127, "run ubuntu echo", "--docker ubuntu").await?;
-    prints(125, "run --image alpine echo", "needs an agent that runs as root").await?;
+    prints(127, "run ubuntu echo", "--image ubuntu").await?;
+    prints(125, "run --image alpine --runtime runc echo", "needs an agent that runs as root").await?;
     prints(127, "run ehco", "No such file").await?;
     prints(0, "status", "No problems.").await?;
 

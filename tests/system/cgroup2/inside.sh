@@ -47,8 +47,8 @@ eventually has_no_process sleep
 run 0 --mem 64 --cpus 0.5 -- sh -c 'cd /sys/fs/cgroup$(cut -d: -f3 /proc/self/cgroup)/../..
   [ $(cat memory.max) = 67108864 ] && [ $(cat pids.max) = 10000 ] && [ $(cat ../cpu.weight) = 50 ]'
 
-run 3 --image box -- sh -c 'cat /proc/1/cmdline; exit 3'
-run 137 --image box --mem 48 -- sh -c 'head -c 200000000 /dev/zero | tail'
+run 3 --image box --runtime runc -- sh -c 'cat /proc/1/cmdline; exit 3'
+run 137 --image box --runtime runc --mem 48 -- sh -c 'head -c 200000000 /dev/zero | tail'
 grep -q 'Memory limit exceeded: Requested: 48MB' /data/said
 
 step='no control group is left'

@@ -217,10 +217,9 @@ async fn a_team_stays_inside_its_container(engine: &Engine) -> Result<()> {
     let user: String = mesarch_types::team::unix_users_for("shop").take(1).collect();
     let group = user.parse::<u32>()? - 100_000_000;
     let expected = format!("{user}\n{group}\nCapBnd:\t0000000000000000\nNoNewPrivs:\t1\n");
-    let ended = run_as(&cluster, Some(&alice), &["run", "--docker=shell", line]).await?;
+    let ended = run_as(&cluster, Some(&alice), &["run", "--image=shell", line]).await?;
     ensure!(ended.status == 0 && ended.out == expected && !ended.err.contains("denied"), "{ended:?}");
-    run_as(&cluster, Some(&alice), &["run", "--detach", "--name=idle", "--docker=shell", "sleep 600"])
-        .await?;
+    run_as(&cluster, Some(&alice), &["run", "--detach", "--name=idle", "--image=shell", "sleep 600"]).await?;
     let ended = run_as(&cluster, Some(&alice), &["exec", "idle", "sh", "-c", line]).await?;
     ensure!(ended.out == expected, "{ended:?}");
     let file = command::files_below(cluster.dir()).into_iter().find(|path| path.ends_with("file"));
@@ -233,7 +232,7 @@ async fn a_team_stays_inside_its_container(engine: &Engine) -> Result<()> {
         "a task outside reaches it: {ended:?}"
     );
     administer(&cluster, &["stop", "idle", "--yes"]).await?;
-    let ended = run_as(&cluster, Some(&alice), &["run", "--docker=box", "--volume=/:/host", "true"]).await?;
+    let ended = run_as(&cluster, Some(&alice), &["run", "--image=box", "--volume=/:/host", "true"]).await?;
     ensure!(ended.status == 125 && ended.err.contains("volumes (/)"), "{ended:?}");
     Ok(())
 }
@@ -293,12 +292,12 @@ async fn containers_run_and_end(task_processing: tokio::process::Command) -> Res
     ensure!(status.reason() == Reason::ContainerLaunchFailed, "{status:?}");
     ensure!(status.message().contains("/no/such"), "{status:?}");
 
-    let ended = command::run(&masters, &["run", "--docker", "Invalid"]).await?;
+    let ended = command::run(&masters, &["run", "--image", "Invalid"]).await?;
     ensure!(ended.err.contains("cannot pull the image Invalid"), "{ended:?}");
 
-    let ended = command::run(&masters, &["run", "--docker", "box", "--", "--words"]).await?;
+    let ended = command::run(&masters, &["run", "--image", "box", "--", "--words"]).await?;
     ensure!(ended.status == 0 && ended.out.contains("--words"), "{ended:?}");
-    let ended = command::run(&masters, &["run", "-i", "--docker", "box", "sh", "-c", "cat; exit 3"]).await?;
+    let ended = command::run(&masters, &["run", "-i", "--image", "box", "sh", "-c", "cat; exit 3"]).await?;
     ensure!(ended.status == 3, "{ended:?}");
 
     both_runtimes_have_files_and_digests(&mut test).await?;
@@ -540,7 +539,8 @@ async fn images_run_without_the_engine(test: &mut Test) -> Result<()> {
     test.engine.daemon.stop().await?;
     let masters = test.cluster.addresses().join(",");
     let run = async |arguments: &[&str]| {
-        command::run(&masters, &[&["run", "--image", "box"], arguments].concat()).await
+        command::run(&masters, &[&["run", "--runtime=runc", "--image", "box"], arguments].concat())
+            .await
     };
     let ended = run(&[]).await?;
     let id = ended.err.split_whitespace().find(|word| word.starts_with("run-")).context("no task")?;
@@ -560,9 +560,11 @@ async fn images_run_without_the_engine(test: &mut Test) -> Result<()> {
 
     let registry = test.registry.address;
     // The registry of this name speaks plain HTTP.
-    let ended = command::run(&masters, &["run", "--image", &format!("{registry}/box")]).await?;
+    let ended =
+        command::run(&masters, &["run", "--runtime=runc", "--image", &format!("{registry}/box")])
+            .await?;
     ensure!(ended.status == 0, "{ended:?}");
-    let ended = command::run(&masters, &["run", "--image", "Invalid"]).await?;
+    let ended = command::run(&masters, &["run", "--runtime=runc", "--image", "Invalid"]).await?;
     ensure!(ended.status != 0 && ended.err.contains("\"Invalid\""), "{ended:?}");
 
     let ended = run(&["--mem", "48", "--", "sh", "-c", "head -c 200000000 /dev/zero | tail"]).await?;
@@ -581,7 +583,10 @@ async fn images_run_without_the_engine(test: &mut Test) -> Result<()> {
     let (status, output) = test.run("settings", json!({}), container, json!({ "value": line })).await?;
     ensure!(output == "file\r\n99\r\nbox-1\r\n30 100\r\n", "{status:?}: {output}");
 
-    let mut running = command::mesarch(&masters, &["run", "--image", "box", "--", "sleep", "1000"])?;
+    let mut running = command::mesarch(
+        &masters,
+        &["run", "--runtime=runc", "--image", "box", "--", "sleep", "1000"],
+    )?;
     let mut running = running.stderr(Stdio::piped()).spawn()?;
     let mut lines = BufReader::new(running.stderr.take().context("standard error is piped")?).lines();
     let mut seen = String::new();

@@ -18,7 +18,7 @@ const PASSWORD: &str = "pass:word";
 /// The user `ci` with the bcrypt hash of [`PASSWORD`].
 const HTPASSWD: &str = "ci:$2b$04$abcdefghijklmnopqrstuu7govE5p0NSk1WUEk5C2Qm3hpPC6VJ66\n";
 /// The flags of `mesarch run` for Docker and for `runc`.
-const RUNTIMES: [&str; 2] = ["--docker", "--image"];
+const RUNTIMES: [&str; 2] = ["docker", "runc"];
 
 impl Registry {
     /// Starts a registry that asks for the password. It has a copy of the present images of the open registry.
@@ -73,7 +73,9 @@ impl<'a> Member<'a> {
 
     async fn runs(&self, image: &str) -> Result<()> {
         for runtime in RUNTIMES {
-            let variables = self.succeeds(&["run", runtime, image, "--", "/bin/busybox", "env"]).await?;
+            let variables = self
+                .succeeds(&["run", "--runtime", runtime, "--image", image, "--", "/bin/busybox", "env"])
+                .await?;
             ensure!(variables.contains("MESOS_SANDBOX") && !variables.contains(PASSWORD), "{variables}");
         }
         Ok(())
@@ -82,7 +84,7 @@ impl<'a> Member<'a> {
     /// Checks that the agent refuses an image, with an error that contains `reason`.
     async fn cannot_run(&self, runtimes: &[&str], image: &str, reason: &str) -> Result<()> {
         for runtime in runtimes {
-            let arguments = ["run", *runtime, image, "--", "/bin/busybox", "true"];
+            let arguments = ["run", "--runtime", *runtime, "--image", image, "--", "/bin/busybox", "true"];
             let ended = run_as(self.cluster, Some(&self.token), &arguments).await?;
             ensure!(ended.status == 125 && ended.err.contains(reason), "{runtime} {image}: {ended:?}");
         }
@@ -164,15 +166,15 @@ async fn private_images() -> Result<()> {
     let short_id = id.trim_start_matches("sha256:").get(..12).context("an id")?;
     bob.cannot_run(&RUNTIMES, &image, "cannot pull").await?;
     bob.cannot_run(&RUNTIMES, by_digest.trim(), "cannot pull").await?;
-    bob.cannot_run(&["--docker"], id.trim(), "cannot pull").await?;
-    bob.cannot_run(&["--docker"], short_id, "cannot pull").await?;
+    bob.cannot_run(&["docker"], id.trim(), "cannot pull").await?;
+    bob.cannot_run(&["docker"], short_id, "cannot pull").await?;
     bob.log_in(&private, "guess").await?;
     bob.cannot_run(&RUNTIMES, by_digest.trim(), "cannot pull").await?;
     let copy = format!("{}/app:1", open.address);
-    bob.cannot_run(&["--image"], &copy, "cannot pull").await?;
+    bob.cannot_run(&["runc"], &copy, "cannot pull").await?;
     // The first attempt has left its name in the engine.
     for _ in 0..2 {
-        bob.cannot_run(&["--docker"], &copy, "has not proved").await?;
+        bob.cannot_run(&["docker"], &copy, "has not proved").await?;
     }
 
     // The agent's helper serves all teams.

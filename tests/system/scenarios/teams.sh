@@ -104,7 +104,7 @@ docker-registry serve registry.yml >registry.log 2>&1 &
 eventually docker --config=pusher login --username=ci --password=pass:word $registry
 docker --config=pusher push --quiet "$IMAGE"
 docker rmi "$IMAGE" >/dev/null
-prints "mesarch registry login $registry" alice run "--docker=$IMAGE" true
+prints "mesarch registry login $registry" alice run "--image=$IMAGE" true
 echo pass:word | alice registry login $registry --username=ci
 
 : A member deploys the example as it is.
@@ -181,7 +181,7 @@ prints '^ *0  *0 ' mesarch exec --no-stdin host_box.1 cat /proc/self/uid_map
 prints 'the container is privileged' bob exec --no-stdin host_box.1 id
 
 : Containers outside of teams keep the users of the machine.
-prints '^ *0  *0 ' mesarch run --docker=box cat /proc/self/uid_map
+prints '^ *0  *0 ' mesarch run --image=box cat /proc/self/uid_map
 
 : The agent notices that the data of a team is lost, and the team can delete the volume by its key.
 alice service scale shop/db 0
@@ -197,4 +197,4 @@ for stage in staging production; do
   docker tag box $registry/$stage
   docker --config=pusher push --quiet $registry/$stage
 done
-alice run --docker=$registry/production true
+alice run --image=$registry/production true

@@ -42,8 +42,8 @@ const EXAMPLES: &str = "\
 Examples:
   mesarch run echo hello
   mesarch run --cpus 2 --mem 512M --name build make -j2
-  mesarch run --docker alpine:3 cat /etc/os-release
-  mesarch run --image alpine:3 cat /etc/os-release      without a Docker Engine
+  mesarch run --image alpine:3 cat /etc/os-release
+  mesarch run --image alpine:3 --runtime runc ls        without a Docker Engine
   mesarch run -it --image alpine:3                      a shell in a new container
   mesarch run -i wc -l < orders.csv
   mesarch run --gpus 1 --disk 20G python3 train.py

@@ -51,7 +51,13 @@ pub(super) fn exit_status(status: &TaskStatus, program: Option<&str>, interrupte
 pub(super) fn image_hint(status: &TaskStatus, program: &str) -> Option<String> {
     let is_missing = start_status(status.message(), program) == Some(STATUS_NOT_FOUND);
     (is_missing && !program.starts_with(['/', '.']))
-        .then(|| format!("if {program} is an image, use `mesarch run --docker {program}`"))
+        .then(|| format!("if {program} is an image, use `mesarch run --image {program}`"))
+}
+
+/// Returns a hint if the agent of a task has no Docker Engine. Offers do not show that.
+pub(super) fn runtime_hint(status: &TaskStatus) -> Option<&'static str> {
+    let lacks_engine = status.message().contains("cannot reach the Docker Engine");
+    lacks_engine.then_some("--image needs a Docker Engine; choose an agent that has one with --constraint, or add --runtime runc")
 }
 
 /// Recognizes the messages of the launcher, of sessions and of runc about a program that cannot be started. Other files, such as
@@ -79,7 +85,7 @@ mod tests {
             let message = Some(format!("The command cannot be started: {program}: {cause}"));
             image_hint(&TaskStatus { message, ..TaskStatus::default() }, program)
         };
-        assert!(hint("ubuntu", "No such file").unwrap().contains("--docker ubuntu"));
+        assert!(hint("ubuntu", "No such file").unwrap().contains("--image ubuntu"));
         assert_eq!([hint("./build", "No such file"), hint("make", "Permission denied")], [None, None]);
     }
 
@@ -111,6 +117,16 @@ mod tests {
             let message = Some(message.to_owned());
             let status = TaskStatus { state: state as i32, message, ..TaskStatus::default() };
             assert_eq!(exit_status(&status, Some("x"), interrupted), expect, "{status:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_missing_engine_suggests_another_runtime() {
+        for (message, has_hint) in
+            [("cannot reach the Docker Engine of this agent", true), ("cannot pull the image", false)]
+        {
+            let status = TaskStatus { message: Some(message.to_owned()), ..TaskStatus::default() };
+            assert_eq!(runtime_hint(&status).is_some(), has_hint, "{message}");
         }
     }
 }

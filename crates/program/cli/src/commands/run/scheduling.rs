@@ -174,6 +174,9 @@ impl<'a> Run<'a> {
         {
             eprint(&hint);
         }
+        if let Some(hint) = self.tasks.iter().find_map(|task| outcome::runtime_hint(task.status.as_ref()?)) {
+            eprint(hint);
+        }
         let status = |task: &Task| match &task.status {
             Some(status) if is_terminal(status.state()) => {
                 outcome::exit_status(status, program, self.interrupted)

@@ -36,8 +36,8 @@ pub(super) struct TaskArguments {
     /// Disk space for the task's files, such as 10G. Only agents with --enforce-container-disk-quota enforce it
     #[arg(long, value_name = "SIZE", value_parser = parse_megabytes, allow_negative_numbers = true)]
     disk: Option<Scalar>,
-    /// Number of GPUs; not with --image
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..), conflicts_with = "image")]
+    /// Number of GPUs; not with --runtime runc
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub(super) gpus: Option<u16>,
     /// Pass the standard input to the command
     #[arg(long, short)]
@@ -57,20 +57,27 @@ pub(super) struct TaskArguments {
     /// Path of the agent that the task sees at another path, `:ro` for read-only; may be repeated
     #[arg(long, short, value_name = "HOST:CONTAINER[:ro]")]
     volume: Vec<Volume>,
-    /// Port of the agent, a number or `any`, in $PORT0, $PORT1, …; may be repeated. With --docker, `any:80` leads to port 80 of the
+    /// Port of the agent, a number or `any`, in $PORT0, $PORT1, …; may be repeated. With Docker, `any:80` leads to port 80 of the
     /// container. With --detach, a number is published to everybody, and `any` is open only to the cluster's networks. Teams
     /// do not reach such a port of a container, not even their own
     #[arg(long, short, value_name = "PORT[:CONTAINER]")]
     pub(super) port: Vec<Port>,
-    /// Run the command in a Docker container with this image. The agent needs a Docker Engine
-    #[arg(long, value_name = "IMAGE", conflicts_with = "image")]
-    docker: Option<String>,
-    /// Run the command in a container with this Docker image. The agent needs root, runc and skopeo, but no Docker Engine
+    /// Run the command in a container with this Docker image
     #[arg(long, value_name = "IMAGE")]
     image: Option<String>,
-    /// Command and its arguments [default: with -i or -t a shell, with --docker or --image those of the image]
-    #[arg(trailing_var_arg = true, required_unless_present_any = ["docker", "image", "interactive", "tty"], value_name = "COMMAND")]
+    /// Container runtime for --image. For runc, the agent needs root, runc and skopeo, but no Docker Engine [default: docker]
+    #[arg(long, value_name = "RUNTIME", requires = "image")]
+    runtime: Option<ImageRuntime>,
+    /// Command and its arguments [default: with -i or -t a shell, with --image those of the image]
+    #[arg(trailing_var_arg = true, required_unless_present_any = ["image", "interactive", "tty"], value_name = "COMMAND")]
     pub(super) command: Vec<String>,
+}
+
+/// Value of `--runtime`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum ImageRuntime {
+    Docker,
+    Runc,
 }
 
 fn parse_cores(text: &str) -> Result<f64, &'static str> {
@@ -80,7 +87,7 @@ fn parse_cores(text: &str) -> Result<f64, &'static str> {
 impl TaskArguments {
     /// The value of `--name`, or else the program, the image or the shell.
     pub(super) fn name(&self) -> &str {
-        let names = self.name.iter().chain(self.command.first()).chain(&self.docker).chain(&self.image);
+        let names = self.name.iter().chain(self.command.first()).chain(&self.image);
         names.map(String::as_str).next().unwrap_or("sh")
     }
 
@@ -94,7 +101,11 @@ impl TaskArguments {
     }
 
     pub(super) fn has_image(&self) -> bool {
-        self.docker.is_some() || self.image.is_some()
+        self.image.is_some()
+    }
+
+    fn uses_docker(&self) -> bool {
+        self.has_image() && self.runtime != Some(ImageRuntime::Runc)
     }
 
     pub(super) fn is_interactive(&self) -> bool {
@@ -134,15 +145,17 @@ impl TaskArguments {
                 )));
             }
         }
+        if self.gpus.is_some() && self.runtime == Some(ImageRuntime::Runc) {
+            return Err(usage("--gpus does not work with --runtime runc; use --runtime docker"));
+        }
         self.check_ports()?;
         let command = &self.command;
-        let image = self.docker.as_ref().or(self.image.as_ref());
-        let task = match (image, command.first()) {
+        let task = match (&self.image, command.first()) {
             (Some(image), _) if image.is_empty() => {
-                return Err(usage("--docker and --image need the name of an image"));
+                return Err(usage("--image needs the name of an image"));
             }
             (Some(image), _) => {
-                let build = if self.docker.is_some() { TaskBuilder::docker } else { TaskBuilder::image };
+                let build = if self.uses_docker() { TaskBuilder::docker } else { TaskBuilder::image };
                 build(id, image, command)
             }
             (None, Some(program)) => TaskBuilder::program(id, program, command),
@@ -165,9 +178,9 @@ impl TaskArguments {
     }
 
     fn check_ports(&self) -> Result<()> {
-        if self.docker.is_none() && self.port.iter().any(|port| port.container.is_some()) {
+        if !self.uses_docker() && self.port.iter().any(|port| port.container.is_some()) {
             return Err(usage(
-                "--port PORT:CONTAINER needs --docker; other tasks use the network of their agent",
+                "--port PORT:CONTAINER needs --image with the runtime docker; other tasks use the network of their agent",
             ));
         }
         let mut fixed: Vec<u16> = self.port.iter().filter_map(|port| port.host).collect();
@@ -394,8 +407,7 @@ mod tests {
 
     #[test]
     fn tasks_of_one_offer_get_different_resources() {
-        let flags =
-            Flags::parse_from(["run", "--cpus=0.4", "--docker=i", "--port=any:80", "--port=any"]).task;
+        let flags = Flags::parse_from(["run", "--cpus=0.4", "--image=i", "--port=any:80", "--port=any"]).task;
         let ranges = Some(value::Ranges { range: vec![value::Range { begin: 7, end: 12 }] });
         let ports = Resource { name: "ports".to_owned(), ranges, ..Resource::default() };
         let mut offered = vec![scalar("cpus", 1.0), scalar("mem", 1000.0), ports];
@@ -440,5 +452,27 @@ mod tests {
         }
         assert!(["", "0", "65536", "80:any", "80:"].iter().all(|text| text.parse::<Port>().is_err()));
         assert!(["/a", "a:/b", "/a:", "/a:/b:x"].iter().all(|text| text.parse::<Volume>().is_err()));
+    }
+
+    #[test]
+    fn an_image_runs_in_docker_unless_the_runtime_is_runc() {
+        for (flag, expected) in [
+            ("--gpus=1", container_info::Type::Docker),
+            ("--runtime=docker", container_info::Type::Docker),
+            ("--runtime=runc", container_info::Type::Mesos),
+        ] {
+            let flags = Flags::parse_from(["run", "--image=i", flag]).task;
+            let task = flags.template(flags.builder("t").unwrap(), false);
+            assert_eq!(task.container.unwrap().r#type, expected as i32, "{flag}");
+        }
+    }
+
+    #[test]
+    fn a_runtime_needs_an_image_and_runc_has_no_gpus_or_port_mappings() {
+        assert!(Flags::try_parse_from(["run", "--runtime=runc", "true"]).is_err());
+        for flag in ["--gpus=1", "--port=any:80"] {
+            let flags = Flags::parse_from(["run", "--image=i", "--runtime=runc", flag]).task;
+            assert!(flags.builder("t").is_err(), "{flag}");
+        }
     }
 }
