@@ -63,7 +63,7 @@ follow m1 <<'EOF'
 mesarch acl test prometheus run_tasks nobody | grep denied
 mesarch quota get | grep 'web.*7'
 mesarch weights get | grep 'web.*2.5'
-MESARCH_USER=shop MESARCH_SECRET=old-password mesarch run --role=web --user=nobody true
+MESARCH_USER=shop MESARCH_TOKEN=old-password mesarch run --role=web --user=nobody true
 EOF
 scrapes_all() { ssh -n a2 promtool query instant http://localhost:9090 "'sum(2 * up - 1)'" | grep '=> 5 '; }
 eventually scrapes_all

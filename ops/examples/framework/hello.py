@@ -14,7 +14,7 @@ if len(sys.argv) < 2 or "MESARCH_CONFIG" not in os.environ:
 config = tomllib.loads(pathlib.Path(os.environ["MESARCH_CONFIG"]).read_text())
 masters = config["master"].split(",")
 tls = ssl.create_default_context(cadata=config["ca"])
-headers = {"Authorization": "Bearer " + config["secret"], "Content-Type": "application/json"}
+headers = {"Authorization": "Bearer " + config["token"], "Content-Type": "application/json"}
 info = {
     "name": "hello",
     "user": "",

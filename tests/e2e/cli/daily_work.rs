@@ -339,7 +339,7 @@ async fn maintenance() -> Result<()> {
     let cluster = Cluster::start(1, 1, Settings { secure: true, ..Settings::default() }).await?;
     let admin = Shell::of(&cluster);
     let mut ann = Shell::of(&cluster);
-    ann.variables.push(("MESARCH_SECRET", admin.out("user add ann").await?.trim().to_owned()));
+    ann.variables.push(("MESARCH_TOKEN", admin.out("user add ann").await?.trim().to_owned()));
     let anybody = json!({ "type": "ANY" });
     let acls = json!({ "permissive": true, "drain_agents": [{ "principals": anybody, "agents": { "type": "NONE" } }] });
     administer_with(&cluster, &["acl", "set", "--yes"], &acls.to_string()).await?;
@@ -387,7 +387,7 @@ async fn stopping_for_others() -> Result<()> {
     let [admin, mut ann, mut bob] = [(); 3].map(|()| Shell::of(&cluster));
     for (user, name) in [(&mut ann, "ann"), (&mut bob, "bob")] {
         user.variables
-            .push(("MESARCH_SECRET", admin.out(&format!("user add {name}")).await?.trim().to_owned()));
+            .push(("MESARCH_TOKEN", admin.out(&format!("user add {name}")).await?.trim().to_owned()));
     }
     let nobody = json!([{ "principals": { "type": "ANY" }, "framework_principals": { "type": "NONE" } }]);
     administer_with(

@@ -39,7 +39,7 @@ async fn the_demo_prints_what_the_readme_shows_and_leaves_nothing_behind() -> Re
     let mut command = mesarch("", &["demo"])?;
     command.env("TMPDIR", folder.path()).env("XDG_RUNTIME_DIR", folder.path());
     // The user's shell may be set up for another cluster.
-    command.env("MESARCH_CONTEXT", "production").env("MESARCH_SECRET", "of-another-cluster");
+    command.env("MESARCH_CONTEXT", "production").env("MESARCH_TOKEN", "of-another-cluster");
     command.env("MESARCH_INSECURE", "true");
 
     let ended = finish_within(WITHIN, command).await?;

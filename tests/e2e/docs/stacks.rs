@@ -30,7 +30,7 @@ async fn follow_the_page(
 ) -> Result<()> {
     let blocks = PAGE.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
     let mut script =
-        blocks.collect::<String>().replace("mesarch drain", "env -u MESARCH_SECRET mesarch drain");
+        blocks.collect::<String>().replace("mesarch drain", "env -u MESARCH_TOKEN mesarch drain");
     for (old, new) in replacements {
         ensure!(script.contains(old), "the page has no {old:?}");
         script = script.replace(old, new);
@@ -60,7 +60,7 @@ async fn follow_the_page(
         let authority = cluster.dir().join("shown-ca.pem");
         std::fs::write(&authority, administer(cluster, &["ca", "show"]).await?)?;
         bash.env("CURL_CA_BUNDLE", authority).env("TOKEN", token);
-        bash.env("MESARCH_CONFIG", cluster.admin_config()).env("MESARCH_SECRET", token);
+        bash.env("MESARCH_CONFIG", cluster.admin_config()).env("MESARCH_TOKEN", token);
     }
     let ended = timeout(WITHIN, bash.output()).await.context("the commands did not end")??;
     let text = String::from_utf8_lossy(&ended.stdout);

@@ -370,7 +370,7 @@ async fn cut_off_master() -> Result<()> {
         finish(save).await
     };
     wait_for("a backup", async || {
-        save("MESARCH_SECRET", removed.as_ref()).await.ok().filter(|it| it.status == 0)
+        save("MESARCH_TOKEN", removed.as_ref()).await.ok().filter(|it| it.status == 0)
     })
     .await?;
     cluster.masters[0].terminate().await?;
@@ -391,7 +391,7 @@ async fn cut_off_master() -> Result<()> {
         ensure!(state.status == 200, "{state:?}");
     }
     std::fs::remove_file(&backup)?;
-    let refused = save("MESARCH_SECRET", removed.as_ref()).await?;
+    let refused = save("MESARCH_TOKEN", removed.as_ref()).await?;
     ensure!(refused.status == 1 && refused.err.contains("MESARCH_MASTER_KEYS"), "{refused:?}");
     let saved = save("MESARCH_MASTER_KEYS", keys.as_os_str()).await?;
     ensure!(saved.status == 0, "{saved:?}");

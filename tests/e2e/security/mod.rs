@@ -31,7 +31,7 @@ pub(crate) fn secure() -> Settings {
 /// Runs `mesarch` as the administrator, or as the user of `token`.
 pub(crate) async fn run_as(cluster: &Cluster, token: Option<&str>, arguments: &[&str]) -> Result<Ended> {
     let mut command = mesarch(&cluster.addresses().join(","), arguments)?;
-    command.env("MESARCH_CONFIG", cluster.admin_config()).envs(token.map(|token| ("MESARCH_SECRET", token)));
+    command.env("MESARCH_CONFIG", cluster.admin_config()).envs(token.map(|token| ("MESARCH_TOKEN", token)));
     finish(command).await
 }
 
@@ -51,8 +51,8 @@ pub(crate) async fn administer_with(cluster: &Cluster, arguments: &[&str], conte
 
 /// Returns an access that trusts the cluster's CA and has this token, or none.
 fn access_with(cluster: &Cluster, token: Option<&str>) -> Result<Access> {
-    let secret = token.map(|token| token.to_owned().into());
-    Ok(Config { secret, ..Config::read(&cluster.admin_config())? }.access()?)
+    let token = token.map(|token| token.to_owned().into());
+    Ok(Config { token, ..Config::read(&cluster.admin_config())? }.access()?)
 }
 
 async fn connect(cluster: &Cluster, node: &Node) -> Result<RawHttp> {

@@ -267,7 +267,7 @@ async fn hostile_file() -> Result<()> {
     let project = cluster.dir().canonicalize()?.join("project");
     std::fs::create_dir(&project)?;
     std::os::unix::fs::symlink(cluster.admin_config(), project.join("site.conf"))?;
-    std::fs::write(project.join("ann.toml"), format!("secret = {token:?}"))?;
+    std::fs::write(project.join("ann.toml"), format!("token = {token:?}"))?;
     let path = project.join("compose.yml").display().to_string();
     let config = cluster.admin_config().canonicalize()?.display().to_string();
     let copy = project.join("ann.toml").display().to_string();
@@ -275,9 +275,9 @@ async fn hostile_file() -> Result<()> {
         ("volumes: ['./site.conf:site.conf:ro']", format!("file:{config}"), format!("file {config}")),
         ("volumes: ['./ann.toml:site.conf:ro']", format!("file:{copy}"), "file ann.toml".to_owned()),
         (
-            "environment: [MESARCH_SECRET]",
-            "variable:MESARCH_SECRET".to_owned(),
-            "variable MESARCH_SECRET".to_owned(),
+            "environment: [MESARCH_TOKEN]",
+            "variable:MESARCH_TOKEN".to_owned(),
+            "variable MESARCH_TOKEN".to_owned(),
         ),
         (
             "x-mesarch: { secret_env: { A: shop/db } }",

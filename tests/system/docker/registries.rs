@@ -64,7 +64,7 @@ impl<'a> Member<'a> {
         fs::write(&file, format!("{password}\n"))?;
         let arguments = ["registry", "login", &registry.address.to_string(), "--username=ci"];
         let mut command = mesarch(&self.cluster.addresses().join(","), &arguments)?;
-        command.env("MESARCH_CONFIG", self.cluster.admin_config()).env("MESARCH_SECRET", &self.token);
+        command.env("MESARCH_CONFIG", self.cluster.admin_config()).env("MESARCH_TOKEN", &self.token);
         command.stdin(File::open(&file)?);
         let ended = finish(command).await?;
         ensure!(ended.status == 0, "{ended:?}");

@@ -89,7 +89,7 @@ mesarch ca show >mesarch-ca.pem
 start_proxies 10.0.0
 start_agent --join="$(mesarch token create agent)" --allowed-host=10.0.0.254
 sed 's/^master = .*/master = "192.0.2.1:5050"/' admin.toml >desk.toml
-token=$(sed -n 's/^secret = "\(.*\)"/\1/p' admin.toml)
+token=$(sed -n 's/^token = "\(.*\)"/\1/p' admin.toml)
 get() { curl --silent --show-error --fail --cacert mesarch-ca.pem --header "Authorization: Bearer $token" "$@"; }
 
 : The certificate for browsers is only for its name, and SIGHUP reads it again.

@@ -143,7 +143,7 @@ repeat() {
 # Runs a command as a CI job of the team, which signs in with a JWT.
 as_job() {
   local token
-  token=$(get "$issuer/test/jwt?sub=$1" | mesarch login --jwt - --print) && MESARCH_SECRET=$token timeout 4m mesarch "${@:2}"
+  token=$(get "$issuer/test/jwt?sub=$1" | mesarch login --jwt - --print) && MESARCH_TOKEN=$token timeout 4m mesarch "${@:2}"
 }
 sign_in() { as_job "job-$SRANDOM" stack status shop >/dev/null; }
 deploy() {

@@ -106,7 +106,7 @@ async fn check() -> Result<()> {
     ensure!(author(1).contains("acme/shop") && author(2).starts_with("ann@example.org("), "{trail}");
 
     let job_token = check_jobs(&company).await?;
-    let token_of_ann = Config::read(&of_ann)?.secret.context("login stores a token")?;
+    let token_of_ann = Config::read(&of_ann)?.token.context("login stores a token")?;
     check_hanging_provider(&company, token_of_ann.expose()).await?;
     ensure!(company.accepts(&job_token).await?, "the token of the job has ended early");
     company.follow_block(4, &admin).await?;

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | `master` | `MESARCH_MASTER` | addresses of the masters, separated by commas |
 //! | `ca` | `MESARCH_CA_FILE` | the cluster's CA: a file, or in `ca` also a PEM text. Turns TLS on |
-//! | `secret` | `MESARCH_SECRET` | a token from `mesarch user add`, an imported password, or `file:///PATH` with one |
+//! | `token` | `MESARCH_TOKEN` | a token from `mesarch user add`, an imported password, or `file:///PATH` with one |
 //! | `user` | `MESARCH_USER` | the user of a password; a token contains its user |
 //! | `master_keys` | `MESARCH_MASTER_KEYS` | the folder `security` of a master, instead of all of the above |
 //! | `contexts.NAME` | | the path of another file with the keys above, for one of several clusters |
@@ -34,7 +34,7 @@ pub struct Config {
     /// The user of a password.
     pub user: Option<String>,
     /// A token or password.
-    pub secret: Option<Secret>,
+    pub token: Option<Secret>,
     /// See [`Access::of_master`].
     pub master_keys: Option<PathBuf>,
     /// Name of the context that is used unless the user names another one.
@@ -91,7 +91,7 @@ impl Config {
         variable(CONTEXT_VARIABLE).or_else(|| self.context.clone())
     }
 
-    /// Returns the settings of a context. They inherit nothing, so a secret never reaches another cluster.
+    /// Returns the settings of a context. They inherit nothing, so a token never reaches another cluster.
     ///
     /// # Errors
     /// Fails if there is no such context, or if it has no masters.
@@ -111,13 +111,13 @@ impl Config {
     /// Lets the environment variables override the CA and the credential.
     pub fn with_environment(self) -> Self {
         let absolute = |path: String| std::path::absolute(&path).unwrap_or_else(|_| path.into());
-        let secret = variable("MESARCH_SECRET").map(Secret::from);
+        let token = variable("MESARCH_TOKEN").map(Secret::from);
         let master_keys = variable("MESARCH_MASTER_KEYS").map(absolute);
         Self {
             ca: variable("MESARCH_CA_FILE").map(|path| absolute(path).display().to_string()).or(self.ca),
             user: variable("MESARCH_USER").or(self.user),
-            master_keys: master_keys.or(self.master_keys.filter(|_| secret.is_none())),
-            secret: secret.or(self.secret),
+            master_keys: master_keys.or(self.master_keys.filter(|_| token.is_none())),
+            token: token.or(self.token),
             ..self
         }
     }
@@ -134,7 +134,7 @@ impl Config {
     /// Returns the configured access.
     ///
     /// # Errors
-    /// Fails if a file cannot be used, or if a secret would have to be sent without TLS.
+    /// Fails if a file cannot be used, or if a token would have to be sent without TLS.
     pub fn access(&self) -> Result<Access, ResolveError> {
         let of_file = |error: mesarch_security::FileError| ResolveError::Config {
             path: error.path,
@@ -149,15 +149,15 @@ impl Config {
                 path: self.path.clone(),
                 reason: format!("ca: {error}"),
             })?,
-            (None, None) if self.secret.is_some() => return Err(ResolveError::NoCa),
+            (None, None) if self.token.is_some() => return Err(ResolveError::NoCa),
             (None, None) => return Ok(Access::default()),
         };
-        let credential = |secret: &Secret| {
-            let text = flag_value::text(secret.expose())
-                .map_err(|reason| ResolveError::File { origin: "secret", reason })?;
+        let credential = |token: &Secret| {
+            let text = flag_value::text(token.expose())
+                .map_err(|reason| ResolveError::File { origin: "token", reason })?;
             Credential::new(self.user.as_deref(), &text).ok_or(ResolveError::NoUser)
         };
-        Ok(Access::new(&trust, self.secret.as_ref().map(credential).transpose()?))
+        Ok(Access::new(&trust, self.token.as_ref().map(credential).transpose()?))
     }
 }
 
@@ -168,11 +168,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_needs_a_valid_ca_and_a_password_needs_its_user() {
+    fn a_token_needs_a_valid_ca_and_a_password_needs_its_user() {
         let authority = Authority::generate().unwrap();
         let valid = Config {
             ca: Some(authority.certify(&authority).unwrap()),
-            secret: Some(UserToken::generate("ann").text().clone()),
+            token: Some(UserToken::generate("ann").text().clone()),
             ..Config::default()
         };
         assert!(valid.access().unwrap().uses_tls());
@@ -182,16 +182,16 @@ mod tests {
             let config = Config { ca: Some(ca.to_owned()), ..valid.clone() };
             assert!(matches!(config.access(), Err(ResolveError::Config { .. })), "{ca}");
         }
-        assert!(matches!(Config { secret: Some("s1".into()), ..valid }.access(), Err(ResolveError::NoUser)));
+        assert!(matches!(Config { token: Some("s1".into()), ..valid }.access(), Err(ResolveError::NoUser)));
     }
 
     #[test]
-    fn a_context_does_not_inherit_the_secret() {
+    fn a_context_does_not_inherit_the_token() {
         let dir = tempfile::tempdir().unwrap();
         let main = dir.path().join("config.toml");
-        std::fs::write(&main, "secret = 's1'\nca = 'ca.pem'\ncontexts.other = 'other.toml'").unwrap();
+        std::fs::write(&main, "token = 's1'\nca = 'ca.pem'\ncontexts.other = 'other.toml'").unwrap();
         std::fs::write(dir.path().join("other.toml"), "master = 'm1'").unwrap();
         let other = Config::read(&main).unwrap().of_context("other").unwrap();
-        assert_eq!((other.master.as_deref(), other.secret, other.ca), (Some("m1"), None, None));
+        assert_eq!((other.master.as_deref(), other.token, other.ca), (Some("m1"), None, None));
     }
 }

@@ -279,14 +279,14 @@ pub enum ResolveError {
         /// The names in the file.
         known: Vec<String>,
     },
-    /// A secret is configured, but no CA.
+    /// A token is configured, but no CA.
     #[error(
-        "a secret is only sent over TLS; name the cluster's CA with MESARCH_CA_FILE or with `ca` in the configuration"
+        "a token is only sent over TLS; name the cluster's CA with MESARCH_CA_FILE or with `ca` in the configuration"
     )]
     NoCa,
-    /// The secret is a password, and its user is not configured.
+    /// The value of `token` is a password, and its user is not configured.
     #[error(
-        "the secret is not a token from `mesarch user add`; for a password, set MESARCH_USER or `user` in the configuration"
+        "the value of MESARCH_TOKEN or `token` is not a token from `mesarch user add`; for a password, set MESARCH_USER or `user` in the configuration"
     )]
     NoUser,
     /// Several development clusters run on this machine, so the cluster must be named.

@@ -73,7 +73,7 @@ impl SignIn<'_> {
                             @for issuer in &self.issuers {
                                 p { a.btn.primary href=(self.url_of(issuer)) { "Sign in with " (issuer.name) } }
                             }
-                            p { "Your token is the " code { "secret" } " in your configuration file. An administrator creates one with " code { "mesarch user add" } "." }
+                            p { "Your token is the value of " code { "token" } " in your configuration file. An administrator creates one with " code { "mesarch user add" } "." }
                             input type="hidden" name="next" value=(Self::target(self.next));
                             label {
                                 span { "Token or password" }

@@ -156,7 +156,7 @@ fn prepare(server: &ServerContext) -> Result<Initialization, SecurityError> {
     let members = server.consensus.membership();
     let masters: Vec<&str> = members.all().map(|(_, member)| member.client.as_str()).collect();
     let config = format!(
-        "# Whoever can read this file administers the cluster.\nmaster = {:?}\nsecret = {:?}\nca = '''\n{}'''\n",
+        "# Whoever can read this file administers the cluster.\nmaster = {:?}\ntoken = {:?}\nca = '''\n{}'''\n",
         masters.join(","),
         token.text().expose(),
         authority.root

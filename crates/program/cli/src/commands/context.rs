@@ -16,7 +16,7 @@ use crate::process::print;
 
 const EXAMPLES: &str = "\
 Examples:
-  mesarch context add prod ~/prod/admin.toml     a file with the keys master, ca and secret
+  mesarch context add prod ~/prod/admin.toml     a file with the keys master, ca and token
   mesarch context use prod                       for all further commands
   mesarch status --context staging               for one command; also $MESARCH_CONTEXT
   mesarch context list
@@ -134,7 +134,7 @@ pub(super) fn save(config: &Config) -> Result<()> {
         ("context", config.context.as_deref().map(quoted)),
         ("master", config.master.as_deref().map(quoted)),
         ("user", config.user.as_deref().map(quoted)),
-        ("secret", config.secret.as_ref().map(|secret| quoted(secret.expose()))),
+        ("token", config.token.as_ref().map(|token| quoted(token.expose()))),
         ("master_keys", config.master_keys.as_ref().map(|dir| quoted(&dir.to_string_lossy()))),
         ("ca", ca),
     ];

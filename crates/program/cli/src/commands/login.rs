@@ -46,7 +46,7 @@ pub struct Arguments {
     /// Exchange the JWT in this file, without a browser; - for standard input
     #[arg(long, value_name = "FILE", conflicts_with = "issuer")]
     jwt: Option<PathBuf>,
-    /// Print the token for MESARCH_SECRET, instead of storing it
+    /// Print the token for MESARCH_TOKEN, instead of storing it
     #[arg(long)]
     print: bool,
     #[command(flatten)]
@@ -69,9 +69,9 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
         eprint(&result);
         return print(&format!("{}\n", reply.token)).map(|()| ExitCode::SUCCESS);
     };
-    super::context::save(&Config { secret: Some(reply.token.into()), ..config })?;
-    if std::env::var_os("MESARCH_SECRET").is_some() {
-        eprint("$MESARCH_SECRET is set, and takes precedence");
+    super::context::save(&Config { token: Some(reply.token.into()), ..config })?;
+    if std::env::var_os("MESARCH_TOKEN").is_some() {
+        eprint("$MESARCH_TOKEN is set, and takes precedence");
     }
     print(&format!("{result}\n"))?;
     Ok(ExitCode::SUCCESS)
@@ -99,9 +99,9 @@ fn config_to_change(source: &Source) -> Result<Config> {
 
 fn has_lasting_credential(config: &Config) -> bool {
     let is_from_sign_in =
-        |secret: &str| UserToken::parse(secret).is_some_and(|token| is_user_of_issuer(token.user()));
+        |text: &str| UserToken::parse(text).is_some_and(|token| is_user_of_issuer(token.user()));
     config.master_keys.is_some()
-        || config.secret.as_ref().is_some_and(|secret| !is_from_sign_in(secret.expose()))
+        || config.token.as_ref().is_some_and(|token| !is_from_sign_in(token.expose()))
 }
 
 async fn sign_in(masters: &Masters, arguments: &Arguments) -> Result<ExchangeReply> {
@@ -181,7 +181,7 @@ mod tests {
     #[test]
     fn only_the_token_of_an_earlier_sign_in_is_replaced() {
         let with =
-            |user| Config { secret: Some(UserToken::generate(user).text().clone()), ..Config::default() };
+            |user| Config { token: Some(UserToken::generate(user).text().clone()), ..Config::default() };
         assert!(!has_lasting_credential(&Config::default()));
         assert!(!has_lasting_credential(&with("ann@example.org(corp-1)")));
         assert!(has_lasting_credential(&with("admin")));

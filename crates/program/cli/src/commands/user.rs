@@ -275,7 +275,7 @@ pub(super) async fn config_head(target: &Target, is_wanted: bool) -> Result<Opti
 }
 
 fn print_token(config_head: Option<String>, token: &str) -> Result<()> {
-    print(&config_head.map_or(format!("{token}\n"), |head| format!("{head}secret = {token:?}\n")))
+    print(&config_head.map_or(format!("{token}\n"), |head| format!("{head}token = {token:?}\n")))
 }
 
 async fn import(target: &Target, file: &Path, inherits: bool) -> Result<()> {

@@ -31,7 +31,7 @@ impl Home {
     }
 
     fn deployer(&self) -> Deployer {
-        let environment = [("TAG", "42"), ("UNUSED", "1"), ("MESARCH_SECRET", "password"), ("CI", "a token")];
+        let environment = [("TAG", "42"), ("UNUSED", "1"), ("MESARCH_TOKEN", "password"), ("CI", "a token")];
         Deployer {
             environment: environment.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
             home: self.path.clone(),
@@ -137,7 +137,7 @@ fn the_folder_of_a_project_can_have_private_files() {
 #[test]
 fn a_variable_with_a_credential_needs_a_flag_by_every_field() {
     let home = Home::new();
-    for name in ["MESARCH_SECRET", "CI"] {
+    for name in ["MESARCH_TOKEN", "CI"] {
         home.write("shop/bare", name);
         home.write("shop/value", &format!("A=${name}"));
         for fields in [

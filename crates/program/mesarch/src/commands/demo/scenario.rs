@@ -104,7 +104,7 @@ const COMPLETE: [TaskState; 3] = [TaskState::TaskStarting, TaskState::TaskRunnin
 
 async fn check_security(ready: &Ready) -> Result<()> {
     let admin_config = Config::read(ready.config.as_ref().context("the cluster has no security")?)?;
-    let anonymous = Config { secret: None, ..admin_config }.access()?;
+    let anonymous = Config { token: None, ..admin_config }.access()?;
     let reply = anonymous.get(MachineRole::Master, &ready.leader, "/state").await?;
     check(
         "the leader uses TLS, and refuses a request without a credential",
