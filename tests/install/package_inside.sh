@@ -34,7 +34,7 @@ install_and_start() {
   systemctl enable --now mesarch-master
   rm /etc/mesarch/master.env
   install -D -m 600 /var/lib/mesarch/master/security/admin.toml ~/.config/mesarch/config.toml
-  printf 'MESARCH_JOIN=%s\nMESARCH_AGENT_LISTEN=%s:5051\n' "$(mesarch token create agent)" $address >/etc/mesarch/agent.env
+  printf 'MESARCH_JOIN=%s\nMESARCH_AGENT_LISTEN=%s:5051\n' "$(mesarch join-token create agent)" $address >/etc/mesarch/agent.env
   systemctl enable --now mesarch-agent
   mesarch weights set kept=3
   mesarch run --detach --user nobody --mem 48 sleep 1000

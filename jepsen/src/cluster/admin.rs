@@ -66,7 +66,7 @@ impl Admin {
         if !self.is_secure() {
             return Ok(Vec::new());
         }
-        let token = self.repeat("a token", &["token", "create", role, "--uses=1"]).await?;
+        let token = self.repeat("a token", &["join-token", "create", role, "--uses=1"]).await?;
         Ok(vec![format!("--join={token}")])
     }
 }

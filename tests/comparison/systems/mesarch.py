@@ -47,7 +47,7 @@ class Mesarch:
         return json.loads(run(*self.command(*arguments, "--output=json")))
 
     def join_flag(self, kind):
-        return "--join=" + wait_until("a join token", lambda: run(*self.command("token", "create", kind)))
+        return "--join=" + wait_until("a join token", lambda: run(*self.command("join-token", "create", kind)))
 
     def start(self):
         os.environ["MESARCH_CONFIG"] = str(self.masters[0].disk / "data/security/admin.toml")

@@ -65,7 +65,7 @@ async fn notifications() -> Result<()> {
     health.context("the master is ready before it accepts clients")?;
     host.set(0, 0)?;
 
-    let mut create = mesarch("", &["token", "create", "agent"])?;
+    let mut create = mesarch("", &["join-token", "create", "agent"])?;
     create.env("MESARCH_CONFIG", admin_config(&data));
     let created = finish(create).await?;
     ensure!(created.status == 0, "{created:?}");

@@ -42,7 +42,7 @@ async fn join_tokens() -> Result<()> {
         (MachineRole::Master, Machine::MasterNode(2)),
     ] {
         let token: JoinToken =
-            administer(&cluster, &["token", "create", &role.to_string()]).await?.parse()?;
+            administer(&cluster, &["join-token", "create", &role.to_string()]).await?.parse()?;
         let identity = Identity::in_memory(role)?;
         let request = join_request(machine);
         let join = async |token| timeout(DEADLINE, join::join(&identity, &token, &[], request.clone())).await;
@@ -83,7 +83,7 @@ async fn register(channel: Channel, nonce: [u8; 16]) -> Result<Code> {
 
 async fn agent_keys() -> Result<()> {
     let cluster = Cluster::start(1, 0, secure()).await?;
-    let token: JoinToken = administer(&cluster, &["token", "create", "agent"]).await?.parse()?;
+    let token: JoinToken = administer(&cluster, &["join-token", "create", "agent"]).await?.parse()?;
     let joined = Identity::in_memory(MachineRole::Agent)?;
     let stranger = Identity::in_memory(MachineRole::Agent)?;
     join::join(&joined, &token, &[], join_request(Machine::AgentNonce(NONCE.to_vec().into()))).await?;
@@ -111,7 +111,8 @@ async fn agent_keys() -> Result<()> {
 
 async fn links_of_one_agent() -> Result<()> {
     let cluster = Cluster::start(1, 0, secure()).await?;
-    let token: JoinToken = administer(&cluster, &["token", "create", "agent", "--uses=2"]).await?.parse()?;
+    let token: JoinToken =
+        administer(&cluster, &["join-token", "create", "agent", "--uses=2"]).await?.parse()?;
     let mut links = Vec::new();
     for (nonce, attempts, opened) in [([1; 16], 70, 64), ([2; 16], 1, 65)] {
         let identity = Identity::in_memory(MachineRole::Agent)?;

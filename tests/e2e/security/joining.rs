@@ -20,7 +20,7 @@ async fn wait_for_voters(cluster: &Cluster, expected: &[u64]) -> Result<()> {
 }
 
 async fn give_token(cluster: &mut Cluster, index: usize) -> Result<()> {
-    let token = administer(cluster, &["token", "create", "master"]).await?;
+    let token = administer(cluster, &["join-token", "create", "master"]).await?;
     cluster.masters[index].add_environment([("MESARCH_JOIN".to_owned(), token)]);
     Ok(())
 }
@@ -37,7 +37,7 @@ async fn exits_with(node: &mut Node, code: i32, reason: &str) -> Result<()> {
 
 /// Starts a master that is admitted, but cannot become a member, and kills it. Its next start can. Returns its index.
 async fn interrupted_join(cluster: &mut Cluster) -> Result<usize> {
-    let token = administer(cluster, &["token", "create", "master"]).await?;
+    let token = administer(cluster, &["join-token", "create", "master"]).await?;
     // The leader cannot reach it at this address.
     let index = cluster.add_master(&[format!("--join={token}"), "--advertise=127.0.0.2".to_owned()])?;
     let master = &mut cluster.masters[index];
@@ -99,8 +99,9 @@ async fn wiped_after_admission() -> Result<()> {
 async fn token_removed() -> Result<()> {
     let mut cluster = Cluster::start(1, 0, secure()).await?;
     let new = interrupted_join(&mut cluster).await?;
-    let tokens: Value = serde_json::from_str(&administer(&cluster, &["token", "list", "-o", "json"]).await?)?;
-    administer(&cluster, &["token", "remove", tokens[0]["id"].as_str().context("the token is listed")?])
+    let tokens: Value =
+        serde_json::from_str(&administer(&cluster, &["join-token", "list", "-o", "json"]).await?)?;
+    administer(&cluster, &["join-token", "remove", tokens[0]["id"].as_str().context("the token is listed")?])
         .await?;
     cluster.masters[new].start()?;
     exits_with(&mut cluster.masters[new], 1, "join token").await?;

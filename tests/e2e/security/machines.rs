@@ -95,7 +95,7 @@ async fn strangers() -> Result<()> {
     // No master waits for the first cluster that contacts it.
     let waiting = cluster.add_master(&[])?;
     fails_with(&mut cluster.masters[waiting], "a new master needs a certificate").await?;
-    let token = administer(&cluster, &["token", "create", "agent"]).await?;
+    let token = administer(&cluster, &["join-token", "create", "agent"]).await?;
     let forged = cluster.add_master(&[format!("--join={}", token.replacen("agent", "master", 1))])?;
     fails_with(&mut cluster.masters[forged], "token").await?;
     ensure!(!cluster.data_dir(forged).join("security/cluster.key").exists());
@@ -119,7 +119,7 @@ async fn strangers() -> Result<()> {
 /// Browsers and `curl` check only the name, so an agent with the name of another machine could collect credentials.
 async fn foreign_names() -> Result<()> {
     let cluster = Cluster::start(1, 0, secure()).await?;
-    let token = administer(&cluster, &["token", "create", "agent"]).await?.parse()?;
+    let token = administer(&cluster, &["join-token", "create", "agent"]).await?.parse()?;
     let request = JoinRequest {
         names: ["localhost", "login.invalid", "198.51.100.7"].map(str::to_owned).to_vec(),
         machine: Some(Machine::AgentNonce(vec![1; 16].into())),

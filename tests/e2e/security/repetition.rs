@@ -32,10 +32,11 @@ async fn repeat_all() -> Result<()> {
     let acls = cluster.dir().join("acls");
     std::fs::write(&value, "ann secret")?;
     std::fs::write(&acls, r#"{"permissive": false}"#)?;
-    administer(&cluster, &["token", "create", "agent"]).await?;
-    let tokens: Value = serde_json::from_str(&administer(&cluster, &["token", "list", "-o", "json"]).await?)?;
+    administer(&cluster, &["join-token", "create", "agent"]).await?;
+    let tokens: Value =
+        serde_json::from_str(&administer(&cluster, &["join-token", "list", "-o", "json"]).await?)?;
     let commands = [
-        &format!("token remove {}", tokens[0]["id"].as_str().context("the token is listed")?),
+        &format!("join-token remove {}", tokens[0]["id"].as_str().context("the token is listed")?),
         &format!("user import {}", value.display()),
         "team add shop --limit cpus:1",
         "team join shop ann",
@@ -87,7 +88,8 @@ async fn repeat_all() -> Result<()> {
     ];
     twice(&cluster, &commands.each_ref().map(String::as_str)).await?;
 
-    for typing_error in ["user remove an", "secret remove ann", "token remove 0123456789ab", "gone S9 --yes"]
+    for typing_error in
+        ["user remove an", "secret remove ann", "join-token remove 0123456789ab", "gone S9 --yes"]
     {
         let ended = run_as(&cluster, None, &typing_error.split(' ').collect::<Vec<_>>()).await?;
         ensure!(ended.status != 0 && ended.err.contains("there is no"), "{typing_error}: {ended:?}");

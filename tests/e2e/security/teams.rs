@@ -219,9 +219,11 @@ async fn administration() -> Result<()> {
         run_as(cluster, None, &["team", "remove", "blog", "--yes"]).await?.err.contains("has reservations")
     );
 
-    let keys: Value = serde_json::from_str(&administer(cluster, &["token", "keys", "-o", "json"]).await?)?;
+    let keys: Value =
+        serde_json::from_str(&administer(cluster, &["join-token", "keys", "-o", "json"]).await?)?;
     let refused =
-        run_as(cluster, None, &["token", "revoke-key", keys[0]["id"].as_str().context("a key")?]).await?;
+        run_as(cluster, None, &["join-token", "revoke-key", keys[0]["id"].as_str().context("a key")?])
+            .await?;
     ensure!(refused.err.contains("mesarch gone"), "{refused:?}");
     Ok(())
 }

@@ -186,7 +186,7 @@ mesarch master --node-id=1 --listen=10.0.0.1:5050 --data-dir="$work/m1" --bootst
 export MESARCH_CONFIG=$work/admin.toml
 eventually test -e "$work/m1/security/ca.pem"
 eventually cp "$work/m1/security/admin.toml" "$work/admin.toml"
-token=$(mesarch token create agent)
+token=$(mesarch join-token create agent)
 nsenter --net=/run/netns/a1 mesarch agent --listen=10.0.0.11:5051 --hostname=node1 --work-dir="$work/a1" --no-limits \
   --resources='cpus:4;mem:4096' --docker-socket="$work/docker.sock" --join="$token" 2>>"$work/agent.log" &
 eventually prints 'node1 .*active' mesarch get agents

@@ -60,7 +60,7 @@ for node in 1 2 3; do
   ip link set "to-a$node" master lan
   ((node == 3)) || start_engine $node
   at $node mesarch agent --listen="10.0.0.1$node:5051" --hostname="node$node" --work-dir="a$node" --no-limits \
-    --resources='cpus:4;mem:4096' --docker-socket="$work/docker$node.sock" --join="$(mesarch token create agent)" 2>>"a$node.log" &
+    --resources='cpus:4;mem:4096' --docker-socket="$work/docker$node.sock" --join="$(mesarch join-token create agent)" 2>>"a$node.log" &
 done
 mkdir -p image/bin
 cp /usr/bin/busybox image/bin

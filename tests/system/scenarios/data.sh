@@ -118,7 +118,7 @@ for node in 1 2; do
   machine "a$node" "10.0.0.1$node/24"
   ip link set "to-a$node" master lan
   mkdir -p "disk$node/db"
-  boot $node --join="$(mesarch token create agent)"
+  boot $node --join="$(mesarch join-token create agent)"
 done
 for node in 1 2; do
   eventually docker $node version >/dev/null

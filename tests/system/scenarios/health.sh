@@ -73,7 +73,7 @@ import plain:1
 import checked:1 --change 'HEALTHCHECK --interval=1s --timeout=3s --retries=2 --start-period=10m CMD ["wget", "-qO-", "http://127.0.0.1:8080/"]'
 docker save --output images/checked:1.tar checked:1
 mesarch agent --listen=10.0.0.1:5051 --hostname=node1 --work-dir=agent --no-limits --resources='cpus:4;mem:4096' \
-  --docker-socket="$work/docker.sock" --docker-registry="$work/images" --join="$(mesarch token create agent)" 2>agent.log &
+  --docker-socket="$work/docker.sock" --docker-registry="$work/images" --join="$(mesarch join-token create agent)" 2>agent.log &
 eventually prints "node1 .*active" mesarch get agents
 
 mesarch stack deploy late.yml --yes --detach

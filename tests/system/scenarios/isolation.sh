@@ -110,7 +110,7 @@ eventually docker version >/dev/null
 tar -C root -c . | docker import --change 'ENV PATH=/bin' - box >/dev/null
 start_agent() {
   at "a$1" mesarch agent --listen="10.0.0.1$1:5051" --hostname="node$1" --work-dir="a$1" --resources='cpus:4;mem:4096' \
-    --join="$(mesarch token create agent)" "${@:2}" 2>"a$1.log" &
+    --join="$(mesarch join-token create agent)" "${@:2}" 2>"a$1.log" &
 }
 start_agent 1 --docker-socket="$work/docker.sock"
 start_agent 2 --docker-socket="$work/none" --allow-cloud-metadata

@@ -83,11 +83,11 @@ start_master 1 10.0.0.1 --bootstrap --bootstrap-wait=0s
 export MESARCH_CONFIG=$work/admin.toml
 eventually test -e m1/security/ca.pem
 cp m1/security/admin.toml admin.toml
-for node in 2 3; do start_master $node 10.0.0.$node --join="$(mesarch token create master)"; done
+for node in 2 3; do start_master $node 10.0.0.$node --join="$(mesarch join-token create master)"; done
 eventually prints '"failures_tolerated": 1' mesarch members list -o json
 mesarch ca show >mesarch-ca.pem
 start_proxies 10.0.0
-start_agent --join="$(mesarch token create agent)" --allowed-host=10.0.0.254
+start_agent --join="$(mesarch join-token create agent)" --allowed-host=10.0.0.254
 sed 's/^master = .*/master = "192.0.2.1:5050"/' admin.toml >desk.toml
 token=$(sed -n 's/^token = "\(.*\)"/\1/p' admin.toml)
 get() { curl --silent --show-error --fail --cacert mesarch-ca.pem --header "Authorization: Bearer $token" "$@"; }
@@ -149,7 +149,7 @@ daily_work ann
 prints '"10.0.0.7:5051".*"instance":"node1:5051"' get https://10.0.0.2:5050/v1/service-discovery/prometheus
 get https://10.0.0.7:5051/metrics >/dev/null
 lacks 10.0.0.254 openssl x509 -text -in a1/security/certificate.pem
-prints '@192.0.2.1:5050,10.0.0.1' desk token create agent
+prints '@192.0.2.1:5050,10.0.0.1' desk join-token create agent
 for _ in 1 2 3 4; do prints '"leader"' get --insecure https://127.0.0.1/mesos/state; done
 subscribe() {
   get --insecure --no-buffer --max-time 1 --header 'Content-Type: application/json' --data '{"type": "SUBSCRIBE"}' https://127.0.0.1/mesos/api/v1
@@ -314,7 +314,7 @@ sed --in-place s/10.0.2.3/10.0.3.3/ haproxy.cfg
 haproxy -db -f haproxy.cfg 2>>haproxy.log &
 for round in 1 2; do
   flags=()
-  ((round == 2)) || flags=(--master=10.0.2.1 --join="$(desk token create agent)")
+  ((round == 2)) || flags=(--master=10.0.2.1 --join="$(desk join-token create agent)")
   ip netns exec desk mesarch agent --listen=192.0.2.2:5051 --work-dir=far --no-limits "${flags[@]}" 2>"far$round.log" &
   pids[far]=$!
   eventually grep --quiet 'attached to the leader' "far$round.log"
@@ -324,7 +324,7 @@ done
 : An agent behind NAT is listed by name as soon as its certificate shows that only the name leads to it.
 echo 10.0.0.7 node2 >>hosts
 ip netns exec a1 mesarch agent --listen=0.0.0.0:5051 --advertise=172.17.0.2 --hostname=node2 --work-dir=nat --master=10.0.0.254 --no-limits \
-  --join="$(desk token create agent)" 2>nat.log &
+  --join="$(desk join-token create agent)" 2>nat.log &
 pids[nat]=$!
 eventually prints node2:5051 desk get agents -o json
 

@@ -75,9 +75,9 @@ start_master 1 --bootstrap --bootstrap-wait=0s
 export MESARCH_CONFIG=$work/admin.toml
 eventually test -e m1/security/ca.pem
 cp m1/security/admin.toml admin.toml
-for node in 2 3; do start_master $node --join="$(mesarch token create master)"; done
+for node in 2 3; do start_master $node --join="$(mesarch join-token create master)"; done
 eventually prints '"failures_tolerated": 1' mesarch members list -o json
-for node in 1 2 3; do start_agent $node --join="$(mesarch token create agent)"; done
+for node in 1 2 3; do start_agent $node --join="$(mesarch join-token create agent)"; done
 for node in 1 2 3; do eventually prints "node$node .*active" mesarch get agents; done
 mesarch ca show >examples/traefik/ca.pem
 token=$(mesarch user add traefik --metrics-only)

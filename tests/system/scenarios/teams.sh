@@ -53,7 +53,7 @@ eventually test -e m1/security/ca.pem
 eventually cp m1/security/admin.toml admin.toml
 echo '{}' >daemon.json
 start_engine
-token=$(mesarch token create agent)
+token=$(mesarch join-token create agent)
 nsenter --net=/run/netns/a1 mesarch agent --listen=10.0.0.11:5051 --hostname=node1 --work-dir=a1 \
   --resources='cpus:4;mem:4096' --docker-socket="$work/docker.sock" --join="$token" 2>>agent.log &
 eventually prints 'node1 .*active' mesarch get agents

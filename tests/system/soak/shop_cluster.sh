@@ -178,14 +178,14 @@ start_master 1 --bootstrap --bootstrap-wait=0s
 export MESARCH_CONFIG=$work/admin.toml
 eventually cp m1/security/admin.toml admin.toml
 eventually mesarch members list
-for node in 2 3; do start_master $node --join="$(mesarch token create master)"; done
+for node in 2 3; do start_master $node --join="$(mesarch join-token create master)"; done
 patiently has_three_masters
 eventually mesarch ca update
 for node in 1 2; do
   machine "a$node" "10.0.0.1$node/24"
   ip link set "to-a$node" master lan
   ln -s "$1" "programs$node"
-  boot $node --join="$(mesarch token create agent)"
+  boot $node --join="$(mesarch join-token create agent)"
   eventually get --unix-socket "docker$node.sock" http://engine/_ping
   eventually prints "node$node .*active" mesarch get agents
 done

@@ -159,15 +159,17 @@ pub enum SecurityError {
     Full { what: &'static str, max: usize },
     #[error("the key belongs to another agent; to join as a new one, empty the work directory")]
     KeyInUse,
-    #[error("the join token is wrong, was removed or has expired; `mesarch token create` prints a new one")]
+    #[error(
+        "the join token is wrong, was removed or has expired; `mesarch join-token create` prints a new one"
+    )]
     InvalidToken,
-    #[error("the join token has expired; `mesarch token create` prints a new one")]
+    #[error("the join token has expired; `mesarch join-token create` prints a new one")]
     TokenExpired,
-    #[error("other machines have used up the join token; `mesarch token create` prints a new one")]
+    #[error("other machines have used up the join token; `mesarch join-token create` prints a new one")]
     TokenUsed,
     #[error(
         "the masters do not know the key of this agent, or have revoked it; start it with --join and a token from `mesarch \
-         token create agent`"
+         join-token create agent`"
     )]
     TokenNeeded,
     #[error(

@@ -305,7 +305,7 @@ impl Options {
         }
         if self.join.as_ref().is_some_and(|token| token.role != MachineRole::Agent) {
             return Err(InvalidOptions::Join(
-                "this token is for masters; `mesarch token create agent` prints one for agents",
+                "this token is for masters; `mesarch join-token create agent` prints one for agents",
             ));
         }
         if self.join.is_some() && self.security == SecurityMode::Off {

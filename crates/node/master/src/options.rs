@@ -262,7 +262,7 @@ impl Options {
         let Some(token) = &self.join else { return Ok(()) };
         Err(OptionsError::Join(match () {
             () if token.role != MachineRole::Master => {
-                "this token is for agents; `mesarch token create master` prints one for masters"
+                "this token is for agents; `mesarch join-token create master` prints one for masters"
             }
             () if self.security == SecurityMode::Off => {
                 "a master with --insecure joins with `mesarch members add`"

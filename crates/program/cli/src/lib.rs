@@ -61,7 +61,7 @@ pub enum Command {
     Reserve(commands::reserve::Arguments),
     /// Removes the reservation of an agent's resources
     Unreserve(commands::reserve::Arguments),
-    Token(commands::token::Arguments),
+    JoinToken(commands::join_token::Arguments),
     Team(commands::team::Arguments),
     User(commands::user::Arguments),
     Issuer(commands::issuer::Arguments),
@@ -112,7 +112,7 @@ impl Command {
             Self::Whitelist(arguments) => commands::whitelist::run(arguments),
             Self::Reserve(arguments) => commands::reserve::run(&arguments, Direction::Reserve),
             Self::Unreserve(arguments) => commands::reserve::run(&arguments, Direction::Unreserve),
-            Self::Token(arguments) => commands::token::run(arguments),
+            Self::JoinToken(arguments) => commands::join_token::run(arguments),
             Self::Team(arguments) => commands::team::run(arguments),
             Self::Whoami(arguments) => commands::whoami::run(&arguments),
             Self::User(arguments) => commands::user::run(arguments),

@@ -64,7 +64,7 @@ pub async fn start(
 /// Returns a token with which `uses` machines of a role can join.
 pub fn create_token(program: &Path, config: &Path, role: &str, uses: usize) -> Result<String> {
     let mut command = Command::new(program);
-    command.args(["token", "create", role, &format!("--uses={uses}")]);
+    command.args(["join-token", "create", role, &format!("--uses={uses}")]);
 
     // The user's variables may name another cluster and its credential. They would override `config`.
     for (name, _) in std::env::vars_os() {
@@ -74,7 +74,7 @@ pub fn create_token(program: &Path, config: &Path, role: &str, uses: usize) -> R
     }
     command.env(CONFIG_VARIABLE, config);
 
-    let output = command.output().context("cannot run mesarch token create")?;
+    let output = command.output().context("cannot run mesarch join-token create")?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }

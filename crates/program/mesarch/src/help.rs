@@ -6,7 +6,7 @@ use clap::Command;
 const GROUPS: [(&str, &[&str]); 8] = [
     ("Run work", &["run", "stack", "service", "job", "logs", "exec", "stop"]),
     ("Inspect the cluster", &["status", "top", "get", "describe", "events", "doctor"]),
-    ("Start a cluster", &["dev", "demo", "master", "agent", "token", "config"]),
+    ("Start a cluster", &["dev", "demo", "master", "agent", "join-token", "config"]),
     ("Maintain machines", &["drain", "deactivate", "reactivate", "maintenance", "gone", "members"]),
     (
         "Share resources",

@@ -12,7 +12,7 @@ use mesarch_cli::exit_status::usage;
 #[derive(clap::Args)]
 #[command(next_help_heading = "Security")]
 pub(crate) struct Security {
-    /// Token from `mesarch token create` with which this machine joins its cluster; ignored after that. All users of this machine
+    /// Token from `mesarch join-token create` with which this machine joins its cluster; ignored after that. All users of this machine
     /// can read its command line, so pass a token with several uses in a file or in the variable
     #[arg(long, env = "MESARCH_JOIN", hide_env_values = true, value_name = "TOKEN|file:///PATH")]
     join: Option<String>,

@@ -25,7 +25,7 @@ pub struct JoinToken {
 
 /// A text is not a join token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not a complete join token; `mesarch token create` prints one")]
+#[error("not a complete join token; `mesarch join-token create` prints one")]
 pub struct InvalidJoinToken;
 
 impl JoinToken {

@@ -188,7 +188,8 @@ impl Table {
             let holder = Holder { user: loss.user(), ..Holder::new(connector) };
             self.open(loss, &holder, &[Use::OF_OPERATORS, Use::ONLY_OF_MASTERS].concat()).await?;
         }
-        let token: JoinToken = administer(&self.cluster, &["token", "create", "agent"]).await?.parse()?;
+        let token: JoinToken =
+            administer(&self.cluster, &["join-token", "create", "agent"]).await?.parse()?;
         let unregistered = Identity::in_memory(MachineRole::Agent)?;
         join::join(&unregistered, &token, &[], join_request(Machine::AgentNonce(vec![1; 16].into()))).await?;
         for (loss, connector) in [
@@ -225,10 +226,10 @@ impl Table {
     }
 
     async fn revoke_machines(&mut self) -> Result<()> {
-        let keys = administer_json(&self.cluster, &["token", "keys"]).await?;
+        let keys = administer_json(&self.cluster, &["join-token", "keys"]).await?;
         let unregistered = keys.iter().find(|key| key["agent_id"].as_str().is_none_or(str::is_empty));
         let key = unregistered.and_then(|key| key["id"].as_str()).with_context(|| format!("{keys:?}"))?;
-        administer(&self.cluster, &["token", "revoke-key", key]).await?;
+        administer(&self.cluster, &["join-token", "revoke-key", key]).await?;
         let gone = agent_id(&self.cluster, 1 - self.agent).await?;
         administer(&self.cluster, &["gone", &gone, "--yes"]).await?;
         let removed = self.removed_master();

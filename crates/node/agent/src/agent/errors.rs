@@ -22,7 +22,7 @@ pub enum StartError {
     Keys(#[from] FileError),
     /// The agent has no certificate and no way to get one.
     #[error(
-        "this agent has not joined a cluster yet: start it with --join and a token from `mesarch token create agent`, or with \
+        "this agent has not joined a cluster yet: start it with --join and a token from `mesarch join-token create agent`, or with \
          --insecure if the masters run without security"
     )]
     NoToken,

@@ -110,7 +110,7 @@ impl Operator<'_> {
 
     pub(crate) async fn remove_token(&self, id: String) -> Result<(), ApiError> {
         if id.len() > 12 || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            return Err(invalid("id: must be the 12 digits that `mesarch token list` shows").into());
+            return Err(invalid("id: must be the 12 digits that `mesarch join-token list` shows").into());
         }
         self.remove("remove_token", SecurityChange::RemoveJoinToken(id)).await
     }
@@ -119,7 +119,7 @@ impl Operator<'_> {
     pub(crate) async fn revoke_agent_key(&self, id: &str) -> Result<(), ApiError> {
         let key = self.security()?.agent_keys.keys().find(|key| agent_key_id(key) == id).copied();
         let key = key.ok_or_else(|| {
-            ApiError::NotFound("id: must be one that `mesarch token keys` shows".to_owned())
+            ApiError::NotFound("id: must be one that `mesarch join-token keys` shows".to_owned())
         })?;
         self.secure(SecurityChange::RevokeAgentKey(key)).await
     }

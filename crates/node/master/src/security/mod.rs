@@ -69,7 +69,7 @@ pub enum SecurityError {
     /// A new master has no way to get a certificate.
     #[error(
         "a new master needs a certificate: start the first master of a cluster with --bootstrap, and the others with --join \
-         and a token from `mesarch token create master`; --initial-masters creates a cluster of several masters only with \
+         and a token from `mesarch join-token create master`; --initial-masters creates a cluster of several masters only with \
          --insecure or --accept-insecure"
     )]
     NoCertificate,

@@ -24,7 +24,7 @@ Examples:
   mesarch agent --join file:///etc/mesarch/token --master m1,m2,m3 --listen 0.0.0.0:5051 --advertise node7.example.org
   mesarch agent --insecure --resources 'cpus:4;mem:8192;ports:[31000-32000]' --attributes 'rack:b2;ssd:1'
 
-`mesarch token create agent` prints a token. Tasks continue to run while the agent restarts. Restart it with the same --work-dir.
+`mesarch join-token create agent` prints a token. Tasks continue to run while the agent restarts. Restart it with the same --work-dir.
 After SIGUSR1, the agent unregisters, ends its tasks and exits. After SIGHUP, it reads --tls-cert again.
 ops/docs/how-to/moving-from-mesos.md translates the flags of Mesos.";
 

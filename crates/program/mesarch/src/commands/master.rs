@@ -17,7 +17,7 @@ const EXAMPLES: &str = "\
 Examples:
   The first master creates the cluster, its CA, and /var/lib/mesarch/master/security/admin.toml for MESARCH_CONFIG:
     mesarch master --listen 10.0.0.1:5050 --bootstrap
-  Each further master needs a number that was never used, and a token from `mesarch token create master`:
+  Each further master needs a number that was never used, and a token from `mesarch join-token create master`:
     mesarch master --node-id 2 --listen 10.0.0.2:5050 --join file:///etc/mesarch/token
   Remove --bootstrap after the first start: with a lost disk, it creates a second cluster if the other masters are down.
   Without security, masters can also start together, each with its own --node-id and addresses:

@@ -173,7 +173,7 @@ impl PageContext {
         let start = if self.visitor.name.is_empty() {
             format!("{start} --insecure")
         } else {
-            format!("mesarch token create agent > token\n{start} --join=file://$PWD/token")
+            format!("mesarch join-token create agent > token\n{start} --join=file://$PWD/token")
         };
         html! { div.empty { p { "Start an agent on each machine that runs tasks. It then appears here." } (command(&start)) } }
     }

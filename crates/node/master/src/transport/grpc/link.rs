@@ -228,7 +228,7 @@ fn unknown_key(is_encrypted: bool) -> Status {
 
     Status::unauthenticated(
         "the masters require TLS; start the agent without --insecure, and with --join and a token from \
-         `mesarch token create agent`",
+         `mesarch join-token create agent`",
     )
 }
 

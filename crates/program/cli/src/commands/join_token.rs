@@ -1,4 +1,4 @@
-//! `mesarch token`: manages the tokens with which masters and agents join the cluster.
+//! `mesarch join-token`: manages the tokens with which masters and agents join the cluster.
 
 use std::process::ExitCode;
 
@@ -14,9 +14,9 @@ use crate::process::{command_runtime, print};
 
 const EXAMPLES: &str = "\
 Examples:
-  mesarch token create master              prints a token for `MESARCH_JOIN=TOKEN mesarch master`
-  mesarch token create agent --uses 100    prints a token for 100 times `MESARCH_JOIN=TOKEN mesarch agent`
-  mesarch token list
+  mesarch join-token create master              prints a token for `MESARCH_JOIN=TOKEN mesarch master`
+  mesarch join-token create agent --uses 100    prints a token for 100 times `MESARCH_JOIN=TOKEN mesarch agent`
+  mesarch join-token list
 
 A token contains the addresses of the masters and the fingerprint of their CA. A machine needs it only for its first start.
 Whoever joins as a master controls the cluster; whoever joins as an agent receives tasks and their secrets.";
@@ -43,7 +43,7 @@ enum Action {
         uses: u32,
         /// Time until the token expires, 1s to 366d
         #[arg(long, default_value = "1days", value_name = "TIME")]
-        lifetime: Span,
+        ttl: Span,
     },
     /// Lists the tokens that can still be used, or with which a master is joining
     List {
@@ -53,7 +53,7 @@ enum Action {
     },
     /// Removes a token; machines that have joined stay, but a master that does not vote yet exits
     Remove {
-        /// Id from `mesarch token list`
+        /// Id from `mesarch join-token list`
         id: String,
     },
     /// Lists the valid keys of the agents that have joined
@@ -64,7 +64,7 @@ enum Action {
     },
     /// Revokes the key of an agent that has joined, but is not registered. `mesarch gone` revokes the others
     RevokeKey {
-        /// Id from `mesarch token keys`
+        /// Id from `mesarch join-token keys`
         id: String,
     },
 }
@@ -76,18 +76,16 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
 
 async fn execute(target: &Target, action: Action) -> Result<()> {
     match action {
-        Action::Create { role, uses, lifetime } => {
+        Action::Create { role, uses, ttl } => {
             let request = CreateTokenRequest {
                 is_for_masters: role == MachineRole::Master,
-                lifetime_ms: lifetime.as_ms(),
+                lifetime_ms: ttl.as_ms(),
                 uses,
             };
             let token =
                 change_security(target, async |mut client| client.create_token(request).await).await?;
             let machines = if uses == 1 { format!("one {role}") } else { format!("{uses} {role}s") };
-            eprint(&format!(
-                "{machines} can join within {lifetime} with `MESARCH_JOIN=TOKEN mesarch {role}`"
-            ));
+            eprint(&format!("{machines} can join within {ttl} with `MESARCH_JOIN=TOKEN mesarch {role}`"));
             let token: mesarch_security::JoinToken = token.text.parse()?;
             let masters = target.masters()?.before_members(token.masters.clone());
             print(&format!("{}\n", mesarch_security::JoinToken { masters, ..token }))
