@@ -129,4 +129,18 @@ mod tests {
             );
         }
     }
+
+    #[test]
+    fn remove_and_list_have_both_spellings_everywhere() {
+        let cli = Cli::command();
+        let mut commands = vec![&cli];
+        while let Some(command) = commands.pop() {
+            for spellings in [["remove", "rm"], ["list", "ls"]] {
+                let [long, short] =
+                    spellings.map(|name| command.find_subcommand(name).map(clap::Command::get_name));
+                assert_eq!(long, short, "{}", command.get_name());
+            }
+            commands.extend(command.get_subcommands());
+        }
+    }
 }

@@ -34,6 +34,7 @@ pub struct Arguments {
 #[derive(clap::Subcommand)]
 enum Action {
     /// Lists the contexts
+    #[command(alias = "ls")]
     List {
         /// Output format
         #[arg(long, short, default_value = "table")]
@@ -55,6 +56,7 @@ enum Action {
     /// Selects no context, so that commands find `mesarch dev` again
     Unset,
     /// Forgets a context, and keeps its file
+    #[command(alias = "rm")]
     Remove {
         /// Name of the context
         #[arg(add = completion::contexts())]

@@ -35,11 +35,13 @@ enum Action {
     /// Adds an issuer. It admits nobody until it has a rule
     Add(NewIssuer),
     /// Removes an issuer with its rules, and ends the tokens of its users
+    #[command(alias = "rm")]
     Remove {
         /// Name of the issuer
         name: String,
     },
     /// Lists the issuers
+    #[command(alias = "ls")]
     List {
         /// Output format
         #[arg(long, short, default_value = "table")]
@@ -99,11 +101,13 @@ enum RuleAction {
         admin: bool,
     },
     /// Removes a rule, and ends the tokens of the users whom it has admitted
+    #[command(alias = "rm")]
     Remove {
         /// Number from `mesarch issuer rule list`
         number: u64,
     },
     /// Lists the rules of all issuers
+    #[command(alias = "ls")]
     List {
         /// Output format
         #[arg(long, short, default_value = "table")]

@@ -46,12 +46,14 @@ enum Action {
         ttl: Span,
     },
     /// Lists the tokens that can still be used, or with which a master is joining
+    #[command(alias = "ls")]
     List {
         /// Output format
         #[arg(long, short, default_value = "table")]
         output: Output,
     },
     /// Removes a token; machines that have joined stay, but a master that does not vote yet exits
+    #[command(alias = "rm")]
     Remove {
         /// Id from `mesarch join-token list`
         id: String,

@@ -66,6 +66,7 @@ impl Hosts {
 #[derive(clap::Subcommand)]
 enum Action {
     /// Lists the scheduled machines
+    #[command(alias = "ls")]
     List {
         /// Output format
         #[arg(long, short, default_value = "table")]

@@ -52,6 +52,7 @@ pub struct Arguments {
 #[derive(clap::Subcommand)]
 enum Action {
     /// Lists all members, as seen by the leader, or by any master if there is no leader
+    #[command(alias = "ls")]
     List {
         /// Output format
         #[arg(long, short, default_value = "table")]
@@ -79,6 +80,7 @@ enum Action {
         node: u64,
     },
     /// Removes a master permanently; a leader first transfers its leadership
+    #[command(alias = "rm")]
     Remove {
         /// Number of the master
         node: u64,

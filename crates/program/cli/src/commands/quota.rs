@@ -55,6 +55,7 @@ enum Action {
         force: bool,
     },
     /// Removes the quota of a role
+    #[command(alias = "rm")]
     Remove {
         /// A top-level role
         role: String,

@@ -42,12 +42,14 @@ enum Action {
         file: PathBuf,
     },
     /// Lists the names of all secrets
+    #[command(alias = "ls")]
     List {
         /// Output format
         #[arg(long, short, default_value = "table")]
         output: Output,
     },
     /// Removes a secret; running tasks and deployed stacks keep the value
+    #[command(alias = "rm")]
     Remove {
         /// Name of the secret
         name: String,

@@ -63,12 +63,14 @@ enum Action {
     /// Removes a user from a team. The user's frameworks in its role are disconnected
     Leave(Membership),
     /// Lists all teams
+    #[command(alias = "ls")]
     List {
         /// Output format
         #[arg(long, short, default_value = "table")]
         output: Output,
     },
     /// Removes a team that has no frameworks and no reservations, with its secrets and its quota
+    #[command(alias = "rm")]
     Remove {
         /// Name of the team
         name: String,

@@ -82,11 +82,13 @@ enum Action {
     #[command(subcommand)]
     Token(TokenAction),
     /// Removes a user and its frameworks without tasks. The others are disconnected, and removed after their failover timeout
+    #[command(alias = "rm")]
     Remove {
         /// The user's principal
         name: String,
     },
     /// Lists all users
+    #[command(alias = "ls")]
     List {
         /// Output format
         #[arg(long, short, default_value = "table")]
@@ -112,6 +114,7 @@ enum TokenAction {
         token: NewToken,
     },
     /// Lists the tokens of a user. Masters forget the last use when they restart
+    #[command(alias = "ls")]
     List {
         /// The user's principal
         name: String,
@@ -120,6 +123,7 @@ enum TokenAction {
         output: Output,
     },
     /// Removes a token. Frameworks that use it are disconnected
+    #[command(alias = "rm")]
     Remove {
         /// The user's principal
         name: String,

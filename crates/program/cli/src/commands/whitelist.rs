@@ -44,6 +44,7 @@ enum Action {
         hosts: Vec<String>,
     },
     /// Removes the restriction
+    #[command(alias = "rm")]
     Remove,
 }
 

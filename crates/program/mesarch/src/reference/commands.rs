@@ -17,7 +17,8 @@ pub(super) fn commands(cli: &Command) -> String {
     format!(
         "# Commands\n\n[Daily work in the terminal](../how-to/cli.md) introduces the most common commands. All commands accept \
          `--help` and `--log FILTER`.\nThose that connect to a cluster also accept `--master ADDRESSES` and `--context NAME`, which \
-         [select the cluster](operating.md#how-commands-find-the-cluster).\n\n{}{sections}",
+         [select the cluster](operating.md#how-commands-find-the-cluster).\n\
+         Every `list` can be written as `ls`, and every `remove` as `rm`.\n\n{}{sections}",
         table(["command", "purpose"], commands.iter().map(row))
     )
 }
