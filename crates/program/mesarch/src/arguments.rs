@@ -223,6 +223,7 @@ mod tests {
             ("service scale a/b=2", "use `mesarch service scale STACK/SERVICE NUMBER`"),
             ("run --rm true", "leave it out"),
             ("run -m 512m true", "use --mem"),
+            ("whitelist set", "stops all offers"),
             ("status -m", "'-m' found (see --help)"),
         ] {
             let arguments = words(&Vec::from_iter(["mesarch"].into_iter().chain(line.split(' '))));

@@ -31,6 +31,9 @@ fn hint(command: &str, word: &str) -> Option<&'static str> {
         ("scale", _) | ("service", "<REPLICAS>") => "use `mesarch service scale STACK/SERVICE NUMBER`",
         ("run", "--rm") => "the agent removes ended containers by itself, so leave it out",
         ("run", "-m") => "use --mem",
+        ("whitelist", "<HOSTS>..." | "[HOSTS]...") => {
+            "name the hosts; `whitelist remove` allows all hosts, and `whitelist set --none` stops all offers"
+        }
         _ => return None,
     })
 }

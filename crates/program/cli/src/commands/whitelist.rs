@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use anyhow::Result;
+use clap::builder::NonEmptyStringValueParser;
 use mesarch_proto::admin::{GetWhitelistRequest, Hosts, SetWhitelistRequest};
 use mesarch_types::text::first_few;
 use serde_json::json;
@@ -14,7 +15,7 @@ use crate::process::{command_runtime, print};
 const EXAMPLES: &str = "\
 Examples:
   mesarch whitelist set host1 host2   only agents on these hosts are offered
-  mesarch whitelist set               no agents are offered
+  mesarch whitelist set --none        no agents are offered
   mesarch whitelist remove            agents on all hosts are offered
   mesarch whitelist get
 
@@ -41,7 +42,11 @@ enum Action {
     /// Restricts offers to the agents on these hosts
     Set {
         /// Host names. That of a registered agent needs no domain
+        #[arg(required_unless_present = "none", value_parser = NonEmptyStringValueParser::new())]
         hosts: Vec<String>,
+        /// Allow no host, which stops all offers
+        #[arg(long, conflicts_with = "hosts")]
+        none: bool,
     },
     /// Removes the restriction
     #[command(alias = "rm")]
@@ -52,7 +57,8 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
     command_runtime()?.block_on(async {
         match arguments.action {
             Action::Get { output } => get(&arguments.target, output).await,
-            Action::Set { hosts } => set(&arguments.target, Some(hosts)).await,
+            Action::Set { none: true, .. } => set(&arguments.target, Some(Vec::new())).await,
+            Action::Set { hosts, .. } => set(&arguments.target, Some(hosts)).await,
             Action::Remove => set(&arguments.target, None).await,
         }
     })?;
