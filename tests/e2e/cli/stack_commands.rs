@@ -81,7 +81,7 @@ async fn life_of_a_stack() -> Result<()> {
     prints(2, "stop shop_web.2", "mesarch service stop shop/web").await?;
     prints(1, "teardown shop", "mesarch stack rm shop").await?;
 
-    prints(2, "job run web", "not a job").await?;
+    prints(125, "job run web", "not a job").await?;
     prints(3, "job run report", "no orders\n").await?;
     ensure!(shell.json("job history report").await?[0]["state"] == "failed");
     prints(0, "job run report -e DAY=friday -- printenv DAY", "friday\n").await?;

@@ -9,7 +9,7 @@ use rustix::process::Signal;
 const STATUS_FAILED: u8 = 1;
 /// Exit status for wrong usage or invalid input.
 pub const STATUS_USAGE: u8 = 2;
-/// Exit status of `run` if Mesarch failed or the usage was wrong. Any other status is the task's own.
+/// Exit status of `run`, `exec`, `job run` and `service run` if Mesarch failed or the usage was wrong. Any other status is the task's own.
 pub const STATUS_RUN: u8 = 125;
 
 /// Returns 128+n for signal n.
@@ -57,12 +57,15 @@ const NO_MASTER_HINT: &str = "check that --master or $MESARCH_MASTER names the m
 const IO_ERROR_HINT: &str = "after a failed write, this error can last until the file system is mounted again, although the \
     data is intact; check the disk with `dmesg`, and mount it again or reboot";
 
+/// Returns the exit status for an error of a command that passes on the status of another program.
+pub fn status_of_run(error: &anyhow::Error) -> u8 {
+    let Some(FailedRun(text)) = error.downcast_ref::<FailedRun>() else { return STATUS_RUN };
+    let own = text.rsplit(": ").next().and_then(own_status);
+    own.filter(|status| *status != 0).unwrap_or(STATUS_RUN)
+}
+
 /// Returns the exit status for an error.
 pub fn status(error: &anyhow::Error) -> u8 {
-    if let Some(FailedRun(text)) = error.downcast_ref::<FailedRun>() {
-        let own = text.rsplit(": ").next().and_then(own_status);
-        return own.filter(|status| *status != 0).unwrap_or(STATUS_FAILED);
-    }
     let is_usage =
         error.is::<Usage>() || matches!(code(error), Some(ErrorCode::Invalid | ErrorCode::Ambiguous));
     if is_usage { STATUS_USAGE } else { STATUS_FAILED }
@@ -107,12 +110,13 @@ mod tests {
             ("Command exited with status 3", 3),
             ("slot 2 on a1: Container exited with status 42", 42),
             ("Command terminated with signal Killed", 137),
-            ("Command exited with status 0", STATUS_FAILED),
-            ("requested by a user", STATUS_FAILED),
+            ("Command exited with status 0", STATUS_RUN),
+            ("requested by a user", STATUS_RUN),
         ] {
             let error = anyhow::Error::from(FailedRun(format!("report: run 1 failed: {reason}")));
-            assert_eq!(status(&error), expected, "{reason}");
+            assert_eq!(status_of_run(&error), expected, "{reason}");
         }
+        assert_eq!(status_of_run(&usage("web is not a job")), STATUS_RUN);
     }
 
     #[test]

@@ -79,7 +79,12 @@ pub enum Command {
 impl Command {
     /// Returns true if the exit status is that of another program, so that errors need one of their own.
     pub fn runs_program(&self) -> bool {
-        matches!(self, Self::Run(_) | Self::Exec(_))
+        match self {
+            Self::Run(_) | Self::Exec(_) => true,
+            Self::Service(arguments) => arguments.runs_program(),
+            Self::Job(arguments) => arguments.runs_program(),
+            _ => false,
+        }
     }
 
     /// Runs the command, and returns its exit status.

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::io::Write;
 use std::process::ExitCode;
 
+use clap::CommandFactory;
 use clap::error::ErrorKind;
 
 use mesarch_cli::exit_status::{STATUS_RUN, STATUS_USAGE};
@@ -146,7 +147,13 @@ fn statements(text: &str) -> impl Iterator<Item = String> {
 
 /// Returns true if the subcommand returns the exit status of another program.
 fn runs_command(arguments: &[OsString]) -> bool {
-    matches!(subcommand(arguments), Some("run" | "exec"))
+    let cli = crate::Cli::command().ignore_errors(true);
+    let Ok(matches) = cli.try_get_matches_from(arguments) else { return false };
+    match matches.subcommand() {
+        Some(("run" | "exec", _)) => true,
+        Some(("job" | "service", action)) => action.subcommand_name() == Some("run"),
+        _ => false,
+    }
 }
 
 /// Returns the subcommand. `--log` and its value may precede it.
@@ -187,12 +194,15 @@ mod tests {
 
     #[test]
     fn run_is_detected_after_the_log_flag() {
-        let table: [(&[&str], bool); 6] = [
+        let table: [(&[&str], bool); 9] = [
             (&["mesarch", "run", "--x"], true),
             (&["mesarch", "--log", "debug", "run"], true),
             (&["mesarch", "--log=debug", "exec"], true),
             (&["mesarch", "--log", "run"], false),
             (&["mesarch", "get", "run"], false),
+            (&["mesarch", "job", "run"], true),
+            (&["mesarch", "service", "--master", "m1", "run", "--x"], true),
+            (&["mesarch", "job", "stop", "run", "--x"], false),
             (&["mesarch"], false),
         ];
         for (given, expect) in table {
@@ -227,8 +237,7 @@ mod tests {
             ("status -m", "'-m' found (see --help)"),
         ] {
             let arguments = words(&Vec::from_iter(["mesarch"].into_iter().chain(line.split(' '))));
-            let error =
-                <crate::Cli as clap::CommandFactory>::command().try_get_matches_from(&arguments).unwrap_err();
+            let error = crate::Cli::command().try_get_matches_from(&arguments).unwrap_err();
             let message = usage_error(&error, &arguments);
             assert!(message.ends_with(ending), "{line}: {message}");
         }

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use mesarch_cli::exit_status::{self, STATUS_RUN, STATUS_USAGE, line};
+use mesarch_cli::exit_status::{self, STATUS_USAGE, line};
 use mesarch_consensus::StartError::{Damaged, Removed};
 use mesarch_master::{SecurityError, StartError, StopError};
 
@@ -12,7 +12,7 @@ const STATUS_REPLACE: u8 = 3;
 /// Prints the error with its causes and returns the exit status.
 pub(crate) fn report(error: &anyhow::Error, runs_command: bool) -> ExitCode {
     mesarch_cli::messages::eprint(&line(error));
-    ExitCode::from(if runs_command { STATUS_RUN } else { status(error) })
+    ExitCode::from(if runs_command { exit_status::status_of_run(error) } else { status(error) })
 }
 
 /// Only a marker in the data directory, or the leader, proves that a restart is useless. A log that looks corrupt, or a missing

@@ -50,7 +50,7 @@ struct JobName {
 
 #[derive(clap::Subcommand)]
 enum Action {
-    /// Starts a run, prints its output, and exits with its status. Ctrl-C ends only the waiting
+    /// Starts a run, prints its output, and exits with its status, or with 125 if Mesarch failed. Ctrl-C ends only the waiting
     Run {
         #[command(flatten)]
         job: JobName,
@@ -76,6 +76,12 @@ enum Action {
         #[command(flatten)]
         wait: Wait,
     },
+}
+
+impl Arguments {
+    pub(crate) fn runs_program(&self) -> bool {
+        matches!(self.action, Action::Run { .. })
+    }
 }
 
 pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {

@@ -99,6 +99,12 @@ enum Action {
     },
 }
 
+impl Arguments {
+    pub(crate) fn runs_program(&self) -> bool {
+        matches!(self.action, Action::Run { .. })
+    }
+}
+
 pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
     command_runtime()?.block_on(execute(&arguments.target, arguments.action))?;
     Ok(ExitCode::SUCCESS)
