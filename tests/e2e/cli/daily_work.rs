@@ -141,7 +141,7 @@ async fn run_prints_output_and_describe_explains_failures() {
 }
 
 async fn parts_of_the_output() -> Result<()> {
-    let (cluster, shell) = cluster(1, 1, &["--max-output-size=1"]).await?;
+    let (cluster, shell) = cluster(1, 1, &["--output-bytes-max=1M"]).await?;
     let numbers =
         |range: std::ops::RangeInclusive<u32>| range.map(|it| format!("{it}\n")).collect::<String>();
     // 1.3 MB fill one file and a part of the next.

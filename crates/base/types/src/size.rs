@@ -5,16 +5,24 @@ use parse_size::Config;
 use crate::Scalar;
 
 /// Number of bytes in the unit of the resources `mem` and `disk`.
-const MEGABYTE: u64 = 1 << 20;
+pub const MEGABYTE: u64 = 1 << 20;
 
 /// The text is no size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("expected a size such as 512M or 1.5G")]
+#[error("expected a size with a unit, such as 512M or 1.5G")]
 pub struct InvalidSize;
 
 /// Parses a size, and returns it in bytes. A number without a unit is in bytes.
 pub fn parse_bytes(text: &str) -> Result<u64, InvalidSize> {
     parse(text, 1)
+}
+
+/// Parses the size in a setting, and returns it in bytes. Rejects a number without a unit, which could mean bytes or MB.
+pub fn parse_bytes_with_unit(text: &str) -> Result<u64, InvalidSize> {
+    if !text.ends_with(char::is_alphabetic) {
+        return Err(InvalidSize);
+    }
+    parse_bytes(text)
 }
 
 /// Parses a size, and returns it in MB. A number without a unit is in MB. Only zero is rounded to zero.

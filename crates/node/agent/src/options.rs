@@ -10,6 +10,7 @@ use mesarch_client::with_causes;
 use mesarch_http_server::node_api::mesos_flags;
 use mesarch_http_server::{InvalidPort, PortOptions};
 use mesarch_security::{JoinToken, MachineRole, SecurityMode};
+use mesarch_types::size::{MEGABYTE, parse_bytes_with_unit};
 use mesarch_types::{
     Attribute, FaultDomain, Resources, Role,
     address::{Address, is_host_port, parse_listen},
@@ -32,9 +33,9 @@ pub const REREGISTRATION_TIMEOUT_MS_MAX: u64 = 15_000;
 const TIMES: &str = "Times, such as 500ms, 5secs or 10mins";
 
 fn output_size(text: &str) -> Result<u64, String> {
-    match mesos_flags::megabytes(text)? {
-        0 => Err("must be at least 1M".to_owned()),
-        megabytes => Ok(megabytes),
+    match parse_bytes_with_unit(text).map_err(|error| error.to_string())? {
+        0..MEGABYTE => Err("must be at least 1M".to_owned()),
+        bytes => Ok(bytes),
     }
 }
 
@@ -125,9 +126,9 @@ pub struct Options {
     /// Do not limit the memory, the CPU time and the number of processes of tasks
     #[arg(long)]
     pub no_limits: bool,
-    /// Size of a task's output file at which it is rotated, in MB or with a unit; one older file is kept
-    #[arg(long = "max-output-size", default_value_t = mesarch_executor::OUTPUT_MB_DEFAULT, value_name = "SIZE", value_parser = output_size)]
-    pub output_mb_max: u64,
+    /// Size of a task's output file at which it is rotated, at least 1M; one older file is kept
+    #[arg(long, default_value = "100M", value_name = "SIZE", value_parser = output_size)]
+    pub output_bytes_max: u64,
     /// Socket of the Docker Engine, for tasks with Docker containers
     #[arg(long, default_value = "/var/run/docker.sock", value_name = "PATH")]
     pub docker_socket: PathBuf,
@@ -147,8 +148,8 @@ pub struct Options {
     /// of these agents. Can be repeated
     #[arg(long = "shared-path", value_name = "DIR")]
     pub shared_paths: Vec<PathBuf>,
-    /// Size of the cache for files that tasks fetch, for each user, in MB or with a unit; 0 turns it off
-    #[arg(long = "fetcher-cache-size", default_value_t = 2048, value_parser = mesos_flags::megabytes, value_name = "SIZE")]
+    /// Size of the cache for files that tasks fetch, for each user; 0B turns it off
+    #[arg(long = "fetcher-cache-size", default_value = "2G", value_parser = mesos_flags::megabytes, value_name = "SIZE")]
     pub fetch_cache_mb: u64,
     /// Kill executors whose sandbox uses more disk space than requested
     #[arg(long)]

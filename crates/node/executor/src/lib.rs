@@ -58,7 +58,7 @@ pub const TASK_USER: &str = "MESARCH_TASK_USER";
 /// Output of `mesarch-executor --version`. An agent uses the program only if it has the same value.
 pub const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "+", env!("SOURCE_HASH"));
 /// Default for [`Settings::output_bytes_max`], in megabytes.
-pub const OUTPUT_MB_DEFAULT: u64 = 100;
+const OUTPUT_MB_DEFAULT: u64 = 100;
 
 /// Maximum number of queued events from the agent.
 const EVENTS_MAX: usize = 64;

@@ -143,4 +143,23 @@ mod tests {
             commands.extend(command.get_subcommands());
         }
     }
+
+    #[test]
+    fn every_size_in_the_settings_needs_a_unit() {
+        let cli = arguments::built(Cli::command());
+        for name in ["master", "agent"] {
+            let service = cli.find_subcommand(name).unwrap();
+            let sizes: Vec<_> = settings::flags(service)
+                .filter(|(_, argument)| argument.to_string().contains("<SIZE>"))
+                .collect();
+            assert!(!sizes.is_empty(), "{name}");
+
+            for (flag, _) in sizes {
+                let word = format!("--{flag}=1048576");
+                let error =
+                    service.clone().try_get_matches_from([name, word.as_str()]).unwrap_err().to_string();
+                assert!(error.contains(flag) && error.contains("with a unit, such as"), "{error}");
+            }
+        }
+    }
 }

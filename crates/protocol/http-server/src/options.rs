@@ -4,7 +4,7 @@ use std::{ops::RangeInclusive, time::Duration};
 
 use clap::Parser;
 use mesarch_security::{HttpsCertificate, SecurityMode};
-use mesarch_types::{duration::parse_ms, size::parse_bytes};
+use mesarch_types::{duration::parse_ms, size::parse_bytes_with_unit};
 
 use crate::{BodyLimits, Client, CrossOriginPolicy, Limits};
 
@@ -22,13 +22,13 @@ pub struct PortOptions {
     #[arg(long = "idle-timeout", default_value = "75secs", value_name = "TIME", value_parser = parse_ms)]
     pub idle_timeout_ms: u64,
     /// Maximum total size of a request's headers, 4K to 1M
-    #[arg(long, default_value = "64K", value_name = "SIZE", value_parser = parse_bytes)]
+    #[arg(long, default_value = "64K", value_name = "SIZE", value_parser = parse_bytes_with_unit)]
     pub headers_bytes_max: u64,
     /// Maximum size of a request's body, 64K to 8M
-    #[arg(long, default_value = "8M", value_name = "SIZE", value_parser = parse_bytes)]
+    #[arg(long, default_value = "8M", value_name = "SIZE", value_parser = parse_bytes_with_unit)]
     pub body_bytes_max: u64,
     /// Maximum memory for the bodies of all concurrent requests, 8M to 64G
-    #[arg(long, default_value = "256M", value_name = "SIZE", value_parser = parse_bytes)]
+    #[arg(long, default_value = "256M", value_name = "SIZE", value_parser = parse_bytes_with_unit)]
     pub bodies_bytes_max: u64,
     /// Maximum number of requests per second of one user or agent, 1 to 10000000
     #[arg(long, default_value_t = 50_000, value_name = "N")]

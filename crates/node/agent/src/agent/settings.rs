@@ -72,7 +72,7 @@ pub(super) fn containers(
             insecure_registries: options.insecure_registries.clone(),
             variables: downloads::variables(|name| std::env::var(name).ok()),
         },
-        output_bytes_max: options.output_mb_max.saturating_mul(1 << 20),
+        output_bytes_max: options.output_bytes_max,
         open_files,
     }
 }

@@ -111,7 +111,7 @@ async fn a_fork_bomb_ends_with_its_task() {
 async fn the_output_of_a_task_does_not_fill_the_disk() {
     let dir = tempfile::tempdir().unwrap();
     let mut master = Master::leading(1).await;
-    let small = |options: &mut Options| options.output_mb_max = 1;
+    let small = |options: &mut Options| options.output_bytes_max = 1 << 20;
     let _agent = Process::start_with(dir.path(), &[&master], small).await;
     master.attach().await;
     master.run(&shell("t", "head -c 500000000 /dev/zero; echo end"), 1).await;

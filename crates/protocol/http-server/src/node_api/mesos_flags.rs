@@ -39,11 +39,11 @@ pub fn allocator(value: &str) -> Result<String, Infallible> {
     Ok(if ["hierarchical", "HierarchicalDRF"].contains(&value) { "drf" } else { value }.to_owned())
 }
 
-/// Parses a size, such as `512MB` or `2G`, and returns it in MB. A number without a unit is in MB. Rounds down, but not to 0.
+/// Parses a size, such as `512MB` or `2G`, and returns it in MB. The unit is required. Rounds down, but not to 0.
 pub fn megabytes(value: &str) -> Result<u64, String> {
-    match size::parse_megabytes(value).map_err(|error| error.to_string())?.thousandths() {
-        1..1000 => Err("a size above 0 must be at least 1M".to_owned()),
-        thousandths => Ok(thousandths.unsigned_abs() / 1000),
+    match size::parse_bytes_with_unit(value).map_err(|error| error.to_string())? {
+        1..size::MEGABYTE => Err("a size above 0 must be at least 1M".to_owned()),
+        bytes => Ok(bytes / size::MEGABYTE),
     }
 }
 
@@ -76,7 +76,8 @@ mod tests {
     #[test]
     fn sizes_have_the_units_of_mesos() {
         for (value, expected) in [
-            ("512", Some(512)),
+            ("512", None),
+            ("0B", Some(0)),
             ("512MB", Some(512)),
             ("2GB", Some(2048)),
             ("2gb", Some(2048)),
