@@ -190,11 +190,20 @@ pub enum OperatorError {
 
 fn rejects(code: ErrorCode) -> bool {
     use ErrorCode::{
-        Ambiguous, Busy, Conflict, Denied, Invalid, NotDeactivated, NotFound, QuotaConflict, TooLarge,
+        Ambiguous, Busy, Conflict, FailedPrecondition, Invalid, NotDeactivated, NotFound, QuotaConflict,
+        TooLarge,
     };
     matches!(
         code,
-        Invalid | NotFound | Ambiguous | Denied | NotDeactivated | QuotaConflict | Conflict | TooLarge | Busy
+        Invalid
+            | NotFound
+            | Ambiguous
+            | FailedPrecondition
+            | NotDeactivated
+            | QuotaConflict
+            | Conflict
+            | TooLarge
+            | Busy
     )
 }
 
@@ -228,7 +237,7 @@ impl OperatorError {
             | OperatorError::Connect { .. }
             | OperatorError::NoAnswer { .. }
             | OperatorError::Refused {
-                code: ErrorCode::NoLeader | ErrorCode::NotLeader | ErrorCode::Elsewhere,
+                code: ErrorCode::NoLeader | ErrorCode::LeadershipLost | ErrorCode::NotLeader,
                 ..
             } => Retry::FindLeader,
             OperatorError::Refused { code: ErrorCode::Busy | ErrorCode::Unavailable, .. } => Retry::SameNode,

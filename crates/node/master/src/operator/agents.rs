@@ -28,7 +28,7 @@ impl Operator<'_> {
     /// Marks an agent as gone forever, with all its tasks. An unknown agent is not found, as in Mesos.
     pub(crate) async fn mark_agent_gone(&self, agent: AgentId) -> Result<(), ApiError> {
         match self.commit(Command::MarkAgentGone(MarkAgentGone { agent })).await {
-            Err(error @ ApiError::Denied(OperatorError::UnknownAgent(_))) => {
+            Err(error @ ApiError::FailedPrecondition(OperatorError::UnknownAgent(_))) => {
                 Err(ApiError::NotFound(error.to_string()))
             }
             result => result.map(drop),

@@ -41,7 +41,7 @@ impl Operator<'_> {
         let security = self.security()?;
         match &security.authority {
             Some(authority) if self.server.keys.mode != SecurityMode::Off => Ok(authority.clone()),
-            _ => Err(ApiError::Denied(SecurityError::NoAuthority.into())),
+            _ => Err(ApiError::FailedPrecondition(SecurityError::NoAuthority.into())),
         }
     }
 
@@ -56,7 +56,7 @@ impl Operator<'_> {
             self.server.newest().state.audit().any(|record| record.action == action && record.object == name)
         };
         match self.secure(change).await {
-            Err(ApiError::Denied(OperatorError::Security(SecurityError::Unknown(_, name))))
+            Err(ApiError::FailedPrecondition(OperatorError::Security(SecurityError::Unknown(_, name))))
                 if was_removed(&name) =>
             {
                 Ok(())

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use mesarch_mesos_api::convert::InvalidResource;
 use mesarch_proto::cluster::ErrorCode;
-use mesarch_state::outcome::{CommandRejection, OperatorError, SecurityError};
+use mesarch_state::outcome::{CommandRejection, OperatorError, SecurityError, StackError};
 use mesarch_types::{ConversionError, acl::Denied};
 
 use crate::{
@@ -32,7 +32,7 @@ pub(crate) enum ApiError {
     Invalid(#[from] Invalid),
     /// The state of the cluster does not allow the change.
     #[error("{0}")]
-    Denied(OperatorError),
+    FailedPrecondition(OperatorError),
     /// The command was rejected for a general reason that does not only concern operators.
     #[error("{0}")]
     Rejected(CommandRejection),
@@ -56,7 +56,7 @@ pub(crate) enum ApiError {
     Conflict(String),
     /// Another master leads. Contains its client address.
     #[error("the leader is {0}")]
-    Elsewhere(Arc<str>),
+    NotLeader(Arc<str>),
     /// There is no leader, or this master cannot prove that it leads.
     #[error("No leader elected")]
     NoLeader,
@@ -105,25 +105,46 @@ impl ApiError {
     pub(crate) fn code(&self) -> ErrorCode {
         match self {
             Self::Invalid(_) => ErrorCode::Invalid,
-            Self::Denied(OperatorError::Conversion(ConversionError::NotThere { .. })) => ErrorCode::Conflict,
-            Self::Denied(OperatorError::NotDeactivated(_)) => ErrorCode::NotDeactivated,
-            Self::Denied(OperatorError::Quota { .. }) => ErrorCode::QuotaConflict,
+            Self::FailedPrecondition(OperatorError::Conversion(ConversionError::NotThere { .. })) => {
+                ErrorCode::Conflict
+            }
+            Self::FailedPrecondition(OperatorError::NotDeactivated(_)) => ErrorCode::NotDeactivated,
+            Self::FailedPrecondition(OperatorError::Quota { .. }) => ErrorCode::QuotaConflict,
+            Self::FailedPrecondition(OperatorError::Stack(StackError::Unknown(..))) => ErrorCode::NotFound,
             Self::Ambiguous(_) => ErrorCode::Ambiguous,
             Self::NoLeader => ErrorCode::NoLeader,
-            Self::Denied(_)
+            Self::FailedPrecondition(_)
             | Self::Rejected(CommandRejection::UnknownFramework | CommandRejection::FrameworkRemoved) => {
-                ErrorCode::Denied
+                ErrorCode::FailedPrecondition
             }
             Self::Rejected(_) | Self::Conflict(_) => ErrorCode::Conflict,
             Self::Forbidden(_) | Self::NotAdmitted(_) | Self::SignInRefused(_) => ErrorCode::Forbidden,
             Self::NotFound(_) => ErrorCode::NotFound,
-            Self::Elsewhere(_) => ErrorCode::Elsewhere,
+            Self::NotLeader(_) => ErrorCode::NotLeader,
             Self::TooManyReads | Self::Unavailable(_) => ErrorCode::Unavailable,
             Self::Late(_) => ErrorCode::TimedOut,
             Self::Unknown(_) => ErrorCode::OutcomeUnknown,
             Self::Internal(_) => ErrorCode::Internal,
             Self::NotImplemented(_) => ErrorCode::NotImplemented,
             Self::Call(error) => error.code(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn similar_errors_have_different_codes() {
+        let missing_service = StackError::Unknown("service", "web".to_owned());
+        for (error, expected) in [
+            (ApiError::FailedPrecondition(missing_service.into()), ErrorCode::NotFound),
+            (ApiError::FailedPrecondition(StackError::RunActive(1).into()), ErrorCode::FailedPrecondition),
+            (ApiError::NotLeader("m1:5050".into()), ErrorCode::NotLeader),
+            (ApiError::Call(CallError::LeadershipLost), ErrorCode::LeadershipLost),
+        ] {
+            assert_eq!(error.code(), expected, "{error}");
         }
     }
 }

@@ -73,7 +73,7 @@ impl Operator<'_> {
     async fn admit(&self, security: &Security, applicant: &Applicant, name: &str) -> Result<(), ApiError> {
         // Check the applicant first, so that no unauthorized request reaches the log.
         let token = check_join(security, applicant, self.server.newest().state.now())
-            .map_err(|error| ApiError::Denied(OperatorError::Security(error)))?;
+            .map_err(|error| ApiError::FailedPrecondition(OperatorError::Security(error)))?;
 
         let key = applicant.key.0;
         let (nonce, node) = match applicant.machine {
@@ -184,7 +184,7 @@ pub(crate) async fn dial_leader(server: &ServerContext) -> Result<MachinesClient
 pub(super) async fn leader_channel(server: &ServerContext) -> Result<Channel, Status> {
     let leader = match super::leader(server).await {
         Ok(_) => server.identity.address().into(),
-        Err(ApiError::Elsewhere(leader)) => leader,
+        Err(ApiError::NotLeader(leader)) => leader,
         Err(error) => return Err(Status::unavailable(error.to_string())),
     };
 

@@ -88,7 +88,7 @@ impl Operator<'_> {
             windows.retain(|window| !window.machines.is_empty());
 
             match remaining.pop_first() {
-                Some(machine) => Err(ApiError::Denied(OperatorError::NotScheduled(machine))),
+                Some(machine) => Err(ApiError::FailedPrecondition(OperatorError::NotScheduled(machine))),
                 None => Ok(()),
             }
         })

@@ -102,7 +102,7 @@ impl<'a> Operator<'a> {
                         resource.reserved_role().is_none_or(|role| viewer.sees_role(role))
                     });
                 }
-                Err(ApiError::Denied(denial))
+                Err(ApiError::FailedPrecondition(denial))
             }
             Outcome::Refused(rejection) => Err(ApiError::Rejected(rejection)),
             _ => Ok(0),
@@ -114,7 +114,7 @@ impl<'a> Operator<'a> {
 pub(crate) async fn leader(server: &ServerContext) -> Result<Arc<LeaderHandle>, ApiError> {
     match server.leadership().await {
         Leadership::Leading(leader) => Ok(leader),
-        Leadership::Following { leader, .. } => Err(ApiError::Elsewhere(leader)),
+        Leadership::Following { leader, .. } => Err(ApiError::NotLeader(leader)),
         Leadership::Electing { .. } => Err(ApiError::NoLeader),
     }
 }

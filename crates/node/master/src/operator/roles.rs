@@ -33,7 +33,7 @@ impl Operator<'_> {
     pub(crate) async fn add_quota(&self, quota: Quota, force: bool) -> Result<(), ApiError> {
         let change = SetQuota { quotas: vec![quota], force, there: Some(false) };
         match self.change_quota_if(change).await {
-            Err(error @ ApiError::Denied(OperatorError::Quota { .. })) => {
+            Err(error @ ApiError::FailedPrecondition(OperatorError::Quota { .. })) => {
                 Err(ApiError::Conflict(error.to_string()))
             }
             result => result,
@@ -60,7 +60,7 @@ impl Operator<'_> {
                 } else {
                     OperatorError::HasQuota(role)
                 };
-                return Err(ApiError::Denied(error));
+                return Err(ApiError::FailedPrecondition(error));
             }
         }
 

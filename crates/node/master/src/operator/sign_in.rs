@@ -66,7 +66,7 @@ pub(crate) async fn exchange(
     request: ExchangeRequest,
 ) -> Result<ExchangeReply, ApiError> {
     if server.keys.mode == SecurityMode::Off {
-        return Err(ApiError::Denied(SecurityError::NoAuthority.into()));
+        return Err(ApiError::FailedPrecondition(SecurityError::NoAuthority.into()));
     }
     if !server.options.port.accepts_credential_of(&context.client, server.keys.mode) {
         return Err(ApiError::SignInRefused("this server requires TLS".to_owned()));
@@ -82,7 +82,7 @@ pub(crate) async fn exchange(
     let admitted = server.issuers.admit(&security, &request.jwt, wall_now()).await?;
     match Operator::at_leader(server, context).await {
         Ok(operator) => operator.sign_in(admitted, address).await,
-        Err(ApiError::Elsewhere(_)) if !is_forwarded => {
+        Err(ApiError::NotLeader(_)) if !is_forwarded => {
             let request = ExchangeRequest { client_address: address.to_string(), ..request };
             let forwarded = timeout(FORWARDED_WITHIN, forward(server, request)).await;
             forwarded.map_err(|_| ApiError::Unavailable("the leader has not answered in time".to_owned()))?

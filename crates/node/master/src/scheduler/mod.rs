@@ -159,7 +159,7 @@ pub(crate) enum CallError {
     Full(ResourceExhausted),
     /// This master no longer leads.
     #[error("this master does not lead any more; nothing was done")]
-    NotLeader,
+    LeadershipLost,
     /// The outcome is unknown. This is the only error after which the call may have had an effect.
     #[error("the outcome of the call is unknown: it may have been carried out")]
     Unknown,
@@ -188,13 +188,13 @@ impl CallError {
             | Self::WrongStreamId => ErrorCode::Invalid,
             Self::UnknownFramework => ErrorCode::UnknownFramework,
             Self::NotSubscribed | Self::Forbidden(_) => ErrorCode::Forbidden,
-            Self::Level(_) => ErrorCode::Denied,
+            Self::Level(_) => ErrorCode::FailedPrecondition,
             Self::TooManyTasks { .. } | Self::TooManyOperations { .. } | Self::TooLarge { .. } => {
                 ErrorCode::TooLarge
             }
             Self::UnknownType | Self::NotImplemented(_) => ErrorCode::NotImplemented,
             Self::Busy | Self::Unread | Self::Full(_) => ErrorCode::Busy,
-            Self::NotLeader => ErrorCode::NotLeader,
+            Self::LeadershipLost => ErrorCode::LeadershipLost,
             Self::Unknown => ErrorCode::OutcomeUnknown,
         }
     }
@@ -203,7 +203,7 @@ impl CallError {
 impl From<EnqueueError> for CallError {
     fn from(error: EnqueueError) -> Self {
         match error {
-            EnqueueError::NotLeader => Self::NotLeader,
+            EnqueueError::NotLeader => Self::LeadershipLost,
             EnqueueError::Busy => Self::Busy,
             EnqueueError::TooLarge { bytes, max } => Self::TooLarge { bytes, max },
             EnqueueError::Unreadable => Self::Unreadable,
@@ -226,7 +226,7 @@ pub(crate) async fn decided(
 ) -> Result<CommandResult, CallError> {
     match tokio::time::timeout(DECISION_WAIT, resolved).await {
         Ok(Ok(answer)) => Ok(answer),
-        Ok(Err(ProposalError::NotCommitted)) => Err(CallError::NotLeader),
+        Ok(Err(ProposalError::NotCommitted)) => Err(CallError::LeadershipLost),
         Ok(Err(ProposalError::Unknown)) | Err(_) => Err(CallError::Unknown),
     }
 }
@@ -586,7 +586,7 @@ impl CallContext<'_> {
     /// Waits until the local state contains all earlier calls of the framework. Returns an error unless this master
     /// still holds the leader lease.
     async fn caught_up(&self) -> Result<(), CallError> {
-        self.server.consensus.lease_read().await.map_err(|_| CallError::NotLeader)?;
+        self.server.consensus.lease_read().await.map_err(|_| CallError::LeadershipLost)?;
         let last = self.stream.calls.lock().await.last.watch();
         if let Some(last) = last {
             self.leader.flush_batch();

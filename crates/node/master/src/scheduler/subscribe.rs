@@ -184,7 +184,7 @@ async fn commit(
             let (stream, events) = Stream::new(framework, epoch, id.clone(), leader.clone(), queue);
             if !leader.send(LeaderInput::Open { stream: stream.clone(), subscribed }).await {
                 stream.close(None);
-                return Err(CallError::NotLeader);
+                return Err(CallError::LeadershipLost);
             }
             Ok(Subscription::Accepted { id, events })
         }

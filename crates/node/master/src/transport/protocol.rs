@@ -15,7 +15,7 @@ pub const fn codes(code: ErrorCode) -> (StatusCode, Code) {
     match code {
         ErrorCode::Invalid | ErrorCode::Ambiguous => (StatusCode::BAD_REQUEST, Code::InvalidArgument),
         ErrorCode::UnknownFramework => (StatusCode::BAD_REQUEST, Code::NotFound),
-        ErrorCode::Denied | ErrorCode::NotDeactivated | ErrorCode::QuotaConflict => {
+        ErrorCode::FailedPrecondition | ErrorCode::NotDeactivated | ErrorCode::QuotaConflict => {
             (StatusCode::BAD_REQUEST, Code::FailedPrecondition)
         }
         ErrorCode::Conflict => (StatusCode::CONFLICT, Code::FailedPrecondition),
@@ -23,8 +23,8 @@ pub const fn codes(code: ErrorCode) -> (StatusCode, Code) {
         ErrorCode::Forbidden => (StatusCode::FORBIDDEN, Code::PermissionDenied),
         ErrorCode::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, Code::OutOfRange),
         ErrorCode::NotImplemented => (StatusCode::NOT_IMPLEMENTED, Code::Unimplemented),
-        ErrorCode::Elsewhere => (StatusCode::TEMPORARY_REDIRECT, Code::FailedPrecondition),
-        ErrorCode::NotLeader => (StatusCode::SERVICE_UNAVAILABLE, Code::FailedPrecondition),
+        ErrorCode::NotLeader => (StatusCode::TEMPORARY_REDIRECT, Code::FailedPrecondition),
+        ErrorCode::LeadershipLost => (StatusCode::SERVICE_UNAVAILABLE, Code::FailedPrecondition),
         ErrorCode::Busy => (StatusCode::SERVICE_UNAVAILABLE, Code::ResourceExhausted),
         ErrorCode::Unavailable | ErrorCode::NoLeader => (StatusCode::SERVICE_UNAVAILABLE, Code::Unavailable),
         ErrorCode::TimedOut => (StatusCode::SERVICE_UNAVAILABLE, Code::DeadlineExceeded),

@@ -110,7 +110,7 @@ impl LeaderRequest<'_> {
         // Only a status that the client has created for a broken connection has a source.
         let is_broken = status.source().is_some();
         let error = OperatorError::of_status(&self.leader, &status);
-        let had_no_effect = matches!(error.code(), Some(ErrorCode::NoLeader | ErrorCode::NotLeader));
+        let had_no_effect = matches!(error.code(), Some(ErrorCode::NoLeader | ErrorCode::LeadershipLost));
         let may_retry = had_no_effect || is_broken && self.delivery == Delivery::Repeatable;
         if !may_retry || Instant::now() >= self.deadline {
             return Err(if is_broken { self.lost("has closed the connection") } else { error });

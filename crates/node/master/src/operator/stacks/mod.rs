@@ -90,7 +90,7 @@ impl Operator<'_> {
                 }
                 // Another request has changed the stack since `prepare`, so try again.
                 Outcome::Denied(OperatorError::Stack(StackError::Outdated)) => {}
-                Outcome::Denied(denial) => return Err(ApiError::Denied(denial)),
+                Outcome::Denied(denial) => return Err(ApiError::FailedPrecondition(denial)),
                 other => return Err(ApiError::Internal(format!("unexpected outcome {other}"))),
             }
         }
@@ -214,7 +214,7 @@ fn apply_change(
     if let Prepared::Command(command) = prepared
         && let Outcome::Denied(denial) = simulation.apply(Command::ChangeStack(*command))
     {
-        return Err(ApiError::Denied(denial));
+        return Err(ApiError::FailedPrecondition(denial));
     }
     Ok(())
 }

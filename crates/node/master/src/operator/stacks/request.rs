@@ -344,7 +344,9 @@ impl Translator {
         let Some((spec, newest)) =
             spec.filter(|spec| spec.job.is_none()).zip(stack.revisions.values().next_back())
         else {
-            return Err(ApiError::Denied(StackError::Unknown("running service", name.to_owned()).into()));
+            return Err(ApiError::FailedPrecondition(
+                StackError::Unknown("running service", name.to_owned()).into(),
+            ));
         };
 
         let mut spec = ServiceSpec::clone(spec);

@@ -82,7 +82,7 @@ pub(crate) fn routes(server: &Arc<ServerContext>) -> Services {
 /// Returns the gRPC status of a failed request. If another master leads, the status contains its address.
 async fn failure(server: &ServerContext, error: &ApiError) -> Status {
     // This master lost its leadership meanwhile, and the call had no effect.
-    if matches!(error, ApiError::Call(CallError::NotLeader))
+    if matches!(error, ApiError::Call(CallError::LeadershipLost))
         && let Err(elsewhere) = crate::operator::leader(server).await
     {
         return status(&elsewhere);
@@ -94,12 +94,12 @@ fn status(error: &ApiError) -> Status {
     let (_, grpc_code) = codes(error.code());
     let mut status = Status::new(grpc_code, error.to_string());
     status.metadata_mut().insert(ERROR_CODE, MetadataValue::from_static(error.code().into()));
-    if let ApiError::Elsewhere(leader) = error
+    if let ApiError::NotLeader(leader) = error
         && let Ok(leader) = leader.parse()
     {
         status.metadata_mut().insert(LEADER, leader);
     }
-    if matches!(error, ApiError::NoLeader | ApiError::Call(CallError::NotLeader)) {
+    if matches!(error, ApiError::NoLeader | ApiError::Call(CallError::LeadershipLost)) {
         status.metadata_mut().insert(NO_LEADER, MetadataValue::from_static("true"));
     }
     status

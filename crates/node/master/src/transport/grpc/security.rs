@@ -369,7 +369,9 @@ impl Machines for Service {
                 .join(operator::JoinRequest { machine, token, names, port })
                 .await
                 .map_err(|error| match error {
-                    ApiError::Denied(OperatorError::Security(error)) => ApiError::NotAdmitted(error),
+                    ApiError::FailedPrecondition(OperatorError::Security(error)) => {
+                        ApiError::NotAdmitted(error)
+                    }
                     other => other,
                 })?;
 
@@ -487,7 +489,7 @@ fn token(token: UserToken) -> Token {
 
 fn authority(server: &ServerContext) -> Result<Authority, ApiError> {
     let stored = server.handles.security.borrow().authority.clone();
-    let stored = stored.ok_or(ApiError::Denied(SecurityError::NoAuthority.into()))?;
+    let stored = stored.ok_or(ApiError::FailedPrecondition(SecurityError::NoAuthority.into()))?;
     Ok(Authority {
         generation: stored.generation,
         roots: stored.roots(),

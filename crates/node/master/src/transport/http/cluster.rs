@@ -45,7 +45,7 @@ pub(super) async fn respond(
     let plain = Query::parse(None);
     match result {
         Ok(value) => node::json(&value, &plain),
-        Err(error @ ApiError::Elsewhere(_)) => target.failure(server, &error).await,
+        Err(error @ ApiError::NotLeader(_)) => target.failure(server, &error).await,
         Err(error) => {
             let body = json!({ "error": { "code": error.code().to_string(), "message": error.to_string() } });
             let mut response = node::json(&body, &plain);

@@ -35,10 +35,10 @@ impl Target {
     /// is omitted if the outcome is unknown.
     pub(super) async fn failure(&self, server: &ServerContext, error: &ApiError) -> Response<Body> {
         let elsewhere = match error {
-            ApiError::Elsewhere(leader) => Some(leader.clone()),
+            ApiError::NotLeader(leader) => Some(leader.clone()),
             // This master lost its leadership meanwhile.
-            ApiError::Call(CallError::NotLeader) => match operator::leader(server).await {
-                Err(ApiError::Elsewhere(leader)) => Some(leader),
+            ApiError::Call(CallError::LeadershipLost) => match operator::leader(server).await {
+                Err(ApiError::NotLeader(leader)) => Some(leader),
                 Err(other) => return of(&other),
                 Ok(_) => None,
             },
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn only_calls_without_effect_get_a_retry_after_header() {
-        let table = [(CallError::Busy, true), (CallError::NotLeader, true), (CallError::Unknown, false)];
+        let table = [(CallError::Busy, true), (CallError::LeadershipLost, true), (CallError::Unknown, false)];
         for (error, expect) in table {
             let response = of(&error.into());
             assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);

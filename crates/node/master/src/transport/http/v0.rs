@@ -126,7 +126,7 @@ fn authorize(local: Local, permissions: &Permissions) -> Result<(), Denied> {
 async fn redirect_to_leader(server: &ServerContext) -> Response<Body> {
     let mut response = match crate::operator::leader(server).await {
         Ok(_) => error_response::redirect(&format!("//{}", server.identity.address())),
-        Err(ApiError::Elsewhere(leader)) => error_response::redirect(&format!("//{leader}")),
+        Err(ApiError::NotLeader(leader)) => error_response::redirect(&format!("//{leader}")),
         Err(error) => return error_response::of(&error),
     };
 

@@ -353,7 +353,7 @@ impl Subscriber {
 
         let is_own = call.framework_id == Some(framework_id(&self.framework));
         // A driver reconciles its tasks after a change of the leader.
-        let is_certain = !matches!(error, CallError::Unknown | CallError::NotLeader);
+        let is_certain = !matches!(error, CallError::Unknown | CallError::LeadershipLost);
         if let Some(accept) = call.accept.filter(|_| is_own && is_certain) {
             self.fail_launches(caller, accept, error).await;
         }

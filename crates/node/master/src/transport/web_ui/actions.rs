@@ -85,7 +85,7 @@ struct Failure {
 impl From<ApiError> for Failure {
     fn from(error: ApiError) -> Self {
         let is_not_leader = error == ApiError::NoLeader
-            || matches!(error.code(), ErrorCode::Elsewhere | ErrorCode::NotLeader);
+            || matches!(error.code(), ErrorCode::NotLeader | ErrorCode::LeadershipLost);
         let (http_status, _) = codes(error.code());
         Self { status: if is_not_leader { NOT_AT_LEADER } else { http_status }, text: error.to_string() }
     }
@@ -183,7 +183,7 @@ impl UiRequest<'_> {
         loop {
             let result = match operator::leader(self.server).await {
                 Ok(_) => self.execute_here(self.context, call, form).await,
-                Err(ApiError::Elsewhere(leader)) => self.forward(&leader, call, form).await,
+                Err(ApiError::NotLeader(leader)) => self.forward(&leader, call, form).await,
                 Err(error) => Err(error.into()),
             };
             match result {

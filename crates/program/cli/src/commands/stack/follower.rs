@@ -104,7 +104,7 @@ pub(super) fn is_final(code: ErrorCode) -> bool {
         code,
         ErrorCode::Invalid
             | ErrorCode::Forbidden
-            | ErrorCode::Denied
+            | ErrorCode::FailedPrecondition
             | ErrorCode::Conflict
             | ErrorCode::NotFound
             | ErrorCode::NotImplemented
