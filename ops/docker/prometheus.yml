@@ -8,6 +8,6 @@ rule_files: [alerts.yml]
 scrape_configs:
   - job_name: mesarch
     http_sd_configs:
-      - {url: "http://master1:5050/v1/service-discovery/prometheus", refresh_interval: 15s}
-      - {url: "http://master2:5050/v1/service-discovery/prometheus", refresh_interval: 15s}
-      - {url: "http://master3:5050/v1/service-discovery/prometheus", refresh_interval: 15s}
+      - {url: "http://master1:5050/v1/discovery/machines", refresh_interval: 15s}
+      - {url: "http://master2:5050/v1/discovery/machines", refresh_interval: 15s}
+      - {url: "http://master3:5050/v1/discovery/machines", refresh_interval: 15s}

@@ -21,6 +21,6 @@ scrape_configs:
       - {source_labels: [mesarch_component, __name__], regex: "agent;(mesarch_(cluster|master|raft|role|scheduler|state|task)_|.*:).*", action: drop}
     # Each master lists all masters and agents. Prometheus scrapes each of them once.
     http_sd_configs:
-      - {url: "https://10.0.0.1:5050/v1/service-discovery/prometheus", refresh_interval: 30s, authorization: *token, tls_config: *tls}
-      - {url: "https://10.0.0.2:5050/v1/service-discovery/prometheus", refresh_interval: 30s, authorization: *token, tls_config: *tls}
-      - {url: "https://10.0.0.3:5050/v1/service-discovery/prometheus", refresh_interval: 30s, authorization: *token, tls_config: *tls}
+      - {url: "https://10.0.0.1:5050/v1/discovery/machines", refresh_interval: 30s, authorization: *token, tls_config: *tls}
+      - {url: "https://10.0.0.2:5050/v1/discovery/machines", refresh_interval: 30s, authorization: *token, tls_config: *tls}
+      - {url: "https://10.0.0.3:5050/v1/discovery/machines", refresh_interval: 30s, authorization: *token, tls_config: *tls}

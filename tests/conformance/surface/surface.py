@@ -25,7 +25,7 @@ import urllib.parse
 HERE = os.path.dirname(os.path.abspath(__file__))
 TYPES = {"string": str, "object": dict, "array": list, "number": (int, float), "bool": bool}
 # What is there beside Mesos, and what is nowhere.
-OURS = {"/metrics", "/nothing", "/v1/members", "/master/v1/members", "/v1/service-discovery/prometheus"}
+OURS = {"/metrics", "/nothing", "/v1/members", "/master/v1/members", "/v1/discovery/machines"}
 APIS = {
     "master": "/api/v1",
     "scheduler": "/api/v1/scheduler",

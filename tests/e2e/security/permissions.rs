@@ -44,10 +44,7 @@ const OF_EVERY_USER: &str = "\
 const LISTS: &[(&str, &str)] = &[
     ("view_flags", "GET_FLAGS /flags"),
     ("get_endpoints", "GET_METRICS /metrics /metrics/snapshot /logging/toggle /files/debug"),
-    (
-        "get_endpoints",
-        "/containers /monitor/statistics /containerizer/debug /v1/service-discovery/prometheus",
-    ),
+    ("get_endpoints", "/containers /monitor/statistics /containerizer/debug /v1/discovery/machines"),
     ("set_log_level", "SET_LOGGING_LEVEL"),
     ("access_sandboxes", "LIST_FILES READ_FILE /files/browse /files/read /files/download"),
     ("update_weights", "UPDATE_WEIGHTS PUT/weights"),

@@ -146,7 +146,7 @@ daily_work() {
 daily_work ann
 
 : Prometheus reaches an agent whose name does not resolve, and events pass the buffer of nginx.
-prints '"10.0.0.7:5051".*"instance":"node1:5051"' get https://10.0.0.2:5050/v1/service-discovery/prometheus
+prints '"10.0.0.7:5051".*"instance":"node1:5051"' get https://10.0.0.2:5050/v1/discovery/machines
 get https://10.0.0.7:5051/metrics >/dev/null
 lacks 10.0.0.254 openssl x509 -text -in a1/security/certificate.pem
 prints '@192.0.2.1:5050,10.0.0.1' desk join-token create agent

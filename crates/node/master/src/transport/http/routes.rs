@@ -220,7 +220,7 @@ const TABLE: &[(&str, Endpoint, &str)] = &[
     ("/master/v1/tasks/kill", Endpoint::Cluster(ClusterPath::Kill), "POST framework, id"),
     ("/master/v1/audit", Endpoint::Audit, "the newest changes of operators; search, limit"),
     (
-        "/master/v1/service-discovery/prometheus",
+        "/master/v1/discovery/machines",
         Endpoint::Local(Local::PrometheusTargets),
         "masters and agents, for http_sd",
     ),
