@@ -38,7 +38,7 @@ on_node1='placement: { constraints: [node.hostname == node1] }'
 # Prints the state and the host of each slot of a stack.
 slots() {
   mesarch stack status "$1" -o json | python3 -c 'import json, sys
-for slot in json.load(sys.stdin)["services"][0]["slots"]: print(slot["state"], slot["host"])'
+for slot in json.load(sys.stdin)["services"][0]["slots"]: print(slot["state"], slot["hostname"])'
 }
 is_ready_only_on() { [[ $(slots "$2" | sort --unique) == "ready $1" ]]; }
 runs_only() { [[ $(docker 1 ps --quiet --no-trunc) == "$1" ]]; }

@@ -81,7 +81,7 @@ sql() { mesarch exec --no-stdin "shop_$1.1" psql --username=postgres --quiet --n
 slots() {
   mesarch stack status shop -o json | python3 -c 'import json, sys
 for service in json.load(sys.stdin)["services"]:
-    for slot in service["slots"]: print(service["name"], slot["state"], slot["host"], slot["task_id"])'
+    for slot in service["slots"]: print(service["name"], slot["state"], slot["hostname"], slot["task_id"])'
 }
 # Succeeds if each database has a ready instance on node1 that `survived` has not seen.
 are_replaced() {

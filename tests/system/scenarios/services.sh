@@ -47,7 +47,7 @@ pick() { "${@:2}" | python3 -c "import json, sys; it = json.load(sys.stdin); pri
 leader() { pick "[master['node'] for master in it if master['state'] == 'leader'][0]" mesarch get masters -o json; }
 # Prints the numbers of the agents with a ready instance of a service.
 agents_of() {
-  pick "*[slot['host'][-1] for service in it['services'] if service['name'] == '$2' for slot in service['slots'] if slot['state'] == 'ready']" \
+  pick "*[slot['hostname'][-1] for service in it['services'] if service['name'] == '$2' for slot in service['slots'] if slot['state'] == 'ready']" \
     mesarch stack status "$1" -o json
 }
 get() { curl --silent --show-error --fail --insecure --max-time 20 "$@"; }

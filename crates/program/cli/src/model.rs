@@ -146,5 +146,5 @@ pub(super) fn executor_container(task: &Task) -> Option<&str> {
 pub(super) fn agent_address(task: &Task) -> Result<&str> {
     task.agent_address
         .as_deref()
-        .ok_or_else(|| anyhow!("the agent of the task, {}, is unreachable or was removed", task.host))
+        .ok_or_else(|| anyhow!("the agent of the task, {}, is unreachable or was removed", task.hostname))
 }

@@ -92,7 +92,8 @@ async fn lose_worker(cluster: &mut Cluster) -> anyhow::Result<WorkerLoss> {
     let operator = cluster.operator();
     let is_whole = |service: &StackService| service.ready == 1 && service.slots.len() == 1;
     let before = wait_until(&operator, "a ready instance", is_whole).await?;
-    let lost = cluster.agents.iter().position(|agent| agent.address.ip().to_string() == before.slots[0].host);
+    let lost =
+        cluster.agents.iter().position(|agent| agent.address.ip().to_string() == before.slots[0].hostname);
     let lost = lost.context("the instance runs on an unknown host")?;
     let survivor = cluster.agents[(lost + 1) % AGENTS].address.ip();
     wait_until_served(survivor).await?;

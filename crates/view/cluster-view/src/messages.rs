@@ -146,7 +146,7 @@ impl View {
             framework_id: task.framework.to_string(),
             framework_name: self.frameworks[row.framework].name.clone(),
             agent_id: task.agent.to_string(),
-            host: self.host_of(row).to_owned(),
+            hostname: self.host_of(row).to_owned(),
             agent_key: key.into_iter().flatten().map(|byte| format!("{byte:02x}")).collect(),
             agent_address: agent.filter(|agent| !agent.is_removed()).map(AgentRow::address),
             executor_id: task

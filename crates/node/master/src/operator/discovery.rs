@@ -74,7 +74,7 @@ fn target_groups(state: &State, stack: &Stack) -> Vec<Value> {
                     ("service", service.clone()),
                     ("slot", endpoint.instance.slot.number.to_string()),
                     ("task", endpoint.task.to_string()),
-                    ("host", endpoint.agent.hostname.to_string()),
+                    ("hostname", endpoint.agent.hostname.to_string()),
                     ("port", target.to_string()),
                 ];
                 let all =

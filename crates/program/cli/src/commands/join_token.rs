@@ -106,8 +106,8 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
             let rows = reply
                 .keys
                 .iter()
-                .map(|key| json!({ "id": key.id, "host": key.host, "agent_id": key.agent_id }));
-            print(&listing(output, &["id", "host", "agent_id"], rows)?)
+                .map(|key| json!({ "id": key.id, "hostname": key.hostname, "agent_id": key.agent_id }));
+            print(&listing(output, &["id", "hostname", "agent_id"], rows)?)
         }
         Action::RevokeKey { id } => {
             change_security(target, async |mut client| {

@@ -143,7 +143,7 @@ async fn copy(arguments: &Arguments) -> Result<ExitCode> {
     let tasks = select(&operator, arguments, found).await?;
     if let [task] = &tasks[..] {
         if !is_exact || task.id != arguments.task && has_ended(task) {
-            eprint(&format!("task {} on {}: {}", task.short_id, task.host, task.state()));
+            eprint(&format!("task {} on {}: {}", task.short_id, task.hostname, task.state()));
         }
         return copy_task(&operator, arguments, task, None).await.map(|()| ExitCode::SUCCESS);
     }

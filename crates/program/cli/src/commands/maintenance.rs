@@ -281,10 +281,10 @@ async fn list(target: &Target, schedule: &Schedule, output: Output) -> Result<St
         let end = window.duration.map(|duration| utc_seconds(start + duration.nanoseconds as f64 / 1e9));
         let (agents, tasks) = load(&all, std::slice::from_ref(machine));
         json!({
-            "host": if is_short { hosts.of(host) } else { host },
+            "hostname": if is_short { hosts.of(host) } else { host },
             "state": if down.contains(machine) { "down" } else { "scheduled" },
             "start": utc_seconds(start), "end": end, "agents": agents, "tasks": tasks,
         })
     });
-    listing(output, &["host", "state", "start", "end", "agents", "tasks"], rows)
+    listing(output, &["hostname", "state", "start", "end", "agents", "tasks"], rows)
 }

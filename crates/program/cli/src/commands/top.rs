@@ -147,7 +147,7 @@ impl Grouping {
     /// A framework counts as a stack with one service.
     fn name(self, task: &Task) -> String {
         match (self, service_and_slot(task)) {
-            (Self::Agent, _) => task.host.clone(),
+            (Self::Agent, _) => task.hostname.clone(),
             (Self::Task, Some((service, slot))) => format!("{}/{service}.{slot}", task.framework_name),
             (Self::Task, None) => task.short_id.clone(),
             (Self::Service, Some((service, _))) => format!("{}/{service}", task.framework_name),
@@ -204,7 +204,7 @@ fn table(rows: &[Row]) -> String {
 
 fn missing_figures(tasks: &[(Task, Option<Measurement>)]) -> Option<String> {
     let missing = tasks.iter().filter(|(_, measurement)| measurement.is_none());
-    let hosts = Vec::from_iter(missing.map(|(task, _)| &task.host));
+    let hosts = Vec::from_iter(missing.map(|(task, _)| &task.hostname));
     (!hosts.is_empty()).then(|| {
         format!(
             "the use leaves out {} on {}: they are starting, or their agents do not answer you",
@@ -225,7 +225,7 @@ mod tests {
                 id: id.into(),
                 executor_id: executor.into(),
                 framework_name: "shop".into(),
-                host: host.into(),
+                hostname: host.into(),
                 agent_id: host.into(),
                 resources: [("cpus".to_owned(), 1.0)].into(),
                 ..Task::default()

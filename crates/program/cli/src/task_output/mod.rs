@@ -136,7 +136,7 @@ impl SilentAgents {
     /// Runs a request to the agent of `task`, or fails at once if an earlier one got no answer.
     pub(crate) async fn ask<T>(&self, task: &Task, request: impl Future<Output = Result<T>>) -> Result<T> {
         if self.0.lock().contains(&task.agent_id) {
-            bail!("no output, because the agent on {} does not answer", task.host);
+            bail!("no output, because the agent on {} does not answer", task.hostname);
         }
         let result = request.await;
         if result.as_ref().is_err_and(anyhow::Error::is::<NoAnswer>) {

@@ -329,7 +329,7 @@ impl View {
             slot: id.number,
             run: id.run,
             agent_id: agent.map(AgentId::to_string).unwrap_or_default(),
-            host: agent.map_or("", |agent| self.state.host_of(agent)).to_owned(),
+            hostname: agent.map_or("", |agent| self.state.host_of(agent)).to_owned(),
             ..StackSlot::default()
         }
     }
@@ -451,8 +451,8 @@ impl View {
         }
         let message = |(id, services): (VolumeId, _)| {
             let agent = self.state.volume(&id).and_then(|volume| volume.location.agent());
-            let host = row.detail(agent.map(|agent| self.state.host_of(agent)));
-            StackVolume { name: id.to_string(), agent_id: row.detail(agent), host, services }
+            let hostname = row.detail(agent.map(|agent| self.state.host_of(agent)));
+            StackVolume { name: id.to_string(), agent_id: row.detail(agent), hostname, services }
         };
         users.into_iter().map(message).collect()
     }

@@ -47,7 +47,7 @@ pub(super) fn slot_ports(row: &StackRow, service: &str, slot: &StackSlot) -> Mar
         let port = spec.and_then(|spec| spec.template.ports.get(position));
         let address = port.filter(|port| !port.is_udp).and_then(|port| port.address);
         match address.zip(u16::try_from(*number).ok()) {
-            Some((address, number)) => port_link(number, Some(address), Some(slot.host.as_str())),
+            Some((address, number)) => port_link(number, Some(address), Some(slot.hostname.as_str())),
             None => html! { (number) },
         }
     }))
@@ -88,7 +88,7 @@ impl PageContext {
     fn published_ports(&self, row: &StackRow, service: &StackService) -> Markup {
         let Some(spec) = row.stack.current_spec(&service.name) else { return html! {} };
         let ready = service.slots.iter().find(|slot| slot.state() == SlotState::Ready);
-        let host = ready.map(|slot| slot.host.as_str()).or_else(|| {
+        let host = ready.map(|slot| slot.hostname.as_str()).or_else(|| {
             let active = self.view.agents.iter().find(|agent| agent.state == AgentState::Active)?;
             Some(&*active.agent.spec.hostname)
         });

@@ -117,7 +117,7 @@ pub(super) fn merge(
             name: id.to_string(),
             stack: owner,
             agent_id: agent.map(AgentId::to_string).unwrap_or_default(),
-            host: agent.map(|agent| state.host_of(agent).to_owned()).unwrap_or_default(),
+            hostname: agent.map(|agent| state.host_of(agent).to_owned()).unwrap_or_default(),
             users,
             bytes: info.and_then(|info| info.bytes),
             state: copy_state.into(),

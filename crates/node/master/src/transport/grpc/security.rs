@@ -241,7 +241,7 @@ impl Security for Service {
             let valid = security.agent_keys.iter().filter(|(_, key)| key.revocation.is_none());
             let keys = valid.map(|(fingerprint, key)| pb::list_agent_keys_reply::Key {
                 id: operator::agent_key_id(fingerprint),
-                host: key.host.clone(),
+                hostname: key.host.clone(),
                 agent_id: published
                     .state
                     .agent_with_nonce(&key.nonce)

@@ -255,7 +255,7 @@ async fn task(details: Details<'_>, task: Task) -> Result<Page> {
     page.fact("Reason", &task.reason);
     page.fact("Command", &task.command);
     page.fact("Framework", format!("{} ({})", task.framework_name, without_cluster(&task.framework_id)));
-    page.fact("Agent", format!("{} ({})", task.host, without_cluster(&task.agent_id)));
+    page.fact("Agent", format!("{} ({})", task.hostname, without_cluster(&task.agent_id)));
     page.fact("Requests", all_amounts(&task.resources));
     if !measured.statistics.is_null() {
         page.fact(

@@ -188,7 +188,7 @@ impl Row for MeasuredTask {
             column("NAME", Flexible, |it, _| or_dash(it.task.name.clone())),
             column("FRAMEWORK", Flexible, |it, _| or_dash(it.task.framework_name.clone())),
             column("STATE", State, |it, _| it.task.state().to_string()),
-            column("HOST", Host, |it, _| it.task.host.clone()),
+            column("HOST", Host, |it, _| it.task.hostname.clone()),
             column("CPUS", Number, |it, _| amount_of(&it.task.resources, "cpus")),
             wide("CPU TIME", Number, |it, _| usage::cpu_time(it)),
             column("MEM", Number, |it, _| usage::memory(it)),
@@ -293,7 +293,7 @@ mod tests {
             short_id: "i".repeat(24),
             name: long(),
             framework_name: long(),
-            host: long(),
+            hostname: long(),
             reason: long(),
             ..Task::default()
         };

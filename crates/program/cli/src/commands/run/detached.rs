@@ -149,7 +149,7 @@ async fn report(arguments: &Arguments, operator: &Operator, stack: &Stack) -> Re
             ..TaskStatus::default()
         };
         let ports: Vec<u64> = task.ports.iter().flat_map(|range| range.begin..=range.end).collect();
-        let line = outcome::describe(&status, &task.host, &ports);
+        let line = outcome::describe(&status, &task.hostname, &ports);
         if outcome::needs_explanation(&status) {
             eprint(&line)
         } else {

@@ -135,7 +135,7 @@ impl Copies {
             if model::has_ended(task) && task.agent_address.is_none() {
                 eprint(&format!(
                     "{}: no output, because its agent {} is unreachable or was removed",
-                    task.id, task.host
+                    task.id, task.hostname
                 ));
                 continue;
             }
@@ -146,7 +146,7 @@ impl Copies {
                 eprint(&printable(&format!(
                     "{} on {} {} at {}{separator}{}",
                     instance_name(task),
-                    task.host,
+                    task.hostname,
                     task.state(),
                     utc_seconds(end),
                     task.reason
@@ -181,7 +181,7 @@ impl Copies {
             if model::has_ended(task) && ends.iter().all(Option::is_none) {
                 eprint(&format!(
                     "{}: no output, because it never started, or {} has deleted its sandbox",
-                    task.id, task.host
+                    task.id, task.hostname
                 ));
             }
         }

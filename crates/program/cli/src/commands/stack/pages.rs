@@ -142,7 +142,7 @@ fn instance(service: &StackService, slot: &StackSlot) -> [String; 6] {
     [
         format!("{}.{}", service.name, slot.slot),
         slot.state().to_string(),
-        slot.host.clone(),
+        slot.hostname.clone(),
         ports,
         slot.task_id.clone(),
         slot.reason.clone(),
@@ -170,7 +170,7 @@ pub(super) fn volumes(copies: &[VolumeCopy]) -> String {
         [
             copy.name.clone(),
             copy.stack.clone(),
-            copy.host.clone(),
+            copy.hostname.clone(),
             copy.users.join(", "),
             copy.bytes.map(size).unwrap_or_default(),
             copy.state().to_string().replace('_', " "),

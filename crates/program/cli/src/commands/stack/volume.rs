@@ -214,25 +214,25 @@ async fn remove(
     let all: Vec<String> = copies.iter().map(describe).collect();
     confirmation.ask(target, &format!("deletes all files of {} for good", all.join(", ")))?;
     for copy in &copies {
-        let host = &copy.host;
+        let hostname = &copy.hostname;
         if operator.remove_volume(&id, &copy.agent_id).await?.is_deleted {
-            print_line(&format!("deleted {id} on {host}"))?;
+            print_line(&format!("deleted {id} on {hostname}"))?;
         } else {
-            print_line(&format!("dropped the record of {id} on {host}; no files were deleted"))?;
+            print_line(&format!("dropped the record of {id} on {hostname}; no files were deleted"))?;
         }
     }
     Ok(())
 }
 
 fn check_removable(copy: &VolumeCopy) -> Result<()> {
-    let VolumeCopy { name, host, .. } = copy;
+    let VolumeCopy { name, hostname, .. } = copy;
     match copy.state() {
         State::Shared => bail!("{name} is shared data, which Mesarch does not delete"),
         State::InUse => bail!(
-            "{name} is in use on {host}; remove its services or scale them to 0, or choose another copy with --agent"
+            "{name} is in use on {hostname}; remove its services or scale them to 0, or choose another copy with --agent"
         ),
         State::NoAnswer => bail!(
-            "{name} is on {host}, which does not answer; wait for the agent, or give it up with `mesarch gone`"
+            "{name} is on {hostname}, which does not answer; wait for the agent, or give it up with `mesarch gone`"
         ),
         _ if copy.agent_id.is_empty() => bail!("no instance has used {name} yet"),
         _ => Ok(()),
@@ -246,7 +246,7 @@ fn is_local(copy: &VolumeCopy) -> bool {
 /// Formats a copy as `shop_data on node1 (1.5G)`.
 fn describe(copy: &VolumeCopy) -> String {
     let size = copy.bytes.map_or_else(|| "size unknown".to_owned(), size);
-    format!("{} on {} ({size})", copy.name, copy.host)
+    format!("{} on {} ({size})", copy.name, copy.hostname)
 }
 
 #[cfg(test)]
