@@ -117,7 +117,7 @@ groups:
           runbook: ops/docs/reference/alerts.md#mesarchcallsrejected
 
       - alert: MesarchBackupsStopped
-        expr: time() - max by (job) (max_over_time(mesarch_cluster_backup_time_seconds[7d])) > 25 * 3600
+        expr: time() - max by (job) (max_over_time(mesarch_cluster_backup_timestamp_seconds[7d])) > 25 * 3600
         labels: {severity: warning}
         annotations:
           summary: 'The last backup of {{ $labels.job }} is {{ $value | humanizeDuration }} old'

@@ -260,7 +260,7 @@ tests:
   - name: MesarchBackupsStopped
     interval: 1m
     input_series:
-      - {series: 'mesarch_cluster_backup_time_seconds{job="m",instance="a"}', values: -86400x180}
+      - {series: 'mesarch_cluster_backup_timestamp_seconds{job="m",instance="a"}', values: -86400x180}
     alert_rule_test: [{alertname: MesarchBackupsStopped, eval_time: 59m, exp_alerts: []}]
     promql_expr_test:
       - {expr: 'count(ALERTS{alertname="MesarchBackupsStopped",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}

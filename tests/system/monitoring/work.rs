@@ -75,7 +75,7 @@ async fn check_metrics(cluster: &Cluster, prometheus: &Prometheus) -> Result<()>
         ("sum(mesarch_master_leading) + sum(mesarch_raft_is_leader)", 2.0),
         ("mesarch_raft_failures_tolerated >= 0", 1.0),
         (r#"mesarch_cluster_agents{state="active"}"#, 2.0),
-        ("sum(mesarch_agent_links) + sum(mesarch_agent_attached)", 4.0),
+        ("sum(mesarch_master_agent_links) + sum(mesarch_agent_attached)", 4.0),
         (r#"mesarch_cluster_frameworks{state="active"}"#, 4.0),
         (r#"mesarch_cluster_tasks{state="TASK_RUNNING"}"#, 16.0),
         ("sum(mesarch_agent_tasks)", 16.0),
@@ -125,7 +125,7 @@ async fn lose_masters(cluster: &mut Cluster, prometheus: &Prometheus) -> Result<
     for _ in 0..5 {
         prometheus.shows("sum(mesarch_raft_member_healthy == 1)", 3.0).await?;
         // An agent that misses several leaders in a row becomes unreachable.
-        prometheus.shows("sum(mesarch_agent_links)", 2.0).await?;
+        prometheus.shows("sum(mesarch_master_agent_links)", 2.0).await?;
         let transfer = async || succeed(cluster, "members transfer").await.ok();
         wait_for("a transfer of the leadership", transfer).await?;
     }
@@ -133,7 +133,7 @@ async fn lose_masters(cluster: &mut Cluster, prometheus: &Prometheus) -> Result<
 }
 
 async fn lose_agents(cluster: &mut Cluster, prometheus: &Prometheus) -> Result<()> {
-    prometheus.shows("sum(mesarch_agent_links)", 2.0).await?;
+    prometheus.shows("sum(mesarch_master_agent_links)", 2.0).await?;
     let deactivate = async {
         for agent in succeed(cluster, "get agents -o name").await?.lines() {
             succeed(cluster, &format!("deactivate {agent}")).await?;

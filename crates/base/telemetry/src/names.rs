@@ -29,7 +29,7 @@ pub struct Metric {
     pub help: &'static str,
 }
 
-/// Gauge, always 1. The labels `version` and `role` (`master` or `agent`) describe the process.
+/// Gauge, always 1. The labels `version` and `component` (`master` or `agent`) describe the process.
 pub const BUILD_INFO: &str = "mesarch_build_info";
 /// Gauge: start time of the process, in seconds since the Unix epoch.
 pub const START_SECONDS: &str = "process_start_time_seconds";
@@ -67,7 +67,7 @@ pub const METRICS: &[Metric] = &[
         BUILD_INFO,
         Kind::Gauge,
         Unit::Count,
-        "Always 1; the labels contain the role and the version of this process.",
+        "Always 1; the labels contain the component and the version of this process.",
     ),
     metric(
         START_SECONDS,
@@ -234,21 +234,13 @@ pub const METRICS: &[Metric] = &[
         "Tasks that ended, were refused or became unreachable while this master led, by state.",
     ),
     metric(
-        "mesarch_agent_removals_total",
+        "mesarch_master_agent_removals_total",
         Kind::Counter,
         Unit::Count,
         "Agents that were removed while this master led, by reason: unreachable or operator.",
     ),
-    metric("mesarch_agents_draining", Kind::Gauge, Unit::Count, "Agents that are being drained."),
-    metric("mesarch_agents_drained", Kind::Gauge, Unit::Count, "Agents that are drained."),
     metric(
-        "mesarch_agents_deactivated",
-        Kind::Gauge,
-        Unit::Count,
-        "Agents whose resources are not offered because an operator drained or deactivated them.",
-    ),
-    metric(
-        "mesarch_agent_removals_held",
+        "mesarch_master_agent_removals_held",
         Kind::Gauge,
         Unit::Count,
         "Agents to be marked unreachable that are held back, because too many are disconnected or clients were refused.",
@@ -259,15 +251,15 @@ pub const METRICS: &[Metric] = &[
         Unit::Count,
         "Machines in the maintenance schedule, by mode: draining or down.",
     ),
-    metric("mesarch_agent_links", Kind::Gauge, Unit::Count, "Agents connected to this leader."),
+    metric("mesarch_master_agent_links", Kind::Gauge, Unit::Count, "Agents connected to this leader."),
     metric(
-        "mesarch_agent_links_without_key",
+        "mesarch_master_agent_links_without_key",
         Kind::Gauge,
         Unit::Count,
         "Agents that only --accept-insecure admits.",
     ),
     metric(
-        "mesarch_agent_attach_total",
+        "mesarch_master_agent_attach_total",
         Kind::Counter,
         Unit::Count,
         "Agents attached to this leader, by method: new registration, matching digest or full inventory.",
@@ -422,7 +414,7 @@ pub const METRICS: &[Metric] = &[
         "Allocated and reserved resources of a role with a quota, and of its subroles; cpus in cores, mem and disk in bytes.",
     ),
     metric(
-        "mesarch_cluster_backup_time_seconds",
+        "mesarch_cluster_backup_timestamp_seconds",
         Kind::Gauge,
         Unit::Seconds,
         "Unix time at which the last backup was requested from a leader; missing if the audit log has none.",
@@ -608,7 +600,7 @@ pub const FURTHER: &[Metric] = &[
         "Event streams closed because they were not read in time.",
     ),
     metric(
-        "mesarch_agent_link_overflows_total",
+        "mesarch_master_agent_link_overflows_total",
         Kind::Counter,
         Unit::Count,
         "Connections to agents closed because messages were not read in time.",
@@ -697,10 +689,10 @@ pub fn describe() {
     }
 }
 
-/// Sets the metrics that describe the process. `role` is `master` or `agent`, `version` is the version of this program.
-pub fn record_start(role: &'static str, version: &'static str) {
+/// Sets the metrics that describe the process. `component` is `master` or `agent`, `version` is the version of this program.
+pub fn record_start(component: &'static str, version: &'static str) {
     let since_epoch = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-    metrics::gauge!(BUILD_INFO, "role" => role, "version" => version).set(1.0);
+    metrics::gauge!(BUILD_INFO, "component" => component, "version" => version).set(1.0);
     metrics::gauge!(START_SECONDS).set(since_epoch.as_secs_f64());
 }
 

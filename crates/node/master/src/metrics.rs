@@ -3,10 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use mesarch_proto::mesos::v1::{scheduler::call::Type, task_status};
-use mesarch_state::{
-    State,
-    model::{DrainState, MachineMode},
-};
+use mesarch_state::{State, model::MachineMode};
 use mesarch_types::{Reason, TaskState};
 
 /// Gauge, 0 or 1: this master leads and has begun its term.
@@ -30,13 +27,13 @@ pub const TOO_LARGE: &str = "mesarch_leader_proposals_too_large_total";
 /// Counter: calls that were rejected with 503 because they could not be queued in time.
 pub const BUSY: &str = "mesarch_scheduler_calls_busy_total";
 /// Gauge: agents with an open link to this master.
-pub const LINKS: &str = "mesarch_agent_links";
+pub const LINKS: &str = "mesarch_master_agent_links";
 /// Gauge: links that only `--accept-insecure` admits.
-pub const KEYLESS_LINKS: &str = "mesarch_agent_links_without_key";
+pub const KEYLESS_LINKS: &str = "mesarch_master_agent_links_without_key";
 /// Counter: agent links that were closed because the agent read too slowly.
-pub const LINK_OVERFLOWS: &str = "mesarch_agent_link_overflows_total";
+pub const LINK_OVERFLOWS: &str = "mesarch_master_agent_link_overflows_total";
 /// Counter by `how`: agents that attached.
-pub const ATTACHES: &str = "mesarch_agent_attach_total";
+pub const ATTACHES: &str = "mesarch_master_agent_attach_total";
 /// Counter: messages between schedulers and executors that were dropped because the receiver read too slowly.
 pub const MESSAGES_DROPPED: &str = "mesarch_master_messages_dropped_total";
 /// Gauge on the leader: frameworks that want offers but have no resources and got no offer for ten allocation
@@ -74,17 +71,11 @@ pub const TASK_OUTCOMES: &str = "mesarch_task_outcomes_total";
 /// Counter by `state` and `reason`: the part of [`TASK_OUTCOMES`] that neither finished nor was killed.
 pub const TASK_FAILURES: &str = "mesarch_task_failures_total";
 /// Counter by `reason` (`unreachable` or `operator`): agents that were removed while this master led.
-pub const AGENT_REMOVALS: &str = "mesarch_agent_removals_total";
+pub const AGENT_REMOVALS: &str = "mesarch_master_agent_removals_total";
 
-/// Gauge: agents that are being drained.
-pub const AGENTS_DRAINING: &str = "mesarch_agents_draining";
-/// Gauge: agents that are drained and not reactivated yet.
-pub const AGENTS_DRAINED: &str = "mesarch_agents_drained";
-/// Gauge: agents whose resources are not offered because an operator has drained or deactivated them.
-pub const AGENTS_DEACTIVATED: &str = "mesarch_agents_deactivated";
 /// Gauge on the leader: agents that should be marked unreachable but are held back, because too many agents are
 /// disconnected at once.
-pub const REMOVALS_HELD: &str = "mesarch_agent_removals_held";
+pub const REMOVALS_HELD: &str = "mesarch_master_agent_removals_held";
 /// Counter: connections to agents closed because the masters cannot accept a message.
 pub const AGENTS_REFUSED: &str = "mesarch_agents_refused_total";
 /// Gauge by `mode` (`draining` or `down`): machines in the maintenance schedule.
@@ -218,22 +209,8 @@ pub(crate) fn calls_of(kind: Type) -> u64 {
     CALLED.get(kind as usize).map_or(0, |called| called.load(Ordering::Relaxed))
 }
 
-/// Updates the metrics about drained agents and maintenance from the applied state.
-pub(crate) fn administration(state: &State) {
-    let mut draining = 0_u32;
-    let mut drained = 0_u32;
-    let mut deactivated = 0_u32;
-    for agent in state.agents() {
-        match agent.administration.drain.map(|drain| drain.state) {
-            Some(DrainState::Draining) => draining += 1,
-            Some(DrainState::Drained) => drained += 1,
-            None => {}
-        }
-        deactivated += u32::from(agent.administration.deactivated);
-    }
-    metrics::gauge!(AGENTS_DRAINING).set(f64::from(draining));
-    metrics::gauge!(AGENTS_DRAINED).set(f64::from(drained));
-    metrics::gauge!(AGENTS_DEACTIVATED).set(f64::from(deactivated));
+/// Updates the metrics about maintenance from the applied state.
+pub(crate) fn maintenance(state: &State) {
     for (mode, label) in [(MachineMode::Draining, "draining"), (MachineMode::Down, "down")] {
         let machines = state.machines().filter(|(_, machine)| machine.mode == mode).count();
         metrics::gauge!(MACHINES, "mode" => label).set(machines as f64);

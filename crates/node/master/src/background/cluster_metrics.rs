@@ -203,6 +203,6 @@ fn record_starving(view: &View, health: &Health) {
 
 fn record_backup(state: &State) {
     if let Some(record) = state.audit().rfind(|record| record.action == BACKUP_ACTION) {
-        gauge!("mesarch_cluster_backup_time_seconds").set(record.at.0 as f64 / 1000.0);
+        gauge!("mesarch_cluster_backup_timestamp_seconds").set(record.at.0 as f64 / 1000.0);
     }
 }

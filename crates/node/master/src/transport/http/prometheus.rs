@@ -34,7 +34,7 @@ struct Labels<'a> {
 pub(super) fn metrics(server: &ServerContext) -> Response<Body> {
     node::prometheus(server.exporter.as_ref().map(|exporter| {
         || {
-            metrics::administration(&server.newest().state);
+            metrics::maintenance(&server.newest().state);
             metrics::failures_tolerated(MembershipReport::of(&server.consensus).failures_tolerated);
 
             let mut text = exporter.render();
