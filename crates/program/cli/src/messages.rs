@@ -48,7 +48,11 @@ impl BackgroundWriter {
     pub(super) fn start() -> Self {
         let (queue, messages) = sync_channel::<String>(QUEUE_MAX);
         *QUEUE.lock() = Some(queue);
-        Self(spawn_blocking(move || messages.iter().for_each(|text| write(&text))))
+        Self(spawn_blocking(move || {
+            for text in messages {
+                write(&text);
+            }
+        }))
     }
 
     /// Waits until all messages are written. Later messages are written directly.

@@ -55,6 +55,13 @@ pub(super) fn staleness(source: Option<&Source>) -> Option<String> {
     ))
 }
 
+/// Prints a warning if an answer is not from the leader.
+pub(super) fn warn_if_stale(source: Option<&Source>) {
+    if let Some(warning) = staleness(source) {
+        eprint(&warning);
+    }
+}
+
 /// Returns a remark if the ACLs can hide a part of the numbers of agents or roles.
 pub(crate) fn acl_note(source: Option<&Source>) -> Option<String> {
     let remark = "these numbers include only the roles and tasks that the ACLs let you see; members of teams also see the total load";
@@ -64,9 +71,11 @@ pub(crate) fn acl_note(source: Option<&Source>) -> Option<String> {
 /// Finds one object, and warns if the answer may be out of date or partial.
 pub(super) async fn find(operator: &Operator, request: NameRequest) -> Result<Objects> {
     let found = operator.find(&request).await?;
-    staleness(found.source.as_ref()).iter().for_each(|text| eprint(text));
-    if matches!(request.kind(), Kind::Agent | Kind::Role) {
-        acl_note(found.source.as_ref()).iter().for_each(|text| eprint(text));
+    warn_if_stale(found.source.as_ref());
+    if matches!(request.kind(), Kind::Agent | Kind::Role)
+        && let Some(note) = acl_note(found.source.as_ref())
+    {
+        eprint(&note);
     }
     Ok(found)
 }

@@ -163,7 +163,9 @@ pub(super) fn render_with_expendable(
         .map(|(index, &(title, style))| Column { title, style, cells: cells(index), width: 0 })
         .collect();
     if widen(&mut columns) > screen.width {
-        columns.iter_mut().filter(|column| column.style == Style::Host).for_each(Column::remove_domains);
+        for column in columns.iter_mut().filter(|column| column.style == Style::Host) {
+            column.remove_domains();
+        }
     }
     if screen.is_terminal {
         columns = with_fitting_expendable(&columns, screen, expendable);
@@ -200,7 +202,9 @@ fn with_fitting_expendable<'a>(
 
 /// Gives each column the width of its content. Returns the width of the table.
 fn widen(columns: &mut [Column]) -> usize {
-    columns.iter_mut().for_each(|column| column.width = column.full_width());
+    for column in columns.iter_mut() {
+        column.width = column.full_width();
+    }
     columns.iter().map(|column| column.width).sum::<usize>() + GAP.len() * columns.len().saturating_sub(1)
 }
 

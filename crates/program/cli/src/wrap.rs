@@ -42,7 +42,7 @@ pub(crate) fn fill(text: &str, width: usize) -> Vec<String> {
 /// Wraps the lines of a page that are wider than `width`. Each continues below its last column.
 pub(crate) fn page(text: &str, width: usize) -> String {
     let lines = text.split('\n').map(|line| wrap_line(line, width).join("\n"));
-    Vec::from_iter(lines).join("\n")
+    lines.collect::<Vec<_>>().join("\n")
 }
 
 fn wrap_line(line: &str, width: usize) -> Vec<String> {
@@ -52,7 +52,7 @@ fn wrap_line(line: &str, width: usize) -> Vec<String> {
     let indent = line.len() - line.trim_start_matches(' ').len();
     let starts_column = |start: &usize| line[..*start].ends_with(GAP) && !line[*start..].starts_with(' ');
     let columns = line.char_indices().map(|(start, _)| start).filter(|start| *start > indent);
-    let columns = Vec::from_iter(columns.filter(starts_column));
+    let columns: Vec<_> = columns.filter(starts_column).collect();
     let leaves_room = |start: &&usize| visible_width(&line[..**start]) <= width / 2;
     match (columns.iter().rfind(leaves_room), columns.first()) {
         (Some(&start), _) => hang(&line[..start], &line[start..], width),

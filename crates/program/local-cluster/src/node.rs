@@ -88,15 +88,10 @@ impl Node {
     /// the test.
     pub fn start(&mut self) -> Result<()> {
         anyhow::ensure!(self.child.is_none(), "{} is already running", self.name);
-        let open = || {
-            let opened = match &self.log_pipe {
-                Some(pipe) => pipe.writer().map(Stdio::from),
-                None => OpenOptions::new().create(true).append(true).open(&self.log).map(Stdio::from),
-            };
-            opened.with_context(|| format!("cannot write {}", self.log.display()))
-        };
-        let output = open()?;
-        let errors = open()?;
+
+        let output = self.open_log()?;
+        let errors = self.open_log()?;
+
         let mut words = self.enter.iter().map(OsStr::new).chain([self.program.as_os_str()]);
         let first = words.next().unwrap_or(self.program.as_os_str());
         let child = Command::new(first)
@@ -113,8 +108,17 @@ impl Node {
             .process_group(0)
             .spawn()
             .with_context(|| format!("cannot start {}", self.program.display()))?;
+
         self.child = Some(child);
         Ok(())
+    }
+
+    fn open_log(&self) -> Result<Stdio> {
+        let opened = match &self.log_pipe {
+            Some(pipe) => pipe.writer().map(Stdio::from),
+            None => OpenOptions::new().create(true).append(true).open(&self.log).map(Stdio::from),
+        };
+        opened.with_context(|| format!("cannot write {}", self.log.display()))
     }
 
     /// Removes all flags that begin with `starts_with` for the next starts. Example: `--bootstrap` is used only for the

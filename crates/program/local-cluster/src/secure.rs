@@ -25,32 +25,29 @@ pub async fn start(
     config: &Path,
 ) -> Result<Access> {
     if config.exists() {
-        masters.iter_mut().chain(agents).try_for_each(Node::start)?;
+        for node in masters.iter_mut().chain(agents) {
+            node.start()?;
+        }
         return Ok(Config::read(config)?.access()?);
     }
+
     let (first, others) = masters.split_first_mut().context("a cluster needs a master")?;
-    first.add_flag("--bootstrap");
-    first.start()?;
-    let operator = wait_for("the first master to create its CA", async || {
-        if first.ended().is_some() {
-            return Some(None);
-        }
-        let config = Config::read(config).ok()?;
-        let operator =
-            Operator::new(parse(config.master.as_ref()?, "master").ok()?).with_access(config.access().ok()?);
-        operator.state().await.ok().map(|_| Some(operator))
-    });
-    let Some(operator) = operator.await? else { bail!("the first master has ended: {}", first.log_tail()) };
+    let operator = bootstrap(first, config).await?;
+
     let voters = others.len() + 1;
     for (role, nodes) in [("master", others), ("agent", agents)] {
-        if !nodes.is_empty() {
-            let token = create_token(program, config, role, nodes.len())?;
-            nodes
-                .iter_mut()
-                .for_each(|node| node.add_environment([("MESARCH_JOIN".to_owned(), token.clone())]));
-            nodes.iter_mut().try_for_each(Node::start)?;
+        if nodes.is_empty() {
+            continue;
+        }
+        let token = create_token(program, config, role, nodes.len())?;
+        for node in nodes.iter_mut() {
+            node.add_environment([("MESARCH_JOIN".to_owned(), token.clone())]);
+        }
+        for node in nodes {
+            node.start()?;
         }
     }
+
     wait_for("all masters to become voters", async || {
         let report = operator.get_json("/v1/members").await.ok()?;
         let members = report["members"].as_array()?;
@@ -59,6 +56,27 @@ pub async fn start(
     })
     .await?;
     Ok(operator.access().clone())
+}
+
+/// Starts the first master of a new cluster, and waits until it answers its administrator.
+async fn bootstrap(first: &mut Node, config: &Path) -> Result<Operator> {
+    first.add_flag("--bootstrap");
+    first.start()?;
+
+    // `None` continues the wait, and `Some(None)` ends it without an operator.
+    let operator = wait_for("the first master to create its CA", async || {
+        if first.ended().is_some() {
+            return Some(None);
+        }
+
+        let config = Config::read(config).ok()?;
+        let masters = parse(config.master.as_ref()?, "master").ok()?;
+        let operator = Operator::new(masters).with_access(config.access().ok()?);
+        operator.state().await.ok()?;
+        Some(Some(operator))
+    });
+    let Some(operator) = operator.await? else { bail!("the first master has ended: {}", first.log_tail()) };
+    Ok(operator)
 }
 
 /// Returns a token with which `uses` machines of a role can join.

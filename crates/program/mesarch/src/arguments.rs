@@ -142,7 +142,7 @@ fn statements(text: &str) -> impl Iterator<Item = String> {
     let body = text.split("\n\nUsage:").next().unwrap_or(text);
     let body = body.split("\n\nFor more").next().unwrap_or(body);
     let parts = body.trim_start_matches("error: ").split("\n  tip: ");
-    parts.map(|part| Vec::from_iter(part.split_whitespace()).join(" "))
+    parts.map(|part| part.split_whitespace().collect::<Vec<_>>().join(" "))
 }
 
 /// Returns true if the subcommand returns the exit status of another program.
@@ -236,7 +236,7 @@ mod tests {
             ("whitelist set", "stops all offers"),
             ("status -m", "'-m' found (see --help)"),
         ] {
-            let arguments = words(&Vec::from_iter(["mesarch"].into_iter().chain(line.split(' '))));
+            let arguments = words(&["mesarch"].into_iter().chain(line.split(' ')).collect::<Vec<_>>());
             let error = crate::Cli::command().try_get_matches_from(&arguments).unwrap_err();
             let message = usage_error(&error, &arguments);
             assert!(message.ends_with(ending), "{line}: {message}");

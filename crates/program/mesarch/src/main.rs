@@ -86,7 +86,9 @@ fn parse_and_run() -> ExitCode {
         Err(error) => return arguments::report(&error),
     };
     #[cfg(feature = "faults")]
-    cli.faults.iter().copied().for_each(mesarch_fault_injection::switch_on);
+    for &fault in &cli.faults {
+        mesarch_fault_injection::switch_on(fault);
+    }
     let runs_command = matches!(&cli.command, Command::Cli(command) if command.runs_program());
     run(cli).unwrap_or_else(|error| exit_status::report(&error, runs_command))
 }

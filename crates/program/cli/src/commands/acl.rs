@@ -83,7 +83,7 @@ async fn stored(target: &Target) -> Result<Acls> {
     Ok(parse_acls(&ask_security(target, async |mut client| client.get_acls(Empty {}).await).await?.json)?)
 }
 
-/// Lists what is skipped. Also returns true if that may allow more than the author meant.
+/// Reads ACLs and prints the skipped parts. The flag is true if skipping may allow more than intended.
 fn read(file: &Path) -> Result<(Acls, bool)> {
     let (acls, skipped) =
         import_acls(&read_input(file)?).map_err(|error| usage(format!("{}: {error}", file.display())))?;
@@ -98,13 +98,19 @@ fn read(file: &Path) -> Result<(Acls, bool)> {
 
 async fn set(target: &Target, file: &Path, confirmation: &Confirmation) -> Result<()> {
     let (acls, allows_more) = read(file)?;
+
     let before = stored(target).await?;
     let old = before.lines();
     let new = acls.lines();
-    for (sign, these, others) in [('-', &old, &new), ('+', &new, &old)] {
+    for (sign, lines, others) in [('-', &old, &new), ('+', &new, &old)] {
         let others: BTreeSet<_> = others.iter().collect();
-        these.iter().filter(|line| !others.contains(line)).for_each(|line| eprint(&format!("{sign} {line}")));
+        for line in lines {
+            if !others.contains(line) {
+                eprint(&format!("{sign} {line}"));
+            }
+        }
     }
+
     if acls.permissive && !before.permissive {
         let consequence = "lets every user do whatever no rule forbids, such as running tasks as root, because the file lacks \
                            \"permissive\": false";
@@ -115,11 +121,13 @@ async fn set(target: &Target, file: &Path, confirmation: &Confirmation) -> Resul
     } else {
         target.announce_change()?;
     }
+
     let request = AclsText { json: serde_json::to_string(&acls)? };
     ask_security(target, async |mut client| client.set_acls(request.clone()).await).await?;
-    team::warnings(&team::teams(target).await?)
-        .iter()
-        .for_each(|warning| eprint(&format!("warning: {warning}")));
+
+    for warning in team::warnings(&team::teams(target).await?) {
+        eprint(&format!("warning: {warning}"));
+    }
     if acls.permissive {
         eprint(
             "these ACLs are permissive: every user may do what no rule forbids; \"permissive\": false changes that",
@@ -144,6 +152,7 @@ async fn test(
         };
         return Err(usage(format!("{list} needs {needs}")));
     }
+
     let mut rights = Rights::default();
     let acls = match file {
         Some(file) => read(file)?.0,
@@ -152,8 +161,8 @@ async fn test(
                 ask_security(target, async |mut client| client.list_users(Empty {}).await).await?.users;
             match users.iter().find(|known| known.name == user) {
                 Some(known) if known.is_admin => {
-                    return print("allowed: ACLs do not apply to administrators\n")
-                        .map(|()| ExitCode::SUCCESS);
+                    print("allowed: ACLs do not apply to administrators\n")?;
+                    return Ok(ExitCode::SUCCESS);
                 }
                 Some(known) => rights = rights_of(target, known).await?,
                 None => eprint(&format!("the user {user} does not exist")),
@@ -161,6 +170,7 @@ async fn test(
             stored(target).await?
         }
     };
+
     let team = rights.teams.iter().find(|team| team.allows(action, object, Some(&team.name)));
     let is_allowed = acls.permissions_with(Some(user), rights.clone()).allows_in(
         action,
@@ -177,6 +187,7 @@ async fn test(
         }
         (None, None) => format!("no rule of {list} matches, and permissive is {}", acls.permissive),
     };
+
     print(&format!("{}: {reason}\n", if is_allowed { "allowed" } else { "denied" }))?;
     Ok(if is_allowed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

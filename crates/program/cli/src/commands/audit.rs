@@ -39,27 +39,30 @@ pub struct Arguments {
 
 pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
     let request = ListAuditRequest { search: arguments.search.unwrap_or_default(), limit: arguments.limit };
-    let asked = ask_security(&arguments.target, async |mut client| client.list_audit(request.clone()).await);
-    let rows =
-        command_runtime()?.block_on(asked)?.records.into_iter().map(|record| row(record, arguments.output));
-    print(&listing(
-        arguments.output,
-        &["time", "principal", "address", "action", "object", "before", "after"],
-        rows,
-    )?)?;
+    let reply = ask_security(&arguments.target, async |mut client| client.list_audit(request.clone()).await);
+    let records = command_runtime()?.block_on(reply)?.records;
+
+    let fields = ["time", "principal", "address", "action", "object", "before", "after"];
+    let rows = records.into_iter().map(|record| row(record, arguments.output));
+    print(&listing(arguments.output, &fields, rows)?)?;
     Ok(ExitCode::SUCCESS)
 }
 
 fn row(record: AuditRecord, output: Output) -> Value {
     let AuditRecord { time_ms, principal, address, request_id, action, object, before, after } = record;
-    let [before, after] =
-        [before, after].map(|value| match (output, value.char_indices().nth(CELL_CHARS_MAX)) {
-            (Output::Table, Some((end, _))) => format!("{}…", value[..end].replace('\n', " | ")),
-            (Output::Table, None) => value.replace('\n', " | "),
-            _ => value,
-        });
+    let before = cell(before, output);
+    let after = cell(after, output);
     json!({
         "time": utc(time_ms), "principal": principal, "address": address, "request_id": request_id,
         "action": action, "object": object, "before": before, "after": after,
     })
+}
+
+/// Shortens a value to one line for a table. JSON gets the whole value.
+fn cell(value: String, output: Output) -> String {
+    match (output, value.char_indices().nth(CELL_CHARS_MAX)) {
+        (Output::Table, Some((end, _))) => format!("{}…", value[..end].replace('\n', " | ")),
+        (Output::Table, None) => value.replace('\n', " | "),
+        _ => value,
+    }
 }

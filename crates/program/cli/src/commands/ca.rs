@@ -81,7 +81,12 @@ async fn roots(target: &Target) -> Result<String> {
 /// Returns the client addresses of all masters, separated by commas.
 pub(super) async fn member_addresses(target: &Target) -> Result<String> {
     let reply = ask(target, async |mut client| client.members(MembersRequest {}).await).await?;
-    Ok(reply.members.into_iter().filter_map(|it| Some(it.member?.client)).collect::<Vec<_>>().join(","))
+    Ok(reply
+        .members
+        .into_iter()
+        .filter_map(|status| Some(status.member?.client))
+        .collect::<Vec<_>>()
+        .join(","))
 }
 
 async fn rotate(target: &Target, replace_cluster_key: bool) -> Result<()> {
@@ -91,6 +96,7 @@ async fn rotate(target: &Target, replace_cluster_key: bool) -> Result<()> {
         eprint("finishing an interrupted rotation first");
         retire_previous(target).await?;
     }
+
     change_security(target, async |mut client| client.rotate_authority(request).await).await?;
     if replace_cluster_key {
         print(
@@ -98,11 +104,13 @@ async fn rotate(target: &Target, replace_cluster_key: bool) -> Result<()> {
              Then change all secrets\n",
         )?;
     }
+
     eprint("created a new CA; waiting until all masters have its certificates");
     retire_previous(target).await?;
     print(
         "the cluster trusts only the new CA; run `mesarch ca update` on all other clients, and take a new backup\n",
     )?;
+
     if let Err(error) = update(target).await {
         eprint(&format!("the configuration of this client is not updated: {}", causes(&error)));
     }
@@ -114,9 +122,8 @@ async fn retire_previous(target: &Target) -> Result<()> {
     while let Err(error) =
         ask_security(target, async |mut client| client.retire_authority(Empty {}).await).await
     {
-        if !error.downcast_ref().is_some_and(mesarch_client::OperatorError::is_rejection)
-            || Instant::now() >= deadline
-        {
+        let is_rejection = error.downcast_ref().is_some_and(mesarch_client::OperatorError::is_rejection);
+        if !is_rejection || Instant::now() >= deadline {
             return Err(error).context("the rotation is not finished; repeat the command");
         }
         sleep(RETRY_PAUSE).await;
@@ -131,30 +138,36 @@ async fn update(target: &Target) -> Result<()> {
         Some(name) => Config::main_file()?.of_context(name)?,
         None => Config::of_user()?,
     };
+
     let used = if target.context.is_some() { stored.clone() } else { stored.clone().with_environment() };
     let ca_file = used.ca_file();
     if ca_file.is_none() && stored.ca.is_none() {
         return Err(usage("this client has no CA to update; set MESARCH_CONFIG or MESARCH_CA_FILE"));
     }
+
     if let Some(path) = &ca_file {
         // Other users may need this file, so it keeps its permissions.
         std::fs::write(path, &roots).with_context(|| format!("cannot write {}", path.display()))?;
         print(&format!("updated {}\n", path.display()))?;
     }
+
     // The environment may have named another cluster than the file.
     let listed = stored.master.as_deref().map(|list| parse_setting(list, "master")).transpose()?;
-    let mut named: Vec<&str> = listed.iter().flatten().map(String::as_str).collect();
-    let is_same_cluster = match used {
-        used if used.master_keys != stored.master_keys => {
-            masters.split(',').any(|member| named.contains(&member))
-        }
-        used => used.ca == stored.ca,
+    let mut addresses: Vec<&str> = listed.iter().flatten().map(String::as_str).collect();
+    let is_same_cluster = if used.master_keys == stored.master_keys {
+        used.ca == stored.ca
+    } else {
+        masters.split(',').any(|member| addresses.contains(&member))
     };
-    let Some(ca) = stored.ca.as_ref().filter(|_| is_same_cluster) else { return Ok(()) };
-    // An address that is no member's may be that of a load balancer or a tunnel.
-    let further: Vec<_> = masters.split(',').filter(|member| !named.contains(member)).collect();
-    named.extend(further);
+    if !is_same_cluster {
+        return Ok(());
+    }
+    let Some(ca) = &stored.ca else { return Ok(()) };
+
+    // Keep addresses that belong to no member: they may lead to a load balancer or a tunnel.
+    let missing: Vec<_> = masters.split(',').filter(|member| !addresses.contains(member)).collect();
+    addresses.extend(missing);
     let ca = if stored.ca_file().is_some() { ca.clone() } else { roots };
-    context::save(&Config { master: Some(named.join(",")), ca: Some(ca), ..stored.clone() })?;
+    context::save(&Config { master: Some(addresses.join(",")), ca: Some(ca), ..stored.clone() })?;
     print(&format!("updated {}\n", stored.path.display()))
 }

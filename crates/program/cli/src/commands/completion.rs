@@ -55,7 +55,7 @@ pub fn answer_if_requested(command: fn() -> clap::Command) {
 }
 
 /// The value of a flag on the command line that is being completed. Bash splits `--flag=value` and `host:port` into words.
-fn typed(flag: &str) -> Option<String> {
+fn flag_value(flag: &str) -> Option<String> {
     let words: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
     let line = words.join(" ").replace(" = ", "=").replace(" : ", ":");
     let (_, rest) = line.split_once(&format!(" {flag}"))?;
@@ -64,24 +64,20 @@ fn typed(flag: &str) -> Option<String> {
 
 /// Offers only words that need no quotes, because the shell inserts these untrusted names.
 fn candidates(names: impl IntoIterator<Item = String>) -> Vec<CompletionCandidate> {
-    let is_plain = |name: &String| {
-        !name.is_empty()
-            && !name.starts_with('-')
-            && name.chars().all(|it| it.is_alphanumeric() || "-_./".contains(it))
-    };
-    names
-        .into_iter()
-        .filter(is_plain)
-        .collect::<BTreeSet<_>>()
-        .into_iter()
-        .map(CompletionCandidate::new)
-        .collect()
+    let names: BTreeSet<String> = names.into_iter().filter(|name| is_plain_word(name)).collect();
+    names.into_iter().map(CompletionCandidate::new).collect()
+}
+
+fn is_plain_word(name: &str) -> bool {
+    !name.is_empty()
+        && !name.starts_with('-')
+        && name.chars().all(|character| character.is_alphanumeric() || "-_./".contains(character))
 }
 
 /// Asks the cluster for names. After an error there are none.
 fn from_cluster(ask: impl AsyncFnOnce(Operator) -> Option<Vec<String>>) -> Vec<CompletionCandidate> {
     let fetch = async {
-        let operator = Target::new(typed("--master"), typed("--context")).viewer().ok()?;
+        let operator = Target::new(flag_value("--master"), flag_value("--context")).viewer().ok()?;
         tokio::time::timeout(ANSWER_WITHIN, ask(operator.with_leader_timeout(Duration::ZERO))).await.ok()?
     };
     candidates(command_runtime().ok().and_then(|runtime| runtime.block_on(fetch)).unwrap_or_default())

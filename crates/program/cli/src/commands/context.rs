@@ -70,12 +70,15 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
     let result = match arguments.action {
         Action::List { output } => return print(&list(&config, output)?).map(|()| ExitCode::SUCCESS),
         Action::Add { name, file } => {
-            if name.is_empty() || !name.chars().all(|it| it.is_ascii_alphanumeric() || "-_".contains(it)) {
+            let is_allowed = |character: char| character.is_ascii_alphanumeric() || "-_".contains(character);
+            if name.is_empty() || !name.chars().all(is_allowed) {
                 return Err(usage(format!("the name {name:?} must consist of letters, digits, `-` and `_`")));
             }
+
             let file = std::path::absolute(file)?;
-            if let Some(other) =
-                config.contexts.insert(name.clone(), file.clone()).filter(|other| *other != file)
+            let previous = config.contexts.insert(name.clone(), file.clone());
+            if let Some(other) = previous
+                && other != file
             {
                 return Err(usage(format!("the context {name} is {}; remove it first", other.display())));
             }
@@ -85,10 +88,14 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
         Action::Use { name } => {
             let masters = config.of_context(&name).map_err(invalid)?.master.unwrap_or_default();
             let overriding = [CONTEXT_VARIABLE, mesarch_client::master_discovery::MASTERS_VARIABLE];
-            for variable in overriding.into_iter().filter(|it| std::env::var_os(it).is_some()) {
-                eprint(&format!("${variable} is set, and takes precedence"));
+            for variable in overriding {
+                if std::env::var_os(variable).is_some() {
+                    eprint(&format!("${variable} is set, and takes precedence"));
+                }
             }
-            format!("using the context {}: {masters}", config.context.insert(name))
+
+            config.context = Some(name.clone());
+            format!("using the context {name}: {masters}")
         }
         Action::Unset => {
             config.context = None;
@@ -103,17 +110,20 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
             format!("removed the context {name}")
         }
     };
+
     let directory =
         config.path.parent().context("cannot find the configuration; set $HOME or $MESARCH_CONFIG")?;
     std::fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
     save(&config)?;
+
     print(&format!("{result}\n"))?;
     Ok(ExitCode::SUCCESS)
 }
 
 fn list(config: &Config, output: Output) -> Result<String> {
     let rows = config.contexts.iter().map(|(name, file)| {
-        let masters = config.of_context(name).map_or_else(|error| Some(error.to_string()), |it| it.master);
+        let masters =
+            config.of_context(name).map_or_else(|error| Some(error.to_string()), |context| context.master);
         let is_current = config.current_context().as_ref() == Some(name);
         let current = if matches!(output, Output::Json) {
             json!(is_current)
@@ -144,5 +154,6 @@ pub(super) fn save(config: &Config) -> Result<()> {
     let contexts = config.contexts.iter();
     let contexts = contexts
         .map(|(name, file)| format!("contexts.{} = {}\n", quoted(name), quoted(&file.to_string_lossy())));
+
     Ok(write_private(&config.path, &keys.chain(contexts).collect::<String>())?)
 }

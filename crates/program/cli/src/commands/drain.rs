@@ -98,20 +98,9 @@ fn with_agent(
     command_runtime()?.block_on(async {
         let operator = selection.target.operator()?;
         if removal.is_some() {
-            // The host name of a reinstalled machine means its new agent, but the old one is the usual object of a removal.
-            let all = operator.resolve(&named(Kind::Agent, &selection.agent, None)).await?.agents;
-            if all.len() > 1 {
-                let ids = first_few(
-                    all.iter()
-                        .map(|agent| format!("{} ({}, {})", agent.short_id, agent.hostname, agent.state())),
-                );
-                return Err(usage(format!(
-                    "{:?} matches {} agents; use one of their ids: {ids}",
-                    selection.agent,
-                    all.len()
-                )));
-            }
+            check_unambiguous(&operator, &selection.agent).await?;
         }
+
         let agent = &match (model::agent(&operator, &selection.agent).await, removal) {
             (Err(error), Some(removal))
                 if code(&error) == Some(ErrorCode::NotFound)
@@ -121,13 +110,28 @@ fn with_agent(
             }
             (found, _) => found?,
         };
+
         let result = action(&selection.target, agent, AgentId { value: agent.id.clone() }).await?;
         print(&format!("{} {result}\n", agent_label(agent)))
     })?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Tells a repeated command from a typing error. Returns false if the caller may not read the audit trail.
+/// Fails if `name` matches several agents. The host name of a reinstalled machine selects its new agent, but
+/// a removal is usually meant for the old agent.
+async fn check_unambiguous(operator: &Operator, name: &str) -> Result<()> {
+    let agents = operator.resolve(&named(Kind::Agent, name, None)).await?.agents;
+    if agents.len() <= 1 {
+        return Ok(());
+    }
+
+    let ids = first_few(
+        agents.iter().map(|agent| format!("{} ({}, {})", agent.short_id, agent.hostname, agent.state())),
+    );
+    Err(usage(format!("{name:?} matches {} agents; use one of their ids: {ids}", agents.len())))
+}
+
+/// Distinguishes a repeated command from a typo. Returns false if the caller may not read the audit trail.
 async fn is_in_audit_trail(selection: &AgentArguments, action: &str) -> bool {
     let request = ListAuditRequest { search: action.to_owned(), limit: 0 };
     let reply = ask_security(&selection.target, async |mut client| client.list_audit(request.clone()).await);
@@ -176,6 +180,7 @@ pub(crate) fn gone(arguments: &GoneArguments) -> Result<ExitCode> {
             lost_data(agent)
         );
         arguments.confirmation.ask(target, &consequence)?;
+
         let mark_agent_gone = Some(call::MarkAgentGone { agent_id });
         call_operator(target, Call { mark_agent_gone, ..empty_call(Type::MarkAgentGone) }).await?;
         Ok("is gone".to_owned())
@@ -205,53 +210,53 @@ fn stopped_data(agent: &Agent) -> String {
 }
 
 pub(crate) fn drain(arguments: &DrainArguments) -> Result<ExitCode> {
-    with_agent(
-        &arguments.selection,
-        arguments.mark_gone.then_some("drain_agent"),
-        async |target, agent, _| {
-            let has_options =
-                arguments.mark_gone || arguments.deadline.is_some() || arguments.max_grace_period.is_some();
-            // A repeated command only waits.
-            if has_options || !agent.has_drain {
-                let when = if !agent.is_connected { " as soon as it returns" } else { "" };
-                let then = if arguments.mark_gone {
-                    format!(", and then removes the agent for good{}", lost_data(agent))
-                } else {
-                    stopped_data(agent)
-                };
-                let consequence = format!(
-                    "moves services first, and kills all tasks on {} (you see {}){when}{then}",
-                    agent_label(agent),
-                    agent.tasks
-                );
-                arguments.confirmation.ask(target, &consequence)?;
-                let request = DrainAgentRequest {
-                    agent: agent.id.clone(),
-                    max_grace_period_ms: arguments.max_grace_period.map(Span::as_ms),
-                    mark_gone: arguments.mark_gone,
-                    deadline_ms: arguments.deadline.map(Span::as_ms),
-                };
-                target.operator()?.drain_agent(&request).await?;
+    let removal = if arguments.mark_gone { Some("drain_agent") } else { None };
+    with_agent(&arguments.selection, removal, async |target, agent, _| {
+        let has_options =
+            arguments.mark_gone || arguments.deadline.is_some() || arguments.max_grace_period.is_some();
+        // A repeated command only waits.
+        if has_options || !agent.has_drain {
+            start_drain(arguments, target, agent).await?;
+        }
+
+        if !arguments.wait {
+            if agent.state() == State::Drained {
+                return Ok(format!("is drained{}", stopped_data(agent)));
             }
-            match (arguments.wait, arguments.timeout) {
-                (false, _) if agent.state() == State::Drained => {
-                    Ok(format!("is drained{}", stopped_data(agent)))
-                }
-                (false, _) => {
-                    Ok(format!("is draining; `mesarch drain {} --wait` waits for the end", agent.short_id))
-                }
-                (true, None) => wait_until_drained(target, agent).await,
-                (true, Some(limit)) => {
-                    match tokio::time::timeout(limit.0, wait_until_drained(target, agent)).await {
-                        Ok(result) => result,
-                        Err(_) => {
-                            bail!("{} is not drained after {limit}; the drain continues", agent_label(agent))
-                        }
-                    }
-                }
-            }
-        },
-    )
+            return Ok(format!("is draining; `mesarch drain {} --wait` waits for the end", agent.short_id));
+        }
+
+        let Some(limit) = arguments.timeout else { return wait_until_drained(target, agent).await };
+        match tokio::time::timeout(limit.0, wait_until_drained(target, agent)).await {
+            Ok(result) => result,
+            Err(_) => bail!("{} is not drained after {limit}; the drain continues", agent_label(agent)),
+        }
+    })
+}
+
+/// Asks the user for confirmation, and then requests the drain.
+async fn start_drain(arguments: &DrainArguments, target: &Target, agent: &Agent) -> Result<()> {
+    let when = if !agent.is_connected { " as soon as it returns" } else { "" };
+    let then = if arguments.mark_gone {
+        format!(", and then removes the agent for good{}", lost_data(agent))
+    } else {
+        stopped_data(agent)
+    };
+    let consequence = format!(
+        "moves services first, and kills all tasks on {} (you see {}){when}{then}",
+        agent_label(agent),
+        agent.tasks
+    );
+    arguments.confirmation.ask(target, &consequence)?;
+
+    let request = DrainAgentRequest {
+        agent: agent.id.clone(),
+        max_grace_period_ms: arguments.max_grace_period.map(Span::as_ms),
+        mark_gone: arguments.mark_gone,
+        deadline_ms: arguments.deadline.map(Span::as_ms),
+    };
+    target.operator()?.drain_agent(&request).await?;
+    Ok(())
 }
 
 async fn wait_until_drained(target: &Target, agent: &Agent) -> Result<String> {
@@ -262,6 +267,7 @@ async fn wait_until_drained(target: &Target, agent: &Agent) -> Result<String> {
             reported = text;
         }
     };
+
     let operator = target.operator()?;
     let mut freshness = None;
     loop {
@@ -275,20 +281,24 @@ async fn wait_until_drained(target: &Target, agent: &Agent) -> Result<String> {
                     continue;
                 }
             };
-        let now = first(found.agents.clone())?;
-        match now.state() {
+
+        let current = first(found.agents.clone())?;
+        match current.state() {
             State::Drained => return Ok(format!("is drained{}", stopped_data(agent))),
-            _ if !now.has_drain => {
+            _ if !current.has_drain => {
                 bail!("the drain of {} is over: somebody has reactivated the agent", agent_label(agent))
             }
             State::Draining | State::Unresponsive | State::Disconnected => {
-                progress(&operator, &found, agent).await.into_iter().for_each(&mut report)
+                if let Some(text) = progress(&operator, &found, agent).await {
+                    report(text);
+                }
             }
             state => bail!(
                 "{} is {state}; the drain continues if it returns, and `mesarch gone` gives it up",
                 agent_label(agent)
             ),
         }
+
         freshness = newer_than(found.source.as_ref());
         sleep(PAUSE).await;
     }
@@ -308,6 +318,7 @@ async fn progress(operator: &Operator, found: &Objects, agent: &Agent) -> Option
         .iter()
         .map(|reason| format!("\n  {}", printable(reason)))
         .collect();
+
     if let Some(problem) = found.problems.first() {
         return Some(format!("{} {}.{reasons}", sentence(problem), problem.remedy));
     }

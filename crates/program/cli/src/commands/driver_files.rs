@@ -26,6 +26,7 @@ pub(super) fn write(dir: &Path, roots: &str) -> Result<()> {
     if !dir.to_string_lossy().chars().all(is_plain) {
         return Err(usage(format!("the path {} may contain only letters, digits and /._-+@", dir.display())));
     }
+
     let driver_key = DriverKey::generate()?;
     let mut variables = FIXED_VARIABLES.to_owned();
     for (variable, name, content) in [
@@ -37,6 +38,7 @@ pub(super) fn write(dir: &Path, roots: &str) -> Result<()> {
         write_private(&path, content)?;
         variables += &format!("LIBPROCESS_SSL_{variable}={}\n", path.display());
     }
+
     let path = dir.join(VARIABLES_FILE);
     write_private(&path, &variables)?;
     print(&format!(

@@ -12,7 +12,7 @@ use crate::admin_request::{Output, Target};
 use crate::duration::PastTime;
 use crate::format::{printable, utc_seconds};
 use crate::messages::eprint;
-use crate::model::{newer_than, staleness};
+use crate::model::{newer_than, warn_if_stale};
 use crate::process::{command_runtime, is_stdout_closed, print};
 use crate::table::Screen;
 
@@ -60,7 +60,8 @@ async fn list(arguments: &Arguments) -> Result<()> {
     let search = arguments.search.clone().unwrap_or_default();
     let mut request = EventsRequest { since: arguments.since.0, search, ..EventsRequest::default() };
     let mut answer = operator.events(&request).await?;
-    staleness(answer.source.as_ref()).iter().for_each(|text| eprint(text));
+    warn_if_stale(answer.source.as_ref());
+
     // The times of the printed events, by key.
     let mut printed = HashMap::new();
     loop {
@@ -70,23 +71,33 @@ async fn list(arguments: &Arguments) -> Result<()> {
                 answer.omitted
             ));
         }
-        let new =
-            answer.events.iter().filter(|event| printed.insert(event.key.clone(), event.time).is_none());
-        print(&new.map(|event| line(event, arguments.output)).collect::<Result<String>>()?)?;
+
+        let mut text = String::new();
+        for event in &answer.events {
+            let is_new = printed.insert(event.key.clone(), event.time).is_none();
+            if is_new {
+                text += &line(event, arguments.output)?;
+            }
+        }
+        print(&text)?;
         if !arguments.follow || is_stdout_closed() {
             return Ok(());
         }
-        request.since =
-            answer.events.last().map_or(request.since, |last| request.since.max(last.time - OVERLAP_SECONDS));
+
+        if let Some(last) = answer.events.last() {
+            request.since = request.since.max(last.time - OVERLAP_SECONDS);
+        }
         request.freshness = newer_than(answer.source.as_ref());
         printed.retain(|_, time| *time >= request.since - OVERLAP_SECONDS);
+
         let mut has_failed = false;
         answer = loop {
             sleep(PAUSE).await;
             match operator.events(&request).await {
                 Ok(answer) => break answer,
-                Err(error) if !std::mem::replace(&mut has_failed, true) => {
-                    eprint(&format!("{error}; trying again"))
+                Err(error) if !has_failed => {
+                    has_failed = true;
+                    eprint(&format!("{error}; trying again"));
                 }
                 Err(_) if is_stdout_closed() => return Ok(()),
                 Err(_) => {}
@@ -99,6 +110,7 @@ fn line(event: &Event, output: Output) -> Result<String> {
     if matches!(output, Output::Json) {
         return Ok(serde_json::to_string(event)? + "\n");
     }
+
     let Event { time, kind, object, event, detail, .. } = event;
     let screen = Screen::of_stdout();
     let time = utc_seconds(*time);

@@ -100,6 +100,7 @@ async fn execute(arguments: &Arguments) -> Result<ExitCode> {
         has_input: !arguments.no_stdin,
         has_terminal: !arguments.no_tty && !arguments.no_stdin && is_on_terminal(),
     };
+
     let mut signals = StopSignals::new()?;
     Ok(ExitCode::from(tokio::select! {
         status = command.run(pending()) => status?,
@@ -128,14 +129,15 @@ impl RemoteCommand {
     /// dropped, the agent kills the command.
     pub(super) async fn run(self, terminate: impl Future<Output = ()>) -> Result<u8> {
         let Self { access, agent, container, words, has_input, has_terminal } = self;
-        let size = has_terminal.then(terminal_size).transpose()?;
+        let size = if has_terminal { Some(terminal_size()?) } else { None };
         let started = Session::start(&access, &agent, container, command(words, has_terminal), size).await;
         let mut session = started.map_err(|error| match error {
             OperatorError::Status { reason, .. } => anyhow!(reason),
             other => other.into(),
         })?;
+
         let (inputs, refusal) = session.attach_input().await?;
-        let terminal = has_terminal.then(RawTerminal::new).transpose()?;
+        let terminal = if has_terminal { Some(RawTerminal::new()?) } else { None };
         if has_terminal {
             tokio::spawn(report_size(inputs.clone()));
         }
@@ -145,6 +147,7 @@ impl RemoteCommand {
             // Fails only if the command has ended.
             let _ = inputs.send(Input::End).await;
         }
+
         let mut is_terminated = false;
         let terminate = terminate.inspect(|()| is_terminated = true);
         match copy_output(&mut session, refusal, has_input, terminate).await {
@@ -152,6 +155,7 @@ impl RemoteCommand {
             copied => copied?,
         }
         drop(terminal);
+
         let status = exit_status(&session).await?;
         if status == Signal::KILL.as_raw() && !is_terminated {
             eprint("the command was killed; its task may have ended or run out of memory");
@@ -173,14 +177,16 @@ async fn exit_status(session: &Session) -> Result<i32> {
     loop {
         match session.wait().await {
             Ok(status) => return Ok(status),
-            // The agent's reason advises to try again, which the user must not take for the command.
+            // Hide the agent's advice to try again: the user might run the command a second time.
             Err(OperatorError::Status { status: 503, .. }) if Instant::now() >= deadline => {
                 bail!("the command has run, but its exit status is unknown, because no master answers");
             }
             Err(OperatorError::Status { status: 503, .. }) => {}
             Err(error) => return Err(error).context("the command has run, but its exit status is unknown"),
         }
-        if !std::mem::replace(&mut has_reported, true) {
+
+        if !has_reported {
+            has_reported = true;
             eprint("the command has run; waiting for a master to get its exit status");
         }
         sleep(STATUS_PAUSE).await;
@@ -207,8 +213,9 @@ async fn copy_output(
                 // After any other failure, the command is killed with its task.
                 let sent = session.signal(Signal::TERM.as_raw()).await;
                 let needs_master = matches!(sent, Err(OperatorError::Status { status: 503, .. }));
-                signal_at = needs_master.then(|| Instant::now() + STATUS_PAUSE);
-                if needs_master && !std::mem::replace(&mut has_reported, true) {
+                signal_at = if needs_master { Some(Instant::now() + STATUS_PAUSE) } else { None };
+                if needs_master && !has_reported {
+                    has_reported = true;
                     eprint("waiting for a master to send SIGTERM to the command");
                 }
                 continue;
@@ -223,6 +230,7 @@ async fn copy_output(
             }
         };
         let Some(output) = output else { return Ok(()) };
+
         // The reader may be slow, and a signal must still end this process.
         let written = tokio::task::spawn_blocking(move || match output {
             Output::Stdout(data) => write(io::stdout().lock(), &data),
@@ -242,13 +250,14 @@ fn container(task: &Task) -> Result<ContainerId> {
     if task.state() != State::Running {
         bail!("the task is not running, but {}; `mesarch logs` prints its output", task.state());
     }
+    if task.container_id.is_empty() {
+        bail!(
+            "the masters do not know the container of the task yet; try again. If it is newer than a restored backup, restart it"
+        );
+    }
+
     let executor = ContainerId { value: task.container_id.clone(), parent: None };
     match &*task.nested_container_id {
-        _ if executor.value.is_empty() => {
-            bail!(
-                "the masters do not know the container of the task yet; try again. If it is newer than a restored backup, restart it"
-            )
-        }
         "" => Ok(executor),
         nested => Ok(ContainerId { value: nested.to_owned(), parent: Some(Box::new(executor)) }),
     }
@@ -261,11 +270,12 @@ pub(super) fn command(words: Vec<String>, has_terminal: bool) -> CommandInfo {
     let variables = variables.into_iter().filter(|(_, value)| value.is_some());
     let variables =
         variables.map(|(name, value)| Variable { name: name.to_owned(), value, ..Default::default() });
+
     CommandInfo {
         shell: Some(false),
         value: words.first().cloned(),
         arguments: words,
-        environment: has_terminal.then(|| Environment { variables: variables.collect() }),
+        environment: if has_terminal { Some(Environment { variables: variables.collect() }) } else { None },
         ..Default::default()
     }
 }

@@ -162,6 +162,7 @@ async fn add(target: &Target, new: NewIssuer) -> Result<()> {
         rules: Vec::new(),
     };
     change_security(target, async |mut client| client.add_issuer(issuer.clone()).await).await?;
+
     let name = &issuer.name;
     if issuer.is_for_people {
         let base =

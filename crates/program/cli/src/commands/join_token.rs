@@ -88,6 +88,7 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
                 change_security(target, async |mut client| client.create_token(request).await).await?;
             let machines = if uses == 1 { format!("one {role}") } else { format!("{uses} {role}s") };
             eprint(&format!("{machines} can join within {ttl} with `MESARCH_JOIN=TOKEN mesarch {role}`"));
+
             let token: mesarch_security::JoinToken = token.text.parse()?;
             let masters = target.masters()?.before_members(token.masters.clone());
             print(&format!("{}\n", mesarch_security::JoinToken { masters, ..token }))

@@ -62,13 +62,16 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
                 .to_owned(),
         ));
     }
+
     let config = if arguments.print { None } else { Some(config_to_change(&masters.source)?) };
     let reply = command_runtime()?.block_on(sign_in(&masters, arguments))?;
     let result = format!("signed in as {} until {}", reply.user, utc(reply.expires_ms));
     let Some(config) = config else {
         eprint(&result);
-        return print(&format!("{}\n", reply.token)).map(|()| ExitCode::SUCCESS);
+        print(&format!("{}\n", reply.token))?;
+        return Ok(ExitCode::SUCCESS);
     };
+
     super::context::save(&Config { token: Some(reply.token.into()), ..config })?;
     if std::env::var_os("MESARCH_TOKEN").is_some() {
         eprint("$MESARCH_TOKEN is set, and takes precedence");
@@ -88,6 +91,7 @@ fn config_to_change(source: &Source) -> Result<Config> {
             return Err(usage(message.to_owned()));
         }
     };
+
     if has_lasting_credential(&config) {
         return Err(usage(format!(
             "{} has the credential of a local user, which would be lost; add --print, or use another file with MESARCH_CONFIG",
@@ -112,6 +116,7 @@ async fn sign_in(masters: &Masters, arguments: &Arguments) -> Result<ExchangeRep
             device_flow(choose(listed.issuers, arguments.issuer.as_deref())?).await?
         }
     };
+
     let request = ExchangeRequest { jwt, client_address: String::new() };
     ask(masters, async |mut client| client.exchange(request.clone()).await).await
 }
@@ -122,6 +127,7 @@ fn choose(mut issuers: Vec<Issuer>, name: Option<&str>) -> Result<Issuer> {
     if issuers.len() == 1 {
         return Ok(issuers.remove(0));
     }
+
     Err(usage(if names.is_empty() {
         "the cluster has no issuer for people; an administrator adds one with `mesarch issuer add`".to_owned()
     } else {
@@ -148,6 +154,7 @@ async fn ask<T>(
     // The answer of a master says more than a failed connection to another one.
     let mut refusal = None;
     let mut failure = anyhow!("no master of {} has answered in time", masters.label());
+
     loop {
         for master in &masters.addresses {
             let channel = match timeout(CONNECTED_WITHIN, masters.access.connect(master)).await {
@@ -167,6 +174,7 @@ async fn ask<T>(
                 Err(_) => {}
             }
         }
+
         if Instant::now() >= deadline {
             return Err(refusal.map_or(failure, anyhow::Error::from));
         }

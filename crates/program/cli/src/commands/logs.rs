@@ -18,7 +18,7 @@ use crate::duration::PastTime;
 use crate::exit_status::{Usage, causes, usage};
 use crate::format::printable;
 use crate::messages::eprint;
-use crate::model::{self, has_ended, named, newer_than, staleness};
+use crate::model::{self, has_ended, named, newer_than, warn_if_stale};
 use crate::process::{command_runtime, is_stdout_closed};
 use crate::task_output::{Copier, Sandbox, SilentAgents, Start, Stream, is_broken_pipe};
 
@@ -91,14 +91,15 @@ impl Selection {
     }
 
     pub(super) fn copiers(&self, sandbox: &Sandbox, prefix: Option<&str>, start: Start) -> Vec<Copier> {
-        let copier = |(from, to): &(Stream, Stream)| {
+        let mut copiers = Vec::new();
+        for (from, to) in self.streams() {
             let mut copier = Copier::new(sandbox, *from, *to, prefix.map(str::to_owned)).starting_at(start);
             if self.timestamps {
                 copier.add_timestamps();
             }
-            copier
-        };
-        self.streams().iter().map(copier).collect()
+            copiers.push(copier);
+        }
+        copiers
     }
 
     /// Returns true if `--since` excludes all output of a task.
@@ -113,6 +114,7 @@ impl Selection {
                 "--since and --timestamps: the task has a custom executor, whose output has no times; use --tail",
             ));
         }
+
         let started = task.statuses.iter().find(|status| status.state() != State::Starting);
         Ok(Start {
             tail: self.tail,
@@ -134,12 +136,14 @@ async fn copy(arguments: &Arguments) -> Result<ExitCode> {
     let name = &arguments.task;
     let framework = arguments.framework.as_deref();
     let found = operator.resolve(&named(Kind::Task, name, framework)).await?;
+
     let is_exact = found.tasks.iter().any(|task| [&task.id, &task.short_id, &task.name].contains(&name));
     if !is_exact && framework.is_none() && means_service(&operator, name).await {
         let flags = LogFlags { follow: arguments.follow, selection: arguments.selection.clone() };
         stack::logs::print(&operator, &lookup::Scope::of_service(&operator, name).await?, flags).await?;
         return Ok(ExitCode::SUCCESS);
     }
+
     let tasks = select(&operator, arguments, found).await?;
     if let [task] = &tasks[..] {
         if !is_exact || task.id != arguments.task && has_ended(task) {
@@ -147,6 +151,7 @@ async fn copy(arguments: &Arguments) -> Result<ExitCode> {
         }
         return copy_task(&operator, arguments, task, None).await.map(|()| ExitCode::SUCCESS);
     }
+
     // One agent that does not answer must not hide the output of the others.
     let silent = SilentAgents::default();
     let copies = tasks.iter().map(async |task| {
@@ -159,6 +164,7 @@ async fn copy(arguments: &Arguments) -> Result<ExitCode> {
             copied => copied.map(|()| true),
         }
     });
+
     let at_once = if arguments.follow { TASKS_MAX } else { 1 };
     let complete: Vec<bool> = stream::iter(copies).buffer_unordered(at_once).try_collect().await?;
     Ok(if complete.contains(&false) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
@@ -178,7 +184,8 @@ async fn select(operator: &Operator, arguments: &Arguments, found: Objects) -> R
     if tasks.len() < 2 {
         return Ok(vec![model::task(operator, name, framework).await?]);
     }
-    staleness(found.source.as_ref()).iter().for_each(|text| eprint(text));
+
+    warn_if_stale(found.source.as_ref());
     if tasks.len() > TASKS_MAX {
         eprint(&format!("printing only the newest {TASKS_MAX} of {} tasks", tasks.len()));
         tasks.drain(..tasks.len() - TASKS_MAX);
@@ -190,14 +197,16 @@ async fn select(operator: &Operator, arguments: &Arguments, found: Objects) -> R
 /// predecessors of the live ones.
 async fn current(operator: &Operator, tasks: Vec<Task>) -> Vec<Task> {
     let (live, ended): (Vec<&Task>, Vec<&Task>) = tasks.iter().partition(|task| !has_ended(task));
-    let newest = ended.last().filter(|_| live.is_empty());
+    let newest = if live.is_empty() { ended.last() } else { None };
     let frameworks: BTreeSet<&String> = live.iter().chain(newest).map(|task| &task.framework_id).collect();
+
     let mut runs = BTreeSet::new();
     for id in frameworks.into_iter().filter(|id| ended.iter().any(|task| task.framework_id == **id)) {
         if model::framework(operator, id).await.is_ok_and(|framework| framework.is_run) {
             runs.insert(id.clone());
         }
     }
+
     tasks.into_iter().filter(|task| !has_ended(task) || runs.contains(&task.framework_id)).collect()
 }
 
@@ -213,6 +222,7 @@ async fn copy_task(
     if arguments.follow && !has_ended(task) {
         return follow(&arguments.target.operator()?, task, copiers).await;
     }
+
     for copier in &mut copiers {
         match copier.seek().await? {
             Some(end) => copier.copy_until(end).await?,
@@ -224,6 +234,7 @@ async fn copy_task(
             None => {}
         }
     }
+
     for copier in &mut copiers {
         copier.flush().await?;
     }
@@ -243,6 +254,7 @@ async fn follow(operator: &Operator, task: &Task, copiers: Vec<Copier>) -> Resul
         end.send_replace(true);
         std::future::pending().await
     };
+
     tokio::select! {
         copied = copied => copied.map(drop),
         () = reader_left => Ok(()),
@@ -254,11 +266,9 @@ async fn follow(operator: &Operator, task: &Task, copiers: Vec<Copier>) -> Resul
 async fn wait_for_end(operator: &Operator, task: &Task) -> Result<()> {
     let mut freshness = None;
     loop {
-        match operator
-            .resolve(&NameRequest { freshness, ..named(Kind::Task, &task.id, Some(&task.framework_id)) })
-            .await
-        {
-            Ok(found) if found.tasks.iter().any(|now| now.launch == task.launch && !has_ended(now)) => {
+        let request = NameRequest { freshness, ..named(Kind::Task, &task.id, Some(&task.framework_id)) };
+        match operator.resolve(&request).await {
+            Ok(found) if found.tasks.iter().any(|other| other.launch == task.launch && !has_ended(other)) => {
                 freshness = newer_than(found.source.as_ref());
             }
             Ok(found) if !found.tasks.is_empty() => return Ok(()),

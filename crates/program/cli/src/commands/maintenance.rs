@@ -61,6 +61,11 @@ impl Hosts {
     fn with_domains<'a>(&self, known: impl Iterator<Item = &'a str>) -> Result<Self> {
         Ok(Self { hosts: full_hosts(&self.hosts, known)? })
     }
+
+    fn with_scheduled_domains(&self, schedule: &Schedule) -> Result<Self> {
+        let machines = schedule.windows.iter().flat_map(|window| &window.machine_ids);
+        self.with_domains(machines.map(MachineId::hostname))
+    }
 }
 
 #[derive(clap::Subcommand)]
@@ -105,10 +110,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
 async fn execute(target: &Target, action: &Action) -> Result<String> {
     let response = call_operator(target, empty_call(Type::GetMaintenanceSchedule)).await?;
     let schedule = response.get_maintenance_schedule.unwrap_or_default().schedule;
-    let in_schedule = |hosts: &Hosts| {
-        let machines = schedule.windows.iter().flat_map(|window| &window.machine_ids);
-        hosts.with_domains(machines.map(MachineId::hostname))
-    };
+
     let (hosts, call, result) = match action {
         Action::List { output } => return list(target, &schedule, *output).await,
         Action::Schedule { hosts, start, duration } => {
@@ -122,7 +124,7 @@ async fn execute(target: &Target, action: &Action) -> Result<String> {
             return Ok(format!("{}: scheduled for {}\n", first_few(&hosts.hosts), utc_seconds(start.0)));
         }
         Action::Cancel(hosts) => {
-            let hosts = &in_schedule(hosts)?;
+            let hosts = &hosts.with_scheduled_domains(&schedule)?;
             if still_scheduled(&schedule, hosts).is_empty() {
                 return Ok(NO_CHANGE.to_owned());
             }
@@ -130,13 +132,14 @@ async fn execute(target: &Target, action: &Action) -> Result<String> {
             return Ok(format!("{}: no longer scheduled\n", first_few(&hosts.hosts)));
         }
         Action::Down { hosts, confirmation } => {
-            let hosts = in_schedule(hosts)?;
+            let hosts = hosts.with_scheduled_domains(&schedule)?;
             let mut machines = scheduled(&schedule, &hosts)?;
             let down = down_machines(target).await?;
             machines.retain(|machine| !down.contains(machine));
             if machines.is_empty() {
                 return Ok(format!("{}: already down\n", first_few(&hosts.hosts)));
             }
+
             let all = all_agents(target).await?;
             let (agents, tasks) = load(&all, &machines);
             warn_about_instances(target, agents_on(&all, &machines)).await?;
@@ -144,11 +147,12 @@ async fn execute(target: &Target, action: &Action) -> Result<String> {
                 target,
                 &format!("removes {} and ends all tasks there (you see {tasks})", count(agents, "agent")),
             )?;
+
             let start_maintenance = Some(call::StartMaintenance { machines });
             (hosts, Call { start_maintenance, ..empty_call(Type::StartMaintenance) }, "down".to_owned())
         }
         Action::Up(hosts) => {
-            let hosts = in_schedule(hosts)?;
+            let hosts = hosts.with_scheduled_domains(&schedule)?;
             let machines = still_scheduled(&schedule, &hosts);
             if machines.is_empty() {
                 return Ok(NO_CHANGE.to_owned());
@@ -158,6 +162,7 @@ async fn execute(target: &Target, action: &Action) -> Result<String> {
             (hosts, Call { stop_maintenance, ..empty_call(Type::StopMaintenance) }, "up".to_owned())
         }
     };
+
     call_operator(target, call).await?;
     Ok(format!("{}: {result}\n", first_few(&hosts.hosts)))
 }
@@ -172,7 +177,9 @@ async fn edit(target: &Target, request: EditScheduleRequest) -> Result<()> {
 fn entries<'a>(schedule: &'a Schedule, host: &'a str) -> impl Iterator<Item = MachineId> + 'a {
     let machines = schedule.windows.iter().flat_map(|window| &window.machine_ids);
     machines
-        .filter(move |it| !host.is_empty() && (it.hostname().eq_ignore_ascii_case(host) || it.ip() == host))
+        .filter(move |machine| {
+            !host.is_empty() && (machine.hostname().eq_ignore_ascii_case(host) || machine.ip() == host)
+        })
         .cloned()
 }
 
@@ -204,33 +211,30 @@ fn window(hosts: &Hosts, start: FutureTime, duration: Option<Span>) -> Result<Ed
 }
 
 pub(super) async fn all_agents(target: &Target) -> Result<Vec<Agent>> {
-    Ok(target
-        .operator()?
-        .list_all(&ListRequest { kind: Kind::Agent.into(), ..ListRequest::default() })
-        .await?
-        .agents)
+    let request = ListRequest { kind: Kind::Agent.into(), ..ListRequest::default() };
+    Ok(target.operator()?.list_all(&request).await?.agents)
 }
 
 /// Rejects ids and addresses of agents. An unknown host is only reported, because its agent may be stopped.
 fn check_hosts(all: &[Agent], hosts: &Hosts) -> Result<()> {
     for host in &hosts.hosts {
-        if !all.iter().any(|agent| agent.hostname.eq_ignore_ascii_case(host)) {
-            let has_address = |agent: &Agent| {
-                agent.address.rsplit_once(':').is_some_and(|(own, _)| own.trim_matches(['[', ']']) == host)
-            };
-            let is_named = |agent: &&Agent| {
-                [&agent.id, &agent.short_id, &agent.address].contains(&host) || has_address(agent)
-            };
-            if let Some(agent) = all.iter().find(is_named) {
-                return Err(usage(format!(
-                    "maintenance is for whole machines; the host name of {host} is {}",
-                    agent.hostname
-                )));
-            }
-            eprint(&format!("no agent has the host name {host:?}"));
+        if all.iter().any(|agent| agent.hostname.eq_ignore_ascii_case(host)) {
+            continue;
         }
+        if let Some(agent) = all.iter().find(|agent| has_id_or_address(agent, host)) {
+            return Err(usage(format!(
+                "maintenance is for whole machines; the host name of {host} is {}",
+                agent.hostname
+            )));
+        }
+        eprint(&format!("no agent has the host name {host:?}"));
     }
     Ok(())
+}
+
+fn has_id_or_address(agent: &Agent, text: &str) -> bool {
+    let has_ip = agent.address.rsplit_once(':').is_some_and(|(ip, _)| ip.trim_matches(['[', ']']) == text);
+    agent.id == text || agent.short_id == text || agent.address == text || has_ip
 }
 
 fn agents_on<'a>(all: &'a [Agent], machines: &[MachineId]) -> impl Iterator<Item = &'a Agent> {
@@ -244,7 +248,11 @@ fn agents_on<'a>(all: &'a [Agent], machines: &[MachineId]) -> impl Iterator<Item
 async fn warn_about_instances(target: &Target, agents: impl Iterator<Item = &Agent>) -> Result<()> {
     let operator = target.operator()?;
     let stacks = live_stacks(target).await;
-    for agent in agents.filter(|agent| agent.tasks > 0 && !stacks.is_empty()) {
+    if stacks.is_empty() {
+        return Ok(());
+    }
+
+    for agent in agents.filter(|agent| agent.tasks > 0) {
         let request =
             ListRequest { kind: Kind::Task.into(), agent: Some(agent.id.clone()), ..ListRequest::default() };
         let mut tasks = operator.list_all(&request).await?.tasks;
@@ -269,12 +277,16 @@ fn load(all: &[Agent], machines: &[MachineId]) -> (usize, usize) {
 async fn list(target: &Target, schedule: &Schedule, output: Output) -> Result<String> {
     let down = down_machines(target).await?;
     let all = all_agents(target).await?;
-    let machines =
-        schedule.windows.iter().flat_map(|it| it.machine_ids.iter().map(|id| (id, &it.unavailability)));
+    let machines = schedule
+        .windows
+        .iter()
+        .flat_map(|window| window.machine_ids.iter().map(|id| (id, &window.unavailability)));
+
     // Other commands must accept the short names, so these also differ from the hosts that are not scheduled.
     let scheduled = machines.clone().map(|(machine, _)| machine.hostname());
     let hosts = ShortHosts::new(all.iter().map(|agent| &*agent.hostname).chain(scheduled));
     let is_short = matches!(output, Output::Table) && Screen::of_stdout().is_terminal;
+
     let rows = machines.map(|(machine, window)| {
         let host = if machine.hostname().is_empty() { machine.ip() } else { machine.hostname() };
         let start = window.start.nanoseconds as f64 / 1e9;

@@ -33,7 +33,7 @@ master with a new number and a join token. At the old address, it also removes t
 /// Time to search for a leader before the members are read from another master.
 const LEADER_WITHIN: Duration = Duration::from_secs(2);
 /// Polling interval for a master that is catching up.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval between two progress messages.
 const REPORT_EVERY: Duration = Duration::from_secs(2);
 /// Time, in ms, for which a new member must be healthy before it counts as caught up.
@@ -146,6 +146,7 @@ async fn add(target: &Target, text: &str, timeout: Span) -> Result<()> {
     let node = member.node;
     let request = AddMemberRequest { member: Some(member) };
     change(target, async |mut client| client.add_member(request.clone()).await).await?;
+
     let deadline = Instant::now() + Duration::from_millis(timeout.as_ms());
     let mut report_at = Instant::now() + REPORT_EVERY;
     loop {
@@ -158,6 +159,7 @@ async fn add(target: &Target, text: &str, timeout: Span) -> Result<()> {
                 "master {node} is a learner and has caught up; next: mesarch members promote {node}\n"
             ));
         }
+
         if Instant::now() >= deadline {
             bail!(
                 "master {node} is a learner and {progress}; it continues to catch up, see `mesarch members list`"
@@ -167,7 +169,7 @@ async fn add(target: &Target, text: &str, timeout: Span) -> Result<()> {
             eprint(&format!("master {node} {progress}"));
             report_at = Instant::now() + REPORT_EVERY;
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -208,10 +210,12 @@ async fn progress(target: &Target, node: u64) -> Progress {
 }
 
 fn progress_in(reply: &MembersReply, node: u64) -> Progress {
-    let named = |it: &&MemberHealth| it.member.as_ref().is_some_and(|member| member.node == node);
+    let named = |health: &&MemberHealth| health.member.as_ref().is_some_and(|member| member.node == node);
     match reply.members.iter().find(named) {
         Some(MemberHealth { member: Some(Member { voter: true, .. }), .. }) => Progress::Votes,
-        Some(it) if it.healthy == Some(true) && it.healthy_ms >= HEALTHY_FOR_MS => Progress::CaughtUp,
+        Some(health) if health.healthy == Some(true) && health.healthy_ms >= HEALTHY_FOR_MS => {
+            Progress::CaughtUp
+        }
         Some(MemberHealth { snapshot_sent: Some(sent), snapshot_bytes: Some(bytes), .. }) => {
             Progress::Receives { sent: *sent, bytes: *bytes }
         }
@@ -248,6 +252,7 @@ async fn remove(target: &Target, node: u64) -> Result<()> {
 async fn transfer(target: &Target, to: Option<u64>) -> Result<()> {
     let request = TransferLeaderRequest { to: to.unwrap_or(0) };
     change(target, async |mut client| client.transfer_leader(request).await).await?;
+
     let leader = members(target).await?.leader;
     if let Some(to) = to.filter(|to| *to != leader) {
         bail!("master {leader} won the election, not master {to}; try again when master {to} is healthy");
@@ -269,63 +274,68 @@ pub fn parse(text: &str, flag: &str) -> Result<Member> {
 }
 
 fn role(reply: &MembersReply, member: &Member) -> &'static str {
-    match member.voter {
-        _ if reply.leader == member.node => "leader",
-        true => "voter",
-        false => "learner",
+    if reply.leader == member.node {
+        "leader"
+    } else if member.voter {
+        "voter"
+    } else {
+        "learner"
     }
 }
 
 fn shown(reply: &MembersReply, output: Output) -> Result<String> {
-    let known = reply.members.iter().filter_map(|it| Some((it, it.member.as_ref()?)));
+    let known = reply.members.iter().filter_map(|health| Some((health, health.member.as_ref()?)));
     if matches!(output, Output::Json) {
-        let rows: Vec<Value> = known.map(|(it, member)| row(reply, it, member)).collect();
+        let rows: Vec<Value> = known.map(|(health, member)| row(reply, health, member)).collect();
         let all = json!({
             "term": reply.term, "leader": (reply.leader > 0).then_some(reply.leader), "changing": reply.changing,
             "failures_tolerated": reply.failures_tolerated, "members": rows,
         });
         return Ok(format!("{}\n", serde_json::to_string_pretty(&all)?));
     }
+
     let text = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
     let ms = |number: Option<u64>| {
         number.map_or_else(|| "-".to_owned(), |ms| format!("{}.{}s", ms / 1000, ms % 1000 / 100))
     };
-    let rows = known.map(|(it, member)| {
-        let healthy = it.healthy.map_or("-", |healthy| if healthy { "yes" } else { "no" });
-        let since = it.healthy.map(|_| it.healthy_ms);
+    let rows = known.map(|(health, member)| {
+        let healthy = health.healthy.map_or("-", |healthy| if healthy { "yes" } else { "no" });
+        let since = health.healthy.map(|_| health.healthy_ms);
         vec![
             member.node.to_string(),
             role(reply, member).to_owned(),
             healthy.to_owned(),
             ms(since),
-            ms(it.silent_ms),
-            text(it.lag),
+            ms(health.silent_ms),
+            text(health.lag),
             member.client.clone(),
             member.raft.clone(),
         ]
     });
     let titles = ["NODE", "ROLE", "HEALTHY", "FOR", "CONTACT", "LAG", "CLIENT", "RAFT"];
-    let mut shown = table(&titles, &[0, 3, 4, 5], &rows.collect::<Vec<_>>());
-    for member in reply.members.iter().filter_map(|it| it.member.as_ref()) {
+    let mut page = table(&titles, &[0, 3, 4, 5], &rows.collect::<Vec<_>>());
+
+    for member in reply.members.iter().filter_map(|health| health.member.as_ref()) {
         let progress = progress_in(reply, member.node);
         if matches!(progress, Progress::Receives { .. }) {
-            shown += &format!("Master {} {progress}.\n", member.node);
+            page += &format!("Master {} {progress}.\n", member.node);
         }
     }
     if reply.changing {
-        shown += "A membership change is not finished. The leader completes it; repeating the command also does.\n";
+        page += "A membership change is not finished. The leader completes it; repeating the command also does.\n";
     }
     if let Some(tolerated) = reply.failures_tolerated {
-        shown += &format!("Tolerated failures: {tolerated}.\n");
+        page += &format!("Tolerated failures: {tolerated}.\n");
     }
-    Ok(shown)
+    Ok(page)
 }
 
-fn row(reply: &MembersReply, it: &MemberHealth, member: &Member) -> Value {
+fn row(reply: &MembersReply, health: &MemberHealth, member: &Member) -> Value {
     json!({
         "node": member.node, "role": role(reply, member), "client": member.client, "raft": member.raft,
-        "healthy": it.healthy, "healthy_ms": it.healthy.map(|_| it.healthy_ms), "silent_ms": it.silent_ms,
-        "lag_entries": it.lag, "snapshot_sent_bytes": it.snapshot_sent, "snapshot_bytes": it.snapshot_bytes,
+        "healthy": health.healthy, "healthy_ms": health.healthy.map(|_| health.healthy_ms),
+        "silent_ms": health.silent_ms, "lag_entries": health.lag,
+        "snapshot_sent_bytes": health.snapshot_sent, "snapshot_bytes": health.snapshot_bytes,
     })
 }
 

@@ -62,17 +62,15 @@ async fn get(target: &Target, output: Output) -> Result<()> {
     let reply = ask(target, async |mut client| client.get_policy(GetPolicyRequest {}).await).await?;
     match output {
         Output::Table => {
-            let mark = |name: &String| {
-                if *name == reply.name { format!("{name} (in force)\n") } else { format!("{name}\n") }
-            };
-            let known: String = reply.known.iter().map(mark).collect();
-            let unknown = !reply.known.contains(&reply.name);
-            let note = if unknown {
-                format!("{} (in force, but unknown to the leader, which uses drf)\n", reply.name)
-            } else {
-                String::new()
-            };
-            print(&(known + &note))
+            let mut text = String::new();
+            for name in &reply.known {
+                let mark = if *name == reply.name { " (in force)" } else { "" };
+                text += &format!("{name}{mark}\n");
+            }
+            if !reply.known.contains(&reply.name) {
+                text += &format!("{} (in force, but unknown to the leader, which uses drf)\n", reply.name);
+            }
+            print(&text)
         }
         Output::Json => {
             let policy = json!({ "policy": reply.name, "known": reply.known });

@@ -65,20 +65,20 @@ async fn set(target: &Target, roles: &[String], frameworks: &[String]) -> Result
     if roles.is_empty() && frameworks.is_empty() {
         return Err(usage("priority set: give ROLE=N or --framework ID=N"));
     }
-    let role = |text: &String| {
-        integer_assignment(text, "priority").map(|(role, priority)| RolePriority { role, priority })
-    };
-    let framework = |text: &String| {
-        integer_assignment(text, "--framework")
-            .map(|(framework, priority)| FrameworkPriority { framework, priority })
-    };
-    let mut request = SetPrioritiesRequest {
-        roles: roles.iter().map(role).collect::<Result<_>>()?,
-        frameworks: frameworks.iter().map(framework).collect::<Result<_>>()?,
-    };
+
+    let mut request = SetPrioritiesRequest::default();
+    for text in roles {
+        let (role, priority) = integer_assignment(text, "priority")?;
+        request.roles.push(RolePriority { role, priority });
+    }
+    for text in frameworks {
+        let (framework, priority) = integer_assignment(text, "--framework")?;
+        request.frameworks.push(FrameworkPriority { framework, priority });
+    }
     for priority in &mut request.frameworks {
         priority.framework = full_id(&target.operator()?, Kind::Framework, &priority.framework).await?;
     }
+
     change(target, async |mut client| client.set_priorities(request.clone()).await).await?;
     let all: Vec<&str> = roles.iter().chain(frameworks).map(String::as_str).collect();
     print(&format!("priorities are set: {}\n", all.join(" ")))
@@ -94,8 +94,8 @@ fn integer_assignment(text: &str, what: &str) -> Result<(String, i64)> {
 
 async fn get(target: &Target, output: Output) -> Result<()> {
     let reply = ask(target, async |mut client| client.get_priorities(GetPrioritiesRequest {}).await).await?;
-    let roles = reply.roles.into_iter().map(|one| ("role", one.role, one.priority));
-    let frameworks = reply.frameworks.into_iter().map(|one| ("framework", one.framework, one.priority));
+    let roles = reply.roles.into_iter().map(|entry| ("role", entry.role, entry.priority));
+    let frameworks = reply.frameworks.into_iter().map(|entry| ("framework", entry.framework, entry.priority));
     let all = roles.chain(frameworks);
     match output {
         Output::Table => {

@@ -63,11 +63,11 @@ enum Action {
 }
 
 pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
-    command_runtime()?.block_on(act(&arguments))?;
+    command_runtime()?.block_on(execute(&arguments))?;
     Ok(ExitCode::SUCCESS)
 }
 
-async fn act(arguments: &Arguments) -> Result<()> {
+async fn execute(arguments: &Arguments) -> Result<()> {
     let target = &arguments.target;
     match &arguments.action {
         Action::Get { role, output } => get(target, role.as_deref(), *output).await,
@@ -96,8 +96,11 @@ async fn act(arguments: &Arguments) -> Result<()> {
 /// Warns about amounts of resources that no agent has as a number, such as `cpu` or `ports`. They have no effect.
 pub(super) async fn warn_of_unknown(target: &Target, limits: &[mesarch_proto::admin::Quantity]) {
     let agents = super::maintenance::all_agents(target).await.unwrap_or_default();
-    let is_known =
-        |name: &String| agents.is_empty() || agents.iter().any(|agent| agent.resources.contains_key(name));
+    if agents.is_empty() {
+        return;
+    }
+
+    let is_known = |name: &String| agents.iter().any(|agent| agent.resources.contains_key(name));
     for limit in limits.iter().filter(|limit| !is_known(&limit.name)) {
         crate::messages::eprint(&format!(
             "warning: no agent has a number of {:?}, so this amount has no effect",
@@ -109,12 +112,13 @@ pub(super) async fn warn_of_unknown(target: &Target, limits: &[mesarch_proto::ad
 async fn set(target: &Target, quota: RoleQuota, force: bool) -> Result<u32> {
     let request = SetQuotaRequest { quotas: vec![quota], force };
     let reply = change(target, async |mut client| client.set_quota(request.clone()).await).await;
+
     // `--force` overrides a conflict with the current state of the cluster, but not invalid input.
-    let refused = |error: &anyhow::Error| {
+    let is_conflict = |error: &anyhow::Error| {
         crate::exit_status::code(error) == Some(mesarch_proto::cluster::ErrorCode::QuotaConflict)
     };
     match reply {
-        Err(error) if !force && refused(&error) => Err(anyhow!("{error} (use --force to set it anyway)")),
+        Err(error) if !force && is_conflict(&error) => Err(anyhow!("{error} (use --force to set it anyway)")),
         reply => Ok(reply?.rescinded),
     }
 }
@@ -124,24 +128,26 @@ async fn get(target: &Target, role: Option<&str>, output: Output) -> Result<()> 
     let quotas = reply.quotas.into_iter().filter(|quota| role.is_none_or(|role| quota.role == role));
     match output {
         Output::Table => {
-            let row = |quota: RoleQuota| {
-                let RoleQuota { role, guarantees, limits, consumed } = quota;
-                vec![role, show(&guarantees), show(&limits), show(&consumed)]
-            };
-            let rows: Vec<_> = quotas.map(row).collect();
+            let rows: Vec<_> = quotas.map(table_row).collect();
             print(&table(&["ROLE", "GUARANTEE", "LIMIT", "CONSUMED"], &[], &rows))
         }
         Output::Json => {
-            let one = |quota: RoleQuota| {
-                json!({
-                    "role": quota.role,
-                    "guarantees": admin_request::json(&quota.guarantees),
-                    "limits": admin_request::json(&quota.limits),
-                    "consumed": admin_request::json(&quota.consumed),
-                })
-            };
-            let all: Vec<_> = quotas.map(one).collect();
+            let all: Vec<_> = quotas.map(json_row).collect();
             print(&format!("{}\n", serde_json::to_string_pretty(&all)?))
         }
     }
+}
+
+fn table_row(quota: RoleQuota) -> Vec<String> {
+    let RoleQuota { role, guarantees, limits, consumed } = quota;
+    vec![role, show(&guarantees), show(&limits), show(&consumed)]
+}
+
+fn json_row(quota: RoleQuota) -> serde_json::Value {
+    json!({
+        "role": quota.role,
+        "guarantees": admin_request::json(&quota.guarantees),
+        "limits": admin_request::json(&quota.limits),
+        "consumed": admin_request::json(&quota.consumed),
+    })
 }

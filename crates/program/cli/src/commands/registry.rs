@@ -84,11 +84,13 @@ async fn login(target: &Target, team: &str, registry: &str, username: &str) -> R
     if stdin().is_terminal() {
         return Err(usage("a terminal would show the password; pass it in a pipe, or with <FILE"));
     }
+
     let input = read_input(Path::new("-"))?;
     let password = input.trim_end_matches(['\r', '\n']);
     if password.is_empty() {
         return Err(usage("standard input has no password"));
     }
+
     let request =
         SetSecretRequest { name: secret_name(team, registry), value: format!("{username}:{password}") };
     change_security(target, async |mut client| client.set_secret(request.clone()).await).await?;

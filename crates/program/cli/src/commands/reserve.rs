@@ -44,7 +44,8 @@ pub struct Arguments {
 }
 
 fn request_id(text: &str) -> Result<String, String> {
-    let is_plain = text.chars().all(|it| it.is_ascii_alphanumeric() || "-_.".contains(it));
+    let is_plain =
+        text.chars().all(|character| character.is_ascii_alphanumeric() || "-_.".contains(character));
     if !is_plain || !(1..=REQUEST_ID_BYTES_MAX).contains(&text.len()) {
         return Err(format!("must have 1 to {REQUEST_ID_BYTES_MAX} letters, digits, `-`, `_` and `.`"));
     }
@@ -74,10 +75,12 @@ pub(crate) fn run(arguments: &Arguments, direction: Direction) -> Result<ExitCod
             "resources: {bare} has no reservation; expected name(role,principal):amount"
         )));
     }
+
     let id = arguments.request_id.clone().unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
     // The masters compare only the id, the direction and the agent.
     let header = format!("{id}:{:08x}", crc32c::crc32c(resources.to_string().as_bytes()));
     let header = AsciiMetadataValue::try_from(header)?;
+
     let call = async {
         let message = ConvertRequest {
             agent: full_id(&arguments.target.operator()?, Kind::Agent, &arguments.agent).await?,
@@ -93,14 +96,14 @@ pub(crate) fn run(arguments: &Arguments, direction: Direction) -> Result<ExitCod
             }
         });
         reply.await.map_err(|error| {
-            if error.downcast_ref().is_some_and(mesarch_client::OperatorError::is_rejection)
-                || error.is::<Usage>()
-            {
+            let is_rejection = error.downcast_ref().is_some_and(mesarch_client::OperatorError::is_rejection);
+            if is_rejection || error.is::<Usage>() {
                 return error;
             }
             error.context(format!("to repeat this command safely, add --request-id={id}"))
         })
     };
+
     let offers = command_runtime()?.block_on(call)?.rescinded;
     let done = if direction == Direction::Reserve { "reserved" } else { "unreserved" };
     print(&format!("{done} {resources} of {}{}\n", arguments.agent, rescinded(offers)))?;

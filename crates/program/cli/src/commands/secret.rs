@@ -74,10 +74,9 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
         }
         Action::List { output } => {
             let reply = ask_security(target, async |mut client| client.list_secrets(Empty {}).await).await?;
-            let rows = reply
-                .secrets
-                .iter()
-                .map(|it| json!({ "name": it.name, "version": it.version, "changed": utc(it.changed_ms) }));
+            let rows = reply.secrets.iter().map(|secret| {
+                json!({ "name": secret.name, "version": secret.version, "changed": utc(secret.changed_ms) })
+            });
             print(&listing(output, &["name", "version", "changed"], rows)?)
         }
         Action::Remove { name } => {
@@ -95,7 +94,7 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
 async fn report_stacks(target: &Target, secret: &String) {
     let stacks = live_stacks(target).await;
     let users = stacks.iter().filter(|stack| !stack.is_run && stack.secrets.contains(secret));
-    let names = Vec::from_iter(users.map(|stack| &*stack.name)).join(", ");
+    let names = users.map(|stack| &*stack.name).collect::<Vec<_>>().join(", ");
     if !names.is_empty() {
         eprint(&format!(
             "these stacks keep the earlier value until their next deploy, and for rollbacks: {names}"

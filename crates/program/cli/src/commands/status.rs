@@ -67,6 +67,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
         };
         Ok((text, status.summary.source))
     };
+
     command_runtime()?
         .block_on(async { if arguments.watch { watch(page).await } else { print(&page(None).await?.0) } })
         .map_err(without_status_hint)?;
@@ -99,9 +100,11 @@ impl Status {
             (None, _) => screen.state("no leader"),
         };
         let mut text = format!("Cluster     {}\nMasters     {}, {leadership}\n", self.cluster, masters.len());
+
         // A terminal that is watched shows only the first lines, so the load comes last.
         let warnings = staleness(source.as_ref()).into_iter().chain(self.warnings.iter().cloned());
         text.extend(warnings.map(|warning| format!("Warning: {}\n", printable(&warning))));
+
         let is_partial = source.as_ref().is_some_and(|source| source.is_partial);
         text += &match problems.len() {
             0 if is_partial && self.summary.frameworks.is_empty() => {
@@ -114,8 +117,11 @@ impl Status {
         for problem in problems {
             text += &format!("  {}\n    {}.\n", printable(&sentence(problem)), printable(&problem.remedy));
         }
+
         text += &format!("\n{}", self.show_load(screen));
-        text.extend(acl_note(source.as_ref()).map(|remark| format!("\nNote: {remark}.\n")));
+        if let Some(remark) = acl_note(source.as_ref()) {
+            text += &format!("\nNote: {remark}.\n");
+        }
         screen.wrap(&text)
     }
 
@@ -129,19 +135,20 @@ impl Status {
         ];
         let lines = lines.map(|(title, counts)| format!("{title:<12}{}\n", show_counts(screen, counts)));
         let mut text = lines.concat();
+
         if !summary.resources.is_empty() {
             let titles = ["USED", "OFFERED", "TOTAL", "LARGEST FREE"].map(|title| (title, Style::Number));
             let columns = [&[("RESOURCE", Style::Exact), ("LOAD", Style::Exact)], &titles[..]].concat();
             let rows: Vec<_> = summary.resources.iter().map(row).collect();
             text += &format!("\n{}", render_with_expendable(screen, &columns, &rows, &["LOAD"]));
         }
+
         if !summary.failures.is_empty() {
             let columns =
                 [("FAILED", Style::Number), ("FRAMEWORK", Style::Flexible), ("REASON", Style::Flexible)];
-            let rows = summary
-                .failures
-                .iter()
-                .map(|it| vec![it.tasks.to_string(), it.framework.clone(), it.reason.clone()]);
+            let rows = summary.failures.iter().map(|failure| {
+                vec![failure.tasks.to_string(), failure.framework.clone(), failure.reason.clone()]
+            });
             text += &format!("\n{}", render(screen, &columns, &rows.collect::<Vec<_>>()));
         }
         text
@@ -154,7 +161,7 @@ fn row(capacity: &Capacity) -> Vec<String> {
     let bar =
         format!("[{}{}] {:3.0}%", "#".repeat(filled), ".".repeat(BAR_WIDTH as usize - filled), share * 100.0);
     let amounts = [capacity.used, capacity.offered, capacity.total, capacity.largest_free]
-        .map(|it| amount(&capacity.name, it));
+        .map(|value| amount(&capacity.name, value));
     [capacity.name.clone(), bar].into_iter().chain(amounts).collect()
 }
 

@@ -86,6 +86,7 @@ async fn stop(arguments: &Arguments) -> Result<()> {
     // All names are checked before the first task is killed.
     let selection = resolve(operator, arguments, &stacks).await?;
     confirm(operator, arguments, &stacks, &selection).await?;
+
     for run in selection.waiting.values() {
         operator.remove_framework(&run.id).await.context("cannot remove the run")?;
         print_line(&format!("{} removed", framework_label(run)))?;
@@ -93,7 +94,8 @@ async fn stop(arguments: &Arguments) -> Result<()> {
     for (framework, tasks) in &selection.tasks {
         // Stopping a run kills its tasks too, but with their own grace period.
         if arguments.grace_period.is_some() || !selection.detached.contains_key(framework) {
-            kill(operator, &Vec::from_iter(tasks.values().cloned()), arguments.grace_period).await?;
+            let tasks: Vec<Task> = tasks.values().cloned().collect();
+            kill(operator, &tasks, arguments.grace_period).await?;
         }
     }
     for (framework, stack) in &selection.detached {
@@ -102,6 +104,7 @@ async fn stop(arguments: &Arguments) -> Result<()> {
             print_line(&format!("{stack} stopped"))?;
         }
     }
+
     for tasks in selection.tasks.into_values() {
         wait_for_ends(operator, arguments, tasks.into_values().collect()).await?;
     }
@@ -123,6 +126,7 @@ async fn resolve(operator: &Operator, arguments: &Arguments, stacks: &[Stack]) -
             }
             continue;
         }
+
         for task in select(operator, name, arguments.framework.as_deref(), found).await? {
             if let Some(run) =
                 runs.iter().find(|run| run.framework_id == task.framework_id && !has_ended(&task))
@@ -150,7 +154,9 @@ async fn confirm(
         match stacks.iter().find(|stack| stack.framework_id == *id) {
             Some(stack) if is_own_detached_run(operator, stack) => {}
             Some(stack) => {
-                restart_hint(stack, first).iter().for_each(|hint| eprint(hint));
+                if let Some(hint) = restart_hint(stack, first) {
+                    eprint(&hint);
+                }
                 foreign.push(format!("{tasks} of the stack {}", stack.name));
             }
             None => {
@@ -161,6 +167,7 @@ async fn confirm(
             }
         }
     }
+
     if foreign.is_empty() {
         return arguments.target.announce_change();
     }
@@ -169,9 +176,11 @@ async fn confirm(
 
 fn restart_hint(stack: &Stack, task: &Task) -> Option<String> {
     let (name, _) = service_and_slot(task)?;
-    let service = service_of(stack, name)
-        .ok()
-        .filter(|service| !stack.is_run && service.rollout() != Rollout::Removing)?;
+    let service = service_of(stack, name).ok()?;
+    if stack.is_run || service.rollout() == Rollout::Removing {
+        return None;
+    }
+
     let name = format!("{}/{}", stack.name, service.name);
     Some(if service.is_job {
         format!(
@@ -209,27 +218,29 @@ async fn waiting_run(
     for stack in detached.iter().filter(|stack| is_own_detached_run(operator, stack)) {
         runs.push(model::framework(operator, &stack.framework_id).await?);
     }
+
     let is_of_run = |task: &Task| {
         task.framework_name == name || detached.iter().any(|stack| stack.framework_id == task.framework_id)
     };
     let is_live = |task: &Task| {
         !has_ended(task) && (!is_of_run(task) || runs.iter().any(|run| run.id == task.framework_id))
     };
-    let removal = |run: &Framework| {
-        if run.is_stack {
-            format!("`mesarch stack rm {}`", run.name)
-        } else {
-            format!("`mesarch teardown {}`", run.short_id)
-        }
-    };
     match &runs[..] {
         [_] if !tasks.iter().any(is_live) => Ok(runs.pop()),
         [_, _, ..] if runs.iter().any(|run| run.tasks == 0) => Err(usage(format!(
             "{} runs have this name; name the id of a task, or use one of {}",
             runs.len(),
-            first_few(runs.iter().map(removal))
+            first_few(runs.iter().map(removal_command))
         ))),
         _ => Ok(None),
+    }
+}
+
+fn removal_command(run: &Framework) -> String {
+    if run.is_stack {
+        format!("`mesarch stack rm {}`", run.name)
+    } else {
+        format!("`mesarch teardown {}`", run.short_id)
     }
 }
 
@@ -254,7 +265,10 @@ async fn select(
 /// Kills tasks of one framework.
 async fn kill(operator: &Operator, tasks: &[Task], grace_period: Option<Span>) -> Result<()> {
     let (ended, live): (Vec<&Task>, Vec<&Task>) = tasks.iter().partition(|task| has_ended(task));
-    ended.iter().for_each(|task| eprint(&format!("{} had already ended", task.id)));
+    for task in &ended {
+        eprint(&format!("{} had already ended", task.id));
+    }
+
     for chunk in live.chunks(KILLS_MAX) {
         let request = KillTasksRequest {
             framework: chunk[0].framework_id.clone(),
@@ -274,6 +288,7 @@ async fn wait_for_ends(operator: &Operator, arguments: &Arguments, mut waiting: 
     let within = END_WITHIN + arguments.grace_period.map_or(Duration::ZERO, |span| span.0);
     let mut announce_at = Some(Instant::now() + ANNOUNCE_AFTER);
     let mut deadline = Instant::now() + within;
+
     let framework = model::framework(operator, &waiting[0].framework_id).await?;
     let mut request = ListRequest {
         kind: Kind::Task.into(),
@@ -286,10 +301,12 @@ async fn wait_for_ends(operator: &Operator, arguments: &Arguments, mut waiting: 
     {
         request.search.clone_from(&task.id);
     }
+
     loop {
         let found =
             operator.list_all(&request).await.context("the kills are stored, but their result is unknown")?;
         let by_launch: BTreeMap<&str, &Task> = found.tasks.iter().map(|task| (&*task.launch, task)).collect();
+
         // A connected run launches tasks until the first one is killed.
         let may_launch_more = framework.is_run && !framework.is_stack;
         let is_new = |task: &&Task| {
@@ -298,25 +315,27 @@ async fn wait_for_ends(operator: &Operator, arguments: &Arguments, mut waiting: 
         };
         let mut live: Vec<Task> = found.tasks.iter().filter(is_new).cloned().collect();
         kill(operator, &live, arguments.grace_period).await?;
+
         for task in waiting {
             match by_launch.get(&*task.launch) {
-                Some(now) if now.state() == task::State::Unreachable => {
+                Some(current) if current.state() == task::State::Unreachable => {
                     bail!(
                         "the agent of {} is unreachable; stop the task again when the agent is back",
                         task.id
                     )
                 }
-                Some(now) if !has_ended(now) => live.push(task),
-                now => {
+                Some(current) if !has_ended(current) => live.push(task),
+                current => {
                     print(&format!(
                         "{} {}\n",
                         printable(&task.id),
-                        now.map_or("ended", |now| now.state().into())
+                        current.map_or("ended", |current| current.state().into())
                     ))?;
                     deadline = Instant::now() + within;
                 }
             }
         }
+
         let names = first_few(live.iter().map(|task| &task.id));
         if live.is_empty() {
             return Ok(());
@@ -324,10 +343,13 @@ async fn wait_for_ends(operator: &Operator, arguments: &Arguments, mut waiting: 
         if Instant::now() >= deadline {
             bail!("the kill is stored, but {names} did not end within {}; check the agent", Span(within));
         }
-        if announce_at.take_if(|at| Instant::now() >= *at).is_some() {
+        if announce_at.is_some_and(|at| Instant::now() >= at) {
+            announce_at = None;
             eprint(&format!("waiting for {names} to end"));
         }
-        (waiting, request.freshness) = (live, newer_than(found.source.as_ref()));
+
+        waiting = live;
+        request.freshness = newer_than(found.source.as_ref());
         sleep(PAUSE).await;
     }
 }

@@ -98,19 +98,15 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
             let limits = amounts("--limit", limit.as_deref())?;
             let guarantees = amounts("--guarantee", guarantee.as_deref())?;
             confirm_adoption(target, &name, &confirmation).await?;
-            add(
-                target,
-                Team {
-                    name,
-                    unix_user: unix_user.unwrap_or_default(),
-                    may_publish: publish,
-                    inherits: inherit,
-                    ..Team::default()
-                },
-                limits,
-                guarantees,
-            )
-            .await
+
+            let team = Team {
+                name,
+                unix_user: unix_user.unwrap_or_default(),
+                may_publish: publish,
+                inherits: inherit,
+                ..Team::default()
+            };
+            add(target, team, limits, guarantees).await
         }
         Action::Join(membership) => set_member(target, membership, true).await,
         Action::Leave(membership) => set_member(target, membership, false).await,
@@ -148,7 +144,10 @@ async fn confirm_adoption(target: &Target, name: &str, confirmation: &Confirmati
 async fn add(target: &Target, team: Team, limits: Vec<Quantity>, guarantees: Vec<Quantity>) -> Result<()> {
     let Team { name, unix_user, warnings, .. } =
         ask_security(target, async |mut client| client.add_team(team.clone()).await).await?;
-    warnings.iter().for_each(|warning| eprint(&format!("warning: {warning}")));
+    for warning in &warnings {
+        eprint(&format!("warning: {warning}"));
+    }
+
     if !limits.is_empty() || !guarantees.is_empty() {
         super::quota::warn_of_unknown(target, &limits).await;
         let quota = RoleQuota { role: name.clone(), limits, guarantees, consumed: Vec::new() };
@@ -156,6 +155,7 @@ async fn add(target: &Target, team: Team, limits: Vec<Quantity>, guarantees: Vec
             .await
             .context("the team exists, but its quota is not set; `mesarch quota set` sets it")?;
     }
+
     eprint(&format!("add a member with `mesarch user add NAME --team {name} --config`"));
     print_line(&format!(
         "the team {name} has the role {name}; agents with root run its tasks as the Unix user {unix_user}"
@@ -189,14 +189,18 @@ pub(super) fn warnings(teams: &[Team]) -> Vec<String> {
 async fn list(target: &Target, output: Output) -> Result<()> {
     let teams = teams(target).await?;
     let quotas = ask(target, async |mut client| client.get_quota(GetQuotaRequest {}).await).await?.quotas;
-    let row = |team: &Team| {
+
+    let rows = teams.iter().map(|team| {
         let limits =
             quotas.iter().find(|quota| quota.role == team.name).map_or(&[][..], |quota| &quota.limits);
         let (limit, members) = match output {
             Output::Table => (json!(show(limits)), json!(team.members.join(","))),
             Output::Json => (admin_request::json(limits), json!(team.members)),
         };
-        json!({ "name": team.name, "unix_user": team.unix_user, "limit": limit, "publish": team.may_publish(), "members": members, "warnings": team.warnings })
-    };
-    print(&listing(output, &["name", "unix_user", "limit", "publish", "members"], teams.iter().map(row))?)
+        json!({
+            "name": team.name, "unix_user": team.unix_user, "limit": limit, "publish": team.may_publish(),
+            "members": members, "warnings": team.warnings,
+        })
+    });
+    print(&listing(output, &["name", "unix_user", "limit", "publish", "members"], rows)?)
 }

@@ -46,6 +46,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
     if framework.is_stack {
         anyhow::bail!("the framework {label} belongs to a stack; use `mesarch stack rm {}`", framework.name);
     }
+
     arguments.confirmation.ask(
         &arguments.target,
         &format!(
@@ -53,6 +54,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
             framework.tasks
         ),
     )?;
+
     let teardown = call::Teardown { framework_id: FrameworkId { value: framework.id.clone() } };
     let call = Call { teardown: Some(teardown), ..empty_call(call::Type::Teardown) };
     runtime.block_on(call_operator(&arguments.target, call))?;

@@ -88,15 +88,22 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
     command_runtime()?.block_on(async {
         if arguments.watch {
             let page = async |_| {
-                let (text, warning) = arguments.page(&operator).await?;
-                let warning = warning.filter(|_| matches!(arguments.output, Output::Table));
-                Ok((text + &warning.map(|warning| format!("Warning: {warning}\n")).unwrap_or_default(), None))
+                let (mut text, warning) = arguments.page(&operator).await?;
+                if matches!(arguments.output, Output::Table)
+                    && let Some(warning) = warning
+                {
+                    text += &format!("Warning: {warning}\n");
+                }
+                Ok((text, None))
             };
             return watch(page).await;
         }
+
         let (text, warning) = arguments.page(&operator).await?;
         print(&text)?;
-        warning.iter().for_each(|warning| eprint(warning));
+        if let Some(warning) = &warning {
+            eprint(warning);
+        }
         Ok(())
     })?;
     Ok(ExitCode::SUCCESS)
@@ -117,6 +124,7 @@ impl Arguments {
             }
         };
         tasks.retain(|task| !has_ended(task));
+
         let measured = measure(operator, tasks).await;
         let rows = sum(&measured, self.by.unwrap_or(default));
         let text = match self.output {
@@ -128,19 +136,20 @@ impl Arguments {
 }
 
 async fn measure(operator: &Operator, tasks: Vec<Task>) -> Vec<(Task, Option<Measurement>)> {
-    let mut tasks = Vec::from_iter(tasks.into_iter().map(MeasuredTask::from));
+    let mut tasks: Vec<_> = tasks.into_iter().map(MeasuredTask::from).collect();
     usage::add(operator.access(), &mut tasks).await;
-    let earlier = Vec::from_iter(tasks.iter().map(|row| row.sample));
+    let earlier: Vec<_> = tasks.iter().map(|row| row.sample).collect();
+
     sleep(INTERVAL).await;
     usage::add(operator.access(), &mut tasks).await;
-    let difference = |(earlier, later): (UsageSample, UsageSample)| {
-        Some(Measurement { cpus: later.cpus_since(&earlier)?, memory_bytes: later.memory_bytes })
-    };
-    let with_measurement = |(row, earlier): (MeasuredTask, Option<UsageSample>)| {
-        let measurement = earlier.zip(row.sample).and_then(difference);
-        (row.task, measurement)
-    };
-    tasks.into_iter().zip(earlier).map(with_measurement).collect()
+
+    let pairs = tasks.into_iter().zip(earlier);
+    pairs.map(|(row, earlier)| (row.task, usage_between(earlier, row.sample))).collect()
+}
+
+fn usage_between(earlier: Option<UsageSample>, later: Option<UsageSample>) -> Option<Measurement> {
+    let later = later?;
+    Some(Measurement { cpus: later.cpus_since(&earlier?)?, memory_bytes: later.memory_bytes })
 }
 
 impl Grouping {
@@ -166,14 +175,16 @@ fn sum(tasks: &[(Task, Option<Measurement>)], grouping: Grouping) -> Vec<Row> {
         row.tasks += 1;
         row.reserved_cpus += task.resources.get("cpus").copied().unwrap_or_default();
         row.reserved_mem += task.resources.get("mem").copied().unwrap_or_default();
-        if let Some(measurement) = measurement
-            && executors.insert((&task.agent_id, &task.framework_id, executor(task)))
-        {
+
+        let Some(measurement) = measurement else { continue };
+        let is_new_executor = executors.insert((&task.agent_id, &task.framework_id, executor(task)));
+        if is_new_executor {
             *row.cpus.get_or_insert_default() += measurement.cpus;
             *row.mem.get_or_insert_default() += measurement.memory_bytes as f64 / MB;
         }
     }
-    let mut rows = Vec::from_iter(rows.into_values());
+
+    let mut rows: Vec<_> = rows.into_values().collect();
     rows.sort_by(|one, other| other.cpus.unwrap_or_default().total_cmp(&one.cpus.unwrap_or_default()));
     rows
 }
@@ -187,31 +198,34 @@ fn table(rows: &[Row]) -> String {
         ("MEMORY", Style::Number),
         ("RESERVED", Style::Number),
     ];
+    render(Screen::of_stdout(), &heads, &rows.iter().map(cells).collect::<Vec<_>>())
+}
+
+fn cells(row: &Row) -> Vec<String> {
     let cpus = |cores: f64| format!("{cores:.2}");
     let memory = |megabytes: f64| amount("mem", megabytes.ceil());
-    let cells = |row: &Row| {
-        vec![
-            row.name.clone(),
-            row.tasks.to_string(),
-            row.cpus.map_or_else(|| "-".to_owned(), cpus),
-            cpus(row.reserved_cpus),
-            row.mem.map_or_else(|| "-".to_owned(), memory),
-            memory(row.reserved_mem),
-        ]
-    };
-    render(Screen::of_stdout(), &heads, &Vec::from_iter(rows.iter().map(cells)))
+    vec![
+        row.name.clone(),
+        row.tasks.to_string(),
+        row.cpus.map_or_else(|| "-".to_owned(), cpus),
+        cpus(row.reserved_cpus),
+        row.mem.map_or_else(|| "-".to_owned(), memory),
+        memory(row.reserved_mem),
+    ]
 }
 
 fn missing_figures(tasks: &[(Task, Option<Measurement>)]) -> Option<String> {
     let missing = tasks.iter().filter(|(_, measurement)| measurement.is_none());
-    let hosts = Vec::from_iter(missing.map(|(task, _)| &task.hostname));
-    (!hosts.is_empty()).then(|| {
-        format!(
-            "the use leaves out {} on {}: they are starting, or their agents do not answer you",
-            count(hosts.len(), "task"),
-            first_few(BTreeSet::from_iter(&hosts))
-        )
-    })
+    let hosts: Vec<_> = missing.map(|(task, _)| &task.hostname).collect();
+    if hosts.is_empty() {
+        return None;
+    }
+
+    Some(format!(
+        "the use leaves out {} on {}: they are starting, or their agents do not answer you",
+        count(hosts.len(), "task"),
+        first_few(hosts.iter().collect::<BTreeSet<_>>())
+    ))
 }
 
 #[cfg(test)]
@@ -239,7 +253,8 @@ mod tests {
             task("shop_web.3.a", "shared", "node3", Some(0.25)),
         ];
         let rows = sum(&tasks, Grouping::Service);
-        let rows = Vec::from_iter(rows.iter().map(|row| (&*row.name, row.cpus, row.mem, row.reserved_cpus)));
+        let rows: Vec<_> =
+            rows.iter().map(|row| (&*row.name, row.cpus, row.mem, row.reserved_cpus)).collect();
         assert_eq!(rows, [("shop/web", Some(0.75), Some(2.0), 3.0), ("shop/db", None, None, 1.0)]);
         assert!(missing_figures(&tasks).is_some_and(|warning| warning.contains("1 task on node2:")));
     }

@@ -173,6 +173,7 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
             };
             let has_rights = admin || read_access != ReadAccess::None || !team.is_empty();
             let ttl_ms = token.ttl.map(Span::as_ms);
+
             let head = config_head(target, token.config).await?;
             let user = User {
                 name,
@@ -196,22 +197,17 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
         Action::Reset { name, token } => {
             let request = token.request(name);
             let head = config_head(target, token.config).await?;
-            print_token(
-                head,
-                &change_security(target, async |mut client| client.reset_user(request.clone()).await)
-                    .await?
-                    .text,
-            )
+            let token =
+                change_security(target, async |mut client| client.reset_user(request.clone()).await).await?;
+            print_token(head, &token.text)
         }
         Action::Token(TokenAction::Add { name, token }) => {
             let request = token.request(name);
             let head = config_head(target, token.config).await?;
-            print_token(
-                head,
-                &change_security(target, async |mut client| client.add_user_token(request.clone()).await)
-                    .await?
-                    .text,
-            )
+            let token =
+                change_security(target, async |mut client| client.add_user_token(request.clone()).await)
+                    .await?;
+            print_token(head, &token.text)
         }
         Action::Token(TokenAction::List { name, output }) => list_tokens(target, Name { name }, output).await,
         Action::Token(TokenAction::Remove { name, id }) => {
@@ -224,6 +220,7 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
             change_security(target, async |mut client| client.remove_user(Name { name: name.clone() }).await)
                 .await?;
             print(&format!("removed the user {name}\n"))?;
+
             let stacks = live_stacks(target).await;
             let own: Vec<&str> =
                 stacks.iter().filter(|stack| author(stack) == name).map(|stack| &*stack.name).collect();
@@ -258,6 +255,7 @@ async fn list_tokens(target: &Target, user: Name, output: Output) -> Result<()> 
     let answers =
         ask_each_master(target, usize::MAX, async |mut client| client.list_user_tokens(user.clone()).await)
             .await?;
+
     let all = || answers.iter().flat_map(|answer| &answer.credentials);
     let rows = answers.iter().take(1).flat_map(|answer| &answer.credentials).map(|token| {
         let last_use = all().filter(|other| other.id == token.id).filter_map(|other| other.last_use_ms).max();
@@ -272,6 +270,7 @@ pub(super) async fn config_head(target: &Target, is_wanted: bool) -> Result<Opti
     if !is_wanted {
         return Ok(None);
     }
+
     let roots = ask_security(target, async |mut client| client.get_authority(Empty {}).await).await?.roots;
     let members = super::ca::member_addresses(target).await?.split(',').map(str::to_owned).collect();
     let addresses = target.masters()?.before_members(members).join(",");
@@ -286,6 +285,7 @@ async fn import(target: &Target, file: &Path, inherits: bool) -> Result<()> {
     let pairs = parse_credentials(&read_input(file)?)
         .map_err(|error| usage(format!("{}: {error}", file.display())))?;
     eprint(&format!("changing the cluster at {}", target.masters()?.label()));
+
     let mut skipped = Vec::new();
     for (part, done) in pairs.chunks(IMPORTED_AT_ONCE).zip((0..).step_by(IMPORTED_AT_ONCE)) {
         if done > 0 {
@@ -294,12 +294,11 @@ async fn import(target: &Target, file: &Path, inherits: bool) -> Result<()> {
         let credentials =
             part.iter().cloned().map(|(principal, secret)| Credential { principal, secret }).collect();
         let request = ImportUsersRequest { credentials, inherits };
-        skipped.extend(
-            ask_security(target, async |mut client| client.import_users(request.clone()).await)
-                .await?
-                .skipped,
-        );
+        let reply =
+            ask_security(target, async |mut client| client.import_users(request.clone()).await).await?;
+        skipped.extend(reply.skipped);
     }
+
     if !skipped.is_empty() {
         eprint(&format!("these users exist and keep their secrets: {}", skipped.join(", ")));
     }

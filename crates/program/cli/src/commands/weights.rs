@@ -67,7 +67,7 @@ async fn set(target: &Target, texts: &[String]) -> Result<()> {
 
 async fn get(target: &Target, output: Output) -> Result<()> {
     let reply = ask(target, async |mut client| client.get_weights(GetWeightsRequest {}).await).await?;
-    let weights = reply.weights.into_iter().map(|one| (one.role, one.thousandths as f64 / 1000.0));
+    let weights = reply.weights.into_iter().map(|entry| (entry.role, entry.thousandths as f64 / 1000.0));
     match output {
         Output::Table => {
             let rows: Vec<_> = weights.map(|(role, weight)| vec![role, weight.to_string()]).collect();

@@ -71,8 +71,10 @@ async fn set(target: &Target, hosts: Option<Vec<String>>) -> Result<()> {
     let known = agents.iter().flatten().map(|agent| &*agent.hostname);
     let hosts = hosts.map(|names| full_hosts(&names, known)).transpose()?;
     let text = describe(hosts.as_deref());
+
     let request = SetWhitelistRequest { hosts: hosts.clone().map(|names| Hosts { names }) };
     change(target, async |mut client| client.set_whitelist(request.clone()).await).await?;
+
     if let (Some(mut unknown), Ok(agents)) = (hosts, agents) {
         let known: std::collections::BTreeSet<_> = agents.iter().map(|agent| &agent.hostname).collect();
         unknown.retain(|host| !known.contains(host));

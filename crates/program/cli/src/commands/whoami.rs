@@ -59,6 +59,7 @@ fn describe(caller: &Caller) -> Vec<String> {
         lines.push("Access: administrator; you may do everything".to_owned());
         return lines;
     }
+
     lines.extend(match caller.read_access() {
         ReadAccess::None => None,
         ReadAccess::Metrics => Some("Access: you may read metrics, and the addresses of services".to_owned()),
@@ -75,23 +76,22 @@ fn describe(caller: &Caller) -> Vec<String> {
         lines.push(format!(
             "        agents with root run its tasks as the Unix user {user}, and its secrets are {name}/…"
         ));
-        lines.extend(
-            team.may_publish()
-                .then(|| "        its stacks may publish ports, and have labels for Traefik".to_owned()),
-        );
+        if team.may_publish() {
+            lines.push("        its stacks may publish ports, and have labels for Traefik".to_owned());
+        }
     }
     lines.extend(caller.rules.iter().map(|rule| format!("ACL:    {rule}")));
-    lines.push(match lines.len() {
-        _ if caller.is_permissive => {
-            "ACL:    everything else is allowed, except the work of administrators".to_owned()
-        }
-        _ if is_user_of_issuer(&caller.name) => {
-            "An administrator can grant more with `mesarch issuer rule add`; then run `mesarch login` again."
-                .to_owned()
-        }
-        1 => "You may do nothing yet. An administrator can add you to a team with `mesarch team join`."
-            .to_owned(),
-        _ => "An administrator can grant more, with `mesarch team join` or `mesarch acl set`.".to_owned(),
-    });
+
+    let has_rights = lines.len() > 1;
+    let last_line = if caller.is_permissive {
+        "ACL:    everything else is allowed, except the work of administrators"
+    } else if is_user_of_issuer(&caller.name) {
+        "An administrator can grant more with `mesarch issuer rule add`; then run `mesarch login` again."
+    } else if has_rights {
+        "An administrator can grant more, with `mesarch team join` or `mesarch acl set`."
+    } else {
+        "You may do nothing yet. An administrator can add you to a team with `mesarch team join`."
+    };
+    lines.push(last_line.to_owned());
     lines
 }

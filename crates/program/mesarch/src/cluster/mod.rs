@@ -237,8 +237,10 @@ impl Cluster {
     /// Agents stop first, so that they do not search for stopped masters.
     pub(crate) async fn stop(&mut self) {
         for nodes in [&mut self.agents, &mut self.masters] {
-            // This fails only if the process has already ended.
-            nodes.iter().for_each(|node| drop(node.signal(Signal::TERM)));
+            for node in nodes.iter() {
+                // This fails only if the process has already ended.
+                let _ = node.signal(Signal::TERM);
+            }
             let deadline = Instant::now() + STOP_WITHIN;
             loop {
                 nodes.retain_mut(|node| node.pid().is_some() && node.ended().is_none());

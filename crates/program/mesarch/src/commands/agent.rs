@@ -56,11 +56,13 @@ pub(crate) fn run(arguments: Arguments, log: Option<&str>) -> Result<ExitCode> {
     if let Some(warning) = mesarch_security::security_warning(options.security.name()) {
         tracing::warn!("{warning}");
     }
+
     let work_dir = options.work_dir.clone();
     let runtime = service_runtime()?;
     let ended = runtime.block_on(serve(options));
     // Threads that wait for a disk without an answer would never end.
     runtime.shutdown_background();
+
     if parent.is_some_and(|parent| !is_parent(parent)) {
         // The parent process of this local cluster was killed, so nothing will restart this agent. Kill its tasks.
         orphans::kill_orphans(&work_dir);
@@ -72,12 +74,15 @@ async fn serve(options: Options) -> Result<ExitCode> {
     let exporter = mesarch_telemetry::install()?;
     mesarch_telemetry::names::record_start("agent", env!("CARGO_PKG_VERSION"));
     let upkeep = exporter.run_upkeep();
+
     let mut signals = StopSignals::new()?;
     let mut retire = signal(SignalKind::user_defined1()).context("cannot listen for SIGUSR1")?;
     let _hangups = super::survive_hangups()?;
+
     let agent = Agent::new(options).context("cannot start the agent")?;
     let agent = agent.with_metrics(Arc::new(move || exporter.render()));
     systemd::report_ready();
+
     let (stop, stopped) = oneshot::channel::<()>();
     let retirement = agent.retirement();
     let stopping = tokio::spawn(async move {
@@ -96,6 +101,7 @@ async fn serve(options: Options) -> Result<ExitCode> {
         }
         unless_repeated(&mut signals, std::future::pending::<()>()).await;
     });
+
     let ended = agent.run(async { drop(stopped.await) }).await;
     stopping.abort();
     upkeep.abort();
@@ -107,6 +113,7 @@ pub(super) fn checked_options(Arguments { master, options, security, .. }: Argum
     let work_dir =
         std::path::absolute(&options.work_dir).map_err(|error| usage(format!("--work-dir: {error}")))?;
     let join = security.token(&work_dir.join(mesarch_agent::SECURITY_FOLDER))?;
+
     let stored = mesarch_agent::stored_masters(&work_dir);
     let has_variable = std::env::var_os(master_discovery::MASTERS_VARIABLE).is_some();
     let masters = match (&master, &join) {
@@ -117,6 +124,7 @@ pub(super) fn checked_options(Arguments { master, options, security, .. }: Argum
         (None, None) if !has_variable && !stored.is_empty() => stored,
         (None, _) => masters(None)?.addresses,
     };
+
     let port = security.apply_to(options.port);
     let options = Options { masters, security: security.mode(), join, work_dir, port, ..options };
     options.validate().map_err(|error| usage(named_as_flags::<Arguments>(&error.to_string())))?;

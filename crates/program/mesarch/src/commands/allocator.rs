@@ -72,6 +72,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
 /// Reads all files before the first scenario runs. If one file is invalid, no scenario runs.
 fn simulate(files: &[PathBuf], json: bool) -> Result<ExitCode> {
     let scenarios = files.iter().map(|file| read(file)).collect::<Result<Vec<Scenario>>>()?;
+
     let mut passed = true;
     for scenario in &scenarios {
         let mut lines = String::new();
@@ -84,9 +85,9 @@ fn simulate(files: &[PathBuf], json: bool) -> Result<ExitCode> {
 }
 
 fn read(file: &Path) -> Result<Scenario> {
-    let wrong = |error: &dyn std::fmt::Display| usage(format!("{}: {error}", file.display()));
-    let text = fs::read_to_string(file).map_err(|error| wrong(&error))?;
-    scenario::read(&text).map_err(|error| wrong(&error))
+    let invalid = |error: &dyn std::fmt::Display| usage(format!("{}: {error}", file.display()));
+    let text = fs::read_to_string(file).map_err(|error| invalid(&error))?;
+    scenario::read(&text).map_err(|error| invalid(&error))
 }
 
 async fn explain(target: &Target, framework: &str, agent: Option<&str>, output: Output) -> Result<()> {
@@ -98,6 +99,7 @@ async fn explain(target: &Target, framework: &str, agent: Option<&str>, output: 
         request.agent = Some(full_id(&target.operator()?, Kind::Agent, agent).await?);
     }
     let reply = ask(target, async |mut client| client.explain(request.clone()).await).await?;
+
     match output {
         Output::Table => {
             let lines: String = reply.why.iter().map(|why| format!("{}\n", why.text)).collect();

@@ -35,7 +35,7 @@ pub(super) struct Target {
 }
 
 /// The state to continue from, with the id of its last log entry.
-pub(super) struct Beginning {
+pub(super) struct RestorePoint {
     pub(super) state: State,
     pub(super) last: LogId,
     /// Node ids of the old masters.
@@ -43,8 +43,8 @@ pub(super) struct Beginning {
 }
 
 /// Creates the data directory and prints the next steps.
-pub(super) fn begin(target: &Target, beginning: Beginning) -> Result<()> {
-    let Beginning { mut state, last, members: old_members } = beginning;
+pub(super) fn create_data_dir(target: &Target, point: RestorePoint) -> Result<()> {
+    let RestorePoint { mut state, last, members: old_members } = point;
     let member = members::parse(&target.member, "--member")?;
     state.retire_node_ids(old_members);
     if state.security().is_retired(member.node) {
@@ -54,6 +54,7 @@ pub(super) fn begin(target: &Target, beginning: Beginning) -> Result<()> {
             member.node
         )));
     }
+
     let cluster = state.cluster().context("the state has no cluster id, so there is nothing to restore")?;
     let incarnation = incarnation(target.incarnation, state.incarnation())?;
     let seed = RestoreImage {
@@ -63,6 +64,7 @@ pub(super) fn begin(target: &Target, beginning: Beginning) -> Result<()> {
         incarnation,
         last,
     };
+
     state.forget_streams();
     let dropped = state.drop_outdated_requests();
     let written = write(&target.data_dir, &seed, |out| snapshot::encode(&state, out));
@@ -70,6 +72,7 @@ pub(super) fn begin(target: &Target, beginning: Beginning) -> Result<()> {
         SeedError::NotEmpty { .. } => usage(format!("--data-dir: {error}")),
         SeedError::Disk(_) | SeedError::Member(_) => error.into(),
     })?;
+
     let counts = state.counts();
     print(&format!(
         "{}: cluster {cluster}, incarnation {incarnation}, entry {} restored as entry {index}: {} agents, {} frameworks, {} tasks\n",
@@ -79,21 +82,22 @@ pub(super) fn begin(target: &Target, beginning: Beginning) -> Result<()> {
         counts.frameworks,
         counts.tasks
     ))?;
+
     let is_secure = state.security().authority.is_some();
     print_dropped(&dropped, &member.client, is_secure);
     eprint(
         "start all agents before you deploy a stack: otherwise it may start without the data of an agent that the backup lacks",
     );
-    let (key, others) = match is_secure {
-        true => {
-            eprint(
-                "users, ACLs, secrets and the CA are as they were at that entry: remove users again that were removed later. If the \
-                 CA was replaced later, see \"Restore a backup\" in the runbook",
-            );
-            let key = target.data_dir.join(SECURITY_FOLDER).join(CLUSTER_KEY_FILE);
-            (format!("copy the cluster key to {}; ", key.display()), "--join")
-        }
-        false => (String::new(), "`mesarch members add`"),
+
+    let (key, others) = if is_secure {
+        eprint(
+            "users, ACLs, secrets and the CA are as they were at that entry: remove users again that were removed later. If the \
+             CA was replaced later, see \"Restore a backup\" in the runbook",
+        );
+        let key = target.data_dir.join(SECURITY_FOLDER).join(CLUSTER_KEY_FILE);
+        (format!("copy the cluster key to {}; ", key.display()), "--join")
+    } else {
+        (String::new(), "`mesarch members add`")
     };
     let listen = &member.client;
     let raft = &member.raft;
@@ -112,6 +116,7 @@ fn print_dropped(dropped: &DroppedRequests, master: &str, is_secure: bool) {
     if commands.is_empty() {
         return;
     }
+
     let header = "Content-Type: application/json";
     let target = if is_secure { "--cacert CA_FILE --user NAME:TOKEN https" } else { "http" };
     let lines = commands.iter().map(|(what, call)| {
@@ -145,27 +150,32 @@ fn repeat_commands(dropped: &DroppedRequests) -> Vec<(String, Value)> {
             }
         }
     });
-    let machines = |machines: &[MachineId]| -> Vec<Value> {
-        machines.iter().map(|machine| json!({ "hostname": &*machine.hostname, "ip": &*machine.ip })).collect()
-    };
-    let window = |window: &Window| {
-        let mut unavailability = json!({ "start": { "nanoseconds": window.unavailability.start_ns } });
-        if let Some(ns) = window.unavailability.duration_ns {
-            unavailability["duration"] = json!({ "nanoseconds": ns });
-        }
-        json!({ "machine_ids": machines(&window.machines), "unavailability": unavailability })
-    };
-    let windows: Vec<Value> = dropped.windows.iter().map(window).collect();
-    let schedule = (!windows.is_empty()).then(|| {
+    let mut commands: Vec<(String, Value)> = agents.collect();
+
+    if !dropped.windows.is_empty() {
+        let windows: Vec<Value> = dropped.windows.iter().map(window_json).collect();
         let schedule = json!({ "schedule": { "windows": windows } });
         let call = json!({ "type": "UPDATE_MAINTENANCE_SCHEDULE", "update_maintenance_schedule": schedule });
-        ("maintenance was scheduled".to_owned(), call)
-    });
-    let down = (!dropped.down.is_empty()).then(|| {
-        let call = json!({ "type": "START_MAINTENANCE", "start_maintenance": { "machines": machines(&dropped.down) } });
-        ("machines were down for maintenance".to_owned(), call)
-    });
-    agents.chain(schedule).chain(down).collect()
+        commands.push(("maintenance was scheduled".to_owned(), call));
+    }
+    if !dropped.down.is_empty() {
+        let machines = machines_json(&dropped.down);
+        let call = json!({ "type": "START_MAINTENANCE", "start_maintenance": { "machines": machines } });
+        commands.push(("machines were down for maintenance".to_owned(), call));
+    }
+    commands
+}
+
+fn machines_json(machines: &[MachineId]) -> Vec<Value> {
+    machines.iter().map(|machine| json!({ "hostname": &*machine.hostname, "ip": &*machine.ip })).collect()
+}
+
+fn window_json(window: &Window) -> Value {
+    let mut unavailability = json!({ "start": { "nanoseconds": window.unavailability.start_ns } });
+    if let Some(ns) = window.unavailability.duration_ns {
+        unavailability["duration"] = json!({ "nanoseconds": ns });
+    }
+    json!({ "machine_ids": machines_json(&window.machines), "unavailability": unavailability })
 }
 
 /// Chooses an incarnation above all earlier ones.

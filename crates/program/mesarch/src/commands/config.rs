@@ -54,6 +54,7 @@ enum Action {
 pub(crate) fn run(arguments: &Arguments, cli: &Command) -> Result<ExitCode> {
     let Action::Check { file: path, host } = &arguments.action;
     let file = SettingsFile::read(path)?;
+
     let mut rows = Vec::new();
     for service in cli.get_subcommands().filter(|command| matches!(command.get_name(), "master" | "agent")) {
         let name = service.get_name();
@@ -62,6 +63,7 @@ pub(crate) fn run(arguments: &Arguments, cli: &Command) -> Result<ExitCode> {
         if file.of_host(name, &machine).is_none() && file.common(name).is_none() {
             continue;
         }
+
         let mut settings = file.settings(service, &machine)?;
         if host.is_none() {
             add_variables(&mut settings, service)?;
@@ -74,6 +76,7 @@ pub(crate) fn run(arguments: &Arguments, cli: &Command) -> Result<ExitCode> {
             ]);
             continue;
         }
+
         check_together(&settings, service)?;
         rows.extend(settings.into_iter().map(|(flag, setting)| {
             let is_token = flag == "join" && !setting.words.concat().contains("=file://");
@@ -85,9 +88,11 @@ pub(crate) fn run(arguments: &Arguments, cli: &Command) -> Result<ExitCode> {
             ]
         }));
     }
-    match rows.is_empty() {
-        true => print(&format!("{} is valid, and has no settings for this machine\n", path.display()))?,
-        false => print(&table(&["COMMAND", "FLAG", "FROM"], &[], &rows))?,
+
+    if rows.is_empty() {
+        print(&format!("{} is valid, and has no settings for this machine\n", path.display()))?;
+    } else {
+        print(&table(&["COMMAND", "FLAG", "FROM"], &[], &rows))?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -95,6 +100,7 @@ pub(crate) fn run(arguments: &Arguments, cli: &Command) -> Result<ExitCode> {
 /// Checks the tables of all hosts, and that no two of them have the same number or address.
 fn check_all_hosts(file: &SettingsFile, service: &Command) -> Result<()> {
     file.settings(service, "")?;
+
     let mut owners = BTreeMap::new();
     let mut founder = None;
     let mut common = BTreeMap::new();
@@ -109,28 +115,29 @@ fn check_all_hosts(file: &SettingsFile, service: &Command) -> Result<()> {
         if service.get_name() == "master" {
             file.check_identity("master", host, |flag| settings.contains_key(flag))?;
         }
-        let words = |flag| {
-            settings
-                .get(flag)
-                .map(|setting| setting.words.concat())
-                .filter(|words| !words.is_empty() && !words.ends_with('='))
-        };
-        if let Some(cluster) = words("initial-masters").or_else(|| words("bootstrap"))
-            && let Some((other, its)) = founder.replace((host, cluster.clone()))
-            && (its != cluster || cluster == "--bootstrap")
-        {
-            return Err(usage(format!(
-                "the masters on {other} and {host} would each create a cluster; set `bootstrap` for only one host and let the others \
-                 join, or give all the same `initial-masters`"
-            )));
+
+        let cluster = flag_text(&settings, "initial-masters").or_else(|| flag_text(&settings, "bootstrap"));
+        if let Some(cluster) = cluster {
+            let previous = founder.replace((host, cluster.clone()));
+            if let Some((other, other_cluster)) = previous
+                && (other_cluster != cluster || cluster == "--bootstrap")
+            {
+                return Err(usage(format!(
+                    "the masters on {other} and {host} would each create a cluster; set `bootstrap` for only \
+                     one host and let the others join, or give all the same `initial-masters`"
+                )));
+            }
         }
+
         if service.get_name() == "master" {
             let options = master::checked_options(FromArgMatches::from_arg_matches(&matches)?)?;
             for (flag, value) in [
-                ("insecure", u64::from(words("insecure").is_some())),
+                ("insecure", u64::from(flag_text(&settings, "insecure").is_some())),
                 ("state-digest-interval", options.state_digest_interval_ms),
             ] {
-                if let Some((other, _)) = common.insert(flag, (host, value)).filter(|(_, its)| *its != value)
+                let previous = common.insert(flag, (host, value));
+                if let Some((other, other_value)) = previous
+                    && other_value != value
                 {
                     return Err(usage(format!(
                         "the masters on {other} and {host} must have the same `{flag}`"
@@ -138,13 +145,16 @@ fn check_all_hosts(file: &SettingsFile, service: &Command) -> Result<()> {
                 }
             }
         }
+
         for flag in
             ["node-id", "listen", "raft-listen", "zookeeper-listen", "dns-listen", "advertise", "hostname"]
         {
             let Some(word) = settings.remove(flag).map(|setting| setting.words.concat()) else { continue };
             let address = word.split_once('=').and_then(|(_, value)| parse_listen::<0>(value).ok());
-            let is_shared = address.is_some_and(|it| it.ip().is_unspecified() || it.ip().is_loopback());
-            if let Some(other) = owners.insert(word.clone(), host).filter(|_| !is_shared) {
+            let is_shared =
+                address.is_some_and(|address| address.ip().is_unspecified() || address.ip().is_loopback());
+            let previous = owners.insert(word.clone(), host);
+            if !is_shared && let Some(other) = previous {
                 let name = service.get_name();
                 return Err(usage(format!(
                     "the {name}s on {other} and {host} both have {word}; give each its own in [hosts.HOST.{name}]"
@@ -155,12 +165,19 @@ fn check_all_hosts(file: &SettingsFile, service: &Command) -> Result<()> {
     Ok(())
 }
 
+/// Returns a flag as it appears on the command line, or `None` if it is unset or has an empty value.
+fn flag_text(settings: &Settings, flag: &str) -> Option<String> {
+    let text = settings.get(flag)?.words.concat();
+    if text.is_empty() || text.ends_with('=') { None } else { Some(text) }
+}
+
 fn check_together(settings: &Settings, service: &Command) -> Result<clap::ArgMatches> {
     check_values(settings, service)?;
     let words = settings.values().flat_map(|setting| &setting.words);
     let invalid =
         |error: clap::Error| usage(format!("{}: {}", service.get_name(), one_line(&error.to_string())));
     let matches = service.clone().no_binary_name(true).try_get_matches_from(words).map_err(invalid)?;
+
     match service.get_name() {
         "master" => master::checked_options(FromArgMatches::from_arg_matches(&matches)?).map(drop),
         _ => agent::checked_options(FromArgMatches::from_arg_matches(&matches)?).map(drop),

@@ -30,9 +30,9 @@ Ctrl-C or SIGTERM stops the cluster and its tasks, with exit status 0, and delet
 with --dir. A second Ctrl-C kills the processes that have not stopped yet.";
 
 /// Polling interval for events of the cluster.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of polls between two counts of the agents, which are more expensive.
-const LOOKS_PER_COUNT: u32 = 10;
+const POLLS_PER_COUNT: u32 = 10;
 
 /// Runs a whole cluster on this machine until Ctrl-C
 #[derive(clap::Args)]
@@ -65,14 +65,15 @@ async fn serve(arguments: Arguments) -> Result<ExitCode> {
     let (dir, _temporary) = match &arguments.dir {
         Some(dir) => (std::path::absolute(dir).map_err(|error| usage(format!("--dir: {error}")))?, None),
         None => {
-            let made = tempfile::Builder::new().prefix("mesarch-dev-").tempdir();
-            let made = made.context("cannot create a temporary directory")?;
-            (made.path().to_path_buf(), Some(made))
+            let temporary = tempfile::Builder::new().prefix("mesarch-dev-").tempdir();
+            let temporary = temporary.context("cannot create a temporary directory")?;
+            (temporary.path().to_path_buf(), Some(temporary))
         }
     };
     let masters = arguments.masters;
     let agents = arguments.agents;
     let plan = Plan { masters, agents, dir, base_port: arguments.base_port, secure: arguments.secure };
+
     let mut signals = StopSignals::new()?;
     let mut cluster = Cluster::spawn(&plan).await?;
     eprint("starting the cluster; commands find it when its address is printed");
@@ -80,6 +81,7 @@ async fn serve(arguments: Arguments) -> Result<ExitCode> {
         _ = signals.next() => Ok(()),
         ended = run_until_failure(&mut cluster) => ended,
     };
+
     eprint("stopping the cluster; Ctrl-C kills it");
     tokio::select! {
         () = cluster.stop() => {}
@@ -93,13 +95,16 @@ async fn run_until_failure(cluster: &mut Cluster) -> Result<()> {
     let ready = cluster.ready().await?;
     // The cluster works without the warning, so an error is ignored.
     let summary = cluster.operator().summary(SummaryRequest::default()).await.unwrap_or_default();
-    limits_warning(&summary).iter().for_each(|warning| eprint(&format!("warning: {warning}")));
-    let _listed = Listed::new(&runtime_dir(), &ready)?;
+    if let Some(warning) = limits_warning(&summary) {
+        eprint(&format!("warning: {warning}"));
+    }
+
+    let _registration = Registration::new(&runtime_dir(), &ready)?;
     print(&format!("{}\n", serde_json::to_string(&ready)?))?;
     eprint(&match &ready.config {
         None => format!("the web UI is at http://{}/", ready.leader),
         Some(config) => format!(
-            "the web UI is at https://{}/; sign in as admin with the secret in {}",
+            "the web UI is at https://{}/; sign in as admin with the token in {}",
             ready.leader,
             config.display()
         ),
@@ -112,21 +117,27 @@ async fn watch(cluster: &mut Cluster, ready: &Ready) -> Result<()> {
     let operator = cluster.operator();
     let mut leader = Some(ready.leader.clone());
     let mut attached = cluster.agents.len();
-    let mut looks = interval(LOOK_EVERY);
+    let mut polls = interval(POLL_INTERVAL);
+
     for number in 1_u32.. {
-        looks.tick().await;
-        cluster.newly_ended().iter().for_each(|how| eprint(how));
-        let now = operator.leader().await.ok();
-        // A process that has ended meanwhile is the cause of a new leader, so it comes first.
-        cluster.newly_ended().iter().for_each(|how| eprint(how));
-        if now != leader {
-            eprint(
-                &now.as_ref()
-                    .map_or("the cluster has no leader".to_owned(), |now| format!("the leader is {now}")),
-            );
-            leader = now;
+        polls.tick().await;
+        for message in cluster.newly_ended() {
+            eprint(&message);
         }
-        if number % LOOKS_PER_COUNT == 0
+        let current = operator.leader().await.ok();
+        // A process that has ended meanwhile is the cause of a new leader, so it comes first.
+        for message in cluster.newly_ended() {
+            eprint(&message);
+        }
+        if current != leader {
+            match &current {
+                Some(address) => eprint(&format!("the leader is {address}")),
+                None => eprint("the cluster has no leader"),
+            }
+            leader = current;
+        }
+
+        if number % POLLS_PER_COUNT == 0
             && let Ok(state) = operator.state().await
         {
             let count = active_agents(&state);
@@ -140,22 +151,23 @@ async fn watch(cluster: &mut Cluster, ready: &Ready) -> Result<()> {
 }
 
 /// Directory entry by which tools find this cluster. Dropping the value removes the entry.
-struct Listed {
+struct Registration {
     dir: PathBuf,
 }
 
-impl Listed {
+impl Registration {
     fn new(runtime: &Path, ready: &Ready) -> Result<Self> {
         remove_entries_with(runtime, &ready.masters);
         let dir = runtime.join(std::process::id().to_string());
         std::fs::create_dir_all(&dir)
             .with_context(|| format!("cannot create the directory {}", dir.display()))?;
-        let listed = Self { dir };
-        let file = listed.dir.join(DEV_FILE);
+        let registration = Self { dir };
+
+        let file = registration.dir.join(DEV_FILE);
         let content: Value = serde_json::to_value(ready)?;
         std::fs::write(&file, format!("{content}\n"))
             .with_context(|| format!("cannot write {}", file.display()))?;
-        Ok(listed)
+        Ok(registration)
     }
 }
 
@@ -173,12 +185,14 @@ fn remove_entries_with(runtime: &Path, masters: &[String]) {
     }
 }
 
-impl Drop for Listed {
+impl Drop for Registration {
     fn drop(&mut self) {
         // A leftover entry is harmless: tools ignore it unless its masters answer, and a new cluster with the same
         // addresses removes it. The parent directory can only be removed when it is empty.
         let _ = std::fs::remove_dir_all(&self.dir);
-        let _ = self.dir.parent().map(std::fs::remove_dir);
+        if let Some(parent) = self.dir.parent() {
+            let _ = std::fs::remove_dir(parent);
+        }
     }
 }
 

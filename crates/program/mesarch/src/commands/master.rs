@@ -52,6 +52,7 @@ pub(crate) fn run(arguments: Arguments, log: Option<&str>) -> anyhow::Result<Exi
     if let Some(warning) = mesarch_security::security_warning(options.security.name()) {
         tracing::warn!("{warning}");
     }
+
     let runtime = service_runtime()?;
     let ended = runtime.block_on(serve(options));
     // A read from a file system that hangs must not prevent the exit.
@@ -63,10 +64,12 @@ async fn serve(options: Options) -> anyhow::Result<ExitCode> {
     let exporter = mesarch_telemetry::install()?;
     mesarch_telemetry::names::record_start("master", env!("CARGO_PKG_VERSION"));
     let upkeep = exporter.run_upkeep();
+
     let mut signals = StopSignals::new()?;
     let _hangups = super::survive_hangups()?;
     // A script that retires agents by the name of the program must not kill a master.
     let _retire = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::user_defined1())?;
+
     let mut master = tokio::select! {
         started = Master::start(options, exporter) => started.context("cannot start the master")?,
         signal = signals.next() => {
@@ -79,6 +82,7 @@ async fn serve(options: Options) -> anyhow::Result<ExitCode> {
         ready.await;
         systemd::report_ready();
     });
+
     tokio::select! {
         ended = master.wait() => ended.context("the master failed")?,
         signal = signals.next() => {
@@ -106,12 +110,14 @@ pub(super) fn checked_options(Arguments { options, security, .. }: Arguments) ->
 /// one failure, as three masters do.
 fn warning_of_even(masters: usize) -> Option<String> {
     let is_even = masters > 0 && masters.is_multiple_of(2);
-    is_even.then(|| {
-        let fewer = masters - 1;
-        format!(
-            "--initial-masters: {masters} masters tolerate no more failures than {fewer}; use an odd number"
-        )
-    })
+    if !is_even {
+        return None;
+    }
+
+    let fewer = masters - 1;
+    Some(format!(
+        "--initial-masters: {masters} masters tolerate no more failures than {fewer}; use an odd number"
+    ))
 }
 
 #[cfg(test)]

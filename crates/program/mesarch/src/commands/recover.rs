@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use anyhow::Result;
 use mesarch_storage::{DivergenceMarker, OfflineDataDir, RemovalMarker};
 
-use crate::commands::cluster_restore::{Beginning, Target, begin};
+use crate::commands::cluster_restore::{RestorePoint, Target, create_data_dir};
 use crate::commands::debug::{self, Past};
 use mesarch_cli::exit_status::usage;
 use mesarch_cli::messages::eprint;
@@ -49,15 +49,20 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
     if !arguments.look && arguments.target.is_none() {
         return Err(usage("requires --look, or --data-dir and --member"));
     }
+
     let dir = debug::open(&arguments.from, "--from")?;
     let past = Past::up_to(&dir, arguments.to)?;
     let last = past.last();
-    let reach = past.reach();
-    print(&format!("{}: {reach}\n", arguments.from.display()))?;
+    let summary = past.summary();
+    print(&format!("{}: {summary}\n", arguments.from.display()))?;
     check_markers(&dir, last.index, arguments.look || arguments.i_accept_a_damaged_or_removed_master)?;
-    let Some(target) = arguments.target.filter(|_| !arguments.look) else {
+    if arguments.look {
+        return Ok(ExitCode::SUCCESS);
+    }
+    let Some(target) = arguments.target else {
         return Ok(ExitCode::SUCCESS);
     };
+
     eprint(
         "changes that this master had not received are lost: missing tasks are adopted when their agents reconnect, but \
          missing frameworks, quotas and other settings are gone",
@@ -67,9 +72,10 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
             "nothing was changed; confirm the loss with --i-accept-losing-what-only-others-had",
         ));
     }
+
     // The directory knows the disk of each master that was a member together with its own.
     let members = dir.identity().peers.keys().copied().chain([dir.identity().node.0]).collect();
-    begin(&target, Beginning { state: past.into_state(), last, members })?;
+    create_data_dir(&target, RestorePoint { state: past.into_state(), last, members })?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -87,6 +93,7 @@ fn check_markers(dir: &OfflineDataDir, last: u64, is_accepted: bool) -> Result<(
     if let Some(RemovalMarker { decided }) = removal {
         eprint(&format!("this master was removed from the cluster by entry {decided}: it has no newer data"));
     }
+
     if is_accepted || damage.is_none() && removal.is_none() {
         return Ok(());
     }

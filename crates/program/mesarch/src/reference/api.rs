@@ -23,7 +23,7 @@ pub(super) fn comment(file: &FileDescriptor, path: &[i32]) -> String {
     let mut locations = file.file_descriptor_proto().source_code_info.iter().flat_map(|info| &info.location);
     let text =
         locations.find(|location| location.path == path).map_or("", |location| location.leading_comments());
-    Vec::from_iter(text.split_whitespace()).join(" ")
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 pub(super) fn errors(protos: &DescriptorPool) -> String {

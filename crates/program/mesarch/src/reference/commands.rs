@@ -10,7 +10,7 @@ const SERVICES: [&str; 2] = ["master", "agent"];
 const COMMON_FLAGS: [&str; 4] = ["help", "log", "master", "context"];
 
 pub(super) fn commands(cli: &Command) -> String {
-    let mut commands = Vec::from_iter(subcommands(cli));
+    let mut commands: Vec<_> = subcommands(cli).collect();
     commands.sort_by_key(|command| command.get_name());
     let row = |command: &&Command| [format!("[`{0}`](#mesarch-{0})", command.get_name()), about(command)];
     let sections: String = commands.iter().map(|command| section(command, "mesarch", "##")).collect();
@@ -40,7 +40,7 @@ fn section(command: &Command, parent: &str, heading: &str) -> String {
         !argument.is_hide_set() && !argument.get_long().is_some_and(|flag| COMMON_FLAGS.contains(&flag))
     };
     let rows = command.get_arguments().filter(is_listed);
-    let rows = Vec::from_iter(rows.map(row));
+    let rows: Vec<_> = rows.map(row).collect();
     if SERVICES.iter().any(|service| name == format!("mesarch {service}")) {
         text += &format!("[Settings](settings.md#{}) lists the flags.\n\n", command.get_name());
     } else if !rows.is_empty() {
@@ -69,7 +69,7 @@ fn row(argument: &Arg) -> [String; 3] {
         let values = argument.get_default_values().iter().filter(|value| !value.is_empty());
         default.extend(values.map(|value| format!("`{}`", value.display())));
         let choices = argument.get_possible_values().into_iter().filter(|value| !value.is_hide_set());
-        let choices = Vec::from_iter(choices.map(|value| format!("`{}`", value.get_name())));
+        let choices: Vec<_> = choices.map(|value| format!("`{}`", value.get_name())).collect();
         if !choices.is_empty() {
             meaning += &format!(". One of {}", choices.join(", "));
         }
@@ -88,7 +88,7 @@ pub(super) fn settings(cli: &Command) -> String {
     );
     for service in SERVICES {
         let command = cli.find_subcommand(service).expect("masters and agents are commands");
-        let flags = Vec::from_iter(crate::settings::flags(command).map(|(_, argument)| argument));
+        let flags: Vec<_> = crate::settings::flags(command).map(|(_, argument)| argument).collect();
         let mut headings = vec![None];
         for heading in flags.iter().map(|flag| flag.get_help_heading()) {
             if !headings.contains(&heading) {

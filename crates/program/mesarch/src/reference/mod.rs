@@ -30,7 +30,7 @@ fn table<const N: usize>(head: [&str; N], rows: impl IntoIterator<Item = [String
 fn prose(text: &str) -> String {
     let mut escaped = String::new();
     let mut is_code = false;
-    for character in Vec::from_iter(text.split_whitespace()).join(" ").chars() {
+    for character in text.split_whitespace().collect::<Vec<_>>().join(" ").chars() {
         is_code ^= character == '`';
         if !is_code && "<*$~".contains(character) {
             escaped.push('\\');

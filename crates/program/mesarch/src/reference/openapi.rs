@@ -45,8 +45,8 @@ pub(super) fn document(protos: &DescriptorPool) -> Value {
 
 /// The schema of an object that always has all its properties.
 fn object(properties: impl IntoIterator<Item = (String, Value)>) -> Value {
-    let properties = Map::from_iter(properties);
-    json!({ "type": "object", "required": Vec::from_iter(properties.keys()), "properties": properties })
+    let properties: Map<String, Value> = properties.into_iter().collect();
+    json!({ "type": "object", "required": properties.keys().collect::<Vec<_>>(), "properties": properties })
 }
 
 fn response(description: &str, schema: Value) -> Value {
@@ -225,7 +225,7 @@ impl Components<'_> {
                 let prefix = format!("{}_", values.name().to_uppercase());
                 let names =
                     values.values().map(|value| value.name().trim_start_matches(&prefix).to_lowercase());
-                let schema = json!({ "type": "string", "enum": Vec::from_iter(names) });
+                let schema = json!({ "type": "string", "enum": names.collect::<Vec<_>>() });
                 self.named(
                     values.full_name(),
                     described(schema, comment(&values.parent_file(), values.path())),

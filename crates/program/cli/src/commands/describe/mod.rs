@@ -97,6 +97,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
         Object::Task { name, framework } => named(Kind::Task, name, framework.as_deref()),
         Object::Role { name } => named(Kind::Role, name, None),
     };
+
     let page = command_runtime()?.block_on(async {
         let found = model::find(&operator, request).await?;
         let details = Details { operator: &operator, found: &found };
@@ -107,6 +108,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
             Object::Role { .. } => role(details, &first(found.roles.clone())?).await,
         }
     })?;
+
     print(&page.show(arguments.output)?)?;
     Ok(ExitCode::SUCCESS)
 }
@@ -121,12 +123,13 @@ fn add_resources(page: &mut Page, amounts: &[(&str, &Amounts)]) {
         |name: &&str| *name != "gpus" || amounts.iter().any(|(_, amounts)| amounts.contains_key(*name));
     let names = amounts.iter().flat_map(|(_, amounts)| amounts.keys().map(String::as_str));
     let names: BTreeSet<&str> = names.filter(is_shown).collect();
+
     let titles = amounts.iter().map(|(title, _)| (*title, Style::Number));
     let columns: Vec<_> = [("NAME", Style::Exact)].into_iter().chain(titles).collect();
     let row = |name: &str| {
-        let cells = amounts
-            .iter()
-            .map(|(_, it)| if it.contains_key(name) { amount_of(it, name) } else { "-".to_owned() });
+        let cells = amounts.iter().map(|(_, column)| {
+            if column.contains_key(name) { amount_of(column, name) } else { "-".to_owned() }
+        });
         [name.to_owned()].into_iter().chain(cells).collect()
     };
     page.table("Resources", &columns, &names.into_iter().map(row).collect::<Vec<_>>());
@@ -194,9 +197,11 @@ async fn agent(details: Details<'_>, agent: &Agent) -> Result<Page> {
     for (role, reserved) in &agent.reserved_resources {
         page.fact("Reserved", format!("for {role}: {}", all_amounts(&reserved.amounts)));
     }
+
     let amounts =
         [("USED", &agent.used_resources), ("OFFERED", &agent.offered_resources), ("TOTAL", &agent.resources)];
     add_resources(&mut page, &amounts);
+
     let tasks = ListRequest { agent: Some(agent.id.clone()), ..ListRequest::default() };
     details.add_tasks_and_history(&mut page, tasks, Kind::Agent, &agent.id).await?;
     Ok(page)
@@ -220,6 +225,7 @@ async fn framework(target: &Target, details: Details<'_>, framework: &Framework)
     }
     page.fact("Uses", all_amounts(&framework.used_resources));
     page.fact("Is offered", all_amounts(&framework.offered_resources));
+
     let has_leader = details.found.source.as_ref().is_some_and(|source| source.is_leader);
     if has_leader && framework.state() != framework::State::Removed {
         let request = ExplainRequest { framework: framework.id.clone(), agent: None };
@@ -231,6 +237,7 @@ async fn framework(target: &Target, details: Details<'_>, framework: &Framework)
             Err(error) => eprint(&format!("cannot explain its offers: {}", causes(&error))),
         }
     }
+
     let tasks = ListRequest { framework: Some(framework.id.clone()), ..ListRequest::default() };
     details.add_tasks_and_history(&mut page, tasks, Kind::Framework, &framework.id).await?;
     Ok(page)
@@ -246,6 +253,7 @@ async fn task(details: Details<'_>, task: Task) -> Result<Page> {
     };
     let (directory, ()) = tokio::join!(directory, usage::add(access, &mut measured));
     let [measured] = &measured;
+
     let mut page = Page::new(measured, now())?;
     page.fact("Task", &task.name);
     page.fact("Id", &task.id);
@@ -263,30 +271,35 @@ async fn task(details: Details<'_>, task: Task) -> Result<Page> {
             format!("{} of CPU time, memory {}", usage::cpu_time(measured), usage::memory(measured)),
         );
     }
-    let range = |PortRange { begin, end }: &PortRange| {
-        if begin == end { begin.to_string() } else { format!("{begin}-{end}") }
-    };
-    page.fact("Ports", task.ports.iter().map(range).collect::<Vec<_>>().join(", "));
+
+    page.fact("Ports", task.ports.iter().map(port_range).collect::<Vec<_>>().join(", "));
     page.fact("Image", &task.image);
     page.fact("Executor", &task.executor_id);
     page.fact("Labels", pairs(&task.labels));
     page.fact("Sandbox", directory.as_deref().unwrap_or_default());
     page.set("sandbox", directory)?;
+
     details.add_history(&mut page, Kind::Task, &task.id, &task.launch).await?;
     if FAILED.contains(&task.state()) {
         for stream in [Stream::Stdout, Stream::Stderr] {
             let excerpt = async { Sandbox::of_task(access, &task)?.excerpt(stream, OUTPUT_LINES).await };
             let excerpt = timeout(AGENT_WITHIN, excerpt).await.context("the agent does not answer").flatten();
-            let Ok(excerpt) =
-                excerpt.inspect_err(|error| eprint(&format!("without the output: {}", causes(error))))
-            else {
-                break;
+            let excerpt = match excerpt {
+                Ok(excerpt) => excerpt,
+                Err(error) => {
+                    eprint(&format!("without the output: {}", causes(&error)));
+                    break;
+                }
             };
             let lines: Vec<String> = excerpt.lines().map(str::to_owned).collect();
             page.lines(&format!("End of {}", stream.name()), stream.name(), &lines)?;
         }
     }
     Ok(page)
+}
+
+fn port_range(PortRange { begin, end }: &PortRange) -> String {
+    if begin == end { begin.to_string() } else { format!("{begin}-{end}") }
 }
 
 async fn role(details: Details<'_>, role: &Role) -> Result<Page> {
@@ -296,6 +309,7 @@ async fn role(details: Details<'_>, role: &Role) -> Result<Page> {
     let reached =
         role.limit.iter().filter(|(name, limit)| role.consumed.get(*name).unwrap_or(&0.0) >= *limit);
     page.fact("At its limit", reached.map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", "));
+
     let amounts = [
         ("USED", &role.used_resources),
         ("OFFERED", &role.offered_resources),
@@ -305,15 +319,23 @@ async fn role(details: Details<'_>, role: &Role) -> Result<Page> {
         ("LIMIT", &role.limit),
     ];
     add_resources(&mut page, &amounts);
+
     let freshness = not_older_than(details.found.source.as_ref());
     let request = ListRequest { freshness, kind: Kind::Framework.into(), ..ListRequest::default() };
     let frameworks = details.operator.list_all(&request).await?.frameworks;
     let frameworks = frameworks.iter().filter(|framework| role.frameworks.contains(&framework.id));
-    let rows = frameworks
-        .map(|it| vec![it.short_id.clone(), it.name.clone(), it.state().to_string(), it.tasks.to_string()]);
+    let rows = frameworks.map(|framework| {
+        vec![
+            framework.short_id.clone(),
+            framework.name.clone(),
+            framework.state().to_string(),
+            framework.tasks.to_string(),
+        ]
+    });
     let columns =
         [("ID", Style::Exact), ("NAME", Style::Flexible), ("STATE", Style::State), ("TASKS", Style::Number)];
     page.table("Frameworks", &columns, &rows.collect::<Vec<_>>());
+
     details.add_history(&mut page, Kind::Role, &role.name, "").await?;
     Ok(page)
 }

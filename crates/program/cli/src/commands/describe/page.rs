@@ -91,7 +91,9 @@ impl Page {
     pub(super) fn history(&mut self, events: &[Event]) -> Result<()> {
         let title = with_total("History", events.len());
         let newest = &events[events.len().saturating_sub(ROWS_MAX)..];
-        let rows = newest.iter().map(|it| vec![utc_seconds(it.time), it.event.clone(), it.detail.clone()]);
+        let rows = newest
+            .iter()
+            .map(|event| vec![utc_seconds(event.time), event.event.clone(), event.detail.clone()]);
         self.table(
             &title,
             &[("", Style::Exact), ("", Style::State), ("", Style::Exact)],
@@ -104,6 +106,7 @@ impl Page {
         if matches!(output, Output::Json) {
             return Ok(format!("{}\n", serde_json::to_string_pretty(&self.json)?));
         }
+
         let width = self.facts.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
         let facts = self.facts.iter().map(|(name, value)| format!("{name:<width$}  {value}\n"));
         Ok(Screen::of_stdout().wrap(&facts.chain([self.sections]).collect::<String>()))

@@ -20,14 +20,16 @@ pub(super) async fn find(access: &Access, agent: &str, task: &Task) -> Option<St
 
 /// Finds the directory of the executor in `container`. The executor and its framework may have ended.
 fn directory(state: &Value, container: &str) -> Option<String> {
-    let lists = |value: &Value, keys: [&str; 2]| -> Vec<Value> {
-        keys.iter().filter_map(|key| value[*key].as_array()).flatten().cloned().collect()
-    };
-    let frameworks = lists(state, ["frameworks", "completed_frameworks"]);
-    let mut executors =
-        frameworks.iter().flat_map(|framework| lists(framework, ["executors", "completed_executors"]));
+    let frameworks = concat_arrays(state, ["frameworks", "completed_frameworks"]);
+    let mut executors = frameworks
+        .iter()
+        .flat_map(|framework| concat_arrays(framework, ["executors", "completed_executors"]));
     let wanted = executors.find(|executor| executor["container"] == container)?;
     Some(wanted["directory"].as_str()?.to_owned())
+}
+
+fn concat_arrays(object: &Value, keys: [&str; 2]) -> Vec<Value> {
+    keys.iter().filter_map(|key| object[*key].as_array()).flatten().cloned().collect()
 }
 
 #[cfg(test)]

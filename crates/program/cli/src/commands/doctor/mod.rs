@@ -19,7 +19,7 @@ use crate::commands::stack::lookup::{author, live_stacks};
 use crate::commands::status::sentence;
 use crate::format::{count, printable};
 use crate::messages::eprint;
-use crate::model::{agent_label, limits_warning, not_older_than, staleness};
+use crate::model::{agent_label, limits_warning, not_older_than, warn_if_stale};
 use crate::process::{command_runtime, print};
 use crate::table::Screen;
 use probe::{Figures, probe};
@@ -73,9 +73,10 @@ impl Check {
         (result, advice): (&'static str, &str),
         findings: Vec<String>,
     ) -> Self {
-        match findings.is_empty() {
-            true => Self { check, result: "ok", summary: good, findings },
-            false => Self { check, result, summary: advice.to_owned(), findings },
+        if findings.is_empty() {
+            Self { check, result: "ok", summary: good, findings }
+        } else {
+            Self { check, result, summary: advice.to_owned(), findings }
         }
     }
 }
@@ -89,6 +90,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
         Output::Json => format!("{}\n", serde_json::to_string_pretty(&checks)?),
         Output::Table => checks.iter().map(|check| show(check, Screen::of_stdout())).collect(),
     })?;
+
     Ok(if checks.iter().any(|check| check.result == "failed") {
         ExitCode::FAILURE
     } else {
@@ -104,10 +106,12 @@ fn show(check: &Check, screen: Screen) -> String {
         check.check,
         printable(&check.summary)
     );
-    let more = check.findings.len().checked_sub(FINDINGS_MAX).filter(|more| *more > 0);
-    let lines =
-        check.findings.iter().take(FINDINGS_MAX).cloned().chain(more.map(|more| format!("and {more} more")));
-    text.extend(lines.map(|line| format!("{:23}- {}\n", "", printable(&line))));
+
+    let mut lines: Vec<String> = check.findings.iter().take(FINDINGS_MAX).cloned().collect();
+    if check.findings.len() > FINDINGS_MAX {
+        lines.push(format!("and {} more", check.findings.len() - FINDINGS_MAX));
+    }
+    text.extend(lines.iter().map(|line| format!("{:23}- {}\n", "", printable(line))));
     screen.wrap(&text)
 }
 
@@ -123,35 +127,41 @@ async fn stack_authors(target: &Target) -> Option<Check> {
     stacks.retain(|stack| !author(stack).is_empty() && users.iter().all(|user| user.name != author(stack)));
     // These users exist only while they are signed in.
     stacks.retain(|stack| !mesarch_types::issuer::is_user_of_issuer(author(stack)));
+    if stacks.is_empty() {
+        return None;
+    }
+
     let findings = stacks.iter().map(|stack| format!("{}, by {}", stack.name, author(stack))).collect();
     let advice = "removed users have deployed these stacks last; review them, or use `mesarch stack rm`";
-    (!stacks.is_empty()).then(|| Check::new("stacks", String::new(), ("warning", advice), findings))
+    Some(Check::new("stacks", String::new(), ("warning", advice), findings))
 }
 
 async fn examine(target: &Target) -> Result<Vec<Check>> {
     let operator = target.viewer()?;
     let summary = operator.summary(SummaryRequest::default()).await?;
     let access = operator.access().clone();
-    staleness(summary.source.as_ref()).iter().for_each(|text| eprint(text));
+    warn_if_stale(summary.source.as_ref());
+
     let request = ListRequest {
         freshness: not_older_than(summary.source.as_ref()),
         kind: Kind::Agent.into(),
         ..ListRequest::default()
     };
     let agents = operator.list_all(&request).await?.agents;
-    let of_masters = summary
+
+    let master_probes = summary
         .masters
         .iter()
         .map(|master| (format!("master {}", master.address), MachineRole::Master, &master.address));
     let should_run =
         agents.iter().filter(|agent| agent.is_connected || agent.state() == agent::State::Disconnected);
-    let of_agents =
+    let agent_probes =
         should_run.map(|agent| (format!("agent {}", agent_label(agent)), MachineRole::Agent, &agent.address));
-    let (of_leadership, of_work): (Vec<_>, Vec<_>) = summary.problems.iter().partition(is_failure);
-    let probes: Vec<_> = of_masters.chain(of_agents).collect();
+    let probes: Vec<_> = master_probes.chain(agent_probes).collect();
     if probes.len() > MACHINES_AT_ONCE {
         eprint(&format!("asking {} machines", probes.len()));
     }
+
     let probes =
         probes.into_iter().map(async |(name, role, address)| (name, probe(&access, role, address).await));
     let mut machines = Vec::new();
@@ -165,6 +175,8 @@ async fn examine(target: &Target) -> Result<Vec<Check>> {
             Err(reason) => silent.push(format!("{name}: {reason}")),
         }
     }
+
+    let (master_failures, other_problems): (Vec<_>, Vec<_>) = summary.problems.iter().partition(is_failure);
     let quorum = format!(
         "{}; {} may fail",
         count(summary.masters.len(), "master"),
@@ -175,7 +187,7 @@ async fn examine(target: &Target) -> Result<Vec<Check>> {
             "masters",
             quorum,
             ("failed", "see `mesarch status` and the runbook"),
-            of_leadership.into_iter().map(sentence).collect(),
+            master_failures.into_iter().map(sentence).collect(),
         ),
         Check::new(
             "settings",
@@ -195,8 +207,9 @@ async fn examine(target: &Target) -> Result<Vec<Check>> {
         "work",
         good,
         ("warning", "see `mesarch status`"),
-        of_work.into_iter().map(sentence).collect(),
+        other_problems.into_iter().map(sentence).collect(),
     ));
+
     if let Some(warning) = limits_warning(&summary) {
         let lacking = agents.iter().filter(|agent| agent.is_connected && !agent.has_limits);
         checks.push(Check::new(
@@ -206,9 +219,12 @@ async fn examine(target: &Target) -> Result<Vec<Check>> {
             lacking.map(agent_label).collect(),
         ));
     }
+
     // Only the leader lists teams, and only for administrators.
-    if summary.source.as_ref().is_some_and(|source| source.is_leader)
-        && let Some(teams) = super::team::teams(target).await.ok().filter(|teams| !teams.is_empty())
+    let is_from_leader = summary.source.as_ref().is_some_and(|source| source.is_leader);
+    if is_from_leader
+        && let Ok(teams) = super::team::teams(target).await
+        && !teams.is_empty()
     {
         let good = format!("no ACL rule defeats any of {}", count(teams.len(), "team"));
         checks.push(Check::new(
@@ -218,9 +234,10 @@ async fn examine(target: &Target) -> Result<Vec<Check>> {
             super::team::warnings(&teams),
         ));
     }
-    if summary.source.as_ref().is_some_and(|source| source.is_leader) {
+    if is_from_leader {
         checks.extend(stack_authors(target).await);
     }
+
     if !forbidden.is_empty() {
         let advice = "not checked, because the ACLs do not let you read their /metrics";
         checks.push(Check::new("permissions", String::new(), ("warning", advice), forbidden));
@@ -237,11 +254,17 @@ fn findings<T>(
     figure: fn(&Figures) -> Option<T>,
     find: impl Fn(T) -> Option<String>,
 ) -> Vec<String> {
-    let finding = |(name, figures): &Machine| {
-        let text = figure(figures).map_or(Some("not reported".to_owned()), &find)?;
-        Some(format!("{name}: {text}"))
-    };
-    machines.iter().filter_map(finding).collect()
+    let mut findings = Vec::new();
+    for (name, figures) in machines {
+        let finding = match figure(figures) {
+            Some(value) => find(value),
+            None => Some("not reported".to_owned()),
+        };
+        if let Some(text) = finding {
+            findings.push(format!("{name}: {text}"));
+        }
+    }
+    findings
 }
 
 fn versions(machines: &[Machine]) -> Check {
@@ -249,13 +272,15 @@ fn versions(machines: &[Machine]) -> Check {
     for (name, figures) in machines {
         by_version.entry(figures.version.as_deref().unwrap_or("unknown")).or_default().push(name);
     }
-    let is_mixed = by_version.len() > 1;
-    let findings = by_version
-        .iter()
-        .filter(|_| is_mixed)
-        .map(|(version, names)| format!("{version}: {}", first_few(names)));
+
+    let mut findings = Vec::new();
+    if by_version.len() > 1 {
+        for (version, names) in &by_version {
+            findings.push(format!("{version}: {}", first_few(names)));
+        }
+    }
     let good = format!("all run {}", first_few(by_version.keys()));
-    Check::new("versions", good, ("warning", "finish the upgrade"), findings.collect())
+    Check::new("versions", good, ("warning", "finish the upgrade"), findings)
 }
 
 /// Compares each clock with the median, so that a wrong clock of this machine does not blame all others.
@@ -263,15 +288,25 @@ fn clocks(machines: &[Machine]) -> Check {
     let mut offsets: Vec<f64> = machines.iter().filter_map(|(_, figures)| figures.clock_ahead).collect();
     offsets.sort_by(f64::total_cmp);
     let median = offsets.get(offsets.len() / 2).copied().unwrap_or_default();
-    let find = |ahead: f64| {
-        let direction = if ahead > median { "ahead of" } else { "behind" };
-        let difference = (ahead - median).abs();
-        (difference > CLOCK_DIFFERENCE_MAX).then(|| format!("{difference:.0} s {direction} the others"))
-    };
-    let mut findings = findings(machines, |figures| figures.clock_ahead, find);
-    findings.extend(find(0.0).map(|text| format!("this machine: {text}")));
+
+    let mut findings =
+        findings(machines, |figures| figures.clock_ahead, |ahead| clock_finding(ahead, median));
+    if let Some(text) = clock_finding(0.0, median) {
+        findings.push(format!("this machine: {text}"));
+    }
+
     let advice = "run NTP; times of tasks, audit records and maintenance windows depend on it";
     Check::new("clocks", format!("all within {CLOCK_DIFFERENCE_MAX} s"), ("warning", advice), findings)
+}
+
+fn clock_finding(ahead: f64, median: f64) -> Option<String> {
+    let direction = if ahead > median { "ahead of" } else { "behind" };
+    let difference = (ahead - median).abs();
+    if difference > CLOCK_DIFFERENCE_MAX {
+        Some(format!("{difference:.0} s {direction} the others"))
+    } else {
+        None
+    }
 }
 
 fn disks(machines: &[Machine]) -> Check {
@@ -281,17 +316,18 @@ fn disks(machines: &[Machine]) -> Check {
         _ => None,
     });
     let mut findings: Vec<String> = blocked.collect();
-    let verdict = match findings.is_empty() {
-        true => {
-            ("warning", "every change waits for a sync; use a faster disk, or one that nothing else uses")
-        }
-        false => ("failed", "see the logs of these processes"),
+    let verdict = if findings.is_empty() {
+        ("warning", "every change waits for a sync; use a faster disk, or one that nothing else uses")
+    } else {
+        ("failed", "see the logs of these processes")
     };
+
     let syncs = machines.iter().filter_map(|(name, figures)| Some((name, figures.sync_seconds?)));
     let slow = syncs.clone().filter(|(_, seconds)| *seconds > SYNC_SECONDS_MAX);
     findings.extend(
         slow.map(|(name, seconds)| format!("{name}: a sync takes {:.0} ms on average", seconds * 1e3)),
     );
+
     let slowest = syncs.map(|(_, seconds)| seconds).fold(0.0, f64::max);
     Check::new(
         "disks",
@@ -303,7 +339,7 @@ fn disks(machines: &[Machine]) -> Check {
 
 fn descriptors(machines: &[Machine]) -> Check {
     let find = |(open, limit): (f64, f64)| {
-        (open > limit * DESCRIPTORS_SHARE_MAX).then(|| format!("{open} of {limit} are open"))
+        if open > limit * DESCRIPTORS_SHARE_MAX { Some(format!("{open} of {limit} are open")) } else { None }
     };
     let shares =
         machines.iter().filter_map(|(_, figures)| figures.descriptors).map(|(open, limit)| open / limit);

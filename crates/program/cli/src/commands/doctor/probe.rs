@@ -33,11 +33,13 @@ pub(super) async fn probe(
     address: &str,
 ) -> Result<Option<Figures>, String> {
     mesarch_client::resolve_ahead(&[address]).await;
+
     let asked_at = now();
     let began = Instant::now();
     let reply = timeout(ANSWER_WITHIN, access.get(role, address, "/metrics")).await;
     let reply = reply.map_err(|_| format!("no answer within {} s", ANSWER_WITHIN.as_secs()))?;
     let reply = reply.map_err(|error| with_causes(&error))?;
+
     let page = String::from_utf8_lossy(&reply.body);
     match reply.status {
         200 => Ok(Some(parse(&page, (asked_at, asked_at + began.elapsed().as_secs_f64())))),
@@ -52,7 +54,7 @@ fn parse(page: &str, (earliest, latest): (f64, f64)) -> Figures {
         page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<f64>().ok())
     };
     let mean = |name: &str| {
-        Some(value(&format!("{name}_sum"))? / value(&format!("{name}_count")).filter(|it| *it > 0.0)?)
+        Some(value(&format!("{name}_sum"))? / value(&format!("{name}_count")).filter(|count| *count > 0.0)?)
     };
     let build = page.lines().find(|line| line.starts_with("mesarch_build_info"));
     let version = build.and_then(|line| {
@@ -60,6 +62,7 @@ fn parse(page: &str, (earliest, latest): (f64, f64)) -> Figures {
         let (version, _) = rest.split_once('"')?;
         Some(version.to_owned())
     });
+
     Figures {
         version,
         clock_ahead: value("mesarch_process_time_seconds").map(|time| time - time.clamp(earliest, latest)),

@@ -53,17 +53,20 @@ pub(crate) fn show<T: Row>(rows: &[T], format: Format, screen: Screen, now: f64)
         Format::Table => false,
         Format::Wide => true,
     };
+
     let mut columns = T::columns();
-    let cut_bytes = rows.iter().map(T::cut_bytes).max().filter(|_| !screen.is_terminal).unwrap_or(0);
+    let cut_bytes = if screen.is_terminal { 0 } else { rows.iter().map(T::cut_bytes).max().unwrap_or(0) };
     let screen = Screen { width: if is_wide { usize::MAX } else { screen.width + cut_bytes }, ..screen };
     if is_wide || cut_bytes > 0 {
         columns[0].cell = |row, _| row.key().to_owned();
     }
+
     // A column that is empty in all rows, such as the reasons of running tasks, is left out.
     columns.retain(|column| {
         let is_requested = is_wide || !column.is_wide;
         is_requested && (rows.is_empty() || rows.iter().any(|row| !(column.cell)(row, now).is_empty()))
     });
+
     let cells = |row: &T| columns.iter().map(|column| (column.cell)(row, now)).collect();
     let titles: Vec<_> = columns.iter().map(|column| (column.title, column.style)).collect();
     Ok(render_with_expendable(screen, &titles, &rows.iter().map(cells).collect::<Vec<_>>(), T::EXPENDABLE))
@@ -79,7 +82,8 @@ pub fn show_objects(kind: Kind, objects: &Objects, format: Format, now: f64) -> 
         Kind::Offer => show(&objects.offers, format, screen, now),
         Kind::Stack => show(&objects.stacks, format, screen, now),
         Kind::Task => {
-            show(&Vec::from_iter(objects.tasks.iter().cloned().map(MeasuredTask::from)), format, screen, now)
+            let tasks: Vec<_> = objects.tasks.iter().cloned().map(MeasuredTask::from).collect();
+            show(&tasks, format, screen, now)
         }
         Kind::Role | Kind::Unspecified => show(&objects.roles, format, screen, now),
     }
@@ -87,9 +91,10 @@ pub fn show_objects(kind: Kind, objects: &Objects, format: Format, now: f64) -> 
 
 /// Formats the used and the total amount, such as `2/8`.
 fn load(agent: &Agent, name: &str) -> String {
-    match agent.resources.get(name).is_some_and(|total| *total > 0.0) {
-        true => format!("{}/{}", amount_of(&agent.used_resources, name), amount_of(&agent.resources, name)),
-        false => "-".to_owned(),
+    if agent.resources.get(name).is_some_and(|total| *total > 0.0) {
+        format!("{}/{}", amount_of(&agent.used_resources, name), amount_of(&agent.resources, name))
+    } else {
+        "-".to_owned()
     }
 }
 
@@ -105,9 +110,9 @@ impl Row for Master {
 
     fn columns() -> Vec<Column<Self>> {
         vec![
-            column("ADDRESS", Exact, |it: &Self, _| it.address.clone()),
-            column("ROLE", State, |it, _| it.state().to_string().replace('_', " ")),
-            wide("NODE", Number, |it, _| it.node.to_string()),
+            column("ADDRESS", Exact, |master: &Self, _| master.address.clone()),
+            column("ROLE", State, |master, _| master.state().to_string().replace('_', " ")),
+            wide("NODE", Number, |master, _| master.node.to_string()),
         ]
     }
 }
@@ -121,24 +126,25 @@ impl Row for Agent {
 
     fn columns() -> Vec<Column<Self>> {
         vec![
-            column("ID", Exact, |it: &Self, _| it.short_id.clone()),
-            column("HOST", Host, |it, _| it.hostname.clone()),
-            column("STATE", State, |it, _| it.state().to_string()),
-            column("CPUS", Number, |it, _| load(it, "cpus")),
-            column("MEM", Number, |it, _| load(it, "mem")),
-            column("DISK", Number, |it, _| load(it, "disk")),
-            wide("GPUS", Number, |it, _| load(it, "gpus")),
-            column("TASKS", Number, |it, _| it.tasks.to_string()),
-            column("LIMITS", Exact, |it, _| match (it.is_connected, it.has_limits) {
+            column("ID", Exact, |agent: &Self, _| agent.short_id.clone()),
+            column("HOST", Host, |agent, _| agent.hostname.clone()),
+            column("STATE", State, |agent, _| agent.state().to_string()),
+            column("CPUS", Number, |agent, _| load(agent, "cpus")),
+            column("MEM", Number, |agent, _| load(agent, "mem")),
+            column("DISK", Number, |agent, _| load(agent, "disk")),
+            wide("GPUS", Number, |agent, _| load(agent, "gpus")),
+            column("TASKS", Number, |agent, _| agent.tasks.to_string()),
+            column("LIMITS", Exact, |agent, _| match (agent.is_connected, agent.has_limits) {
                 (false, _) => "-".to_owned(),
                 (_, true) => "yes".to_owned(),
                 (_, false) => "no".to_owned(),
             }),
-            column("AGE", Number, |it, now| age(Some(it.registered_time), now)),
-            wide("ADDRESS", Exact, |it, _| it.address.clone()),
-            wide("DOMAIN", Exact, |it, _| or_dash(it.domain.clone())),
-            wide("ATTRIBUTES", Exact, |it, _| {
-                it.attributes
+            column("AGE", Number, |agent, now| age(Some(agent.registered_time), now)),
+            wide("ADDRESS", Exact, |agent, _| agent.address.clone()),
+            wide("DOMAIN", Exact, |agent, _| or_dash(agent.domain.clone())),
+            wide("ATTRIBUTES", Exact, |agent, _| {
+                agent
+                    .attributes
                     .iter()
                     .map(|(name, value)| format!("{name}:{value}"))
                     .collect::<Vec<_>>()
@@ -157,16 +163,16 @@ impl Row for Framework {
 
     fn columns() -> Vec<Column<Self>> {
         vec![
-            column("ID", Exact, |it: &Self, _| it.short_id.clone()),
-            column("NAME", Flexible, |it, _| or_dash(it.name.clone())),
-            column("ROLES", Flexible, |it, _| it.roles.join(",")),
-            column("STATE", State, |it, _| it.state().to_string()),
-            column("TASKS", Number, |it, _| it.tasks.to_string()),
-            column("CPUS", Number, |it, _| amount_of(&it.used_resources, "cpus")),
-            column("MEM", Number, |it, _| amount_of(&it.used_resources, "mem")),
-            column("AGE", Number, |it, now| age(Some(it.registered_time), now)),
-            wide("USER", Exact, |it, _| or_dash(it.user.clone())),
-            wide("PRINCIPAL", Exact, |it, _| or_dash(it.principal.clone().unwrap_or_default())),
+            column("ID", Exact, |framework: &Self, _| framework.short_id.clone()),
+            column("NAME", Flexible, |framework, _| or_dash(framework.name.clone())),
+            column("ROLES", Flexible, |framework, _| framework.roles.join(",")),
+            column("STATE", State, |framework, _| framework.state().to_string()),
+            column("TASKS", Number, |framework, _| framework.tasks.to_string()),
+            column("CPUS", Number, |framework, _| amount_of(&framework.used_resources, "cpus")),
+            column("MEM", Number, |framework, _| amount_of(&framework.used_resources, "mem")),
+            column("AGE", Number, |framework, now| age(Some(framework.registered_time), now)),
+            wide("USER", Exact, |framework, _| or_dash(framework.user.clone())),
+            wide("PRINCIPAL", Exact, |framework, _| or_dash(framework.principal.clone().unwrap_or_default())),
         ]
     }
 }
@@ -184,17 +190,17 @@ impl Row for MeasuredTask {
 
     fn columns() -> Vec<Column<Self>> {
         vec![
-            column("ID", Exact, |it: &Self, _| it.task.short_id.clone()),
-            column("NAME", Flexible, |it, _| or_dash(it.task.name.clone())),
-            column("FRAMEWORK", Flexible, |it, _| or_dash(it.task.framework_name.clone())),
-            column("STATE", State, |it, _| it.task.state().to_string()),
-            column("HOST", Host, |it, _| it.task.hostname.clone()),
-            column("CPUS", Number, |it, _| amount_of(&it.task.resources, "cpus")),
-            wide("CPU TIME", Number, |it, _| usage::cpu_time(it)),
-            column("MEM", Number, |it, _| usage::memory(it)),
-            column("AGE", Number, |it, now| age(it.task.end_time.or(it.task.start_time), now)),
-            wide("AGENT", Exact, |it, _| it.task.agent_id.clone()),
-            column("REASON", Flexible, |it, _| it.task.reason.clone()),
+            column("ID", Exact, |row: &Self, _| row.task.short_id.clone()),
+            column("NAME", Flexible, |row, _| or_dash(row.task.name.clone())),
+            column("FRAMEWORK", Flexible, |row, _| or_dash(row.task.framework_name.clone())),
+            column("STATE", State, |row, _| row.task.state().to_string()),
+            column("HOST", Host, |row, _| row.task.hostname.clone()),
+            column("CPUS", Number, |row, _| amount_of(&row.task.resources, "cpus")),
+            wide("CPU TIME", Number, |row, _| usage::cpu_time(row)),
+            column("MEM", Number, |row, _| usage::memory(row)),
+            column("AGE", Number, |row, now| age(row.task.end_time.or(row.task.start_time), now)),
+            wide("AGENT", Exact, |row, _| row.task.agent_id.clone()),
+            column("REASON", Flexible, |row, _| row.task.reason.clone()),
         ]
     }
 }
@@ -208,13 +214,13 @@ impl Row for Offer {
 
     fn columns() -> Vec<Column<Self>> {
         vec![
-            column("ID", Exact, |it: &Self, _| it.short_id.clone()),
-            column("FRAMEWORK", Flexible, |it, _| or_dash(it.framework_name.clone())),
-            column("ROLE", Flexible, |it, _| it.role.clone()),
-            column("HOST", Host, |it, _| it.hostname.clone()),
-            column("CPUS", Number, |it, _| amount_of(&it.resources, "cpus")),
-            column("MEM", Number, |it, _| amount_of(&it.resources, "mem")),
-            wide("AGENT", Exact, |it, _| it.agent_id.clone()),
+            column("ID", Exact, |offer: &Self, _| offer.short_id.clone()),
+            column("FRAMEWORK", Flexible, |offer, _| or_dash(offer.framework_name.clone())),
+            column("ROLE", Flexible, |offer, _| offer.role.clone()),
+            column("HOST", Host, |offer, _| offer.hostname.clone()),
+            column("CPUS", Number, |offer, _| amount_of(&offer.resources, "cpus")),
+            column("MEM", Number, |offer, _| amount_of(&offer.resources, "mem")),
+            wide("AGENT", Exact, |offer, _| offer.agent_id.clone()),
         ]
     }
 }
@@ -228,13 +234,13 @@ impl Row for Role {
 
     fn columns() -> Vec<Column<Self>> {
         vec![
-            column("NAME", Exact, |it: &Self, _| it.name.clone()),
-            column("WEIGHT", Number, |it, _| it.weight.to_string()),
-            column("FRAMEWORKS", Number, |it, _| it.frameworks.len().to_string()),
-            column("CPUS", Number, |it, _| amount_of(&it.used_resources, "cpus")),
-            column("MEM", Number, |it, _| amount_of(&it.used_resources, "mem")),
-            column("GUARANTEE", Flexible, |it, _| quota(&it.guarantee)),
-            column("LIMIT", Flexible, |it, _| quota(&it.limit)),
+            column("NAME", Exact, |role: &Self, _| role.name.clone()),
+            column("WEIGHT", Number, |role, _| role.weight.to_string()),
+            column("FRAMEWORKS", Number, |role, _| role.frameworks.len().to_string()),
+            column("CPUS", Number, |role, _| amount_of(&role.used_resources, "cpus")),
+            column("MEM", Number, |role, _| amount_of(&role.used_resources, "mem")),
+            column("GUARANTEE", Flexible, |role, _| quota(&role.guarantee)),
+            column("LIMIT", Flexible, |role, _| quota(&role.limit)),
         ]
     }
 }

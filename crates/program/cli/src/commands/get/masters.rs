@@ -25,6 +25,7 @@ pub(crate) async fn warnings(access: &Access, masters: &[Master]) -> Vec<String>
             status.as_ref().and_then(|status| mesarch_security::security_warning(&status.security));
         (of_master(master, status.as_ref(), now()), security)
     };
+
     let (warnings, security): (Vec<_>, Vec<_>) =
         futures::future::join_all(masters.iter().map(ask)).await.into_iter().unzip();
     warnings.into_iter().flatten().chain(security.into_iter().flatten().take(1).map(str::to_owned)).collect()
@@ -33,24 +34,35 @@ pub(crate) async fn warnings(access: &Access, masters: &[Master]) -> Vec<String>
 fn of_master(master: &Master, status: Option<&StatusReply>, now: f64) -> Vec<String> {
     let address = &master.address;
     let Some(status) = status else {
-        let is_news = master.state() != State::Unreachable;
-        return Vec::from_iter(is_news.then(|| format!("{address} does not answer this machine")));
+        if master.state() == State::Unreachable {
+            return Vec::new();
+        }
+        return vec![format!("{address} does not answer this machine")];
     };
-    let obstacle =
-        (!status.obstacle.is_empty()).then(|| format!("{address} cannot join: {}", status.obstacle));
-    let successor = (status.node != master.node).then(|| {
-        format!(
+
+    let mut warnings = Vec::new();
+    if !status.obstacle.is_empty() {
+        warnings.push(format!("{address} cannot join: {}", status.obstacle));
+    }
+    if !status.address_mismatch.is_empty() {
+        warnings.push(status.address_mismatch.clone());
+    }
+    if status.node != master.node {
+        warnings.push(format!(
             "master {} runs at {address} instead of master {}; see \"When a master's machine is lost\" in the runbook",
             status.node, master.node
-        )
-    });
+        ));
+    }
+
     let ahead = status.wall_ms as f64 / 1000.0 - now;
-    let direction = if ahead > 0.0 { "ahead of" } else { "behind" };
-    let clock = (ahead.abs() >= CLOCK_DIFFERENCE_MAX).then(|| {
-        format!("the clock of {address} is {:.0} s {direction} the one of this machine", ahead.abs())
-    });
-    let moved = Some(status.address_mismatch.clone()).filter(|text| !text.is_empty());
-    obstacle.into_iter().chain(moved).chain(successor).chain(clock).collect()
+    if ahead.abs() >= CLOCK_DIFFERENCE_MAX {
+        let direction = if ahead > 0.0 { "ahead of" } else { "behind" };
+        warnings.push(format!(
+            "the clock of {address} is {:.0} s {direction} the one of this machine",
+            ahead.abs()
+        ));
+    }
+    warnings
 }
 
 #[cfg(test)]

@@ -114,22 +114,26 @@ struct Listing {
 pub(crate) fn run(mut arguments: Arguments) -> Result<ExitCode> {
     arguments.check()?;
     let operator = arguments.target.viewer()?;
+
     command_runtime()?.block_on(async {
         if arguments.watch {
             return watch(async |freshness| {
-                let Listing { text, source, .. } = arguments.list(&operator, freshness).await?;
-                let warning = staleness(source.as_ref())
-                    .filter(|_| matches!(arguments.output, Format::Table | Format::Wide));
-                Ok((
-                    text + &warning.map(|warning| format!("Warning: {warning}\n")).unwrap_or_default(),
-                    source,
-                ))
+                let Listing { mut text, source, .. } = arguments.list(&operator, freshness).await?;
+                if matches!(arguments.output, Format::Table | Format::Wide)
+                    && let Some(warning) = staleness(source.as_ref())
+                {
+                    text += &format!("Warning: {warning}\n");
+                }
+                Ok((text, source))
             })
             .await;
         }
+
         let listing = arguments.list(&operator, None).await?;
         print(&listing.text)?;
-        listing.notes.iter().for_each(|note| eprint(note));
+        for note in &listing.notes {
+            eprint(note);
+        }
         Ok(())
     })?;
     Ok(ExitCode::SUCCESS)
@@ -143,6 +147,7 @@ impl Arguments {
         {
             return Err(usage("--framework and --agent apply only to tasks and offers"));
         }
+
         let known: Vec<String> = match self.kind {
             Kind::Agents => agent::State::VARIANTS.iter().map(ToString::to_string).collect(),
             Kind::Frameworks => framework::State::VARIANTS.iter().map(ToString::to_string).collect(),
@@ -179,15 +184,16 @@ impl Arguments {
             agent: self.agent.clone(),
             ..ListRequest::default()
         };
+
         // A terminal that is watched shows only the first rows, beside the titles and two remarks.
         let is_table = matches!(self.output, Format::Table | Format::Wide);
-        let limit = visible_lines()
-            .filter(|_| self.watch && is_table)
-            .map(|lines| lines.saturating_sub(3).clamp(1, 1000));
+        let lines = if self.watch && is_table { visible_lines() } else { None };
+        let limit = lines.map(|lines| lines.saturating_sub(3).clamp(1, 1000));
         let mut objects = match limit {
             Some(limit) => operator.list(&ListRequest { limit: limit as u32, ..request }).await?,
             None => operator.list_all(&request).await?,
         };
+
         let mut text = if kind == cluster::Kind::Task {
             let mut tasks: Vec<MeasuredTask> = objects.tasks.drain(..).map(MeasuredTask::from).collect();
             if self.output != Format::Name {
@@ -197,23 +203,28 @@ impl Arguments {
         } else {
             show_objects(kind, &objects, self.output, now())?
         };
-        if let Some(limit) = limit.filter(|_| !objects.next_page.is_empty()) {
+        if let Some(limit) = limit
+            && !objects.next_page.is_empty()
+        {
             text += &format!("… and {} more\n", objects.total - limit as u64);
         }
-        let mut notes = Vec::from_iter(staleness(objects.source.as_ref()));
+
+        let mut notes = Vec::new();
+        if let Some(warning) = staleness(objects.source.as_ref()) {
+            notes.push(warning);
+        }
         if !self.watch {
             notes.extend(masters::warnings(operator.access(), &objects.masters).await);
         }
         if is_table && !self.watch {
-            notes.extend(
-                acl_note(objects.source.as_ref()).filter(|_| matches!(self.kind, Kind::Agents | Kind::Roles)),
-            );
+            if matches!(self.kind, Kind::Agents | Kind::Roles) {
+                notes.extend(acl_note(objects.source.as_ref()));
+            }
             notes.extend(objects.problems.iter().map(sentence));
-            let hidden = count(objects.hidden as usize, "ended task");
-            notes.extend(
-                (objects.hidden > 0 && self.kind == Kind::Tasks)
-                    .then(|| format!("--all also lists {hidden} ({} failed)", objects.hidden_failed)),
-            );
+            if objects.hidden > 0 && self.kind == Kind::Tasks {
+                let hidden = count(objects.hidden as usize, "ended task");
+                notes.push(format!("--all also lists {hidden} ({} failed)", objects.hidden_failed));
+            }
         }
         Ok(Listing { text, notes, source: objects.source })
     }

@@ -43,11 +43,13 @@ pub(crate) async fn add(access: &Access, tasks: &mut [MeasuredTask]) {
     let live = tasks.iter().map(|row| &row.task).filter(|task| !has_ended(task));
     let by_address: BTreeMap<&str, &Task> =
         live.filter_map(|task| Some((task.agent_address.as_deref()?, task))).collect();
-    let addresses = Vec::from_iter(by_address.keys().copied().take(AGENTS_AT_ONCE));
+    let addresses: Vec<_> = by_address.keys().copied().take(AGENTS_AT_ONCE).collect();
     mesarch_client::resolve_ahead(&addresses[..]).await;
-    let asked = Vec::from_iter(by_address.values().map(|task| containers_beside(access, task)));
-    let answers = futures::stream::iter(asked).buffer_unordered(AGENTS_AT_ONCE);
+
+    let requests: Vec<_> = by_address.values().map(|task| agent_containers(access, task)).collect();
+    let answers = futures::stream::iter(requests).buffer_unordered(AGENTS_AT_ONCE);
     let answers: Vec<_> = answers.take_until(sleep(USAGE_WITHIN)).collect().await;
+
     let mut usage = BTreeMap::new();
     for (agent, containers) in answers.into_iter().flatten() {
         usage.extend(containers.into_iter().filter_map(|container| {
@@ -55,11 +57,14 @@ pub(crate) async fn add(access: &Access, tasks: &mut [MeasuredTask]) {
             Some((key, container.resource_statistics?))
         }));
     }
+
     for row in tasks.iter_mut().filter(|row| !has_ended(&row.task)) {
         let task = &row.task;
         let found = usage.get(&(task.agent_id.clone(), task.framework_id.clone(), executor(task).to_owned()));
         let mut json = Vec::new();
-        found.iter().for_each(|statistics| statistics.write_json(&mut json));
+        if let Some(statistics) = found {
+            statistics.write_json(&mut json);
+        }
         row.statistics = serde_json::from_slice(&json).unwrap_or_default();
         row.sample = found.map(UsageSample::of);
     }
@@ -67,7 +72,7 @@ pub(crate) async fn add(access: &Access, tasks: &mut [MeasuredTask]) {
 
 /// Returns the id of a task's agent, and those of its containers that the caller may see. Members of teams may use this call, but
 /// not the endpoint `/containers`.
-async fn containers_beside(access: &Access, task: &Task) -> Option<(String, Vec<Container>)> {
+async fn agent_containers(access: &Access, task: &Task) -> Option<(String, Vec<Container>)> {
     let channel = access.to_agent_of(task).agent_channel(task.agent_address.as_deref()?);
     let call = Call { r#type: Some(call::Type::GetContainers as i32), ..Call::default() };
     let response = AgentOperatorClient::new(channel.get().await.ok()?).submit(call).await.ok()?;

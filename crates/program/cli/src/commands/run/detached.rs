@@ -52,6 +52,7 @@ pub(super) async fn definition(arguments: &Arguments) -> Result<Definition> {
     let placement = Placement::find(arguments).await?;
     let deadline_ms =
         arguments.launch_timeout.map_or(DEADLINE_MAX_MS, |span| span.as_ms().min(DEADLINE_MAX_MS));
+
     let job = Service {
         name: JOB.to_owned(),
         task: Some(arguments.task.template(builder, placement.needs_own_network)),
@@ -65,6 +66,7 @@ pub(super) async fn definition(arguments: &Arguments) -> Result<Definition> {
         labels: [(RUN_LABEL.to_owned(), arguments.task.name().to_owned())].into(),
         ..Service::default()
     };
+
     let user = placement.user.unwrap_or_else(|| framework("").user);
     Ok(Definition { services: vec![job], role: placement.role, user, is_run: true, ..Definition::default() })
 }
@@ -81,9 +83,11 @@ pub(super) async fn start(
         "running on the cluster at {}, as the stack {name}",
         arguments.target.masters()?.label()
     ));
+
     let timeout = sleep(arguments.launch_timeout.map_or(Duration::MAX, |span| span.0));
     // A signal must not cancel this request, because the stop could overtake it.
     let reply = operator.change_stack(&name, Change::Deploy(definition)).await?;
+
     let started = async {
         let stack = wait_for_start(arguments, Follower::new(&operator, &name, reply.index)).await?;
         report(arguments, &operator, &stack).await
@@ -97,6 +101,7 @@ pub(super) async fn start(
             failed => failed,
         },
     };
+
     if let Err(error) = stop(&operator, &name).await {
         eprint(&format!("{}; if tasks still run, `mesarch stack rm {name}` ends them", causes(&error)));
     }
@@ -119,13 +124,16 @@ async fn wait_for_start(arguments: &Arguments, mut follower: Follower<'_>) -> Re
         let job = service_of(&stack, JOB)?;
         let started = job.slots.iter().filter(|slot| matches!(slot.state(), Ready | Succeeded | Failed));
         // A caller who may not see tasks gets no slots.
-        if started.count().max(job.ready as usize) >= arguments.tasks.into()
-            || job.runs.iter().any(|run| run.end_time.is_some())
-        {
+        let have_all_started = started.count().max(job.ready as usize) >= usize::from(arguments.tasks);
+        let has_run_ended = job.runs.iter().any(|run| run.end_time.is_some());
+        if have_all_started || has_run_ended {
             return Ok(stack);
         }
+
         check_active(&stack)?;
-        reasons.update(job, Instant::now()).iter().for_each(|line| arguments.report(line));
+        for line in reasons.update(job, Instant::now()) {
+            arguments.report(&line);
+        }
     }
 }
 
@@ -139,6 +147,7 @@ async fn report(arguments: &Arguments, operator: &Operator, stack: &Stack) -> Re
     };
     let tasks = operator.list_all(&request).await?.tasks;
     let by_slot: BTreeMap<_, &Task> = tasks.iter().map(|task| (service_and_slot(task), task)).collect();
+
     let program = arguments.task.command.first().map(String::as_str);
     let mut exit_status = 0;
     for task in by_slot.into_values() {
@@ -155,15 +164,21 @@ async fn report(arguments: &Arguments, operator: &Operator, stack: &Stack) -> Re
         } else {
             arguments.report(&line)
         }
+
         print_line(&task.id)?;
         if has_ended(task) && exit_status == 0 {
             exit_status = outcome::exit_status(&status, program, None);
         }
     }
-    match service_of(stack, JOB)?.runs.first().filter(|_| exit_status == 0) {
+
+    let job = service_of(stack, JOB)?;
+    if exit_status != 0 {
+        return Ok(exit_status);
+    }
+    match job.runs.first() {
         Some(run) if run.state() == stack_run::State::Stopped => Ok(status_of_signal(Signal::TERM)),
         Some(run) if run.state() == stack_run::State::Failed => bail!("the run has failed: {}", run.reason),
-        _ => Ok(exit_status),
+        _ => Ok(0),
     }
 }
 

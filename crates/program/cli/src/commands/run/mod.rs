@@ -98,12 +98,9 @@ pub struct Arguments {
 }
 
 pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
-    arguments
-        .role
-        .as_deref()
-        .map(Role::parse)
-        .transpose()
-        .map_err(|error| usage(format!("--role: {error}")))?;
+    if let Some(role) = arguments.role.as_deref() {
+        Role::parse(role).map_err(|error| usage(format!("--role: {error}")))?;
+    }
     if arguments.launch_timeout.is_some_and(|timeout| timeout.0.is_zero()) {
         return Err(usage("--launch-timeout: must be above 0"));
     }
@@ -112,6 +109,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
             "--tty: the standard input and output must be a terminal; use only -i for a pipe or a file",
         ));
     }
+
     let runtime = command_runtime()?;
     let status = runtime.block_on(launch_and_wait(arguments));
     // A write to a reader that has stopped must not delay the exit.
@@ -123,13 +121,17 @@ async fn launch_and_wait(arguments: &Arguments) -> Result<u8> {
     if arguments.task.expects_limits() && !arguments.quiet {
         // The run does not depend on the warning, so an error is ignored.
         let summary = arguments.target.viewer()?.summary(SummaryRequest::default()).await.unwrap_or_default();
-        limits_warning(&summary).iter().for_each(|warning| eprint(&format!("warning: {warning}")));
+        if let Some(warning) = limits_warning(&summary) {
+            eprint(&format!("warning: {warning}"));
+        }
     }
+
     if arguments.detach {
         let definition = detached::definition(arguments).await?;
         return with_signals(async |interrupted| detached::start(arguments, definition, interrupted).await)
             .await;
     }
+
     let run = Run::subscribe(arguments).await?;
     with_signals(async |interrupted| run.finish(interrupted).await).await
 }
@@ -143,12 +145,14 @@ async fn with_signals(work: impl AsyncFnOnce(oneshot::Receiver<Signal>) -> Resul
         let _ = interrupt.send(signals.next().await);
         signals.next().await
     };
+
     let messages = BackgroundWriter::start();
     let finished = async {
         let status = work(interrupted).await;
         messages.finish().await;
         status
     };
+
     tokio::select! {
         status = finished => status,
         signal = signalled_twice => {
@@ -175,11 +179,18 @@ impl Arguments {
     async fn options(&self, placement: &Placement) -> Result<Options> {
         let masters = self.target.masters()?.refreshed().await;
         self.report(&format!("running on the cluster at {}", masters.label()));
-        let group = Group { attribute_constraints: self.constraint.iter().map(|it| it.0.clone()).collect() };
+
+        let group = Group {
+            attribute_constraints: self.constraint.iter().map(|constraint| constraint.0.clone()).collect(),
+        };
         let role_constraints = [(placement.role.clone(), RoleConstraints { groups: vec![group] })].into();
         Ok(Options {
             access: masters.access,
-            offer_constraints: (!self.constraint.is_empty()).then_some(OfferConstraints { role_constraints }),
+            offer_constraints: if self.constraint.is_empty() {
+                None
+            } else {
+                Some(OfferConstraints { role_constraints })
+            },
             // This process must not end before its acknowledgements are stored.
             acknowledge: false,
             connect_max: self.launch_timeout.map_or(LEADER_TIMEOUT, |span| span.0.min(LEADER_TIMEOUT)),
@@ -188,27 +199,29 @@ impl Arguments {
     }
 
     fn framework_info(&self, placement: &Placement) -> FrameworkInfo {
-        let mut usual = framework(&framework_name(self.task.name()));
+        let mut defaults = framework(&framework_name(self.task.name()));
         // Agents with GPUs are kept for the frameworks that ask for them.
         if self.task.gpus.is_some() {
-            usual.capabilities.push(Capability { r#type: Some(capability::Type::GpuResources as i32) });
+            defaults.capabilities.push(Capability { r#type: Some(capability::Type::GpuResources as i32) });
         }
-        let least = self.task.amounts().into_iter().map(|(name, value)| (name, value::Scalar { value }));
-        let least = offer_filters::ResourceQuantities { quantities: least.collect() };
+
+        let minimum = self.task.amounts().into_iter().map(|(name, value)| (name, value::Scalar { value }));
+        let minimum = offer_filters::ResourceQuantities { quantities: minimum.collect() };
         let filters = OfferFilters {
             min_allocatable_resources: Some(offer_filters::MinAllocatableResources {
-                quantities: vec![least],
+                quantities: vec![minimum],
             }),
         };
+
         FrameworkInfo {
             roles: vec![placement.role.clone()],
             offer_filters: [(placement.role.clone(), filters)].into(),
             failover_timeout: Some(FAILOVER_TIMEOUT.as_secs_f64()),
-            user: placement.user.clone().unwrap_or(usual.user),
+            user: placement.user.clone().unwrap_or(defaults.user),
             labels: Some(Labels {
                 labels: vec![Label { key: RUN_LABEL.to_owned(), value: Some("attached".to_owned()) }],
             }),
-            ..usual
+            ..defaults
         }
     }
 }

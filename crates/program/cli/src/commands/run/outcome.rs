@@ -50,14 +50,20 @@ pub(super) fn exit_status(status: &TaskStatus, program: Option<&str>, interrupte
 /// Returns a hint if the agent lacks a program whose name may be that of an image, as in `docker run ubuntu`.
 pub(super) fn image_hint(status: &TaskStatus, program: &str) -> Option<String> {
     let is_missing = start_status(status.message(), program) == Some(STATUS_NOT_FOUND);
-    (is_missing && !program.starts_with(['/', '.']))
-        .then(|| format!("if {program} is an image, use `mesarch run --image {program}`"))
+    if !is_missing || program.starts_with(['/', '.']) {
+        return None;
+    }
+    Some(format!("if {program} is an image, use `mesarch run --image {program}`"))
 }
 
 /// Returns a hint if the agent of a task has no Docker Engine. Offers do not show that.
 pub(super) fn runtime_hint(status: &TaskStatus) -> Option<&'static str> {
-    let lacks_engine = status.message().contains("cannot reach the Docker Engine");
-    lacks_engine.then_some("--image needs a Docker Engine; choose an agent that has one with --constraint, or add --runtime runc")
+    if !status.message().contains("cannot reach the Docker Engine") {
+        return None;
+    }
+    Some(
+        "--image needs a Docker Engine; choose an agent that has one with --constraint, or add --runtime runc",
+    )
 }
 
 /// Recognizes the messages of the launcher, of sessions and of runc about a program that cannot be started. Other files, such as
@@ -70,8 +76,10 @@ pub(super) fn start_status(message: &str, program: &str) -> Option<u8> {
     ];
     let message = message.replace("\\\"", "\"");
     let (_, cause) = prefixes.iter().find_map(|prefix| message.split_once(prefix))?;
-    let is_missing =
-        ["no such file", "not found", "not a directory"].iter().any(|it| cause.to_lowercase().contains(it));
+
+    let is_missing = ["no such file", "not found", "not a directory"]
+        .iter()
+        .any(|phrase| cause.to_lowercase().contains(phrase));
     Some(if is_missing { STATUS_NOT_FOUND } else { STATUS_NOT_EXECUTABLE })
 }
 

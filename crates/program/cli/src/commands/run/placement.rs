@@ -44,6 +44,7 @@ impl Placement {
                 )));
             }
         };
+
         let team = caller.teams.iter().find(|team| role.split('/').next() == Some(&team.name));
         Ok(Self {
             role: role.to_owned(),
@@ -53,7 +54,7 @@ impl Placement {
     }
 }
 
-/// The masters would refuse the role `*`, which such a user has never heard of.
+/// Returns true if the masters would refuse the role `*`. That error would confuse a user who named no role.
 fn has_no_rights(caller: &Caller) -> bool {
     !caller.name.is_empty() && !caller.is_admin && !caller.is_permissive && caller.rules.is_empty()
 }

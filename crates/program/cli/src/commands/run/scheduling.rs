@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use futures::future::{LocalBoxFuture, pending};
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use mesarch_client::builders::{TaskBuilder, is_terminal};
@@ -49,7 +49,7 @@ struct Task {
     copying: Option<watch::Sender<bool>>,
 }
 
-/// The place of a launched task.
+/// The agent, ports and progress of a launched task.
 struct Launch {
     agent: AgentId,
     host: String,
@@ -114,13 +114,15 @@ pub(super) struct Run<'a> {
 impl<'a> Run<'a> {
     pub(super) async fn subscribe(arguments: &'a Arguments) -> Result<Self> {
         let deadline = arguments.launch_timeout.map(|span| Instant::now() + span.0);
+
         let run = format!("run-{:08x}", uuid::Uuid::new_v4().as_fields().0);
-        let task = |index: u16| {
+        let mut tasks = Vec::new();
+        for index in 0..arguments.tasks {
             let id = if arguments.tasks == 1 { run.clone() } else { format!("{run}.{index}") };
             let builder = arguments.task.builder(&id)?.variable("MESARCH_TASK_INDEX", &index.to_string());
-            Ok(Task { id: TaskId { value: id }, builder, launch: None, status: None, copying: None })
-        };
-        let tasks = (0..arguments.tasks).map(task).collect::<Result<_>>()?;
+            tasks.push(Task { id: TaskId { value: id }, builder, launch: None, status: None, copying: None });
+        }
+
         let placement = Placement::find(arguments).await?;
         let options = arguments.options(&placement).await?;
         Ok(Self {
@@ -153,6 +155,7 @@ impl<'a> Run<'a> {
         // This restores the terminal.
         self.session.shutdown().await;
         handled?;
+
         if let Some(status) = self.session_status.take() {
             if self.interrupted.is_some() || self.is_stopped {
                 return Ok(status_of_signal(self.interrupted.unwrap_or(Signal::TERM)));
@@ -164,11 +167,21 @@ impl<'a> Run<'a> {
                 status
             };
         }
+
         if self.has_lost_output {
             bail!("the output is incomplete");
         }
+
         let program = self.arguments.task.command.first().map(String::as_str);
-        if let Some(program) = program.filter(|_| !self.arguments.task.has_image())
+        self.print_hints(program);
+
+        let mut statuses = self.tasks.iter().map(|task| self.exit_status(task, program));
+        Ok(statuses.find(|status| *status != 0).unwrap_or(0))
+    }
+
+    fn print_hints(&self, program: Option<&str>) {
+        if let Some(program) = program
+            && !self.arguments.task.has_image()
             && let Some(hint) =
                 self.tasks.iter().find_map(|task| outcome::image_hint(task.status.as_ref()?, program))
         {
@@ -177,14 +190,16 @@ impl<'a> Run<'a> {
         if let Some(hint) = self.tasks.iter().find_map(|task| outcome::runtime_hint(task.status.as_ref()?)) {
             eprint(hint);
         }
-        let status = |task: &Task| match &task.status {
+    }
+
+    fn exit_status(&self, task: &Task, program: Option<&str>) -> u8 {
+        match &task.status {
             Some(status) if is_terminal(status.state()) => {
                 outcome::exit_status(status, program, self.interrupted)
             }
             None if self.is_stopped => status_of_signal(Signal::TERM),
             _ => self.interrupted.map_or(0, status_of_signal),
-        };
-        Ok(self.tasks.iter().map(status).find(|status| *status != 0).unwrap_or(0))
+        }
     }
 
     fn wants_offers(&self) -> bool {
@@ -196,9 +211,13 @@ impl<'a> Run<'a> {
         self.interrupted.is_some() || self.has_killed_waiting_task
     }
 
-    /// The place of a task that is launched and has not started yet.
+    /// Returns the launch of a task that has not started yet.
     fn starting_task(&self) -> Option<&Launch> {
-        let live = self.tasks.iter().filter(|task| task.is_live() && self.interrupted.is_none());
+        if self.interrupted.is_some() {
+            return None;
+        }
+
+        let live = self.tasks.iter().filter(|task| task.is_live());
         live.filter_map(|task| task.launch.as_ref()).find(|launch| !launch.has_started)
     }
 
@@ -209,12 +228,15 @@ impl<'a> Run<'a> {
         let is_copied = self.copiers.is_empty() && self.session.is_empty();
         let abandons_output = self.interrupted.is_some() && self.tasks.iter().any(is_unreachable);
         let is_output_done = is_copied || abandons_output;
-        !self.wants_offers() && is_output_done && self.tasks.iter().all(|it| !it.is_live() || may_leave(it))
+        !self.wants_offers()
+            && is_output_done
+            && self.tasks.iter().all(|task| !task.is_live() || may_leave(task))
     }
 
     async fn handle_events(&mut self, mut interrupted: oneshot::Receiver<Signal>) -> Result<()> {
         while !self.is_over() {
-            let deadline = self.deadline.filter(|_| self.wants_offers() || self.starting_task().is_some());
+            let awaits_start = self.wants_offers() || self.starting_task().is_some();
+            let deadline = if awaits_start { self.deadline } else { None };
             let handled = tokio::select! {
                 event = self.scheduler.next() => match event {
                     Ok(event) => self.handle(event).await,
@@ -233,20 +255,16 @@ impl<'a> Run<'a> {
                     if self.has_killed_waiting_task || matches!(self.session_status, Some(Err(_))) {
                         break;
                     }
-                    (self.session_deadline, self.has_killed_waiting_task) = (Some(Instant::now() + TASK_KILLED_WITHIN), true);
+                    self.session_deadline = Some(Instant::now() + TASK_KILLED_WITHIN);
+                    self.has_killed_waiting_task = true;
                     timeout(TASK_KILLED_WITHIN, self.kill()).await.unwrap_or(Ok(()))
                 }
                 signal = &mut interrupted, if self.interrupted.is_none() => self.interrupt(signal?).await,
                 () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
-                    if let Some(launch) = self.starting_task().filter(|_| !self.wants_offers()) {
-                        bail!("a task has not started on {} within --launch-timeout", launch.host);
-                    }
-                    let task = &self.arguments.task;
-                    let ports = if task.port.is_empty() { "" } else { " with the ports" };
-                    let agent = if self.arguments.constraint.is_empty() { "agent" } else { "agent that meets --constraint" };
-                    bail!("no {agent} offered {}{ports} within --launch-timeout", all_amounts(&task.amounts()));
+                    return Err(self.launch_timeout_error());
                 }
             };
+
             match handled {
                 // `mesarch stop` removes a run that has no live task.
                 Err(CallError::Ended(ended))
@@ -272,6 +290,20 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
+    fn launch_timeout_error(&self) -> anyhow::Error {
+        if !self.wants_offers()
+            && let Some(launch) = self.starting_task()
+        {
+            return anyhow!("a task has not started on {} within --launch-timeout", launch.host);
+        }
+
+        let task = &self.arguments.task;
+        let ports = if task.port.is_empty() { "" } else { " with the ports" };
+        let agent =
+            if self.arguments.constraint.is_empty() { "agent" } else { "agent that meets --constraint" };
+        anyhow!("no {agent} offered {}{ports} within --launch-timeout", all_amounts(&task.amounts()))
+    }
+
     async fn handle(&mut self, event: Event) -> Result<(), CallError> {
         match event {
             Event::Offers(offers) => self.take_offers(offers).await,
@@ -292,7 +324,10 @@ impl<'a> Run<'a> {
                     let target = self.arguments.target.clone();
                     self.explanation = waiting::explain(target, framework.value.clone()).boxed_local();
                 }
-                if self.options.framework.id.replace(framework).is_some() && self.wants_offers() {
+
+                let was_subscribed = self.options.framework.id.is_some();
+                self.options.framework.id = Some(framework);
+                if was_subscribed && self.wants_offers() {
                     self.scheduler.calls().revive(&[]).await?;
                 }
                 self.reconcile().await?;
@@ -304,34 +339,24 @@ impl<'a> Run<'a> {
 
     /// Spreads the waiting tasks over the offers, and declines the unused offers.
     async fn take_offers(&mut self, mut offers: Vec<Offer>) -> Result<(), CallError> {
-        let wants_offers = self.wants_offers();
         let mut launches: Vec<Vec<(usize, TaskInfo)>> = vec![Vec::new(); offers.len()];
-        let waiting = self.tasks.iter().enumerate().filter(|(_, it)| it.launch.is_none() && wants_offers);
-        for (index, task) in waiting {
-            let placed = (0..offers.len()).map(|step| (index + step) % offers.len()).collect::<Vec<_>>();
-            let placed = placed.into_iter().find_map(|number| {
-                let offer = &mut offers[number];
-                Some((
-                    number,
-                    self.arguments.task.place(
-                        &task.builder,
-                        &mut offer.resources,
-                        &offer.agent_id,
-                        self.needs_own_network,
-                    )?,
-                ))
-            });
-            let Some((number, info)) = placed else { break };
-            launches[number].push((index, info));
+        if self.wants_offers() {
+            for (index, task) in self.tasks.iter().enumerate().filter(|(_, task)| task.launch.is_none()) {
+                let Some((offer_index, info)) = self.place_task(task, &mut offers, index) else { break };
+                launches[offer_index].push((index, info));
+            }
         }
+
         let calls = self.scheduler.calls();
         let mut unused = Vec::new();
         for (offer, tasks) in offers.into_iter().zip(launches) {
-            match tasks.is_empty() {
-                true => unused.push(offer),
-                false => self.launch(&offer, tasks).await?,
+            if tasks.is_empty() {
+                unused.push(offer);
+            } else {
+                self.launch(&offer, tasks).await?;
             }
         }
+
         if !self.wants_offers() {
             self.explanation = pending().boxed_local();
             calls.suppress(&[]).await?;
@@ -341,18 +366,41 @@ impl<'a> Run<'a> {
         if unused.is_empty() { Ok(()) } else { calls.decline_all(&unused, Some(REFUSE)).await }
     }
 
+    /// Takes the task's resources from the first offer that fits, and returns the index of that offer. The
+    /// search begins at the index `start` and wraps around.
+    fn place_task(&self, task: &Task, offers: &mut [Offer], start: usize) -> Option<(usize, TaskInfo)> {
+        for step in 0..offers.len() {
+            let index = (start + step) % offers.len();
+            let Offer { resources, agent_id, .. } = &mut offers[index];
+            let placed =
+                self.arguments.task.place(&task.builder, resources, agent_id, self.needs_own_network);
+            if let Some(info) = placed {
+                return Some((index, info));
+            }
+        }
+        None
+    }
+
     /// Explains the first declined offer. The masters only offer enough of the other resources, so ports are the cause.
     fn report_missing_ports(&mut self, offer: &Offer) {
-        if !self.arguments.task.port.is_empty() && !std::mem::replace(&mut self.has_reported_ports, true) {
-            // The masters would only name the filter of the declined offer.
-            self.explanation = pending().boxed_local();
-            let ranges = offer.resources.iter().filter(|it| it.name == "ports").flat_map(|it| &it.ranges);
-            let ranges =
-                ranges.flat_map(|it| &it.range).map(|range| format!("{}-{}", range.begin, range.end));
-            let free = first_few(ranges);
-            self.arguments
-                .report(&format!("still waiting for the ports; {} has these free: [{free}]", offer.hostname));
+        if self.arguments.task.port.is_empty() || self.has_reported_ports {
+            return;
         }
+        self.has_reported_ports = true;
+
+        // The masters would only name the filter of the declined offer.
+        self.explanation = pending().boxed_local();
+
+        let ranges = offer
+            .resources
+            .iter()
+            .filter(|resource| resource.name == "ports")
+            .flat_map(|resource| &resource.ranges);
+        let ranges =
+            ranges.flat_map(|ranges| &ranges.range).map(|range| format!("{}-{}", range.begin, range.end));
+        let free = first_few(ranges);
+        self.arguments
+            .report(&format!("still waiting for the ports; {} has these free: [{free}]", offer.hostname));
     }
 
     async fn launch(&mut self, offer: &Offer, tasks: Vec<(usize, TaskInfo)>) -> Result<(), CallError> {
@@ -364,9 +412,11 @@ impl<'a> Run<'a> {
             }
             launched => launched.map(|()| false)?,
         };
+
         let port = offer.url.as_ref().map_or(0, |url| url.address.port);
         for (index, info) in tasks {
-            let ports = info.resources.iter().flat_map(|it| &it.ranges).flat_map(|it| &it.range);
+            let ports =
+                info.resources.iter().flat_map(|resource| &resource.ranges).flat_map(|ranges| &ranges.range);
             self.tasks[index].launch = Some(Launch {
                 agent: offer.agent_id.clone(),
                 host: offer.hostname.clone(),
@@ -398,17 +448,23 @@ impl<'a> Run<'a> {
         else {
             return Ok(());
         };
+
         let task = &mut self.tasks[index];
-        let was_uncertain =
-            task.launch.as_mut().is_some_and(|launch| std::mem::take(&mut launch.is_uncertain));
+        let mut was_uncertain = false;
+        if let Some(launch) = &mut task.launch {
+            was_uncertain = launch.is_uncertain;
+            launch.is_uncertain = false;
+        }
         let was_never_launched = was_uncertain && is_absent(status);
         let was_offer_rescinded =
             status.state() == TaskState::TaskDropped && status.reason() == Reason::InvalidOffers;
         if was_never_launched || was_offer_rescinded {
             // The task needs another offer.
-            (task.launch, task.status) = (None, None);
+            task.launch = None;
+            task.status = None;
             return self.scheduler.calls().revive(&[]).await;
         }
+
         // This update of the masters has no exit status. The agent's own update follows.
         if status.reason() == Reason::Reconciliation && status.state() == TaskState::TaskFailed {
             return Ok(());
@@ -416,21 +472,30 @@ impl<'a> Run<'a> {
         if task.state() == Some(status.state()) {
             return Ok(());
         }
+
         task.status = Some(status.clone());
         let is_killed = matches!(status.state(), TaskState::TaskKilling | TaskState::TaskKilled);
         if is_killed {
             self.session_guard = None;
         }
+
         let is_interactive = self.arguments.task.is_interactive();
         let kill_stops_run = is_interactive || status.reason() != Reason::AgentDraining;
         if is_killed && !self.has_killed_waiting_task && kill_stops_run {
             if self.wants_offers() {
                 self.arguments.report("a task was stopped, so the waiting tasks are not launched");
             }
-            (self.is_stopped, self.explanation) = (true, pending().boxed_local());
+            self.is_stopped = true;
+            self.explanation = pending().boxed_local();
         }
-        let launch = self.tasks[index].launch.as_mut().filter(|_| status.state() == TaskState::TaskRunning);
-        let has_just_started = launch.is_some_and(|launch| !std::mem::replace(&mut launch.has_started, true));
+
+        let mut has_just_started = false;
+        if status.state() == TaskState::TaskRunning
+            && let Some(launch) = &mut self.tasks[index].launch
+        {
+            has_just_started = !launch.has_started;
+            launch.has_started = true;
+        }
         if is_interactive {
             if has_just_started && self.interrupted.is_none() {
                 self.start_session(index, status);
@@ -441,12 +506,16 @@ impl<'a> Run<'a> {
         ) {
             self.start_copying(index);
         }
+
         match &self.tasks[index].copying {
             // The line about the end follows the output.
-            Some(end) if is_terminal(status.state()) && !end.is_closed() => drop(end.send_replace(true)),
+            Some(end) if is_terminal(status.state()) && !end.is_closed() => {
+                end.send_replace(true);
+            }
             _ if !self.session.is_empty() && !has_just_started => {}
             _ => self.report_state(index),
         }
+
         // The masters drop the kill of a task whose agent is unreachable.
         if self.is_ending() && status.reason() == Reason::AgentReregistered {
             self.kill().await
@@ -457,16 +526,14 @@ impl<'a> Run<'a> {
 
     fn report_state(&self, index: usize) {
         let Task { launch: Some(launch), status: Some(status), .. } = &self.tasks[index] else { return };
-        if self.has_killed_waiting_task
-            && !self.is_stopped
-            && matches!(status.state(), TaskState::TaskKilling | TaskState::TaskKilled)
-        {
+        let is_killed = matches!(status.state(), TaskState::TaskKilling | TaskState::TaskKilled);
+        if is_killed && self.has_killed_waiting_task && !self.is_stopped {
             return;
         }
+
         let line = outcome::describe(status, &launch.host, &launch.ports);
-        if outcome::needs_explanation(status)
-            || status.state() == TaskState::TaskKilled && self.interrupted.is_none()
-        {
+        let is_killed_from_outside = status.state() == TaskState::TaskKilled && self.interrupted.is_none();
+        if outcome::needs_explanation(status) || is_killed_from_outside {
             eprint(&line);
         } else if status.state() != TaskState::TaskStarting {
             self.arguments.report(&line);
@@ -484,6 +551,7 @@ impl<'a> Run<'a> {
             has_input: true,
             has_terminal: self.arguments.task.tty,
         });
+
         let (guard, terminate) = oneshot::channel();
         self.session_guard = Some(guard);
         self.session.spawn(async {
@@ -492,7 +560,9 @@ impl<'a> Run<'a> {
     }
 
     fn end_session(&mut self, status: Result<u8>) {
-        (self.session_status, self.session_deadline) = (Some(status), Some(Instant::now() + TASK_END_WITHIN));
+        self.session_status = Some(status);
+        self.session_deadline = Some(Instant::now() + TASK_END_WITHIN);
+
         // No state is printed while the command runs. An interactive run has one task.
         if !self.tasks[0].is_live() {
             self.report_state(0);
@@ -508,10 +578,12 @@ impl<'a> Run<'a> {
         let Some(framework) = self.options.framework.id.as_ref() else {
             return;
         };
+
         let connect = || self.options.access.agent_channel(&launch.address);
         let channel = self.channels.entry(launch.address.clone()).or_insert_with(connect).clone();
         let sandbox = Sandbox::of_executor(&launch.address, channel, &framework.value, &id.value, None);
-        let prefix = (self.arguments.tasks > 1).then(|| format!("[{index}] "));
+        let prefix = if self.arguments.tasks > 1 { Some(format!("[{index}] ")) } else { None };
+
         let (end, has_ended) = watch::channel(false);
         let [stdout, stderr] = [Stream::Stdout, Stream::Stderr].map(|stream| {
             Copier::new(&sandbox, stream, stream, prefix.clone())
@@ -527,6 +599,7 @@ impl<'a> Run<'a> {
         if self.tasks[index].copying.as_ref().is_some_and(|end| *end.borrow()) {
             self.report_state(index);
         }
+
         self.has_lost_output |= matches!(copied, Ok(false));
         let Err(error) = copied else { return Ok(()) };
         if !is_broken_pipe(&error) {
@@ -534,14 +607,17 @@ impl<'a> Run<'a> {
             // A user may be allowed to run commands but not to read sandboxes.
             self.has_lost_output |= !error.is::<Forbidden>();
         }
+
         let cannot_write = error.is::<std::io::Error>();
         if cannot_write && self.interrupted.is_none() { self.interrupt(Signal::PIPE).await } else { Ok(()) }
     }
 
     /// Kills the launched tasks, and launches no further ones.
     async fn interrupt(&mut self, signal: Signal) -> Result<(), CallError> {
+        self.interrupted = Some(signal);
         // The command of an interactive run gets its signal without a master.
-        (self.interrupted, self.session_guard) = (Some(signal), None);
+        self.session_guard = None;
+
         if self.tasks.iter().any(Task::is_live) && self.session.is_empty() {
             self.arguments.report(if self.tasks.len() == 1 {
                 "killing the task"
@@ -555,8 +631,8 @@ impl<'a> Run<'a> {
     async fn kill(&self) -> Result<(), CallError> {
         let calls = self.scheduler.calls();
         // The task of an interactive run ignores SIGTERM, and needs its grace period only for the command.
-        let grace =
-            (self.arguments.task.is_interactive() && self.session.is_empty()).then_some(Duration::ZERO);
+        let skips_grace = self.arguments.task.is_interactive() && self.session.is_empty();
+        let grace = if skips_grace { Some(Duration::ZERO) } else { None };
         let kill =
             async |(task, agent): (TaskId, Option<AgentId>)| calls.kill(&task, agent.as_ref(), grace).await;
         stream::iter(self.live_tasks()).map(kill).buffer_unordered(KILLS_AT_ONCE).try_collect().await

@@ -24,6 +24,7 @@ pub(super) async fn run(command: RemoteCommand, terminate: oneshot::Receiver<()>
     let agent = command.agent.clone();
     let container = command.container.clone();
     let program = command.words.first().cloned().unwrap_or_default();
+
     let status = match command.run(async { drop(terminate.await) }).await {
         Ok(status) => status,
         Err(error) => {
@@ -33,6 +34,7 @@ pub(super) async fn run(command: RemoteCommand, terminate: oneshot::Receiver<()>
             status
         }
     };
+
     let script = format!(r#"echo {status} >"$MESOS_SANDBOX/.exit-status""#);
     let pass = async {
         let command = exec::command(vec![SHELL.to_owned(), "-c".to_owned(), script], false);

@@ -119,9 +119,13 @@ impl TaskArguments {
 
     /// The program and arguments of the session of an interactive run.
     pub(super) fn session_words(&self) -> Vec<String> {
+        if !self.has_image() {
+            return self.words();
+        }
+
         // For a program that cannot be started, runc and Docker have other exit statuses than a shell.
-        let shell = [SHELL, "-c", r#"exec "$@""#, "sh"].into_iter().filter(|_| self.has_image());
-        shell.map(str::to_owned).chain(self.words()).collect()
+        let shell = [SHELL, "-c", r#"exec "$@""#, "sh"];
+        shell.into_iter().map(str::to_owned).chain(self.words()).collect()
     }
 
     /// The scalar resources of a task. Each has the name of its flag.
@@ -149,6 +153,7 @@ impl TaskArguments {
             return Err(usage("--gpus does not work with --runtime runc; use --runtime docker"));
         }
         self.check_ports()?;
+
         let command = &self.command;
         let task = match (&self.image, command.first()) {
             (Some(image), _) if image.is_empty() => {
@@ -161,6 +166,7 @@ impl TaskArguments {
             (None, Some(program)) => TaskBuilder::program(id, program, command),
             (None, None) => TaskBuilder::program(id, SHELL, &[SHELL.to_owned()]),
         };
+
         let mut task = task.name(self.name());
         for variable in &self.env {
             let (name, value) = variable
@@ -183,6 +189,7 @@ impl TaskArguments {
                 "--port PORT:CONTAINER needs --image with the runtime docker; other tasks use the network of their agent",
             ));
         }
+
         let mut fixed: Vec<u16> = self.port.iter().filter_map(|port| port.host).collect();
         fixed.sort_unstable();
         match fixed.windows(2).find(|pair| pair[0] == pair[1]) {
@@ -204,7 +211,10 @@ impl TaskArguments {
         for (name, amount) in self.amounts() {
             resources.extend(take_scalar(&rest, &name, amount)?);
         }
-        resources.iter().for_each(|taken| subtract(&mut rest, taken));
+        for taken in &resources {
+            subtract(&mut rest, taken);
+        }
+
         let mut numbers = vec![0; self.port.len()];
         let mut ports: Vec<(usize, &Port)> = self.port.iter().enumerate().collect();
         // `any` must not take a port that is named.
@@ -215,11 +225,14 @@ impl TaskArguments {
             resources.push(resource);
         }
         *offered = rest;
-        let variables = numbers.iter().enumerate();
-        let task = variables
-            .fold(task.clone(), |task, (index, it)| task.variable(&format!("PORT{index}"), &it.to_string()));
+
+        let mut task = task.clone();
+        for (index, number) in numbers.iter().enumerate() {
+            task = task.variable(&format!("PORT{index}"), &number.to_string());
+        }
         let mut task = task.resources(resources).on(agent);
         self.complete_container(&mut task.container, &numbers, needs_own_network);
+
         if self.is_interactive() {
             let words = CommandInfo { shell: Some(false), arguments: self.words(), ..CommandInfo::default() };
             let label = Label { key: COMMAND_LABEL.to_owned(), value: Some(command_line(&words, None)) };
@@ -258,10 +271,10 @@ impl TaskArguments {
                 .volumes
                 .extend(self.volume.iter().map(|volume| volume.0.clone()));
         }
+
         let docker = container.as_mut().and_then(|container| container.docker.as_mut());
-        if let Some(docker) =
-            docker.filter(|_| needs_own_network || self.port.iter().any(|port| port.container.is_some()))
-        {
+        let needs_bridge = needs_own_network || self.port.iter().any(|port| port.container.is_some());
+        if needs_bridge && let Some(docker) = docker {
             docker.network = Some(docker_info::Network::Bridge as i32);
             docker.port_mappings.extend(self.port.iter().zip(ports).map(|(port, host)| {
                 docker_info::PortMapping {
@@ -276,7 +289,8 @@ impl TaskArguments {
 
 /// Removes a scalar resource from the entry of the offer that it is a part of.
 fn subtract(offered: &mut [Resource], taken: &Resource) {
-    let source = offered.iter_mut().find(|it| Resource { scalar: taken.scalar, ..(**it).clone() } == *taken);
+    let source =
+        offered.iter_mut().find(|entry| Resource { scalar: taken.scalar, ..(**entry).clone() } == *taken);
     if let Some((left, taken)) = source.and_then(|source| source.scalar.as_mut()).zip(taken.scalar) {
         left.value -= taken.value;
     }
@@ -287,15 +301,16 @@ fn take_port(offered: &mut [Resource], wanted: Option<u16>) -> Option<(u16, Reso
     offered.iter_mut().filter(|resource| resource.name == "ports").find_map(|resource| {
         let ranges = &mut resource.ranges.as_mut()?.range;
         let choose = |range: &value::Range| wanted.map_or(range.begin.max(1), u64::from);
-        let place =
+        let index =
             ranges.iter().position(|range| (range.begin..=range.end.min(65_535)).contains(&choose(range)))?;
-        let range = ranges.remove(place);
+        let range = ranges.remove(index);
         let port = choose(&range);
+
         let rest =
             [(range.begin, port - 1), (port + 1, range.end)].into_iter().filter(|(begin, end)| begin <= end);
-        ranges.splice(place..place, rest.map(|(begin, end)| value::Range { begin, end }));
-        let one = value::Ranges { range: vec![value::Range { begin: port, end: port }] };
-        Some((port.try_into().ok()?, Resource { ranges: Some(one), ..resource.clone() }))
+        ranges.splice(index..index, rest.map(|(begin, end)| value::Range { begin, end }));
+        let taken = value::Ranges { range: vec![value::Range { begin: port, end: port }] };
+        Some((port.try_into().ok()?, Resource { ranges: Some(taken), ..resource.clone() }))
     })
 }
 
@@ -315,6 +330,7 @@ impl FromStr for Volume {
         if !Path::new(host).is_absolute() || container.is_empty() {
             return Err("HOST must be an absolute path on the agent, and CONTAINER must not be empty");
         }
+
         let host_path = Some(host.to_owned());
         let container_path = container.to_owned();
         Ok(Self(v1::Volume { mode: mode as i32, host_path, container_path, ..v1::Volume::default() }))
@@ -331,7 +347,8 @@ pub(super) struct Port {
 
 impl Port {
     pub(super) fn of_stack(self) -> mesarch_proto::stack::Port {
-        let [target, host] = [self.container, self.host].map(|port| port.map_or(0, u32::from));
+        let target = self.container.map_or(0, u32::from);
+        let host = self.host.map_or(0, u32::from);
         mesarch_proto::stack::Port { target, host, ..Default::default() }
     }
 }
@@ -346,7 +363,7 @@ impl FromStr for Port {
         let (host, container) =
             text.split_once(':').map_or((text, None), |(host, container)| (host, Some(container)));
         Ok(Self {
-            host: (host != "any").then(|| number(host)).transpose()?,
+            host: if host == "any" { None } else { Some(number(host)?) },
             container: container.map(number).transpose()?,
         })
     }
@@ -363,6 +380,7 @@ impl FromStr for Constraint {
         use attribute_constraint::predicate::{self as is, Predicate};
         use attribute_constraint::selector::{PseudoattributeType as Pseudo, Selector};
         const EXPECTED: &str = "expected NAME=VALUE, NAME!=VALUE, NAME~REGEX, NAME!~REGEX, NAME or !NAME";
+
         let (name, predicate) =
             match text.find(['=', '~']).map(|at| (&text[..at], &text[at..=at], text[at + 1..].to_owned())) {
                 Some((name, sign, value)) => match (name.strip_suffix('!'), sign) {
@@ -376,6 +394,7 @@ impl FromStr for Constraint {
                     None => (text, Predicate::Exists(is::Exists {})),
                 },
             };
+
         let selector = match name {
             "hostname" | "@hostname" => Selector::PseudoattributeType(Pseudo::Hostname as i32),
             "@region" => Selector::PseudoattributeType(Pseudo::Region as i32),
@@ -385,6 +404,7 @@ impl FromStr for Constraint {
             }
             _ => Selector::AttributeName(name.to_owned()),
         };
+
         Ok(Self(AttributeConstraint {
             selector: attribute_constraint::Selector { selector: Some(selector) },
             predicate: attribute_constraint::Predicate { predicate: Some(predicate) },

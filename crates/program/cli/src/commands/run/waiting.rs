@@ -19,14 +19,18 @@ pub(super) async fn explain(target: Target, framework: String) {
     if lasting.is_empty() {
         sleep(ALL_REASONS_AFTER).await;
         let reasons = ask_reasons(&target, &framework).await;
-        reasons.iter().for_each(print);
+        for why in &reasons {
+            print(why);
+        }
         if reasons.is_empty() {
             eprint(
                 "still waiting for an offer; an administrator can see why with `mesarch describe framework`",
             );
         }
     } else {
-        lasting.into_iter().for_each(print);
+        for why in lasting {
+            print(why);
+        }
     }
 }
 

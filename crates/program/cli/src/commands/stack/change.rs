@@ -62,7 +62,8 @@ impl FileFlags {
         if folder.is_some() && !self.files.is_empty() {
             return Err(usage("name either a folder, or files with --file"));
         }
-        let first = path.filter(|_| folder.is_none()).map(Path::to_owned);
+
+        let first = if folder.is_some() { None } else { path.map(Path::to_owned) };
         Ok(Project {
             folder: folder.map(Path::to_owned).unwrap_or_default(),
             files: first.into_iter().chain(self.files.iter().cloned()).collect(),
@@ -110,7 +111,10 @@ impl Request {
     pub(super) fn of_file(path: Option<&Path>, flags: &FileFlags) -> Result<Self> {
         let file =
             mesarch_compose::read_project(&flags.project(path)?, flags.deployer()?).map_err(report_errors)?;
-        file.warnings.iter().for_each(|warning| eprint(&format!("warning: {warning}")));
+        for warning in &file.warnings {
+            eprint(&format!("warning: {warning}"));
+        }
+
         let mut definition = file.definition.clone();
         definition.pull = flags.pull;
         definition.allowed_inputs.clone_from(&flags.allow);
@@ -135,6 +139,7 @@ impl Request {
         if removed.is_empty() || !may_be_other_application {
             return Ok(());
         }
+
         let stack = &self.stack;
         let which = if replaces_all { "all services" } else { "services" };
         self.confirmation.ask(
@@ -158,6 +163,7 @@ impl Request {
             .plan_stack(&self.stack, Some(self.change.clone()), without_agents)
             .await
             .map_err(|error| self.locate(error))?;
+
         if let Some(file) = &self.file {
             let files = file.files.iter().map(|path| format!("file {}", path.display()));
             let variables = file.variables.iter().map(|name| format!("variable {name}"));
@@ -185,11 +191,15 @@ impl Request {
             }
             Err(error) => return Err(error),
         }
+
         let result = self.commit(target, wait, Goal::RolledOut).await;
+
         // The instances can be ready although a port is closed. This is only a hint, so errors do not count.
         let summary = target.operator()?.summary(SummaryRequest::default()).await.unwrap_or_default();
         let faults = summary.problems.iter().filter(|problem| problem.code() == Code::ForwarderFault);
-        faults.for_each(|problem| eprint(&format!("warning: {}", sentence(problem))));
+        for problem in faults {
+            eprint(&format!("warning: {}", sentence(problem)));
+        }
         result
     }
 
@@ -214,16 +224,20 @@ impl Request {
             (Some(file), OperatorError::Refused { address, code, message })
                 if message.starts_with("services.") =>
             {
-                let locate = |line: &str| {
+                let mut lines = Vec::new();
+                for line in message.lines() {
                     if line.starts_with("services.") {
-                        file.locate(line).to_string()
+                        lines.push(file.locate(line).to_string());
                     } else {
-                        line.to_owned()
+                        lines.push(line.to_owned());
                     }
-                };
-                let mut lines = Vec::from_iter(message.lines().map(locate));
+                }
+
+                // The caller prints the last line as the error.
                 let message = lines.pop().unwrap_or_default();
-                lines.iter().for_each(|line| eprint(line));
+                for line in &lines {
+                    eprint(line);
+                }
                 OperatorError::Refused { address, code, message }.into()
             }
             (_, error) => error.into(),
@@ -232,6 +246,8 @@ impl Request {
 }
 
 fn report_errors(errors: Vec<Diagnostic>) -> anyhow::Error {
-    errors.iter().for_each(|error| eprint(&error.to_string()));
+    for error in &errors {
+        eprint(&error.to_string());
+    }
     usage(format!("{}; nothing was changed", count(errors.len(), "error")))
 }

@@ -38,11 +38,16 @@ pub(super) struct Arguments {
 pub(super) fn run(Arguments { file }: &Arguments) -> Result<()> {
     let json = read(file).map_err(|error| usage(format!("cannot read {}: {error}", file.display())))?;
     let conversion = mesarch_compose::marathon::convert(&json).map_err(|errors| {
-        errors.iter().for_each(|error| eprint(error));
+        for error in &errors {
+            eprint(error);
+        }
         usage(format!("{}; nothing was converted", count(errors.len(), "error")))
     })?;
+
     print(&conversion.compose)?;
-    conversion.notes.iter().for_each(|note| eprint(note));
+    for note in &conversion.notes {
+        eprint(note);
+    }
     Ok(())
 }
 

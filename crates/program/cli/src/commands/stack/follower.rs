@@ -35,7 +35,7 @@ pub(crate) struct Follower<'a> {
     /// The log index of the change. Older states are skipped.
     min_index: u64,
     freshness: Option<Freshness>,
-    /// Tells the stack from a later one with its name.
+    /// Distinguishes the stack from a later stack with the same name.
     framework_id: Option<String>,
     next_request: Instant,
     has_warned: bool,
@@ -60,19 +60,25 @@ impl<'a> Follower<'a> {
         let began = Instant::now();
         let mut has_reported = false;
         self.next_request = began + INTERVAL;
+
         loop {
             let request = NameRequest { freshness: self.freshness, ..named(Kind::Stack, self.name, None) };
             let reason = match self.operator.find(&request).await {
                 Ok(found) if found.source.as_ref().is_some_and(|source| source.index >= self.min_index) => {
                     self.freshness = newer_than(found.source.as_ref());
                     if let Some(problem) = found.problems.iter().find(|problem| problem.is_critical)
-                        && !std::mem::replace(&mut self.has_warned, true)
+                        && !self.has_warned
                     {
+                        self.has_warned = true;
                         eprint(&format!("warning: {}", sentence(problem)));
                     }
+
                     let stack = first(found.stacks)?;
                     let known = self.framework_id.get_or_insert_with(|| stack.framework_id.clone());
-                    return Ok((*known == stack.framework_id).then_some(stack));
+                    if *known != stack.framework_id {
+                        return Ok(None);
+                    }
+                    return Ok(Some(stack));
                 }
                 Ok(_) => "the leader has not applied the change".to_owned(),
                 Err(error) if error.code() == Some(ErrorCode::NotFound) => return Ok(None),
@@ -81,10 +87,12 @@ impl<'a> Follower<'a> {
                 }
                 Err(error) => error.to_string(),
             };
+
             if began.elapsed() > OUTAGE_MAX {
                 bail!("the state of {} is unknown: {reason}", self.name);
             }
-            if began.elapsed() > INTERVAL && !std::mem::replace(&mut has_reported, true) {
+            if began.elapsed() > INTERVAL && !has_reported {
+                has_reported = true;
                 eprint(&format!("{reason}; trying again"));
             }
             sleep(INTERVAL).await;
@@ -137,25 +145,26 @@ impl Wait {
                 "the change is stored; `mesarch stack status {name}` shows its progress"
             ));
         }
+
         let mut progress = Progress::new(reply.first_event);
-        let default = matches!(goal, Goal::Scaled { .. } | Goal::Stopped { .. } | Goal::Started { .. })
-            .then_some(SCALING_TIMEOUT);
-        Self { timeout: self.timeout.or(default), ..*self }
-            .limit(async {
-                loop {
-                    let stack = if goal == Goal::Removed {
-                        follower.next().await?
-                    } else {
-                        Some(follower.next_existing().await?)
-                    };
-                    let Some(stack) = stack else { return print_line(&format!("removed the stack {name}")) };
-                    progress.print(follower.operator, &stack).await?;
-                    if let Some(result) = goal.result(&stack, reply.revision)? {
-                        return print_line(&result);
-                    }
+        let waiting = async {
+            loop {
+                let stack = if goal == Goal::Removed {
+                    follower.next().await?
+                } else {
+                    Some(follower.next_existing().await?)
+                };
+                let Some(stack) = stack else { return print_line(&format!("removed the stack {name}")) };
+                progress.print(follower.operator, &stack).await?;
+                if let Some(result) = goal.result(&stack, reply.revision)? {
+                    return print_line(&result);
                 }
-            })
-            .await
+            }
+        };
+
+        let is_scaling = matches!(goal, Goal::Scaled { .. } | Goal::Stopped { .. } | Goal::Started { .. });
+        let default = if is_scaling { Some(SCALING_TIMEOUT) } else { None };
+        Self { timeout: self.timeout.or(default), ..*self }.limit(waiting).await
     }
 
     /// Applies `--timeout`.
@@ -200,6 +209,7 @@ impl Goal<'_> {
                         stack.name
                     );
                 }
+
                 let result = scaling_result(service, replicas);
                 let mut waiting =
                     service.slots.iter().filter(|slot| slot.state() == stack_slot::State::Waiting);
@@ -228,6 +238,7 @@ impl Goal<'_> {
                 if lacks_agents(found) {
                     return Ok(None);
                 }
+
                 let complete = found.slots.iter().filter(|slot| slot.state() == stack_slot::State::Succeeded);
                 Self::Scaled { service, replicas: found.desired + complete.count() as u32 }
                     .result(stack, own_revision)
@@ -240,7 +251,10 @@ impl Goal<'_> {
                     .slots
                     .iter()
                     .any(|slot| runs.contains(&slot.run) && slot.state() == stack_slot::State::Stopping);
-                Ok((!is_active && !is_stopping).then(|| format!("{job}: stopped run {}", first_few(runs))))
+                if is_active || is_stopping {
+                    return Ok(None);
+                }
+                Ok(Some(format!("{job}: stopped run {}", first_few(runs))))
             }
         }
     }
@@ -267,6 +281,7 @@ fn rollout_result(stack: &Stack, services: &[StackService], own_revision: u32) -
             stack.name
         );
     }
+
     let mut failures = Vec::new();
     for service in services {
         match service.rollout() {
@@ -282,25 +297,33 @@ fn rollout_result(stack: &Stack, services: &[StackService], own_revision: u32) -
     if !failures.is_empty() {
         bail!("the rollout has failed: {}", first_few(failures));
     }
+
     // After a restore, or after its rollout is done, nothing else would fail such a service.
     for service in services {
         if let Some(slot) = service.slots.iter().find(|slot| slot.needs_volume) {
             bail!("{}.{} cannot start: {}", service.name, slot.slot, slot.reason);
         }
     }
-    let lacking = first_few(services.iter().filter(|service| !service.is_job).filter_map(|service| {
-        let StackService { name, ready, desired, .. } = service;
-        if lacks_agents(service) {
-            return Some(format!("{name} runs on no agent"));
-        }
-        (ready < desired).then(|| format!("{name} has {ready} of {desired} ready"))
-    }));
+
+    let lacking = first_few(services.iter().filter(|service| !service.is_job).filter_map(describe_shortfall));
     // A start that is blocked, fails or takes too long changes the state.
     if !lacking.is_empty() && stack.state() == State::Running {
         return Ok(None);
     }
+
     let separator = if lacking.is_empty() { "" } else { ", but " };
     Ok(Some(format!("{}: revision {own_revision} is deployed{separator}{lacking}", label(stack))))
+}
+
+fn describe_shortfall(service: &StackService) -> Option<String> {
+    let StackService { name, ready, desired, .. } = service;
+    if lacks_agents(service) {
+        Some(format!("{name} runs on no agent"))
+    } else if ready < desired {
+        Some(format!("{name} has {ready} of {desired} ready"))
+    } else {
+        None
+    }
 }
 
 fn scaling_result(service: &StackService, replicas: u32) -> Option<String> {
@@ -311,6 +334,7 @@ fn scaling_result(service: &StackService, replicas: u32) -> Option<String> {
     if service.slots.iter().any(|slot| slot.is_awaited) {
         return None;
     }
+
     let reachable: Vec<_> = service
         .slots
         .iter()
@@ -321,11 +345,15 @@ fn scaling_result(service: &StackService, replicas: u32) -> Option<String> {
         && reachable.iter().all(|state| matches!(state, Ready | Succeeded));
     // A caller who may not see tasks gets no slots.
     let is_done = is_done || service.slots.is_empty() && service.ready == replicas;
+    if !is_done {
+        return None;
+    }
+
     let succeeded = match reachable.iter().filter(|state| **state == Succeeded).count() {
         0 => String::new(),
         count => format!(", {count} ended with success; `mesarch service restart` starts all again"),
     };
-    is_done.then(|| format!("{}: {} of {replicas} ready{succeeded}", service.name, service.ready))
+    Some(format!("{}: {} of {replicas} ready{succeeded}", service.name, service.ready))
 }
 
 #[cfg(test)]

@@ -97,6 +97,7 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
             if !flags.command.is_empty() {
                 return run_once(target, &format!("{}/{}", stack.name, job.name), flags, &wait).await;
             }
+
             target.announce_change()?;
             warn_of_unread_input();
             let reply = operator.change_stack(&stack.name, Change::RunJob(flags.into_run(&job.name))).await?;
@@ -118,11 +119,13 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
                 "{} has no such run; see `mesarch job history`",
                 job.name
             );
+
             let runs: Vec<u32> =
                 chosen.iter().filter(|run| run.end_time.is_none()).map(|run| run.number).collect();
             if runs.is_empty() {
                 return print_line(&format!("{}: nothing to stop", job.name));
             }
+
             target.announce_change()?;
             let change = Change::StopRuns(StopRuns { job: job.name.clone(), run: number.unwrap_or(0) });
             Request::new(stack.name, change)

@@ -33,6 +33,7 @@ pub(crate) async fn print(operator: &Operator, scope: &Scope, flags: LogFlags) -
         "{scope} has no instance; see `mesarch stack status {}`",
         scope.stack.name
     );
+
     tasks.retain(|task| !flags.selection.has_ended_before(task));
     let omitted = omit_oldest_ended(&mut tasks);
     if omitted > 0 {
@@ -40,6 +41,7 @@ pub(crate) async fn print(operator: &Operator, scope: &Scope, flags: LogFlags) -
             "leaving out the oldest {omitted} ended instances; `mesarch get tasks --all` lists them for `mesarch logs`"
         ));
     }
+
     let mut copies = Copies::new(operator, &scope.stack, flags.selection);
     copies.has_prefix = true;
     let is_followed = |task: &Task| flags.follow && !has_ended(task);
@@ -49,6 +51,7 @@ pub(crate) async fn print(operator: &Operator, scope: &Scope, flags: LogFlags) -
         copies.selection.tail = None;
         follow(operator, scope, &mut copies).await?;
     }
+
     ensure!(copies.finish().await, "the output is incomplete");
     Ok(())
 }
@@ -69,11 +72,13 @@ async fn follow(operator: &Operator, scope: &Scope, copies: &mut Copies) -> Resu
     let mut follower = Follower::new(operator, &scope.stack.name, 0);
     let has_service =
         |stack: &Stack| scope.service.as_ref().is_none_or(|name| service_of(stack, name).is_ok());
+
     while !is_stdout_closed() {
         let Some(stack) = follower.next().await?.filter(has_service) else {
             eprint(&format!("{scope} was removed, or you may no longer see it"));
             break;
         };
+
         let ended = stack.services.iter().flat_map(|service| ended_since(&stack, &service.name, first_event));
         // A slot that waits names its last task, which may have ended long ago.
         let slots = stack.services.iter().flat_map(|service| &service.slots).filter(|slot| is_live(slot));
@@ -96,7 +101,7 @@ mod tests {
             state: if number == 0 { State::Running } else { State::Failed }.into(),
             ..Task::default()
         };
-        let mut tasks = Vec::from_iter((0..=ENDED_MAX + 2).map(task));
+        let mut tasks: Vec<_> = (0..=ENDED_MAX + 2).map(task).collect();
         assert_eq!(omit_oldest_ended(&mut tasks), 2);
         assert_eq!([&tasks[0].id, &tasks[1].id], ["0", "3"]);
     }

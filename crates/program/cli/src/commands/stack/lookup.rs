@@ -35,6 +35,7 @@ impl Scope {
             let (stack, found) = service(operator, name).await?;
             return Ok(Self { stack, service: Some(found.name), slot });
         };
+
         let scope =
             Self { stack: model::stack(operator, stack).await?, service: Some(name.to_owned()), slot };
         if let Err(unknown) = service_of(&scope.stack, name).map(drop)
@@ -67,8 +68,13 @@ impl Scope {
 impl fmt::Display for Scope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.stack.name)?;
-        self.service.iter().try_for_each(|service| write!(f, "/{service}"))?;
-        self.slot.iter().try_for_each(|slot| write!(f, ".{slot}"))
+        if let Some(service) = &self.service {
+            write!(f, "/{service}")?;
+        }
+        if let Some(slot) = self.slot {
+            write!(f, ".{slot}")?;
+        }
+        Ok(())
     }
 }
 
@@ -103,10 +109,8 @@ pub(super) fn lacks_agents(service: &StackService) -> bool {
 
 /// Lists all stacks, without their slots, events and revisions.
 pub(crate) async fn all_stacks(operator: &Operator) -> Result<Vec<Stack>> {
-    Ok(operator
-        .list_all(&ListRequest { kind: Kind::Stack.into(), all: true, ..ListRequest::default() })
-        .await?
-        .stacks)
+    let request = ListRequest { kind: Kind::Stack.into(), all: true, ..ListRequest::default() };
+    Ok(operator.list_all(&request).await?.stacks)
 }
 
 /// Lists all stacks except ended runs, for a remark. Returns none after an error, because the command works without the remark.
@@ -135,6 +139,7 @@ pub(crate) async fn service(operator: &Operator, name: &str) -> Result<(Stack, S
             }
         }
     };
+
     let stack = model::stack(operator, &stack).await?;
     let service = service_of(&stack, name)?.clone();
     Ok((stack, service))
@@ -152,9 +157,10 @@ fn split_task_prefix<'a>(stacks: &[Stack], name: &'a str) -> Option<(String, &'a
     if stacks.iter().any(|stack| service_of(stack, name).is_ok()) {
         return None;
     }
+
     stacks.iter().filter(|stack| !stack.is_run).find_map(|stack| {
         let service = name.strip_prefix(&stack.name)?.strip_prefix('_')?;
-        service_of(stack, service).is_ok().then(|| (stack.name.clone(), service))
+        if service_of(stack, service).is_ok() { Some((stack.name.clone(), service)) } else { None }
     })
 }
 
@@ -165,6 +171,7 @@ fn only_stack_with(mut stacks: Vec<Stack>, service: &str) -> Result<String> {
         Some(similar) => format!("did you mean {similar:?}?"),
         None => "`mesarch stack list` shows their names".to_owned(),
     };
+
     stacks.retain(|stack| service_of(stack, service).is_ok());
     match &stacks[..] {
         [] => bail!("no stack has a service or job {service:?}; {advice}"),
@@ -201,12 +208,15 @@ pub(crate) async fn reasons_to_stay(operator: &Operator, tasks: &[Task]) -> Vec<
         .iter()
         .filter_map(|task| service_and_slot(task).map(|(service, _)| (&task.framework_name, service)))
         .collect();
+
     let mut reasons = Vec::new();
     for (stack, service) in services.into_iter().take(SERVICES_MAX) {
         let Ok(stack) = model::stack(operator, stack).await else { continue };
-        let reason =
-            service_of(&stack, service).ok().and_then(|service| reason_to_stay(&stack, service, tasks));
-        reasons.extend(reason.map(|reason| format!("{}/{service} {reason}", stack.name)));
+        if let Ok(found) = service_of(&stack, service)
+            && let Some(reason) = reason_to_stay(&stack, found, tasks)
+        {
+            reasons.push(format!("{}/{service} {reason}", stack.name));
+        }
     }
     reasons
 }
@@ -216,6 +226,7 @@ fn reason_to_stay(stack: &Stack, service: &StackService, tasks: &[Task]) -> Opti
         stack::State::Paused,
         stack_slot::State::{Ready, Stopping, Waiting},
     };
+
     let mut stopping = service.slots.iter().filter(|slot| slot.state() == Stopping);
     if let Some(slot) = stopping.find(|slot| tasks.iter().any(|task| task.id == slot.task_id)) {
         return Some(format!("is stopping: {}", slot.reason));
@@ -226,6 +237,7 @@ fn reason_to_stay(stack: &Stack, service: &StackService, tasks: &[Task]) -> Opti
     if service.is_job {
         return Some("is a job, and may finish until the deadline".to_owned());
     }
+
     let mut explained = service.slots.iter().filter(|slot| !slot.reason.is_empty());
     let waiting = explained
         .clone()

@@ -27,8 +27,7 @@ use crate::commands::get::{Format, columns::show_objects};
 use crate::confirmation::Confirmation;
 use crate::exit_status::usage;
 use crate::format::{count, now};
-use crate::messages::eprint;
-use crate::model::{self, first, named, staleness};
+use crate::model::{self, first, named, warn_if_stale};
 use crate::process::{command_runtime, print, print_line};
 use crate::watch::watch;
 use change::{FileFlags, Request};
@@ -233,7 +232,7 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
         Action::List { all, output } => {
             let request = ListRequest { kind: Kind::Stack.into(), all, ..ListRequest::default() };
             let objects = target.viewer()?.list_all(&request).await?;
-            staleness(objects.source.as_ref()).iter().for_each(|text| eprint(text));
+            warn_if_stale(objects.source.as_ref());
             print(&show_objects(Kind::Stack, &objects, output, now())?)
         }
         Action::History { stack, output } => pages::print_list(
@@ -266,18 +265,26 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
 async fn plan(target: &Target, arguments: &PlanArguments) -> Result<()> {
     let PlanArguments { subject, without, flags, output } = arguments;
     let stack = subject.as_deref().filter(|subject| !subject.contains(['.', '/']));
-    if let Some(stack) = stack.filter(|_| *flags != FileFlags::default()) {
+    if let Some(stack) = stack
+        && *flags != FileFlags::default()
+    {
         return Err(usage(format!(
             "flags such as --team and --pull need a file; write ./{stack} if this is one"
         )));
     }
-    let request =
-        stack.is_none().then(|| Request::of_file(subject.as_deref().map(Path::new), flags)).transpose()?;
+
+    let request = if stack.is_none() {
+        Some(Request::of_file(subject.as_deref().map(Path::new), flags)?)
+    } else {
+        None
+    };
+
     let operator = target.operator()?;
     let mut agents = Vec::new();
     for host in without {
         agents.push(model::agent(&operator, host).await?.id);
     }
+
     let plan = match request {
         Some(request) => request.plan(&operator, agents).await?,
         None => operator.plan_stack(stack.unwrap_or_default(), None, agents).await?,
@@ -317,13 +324,14 @@ async fn print_revision(
 ) -> Result<()> {
     let request = RevisionRequest { freshness: None, stack, revision: revision.unwrap_or(0), base };
     let found = target.viewer()?.revision(&request).await?;
-    staleness(found.source.as_ref()).iter().for_each(|text| eprint(text));
+    warn_if_stale(found.source.as_ref());
     print(&found.text)
 }
 
 async fn remove(target: &Target, name: &str, confirmation: &Confirmation, wait: &Wait) -> Result<()> {
     let operator = target.operator()?;
     let stack = model::stack(&operator, name).await?;
+
     let services = count(stack.services.len(), "service");
     let mut consequence = format!("stops {services}, and removes the stack {} with its history", stack.name);
     let volumes = first_few(stack.volumes.iter().map(|volume| &volume.name));
@@ -331,6 +339,7 @@ async fn remove(target: &Target, name: &str, confirmation: &Confirmation, wait: 
         consequence += &format!(", but keeps the data of {volumes}");
     }
     confirmation.ask(target, &consequence)?;
+
     Request::new(stack.name.clone(), Change::Remove(Remove {})).commit(target, wait, Goal::Removed).await?;
     if wait.detach { Ok(()) } else { volume::print_remaining(&operator, &stack.name).await }
 }

@@ -99,6 +99,7 @@ impl Copies {
             self.is_complete &= copied.unwrap_or(false);
         }
         self.postponed.retain(|id| tasks.contains_key(id.as_str()));
+
         let new = self.admit(tasks);
         let find = async |id: &str| {
             model::first(self.operator.find(&named(Kind::Task, id, Some(&self.framework_id))).await?.tasks)
@@ -106,6 +107,7 @@ impl Copies {
         // Without a leader, each request waits for a timeout.
         let found: Vec<_> =
             stream::iter(new.iter().map(|(id, _)| find(id))).buffered(COPIES_MAX).collect().await;
+
         let silent = SilentAgents::default();
         for ((id, is_live), task) in new.into_iter().zip(found) {
             let opened = async { self.open(&task?, is_live, &silent).await }.await;
@@ -115,6 +117,7 @@ impl Copies {
                 }
                 continue;
             }
+
             let (end, has_ended) = watch::channel(!is_live);
             self.ends.insert(id.to_owned(), end);
             let copy = copy(id.to_owned(), opened, has_ended);
@@ -129,7 +132,11 @@ impl Copies {
     /// Copies the present output of one task after another, and says how the ended ones have ended.
     pub(super) async fn copy_in_order<'a>(&mut self, tasks: impl Iterator<Item = &'a Task>) {
         let silent = SilentAgents::default();
-        for task in tasks.take_while(|_| !is_stdout_closed()) {
+        for task in tasks {
+            if is_stdout_closed() {
+                break;
+            }
+
             let (end, has_ended) = watch::channel(true);
             self.ends.insert(task.id.clone(), end);
             if model::has_ended(task) && task.agent_address.is_none() {
@@ -139,6 +146,7 @@ impl Copies {
                 ));
                 continue;
             }
+
             let opened = self.open(task, false, &silent).await;
             self.is_complete &= copy(task.id.clone(), opened, has_ended).await;
             if let Some(end) = task.end_time {
@@ -165,7 +173,9 @@ impl Copies {
                 admitted.push((*id, *is_live));
             }
         }
-        if live > COPIES_MAX && !std::mem::replace(&mut self.has_reported_limit, true) {
+
+        if live > COPIES_MAX && !self.has_reported_limit {
+            self.has_reported_limit = true;
             eprint(&format!("following only {COPIES_MAX} instances at once"));
         }
         admitted
@@ -173,8 +183,10 @@ impl Copies {
 
     async fn open(&self, task: &Task, is_live: bool, silent: &SilentAgents) -> Result<Vec<Copier>> {
         let sandbox = Sandbox::of_task(self.operator.access(), task)?;
-        let prefix = self.has_prefix.then(|| format!("[{}] ", printable(instance_name(task))));
+        let prefix =
+            if self.has_prefix { Some(format!("[{}] ", printable(instance_name(task)))) } else { None };
         let mut copiers = self.selection.copiers(&sandbox, prefix.as_deref(), self.selection.start(task)?);
+
         // The copiers of a live task wait for their agent instead.
         if !is_live {
             let ends = silent.ask(task, try_join_all(copiers.iter_mut().map(Copier::seek))).await?;
@@ -204,6 +216,11 @@ fn instance_name(task: &Task) -> &str {
 async fn copy(task_id: String, copiers: Result<Vec<Copier>>, has_ended: watch::Receiver<bool>) -> bool {
     let copied =
         async { try_join_all(copiers?.into_iter().map(|copier| copier.follow(has_ended.clone()))).await };
-    let error = copied.await.err().filter(|error| !is_broken_pipe(error));
-    error.inspect(|error| eprint(&format!("{task_id}: {}", causes(error)))).is_none()
+    if let Err(error) = copied.await
+        && !is_broken_pipe(&error)
+    {
+        eprint(&format!("{task_id}: {}", causes(&error)));
+        return false;
+    }
+    true
 }

@@ -2,8 +2,8 @@
 
 use anyhow::Result;
 use mesarch_proto::cluster::{
-    Stack, StackPlan, StackRevision, StackRun, StackService, StackSlot, VolumeCopy, service_plan::Change,
-    stack_slot,
+    ServicePlan, Stack, StackPlan, StackRevision, StackRun, StackService, StackSlot, VolumeCopy,
+    service_plan::Change, stack_slot,
 };
 use serde::Serialize;
 
@@ -43,22 +43,17 @@ pub(super) fn plan(plan: &StackPlan) -> String {
             Change::Changed => '~',
             Change::Removed => '-',
         };
-        let counts = (service.starts + service.stops > 0)
-            .then(|| format!("{} to start, {} to stop", service.starts, service.stops));
-        let conflicts = service.conflicts.iter().map(|conflict| {
-            format!("{conflict}; two writers can destroy the data, so choose another path or volume, or remove it there first")
-        });
-        let warnings =
-            conflicts.chain(service.obstacles.clone()).map(|warning| format!("warning: {warning}"));
-        let mut lines =
-            service.differences.iter().cloned().chain(counts).chain(service.notes.clone()).chain(warnings);
+        let mut lines = plan_lines(service).into_iter();
         rows.push([format!("{sign} {}", service.name), lines.next().unwrap_or_default()]);
         rows.extend(lines.map(|line| [String::new(), line]));
     }
-    let remark = match plan.is_complete {
-        false => "The simulation has reached its limit of steps, so the plan is incomplete.\n",
-        true if rows.is_empty() => "No service changes.\n",
-        true => "",
+
+    let remark = if !plan.is_complete {
+        "The simulation has reached its limit of steps, so the plan is incomplete.\n"
+    } else if rows.is_empty() {
+        "No service changes.\n"
+    } else {
+        ""
     };
     let title = format!("The stack (role {}) takes", printable(&plan.role));
     let inputs = section(&title, plan.inputs.iter().cloned());
@@ -69,11 +64,33 @@ pub(super) fn plan(plan: &StackPlan) -> String {
     table([("", Exact); 2], rows) + remark + &images + &inputs
 }
 
+fn plan_lines(service: &ServicePlan) -> Vec<String> {
+    let mut lines = service.differences.clone();
+    if service.starts + service.stops > 0 {
+        lines.push(format!("{} to start, {} to stop", service.starts, service.stops));
+    }
+    lines.extend_from_slice(&service.notes);
+
+    for conflict in &service.conflicts {
+        lines.push(format!(
+            "warning: {conflict}; two writers can destroy the data, so choose another path or volume, or \
+             remove it there first"
+        ));
+    }
+    for obstacle in &service.obstacles {
+        lines.push(format!("warning: {obstacle}"));
+    }
+    lines
+}
+
 pub(super) fn steps(plan: &StackPlan) -> String {
     let all: usize =
         plan.services.iter().map(|service| service.starts as usize + service.stops as usize).sum();
-    let more = (all > plan.steps.len()).then(|| format!("… and {} more", all - plan.steps.len()));
-    section("Steps", plan.steps.iter().cloned().chain(more))
+    let mut lines = plan.steps.clone();
+    if all > plan.steps.len() {
+        lines.push(format!("… and {} more", all - plan.steps.len()));
+    }
+    section("Steps", lines.into_iter())
 }
 
 fn section(title: &str, lines: impl Iterator<Item = String>) -> String {
@@ -86,6 +103,7 @@ pub(super) fn status(stack: &Stack, shows_all: bool) -> String {
     let reason =
         if stack.reason.is_empty() { String::new() } else { format!(" ({})", printable(&stack.reason)) };
     let head = format!("{}, revision {}: {state}{reason}\n\n", printable(&label(stack)), revision(stack));
+
     let services = stack.services.iter().map(|service| {
         let ready = if service.is_job && service.desired == 0 {
             "-".to_owned()
@@ -96,12 +114,14 @@ pub(super) fn status(stack: &Stack, shows_all: bool) -> String {
     });
     let services =
         table([("SERVICE", Exact), ("READY", Exact), ("REVISION", Exact), ("DETAILS", Exact)], services);
+
     let skipped = if shows_all { 0 } else { stack.events.len().saturating_sub(EVENTS_MAX) };
     let events = stack
         .events
         .iter()
         .skip(skipped)
         .map(|event| format!("{}  {}", utc_seconds(event.time), event.message));
+
     Screen::of_stdout().wrap(&head)
         + &services
         + &instances(stack, if shows_all { usize::MAX } else { SLOTS_MAX })
@@ -125,6 +145,7 @@ fn instances(stack: &Stack, limit: usize) -> String {
     if rows.is_empty() {
         return String::new();
     }
+
     let columns = [
         ("INSTANCE", Exact),
         ("STATE", State),
@@ -151,22 +172,21 @@ fn instance(service: &StackService, slot: &StackSlot) -> [String; 6] {
 }
 
 pub(super) fn revisions(revisions: &[StackRevision]) -> String {
-    let row = |revision: &StackRevision| {
-        [
-            revision.number.to_string(),
-            utc_seconds(revision.time),
-            or_dash(revision.author.clone()),
-            revision.description.clone(),
-        ]
-    };
-    table(
-        [("REVISION", Exact), ("TIME", Exact), ("USER", Exact), ("CHANGE", Exact)],
-        revisions.iter().map(row),
-    )
+    let columns = [("REVISION", Exact), ("TIME", Exact), ("USER", Exact), ("CHANGE", Exact)];
+    table(columns, revisions.iter().map(revision_row))
+}
+
+fn revision_row(revision: &StackRevision) -> [String; 4] {
+    [
+        revision.number.to_string(),
+        utc_seconds(revision.time),
+        or_dash(revision.author.clone()),
+        revision.description.clone(),
+    ]
 }
 
 pub(super) fn volumes(copies: &[VolumeCopy]) -> String {
-    let row = |copy: &VolumeCopy| {
+    let rows = copies.iter().map(|copy| {
         [
             copy.name.clone(),
             copy.stack.clone(),
@@ -176,7 +196,7 @@ pub(super) fn volumes(copies: &[VolumeCopy]) -> String {
             copy.state().to_string().replace('_', " "),
         ]
         .map(or_dash)
-    };
+    });
     let columns = [
         ("VOLUME", Exact),
         ("STACK", Exact),
@@ -185,33 +205,32 @@ pub(super) fn volumes(copies: &[VolumeCopy]) -> String {
         ("SIZE", Number),
         ("STATE", State),
     ];
-    table(columns, copies.iter().map(row))
+    table(columns, rows)
 }
 
 pub(super) fn runs(runs: &[StackRun]) -> String {
-    let row = |run: &StackRun| {
-        let took = duration(run.end_time.unwrap_or_else(now) - run.start_time);
-        [
-            run.number.to_string(),
-            run.state().to_string(),
-            utc_seconds(run.start_time),
-            took,
-            run.task_id.clone(),
-            run.reason.clone(),
-        ]
-        .map(or_dash)
-    };
-    table(
-        [
-            ("RUN", Exact),
-            ("STATE", State),
-            ("START", Exact),
-            ("DURATION", Number),
-            ("TASK", Exact),
-            ("REASON", Exact),
-        ],
-        runs.iter().map(row),
-    )
+    let columns = [
+        ("RUN", Exact),
+        ("STATE", State),
+        ("START", Exact),
+        ("DURATION", Number),
+        ("TASK", Exact),
+        ("REASON", Exact),
+    ];
+    table(columns, runs.iter().map(run_row))
+}
+
+fn run_row(run: &StackRun) -> [String; 6] {
+    let took = duration(run.end_time.unwrap_or_else(now) - run.start_time);
+    [
+        run.number.to_string(),
+        run.state().to_string(),
+        utc_seconds(run.start_time),
+        took,
+        run.task_id.clone(),
+        run.reason.clone(),
+    ]
+    .map(or_dash)
 }
 
 #[cfg(test)]

@@ -63,6 +63,7 @@ impl Progress {
                 }
             }
         }
+
         for event in stack.events.iter().filter(|event| event.number >= self.next_event) {
             let progress = self.services.entry(event.service.clone()).or_default();
             if !progress.shows(event, now) {
@@ -72,12 +73,20 @@ impl Progress {
             if event.r#type() == Type::Failed && progress.failures <= FAILURES_MAX {
                 let lines = last_lines(operator, stack, &event.task_id).await;
                 if progress.outputs.insert(lines.clone()) {
-                    lines.iter().try_for_each(|line| print_line(line))?;
+                    for line in &lines {
+                        print_line(line)?;
+                    }
                 }
             }
         }
-        self.next_event = stack.events.last().map_or(self.next_event, |event| event.number + 1);
-        states.iter().try_for_each(|line| print_line(line))
+        if let Some(event) = stack.events.last() {
+            self.next_event = event.number + 1;
+        }
+
+        for line in &states {
+            print_line(line)?;
+        }
+        Ok(())
     }
 }
 
@@ -89,7 +98,8 @@ impl ServiceProgress {
                 if self.failures < FAILURES_MAX
                     || self.last_failure.is_none_or(|last| now >= last + INTERVAL) =>
             {
-                (self.failures, self.last_failure) = (self.failures + 1, Some(now));
+                self.failures += 1;
+                self.last_failure = Some(now);
                 true
             }
             Type::Failed => false,
@@ -106,7 +116,9 @@ impl ServiceProgress {
         if !self.is_large || *last == line || now < *at + INTERVAL {
             return None;
         }
-        (*last, *at) = (line.clone(), now);
+
+        last.clone_from(&line);
+        *at = now;
         Some(line)
     }
 }
@@ -118,29 +130,37 @@ pub(crate) struct Reasons(BTreeMap<String, Option<Instant>>);
 impl Reasons {
     /// Returns one line for each new reason that has lasted.
     pub(crate) fn update(&mut self, service: &StackService, now: Instant) -> Vec<String> {
-        let mut groups = BTreeMap::<String, (String, &str, Duration, usize)>::new();
-        let of_slots = service.slots.iter().filter_map(|slot| {
+        let mut waits = Vec::new();
+        if service.rollout() == Rollout::Waiting || lacks_agents(service) {
+            waits.push((service.name.clone(), &service.summary, REASON_AFTER));
+        }
+        for slot in &service.slots {
             let after = match slot.state() {
                 State::Waiting | State::Silent | State::Unreachable => REASON_AFTER,
                 State::Starting => SLOW_START,
                 State::Stopping => SLOW_STOP,
-                _ => return None,
+                _ => continue,
             };
-            Some((format!("{}.{}", service.name, slot.slot), &slot.reason, after))
-        });
-        let of_service = (service.rollout() == Rollout::Waiting || lacks_agents(service))
-            .then(|| (service.name.clone(), &service.summary, REASON_AFTER));
-        for (subject, reason, after) in
-            of_service.into_iter().chain(of_slots).filter(|(_, reason, _)| !reason.is_empty())
-        {
+            waits.push((format!("{}.{}", service.name, slot.slot), &slot.reason, after));
+        }
+
+        // Each group has the first wait with its reason, and the number of further waits.
+        let mut groups = BTreeMap::<String, (String, &str, Duration, usize)>::new();
+        for (subject, reason, after) in waits {
+            if reason.is_empty() {
+                continue;
+            }
             // A countdown or another amount is not a new reason.
             let key = reason.replace(|letter: char| letter.is_ascii_digit(), "");
             groups.entry(key).and_modify(|(.., more)| *more += 1).or_insert((subject, reason, after, 0));
         }
+
         self.0.retain(|key, due| due.is_none() || groups.contains_key(key));
         let mut lines = Vec::new();
         for (key, (subject, reason, after, more)) in groups.into_iter().take(REASONS_MAX) {
-            if self.0.entry(key).or_insert(Some(now + after)).take_if(|due| now >= *due).is_some() {
+            let due = self.0.entry(key).or_insert(Some(now + after));
+            if due.is_some_and(|due| now >= due) {
+                *due = None;
                 lines.push(if more == 0 {
                     format!("{subject}: {reason}")
                 } else {

@@ -60,6 +60,7 @@ pub(super) async fn follow_run(
     let mut copies = Copies::new(operator, stack, Selection::default());
     let mut reasons = Reasons::default();
     let mut task_ids = BTreeSet::new();
+
     let run = loop {
         let stack = follower.next_existing().await?;
         let job = service_of(&stack, name)?;
@@ -68,6 +69,7 @@ pub(super) async fn follow_run(
             .iter()
             .find(|run| run.number == reply.run)
             .context("the masters no longer have the run")?;
+
         let slots = || job.slots.iter().filter(|slot| slot.run == run.number);
         task_ids.extend(slots().map(|slot| &slot.task_id).chain([&run.task_id]).cloned());
         // Events name no run.
@@ -75,15 +77,20 @@ pub(super) async fn follow_run(
             task_ids.extend(ended_since(&stack, name, reply.first_event).map(str::to_owned));
         }
         task_ids.remove("");
+
         copies.has_prefix |= slots().count() > 1 || slots().count() == 0 && task_ids.len() > 1;
         let live = slots().filter(|slot| is_live(slot)).map(|slot| (&*slot.task_id, true));
         copies.update(&task_ids.iter().map(|id| (id.as_str(), false)).chain(live).collect()).await;
         if run.state() != State::Running {
             break run.clone();
         }
+
         check_active(&stack)?;
-        reasons.update(job, Instant::now()).iter().for_each(|line| eprint(line));
+        for line in reasons.update(job, Instant::now()) {
+            eprint(&line);
+        }
     };
+
     // A user may be allowed to run a job but not to read its output.
     copies.finish().await;
     let result = format!("{name}: run {} {}", run.number, run.state());

@@ -81,7 +81,7 @@ enum Action {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Runs a command once with the image, variables, secrets and volumes of a service. Ctrl-C ends only the waiting
+    /// Runs a command once with the image, variables, secrets and volumes of a service. Exits with its status, or with 125 if Mesarch failed. Ctrl-C ends only the waiting
     Run {
         #[command(flatten)]
         service: ServiceName,
@@ -154,11 +154,15 @@ pub(super) async fn run_once(target: &Target, name: &str, flags: RunFlags, wait:
     if flags.command.is_empty() {
         return Err(usage(format!("name the command: mesarch service run {name} -- COMMAND")));
     }
+
     let operator = target.operator()?;
     let (stack, service) = lookup::service(&operator, name).await?;
     target.announce_change()?;
     warn_of_unread_input();
-    data_warnings(&stack, &service.name, service.desired > 0).iter().for_each(|warning| eprint(warning));
+    for warning in data_warnings(&stack, &service.name, service.desired > 0) {
+        eprint(&warning);
+    }
+
     let reply = operator.change_stack(&stack.name, Change::RunOnce(flags.into_run(&service.name))).await?;
     let job = one_off_name(&service.name, reply.first_event);
     let started = format!(

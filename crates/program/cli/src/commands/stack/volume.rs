@@ -145,22 +145,25 @@ impl VolumeName {
     fn select(&self, mut copies: Vec<VolumeCopy>) -> Result<(String, Vec<VolumeCopy>)> {
         let stack = &self.stack.name;
         let name = &self.volume;
-        let of_key = format!("{stack}_{name}");
-        let of_path = format!("{stack}:{}", name.trim_end_matches('/'));
-        let of_service = format!("{of_key}@");
+        let key_id = format!("{stack}_{name}");
+        let path_id = format!("{stack}:{}", name.trim_end_matches('/'));
+        let service_prefix = format!("{key_id}@");
+
         let ids = || copies.iter().map(|copy| &copy.name);
-        let exact = [name, &of_key, &of_path].into_iter().find_map(|wanted| ids().find(|id| *id == wanted));
-        let of_team = || {
-            ids().find(|id| {
-                id.split_once('.').is_some_and(|(_, rest)| rest == name.as_str() || rest == of_key)
+        let exact = [name, &key_id, &path_id].into_iter().find_map(|wanted| ids().find(|id| *id == wanted));
+        let found = exact
+            .or_else(|| {
+                ids().find(|id| {
+                    id.split_once('.').is_some_and(|(_team, rest)| rest == name.as_str() || rest == key_id)
+                })
             })
-        };
-        let found = exact.or_else(of_team).or_else(|| ids().find(|id| id.starts_with(&of_service)));
+            .or_else(|| ids().find(|id| id.starts_with(&service_prefix)));
         let Some(id) = found.cloned() else {
             return Err(usage(format!(
                 "{stack} has no volume {name:?}; see `mesarch stack volume list {stack}`"
             )));
         };
+
         copies.retain(|copy| copy.name == id);
         Ok((id, copies))
     }
@@ -177,12 +180,14 @@ async fn assign(
     let stack = &name.stack.name;
     let agent = model::agent(&operator, agent).await?;
     let (id, _) = name.select(list(&operator, stack).await?)?;
+
     let label = agent_label(&agent);
     let even = if accepts_empty { ", even if it is empty" } else { "" };
     confirmation.ask(
         target,
         &format!("lets the users of {id} run with the copy on {label}{even}, and moves no data"),
     )?;
+
     let assign = AssignVolume { volume: id.clone(), agent: agent.id, accepts_empty };
     operator.change_stack(stack, Change::AssignVolume(assign)).await?;
     print_line(&format!("{id} is assigned to {label}"))
@@ -209,10 +214,14 @@ async fn remove(
             return Err(usage(format!("{id} has no copy on {agent}")));
         }
     }
+
     // The masters check each copy, but a refusal should not come after the deletion of another one.
-    copies.iter().try_for_each(check_removable)?;
+    for copy in &copies {
+        check_removable(copy)?;
+    }
     let all: Vec<String> = copies.iter().map(describe).collect();
     confirmation.ask(target, &format!("deletes all files of {} for good", all.join(", ")))?;
+
     for copy in &copies {
         let hostname = &copy.hostname;
         if operator.remove_volume(&id, &copy.agent_id).await?.is_deleted {

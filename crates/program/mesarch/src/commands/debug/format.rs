@@ -64,6 +64,7 @@ impl FormattedCommand {
             }
             return Ok(formatted);
         }
+
         let Value::Object(variant) = serde_json::to_value(command)? else { anyhow::bail!("not an object") };
         let (name, fields) = variant.into_iter().next().context("a command has a name")?;
         Ok(Self { name, fields })
@@ -74,6 +75,7 @@ impl FormattedCommand {
         let mut found = Vec::new();
         gather(&self.fields, &mut vec![self.name.as_str()], &mut found);
         found.sort_by_key(|(label, _)| LABELS.iter().position(|(_, known)| known == label));
+
         let pieces = found.into_iter().map(|(label, values)| {
             let hidden = values.len().saturating_sub(VALUES_SHOWN_MAX);
             let shown = values[..values.len() - hidden].join(",");
@@ -94,14 +96,18 @@ fn gather<'a>(value: &'a Value, path: &mut Vec<&'a str>, found: &mut Vec<(&'stat
                 path.pop();
             }
         }
-        (Value::Array(values), _) => values.iter().for_each(|value| gather(value, path, found)),
-        (Value::String(text), Some(label)) => note(found, label, text),
-        (Value::Number(level), Some("level")) => note(found, "level", &level.to_string()),
+        (Value::Array(values), _) => {
+            for value in values {
+                gather(value, path, found);
+            }
+        }
+        (Value::String(text), Some(label)) => add_unique(found, label, text),
+        (Value::Number(level), Some("level")) => add_unique(found, "level", &level.to_string()),
         _ => {}
     }
 }
 
-fn note(found: &mut Vec<(&'static str, Vec<String>)>, label: &'static str, text: &str) {
+fn add_unique(found: &mut Vec<(&'static str, Vec<String>)>, label: &'static str, text: &str) {
     match found.iter_mut().find(|(known, _)| *known == label) {
         Some((_, values)) if values.iter().any(|value| value == text) => {}
         Some((_, values)) => values.push(text.to_owned()),

@@ -45,13 +45,15 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     if from > to {
         return Err(usage(format!("--from {from} is greater than --to {to}")));
     }
+
     let dir = open(&arguments.data_dir, "--data-dir")?;
     let scratch = scratch()?;
     let log = dir.log(from, scratch.path())?;
     report_compacted_entries(&dir, &log, from)?;
+
     let out = BufWriter::new(io::stdout().lock());
     let mut listing = Listing { out, output: arguments.output, damaged: false };
-    match listing.all(log, to) {
+    match listing.write_all(log, to) {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
         listed => listed.context("cannot write to standard output")?,
     }
@@ -77,7 +79,7 @@ struct Listing<W> {
 }
 
 impl<W: Write> Listing<W> {
-    fn all(&mut self, log: StoredLog, to: u64) -> io::Result<()> {
+    fn write_all(&mut self, log: StoredLog, to: u64) -> io::Result<()> {
         let committed = log.committed().map_or(0, |committed| committed.index);
         let mut uncommitted = None;
         for item in log {
@@ -90,10 +92,11 @@ impl<W: Write> Listing<W> {
                     }
                     self.entry(&entry)?;
                 }
-                Err(error) => self.damage(&anyhow::Error::from(error)),
+                Err(error) => self.report_damage(&anyhow::Error::from(error)),
             }
         }
         self.out.flush()?;
+
         if let Some(first) = uncommitted {
             eprint(&format!(
                 "the entries from {first} on may not be committed: this master did not know their state; compare with the logs of other masters"
@@ -102,7 +105,7 @@ impl<W: Write> Listing<W> {
         Ok(())
     }
 
-    fn damage(&mut self, error: &anyhow::Error) {
+    fn report_damage(&mut self, error: &anyhow::Error) {
         self.damaged = true;
         // Flush first, so that the message appears between the right lines if both outputs go to one terminal.
         let _ = self.out.flush();
@@ -113,34 +116,31 @@ impl<W: Write> Listing<W> {
         let index = entry.log_id.index;
         let term = entry.log_id.leader_id.term;
         let (kind, data) = payload_parts(&entry.payload);
-        let whole = match kind {
-            EntryKind::Blank => return self.plain(index, term, "Blank", &json!({})),
+        let decoded = match kind {
+            EntryKind::Blank => return self.raft_entry(index, term, "Blank", &json!({})),
             EntryKind::Membership => match from_bytes::<Membership>(&data, "membership") {
                 Ok(members) => {
                     let voters: Vec<u64> = members.voter_ids().collect();
                     let learners: Vec<u64> = members.learner_ids().collect();
-                    return self.plain(
-                        index,
-                        term,
-                        "Membership",
-                        &json!({ "voters": voters, "learners": learners }),
-                    );
+                    let fields = json!({ "voters": voters, "learners": learners });
+                    return self.raft_entry(index, term, "Membership", &fields);
                 }
                 Err(error) => Err(anyhow::Error::from(error)),
             },
             EntryKind::Commands => Envelope::decode(Payload(data)).map_err(anyhow::Error::from),
         };
-        match whole {
+
+        match decoded {
             Ok(envelope) => self.commands(index, term, &envelope),
             Err(error) => {
-                self.damage(&error.context(format!("entry {index}")));
+                self.report_damage(&error.context(format!("entry {index}")));
                 Ok(())
             }
         }
     }
 
     /// Prints an entry that Raft itself wrote, such as a membership change.
-    fn plain(&mut self, index: u64, term: u64, name: &str, fields: &Value) -> io::Result<()> {
+    fn raft_entry(&mut self, index: u64, term: u64, name: &str, fields: &Value) -> io::Result<()> {
         match self.output {
             Output::Json => {
                 let line = json!({ "index": index, "term": term, "entry": name, "fields": fields });
@@ -158,7 +158,9 @@ impl<W: Write> Listing<W> {
             let decoded = Command::decode(bytes).map_err(anyhow::Error::from);
             match decoded.and_then(|command| FormattedCommand::new(&command)) {
                 Ok(command) => self.command(index, term, envelope, position, &command)?,
-                Err(error) => self.damage(&error.context(format!("entry {index}, command {position}"))),
+                Err(error) => {
+                    self.report_damage(&error.context(format!("entry {index}, command {position}")))
+                }
             }
         }
         Ok(())

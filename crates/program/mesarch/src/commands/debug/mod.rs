@@ -65,6 +65,6 @@ pub(super) fn open(path: &Path, flag: &'static str) -> Result<OfflineDataDir> {
 
 /// Temporary directory for a copy of a log that cannot be read in place.
 fn scratch() -> Result<TempDir> {
-    let made = tempfile::Builder::new().prefix("mesarch-debug-").tempdir();
-    made.context("cannot create a temporary directory for a copy of the log; $TMPDIR sets its location")
+    let created = tempfile::Builder::new().prefix("mesarch-debug-").tempdir();
+    created.context("cannot create a temporary directory for a copy of the log; $TMPDIR sets its location")
 }

@@ -90,11 +90,13 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     {
         return Err(usage(format!("--from {from} is greater than --to {to}")));
     }
+
     let dir = open(&arguments.data_dir, "--data-dir")?;
     let until = arguments.to.map_or(Until::Committed, Until::Entry);
     let Some(from) = arguments.from else {
         return Past::build(&dir, until)?.answer(arguments);
     };
+
     let mut status = ExitCode::SUCCESS;
     let past = Past::walk(&dir, until, from, |past| {
         let answer = past.answer(arguments)?;
@@ -134,7 +136,7 @@ impl Past {
     }
 
     /// Describes the position and the contents of the state.
-    pub(in crate::commands) fn reach(&self) -> String {
+    pub(in crate::commands) fn summary(&self) -> String {
         let Self { index, term, committed, state } = self;
         let counts = state.counts();
         format!(
@@ -175,6 +177,7 @@ impl Past {
         let mut log = dir.log(first, scratch.path()).context(
             "cannot open the log; use `mesarch snapshot restore` with the newest file in the directory snapshots instead",
         )?;
+
         let purged = log.purged().map_or(0, |purged| purged.index);
         let committed = log.committed().map_or(0, |committed| committed.index);
         if purged > past.index {
@@ -184,11 +187,13 @@ impl Past {
                 purged + 1
             );
         }
+
         past.committed = committed.max(past.index);
         let to = if until == Until::End { u64::MAX } else { to.unwrap_or(past.committed) };
         if past.index >= from && past.index <= to {
             visit(&past)?;
         }
+
         // Damage after the last requested entry does not matter.
         while past.index < to
             && let Some(entry) = log.next()
@@ -202,6 +207,7 @@ impl Past {
                 visit(&past)?;
             }
         }
+
         ensure!(until == Until::End || past.index == to, "--to {to}: the log ends at {}", past.index);
         if until != Until::End && to > committed {
             eprint(&format!(
@@ -227,6 +233,7 @@ impl Past {
                 oldest = Some(covered.index);
                 continue;
             }
+
             let path = file.path().display().to_string();
             let mut bytes = file.state().with_context(|| path.clone())?;
             let index = covered.index;
@@ -234,6 +241,7 @@ impl Past {
             let state = snapshot::decode(&mut bytes).context(path)?;
             return Ok(Self { index, term, committed: 0, state });
         }
+
         if let Some(oldest) = oldest {
             eprint(&format!(
                 "the snapshot at {oldest} is newer than the requested entry; the log must contain all entries from the first one on"
@@ -260,7 +268,9 @@ impl Past {
                 );
             }
         }
-        (self.index, self.term) = (entry.log_id.index, entry.log_id.leader_id.term);
+
+        self.index = entry.log_id.index;
+        self.term = entry.log_id.leader_id.term;
         Ok(())
     }
 
@@ -294,6 +304,7 @@ impl Past {
         let published = Published { state: self.state.clone(), index: self.index };
         let wall = self.state.wall();
         let view = View::new(&published, &Permissions::all(), &Default::default(), wall, None);
+
         let mut request = ListRequest { kind: kind.into(), ..ListRequest::default() };
         let mut all = Objects::default();
         loop {
@@ -304,6 +315,7 @@ impl Past {
             }
             request.page = page.next_page;
         }
+
         let format = if matches!(output, Output::Json) { Format::Json } else { Format::Wide };
         let now = wall.0 as f64 / 1000.0;
         show_objects(kind, &all, format, now)

@@ -59,13 +59,13 @@ impl Framework {
         since: Instant,
         is_expected: impl Fn(&Offer) -> bool,
     ) -> Result<(Instant, Offer)> {
-        let new = |(at, event): &(Instant, Event)| match event {
+        let expected_offer = |(at, event): &(Instant, Event)| match event {
             Event::Offers(offers) if *at > since => {
-                Some((*at, offers.iter().find(|one| is_expected(one))?.clone()))
+                Some((*at, offers.iter().find(|offer| is_expected(offer))?.clone()))
             }
             _ => None,
         };
-        self.wait("an offer", |events| events.iter().find_map(new)).await
+        self.wait("an offer", |events| events.iter().find_map(expected_offer)).await
     }
 
     /// Waits until a task has reported `state`. Returns the time at which the update arrived.
@@ -82,12 +82,19 @@ impl Framework {
     pub(super) fn states(&self, task: &str) -> Vec<TaskState> {
         let events = self.events.borrow();
         let mut seen = BTreeSet::new();
-        let updates = events.iter().filter_map(|(_, event)| match event {
-            Event::Update(status) if status.task_id.value == task => Some(status),
-            _ => None,
-        });
-        let new = updates.filter(|status| status.uuid.as_ref().is_some_and(|uuid| seen.insert(uuid.clone())));
-        new.map(|status| status.state()).collect()
+        let mut states = Vec::new();
+        for (_, event) in events.iter() {
+            if let Event::Update(status) = event
+                && status.task_id.value == task
+                && let Some(uuid) = &status.uuid
+            {
+                let is_new = seen.insert(uuid.clone());
+                if is_new {
+                    states.push(status.state());
+                }
+            }
+        }
+        states
     }
 
     /// Returns true if the last subscription has resumed the previous stream.

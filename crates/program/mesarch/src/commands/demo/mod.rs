@@ -46,10 +46,10 @@ async fn play() -> Result<ExitCode> {
             Ok(ExitCode::SUCCESS)
         }
         Err(why) => {
-            let kept = folder.keep();
+            let path = folder.keep();
             print(&format!(
                 "\nFAIL: {why:#}\nThe logs and data of the cluster are kept in {}.\n",
-                kept.display()
+                path.display()
             ))?;
             Ok(ExitCode::FAILURE)
         }

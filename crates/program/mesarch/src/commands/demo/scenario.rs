@@ -221,6 +221,7 @@ async fn check_tasks(cluster: &Cluster, one: &Framework, folder: &Path, running:
     check(format_args!("task-2 still runs as process {running}"), now == running && is_running(&running))?;
     one.state("task-1", TaskState::TaskFinished).await?;
     check("task-1 reported STARTING, RUNNING, FINISHED", one.states("task-1") == COMPLETE)?;
+
     let operator = cluster.operator();
     let stored = wait("the new leader to store an acknowledgement", async || {
         let state = operator.state().await.ok()?;
@@ -275,7 +276,7 @@ fn is_running(pid: &str) -> bool {
 }
 
 async fn wait<T>(what: &str, probe: impl AsyncFn() -> Option<T>) -> Result<T> {
-    let looking = async {
+    let polling = async {
         loop {
             if let Some(found) = probe().await {
                 return found;
@@ -283,5 +284,5 @@ async fn wait<T>(what: &str, probe: impl AsyncFn() -> Option<T>) -> Result<T> {
             sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(DEADLINE, looking).await.with_context(|| format!("waited {DEADLINE:?} for {what}"))
+    timeout(DEADLINE, polling).await.with_context(|| format!("waited {DEADLINE:?} for {what}"))
 }

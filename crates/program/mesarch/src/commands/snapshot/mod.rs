@@ -74,6 +74,7 @@ fn inspect_all(file: Option<PathBuf>, data_dir: Option<PathBuf>, output: Output)
     if files.is_empty() {
         eprint("there are no snapshots");
     }
+
     let mut intact = true;
     for file in files {
         match file.map_err(anyhow::Error::from).and_then(|file| inspect(&file)) {
@@ -130,11 +131,12 @@ fn shown(properties: &[(&'static str, Value)], output: Output) -> Result<String>
             format!("{}\n", serde_json::to_string_pretty(&object)?)
         }
         Output::Table => {
-            let line = |(name, value): &(&str, Value)| {
+            let mut table = String::new();
+            for (name, value) in properties {
                 let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-                format!("{:<20}{text}\n", name.replace('_', " "))
-            };
-            properties.iter().map(line).collect()
+                table += &format!("{:<20}{text}\n", name.replace('_', " "));
+            }
+            table
         }
     })
 }

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use mesarch_storage::SnapshotFile;
 
-use crate::commands::cluster_restore::{Beginning, Target, begin};
+use crate::commands::cluster_restore::{RestorePoint, Target, create_data_dir};
 use crate::commands::snapshot::decode;
 
 /// Creates the data directory of the first master of a cluster that continues from a snapshot
@@ -26,6 +26,6 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     let state = decode(&file).with_context(|| arguments.file.display().to_string())?;
     let last = file.meta().last_log_id.context("the snapshot contains no log entry")?;
     let members = file.meta().last_membership.nodes().map(|(node, _)| *node).collect();
-    begin(&arguments.target, Beginning { state, last, members })?;
+    create_data_dir(&arguments.target, RestorePoint { state, last, members })?;
     Ok(ExitCode::SUCCESS)
 }

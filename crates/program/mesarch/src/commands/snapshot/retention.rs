@@ -46,14 +46,22 @@ pub(super) fn list(directory: &Path, origin: Origin) -> Result<Vec<PathBuf>> {
 
 /// Deletes all but the last `keep` of these backups.
 pub(super) fn delete_oldest(backups: &[PathBuf], keep: usize) -> Result<()> {
-    backups.iter().rev().skip(keep).try_for_each(|path| delete(path))
+    for path in backups.iter().rev().skip(keep) {
+        delete(path)?;
+    }
+    Ok(())
 }
 
 /// Deletes the files of commands that were killed.
 pub(super) fn delete_abandoned(directory: &Path) -> Result<()> {
     let age = |path: &Path| path.metadata().ok()?.modified().ok()?.elapsed().ok();
     let unfinished = files(directory, |rest| rest.ends_with(UNFINISHED))?;
-    unfinished.iter().filter(|path| age(path) > Some(ABANDONED_AFTER)).try_for_each(|path| delete(path))
+    for path in &unfinished {
+        if age(path) > Some(ABANDONED_AFTER) {
+            delete(path)?;
+        }
+    }
+    Ok(())
 }
 
 /// The files whose names begin like [`NAME`], and continue with a text that `is_wanted` accepts.

@@ -44,17 +44,17 @@ pub(super) struct Arguments {
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
-    let place = &arguments.file;
+    let path = &arguments.file;
     match arguments.keep {
-        None if place == Path::new("-") => write_to_stdout(arguments)?,
-        None if place.is_dir() => {
-            return Err(usage(format!("{} is a directory; name a file, or add --keep", place.display())));
+        None if path == Path::new("-") => write_to_stdout(arguments)?,
+        None if path.is_dir() => {
+            return Err(usage(format!("{} is a directory; name a file, or add --keep", path.display())));
         }
-        None => write_to_file(arguments, place)?,
-        Some(_) if !place.is_dir() => {
-            return Err(usage(format!("--keep: {} is not a directory", place.display())));
+        None => write_to_file(arguments, path)?,
+        Some(_) if !path.is_dir() => {
+            return Err(usage(format!("--keep: {} is not a directory", path.display())));
         }
-        Some(keep) => command_runtime()?.block_on(add_to_directory(arguments, place, keep))?,
+        Some(keep) => command_runtime()?.block_on(add_to_directory(arguments, path, keep))?,
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -65,6 +65,7 @@ async fn add_to_directory(arguments: &Arguments, directory: &Path, keep: NonZero
     let cluster = ClusterId::try_from(&download.header.cluster[..]).ok();
     let cluster = cluster.context("the master did not name its cluster; nothing was saved")?;
     let origin = retention::Origin { cluster, incarnation: download.header.incarnation };
+
     // Later files stay, so that concurrent commands do not delete each other's backups.
     let earlier = retention::list(directory, origin)?;
     // A lower number must free a full disk, but a failed backup must not cost a good one.
@@ -84,9 +85,11 @@ fn write_to_stdout(arguments: &Arguments) -> Result<()> {
     if io::stdout().is_terminal() {
         return Err(usage("a backup is not text; redirect the output, or name a file"));
     }
+
     let beside = std::env::temp_dir().join("mesarch-backup");
     let (header, complete) =
         command_runtime()?.block_on(async { Download::begin(arguments).await?.receive(&beside).await })?;
+
     // A slow reader must not leave the file behind if this process is killed.
     let mut file = complete.into_file();
     let mut stdout = io::stdout().lock();
@@ -130,13 +133,14 @@ impl Download {
     /// Writes the snapshot to a temporary file next to `file`, and verifies it.
     async fn receive(self, file: &Path) -> Result<(SnapshotHeader, NamedTempFile)> {
         let Self { header, mut pieces } = self;
-        let about = || format!("cannot write {}", file.display());
-        let mut unfinished = create_beside(file).with_context(about)?;
+        let write_error = || format!("cannot write {}", file.display());
+        let mut unfinished = create_beside(file).with_context(write_error)?;
         while let Some(piece) = next(&mut pieces).await? {
             let Piece::Data(data) = piece else { bail!("the master sent a second snapshot header") };
-            unfinished.write_all(&data).with_context(about)?;
+            unfinished.write_all(&data).with_context(write_error)?;
         }
-        unfinished.as_file().sync_all().with_context(about)?;
+        unfinished.as_file().sync_all().with_context(write_error)?;
+
         let checked = SnapshotFile::read(unfinished.path())?;
         let index = checked.meta().last_log_id.map_or(0, |last| last.index);
         ensure!(
@@ -167,6 +171,7 @@ fn create_beside(file: &Path) -> io::Result<NamedTempFile> {
 fn rename_complete(complete: NamedTempFile, file: &Path) -> Result<()> {
     let named = complete.persist_noclobber(file).map_err(|refused| refused.error);
     named.with_context(|| format!("cannot rename to {}", file.display()))?;
+
     let folder = folder_of(file);
     let synced = File::open(folder).and_then(|folder| folder.sync_all());
     synced.with_context(|| format!("cannot sync {}", folder.display()))
