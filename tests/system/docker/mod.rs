@@ -539,8 +539,7 @@ async fn images_run_without_the_engine(test: &mut Test) -> Result<()> {
     test.engine.daemon.stop().await?;
     let masters = test.cluster.addresses().join(",");
     let run = async |arguments: &[&str]| {
-        command::run(&masters, &[&["run", "--runtime=runc", "--image", "box"], arguments].concat())
-            .await
+        command::run(&masters, &[&["run", "--runtime=runc", "--image", "box"], arguments].concat()).await
     };
     let ended = run(&[]).await?;
     let id = ended.err.split_whitespace().find(|word| word.starts_with("run-")).context("no task")?;
@@ -561,8 +560,7 @@ async fn images_run_without_the_engine(test: &mut Test) -> Result<()> {
     let registry = test.registry.address;
     // The registry of this name speaks plain HTTP.
     let ended =
-        command::run(&masters, &["run", "--runtime=runc", "--image", &format!("{registry}/box")])
-            .await?;
+        command::run(&masters, &["run", "--runtime=runc", "--image", &format!("{registry}/box")]).await?;
     ensure!(ended.status == 0, "{ended:?}");
     let ended = command::run(&masters, &["run", "--runtime=runc", "--image", "Invalid"]).await?;
     ensure!(ended.status != 0 && ended.err.contains("\"Invalid\""), "{ended:?}");
@@ -583,10 +581,8 @@ async fn images_run_without_the_engine(test: &mut Test) -> Result<()> {
     let (status, output) = test.run("settings", json!({}), container, json!({ "value": line })).await?;
     ensure!(output == "file\r\n99\r\nbox-1\r\n30 100\r\n", "{status:?}: {output}");
 
-    let mut running = command::mesarch(
-        &masters,
-        &["run", "--runtime=runc", "--image", "box", "--", "sleep", "1000"],
-    )?;
+    let mut running =
+        command::mesarch(&masters, &["run", "--runtime=runc", "--image", "box", "--", "sleep", "1000"])?;
     let mut running = running.stderr(Stdio::piped()).spawn()?;
     let mut lines = BufReader::new(running.stderr.take().context("standard error is piped")?).lines();
     let mut seen = String::new();
