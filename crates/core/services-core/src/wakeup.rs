@@ -3,6 +3,7 @@
 //! The other stages only ask whether a time has come. This stage lists all those times, and takes the
 //! earliest one in the future. **A rule that waits for a time, or for a change of other agents, needs an
 //! entry here.** A needless entry costs a decision without a step. A missing entry leaves the stack stuck.
+//! A test in `tests/rules` fails if a step becomes due while a stack sleeps.
 //!
 //! The result matters only if the decision has no step. The wait reasons in the state are then up to date.
 
@@ -67,7 +68,9 @@ impl Wakeup {
             if let Some(deadline) = context.drain_deadline(&instance.agent) {
                 self.wake_at(deadline);
             }
-            if let Some(stable_at) = view.stable_at(instance) {
+            if awaits_stability(view, instance.slot)
+                && let Some(stable_at) = view.stable_at(instance)
+            {
                 self.wake_at(stable_at);
             }
         }
@@ -195,6 +198,15 @@ impl Wakeup {
             self.poll_in(Millis(time.0 - self.wall.0).min(CLOCK_POLL));
         }
     }
+}
+
+/// Returns true if a rollout, or the stop of another task, waits for a stable instance in this slot. A timer
+/// for every instance would use up the work limit of a plan.
+fn awaits_stability(view: &ServiceView<'_>, id: SlotId) -> bool {
+    let is_incomplete =
+        view.service.slots.get(&id).is_some_and(|slot| slot.is_updating || slot.revision.is_none());
+    let has_several_instances = view.members(id).count() > 1;
+    (view.spec.job.is_none() && is_incomplete) || has_several_instances || !view.context.unknown.is_empty()
 }
 
 /// Returns true if a change of agents, which does not wake the stack, may end the wait of a slot.

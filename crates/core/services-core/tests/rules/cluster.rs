@@ -342,12 +342,30 @@ impl Cluster {
                     mesarch_state::check(self.state()).unwrap();
                     self.check_reasons();
                 }
+                self.check_sleep(decision.wake());
+
                 // Agents change only between two calls, so frequent polls would find nothing.
                 let poll = decision.poll.map(|at| Millis(at.0.next_multiple_of(10_000)));
                 return decision.timer.into_iter().chain(poll).min().unwrap_or(Millis::FOREVER);
             }
         }
         panic!("the stack never waits: {:?}", self.next_step());
+    }
+
+    /// Checks that no step becomes due before the stack wakes.
+    fn check_sleep(&self, wake: Option<Millis>) {
+        const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
+        let now = self.simulation.now;
+        let sleep_ms = wake.map_or(YEAR_MS, |at| at.0 - now.0 - 1);
+
+        let mut later = self.simulation.clone();
+        later.now.0 += sleep_ms;
+        later.wall.0 += sleep_ms;
+        assert_eq!(
+            later.decide(self.stack()).step,
+            None,
+            "wakeup.rs lets the stack sleep from {now:?} to {wake:?}"
+        );
     }
 
     pub(crate) fn next_step(&self) -> Option<StepStack> {
