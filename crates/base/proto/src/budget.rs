@@ -26,7 +26,8 @@ pub fn within<T>(bytes_max: usize, decode: impl FnOnce() -> T) -> T {
     decoded
 }
 
-pub(crate) fn spend(bytes: usize) -> Result<(), Exceeded> {
+/// Counts the memory of list items against the current limit, if there is one.
+pub fn spend(bytes: usize) -> Result<(), Exceeded> {
     let Some((max, left)) = BUDGET.get() else { return Ok(()) };
     BUDGET.set(Some((max, left.checked_sub(bytes).ok_or(Exceeded(max))?)));
     Ok(())

@@ -356,16 +356,20 @@ fn message<T: ApiMessage>(text: &[u8]) -> Result<T, Invalid> {
         .map_err(|error| invalid(format!("Failed to parse body: {error}")))
 }
 
-/// Decodes a JSON array of messages.
+/// Decodes a JSON array of messages, which share one memory limit.
 fn messages<T: ApiMessage>(text: &[u8], field: &str) -> Result<Vec<T>, Invalid> {
     let wrong = |error: serde_json::Error| invalid(format!("{field}: not a JSON list: {error}"));
     let list: Vec<&RawValue> = serde_json::from_slice(text).map_err(wrong)?;
-    list.into_iter().map(|item| message(item.get().as_bytes())).collect()
+
+    budget::within(MEMORY_MAX, || {
+        budget::spend(list.len() * size_of::<T>()).map_err(|error| invalid(format!("{field}: {error}")))?;
+        list.into_iter().map(|item| message(item.get().as_bytes())).collect()
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use mesarch_proto::mesos::v1::WeightInfo;
+    use mesarch_proto::mesos::v1::{Resource, WeightInfo};
 
     use super::*;
 
@@ -376,6 +380,15 @@ mod tests {
         let missing = form.present("volumes").expect_err("missing");
         assert!(missing.to_string().contains("'volumes'"), "{missing}");
         assert!(Form::of(b"\xff").is_err());
+    }
+
+    #[test]
+    fn a_long_list_of_small_messages_exceeds_the_memory_limit() {
+        let items = vec![r#"{"name":"","type":"SCALAR"}"#; MEMORY_MAX / size_of::<Resource>() + 1];
+        let text = format!("[{}]", items.join(","));
+
+        let error = messages::<Resource>(text.as_bytes(), "resources").map(drop).expect_err("too long");
+        assert!(error.to_string().contains("send fewer items"), "{error}");
     }
 
     #[test]
