@@ -1,5 +1,6 @@
 //! Starts a cluster with TLS and credentials, in the way that an operator does.
 
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -91,6 +92,8 @@ pub fn create_token(program: &Path, config: &Path, role: &str, uses: usize) -> R
         }
     }
     command.env(CONFIG_VARIABLE, config);
+    // Ctrl-C is meant for the caller, which would report the end of this command as a failure.
+    command.process_group(0);
 
     let output = command.output().context("cannot run mesarch join-token create")?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
