@@ -88,7 +88,7 @@ impl Job {
         if is_local || self.launched == self.args.tasks {
             self.waiting_since = None;
         } else if self.waiting_since.get_or_insert_with(Instant::now).elapsed() < self.args.wait {
-            println!("declined {}: no input there", offer.agent_id.value);
+            println!("declined {}: no input there", offer.hostname);
             return Ok(calls.decline([offer.id], Some(REFUSE_SHORT)).await?);
         }
         let tasks = self.tasks_for(&offer);
@@ -97,7 +97,7 @@ impl Job {
         }
         let count = tasks.len() as u32;
         let place = if is_local { "with" } else { "without" };
-        println!("{count} tasks on {}, {place} input", offer.agent_id.value);
+        println!("{count} tasks on {}, {place} input", offer.hostname);
         calls.launch([offer.id], tasks).await?;
         self.launched += count;
         self.local += if is_local { count } else { 0 };
@@ -132,6 +132,7 @@ impl Job {
 async fn main() -> Result<(), Box<dyn Error>> {
     let args = Args::parse();
     let masters = master_discovery::resolve(args.master.as_deref())?;
+    println!("waiting for the leader among {:?}", masters.addresses);
     let options =
         Options { access: masters.access, ..Options::new(masters.addresses, framework("delay scheduling")) };
     let mut scheduler = Scheduler::connect(options).await?;
