@@ -1,12 +1,10 @@
 # shellcheck shell=bash
-# The first process of a machine. Its arguments are the machine's program, and the current folder is its disk.
-set -euo pipefail
+# The first process of a machine. Its arguments start the machine's program, and the current folder is its disk.
+source "$(dirname "$0")/../lab/lab.sh"
 
+export work=$PWD
 hostname "$NAME"
-mount -t tmpfs run /run
 mount -t tmpfs docker /etc/docker
-cat /proc/sys/kernel/random/uuid >/run/boot_id
-mount --bind /run/boot_id /proc/sys/kernel/random/boot_id
 
 # New mounts show only the network and the control groups of this machine.
 hierarchies=$(grep -E '^\S+ \S+ cgroup2? ' /proc/self/mounts)
@@ -24,9 +22,10 @@ while read -r _ folder kind flags _; do
 done <<<"$hierarchies"
 
 if $HAS_DOCKER; then
-  dockerd --data-root="$PWD/docker" --host=unix:///run/docker.sock --host="unix://$PWD/docker.sock" --insecure-registry="$REGISTRY" &
+  spawn_engine docker "$NAME" --host=unix:///run/docker.sock
   # Nomad would look for a missing engine only every 30 s.
   timeout 2m sh -c 'until docker version >/dev/null 2>&1; do sleep 0.2; done'
 fi
-"$@" &
+# The machine stays on while any of its servers runs.
+"$@" || true
 wait

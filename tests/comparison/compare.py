@@ -86,7 +86,6 @@ def main():
         "rows": {},
         "failures": [],
     }
-    machines.create_network()
     workload.publish_image()
     for run in range(1, options.runs + 1):
         for name in options.systems:

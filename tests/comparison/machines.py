@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 
 WORK = Path(os.environ.get("WORK", "."))
+LAB = Path(__file__).resolve().parents[1] / "lab/lab.sh"
 # The address of the harness, the observer and the registry.
 HUB = "10.0.0.1"
 REGISTRY = f"{HUB}:5000"
@@ -44,12 +45,9 @@ def wait_until(goal, condition, pause=0.3):
     raise Failure(f"waited {DEADLINE_SECONDS} s for {goal}{reason}")
 
 
-def create_network():
-    run("ip", "link", "set", "lo", "up")
-    # Without an address of its own, a bridge takes that of a port, and loses it with that machine.
-    run("ip", "link", "add", "lan", "address", "02:00:00:00:00:01", "up", "type", "bridge")
-    run("ip", "address", "add", f"{HUB}/24", "dev", "lan")
-    run("mount", "-t", "tmpfs", "run", "/run")
+def lab(*call):
+    """Returns the command that calls a function of tests/lab."""
+    return ["bash", "-c", 'source "$0"; "$@"', LAB, *call]
 
 
 def create_control_groups(name):
@@ -83,12 +81,14 @@ def create_control_groups(name):
 class Machine:
     def __init__(self, name, number, folder, logs):
         self.name = name
-        self.number = number
         self.address = f"10.0.0.{number}"
         self.disk = folder / name
         self.disk.mkdir(parents=True)
         logs.mkdir(parents=True, exist_ok=True)
         self.log = logs / f"{name}.log"
+        # The lab writes the output of the servers `docker` and `data` to these files.
+        for server in ("docker", "data"):
+            (self.disk / f"{server}.log").symlink_to(self.log)
         self.docker_command = ["docker", f"--host=unix://{self.disk}/docker.sock"]
         self.process = None
 
@@ -96,34 +96,30 @@ class Machine:
         return run(*self.docker_command, *arguments)
 
     def boot(self, *program, docker):
-        """Starts the machine with a program. With `docker`, a Docker Engine starts first."""
+        """Starts the machine with a program or a function of the lab. With `docker`, a Docker Engine starts first."""
         self.program = program
         self.has_docker = docker
         self.power_on()
 
     def power_on(self):
-        run("ip", "netns", "add", self.name)
-        # A fixed hardware address keeps the ARP caches of the others valid after a reboot.
-        peer = ["peer", "name", "eth0", "address", f"02:00:00:00:00:{self.number}", "netns", self.name]
-        run("ip", "link", "add", f"to-{self.name}", "master", "lan", "up", "type", "veth", *peer)
-        for setting in ("link set lo up", "link set eth0 up", f"address add {self.address}/24 dev eth0", f"route add default via {HUB}"):
-            run("ip", "-n", self.name, *setting.split())
+        run(*lab("add_machine", self.name, "lan", f"{self.address}/24"))
+        run("ip", "-n", self.name, "route", "add", "default", "via", HUB)
 
+        # Nomad and Swarm need more than a machine of the lab has: a host name, and a root of the control groups.
         groups = create_control_groups(f"{self.name}-{time.monotonic_ns()}")
         enter_groups = "".join(f"echo 0 >{shlex.quote(str(group))}/cgroup.procs; " for group in groups)
         command = [
-            *("nsenter", f"--net=/run/netns/{self.name}"),
-            *("unshare", "--mount", "--uts", "--ipc", "--pid", "--fork", "--kill-child", "--mount-proc"),
-            *("sh", "-ec", enter_groups + 'exec unshare --cgroup bash "$@"', "sh"),
+            *lab("exec_machine", self.name, "exec"),
+            *("sh", "-ec", enter_groups + 'exec unshare --uts --ipc --cgroup bash "$@"', "sh"),
             *(Path(__file__).with_name("boot.sh"), *self.program),
         ]
-        variables = {**os.environ, "NAME": self.name, "REGISTRY": REGISTRY, "HAS_DOCKER": str(self.has_docker).lower()}
+        variables = {**os.environ, "NAME": self.name, "HAS_DOCKER": str(self.has_docker).lower()}
         with self.log.open("a") as log:
             self.process = subprocess.Popen(command, cwd=self.disk, env=variables, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
     def unplug(self):
         """Removes the machine from the network. Its peers get no reset, and notice only silence."""
-        run("ip", "link", "set", f"to-{self.name}", "down")
+        run("ip", "link", "set", f"lan-{self.name}", "down")
 
     def power_off(self):
         if self.process is None:
@@ -136,5 +132,5 @@ class Machine:
                 os.kill(int(child), signal.SIGKILL)
         self.process.wait(DEADLINE_SECONDS)
         self.process = None
-        run("ip", "link", "delete", f"to-{self.name}")
+        run("ip", "link", "delete", f"lan-{self.name}")
         run("ip", "netns", "delete", self.name)

@@ -7,7 +7,6 @@ the instance, and its source address names the worker. No time depends on pollin
 import json
 import shutil
 import socket
-import subprocess
 import threading
 import time
 from dataclasses import dataclass
@@ -45,9 +44,6 @@ def publish_image():
     run("chmod", "-R", "a+rx", root)
     run("tar", "-c", "-f", WORK / "image.tar", "-C", root, ".")
 
-    settings = {"version": "0.1", "http": {"addr": REGISTRY}, "storage": {"filesystem": {"rootdirectory": str(WORK / "registry")}}}
-    (WORK / "registry.yml").write_text(json.dumps(settings))
-    subprocess.Popen(["docker-registry", "serve", WORK / "registry.yml"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     copy = ["skopeo", "copy", "--dest-tls-verify=false", f"tarball:{WORK}/image.tar", f"docker://{IMAGE}"]
     wait_until("the upload of the image", lambda: run(*copy))
 

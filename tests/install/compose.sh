@@ -2,25 +2,13 @@
 # Follows the page about Docker, without Grafana. An engine of its own has images that replace those of the registry.
 #
 #   compose.sh ROOT DIST     ROOT is from debian.sh, DIST from ops/package/pack.sh
-set -euo pipefail
 source "$(dirname "$0")/functions.sh"
 
-if [[ $$ != 1 ]]; then
-  work=$(mktemp --directory)
-  export work
-  trap 'rm -rf "$work"' EXIT
-  unshare --net --mount --pid --fork --kill-child --mount-proc bash "$0" "$@"
-  exit
-fi
-root=$1 dist=$2
-mount -t tmpfs run /run
-ip link set lo up
-dockerd --data-root="$work/data" --iptables=false --ip6tables=false >"$work/log" 2>&1 &
-unset DOCKER_HOST
-eventually command docker version >/dev/null 2>&1 || {
-  cat "$work/log"
-  exit 1
-}
+root=$(realpath "$1")
+dist=$(realpath "$2")
+isolate "$@"
+spawn_engine docker1 hub --iptables=false --ip6tables=false
+use_engine 1
 
 mkdir -p "$work/source/target"
 cp -r "$repository"/{ops,grafana} "$work/source"
@@ -55,7 +43,6 @@ check_monitoring() {
 }
 
 blocks <ops/docs/how-to/docker.md >"$work/page"
-trap '[[ $? = 0 ]] || docker-compose logs --tail 15' EXIT
-set -x
+on_failure() { docker-compose logs --tail 15; }
 # shellcheck source=/dev/null
 source "$work/page"

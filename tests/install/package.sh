@@ -3,10 +3,10 @@
 # `package_inside.sh` there.
 #
 #   package.sh ROOT DIST     ROOT is from debian.sh, DIST from ops/package/pack.sh
-set -euo pipefail
 source "$(dirname "$0")/functions.sh"
 
-root=$1 dist=$2
+root=$(realpath "$1")
+dist=$(realpath "$2")
 lintian --fail-on error "$dist"/*.deb
 work=$(mktemp --directory)
 trap 'rm -rf "$work"' EXIT
@@ -29,7 +29,9 @@ cp -a kernel/lib/modules root/usr/lib/
 chroot root depmod "$(ls kernel/lib/modules)"
 
 dpkg-deb --extract root/var/cache/apt/archives/busybox-static_*.deb busybox
-cp -r "$here"/{functions.sh,package_inside.sh,shop} root/root/
+mkdir root/root/tests
+cp -r "$repository"/tests/{lab,install} root/root/tests/
+cp -r "$repository/tests/install/shop" root/root/
 cp busybox/bin/busybox root/root/shop/
 blocks <"$repository/ops/docs/how-to/runbook.md" >root/root/restore.sh
 echo vm >root/etc/hostname
@@ -42,7 +44,7 @@ SuccessAction=reboot
 FailureAction=poweroff
 
 [Service]
-ExecStart=bash /root/package_inside.sh
+ExecStart=bash /root/tests/install/package_inside.sh
 User=root
 StandardOutput=file:/dev/console
 EOF

@@ -1,25 +1,21 @@
 # shellcheck shell=bash
 # Runs in the virtual machine of package.sh, and checks the package, its units, and a stack in Docker.
 # The machine reboots once, and the last line is PASSED.
-set -euxo pipefail
-# shellcheck source=functions.sh
-source /root/functions.sh
-cd /root
-trap '[[ $? = 0 ]] || journalctl --no-pager -n 40 -u "mesarch-*"' EXIT
+source "$(dirname "$0")/functions.sh"
+
+work=/root
+cd "$work"
+on_failure() { journalctl --no-pager -n 40 -u 'mesarch-*'; }
+start_trace
 
 address=10.0.2.15
 
 pid() { systemctl show --property=MainPID --value "$1"; }
 has_task() { mesarch get tasks | grep 'sleep.*running'; }
 has_watchdog_restarted() { [[ $(systemctl show --property=NRestarts --value "$1") = 1 ]] && systemctl is-active "$1"; }
-alice() { MESARCH_CONFIG=/root/alice.toml mesarch "$@"; }
-prints() { "${@:2}" | grep -- "$1"; }
+reports_memory_limit() { alice stack status shop | grep 'Memory limit exceeded'; }
 # Succeeds if the published port of `web` reaches `db`, and the volume has recorded $1 starts.
 serves() { [[ $(curl --silent --fail --max-time 20 "http://$address:8080/starts" | wc -l) = "$1" ]]; }
-has_no_containers() {
-  local containers
-  containers=$(docker ps --all --quiet) && [[ -z $containers ]]
-}
 database() { pgrep --full '^sh /db.sh'; }
 database_file() { cat "/sys/fs/cgroup$(cut -d: -f3 "/proc/$(database)/cgroup")/$1"; }
 
@@ -55,7 +51,7 @@ deploy_stack() {
 check_memory_limit() {
   [[ $(database_file memory.max) = $((40 << 20)) ]]
   kill -USR1 "$(database)"
-  eventually prints 'Memory limit exceeded' alice stack status shop
+  eventually reports_memory_limit
   eventually serves 2
 }
 
@@ -108,7 +104,7 @@ check_reboot() {
   mesarch run true
   eventually serves 3
   alice stack rm --yes shop
-  eventually has_no_containers
+  eventually prints_nothing docker ps --all --quiet
 }
 
 check_removal() {

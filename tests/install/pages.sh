@@ -2,15 +2,16 @@
 # Follows the pages about the installation and about the move from Mesos, and checks the results.
 #
 #   pages.sh ROOT DIST     ROOT is from debian.sh, DIST from ops/package/pack.sh
-set -euo pipefail
 source "$(dirname "$0")/functions.sh"
+source "$(dirname "$0")/machines.sh"
 
-if [[ ${3:-} != inside ]]; then
-  exec bash "$here/machines.sh" "$1" m1=1 m2=2 m3=3 a1=4 a2=5 mesos1=11 node7=17 -- bash "$0" "$@" inside
-fi
-dist=$2
+root=$(realpath "$1")
+dist=$(realpath "$2")
 install=$repository/ops/docs/how-to/install.md moving=$repository/ops/docs/how-to/moving-from-mesos.md
-trap '[[ $? = 0 ]] || for host in m1 m2 m3 a1 a2 mesos1 node7; do ssh -n $host journalctl -n 15 -t mesarch -t prometheus; done' EXIT
+isolate "$@"
+boot_debian "$root" m1=1 m2=2 m3=3 a1=4 a2=5 mesos1=11 node7=17
+
+on_failure() { for host in m1 m2 m3 a1 a2 mesos1 node7; do ssh -n $host journalctl -n 15 -t mesarch -t prometheus; done; }
 
 # Runs the script on standard input on the machine $1.
 follow() { ssh "$1" 'cat >/tmp/script && DEBIAN_FRONTEND=noninteractive timeout 600 bash -ex /tmp/script </dev/null'; }

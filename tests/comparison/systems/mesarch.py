@@ -53,13 +53,11 @@ class Mesarch:
         os.environ["MESARCH_CONFIG"] = str(self.masters[0].disk / "data/security/admin.toml")
         for number, master in enumerate(self.masters, 1):
             flags = ["--bootstrap", "--bootstrap-wait=0s"] if number == 1 else [self.join_flag("master")]
-            master.boot(
-                "mesarch", "master", f"--node-id={number}", f"--listen={master.address}:5050", "--data-dir=data", *flags, docker=False
-            )
+            master.boot("spawn_master", "data", master.name, master.address, str(number), *flags, docker=False)
         wait_until("three masters", self.has_three_masters)
         for worker in self.workers:
-            flags = [f"--listen={worker.address}:5051", f"--hostname={worker.name}", "--work-dir=data", self.join_flag("agent")]
-            worker.boot("mesarch", "agent", *flags, docker=True)
+            flags = [f"--hostname={worker.name}", self.join_flag("agent")]
+            worker.boot("spawn_agent", "data", worker.name, worker.address, *flags, docker=True)
 
     def has_three_masters(self):
         return self.get("members", "list")["failures_tolerated"] == 1

@@ -1,31 +1,13 @@
 #!/usr/bin/env bash
-# Runs an application that was written for Docker Compose alone, and checks what its containers see.
-#
-#   compose.sh PROGRAMS POSTGRES [COMPOSE]
-#
-# PROGRAMS has `mesarch`. The others are from the scripts in tests/third-party. With COMPOSE, Docker Compose runs the application
-# instead of Mesarch, and must pass the same checks.
-source "$(dirname "$0")/../../lab/isolate.sh"
+# Runs files that were written for Docker Compose or Swarm alone, and checks what their containers see.
+source "$(dirname "$0")/../../lab/lab.sh"
+needs postgres 2
+if [[ ${2:-} == containers_see_the_same_with_docker_compose ]]; then needs compose 1; fi
 
-postgres=$2
-compose=${3:+$3/bin/docker-compose}
-diagnose() {
-  { set +x; } 9>/dev/null
-  ((BASH_SUBSHELL == 0)) || return 0
-  tail --lines=12 "$work"/*.log | cut -c 1-300
-  if [[ $compose ]]; then
-    timeout 10 "$compose" logs --tail=6 || true
-  else
-    for service in front app migrate db cache; do timeout 10 mesarch service logs papers/$service 2>&1 | tail --lines=6 | cut -c 1-300 || true; done
-    for stack in papers swarm; do timeout 10 mesarch stack status $stack || true; done
-  fi
-  echo "failed in line $1"
-}
-trap 'diagnose $LINENO' ERR
-
-mkdir -p papers/{nginx,scripts/lib}
-cd papers
-cat >compose.yml <<'END'
+# Writes the application to the current folder.
+write_project() {
+  mkdir nginx
+  cat >compose.yml <<'END'
 services:
   front:
     image: nginx
@@ -84,10 +66,10 @@ services:
   search: { image: missing, profiles: [extra] }
 volumes: { uploads: }
 END
-echo 'services: { db: { environment: { POSTGRES_PASSWORD: overridden } } }' >compose.override.yml
-echo VERSION=1 >.env
-printf 'PGHOST=db\nPGUSER: postgres\nPGPASSWORD="overridden"\n' >app.env
-cat >nginx/site.conf <<'END'
+  echo 'services: { db: { environment: { POSTGRES_PASSWORD: overridden } } }' >compose.override.yml
+  echo VERSION=1 >.env
+  printf 'PGHOST=db\nPGUSER: postgres\nPGPASSWORD="overridden"\n' >app.env
+  cat >nginx/site.conf <<'END'
 server {
   listen 80;
   resolver 127.0.0.11;
@@ -95,20 +77,25 @@ server {
   location / { proxy_pass $app; }
 }
 END
-cat >scripts/wait-for <<'END'
+  write_scripts
+}
+
+write_scripts() {
+  mkdir -p scripts/lib
+  cat >scripts/wait-for <<'END'
 #!/bin/sh
 until nc -w 1 "$1" "$2" -e true; do sleep 0.2; done
 shift 2
 exec "$@"
 END
-cat >scripts/serve <<'END'
+  cat >scripts/serve <<'END'
 #!/bin/sh
 . /scripts/lib/facts >/tmp/facts 2>&1
 exec httpd -f -h /tmp -p 8000
 END
-chmod 755 scripts/{wait-for,serve}
-# Nothing here is repeated, so each dependency must be ready.
-cat >scripts/lib/facts <<'END'
+  chmod 755 scripts/{wait-for,serve}
+  # Nothing here is repeated, so each dependency must be ready.
+  cat >scripts/lib/facts <<'END'
 for name in cache by-container by-hostname by-alias by-link; do echo "$name: $(wget -q -O - http://$name:6379/)"; done
 echo "versions: $(psql --no-align --tuples-only --command "SELECT string_agg(number::text, ',' ORDER BY number) FROM versions")"
 echo "variables: $VERSION, [${RELAY_USER-unset}], $FORMAT"
@@ -118,6 +105,8 @@ for folder in /scripts /uploads /var/run/postgresql /tmp; do echo "$folder: $(to
 cd /sys/fs/cgroup
 echo limits: $(cat memory.max memory/memory.limit_in_bytes pids.max pids/pids.max 2>/dev/null) $(ulimit -n)
 END
+}
+
 expected() {
   cat <<END
 cache: a page
@@ -136,42 +125,54 @@ uploads: seeded
 limits: 6442450944 100 2000
 END
 }
+
 facts() { curl --silent --show-error --fail --max-time 5 http://10.0.0.11:8080/facts; }
+containers() { docker ps --quiet --filter label=com.docker.compose.project=swarm | sort; }
+
 check() {
   eventually prints "variables: $1" facts
   diff <(expected "$1") <(facts)
 }
-cd "$work"
 
-mount -t tmpfs run /run
-ip link set lo up
-machine a1 10.0.0.11/24
-ip address add 10.0.0.1/24 dev to-a1
-export DOCKER_HOST=unix://$work/docker.sock
-nsenter --net=/run/netns/a1 dockerd "--data-root=$work/docker" "--host=$DOCKER_HOST" --insecure-registry=10.0.0.0/24 >>docker.log 2>&1 &
+start_machine() {
+  add_lan 1 1
+  start_engine 1
+  use_engine 1
+}
 
-# All images share one layer. Like the official one, that of PostgreSQL starts as root, and gives the folder to the server's user.
-cp --archive "$postgres/root" layer
-mkdir -p layer/{etc/nginx/conf.d,var/lib/nginx,var/log/nginx}
-cat >layer/bin/as-postgres <<'END'
-#!/bin/sh -e
-chown postgres /var/lib/postgresql/data
-chmod 700 /var/lib/postgresql/data
-exec su postgres -c 'exec entrypoint postgres'
-END
-chmod 755 layer/bin/as-postgres
-echo 'daemon off; user root; pid /tmp/pid; events {} http { include conf.d/*.conf; }' >layer/etc/nginx/nginx.conf
-echo 'the folder of the project must hide this file' >layer/etc/nginx/conf.d/default.conf
-cp /usr/sbin/nginx layer/bin
-ldd /usr/sbin/nginx | grep -o '/[^ ]*' | xargs cp --parents --dereference --target-directory=layer
-eventually docker version >/dev/null
-tar -c -C layer . | docker import --change 'ENV PATH=/bin:/usr/bin' - app >/dev/null
-docker create --name=base app true >/dev/null
-docker commit --change 'CMD ["nginx"]' base nginx >/dev/null
-docker commit --change 'CMD ["as-postgres"]' --change 'VOLUME /var/lib/postgresql/data' base postgres:17 >/dev/null
-cd papers
+start_cluster() {
+  bootstrap start_master
+  with_join_token start_agent 1 --no-limits
+  await_agents 1
+}
 
-if [[ $compose ]]; then
+# All images share one layer.
+import_images() {
+  mkdir -p layer/{etc/nginx/conf.d,var/lib/nginx,var/log/nginx}
+  postgres_archive | tar -x --numeric-owner -C layer
+  echo 'daemon off; user root; pid /tmp/pid; events {} http { include conf.d/*.conf; }' >layer/etc/nginx/nginx.conf
+  echo 'the folder of the project must hide this file' >layer/etc/nginx/conf.d/default.conf
+  cp /usr/sbin/nginx layer/bin
+  ldd /usr/sbin/nginx | grep -o '/[^ ]*' | xargs cp --parents --dereference --target-directory=layer
+
+  tar -c -C layer . | import_image 1 app
+  docker create --name=base app true >/dev/null
+  docker commit --change 'CMD ["nginx"]' base nginx >/dev/null
+  docker commit --change 'CMD ["as-postgres"]' --change 'VOLUME /var/lib/postgresql/data' base postgres:17 >/dev/null
+}
+
+enter_project() {
+  mkdir papers
+  cd papers
+  write_project
+}
+
+case_containers_see_the_same_with_docker_compose() {
+  compose=${third_party[compose]}/bin/docker-compose
+  start_machine
+  import_images
+  enter_project
+
   for version in 1 2; do
     # Unlike Mesarch, `up` runs each ended container again.
     selection=()
@@ -179,46 +180,48 @@ if [[ $compose ]]; then
     VERSION=$version "$compose" up --detach "${selection[@]}"
     check $version
   done
-  exit
-fi
-
-mesarch master --node-id=1 --listen=10.0.0.1:5050 --data-dir="$work/m1" --bootstrap --bootstrap-wait=0s 2>>"$work/master.log" &
-export MESARCH_CONFIG=$work/admin.toml
-eventually test -e "$work/m1/security/ca.pem"
-eventually cp "$work/m1/security/admin.toml" "$work/admin.toml"
-token=$(mesarch join-token create agent)
-nsenter --net=/run/netns/a1 mesarch agent --listen=10.0.0.11:5051 --hostname=node1 --work-dir="$work/a1" --no-limits \
-  --resources='cpus:4;mem:4096' --docker-socket="$work/docker.sock" --join="$token" 2>>"$work/agent.log" &
-eventually prints 'node1 .*active' mesarch get agents
-
-: The application runs at the first attempt.
-mesarch stack deploy --timeout=2m >"$work/deploy.log" 2>&1
-if grep ': failed' "$work/deploy.log"; then false; fi
-prints 'no route in Traefik' cat "$work/deploy.log"
-check 1
-
-: PostgreSQL exits with 0 after docker stop, and has not completed.
-docker stop "$(docker ps --quiet --filter ancestor=postgres:17)"
-eventually prints 'stopped through the Docker Engine' mesarch stack status papers -o json
-eventually mesarch exec --no-stdin papers_db.1 psql --username=postgres --command='TABLE versions'
-
-: The changed migration runs before the new app, and the seed does not run again.
-VERSION=2 mesarch stack deploy --detach >"$work/deploy.log" 2>&1
-prints 'stop first' cat "$work/deploy.log"
-check 2
-
-: The templates and constraints of Swarm work, and only pull_policy always follows a tag.
-cd "$work"
-registry=10.0.0.1:5000
-echo "{ version: 0.1, http: { addr: '$registry' }, storage: { filesystem: { rootdirectory: $work/registry } } }" >registry.yml
-docker-registry serve registry.yml >registry.log 2>&1 &
-bash "$repository/tests/system/docker/engine.sh" prepare "$work"
-push() {
-  tar -C root -c . | docker import --change "ENV PATH=/bin BUILD=$1" - $registry/box >/dev/null
-  eventually docker push --quiet $registry/box
-  docker rmi $registry/box >/dev/null
 }
-cat >swarm.yml <<END
+
+on_failure() {
+  if [[ -v compose ]]; then timeout 10 "$compose" logs --tail=6; fi
+}
+
+case_an_application_for_docker_compose_runs_at_the_first_attempt() {
+  start_machine
+  start_cluster
+  import_images
+  enter_project
+
+  mesarch stack deploy --timeout=2m >"$work/deploy.log" 2>&1
+  if grep ': failed' "$work/deploy.log"; then false; fi
+  prints 'no route in Traefik' cat "$work/deploy.log"
+  check 1
+
+  : PostgreSQL exits with 0 after docker stop, and has not completed.
+  docker stop "$(docker ps --quiet --filter ancestor=postgres:17)"
+  eventually prints 'stopped through the Docker Engine' mesarch stack status papers -o json
+  eventually mesarch exec --no-stdin papers_db.1 psql --username=postgres --command='TABLE versions'
+
+  : The changed migration runs before the new app, and the seed does not run again.
+  VERSION=2 mesarch stack deploy --detach >"$work/deploy.log" 2>&1
+  prints 'stop first' cat "$work/deploy.log"
+  check 2
+}
+
+push() {
+  tar -c -C root . | import_image 1 "$registry/box" "ENV BUILD=$1"
+  eventually docker push --quiet "$registry/box"
+  docker rmi "$registry/box" >/dev/null
+}
+
+case_templates_of_swarm_work_and_tags_follow_the_pull_policy() {
+  start_machine
+  start_cluster
+  start_registry
+  busybox_root root
+
+  : The templates and constraints of Swarm work, and only pull_policy always follows a tag.
+  cat >swarm.yml <<END
 name: swarm
 x-box: &box
   image: $registry/box
@@ -233,20 +236,22 @@ services:
   newest: { <<: *box, pull_policy: always }
   pinned: { <<: *box }
 END
-for build in 1 2; do
-  push $build
-  mesarch stack deploy swarm.yml --timeout=1m >deploy.log 2>&1
-  eventually prints "swarm_newest-1 on agent-node1 has build $build" mesarch service logs swarm/newest
-done
-prints "$registry/box@sha256:" cat deploy.log
-# shellcheck disable=SC2016 # The container expands the variable.
-prints 'has build 1' mesarch exec --no-stdin swarm_pinned.1 sh -c 'echo has build $BUILD'
+  for build in 1 2; do
+    push $build
+    mesarch stack deploy swarm.yml --timeout=1m >deploy.log 2>&1
+    eventually prints "swarm_newest-1 on agent-node1 has build $build" mesarch service logs swarm/newest
+  done
+  prints "$registry/box@sha256:" cat deploy.log
+  # shellcheck disable=SC2016 # The container expands the variable.
+  prints 'has build 1' mesarch exec --no-stdin swarm_pinned.1 sh -c 'echo has build $BUILD'
 
-: A wrong tag leaves the old container running.
-containers() { docker ps --quiet --filter label=com.docker.compose.project=swarm | sort; }
-before=$(containers)
-[[ $before ]]
-sed --in-place "s|image: $registry/box|&:mistyped|" swarm.yml
-if mesarch stack deploy swarm.yml --timeout=1m >deploy.log 2>&1; then false; fi
-prints "cannot pull the image $registry/box:mistyped" cat deploy.log
-[[ $(containers) == "$before" ]]
+  : A wrong tag leaves the old container running.
+  before=$(containers)
+  [[ $before ]]
+  sed --in-place "s|image: $registry/box|&:mistyped|" swarm.yml
+  if mesarch stack deploy swarm.yml --timeout=1m >deploy.log 2>&1; then false; fi
+  prints "cannot pull the image $registry/box:mistyped" cat deploy.log
+  [[ $(containers) == "$before" ]]
+}
+
+run_case "$@"

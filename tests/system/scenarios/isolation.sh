@@ -2,39 +2,35 @@
 # Two agents have a private and a public network, and no firewall. node1 has a Docker Engine with its own rules. A stranger scans node1,
 # and the team blog tries to reach the team shop.
 #
-#   isolation.sh PROGRAMS
-#
-# PROGRAMS has `mesarch`. A check that fails does not end the scenario, so that the output lists all holes.
-source "$(dirname "$0")/../../lab/isolate.sh"
+# A `check` that fails does not end its case, so that the output lists all holes.
+source "$(dirname "$0")/../../lab/lab.sh"
 
-diagnose() {
-  { set +x; } 9>/dev/null
-  ((BASH_SUBSHELL == 0)) || return 0
-  tail --lines=8 ./*.log | cut -c 1-300
-  timeout 10 mesarch get tasks --all || true
+on_failure() {
   at a1 nft list ruleset | grep 'table \|port 31' | head --lines=40 || true
   cat holes
-  echo "failed in line $1"
 }
-: >holes
-trap 'diagnose $LINENO' ERR
 
-at() { nsenter "--net=/run/netns/$1" "${@:2}"; }
-alice() { MESARCH_CONFIG=$work/alice.toml mesarch "$@"; }
-bob() { MESARCH_CONFIG=$work/bob.toml mesarch "$@"; }
 # Records the statement in $1 as a hole if the command fails.
 check() { "${@:2}" || echo "not true: $1" >>holes; }
+
 # Deploys a stack as the user $1, with the name $2 and the services on the standard input.
 deploy() {
   { printf 'name: %s\nnetworks: { back: { external: true } }\nservices:\n' "$2" && cat; } >"$2.yml"
   "$1" stack deploy "$2.yml" --yes --timeout=3m
 }
+
 on() { echo "deploy: { update_config: { monitor: 0s }, placement: { constraints: [node.hostname == $1] } }"; }
+server="image: box, command: httpd -f -p 8000 -h /www, $(on node1)"
+idle="image: box, command: sleep 900, $(on node1)"
+plain='echo a page >index.html; exec busybox httpd -f -p'
+attack=(/usr/bin/python3 /run/attacks.py)
+
 # Prints the port of a service of shop on its agent.
 port_of() {
   mesarch stack status shop -o json | python3 -c 'import json, sys
 print(*[service["slots"][0]["ports"][0] for service in json.load(sys.stdin)["services"] if service["name"] == sys.argv[1]])' "$1"
 }
+
 # Requests a URL from a network namespace or from an instance, and prints the answer or "wget failed".
 get() {
   local request="busybox timeout ${3:-10} busybox wget -q -O - http://$2 || echo wget failed"
@@ -42,6 +38,8 @@ get() {
 }
 reaches() { eventually prints 'a page' get "$@"; }
 misses() { prints 'wget failed' get "$@" 3; }
+sees_client() { prints 'client .*203\.0\.113\.7' get stranger "$1/cgi-bin/client"; }
+
 # Succeeds if a stranger finds exactly the ports $4 open at the address $1, from the port $2 to $3.
 scan_finds() {
   local open
@@ -57,76 +55,85 @@ print(*filter(is_open, range(int(sys.argv[2]), int(sys.argv[3]) + 1)))' "$1" "$2
   }
 }
 
-mount -t tmpfs run /run
-ip link set lo up
-for network in lan wan; do ip link add $network up type bridge; done
-ip address add 10.0.0.1/24 dev lan
-ip address add 169.254.169.254/32 dev lan
-machine prometheus 10.0.0.2/24
-ip link set to-prometheus master lan
-machine stranger 203.0.113.7/24
-ip link set to-stranger master wan
-for node in 1 2; do
-  machine "a$node" "10.0.0.1$node/24"
-  ip link set "to-a$node" master lan
-  ip link add "wan-a$node" up master wan type veth peer name eth1 netns "a$node"
-  ip -n "a$node" link set eth1 up
-  ip -n "a$node" address add "203.0.113.1$node/24" dev eth1
-  ip -n "a$node" route add default via 10.0.0.1
-done
-# A neighbor on the public network can send packets for private addresses.
-ip -n stranger route add default via 203.0.113.11
-# So can a stranger behind the cluster's gateway.
-machine remote 198.51.100.7/24
-ip address add 198.51.100.1/24 dev to-remote
-ip -n remote route add default via 198.51.100.1
-echo 1 >/proc/sys/net/ipv4/ip_forward
-# The sender of floods.
-ip route add blackhole 192.0.2.9
+# Prints the addresses that Docker's resolver, which nginx asks, gives an instance for a name.
+lookup() { mesarch exec --no-stdin "$1.1" -- nslookup -type=a "$2." 127.0.0.11 | sed -n '/^Name:/,$ s/^Address: //p'; }
+# Succeeds if an instance gets no address for a name. `nslookup` may exit with 1 then.
+cannot_resolve() { lacks Name: mesarch exec --no-stdin "$1.1" -- sh -c "nslookup -type=a $2. 127.0.0.11 || test \$? = 1"; }
+count_tasks() { lookup names_reader tasks.pool | sort --unique | wc --lines; }
+inspect() { docker inspect --format "$2" "$(docker ps --quiet --filter "label=com.docker.compose.service=$1")"; }
+count_connections() { awk '/^Tcp: [0-9]/ { print $7 }' "/proc/$(inspect store '{{.State.Pid}}')/net/snmp"; }
+has_same_networks() { docker network ls --quiet | cmp - networks; }
+
+add_networks() {
+  add_lan 1 2
+  ip address add 169.254.169.254/32 dev lan
+  add_machine prometheus lan 10.0.0.2/24
+  add_network wan
+  add_machine stranger wan 203.0.113.7/24
+  for node in 1 2; do
+    add_interface "a$node" wan "203.0.113.1$node/24" eth1
+    ip -n "a$node" route add default via 10.0.0.1
+  done
+
+  # A neighbor on the public network can send packets for private addresses.
+  ip -n stranger route add default via 203.0.113.11
+  # So can a stranger behind the cluster's gateway.
+  add_network uplink 198.51.100.1/24
+  add_machine remote uplink 198.51.100.7/24
+  ip -n remote route add default via 198.51.100.1
+  echo 1 >/proc/sys/net/ipv4/ip_forward
+  # The sender of floods.
+  ip route add blackhole 192.0.2.9
+}
 
 # As with systemd-resolved, the nameserver of node1 is a stub on its loopback. Only the stub knows the first name.
-printf 'nameserver 127.0.0.53\nsearch corp.example\n' >resolv.conf && mount --bind resolv.conf /etc/resolv.conf
-mkdir -p /run/systemd/resolve && echo nameserver 10.0.0.1 >/run/systemd/resolve/resolv.conf
-at a1 python3 "$repository/tests/system/scenarios/nameserver.py" 127.0.0.53 wiki.corp.example &
-python3 "$repository/tests/system/scenarios/nameserver.py" 10.0.0.1 public.example &
+start_nameservers() {
+  printf 'nameserver 127.0.0.53\nsearch corp.example\n' | replace_etc resolv.conf
+  mkdir -p /run/systemd/resolve
+  echo nameserver 10.0.0.1 >/run/systemd/resolve/resolv.conf
+  spawn stub a1 python3 "$repository/tests/system/scenarios/nameserver.py" 127.0.0.53 wiki.corp.example
+  spawn nameserver hub python3 "$repository/tests/system/scenarios/nameserver.py" 10.0.0.1 public.example
+}
 
-export DOCKER_HOST=unix://$work/docker.sock
-at a1 dockerd "--data-root=$work/docker" "--host=$DOCKER_HOST" >docker.log 2>&1 &
-mesarch master --node-id=1 --listen=10.0.0.1:5050 --data-dir=m1 --bootstrap --bootstrap-wait=0s 2>master.log &
-bash "$repository/tests/system/docker/engine.sh" prepare "$work"
-mkdir root/www/cgi-bin
-# shellcheck disable=SC2016 # The generated script expands the variable.
-printf '#!/bin/sh\nprintf "Content-Type: text/plain\\r\\n\\r\\nclient $REMOTE_ADDR\\n"\n' >root/www/cgi-bin/client
-# The httpd of busybox listens only on a number.
-cat >root/www/on-own-name <<'END'
+create_root() {
+  busybox_root root
+  mkdir root/www/cgi-bin
+  # shellcheck disable=SC2016 # The generated script expands the variable.
+  printf '#!/bin/sh\nprintf "Content-Type: text/plain\\r\\n\\r\\nclient $REMOTE_ADDR\\n"\n' >root/www/cgi-bin/client
+  # The httpd of busybox listens only on a number.
+  cat >root/www/on-own-name <<'END'
 exec httpd -f -h /www -p "$(nslookup -type=a store. | sed -n '/^Name:/,$ s/^Address: //p'):8000"
 END
-chmod -R a+rX root && chmod 755 root/www/cgi-bin/client
-# This is both the outside and the metadata service.
-busybox httpd -f -p 80 -h root/www &
-export MESARCH_CONFIG=$work/m1/security/admin.toml
-eventually test -e m1/security/ca.pem
-eventually docker version >/dev/null
-tar -C root -c . | docker import --change 'ENV PATH=/bin' - box >/dev/null
-start_agent() {
-  at "a$1" mesarch agent --listen="10.0.0.1$1:5051" --hostname="node$1" --work-dir="a$1" --resources='cpus:4;mem:4096' \
-    --join="$(mesarch join-token create agent)" "${@:2}" 2>"a$1.log" &
+  chmod -R a+rX root
+  chmod 755 root/www/cgi-bin/client
 }
-start_agent 1 --docker-socket="$work/docker.sock"
-start_agent 2 --docker-socket="$work/none" --allow-cloud-metadata
-mesarch team add shop --publish
-mesarch team add blog
-mesarch user add alice --team shop --config >alice.toml
-mesarch user add bob --team blog --config >bob.toml
-for node in 1 2; do eventually prints "node$node .*active" mesarch get agents; done
 
-server="image: box, command: httpd -f -p 8000 -h /www, $(on node1)"
-idle="image: box, command: sleep 900, $(on node1)"
-plain='echo a page >index.html; exec busybox httpd -f -p'
-# The users of teams may be unable to read the repository.
-install --mode=644 "$repository/tests/system/scenarios/attacks.py" /run/attacks.py
-attack=(/usr/bin/python3 /run/attacks.py)
-deploy alice shop >shop.out 2>&1 <<END || {
+# Starts everything except node1.
+set_up() {
+  add_networks
+  start_nameservers
+  create_root
+  # This is both the outside and the metadata service.
+  spawn outside hub busybox httpd -f -p 80 -h root/www
+  # The users of teams may be unable to read the repository.
+  install --mode=644 "$repository/tests/system/scenarios/attacks.py" /run/attacks.py
+
+  bootstrap start_master
+  with_join_token start_agent 2 --allow-cloud-metadata
+  add_teams
+  await_agents 2
+}
+
+start_node1() {
+  start_engine 1
+  use_engine 1
+  tar -c -C root . | import_image 1 box
+  with_join_token start_agent 1
+  await_agents 1
+}
+
+deploy_each_kind_of_port() {
+  deploy alice shop >shop.log 2>&1 <<END
   db: { $server, ports: [8000] }
   web: { $server, ports: ["8080:8000"] }
   direct: { $server, ports: [{ target: 8000, published: 31900, mode: host }] }
@@ -134,132 +141,157 @@ deploy alice shop >shop.out 2>&1 <<END || {
   cache: { command: '$plain \$\$PORT0', ports: [8000], $(on node1) }
   login: { command: '$plain 127.0.0.1:\$\$PORT0', ports: ["8081:8000"], $(on node1) }
   signup: { command: '$plain 127.0.0.1:\$\$PORT0', ports: ["8082:8000"], $(on node2) }
-  picky: { command: '$plain 127.0.0.1:31951', ports: [{ target: 31951, published: 31951, mode: host }], $(on node2) }
-  shallow: { command: '${attack[*]} victim 0.0.0.0 31950', ports: [{ target: 31950, published: 31950, mode: host }], $(on node2) }
 END
-  cat shop.out
-  false
-}
-db=$(port_of db) cache=$(port_of cache) login=$(port_of login) signup=$(port_of signup)
-deploy bob blog <<END &
+  db=$(port_of db)
+  cache=$(port_of cache)
+  login=$(port_of login)
+
+  deploy bob blog <<END &
   box: { $idle, networks: [back] }
   near: { command: sleep 900, $(on node1) }
   far: { command: sleep 900, $(on node2) }
   thief: { command: 'echo stolen >index.html; exec busybox httpd -f -p 10.0.0.11:$login', $(on node1) }
+  unpublished: { command: '$plain 8099', $(on node1) }
+END
+  blog=$!
+  deploy mesarch proxy <<<"  main: { $idle }" &
+  proxy=$!
+  check 'a port can be on loopback' deploy alice admin <<<"  main: { $server, ports: ['127.0.0.1:9000:8000'] }"
+  wait_for_all $blog $proxy
+}
+
+check_published_ports() {
+  : Only published ports answer a stranger.
+  check 'the deploy says that a port is not published' grep --quiet 'port 8000 is not published' shop.log
+  for address in 10.0.0.1{1,2}:8080 10.0.0.11:31900; do reaches prometheus "$address"; done
+  for node in 1 2; do eventually prints ':8082 ' at "a$node" ss --listening --tcp --numeric; done
+  reaches a1 127.0.0.1:8099
+  reaches shop_web db:8000
+  check 'only published ports are open' scan_finds 203.0.113.11 1 65535 '8080 8081 8082 31900'
+  check 'internal ports are closed on the public network' scan_finds 10.0.0.11 31000 32000 31900
+  check 'a port on loopback is open there' reaches a2 127.0.0.1:9000
+  check 'a port on loopback is closed in the cluster' misses prometheus 10.0.0.12:9000
+  check 'the mode host needs the permission' prints publish_services deploy bob host <<<"  main: { $server, ports: [{ target: 8000, mode: host }] }"
+
+  : Proxies reach internal ports.
+  for caller in prometheus proxy_main; do
+    for port in "$db" "$cache"; do reaches $caller "10.0.0.11:$port"; done
+  done
+
+  : A container sees its client, also through another agent.
+  for address in 203.0.113.11:8080 203.0.113.12:8080 203.0.113.11:31900; do check "$address shows the client" sees_client $address; done
+}
+
+check_other_teams() {
+  : A team reaches published ports and the outside, but no container and no metadata.
+  addresses=$(docker ps --quiet | xargs docker inspect --format '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}')
+  [[ $(wc --words <<<"$addresses") -ge 5 ]]
+  for caller in blog_box blog_near blog_far; do
+    for address in 10.0.0.1 10.0.0.11:8080 10.0.0.11:31900; do reaches $caller $address; done
+    check "$caller misses the internal port of a container" misses $caller "10.0.0.11:$db"
+  done
+  check 'blog_box misses the internal port of a command' misses blog_box "10.0.0.11:$cache"
+  for caller in blog_box blog_near proxy_main; do
+    loop="for address in $(xargs <<<"$addresses"); do busybox timeout 2 busybox wget -q -O - http://\$address:8000 & done; wait; echo done"
+    answers=$(mesarch exec --no-stdin $caller.1 -- sh -c "$loop" 2>/dev/null)
+    check "$caller misses the addresses of containers" test "$answers" = 'done'
+  done
+  for caller in blog_box blog_near; do check "$caller misses the metadata" misses $caller 169.254.169.254; done
+  for caller in proxy_main blog_far; do reaches $caller 169.254.169.254; done
+
+  : A team does not get the requests of another one.
+  eventually prints "10.0.0.11:$login" at a1 ss --listening --tcp --numeric
+  check 'the forwarder avoids the thief' prints 'a page' get prometheus 10.0.0.12:8081 30
+  check 'a proxy avoids the thief' misses prometheus "10.0.0.11:$login"
+}
+
+check_unpublished_ports() {
+  : Strangers and the containers of teams reach no port that is internal, undeclared or on loopback.
+  reaches remote 10.0.0.11:31900
+  reaches blog_far 10.0.0.11:8099
+  reaches a1 127.0.0.1:31901
+  at stranger sh -c 'echo 1 >/proc/sys/net/ipv4/conf/eth0/route_localnet'
+  ip -n stranger address delete 127.0.0.1/8 dev lo
+  at a1 sh -c 'echo 1 >/proc/sys/net/ipv4/conf/eth1/route_localnet'
+  attempts=()
+  for attempt in "remote 10.0.0.11:$db" {remote,stranger,blog_box}' 10.0.0.11:8099' 'stranger 127.0.0.1:31901'; do
+    check "no answer for $attempt" misses "${attempt% *}" "${attempt#* }" &
+    attempts+=($!)
+  done
+  wait "${attempts[@]}"
+}
+
+case_strangers_and_other_teams_reach_only_published_ports() {
+  set_up
+  start_node1
+  deploy_each_kind_of_port
+
+  check_published_ports
+  check_other_teams
+  check_unpublished_ports
+  check 'the networks of Docker are small' prints '10\.227\..*/22 dev mesarch0' ip -n a1 route
+}
+
+case_a_team_steals_no_connection_by_simultaneous_open_or_syn_cookies() {
+  set_up
+  deploy alice shop <<END
+  signup: { command: '$plain 127.0.0.1:\$\$PORT0', ports: ["8082:8000"], $(on node2) }
+  picky: { command: '$plain 127.0.0.1:31951', ports: [{ target: 31951, published: 31951, mode: host }], $(on node2) }
+  shallow: { command: '${attack[*]} victim 0.0.0.0 31950', ports: [{ target: 31950, published: 31950, mode: host }], $(on node2) }
+END
+  signup=$(port_of signup)
+  deploy bob blog <<END
   mute: { command: '${attack[*]} simultaneous 10.0.0.12 $signup', $(on node2) }
   squatter: { command: '${attack[*]} cookies 0.0.0.0 9001', $(on node2) }
   neighbor: { command: '${attack[*]} cookies 10.0.0.12 31951', $(on node2) }
-  unpublished: { command: '$plain 8099', $(on node1) }
 END
-blog=$!
-deploy mesarch proxy <<<"  main: { $idle }" &
-proxy=$!
-check 'a port can be on loopback' deploy alice admin <<<"  main: { $server, ports: ['127.0.0.1:9000:8000'] }"
-wait $blog
-wait $proxy
+  eventually prints ':8082 ' at a2 ss --listening --tcp --numeric
 
-: Only published ports answer a stranger.
-check 'the deploy says that a port is not published' grep --quiet 'port 8000 is not published' shop.out
-for address in 10.0.0.1{1,2}:8080 10.0.0.11:31900; do reaches prometheus "$address"; done
-for node in 1 2; do eventually prints ':8082 ' at "a$node" ss --listening --tcp --numeric; done
-reaches a1 127.0.0.1:8099
-reaches shop_web db:8000
-check 'only published ports are open' scan_finds 203.0.113.11 1 65535 '8080 8081 8082 31900'
-check 'internal ports are closed on the public network' scan_finds 10.0.0.11 31000 32000 31900
-check 'a port on loopback is open there' reaches a2 127.0.0.1:9000
-check 'a port on loopback is closed in the cluster' misses prometheus 10.0.0.12:9000
-check 'the mode host needs the permission' prints publish_services deploy bob host <<<"  main: { $server, ports: [{ target: 8000, mode: host }] }"
+  : A team does not connect to a waiting forwarder.
+  for listener in "10.0.0.12:$signup" :9001 10.0.0.12:31951; do eventually prints "$listener " at a2 ss --listening --tcp --numeric; done
+  check 'the forwarder avoids a simultaneous open' prints 'a page' get prometheus 10.0.0.12:8082 30
 
-: Proxies reach internal ports.
-for caller in prometheus proxy_main; do
-  for port in "$db" "$cache"; do reaches $caller "10.0.0.11:$port"; done
-done
+  : A team does not hide behind SYN cookies.
+  printf 'name: late\nservices: { main: { command: sleep 900, ports: ["9001:8000"], %s } }\n' "$(on node2)" >late.yml
+  alice stack deploy late.yml --yes --detach
+  eventually prints 'tcp \. 9001' at a2 nft list ruleset
+  reaches prometheus 10.0.0.12:31950
+  for port in 9001 31950; do spawn "flood$port" stranger "${attack[@]}" flood 203.0.113.12 $port; done
+  eventually prints SYN-RECV at a2 ss --all --tcp --numeric 'sport = 31950'
+  check 'a flood does not stop a service' prints 'a page' get stranger 203.0.113.12:31950
+  check 'a flood does not stop its local clients' prints 'a page' get a2 127.0.0.1:31950
 
-: A container sees its client, also through another agent.
-sees_client() { prints 'client .*203\.0\.113\.7' get stranger "$1/cgi-bin/client"; }
-for address in 203.0.113.11:8080 203.0.113.12:8080 203.0.113.11:31900; do check "$address shows the client" sees_client $address; done
-
-: A team reaches published ports and the outside, but no container and no metadata.
-addresses=$(docker ps --quiet | xargs docker inspect --format '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}')
-[[ $(wc --words <<<"$addresses") -ge 5 ]]
-for caller in blog_box blog_near blog_far; do
-  for address in 10.0.0.1 10.0.0.11:8080 10.0.0.11:31900; do reaches $caller $address; done
-  check "$caller misses the internal port of a container" misses $caller "10.0.0.11:$db"
-done
-check 'blog_box misses the internal port of a command' misses blog_box "10.0.0.11:$cache"
-for caller in blog_box blog_near proxy_main; do
-  loop="for address in $(xargs <<<"$addresses"); do busybox timeout 2 busybox wget -q -O - http://\$address:8000 & done; wait; echo done"
-  answers=$(mesarch exec --no-stdin $caller.1 -- sh -c "$loop" 2>/dev/null)
-  check "$caller misses the addresses of containers" test "$answers" = 'done'
-done
-for caller in blog_box blog_near; do check "$caller misses the metadata" misses $caller 169.254.169.254; done
-for caller in proxy_main blog_far; do reaches $caller 169.254.169.254; done
-
-: A team does not get the requests of another one.
-eventually prints "10.0.0.11:$login" at a1 ss --listening --tcp --numeric
-check 'the forwarder avoids the thief' prints 'a page' get prometheus 10.0.0.12:8081 30
-check 'a proxy avoids the thief' misses prometheus "10.0.0.11:$login"
-
-: A team neither connects to a waiting forwarder nor hides behind SYN cookies.
-for listener in "10.0.0.12:$signup" :9001 10.0.0.12:31951; do eventually prints "$listener " at a2 ss --listening --tcp --numeric; done
-check 'the forwarder avoids a simultaneous open' prints 'a page' get prometheus 10.0.0.12:8082 30
-printf 'name: late\nservices: { main: { command: sleep 900, ports: ["9001:8000"], %s } }\n' "$(on node2)" >late.yml
-alice stack deploy late.yml --yes --detach
-eventually prints 'tcp \. 9001' at a2 nft list ruleset
-reaches prometheus 10.0.0.12:31950
-floods=()
-for port in 9001 31950; do
-  nsenter --net=/run/netns/stranger "${attack[@]}" flood 203.0.113.12 $port &
-  floods+=($!)
-done
-eventually prints SYN-RECV at a2 ss --all --tcp --numeric 'sport = 31950'
-check 'a flood does not stop a service' prints 'a page' get stranger 203.0.113.12:31950
-check 'a flood does not stop its local clients' prints 'a page' get a2 127.0.0.1:31950
-# With 1, the full queues cause cookies. With 2, each connection gets one.
-for cookies in 1 2; do
-  at a2 sh -c "echo $cookies >/proc/sys/net/ipv4/tcp_syncookies"
-  for request in 'a2 127.0.0.1:31951' 'stranger 203.0.113.12:31950' 'stranger 203.0.113.12:8082'; do
-    check "the owner answers $request with tcp_syncookies=$cookies" prints 'a page' get "${request% *}" "${request#* }"
+  # With 1, the full queues cause cookies. With 2, each connection gets one.
+  for cookies in 1 2; do
+    at a2 sh -c "echo $cookies >/proc/sys/net/ipv4/tcp_syncookies"
+    for request in 'a2 127.0.0.1:31951' 'stranger 203.0.113.12:31950' 'stranger 203.0.113.12:8082'; do
+      check "the owner answers $request with tcp_syncookies=$cookies" prints 'a page' get "${request% *}" "${request#* }"
+    done
+    for request in {a2,prometheus}' 10.0.0.12:'{31951,9001,$signup}; do
+      check "$request is refused with tcp_syncookies=$cookies" prints 'Connection refused' get "${request% *}" "${request#* }" 3
+    done
   done
-  for request in {a2,prometheus}' 10.0.0.12:'{31951,9001,$signup}; do
-    check "$request is refused with tcp_syncookies=$cookies" prints 'Connection refused' get "${request% *}" "${request#* }" 3
-  done
-done
+  for port in 9001 31950; do kill_server "flood$port"; done
+}
 
-: Strangers and the containers of teams reach no port that is internal, undeclared or on loopback.
-reaches remote 10.0.0.11:31900
-reaches blog_far 10.0.0.11:8099
-reaches a1 127.0.0.1:31901
-at stranger sh -c 'echo 1 >/proc/sys/net/ipv4/conf/eth0/route_localnet'
-ip -n stranger address delete 127.0.0.1/8 dev lo
-at a1 sh -c 'echo 1 >/proc/sys/net/ipv4/conf/eth1/route_localnet'
-attempts=()
-for attempt in "remote 10.0.0.11:$db" {remote,stranger,blog_box}' 10.0.0.11:8099' 'stranger 127.0.0.1:31901'; do
-  check "no answer for $attempt" misses "${attempt% *}" "${attempt#* }" &
-  attempts+=($!)
-done
-wait "${attempts[@]}"
-kill "${floods[@]}"
-
-: Names follow deploys, and no stack hides or learns those of another one.
-deploy alice names <<END
+check_names_of_stacks() {
+  : No stack hides or learns the names of another one.
+  deploy alice names <<END
   reader: { $idle, networks: [default, back] }
   own: { $idle, dns: 10.0.0.1 }
   store: { image: box, command: sh /www/on-own-name, hostname: db, $(on node1) }
 END
-# Prints the addresses that Docker's resolver, which nginx asks, gives an instance for a name.
-lookup() { mesarch exec --no-stdin "$1.1" -- nslookup -type=a "$2." 127.0.0.11 | sed -n '/^Name:/,$ s/^Address: //p'; }
-# Succeeds if an instance gets no address for a name. `nslookup` may exit with 1 then.
-cannot_resolve() { lacks Name: mesarch exec --no-stdin "$1.1" -- sh -c "nslookup -type=a $2. 127.0.0.11 || test \$? = 1"; }
-for name in store db tasks.store; do check "$name is reached" reaches names_reader $name:8000; done
-check 'an instance reaches itself' reaches names_store store:8000
-check 'a hostname hides no service of another stack' prints '^198\.18\.' lookup shop_web db
-check 'the names of a later stack do not resolve' cannot_resolve shop_web store
-check 'the names of an earlier stack do not resolve' cannot_resolve names_reader web
-# No deploy may run meanwhile. When the agent replaces its rules, the kernel drops all queued SYNs, and the client must repeat its own.
-check 'a closed port refuses the handshake' prints "can't connect.*refused" get names_reader store:81 30
-address=$(lookup names_reader store)
-cat >>names.yml <<END
+  for name in store db tasks.store; do check "$name is reached" reaches names_reader $name:8000; done
+  check 'an instance reaches itself' reaches names_store store:8000
+  check 'a hostname hides no service of another stack' prints '^198\.18\.' lookup shop_web db
+  check 'the names of a later stack do not resolve' cannot_resolve shop_web store
+  check 'the names of an earlier stack do not resolve' cannot_resolve names_reader web
+  # No deploy may run meanwhile. When the agent replaces its rules, the kernel drops all queued SYNs, and the client must repeat its own.
+  check 'a closed port refuses the handshake' prints "can't connect.*refused" get names_reader store:81 30
+}
+
+check_names_follow_deploys() {
+  cat >>names.yml <<END
   pool:
     image: box
     command: httpd -f -p 8000 -h /www
@@ -267,56 +299,87 @@ cat >>names.yml <<END
     deploy: { replicas: 2, update_config: { monitor: 0s }, placement: { constraints: [node.hostname == node1] } }
   resolver: { $server, ports: ["5353:8000/udp", { target: 8000, published: 5353, mode: host }] }
 END
-check 'the plan says where UDP opens' prints '5353/udp opens only on the agent' alice stack plan names.yml
-alice stack deploy names.yml --yes --timeout=3m
-check 'a later service is reached by its alias' reaches names_reader by-alias:8000
-count_tasks() { lookup names_reader tasks.pool | sort --unique | wc --lines; }
-check 'each instance has an address' eventually prints '^2$' count_tasks
-check 'a fixed port needs no offer' reaches prometheus 10.0.0.11:5353
-check 'UDP has the same number' prints ':5353 ' at a1 ss --listening --udp --numeric
-check 'the stub and the search domain apply' reaches names_reader wiki
-check 'a container asks its own nameserver' test "$(lookup names_own public.example),$(lookup names_own wiki.corp.example)" = 10.0.0.1,
-deploy alice later <<<"  joined: { $server, networks: [back] }"
-check 'an external network links a later stack' reaches names_reader joined:8000
-check 'a network links only its services' cannot_resolve names_store joined
-check 'a network links no teams' cannot_resolve blog_box joined
+  check 'the plan says where UDP opens' prints '5353/udp opens only on the agent' alice stack plan names.yml
+  alice stack deploy names.yml --yes --timeout=3m
+  check 'a later service is reached by its alias' reaches names_reader by-alias:8000
+  check 'each instance has an address' eventually prints '^2$' count_tasks
+  check 'a fixed port needs no offer' reaches prometheus 10.0.0.11:5353
+  check 'UDP has the same number' prints ':5353 ' at a1 ss --listening --udp --numeric
+  check 'the stub and the search domain apply' reaches names_reader wiki
+  check 'a container asks its own nameserver' test "$(lookup names_own public.example),$(lookup names_own wiki.corp.example)" = 10.0.0.1,
 
-: A stranger cannot connect in the name of a container.
-inspect() { docker inspect --format "$2" "$(docker ps --quiet --filter "label=com.docker.compose.service=$1")"; }
-count_connections() { awk '/^Tcp: [0-9]/ { print $7 }' "/proc/$(inspect store '{{.State.Pid}}')/net/snmp"; }
-before=$(count_connections)
-at stranger "${attack[@]}" flood "$address" 8000 "$(inspect reader '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}')" 50
-reaches names_reader "$address:8000"
-after=$(count_connections)
-check 'a forged SYN opens no connection' test $((after - before)) -lt 10
+  deploy alice later <<<"  joined: { $server, networks: [back] }"
+  check 'an external network links a later stack' reaches names_reader joined:8000
+  check 'a network links only its services' cannot_resolve names_store joined
+  check 'a network links no teams' cannot_resolve blog_box joined
+}
 
-: A failed start leaves no network.
-docker network ls --quiet >networks
-printf 'name: typo\nservices: { main: { image: box, command: /missing, hostname: a, %s } }\n' "$(on node1)" >typo.yml
-bob stack deploy typo.yml --yes --detach
-eventually prints 'failed.*/missing' bob stack status typo
-has_same_networks() { docker network ls --quiet | cmp - networks; }
-check 'the network of a failed start is removed' eventually has_same_networks
-bob stack remove typo --yes
+check_forged_syn() {
+  : A stranger cannot connect in the name of a container.
+  before=$(count_connections)
+  at stranger "${attack[@]}" flood "$address" 8000 "$(inspect reader '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}')" 50
+  reaches names_reader "$address:8000"
+  after=$(count_connections)
+  check 'a forged SYN opens no connection' test $((after - before)) -lt 10
+}
 
-: Outside names resolve without a forwarder, and addresses outlast it.
-forwarder=$(for pid in $(ip netns pids a1); do [[ $(cat "/proc/$pid/comm") != mesarch-forward ]] || echo "$pid"; done 2>/dev/null)
-kill -STOP "$forwarder"
-nsenter --target "$(inspect reader '{{.State.Pid}}')" --net "${attack[@]}" burst "$address" 8000
-check 'the queue holds a burst of SYNs' test "$(at a1 cat /proc/net/netfilter/nfnetlink_queue | awk '{ print $7 }')" = 0
-check 'outside names resolve without a forwarder' prints 'a page' get names_reader public.example 20
-kill -KILL "$forwarder" || true
-check 'an address outlasts the forwarder' reaches names_reader "$address:8000"
-check 'the networks of Docker are small' prints '10\.227\..*/22 dev mesarch0' ip -n a1 route
+check_failed_start() {
+  : A failed start leaves no network.
+  docker network ls --quiet >networks
+  printf 'name: typo\nservices: { main: { image: box, command: /missing, hostname: a, %s } }\n' "$(on node1)" >typo.yml
+  bob stack deploy typo.yml --yes --detach
+  eventually prints 'failed.*/missing' bob stack status typo
+  check 'the network of a failed start is removed' eventually has_same_networks
+  bob stack remove typo --yes
+}
+
+check_lost_forwarder() {
+  : Outside names resolve without a forwarder, and addresses outlast it.
+  forwarder=$(forwarder_of 1)
+  kill -STOP "$forwarder"
+  nsenter --target "$(inspect reader '{{.State.Pid}}')" --net "${attack[@]}" burst "$address" 8000
+  check 'the queue holds a burst of SYNs' test "$(at a1 cat /proc/net/netfilter/nfnetlink_queue | awk '{ print $7 }')" = 0
+  check 'outside names resolve without a forwarder' prints 'a page' get names_reader public.example 20
+  kill -KILL "$forwarder" || true
+  check 'an address outlasts the forwarder' reaches names_reader "$address:8000"
+}
+
+case_names_and_addresses_belong_to_one_stack_and_follow_its_deploys() {
+  set_up
+  start_node1
+  deploy alice shop <<END
+  db: { $server, ports: [8000] }
+  web: { $server, ports: ["8080:8000"] }
+END
+  deploy bob blog <<<"  box: { $idle, networks: [back] }"
+
+  check_names_of_stacks
+  address=$(lookup names_reader store)
+  check_names_follow_deploys
+  check_forged_syn
+  check_failed_start
+  check_lost_forwarder
+}
+
+case_an_agent_restores_its_packet_rules_or_reports_that_it_cannot() {
+  set_up
+  start_node1
+  deploy alice shop <<<"  web: { $server, ports: ['8080:8000'] }"
+  deploy bob blog <<<"  near: { command: sleep 900, $(on node1) }"
+  reaches blog_near 10.0.0.1
+  eventually sees_client 203.0.113.12:8080
+
+  at a1 nft delete table inet "$(at a1 nft list tables inet | grep --only-matching 'mesarch-.*')"
+  eventually misses blog_near 169.254.169.254
+  at a1 ip rule delete priority 99
+  eventually sees_client 203.0.113.12:8080
+  grep --quiet "packet rules have changed" a1.log
+
+  mount --bind /bin/false /usr/sbin/nft
+  eventually prints 'packet rules on node.* cannot be installed' mesarch status
+  umount --lazy /usr/sbin/nft
+  eventually has_no_engine_fault
+}
+
+run_case "$@"
 [[ ! -s holes ]]
-
-: The agent installs its rules again, and reports it if it cannot.
-at a1 nft delete table inet "$(at a1 nft list tables inet | grep --only-matching 'mesarch-.*')"
-eventually misses blog_near 169.254.169.254
-at a1 ip rule delete priority 99
-eventually sees_client 203.0.113.12:8080
-grep --quiet "packet rules have changed" a1.log
-mount --bind /bin/false /usr/sbin/nft
-eventually prints 'packet rules on node.* cannot be installed' mesarch status
-umount --lazy /usr/sbin/nft
-eventually has_no_engine_fault

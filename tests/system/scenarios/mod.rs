@@ -1,4 +1,4 @@
-//! Clusters in network namespaces. The scenarios are the scripts in this folder.
+//! Clusters in network namespaces. Each case of a script in this folder is one test; see `tests/README.md`.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -7,16 +7,30 @@ use anyhow::{Context, Result, ensure};
 use mesarch_testkit::cluster::binary;
 use tokio::process::Command;
 
-use crate::support::script::installed;
+use crate::support::script::folder;
 
 /// Number of lines of a failed scenario's output that are shown.
-const LINES_SHOWN: usize = 200;
+const LINES_SHOWN: usize = 400;
 /// Time limit of a scenario. The soak test has this time for its start and its end.
 pub(crate) const MINUTES_MAX: u32 = 10;
 
-/// Runs a script with the folder of the programs and these further arguments.
-async fn run(script: &str, arguments: &[PathBuf]) -> Result<()> {
-    run_within(MINUTES_MAX, &format!("scenarios/{script}"), &programs()?, arguments).await
+/// Declares a module with the name of a script, and a test for each of these cases.
+macro_rules! cases {
+    (#[$tier:meta] $script:ident: $($case:ident,)+) => {
+        mod $script {
+            $(
+                #[tokio::test]
+                #[$tier]
+                async fn $case() {
+                    $crate::system::scenarios::run_case(stringify!($script), stringify!($case)).await.unwrap();
+                }
+            )+
+        }
+    };
+}
+
+async fn run_case(script: &str, case: &str) -> Result<()> {
+    run_within(MINUTES_MAX, &format!("scenarios/{script}.sh"), &programs()?, &[case.into()]).await
 }
 
 /// The folder with the programs of this build.
@@ -47,94 +61,119 @@ pub(crate) async fn run_within(
 }
 
 #[tokio::test]
-#[ignore = "system: needs root, Docker and micromamba"]
-async fn a_shop_with_its_database_loses_no_order_on_three_docker_engines() {
-    let traefik = installed("traefik", "3").await.unwrap();
-    let postgres = installed("postgres", "2").await.unwrap();
-    run("services.sh", &["with_docker".into(), traefik, postgres]).await.unwrap();
+async fn each_case_of_a_script_has_a_test() {
+    let tests = Command::new(std::env::current_exe().unwrap()).arg("--list").output().await.unwrap();
+    let tests = String::from_utf8(tests.stdout).unwrap();
+
+    for entry in std::fs::read_dir(folder("system/scenarios")).unwrap() {
+        let path = entry.unwrap().path();
+        let is_script = path.extension().is_some_and(|extension| extension == "sh");
+        if !is_script || !std::fs::read_to_string(&path).unwrap().contains("\ncase_") {
+            continue;
+        }
+
+        // Without arguments, a script lists its cases.
+        let cases = Command::new("bash").arg(&path).output().await.unwrap();
+        let cases = String::from_utf8(cases.stdout).unwrap();
+        let script = path.file_stem().unwrap().to_str().unwrap();
+        assert!(!cases.is_empty(), "{script}.sh lists no cases; it must call `run_case`");
+        for case in cases.lines() {
+            let has_test = tests.contains(&format!("::{script}::{case}: test"));
+            assert!(has_test, "no test runs the case {case} of {script}.sh; add it to `cases!`");
+        }
+    }
 }
 
-#[tokio::test]
-#[ignore = "system: needs root and Docker"]
-async fn postgres_keeps_its_rows_with_each_kind_of_local_data() {
-    run("data.sh", &[installed("postgres", "2").await.unwrap()]).await.unwrap();
+cases! {
+    #[ignore = "system: needs root and Docker"]
+    compose:
+    an_application_for_docker_compose_runs_at_the_first_attempt,
+    templates_of_swarm_work_and_tags_follow_the_pull_policy,
 }
 
-#[tokio::test]
-#[ignore = "system: needs root and Docker"]
-async fn a_member_of_a_team_deploys_the_shop_and_does_not_become_root() {
-    run("teams.sh", &[installed("postgres", "2").await.unwrap()]).await.unwrap();
+cases! {
+    #[ignore = "system: needs root and Docker"]
+    conditions:
+    instances_avoid_a_docker_engine_that_hangs,
+    instances_avoid_a_docker_engine_that_has_lost_its_rules_or_is_stopped,
 }
 
-#[tokio::test]
-#[ignore = "system: needs root and Docker"]
-async fn an_application_for_docker_compose_runs_at_the_first_attempt() {
-    run("compose.sh", &[installed("postgres", "2").await.unwrap()]).await.unwrap();
+cases! {
+    #[ignore = "system: needs root and Docker"]
+    data:
+    postgres_keeps_its_rows_with_each_kind_of_local_data,
+    a_database_without_its_volume_waits_for_the_operator,
 }
 
-#[tokio::test]
-#[ignore = "system: needs root and Docker"]
-async fn an_instance_that_hangs_loses_its_traffic_and_is_replaced_later() {
-    run("health.sh", &[]).await.unwrap();
+cases! {
+    #[ignore = "system: needs root"]
+    forwarder:
+    no_connection_hangs_when_a_worker_loses_power,
+    a_killed_or_frozen_forwarder_is_replaced_without_masters,
+    an_outdated_forwarder_is_replaced_and_no_new_connection_fails,
 }
 
-#[tokio::test]
-#[ignore = "system: needs root and Docker"]
-async fn instances_avoid_a_docker_engine_that_hangs_is_stopped_or_has_lost_its_rules() {
-    run("conditions.sh", &[]).await.unwrap();
+cases! {
+    #[ignore = "system: needs root and Docker"]
+    health:
+    an_instance_that_hangs_loses_its_traffic_and_is_replaced_later,
+    a_paused_container_is_unhealthy_until_it_continues,
 }
 
-#[tokio::test]
-#[ignore = "system: needs root and Docker"]
-async fn strangers_and_other_teams_reach_only_published_ports() {
-    run("isolation.sh", &[]).await.unwrap();
+cases! {
+    #[ignore = "system: needs root and Docker"]
+    isolation:
+    strangers_and_other_teams_reach_only_published_ports,
+    a_team_steals_no_connection_by_simultaneous_open_or_syn_cookies,
+    names_and_addresses_belong_to_one_stack_and_follow_its_deploys,
+    an_agent_restores_its_packet_rules_or_reports_that_it_cannot,
 }
 
-#[tokio::test]
-#[ignore = "system: needs root"]
-async fn no_connection_hangs_when_a_worker_loses_power() {
-    run("services.sh", &["power_loss".into()]).await.unwrap();
+cases! {
+    #[ignore = "system: needs root, Docker and micromamba"]
+    services:
+    a_shop_with_its_database_loses_no_order_on_three_docker_engines,
 }
 
-#[tokio::test]
-#[ignore = "system: needs root"]
-async fn a_killed_frozen_or_outdated_forwarder_is_replaced() {
-    run("services.sh", &["lost_forwarder".into()]).await.unwrap();
+cases! {
+    #[ignore = "system: needs root and Docker"]
+    teams:
+    a_member_deploys_the_shop_with_a_private_image_and_owns_its_data,
+    a_member_does_not_become_root_on_the_agent,
+    a_team_runs_an_image_that_the_engine_has_from_another_repository,
 }
 
 mod long {
-    use super::*;
-
-    #[tokio::test]
-    #[ignore = "long"]
-    async fn containers_see_the_same_with_docker_compose() {
-        let postgres = installed("postgres", "2").await.unwrap();
-        run("compose.sh", &[postgres, installed("compose", "1").await.unwrap()]).await.unwrap();
+    cases! {
+        #[ignore = "long"]
+        compose:
+        containers_see_the_same_with_docker_compose,
     }
 
-    #[tokio::test]
-    #[ignore = "long"]
-    async fn an_agent_closes_its_published_ports_only_if_others_have_a_leader() {
-        run("services.sh", &["cut_agent".into()]).await.unwrap();
+    cases! {
+        #[ignore = "long"]
+        forwarder:
+        an_agent_closes_its_published_ports_only_if_others_have_a_leader,
+        an_upgrade_of_an_agent_replaces_nothing_and_a_shutdown_of_its_machine_does,
     }
 
-    #[tokio::test]
-    #[ignore = "long"]
-    async fn an_upgrade_of_an_agent_replaces_nothing_and_a_shutdown_of_its_machine_does() {
-        run("services.sh", &["stopped_agent".into()]).await.unwrap();
+    cases! {
+        #[ignore = "long"]
+        proxy:
+        errors_about_certificates_name_the_file_the_cause_and_the_repair,
+        a_workstation_works_through_one_proxy,
+        an_agent_and_its_output_follow_the_leader_through_a_load_balancer,
+        concurrent_changes_are_kept_and_likely_mistakes_are_named,
+        a_workstation_works_after_the_masters_move,
+        a_retired_agent_can_return_and_a_gone_agent_cannot,
+        agents_work_behind_a_load_balancer_behind_nat_and_at_a_new_address,
     }
 
-    #[tokio::test]
-    #[ignore = "long"]
-    async fn a_workstation_works_through_one_proxy_before_and_after_the_masters_move() {
-        run("proxy.sh", &[installed("web-ui", "1").await.unwrap()]).await.unwrap();
-    }
-
-    #[tokio::test]
-    #[ignore = "long"]
-    async fn no_request_fails_behind_the_forwarder_haproxy_and_traefik() {
-        run("services.sh", &["without_docker".into(), installed("traefik", "3").await.unwrap()])
-            .await
-            .unwrap();
+    cases! {
+        #[ignore = "long"]
+        services:
+        publishing_and_discovery_follow_permissions_and_suit_traefik,
+        no_request_fails_behind_the_forwarder_haproxy_and_traefik,
+        a_forwarder_returns_after_a_crash_and_reports_a_port_in_use,
     }
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use tokio::process::Command;
 
 use super::scenarios::{MINUTES_MAX, programs, run_within};
-use crate::support::script::{folder, installed};
+use crate::support::script::folder;
 
 #[tokio::test]
 async fn the_plateau_rule_tells_leaks_from_bounded_use() {
@@ -29,13 +29,7 @@ mod long {
         let minutes =
             std::env::var("SOAK_MINUTES").expect("`cargo xtask verify --full soak` sets SOAK_MINUTES");
         let limit = minutes.parse::<u32>().unwrap() + MINUTES_MAX;
-        let arguments = [
-            installed("postgres", "2").await.unwrap(),
-            installed("oidc-provider", "8").await.unwrap(),
-            installed("soak", "1").await.unwrap(),
-            Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("soak"),
-            minutes.into(),
-        ];
+        let arguments = [Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("soak"), minutes.into()];
         run_within(limit, "soak/soak.sh", &programs().unwrap(), &arguments).await.unwrap();
     }
 }

@@ -1,27 +1,12 @@
 # shellcheck shell=bash
 # The cluster and the load of soak.sh and upgrade.sh: three masters with security, and two machines with Docker that run a shop.
 #
-# The second, third and fifth argument of the scenario are POSTGRES, PROVIDER and REPORT. It defines `write_report`, which also runs
-# after a failure.
+# The script sets `programs` and `report`, and has the third-party programs postgres and oidc-provider. It defines `write_report`, which
+# also runs after a failure.
+: "${repository:?}" "${work:?}" "${callers_path:?}" "${registry:?}" "${programs:?}" "${report:?}"
+PATH=$programs:$PATH
 
-# isolate.sh sets these variables.
-: "${repository:?}" "${work:?}" "${callers_path:?}"
-postgres=$2
-provider=$3
-report=$5
-registry=10.0.0.1:5000
-export PYTHONDONTWRITEBYTECODE=1
-
-diagnose() {
-  { set +x; } 9>/dev/null
-  ((BASH_SUBSHELL == 0)) || return 0
-  tail --lines=5 ./*.log | cut -c 1-300
-  timeout 10 mesarch status || true
-  timeout 10 mesarch stack status shop || true
-  write_report || true
-  echo "failed in $1"
-}
-trap 'diagnose "${BASH_SOURCE##*/}, line $LINENO"' ERR
+on_failure() { write_report; }
 
 cat >shop.yml <<'END'
 name: shop
@@ -64,49 +49,31 @@ services:
 volumes: { data: {} }
 END
 
-declare -A pids
-get() { curl --silent --show-error --fail --insecure --max-time 60 "$@"; }
-# Prints the result of a Python expression about the JSON `it` that a command prints.
-pick() { "${@:2}" | python3 -c "import json, sys; it = json.load(sys.stdin); print($1)"; }
+get() { http --insecure --max-time 60 "$@"; }
 # Like `eventually`, with the time that a machine needs to boot under load.
 patiently() { eventually "$@" || eventually "$@" || eventually "$@"; }
 sql() { mesarch exec --no-stdin shop_db.1 psql --username=postgres --quiet --no-align --tuples-only --command="$1"; }
 
-start_master() {
-  mesarch master --node-id="$1" --listen="10.0.0.$1:5050" --data-dir="m$1" --election-min=2s --election-max=3s \
-    --snapshot-entries=500 --state-digest-interval=10secs "${@:2}" 2>>"master$1.log" &
-  pids[m$1]=$!
-}
-# A machine has its own processes, /run and boot id. With this headroom, its agent deletes every unused image and sandbox.
+start_shop_master() { start_master "$@" --election-min=2s --election-max=3s --snapshot-entries=500 --state-digest-interval=10secs; }
+
+# With this headroom, the agent deletes every unused image and sandbox.
 # The agent restarts when it ends, from the folder to which the link programsN points.
-run_machine() {
-  mount -t tmpfs run /run
-  cat /proc/sys/kernel/random/uuid >/run/boot_id
-  mount --bind /run/boot_id /proc/sys/kernel/random/boot_id
-  # A user namespace may mount /proc only if another mount shows all of it.
-  mkdir /run/proc
-  mount -t proc proc /run/proc
-  dockerd "--config-file=$work/daemon.json" "--data-root=$work/docker$1" "--host=unix://$work/docker$1.sock" \
-    --insecure-registry=10.0.0.0/24 >>"docker$1.log" 2>&1 &
+run_worker() {
+  start_engine "$1" --config-file="$work/daemon.json"
   while :; do
-    PATH=$work/programs$1:$PATH mesarch agent --listen="10.0.0.1$1:5051" --hostname="node$1" --work-dir="a$1" --resources='cpus:4;mem:4096' \
-      --docker-socket="$work/docker$1.sock" --gc-disk-headroom=1 --disk-watch-interval=10secs "${@:2}" &
+    PATH=$work/programs$1:$PATH start_agent "$@" --gc-disk-headroom=1 --disk-watch-interval=10secs
     echo $! >"agent$1.pid"
     wait $! || sleep 1
   done
 }
-boot() {
-  nsenter "--net=/run/netns/a$1" unshare --mount --pid --fork --kill-child --mount-proc \
-    bash -ec "$(declare -f run_machine); run_machine \"\$@\"" machine "$@" 2>>"agent$1.log" &
-  pids[a$1]=$!
-}
-first_process() { tr -d ' ' <"/proc/${pids[a$1]}/task/${pids[a$1]}/children"; }
-signal_agent() { nsenter --pid --target "$(first_process "$1")" sh -c "kill -$2 $(<"agent$1.pid")"; }
-has_three_masters() { prints '"failures_tolerated": 1' mesarch members list -o json; }
+
+signal_agent() { nsenter --pid --target "$(first_process "${pids["machine-a$1"]}")" sh -c "kill -$2 $(<"agent$1.pid")"; }
+
 master1_leads() {
   mesarch members transfer --to=1 >&2 || true
-  [[ $(pick "[master['node'] for master in it if master['state'] == 'leader']" mesarch get masters -o json) == '[1]' ]]
+  [[ $(leader) == 1 ]]
 }
+
 is_serving() {
   for node in 1 2; do prints "node$node .*active" mesarch get agents && get --data probe "http://10.0.0.1$node:8000" >&2 || return; done
 }
@@ -159,89 +126,76 @@ read_state() {
   for path in state metrics ui/stacks/shop; do get --location-trusted --oauth2-bearer "$reader" --output /dev/null "https://10.0.0.1:5050/$path" || return; done
 }
 
-mkdir -p "$report"
-rm -f "$report"/{*.log,*.png,events,samples,orders,stored,report.html,summary}
-# The engines add the user for `userns-remap` to this copy of /etc.
-mkdir etc etc-work
-mount -t overlay -o "lowerdir=/etc,upperdir=$work/etc,workdir=$work/etc-work" etc /etc
-block json how-to/install.md >daemon.json
-mount -t tmpfs run /run
-ip link set lo up
-ip link add lan up type bridge
-for node in 1 2 3; do ip address add "10.0.0.$node/24" dev lan; done
+start_cluster() {
+  prepare_user_namespaces
+  add_lan 3 2
+  start_registry
+  PATH=$callers_path node "$repository/tests/system/web_ui/provider.mjs" "${third_party["oidc-provider"]:?}" "$work" 10.0.0.1:5050 \
+    >issuer 2>provider.log &
 
-echo "{ version: 0.1, log: { level: error, accesslog: { disabled: true } }, http: { addr: '$registry' },
-  storage: { filesystem: { rootdirectory: $work/registry } } }" >registry.yml
-docker-registry serve registry.yml >registry.log 2>&1 &
-PATH=$callers_path node "$repository/tests/system/web_ui/provider.mjs" "$provider" "$work" 10.0.0.1:5050 >issuer 2>provider.log &
-start_master 1 --bootstrap --bootstrap-wait=0s
-export MESARCH_CONFIG=$work/admin.toml
-eventually cp m1/security/admin.toml admin.toml
-eventually mesarch members list
-for node in 2 3; do start_master $node --join="$(mesarch join-token create master)"; done
-patiently has_three_masters
-eventually mesarch ca update
-for node in 1 2; do
-  machine "a$node" "10.0.0.1$node/24"
-  ip link set "to-a$node" master lan
-  ln -s "$1" "programs$node"
-  boot $node --join="$(mesarch join-token create agent)"
-  eventually get --unix-socket "docker$node.sock" http://engine/_ping
-  eventually prints "node$node .*active" mesarch get agents
-done
+  bootstrap_three start_shop_master
+  eventually mesarch ca update
+  for node in 1 2; do
+    ln -s "$programs" "programs$node"
+    with_join_token boot "a$node" run_worker $node
+    await_engine $node
+    await_agents $node
+  done
+}
 
-eventually test -s issuer
-issuer=$(<issuer)
-mesarch team add shop --publish
-mesarch issuer add ci "$issuer/ci" --audience=mesarch-prod --provider-ca=ca.pem --ttl=5m
-mesarch issuer rule add ci project_path=acme/shop --team=shop
-openssl rand -hex 16 | mesarch secret set shop/password -
-reader=$(mesarch user add reader --read-only)
-batch=$(mesarch user add batch --team=shop)
+add_users() {
+  eventually test -s issuer
+  issuer=$(<issuer)
+  mesarch team add shop --publish
+  mesarch issuer add ci "$issuer/ci" --audience=mesarch-prod --provider-ca=ca.pem --ttl=5m
+  mesarch issuer rule add ci project_path=acme/shop --team=shop
+  openssl rand -hex 16 | mesarch secret set shop/password -
+  reader=$(mesarch user add reader --read-only)
+  batch=$(mesarch user add batch --team=shop)
+}
 
-# Like the official image, this one starts as root, and gives the folder to the server's user.
-mkdir bin
-cat >bin/as-postgres <<'END'
-#!/bin/sh -e
-chown postgres /var/lib/postgresql/data
-chmod 700 /var/lib/postgresql/data
-exec su postgres -c 'exec entrypoint postgres'
-END
-chmod 755 bin/as-postgres
-tar -c -f base.tar -C "$postgres/root" . -C "$work" ./bin/as-postgres -C "$repository/ops/examples/shop/web" ./shop.py
-base=$(upload base.tar layer.v1.tar)
-push db
-VERSION=db eventually mesarch stack plan shop.yml --team=shop
-deploy >>deploy.log 2>&1
-patiently is_serving
-patiently master1_leads
+start_shop() {
+  mkdir -p "$report"
+  rm -f "$report"/{*.log,*.png,events,samples,orders,stored,report.html,summary}
+  start_cluster
+  add_users
+
+  postgres_archive >base.tar
+  base=$(upload base.tar layer.v1.tar)
+  push db
+  VERSION=db eventually mesarch stack plan shop.yml --team=shop
+  deploy >>deploy.log 2>&1
+  patiently is_serving
+  patiently master1_leads
+}
 
 start_load() {
   # shellcheck disable=SC2034 # soak.sh uses it.
   start=$EPOCHSECONDS
   record run start
   python3 "$repository/tests/system/soak/framework.py" "$batch" 10.0.0.{1,2,3}:5050 >>"$report/events" 2>framework.log &
-  pids[framework]=$!
+  pids["framework"]=$!
   PAUSE=0.5 python3 "$repository/tests/system/scenarios/load.py" POST shop http://10.0.0.1{1,2}:8000 > >(
     while read -r result url order error; do
       record write "$result"
       if [[ $result == ok ]]; then echo "$order"; else echo "$EPOCHSECONDS $url $error" >>write.log; fi
     done >"$report/orders" 9>/dev/null
   ) &
-  pids[load]=$!
+  pids["load"]=$!
   repeat deploy 20 &
-  pids[deploy]=$!
+  pids["deploy"]=$!
   repeat crash 45 &
   repeat sign_in 5 &
   repeat short_framework 15 &
   repeat read_state 5 &
 }
+
 # Leaves the orders of the database in the file `stored`.
 stop_load() {
   touch stop
-  kill -TERM "${pids[load]}"
-  kill -TERM "${pids[framework]}"
-  wait_for_all "${pids[load]}" "${pids[deploy]}"
+  kill -TERM "${pids["load"]}"
+  kill -TERM "${pids["framework"]}"
+  wait_for_all "${pids["load"]}" "${pids["deploy"]}"
   patiently is_serving
   sql 'TABLE orders' >"$report/stored"
 }

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # Runs a secure cluster under steady load and faults. Fails unless each resource reaches a plateau, and every acknowledged order is stored.
 #
-#   soak.sh PROGRAMS POSTGRES PROVIDER PYTHON REPORT MINUTES
+#   soak.sh PROGRAMS REPORT MINUTES
 #
-# PROGRAMS has `mesarch`. POSTGRES, PROVIDER and PYTHON are from tests/third-party/{postgres,oidc-provider,soak}.sh. The folder REPORT
-# gets report.html, the samples and the logs. A restart would hide the leaks of a process, so the faults spare master1 and node1.
+# PROGRAMS has `mesarch`. The folder REPORT gets report.html, the samples and the logs. A restart would hide the leaks of a process, so
+# the faults spare master1 and node1.
 #
 # Certificates do not expire, so the CA is replaced after each fault. The following bounds have no setting. The pauses below let most
 # of them wrap around in the first half of two hours; in a much shorter run, they look like leaks.
@@ -15,10 +15,17 @@
 #   1,000 ended executors of an agent                   within 10 minutes
 #   4,096 ids of an agent's ended launches              within 20 minutes; its memory rises until the 8,000 of the warm-up have ended
 #   10,000 audit records, 100,000 ids of frameworks     never full; these records are small
-source "$(dirname "$0")/../../lab/isolate.sh"
+source "$(dirname "$0")/../../lab/lab.sh"
+needs postgres 2
+needs oidc-provider 8
+needs soak 1
 
-python=$4/bin/python
-duration=$(($6 * 60))
+programs=$(realpath "$1")
+report=$(realpath --canonicalize-missing "$2")
+duration=$(($3 * 60))
+isolate "$@"
+
+python=${third_party[soak]}/bin/python
 # A short run still has faults in each quarter.
 fault_pause=$((duration < 2400 ? duration / 16 : 150))
 
@@ -35,22 +42,20 @@ source "$repository/tests/system/soak/shop_cluster.sh"
 kill_leader() {
   local node=$((2 + round / 2 % 2))
   eventually mesarch members transfer --to=$node
-  kill -KILL "${pids[m$node]}"
-  wait "${pids[m$node]}" || true
+  kill_server "m$node"
   patiently master1_leads
-  start_master $node
+  start_shop_master $node
 }
-# `unshare` ends after the first process of the machine, and that one after all others.
 power_off_worker() {
-  kill -KILL "$(first_process 2)"
-  wait "${pids[a2]}" || true
+  power_off a2
   # This outage is longer than `replace_after`.
   sleep 20
-  boot 2
+  boot a2 run_worker 2
 }
 kill_agent() { signal_agent 2 KILL; }
 faults=(kill_leader power_off_worker kill_leader kill_agent)
 
+start_shop
 # A shorter run gets one task for each of its seconds, so that these also end in its first half.
 WARM_UP_TASKS=$((duration < 7200 ? duration : 8000)) start_load
 end=$((SECONDS + duration))

@@ -3,12 +3,19 @@
 #
 #   upgrade.sh PROGRAMS POSTGRES PROVIDER NEXT REPORT LEVEL
 #
-# PROGRAMS has the old programs, and NEXT the new ones, which support the higher feature level LEVEL. The other arguments are those of
-# soak.sh. REPORT gets the logs, and a summary of the failures in each phase. The load kills instances, so some requests fail anyway.
-source "$(dirname "$0")/../../lab/isolate.sh"
+# PROGRAMS has the old programs, and NEXT the new ones, which support the higher feature level LEVEL. POSTGRES and PROVIDER are from
+# tests/third-party/{postgres,oidc-provider}.sh. REPORT gets the logs, and a summary of the failures in each phase. The load kills
+# instances, so some requests fail anyway.
+source "$(dirname "$0")/../../lab/lab.sh"
 
-next=$4
+programs=$(realpath "$1")
+third_party["postgres"]=$(realpath "$2")
+third_party["oidc-provider"]=$(realpath "$3")
+next=$(realpath "$4")
+report=$(realpath --canonicalize-missing "$5")
 new_level=$6
+isolate "$@"
+
 # Seconds for which the load runs on each mix of versions.
 step_pause=15
 
@@ -38,17 +45,10 @@ lasting_instances() {
     mesarch stack status shop -o json
 }
 # Succeeds if a machine has one forwarder, and that runs the program in this folder.
-forwarder_is_from() {
-  local process programs=()
-  for process in $(ip netns pids "a$1"); do
-    if grep --quiet --no-messages mesarch-forward "/proc/$process/comm"; then programs+=("$(readlink "/proc/$process/exe")"); fi
-  done
-  [[ ${programs[*]} == "$(realpath "$2")/mesarch-executor" ]]
-}
+forwarder_is_from() { [[ $(readlink "/proc/$(forwarder_of "$1")/exe") == "$2/mesarch-executor" ]]; }
 # Resolves a name in a container so often that a restart of the forwarder would show.
 resolve_names() {
-  local docker=(docker "--host=unix://$work/docker1.sock")
-  "${docker[@]}" exec "$("${docker[@]}" ps --quiet --filter=label=com.docker.compose.service=idle)" python3 -u -c 'import socket, time
+  engine 1 exec "$(engine 1 ps --quiet --filter=label=com.docker.compose.service=idle)" python3 -u -c 'import socket, time
 while True:
     try: result = socket.gethostbyname("db") and "ok"
     except OSError: result = "failed"
@@ -57,9 +57,10 @@ while True:
 }
 succeeds_after_upgrade() { sed -n '/ phase after$/,$p' "$report/events" | grep "$1 ok" >/dev/null; }
 
+start_shop
 old_level=$(level_of 1)
 ((old_level < new_level))
-for node in 1 2; do forwarder_is_from $node "$1"; done
+for node in 1 2; do forwarder_is_from $node "$programs"; done
 instances=$(lasting_instances)
 (($(wc -w <<<"$instances") == 2))
 record phase before
@@ -71,9 +72,8 @@ sleep $((2 * step_pause))
 record phase masters
 for node in 2 3 1; do
   has_level 1 "$old_level"
-  kill -TERM "${pids[m$node]}"
-  wait "${pids[m$node]}"
-  PATH=$next:$PATH start_master $node --feature-level-max="$new_level"
+  stop_server "m$node"
+  PATH=$next:$PATH start_shop_master $node --feature-level-max="$new_level"
   eventually prints '^[0-9]' level_of $node
   patiently has_rejoined $node
   sleep $step_pause
