@@ -9,8 +9,8 @@ const CLEAN: i32 = 0;
 
 /// Defines one test per line, and `RUNS` with the workload and the nemesis of each test.
 ///
-/// The body of a test has the workload, the nemesis with further flags, the random seed, and the time in seconds in which
-/// faults begin.
+/// The body of a test has the workload, the nemesis with further flags, the random seed, and the time in
+/// seconds in which faults begin.
 macro_rules! runs {
     (#![$tier:meta] $(#[test] fn $name:ident() { $workload:literal, $nemesis:literal, $seed:literal, $seconds:literal })*) => {
         pub(crate) const RUNS: &[(&str, &str)] = &[$(($workload, $nemesis)),*];
@@ -87,7 +87,8 @@ mod long {
         #[test] fn failover_framework_hung_volume() { "failover-framework", "hung-volume", 43, 60 }
         #[test] fn updates_pause_single_master() { "updates", "pause-single-master", 44, 60 }
         #[test] fn membership_insecure() { "membership", "replace --insecure", 81, 15 }
-        // The quiet run shows that the checker expects the right starts and stops. The next two lose the leader 100 times together.
+        // The quiet run shows that the checker expects the right starts and stops. The next two lose the
+        // leader 100 times together.
         #[test] fn stacks_quiet() { "stacks", "none", 91, 30 }
         #[test] fn stacks_kill_leader_often() { "stacks", "kill-leader --min-faults 80", 91, 90 }
         #[test] fn stacks_pause_leader_often() { "stacks", "pause-leader --min-faults 20", 91, 90 }

@@ -72,7 +72,8 @@ impl Client {
         Ok(client)
     }
 
-    /// Continues the session at another master, with a watch on the children of `/mesos`. Fails if the watch fires.
+    /// Continues the session at another master, with a watch on the children of `/mesos`. Fails if the watch
+    /// fires.
     async fn move_to(&self, address: SocketAddr) -> Result<Self> {
         let mut moved = Self::open(TcpStream::connect(address).await?, self.session, self.zxid).await?;
         let watches = [&self.zxid.to_be_bytes()[..], &[0; 8], &1_i32.to_be_bytes(), &sized("/mesos")];
@@ -150,7 +151,8 @@ async fn all_masters_name_the_leader_while_they_have_a_quorum() {
     follow_elections().await.unwrap();
 }
 
-/// A single master with the path `/site/mesos`. Its limit of open files allows 20 connections, and 5 per address.
+/// A single master with the path `/site/mesos`. Its limit of open files allows 20 connections, and 5 per
+/// address.
 struct Master {
     node: Node,
     listener: SocketAddr,

@@ -1,7 +1,8 @@
-//! Installs the package on new Debian machines, and follows the pages about that. The scripts are in `tests/install`.
+//! Installs the package on new Debian machines, and follows the pages about that. The scripts are in
+//! `tests/install`.
 //!
-//! These tests boot machines, which would disturb tests that measure times. They are therefore a part of their
-//! own in `tests/nextest.toml`, which runs one at a time.
+//! These tests boot machines, which would disturb tests that measure times. They are therefore a part of
+//! their own in `tests/nextest.toml`, which runs one at a time.
 
 use std::path::Path;
 use std::process::{Command, Stdio};

@@ -64,7 +64,8 @@ pub(crate) async fn metric(address: SocketAddr, name: &str) -> Result<f64> {
     Ok(value.unwrap_or(0.0))
 }
 
-/// Makes the leader transfer its leadership to a master of its choice. Waits for the new leader and returns it.
+/// Makes the leader transfer its leadership to a master of its choice. Waits for the new leader and returns
+/// it.
 pub(crate) async fn transfer_leader(cluster: &Cluster) -> Result<usize> {
     let old = cluster.wait_for_leader().await?;
     let address = cluster.masters[old].address;

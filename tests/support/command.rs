@@ -23,8 +23,8 @@ pub(crate) struct Ended {
     pub(crate) err: String,
 }
 
-/// The binary with these arguments, connected to the cluster of `masters`. The environment of the test's caller has no
-/// effect.
+/// The binary with these arguments, connected to the cluster of `masters`. The environment of the test's
+/// caller has no effect.
 pub(crate) fn mesarch(masters: &str, arguments: &[&str]) -> Result<Command> {
     let mut command = Command::new(binary()?);
     command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);

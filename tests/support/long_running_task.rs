@@ -35,7 +35,8 @@ impl Drop for LongRunningTask {
 }
 
 impl LongRunningTask {
-    /// Subscribes with this name, launches the task and waits until it runs. The task writes its files into `folder`.
+    /// Subscribes with this name, launches the task and waits until it runs. The task writes its files into
+    /// `folder`.
     pub(crate) async fn start(
         masters: Vec<String>,
         name: &str,
@@ -106,7 +107,8 @@ impl LongRunningTask {
         started_at(self.process.0).as_ref() == Some(&self.process.1)
     }
 
-    /// Fails unless the original process still runs and writes, and the framework's last update is TASK_RUNNING.
+    /// Fails unless the original process still runs and writes, and the framework's last update is
+    /// TASK_RUNNING.
     pub(crate) async fn check_runs(&self) -> Result<()> {
         ensure!(self.process_lives(), "the process of {} has ended", self.task);
         let before = self.beats();
@@ -157,8 +159,8 @@ impl Actor {
                 Event::Offers(offers) if !launched => launched = self.launch(offers).await.is_ok(),
                 Event::Offers(offers) => drop(self.scheduler.calls().decline_all(&offers, None).await),
                 Event::Update(status) => {
-                    // A terminal state is final. A later "unknown task" only means that the cluster has forgotten the
-                    // task.
+                    // A terminal state is final. A later "unknown task" only means that the cluster has
+                    // forgotten the task.
                     self.newest.send_if_modified(|newest| {
                         let news = newest.is_none_or(|state| !is_terminal(state) && state != status.state());
                         if news {
@@ -183,8 +185,8 @@ impl Actor {
     }
 }
 
-/// Start time of a process in clock ticks since boot; `None` if the process does not run. Together with the process id
-/// it identifies a process.
+/// Start time of a process in clock ticks since boot; `None` if the process does not run. Together with the
+/// process id it identifies a process.
 fn started_at(pid: u32) -> Option<String> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The process name is in brackets and may contain any character.

@@ -1,4 +1,5 @@
-//! Runs a client's scenario as a process. The scenario prints a line for each completed phase, and DONE at the end.
+//! Runs a client's scenario as a process. The scenario prints a line for each completed phase, and DONE at
+//! the end.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -15,8 +16,8 @@ pub(crate) fn folder(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(path)
 }
 
-/// Installs a client below `target/` with its script in `third-party/`, unless it is there already, and returns its folder. The
-/// folder's name contains `version`.
+/// Installs a client below `target/` with its script in `third-party/`, unless it is there already, and
+/// returns its folder. The folder's name contains `version`.
 pub(crate) async fn installed(client: &str, version: &str) -> Result<PathBuf> {
     let test = std::env::current_exe()?;
     let target = test.ancestors().nth(3).context("tests lie below target/debug or target/release")?;
@@ -34,7 +35,8 @@ pub(crate) async fn installed(client: &str, version: &str) -> Result<PathBuf> {
 pub(crate) struct Script {
     process: Child,
     lines: Lines<BufReader<ChildStdout>>,
-    /// The scenario's standard error, which errors repeat because the report of a failed test does not have it.
+    /// The scenario's standard error, which errors repeat because the report of a failed test does not have
+    /// it.
     stderr: NamedTempFile,
 }
 

@@ -48,7 +48,8 @@ pub(crate) struct Seen {
     answers: BTreeMap<String, TaskState>,
     /// All updates of each task, with their reasons.
     told: BTreeMap<String, Vec<(TaskState, String)>>,
-    /// Every update which said that the cluster does not have the task, or not any more, regardless of later updates.
+    /// Every update which said that the cluster does not have the task, or not any more, regardless of later
+    /// updates.
     disowned: Vec<(String, TaskState)>,
     /// True while the framework launches tasks.
     launching: bool,
@@ -87,8 +88,8 @@ impl Drop for TaskLoad {
 }
 
 impl TaskLoad {
-    /// Subscribes and launches tasks until [`stop_launching`](Self::stop_launching) is called. Each task appends its id
-    /// to `file` and then runs `command`.
+    /// Subscribes and launches tasks until [`stop_launching`](Self::stop_launching) is called. Each task
+    /// appends its id to `file` and then runs `command`.
     pub(crate) async fn start(masters: Vec<String>, file: &Path, command: &str) -> Result<Self> {
         let scheduler = Scheduler::connect(Options::new(masters, framework("fleet"))).await?;
         let calls = scheduler.calls();
@@ -179,8 +180,8 @@ impl TaskLoad {
         seen.accepted.iter().filter(|id| !seen.has_ended(id)).cloned().collect()
     }
 
-    /// Stops launching, and waits until each task has ended or is known not to exist. Tasks without updates are
-    /// reconciled.
+    /// Stops launching, and waits until each task has ended or is known not to exist. Tasks without updates
+    /// are reconciled.
     pub(crate) async fn settle(&self) -> Result<()> {
         self.stop_launching();
         wait_for("the answer to the last ACCEPT", async || (!self.seen.lock().is_accepting).then_some(()))
@@ -215,8 +216,8 @@ impl TaskLoad {
         ids.iter().map(|id| (id.clone(), seen.tasks[id].clone())).collect()
     }
 
-    /// Checks the recorded events after [`settle`](Self::settle): each accepted task ran exactly once, finished, and
-    /// was never reported as unknown. All other tasks ran at most once.
+    /// Checks the recorded events after [`settle`](Self::settle): each accepted task ran exactly once,
+    /// finished, and was never reported as unknown. All other tasks ran at most once.
     pub(crate) fn check(&self) -> Result<()> {
         let marks = std::fs::read_to_string(&self.file).unwrap_or_default();
         let mut runs: BTreeMap<&str, usize> = BTreeMap::new();

@@ -1,4 +1,5 @@
-//! Hashes the code on which an agent and its executors must agree. Different builds can have the same version number.
+//! Hashes the code on which an agent and its executors must agree. Different builds can have the same version
+//! number.
 
 use std::{
     fs,

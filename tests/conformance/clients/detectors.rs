@@ -12,7 +12,8 @@ use crate::support::admin::{make_leader, status, transfer_leader};
 use crate::support::script::{Script, folder, installed};
 use crate::support::zookeeper::{Listeners, master_with_session};
 
-/// Allows for a busy machine. With the session timeouts that they ask for, mesos-go and Curator would need 40 s.
+/// Allows for a busy machine. With the session timeouts that they ask for, mesos-go and Curator would need
+/// 40 s.
 const FROZEN_LEFT_WITHIN: Duration = Duration::from_secs(25);
 
 struct Scenario {
@@ -22,12 +23,14 @@ struct Scenario {
     report: String,
     /// The term of the leader that the detector has last reported.
     term: u64,
-    /// Number of terms for which the detector has printed nothing yet. A busy machine can cause further elections.
+    /// Number of terms for which the detector has printed nothing yet. A busy machine can cause further
+    /// elections.
     unreported_terms: u64,
 }
 
 impl Scenario {
-    /// Waits until the detector names the present leader. Fails if it reports more changes than there were terms.
+    /// Waits until the detector names the present leader. Fails if it reports more changes than there were
+    /// terms.
     async fn expect_leader(&mut self, other_than: Option<usize>) -> Result<()> {
         let running = (0..3).filter(|index| Some(*index) != other_than);
         let masters: Vec<_> = running.map(|index| self.cluster.masters[index].address).collect();

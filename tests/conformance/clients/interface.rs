@@ -1,5 +1,5 @@
-//! mesos.interface 1.7.2: the classes that Apache generated must parse our protobuf messages. Only fields that newer
-//! versions of Mesos have added may be unknown to them.
+//! mesos.interface 1.7.2: the classes that Apache generated must parse our protobuf messages. Only fields
+//! that newer versions of Mesos have added may be unknown to them.
 
 use std::path::Path;
 

@@ -14,7 +14,8 @@ use tokio::time::{interval, timeout};
 
 use crate::support::script::installed;
 
-/// Interval at which a message to the executor is repeated. Messages are lost while a leader or an agent is missing.
+/// Interval at which a message to the executor is repeated. Messages are lost while a leader or an agent is
+/// missing.
 const MESSAGE_INTERVAL: Duration = Duration::from_millis(500);
 
 struct Scenario {

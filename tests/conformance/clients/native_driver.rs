@@ -1,4 +1,5 @@
-//! Real scheduler drivers that find the leader with `zk://`: Apache's C++ driver 1.11, Spark 3.5 on top of it, and mesos-go.
+//! Real scheduler drivers that find the leader with `zk://`: Apache's C++ driver 1.11, Spark 3.5 on top of
+//! it, and mesos-go.
 #![expect(clippy::print_stdout, reason = "the test reports what it has measured")]
 
 use std::time::{Duration, Instant};
@@ -14,7 +15,8 @@ use crate::support::zookeeper::{Listeners, master_with_session};
 
 /// Number of leaders that are killed. One more is frozen.
 const KILLS: usize = 7;
-/// The detector of mesos-go reports at most one change in this time, so an earlier kill would measure the detector's pause.
+/// The detector of mesos-go reports at most one change in this time, so an earlier kill would measure the
+/// detector's pause.
 const DETECTOR_CYCLE: Duration = Duration::from_secs(1);
 
 async fn start_cluster(secure: bool) -> Result<(Cluster, String)> {
@@ -34,7 +36,8 @@ async fn cpp_scheduler(url: &str) -> Result<Command> {
     Ok(command)
 }
 
-/// Gives the driver the variables of `mesarch ca driver-files`, and the Unix user, role, name and token of a member of a team.
+/// Gives the driver the variables of `mesarch ca driver-files`, and the Unix user, role, name and token of a
+/// member of a team.
 async fn secure(cluster: &Cluster, command: &mut Command) -> Result<()> {
     let dir = cluster.dir().join("driver");
     administer(cluster, &["ca", "driver-files", &dir.display().to_string()]).await?;
@@ -98,7 +101,8 @@ async fn through_failovers(mut cluster: Cluster, mut scheduler: Command) -> Resu
     println!("next offer after a kill: {times:?}; after a freeze: {:?}", frozen.elapsed());
     cluster.masters[leader].resume()?;
     script.finish(&["RECONCILED", "KILLED"]).await?;
-    // At the end of its list of servers, the C++ driver's detector sleeps for a second. That can happen in most rounds.
+    // At the end of its list of servers, the C++ driver's detector sleeps for a second. That can happen in
+    // most rounds.
     ensure!(times[0] < Duration::from_millis(500) && times[KILLS - 1] < Duration::from_secs(5), "{times:?}");
     wait_until_removed(&cluster).await
 }

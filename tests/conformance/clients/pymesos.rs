@@ -1,4 +1,5 @@
-//! pymesos 0.3.15: scheduler, executor and operator calls, through a follower and across a change of the leader.
+//! pymesos 0.3.15: scheduler, executor and operator calls, through a follower and across a change of the
+//! leader.
 
 use anyhow::{Result, ensure};
 use mesarch_testkit::{Cluster, Node, Settings, wait_for};
@@ -52,8 +53,8 @@ async fn through_a_follower() -> Result<()> {
     is_gone(&cluster).await
 }
 
-/// Ways to change the leader. pymesos knows only one address, so the master there must answer as a follower and name
-/// the leader.
+/// Ways to change the leader. pymesos knows only one address, so the master there must answer as a follower
+/// and name the leader.
 #[derive(Clone, Copy)]
 enum Change {
     /// The leader transfers its leadership and keeps running.
@@ -98,8 +99,8 @@ async fn with_zk_across_a_failure(fail: fn(&mut Node) -> Result<()>) -> Result<(
     scenario.finish(&PHASES[2..]).await
 }
 
-/// Runs every call and checks every event of pymesos' operator drivers. The agent is taken down for maintenance
-/// meanwhile.
+/// Runs every call and checks every event of pymesos' operator drivers. The agent is taken down for
+/// maintenance meanwhile.
 async fn operators_through_a_follower() -> Result<()> {
     let mut cluster = Cluster::start(3, 1, Settings::default()).await?;
     let follower = (cluster.wait_for_leader().await? + 1) % 3;

@@ -1,4 +1,5 @@
-//! Docker Compose: a project must have the same definition as the single file that `docker compose config` makes of it.
+//! Docker Compose: a project must have the same definition as the single file that `docker compose config`
+//! makes of it.
 
 mod long {
     use std::path::Path;
@@ -29,7 +30,8 @@ mod long {
         ("variables", &[]),
     ];
 
-    /// Returns the name and the definition. Compose's output does not tell which variables to seal, so none is sealed.
+    /// Returns the name and the definition. Compose's output does not tell which variables to seal, so none
+    /// is sealed.
     fn read(project: &Project) -> Result<(String, Definition)> {
         let mut file = mesarch_compose::read_project(project, Deployer::default())
             .map_err(|errors| anyhow!("{errors:?}"))?;

@@ -1,8 +1,8 @@
 //! Conformance tests with recorded answers of a real Mesos.
 //!
-//! `golden/conform.py` plays the recorded scenario against three masters and an agent. `golden/skipped.tsv` lists every
-//! case that does not pass, with a reason and the expected difference. The test fails if a listed case passes, or fails
-//! in another way.
+//! `golden/conform.py` plays the recorded scenario against three masters and an agent. `golden/skipped.tsv`
+//! lists every case that does not pass, with a reason and the expected difference. The test fails if a listed
+//! case passes, or fails in another way.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,8 @@ use tokio::time::timeout;
 
 use crate::e2e::security::{administer_with, secure};
 
-/// Maximum time for one run of the player. A complete run takes about a minute, mostly in waits for heartbeats.
+/// Maximum time for one run of the player. A complete run takes about a minute, mostly in waits for
+/// heartbeats.
 const RUN_WITHIN: Duration = Duration::from_secs(300);
 /// Prefixes of the cases that are sent to a master without a quorum.
 const WITHOUT_LEADER: [&str; 2] = ["nozk-", "rec-"];
@@ -66,8 +67,8 @@ fn verdicts(text: &str) -> BTreeMap<String, Verdict> {
     results.collect()
 }
 
-/// Parses the list of cases that do not pass. Returns the player's message for each; it is empty if the player cannot run the
-/// case here.
+/// Parses the list of cases that do not pass. Returns the player's message for each; it is empty if the
+/// player cannot run the case here.
 fn skipped(text: &str) -> Result<BTreeMap<&str, &str>> {
     let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     let mut skipped = BTreeMap::new();

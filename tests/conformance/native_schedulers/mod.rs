@@ -248,7 +248,8 @@ async fn change_of_scheduler() -> Result<()> {
     new.framework.id = Some(old.subscribe(false).await?);
     let first = old.offer().await?;
 
-    // The detector has lost the leader and found it again. The driver repeats its subscription until it is answered.
+    // The detector has lost the leader and found it again. The driver repeats its subscription until it is
+    // answered.
     let repeat = async || {
         old.send(old.subscription(false)).await.ok()?;
         timeout(Duration::from_millis(300), old.receive::<FrameworkReregisteredMessage>()).await.ok()

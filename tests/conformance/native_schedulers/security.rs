@@ -38,7 +38,8 @@ async fn sign_in(driver: &mut Driver, token: &str) -> Result<()> {
     driver.receive::<AuthenticationCompletedMessage>().await.map(drop)
 }
 
-/// Subscribes as a member of the team `shop`. The returned future completes when the master ends the subscription.
+/// Subscribes as a member of the team `shop`. The returned future completes when the master ends the
+/// subscription.
 pub(crate) async fn subscribe_member(
     connector: &Connector,
     master: SocketAddr,

@@ -1,7 +1,7 @@
 //! Coverage of the whole HTTP API, tested with curl.
 //!
-//! `surface/endpoints.tsv` lists all endpoints that Mesos has without a version, and `surface/calls.tsv` all calls of
-//! the v1 APIs.
+//! `surface/endpoints.tsv` lists all endpoints that Mesos has without a version, and `surface/calls.tsv` all
+//! calls of the v1 APIs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

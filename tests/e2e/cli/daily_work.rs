@@ -1,4 +1,5 @@
-//! The commands for daily work, against real clusters: run, logs, stop, drain, describe, status, doctor and their helpers.
+//! The commands for daily work, against real clusters: run, logs, stop, drain, describe, status, doctor and
+//! their helpers.
 
 use std::process::Stdio;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

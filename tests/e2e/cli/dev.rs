@@ -115,8 +115,8 @@ impl Drop for Dev {
     }
 }
 
-/// Processes of the cluster in this folder. Masters and agents are found by their command line, executors and tasks by
-/// their sandbox.
+/// Processes of the cluster in this folder. Masters and agents are found by their command line, executors and
+/// tasks by their sandbox.
 pub(crate) fn processes_below(folder: &Path) -> Vec<u32> {
     let folder = folder.display();
     let sandboxes = [format!("MESOS_SANDBOX={folder}"), format!("MESOS_DIRECTORY={folder}")];
@@ -397,8 +397,8 @@ async fn get_tells_the_truth() -> Result<()> {
     dev.end().await
 }
 
-/// Compares the tables of `mesarch get` with `/state` and with the one task that the test has started (0.1 CPUs, 128
-/// MB).
+/// Compares the tables of `mesarch get` with `/state` and with the one task that the test has started (0.1
+/// CPUs, 128 MB).
 async fn rows_are_those_of_the_state(dev: &Dev) -> Result<()> {
     let state = Operator::new(dev.list("masters")).state().await?;
     let framework = &state["frameworks"][0];

@@ -56,7 +56,8 @@ async fn the_command_gets_one_sigterm_when_its_task_is_killed() -> Result<()> {
 async fn the_exit_status_and_sigterm_outlast_an_outage_of_the_masters() -> Result<()> {
     let mut cluster = Cluster::start(1, 1, Settings { secure: true, ..Settings::default() }).await?;
     let go = cluster.dir().join("go");
-    // The end of the input shows that the agent has accepted it. The agent then caches the credential for 10 s.
+    // The end of the input shows that the agent has accepted it. The agent then caches the credential for
+    // 10 s.
     let script =
         format!("cat; echo up; sleep 10; until [ -e {} ]; do sleep 0.05; done; exit 7", go.display());
     let start = async |script: &str| {

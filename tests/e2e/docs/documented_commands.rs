@@ -1,7 +1,8 @@
 //! Runs the shell commands in `README.md` and `ops/docs` against a real cluster.
 //!
-//! Each page becomes one bash script with the lines of its `sh` blocks. The directory with the tested programs is in the
-//! `PATH` and is `target/debug`, and `mesarch` finds the cluster. A comment directly above a block excludes the block:
+//! Each page becomes one bash script with the lines of its `sh` blocks. The directory with the tested
+//! programs is in the `PATH` and is `target/debug`, and `mesarch` finds the cluster. A comment directly above
+//! a block excludes the block:
 //!
 //! | comment | meaning |
 //! |---|---|

@@ -1,5 +1,5 @@
-//! Consistency of the documentation: every guarantee in the pages for operators names existing tests, links work, and quoted code
-//! is current.
+//! Consistency of the documentation: every guarantee in the pages for operators names existing tests, links
+//! work, and quoted code is current.
 
 use std::path::{Path, PathBuf};
 

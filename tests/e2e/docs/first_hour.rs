@@ -1,4 +1,5 @@
-//! Follows the tutorial and the page about writing a framework, each against `mesarch dev` as the page starts it.
+//! Follows the tutorial and the page about writing a framework, each against `mesarch dev` as the page starts
+//! it.
 
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
@@ -25,7 +26,8 @@ fn ops() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../ops")
 }
 
-/// Runs the first block of a page as its first terminal, and the others as its second one. Returns the output of the second.
+/// Runs the first block of a page as its first terminal, and the others as its second one. Returns the output
+/// of the second.
 async fn follow(page: &str) -> Result<String> {
     let mut blocks = page.split(MARK).skip(1).filter_map(|rest| rest.split("```").next());
     let first = blocks.next().and_then(|block| block.strip_prefix("target/debug/mesarch "));

@@ -17,7 +17,8 @@ fn resolved<'a>(document: &'a Value, item: &'a Value) -> &'a Value {
     item["$ref"].as_str().and_then(|path| document.pointer(&path[1..])).unwrap_or(item)
 }
 
-/// Checks a value against the part of JSON Schema that the document uses. Unlike JSON Schema, it refuses undocumented properties.
+/// Checks a value against the part of JSON Schema that the document uses. Unlike JSON Schema, it refuses
+/// undocumented properties.
 fn conform(document: &Value, schema: &Value, value: &Value) -> Result<()> {
     let schema = resolved(document, schema);
     if let Some(choices) = schema["anyOf"].as_array() {

@@ -1,4 +1,5 @@
-//! Every command of the runbook must be run by some test. A cluster is started with the commands of the page about its setup.
+//! Every command of the runbook must be run by some test. A cluster is started with the commands of the page
+//! about its setup.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -45,8 +46,8 @@ fn directory(unit: &str) -> Option<String> {
     unit.lines().find_map(|line| line.strip_prefix("StateDirectory=")).map(|name| format!("/var/lib/{name}"))
 }
 
-/// Prefix of the addresses that replace those of the page. The process id makes it unique, and all addresses in
-/// 127.0.0.0/8 belong to this host.
+/// Prefix of the addresses that replace those of the page. The process id makes it unique, and all addresses
+/// in 127.0.0.0/8 belong to this host.
 fn network() -> String {
     let own = std::process::id();
     format!("127.{}.{}.", 1 + own % 250, own / 250 % 250)

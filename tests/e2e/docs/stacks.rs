@@ -1,4 +1,5 @@
-//! Runs the commands of `ops/docs/how-to/stacks.md`: as they are, and with containers as the member of a team.
+//! Runs the commands of `ops/docs/how-to/stacks.md`: as they are, and with containers as the member of a
+//! team.
 
 use std::{os::unix::fs::PermissionsExt, time::Duration};
 

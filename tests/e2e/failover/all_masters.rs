@@ -1,4 +1,5 @@
-//! All masters are killed at once under load. Everything that was acknowledged must still exist after their restart.
+//! All masters are killed at once under load. Everything that was acknowledged must still exist after their
+//! restart.
 
 use anyhow::{Result, ensure};
 use mesarch_testkit::{Cluster, Node, Settings, wait_for};

@@ -1,4 +1,5 @@
-//! Repeated leadership transfers while tasks are launched. No call of a framework may fail or have an unknown outcome.
+//! Repeated leadership transfers while tasks are launched. No call of a framework may fail or have an unknown
+//! outcome.
 
 use anyhow::{Context, Result, ensure};
 use mesarch_testkit::{Cluster, Settings};

@@ -1,5 +1,5 @@
-//! An agent is killed together with the leader. The next leader marks the agent's tasks unreachable, and accepts the
-//! agent again with the tasks that still run.
+//! An agent is killed together with the leader. The next leader marks the agent's tasks unreachable, and
+//! accepts the agent again with the tasks that still run.
 
 use anyhow::{Result, ensure};
 use mesarch_client::v1::TaskState;
@@ -7,8 +7,8 @@ use mesarch_testkit::{Cluster, Settings, wait_for};
 
 use crate::support::long_running_task::LongRunningTask;
 
-/// Re-registration timeout. It starts only after the five seconds in which a new leader expects the agents of its
-/// predecessor.
+/// Re-registration timeout. It starts only after the five seconds in which a new leader expects the agents of
+/// its predecessor.
 const AWAY_MAX: &str = "--agent-reregister-timeout=100ms";
 
 async fn wait_until_told(long_task: &LongRunningTask, state: TaskState) -> Result<()> {
@@ -20,7 +20,8 @@ async fn lose_an_agent_with_the_leader() -> Result<()> {
     let settings = Settings { master_flags: vec![AWAY_MAX.to_owned()], ..Settings::default() };
     let mut cluster = Cluster::start(3, 1, settings).await?;
     let long_task = LongRunningTask::start(cluster.addresses(), "steady", 0.0, cluster.dir()).await?;
-    // The agent is paused first, so that the old leader does not notice its end and the next one never sees the agent.
+    // The agent is paused first, so that the old leader does not notice its end and the next one never sees
+    // the agent.
     cluster.agents[0].pause()?;
     cluster.kill_leader().await?;
     cluster.agents[0].kill()?;

@@ -51,7 +51,8 @@ async fn kill_the_leader_again_and_again(kills: usize) -> Result<()> {
         cluster.masters[dead].start()?;
         wait_for("an offer to everyone", async || offers.has_changed().ok()?.then_some(())).await?;
         load.wait_for_offers(1).await?;
-        // The master replays its log. Launches in that time would make each restart longer than the one before.
+        // The master replays its log. Launches in that time would make each restart longer than the one
+        // before.
         load.stop_launching();
         cluster.wait_until_joined(dead).await?;
         check_allocation(&cluster.operator().state().await?)?;

@@ -1,5 +1,5 @@
-//! Masters that stop responding although their processes run and their connections stay open: a leader that is silent,
-//! and a leader that receives no answers.
+//! Masters that stop responding although their processes run and their connections stay open: a leader that
+//! is silent, and a leader that receives no answers.
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ use crate::support::admin::{metric, set_weight, status};
 use crate::support::command::run;
 use crate::support::long_running_task::LongRunningTask;
 
-/// Maximum time until the framework has changed to the next leader. This is far below the 45 s after which missing
-/// heartbeats alone would end its stream.
+/// Maximum time until the framework has changed to the next leader. This is far below the 45 s after which
+/// missing heartbeats alone would end its stream.
 const MOVED_WITHIN: Duration = Duration::from_secs(20);
 
 /// The pauses and bounds of these tests are relative to the default lease.
@@ -110,7 +110,8 @@ async fn a_leader_without_quorum_closes_client_streams() {
     pause_the_others().await.unwrap();
 }
 
-/// Longer than the leader's lease, but shorter than the time after which the leader notices that there is no quorum.
+/// Longer than the leader's lease, but shorter than the time after which the leader notices that there is no
+/// quorum.
 const SHORT_SILENCE: Duration = Duration::from_millis(2_500);
 /// Filter duration of the declined offers. Only a REVIVE makes the resources available again.
 const AN_HOUR: Option<Duration> = Some(Duration::from_secs(3_600));

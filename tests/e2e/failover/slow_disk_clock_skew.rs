@@ -1,4 +1,5 @@
-//! A master with a slow disk, or with a wall clock that jumps by hours, must not disturb the rest of the cluster.
+//! A master with a slow disk, or with a wall clock that jumps by hours, must not disturb the rest of the
+//! cluster.
 
 use std::time::Duration;
 
@@ -16,7 +17,8 @@ const SYNC_MS: i64 = 100;
 const CHANGES: u64 = 20;
 const HOUR_S: i64 = 3_600;
 
-/// Starts three masters, one of which can have a slow disk and a wrong clock. That master leads if `leads` is true.
+/// Starts three masters, one of which can have a slow disk and a wrong clock. That master leads if `leads` is
+/// true.
 async fn with_odd_master(leads: bool) -> Result<(Cluster, FaultyHost, usize)> {
     const ODD: usize = 2;
     let mut cluster = Cluster::start(3, 1, Settings::default()).await?;
@@ -31,7 +33,8 @@ async fn with_odd_master(leads: bool) -> Result<(Cluster, FaultyHost, usize)> {
     Ok((cluster, machine, leader))
 }
 
-/// Checks that no leadership is handed over. The tests of `consensus` check the default election timeouts with such a disk.
+/// Checks that no leadership is handed over. The tests of `consensus` check the default election timeouts
+/// with such a disk.
 async fn slow_disk(leads: bool) -> Result<()> {
     let (cluster, machine, leader) = with_odd_master(leads).await?;
     let address = cluster.masters[leader].address;

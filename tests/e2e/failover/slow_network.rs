@@ -1,4 +1,5 @@
-//! Agents, the SDK and the command line must work with TLS, a round trip of 300 ms, an fsync of 1 s and DNS answers after 5 s.
+//! Agents, the SDK and the command line must work with TLS, a round trip of 300 ms, an fsync of 1 s and DNS
+//! answers after 5 s.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Snapshot transfer: a master was away so long that the leader's log no longer has the entries that it missed. The
-//! master receives a snapshot, and must then have exactly the same state as the others.
+//! Snapshot transfer: a master was away so long that the leader's log no longer has the entries that it
+//! missed. The master receives a snapshot, and must then have exactly the same state as the others.
 
 use anyhow::{Context, Result, ensure};
 use mesarch_testkit::{Cluster, Node, Settings, wait_for};
@@ -38,7 +38,8 @@ async fn wait_until_it_agrees(cluster: &Cluster, who: usize) -> Result<()> {
     Ok(())
 }
 
-/// The agents, frameworks, tasks and weights that a leader reports, without values that each leader counts for itself.
+/// The agents, frameworks, tasks and weights that a leader reports, without values that each leader counts
+/// for itself.
 async fn told_by(cluster: &Cluster, who: usize) -> Result<Value> {
     make_leader(cluster, who).await?;
     let state = cluster.operator().state().await?;

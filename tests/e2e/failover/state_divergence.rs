@@ -1,4 +1,5 @@
-//! A master with a wrong state, which no checksum can detect, must notice the difference and stop. The others continue.
+//! A master with a wrong state, which no checksum can detect, must notice the difference and stop. The others
+//! continue.
 
 use anyhow::{Context, Result, ensure};
 use mesarch_state::command::SetWeights;
@@ -9,7 +10,8 @@ use mesarch_types::{CommandStamp, Role, Weight};
 
 use crate::support::admin::{set_weight, status};
 
-/// Adds a weight that was never set to the newest snapshot of a data directory. The snapshot is otherwise valid.
+/// Adds a weight that was never set to the newest snapshot of a data directory. The snapshot is otherwise
+/// valid.
 fn damage(data_dir: &std::path::Path) -> Result<()> {
     let store = SnapshotStore::open(&data_dir.join("snapshots"))?;
     let newest = store.newest().context("there is a snapshot")?;

@@ -1,7 +1,7 @@
 //! A killed leader must not continue its old term after a restart.
 //!
-//! A leader sends entries to followers while its own disk still writes them. In its old term, the restarted leader
-//! could miss entries that others store or that are committed, and reuse their indexes for new ones.
+//! A leader sends entries to followers while its own disk still writes them. In its old term, the restarted
+//! leader could miss entries that others store or that are committed, and reuse their indexes for new ones.
 
 use anyhow::{Result, ensure};
 use mesarch_testkit::{Cluster, Settings};

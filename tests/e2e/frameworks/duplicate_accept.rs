@@ -1,4 +1,5 @@
-//! Duplicate ACCEPT calls: the task is launched once and not lost, even if the leader is killed between the two calls.
+//! Duplicate ACCEPT calls: the task is launched once and not lost, even if the leader is killed between the
+//! two calls.
 
 use std::path::Path;
 
@@ -97,8 +98,8 @@ async fn an_accept_repeated_at_the_next_leader_launches_once() {
     accept_twice(true).await.unwrap();
 }
 
-/// Sends the calls with curl. Such a client does not resume its stream, so its old offers are invalid at the next
-/// leader.
+/// Sends the calls with curl. Such a client does not resume its stream, so its old offers are invalid at the
+/// next leader.
 async fn accept_twice_by_curl() -> Result<()> {
     let mut cluster = Cluster::start(3, 1, Settings::default()).await?;
     let marks = cluster.dir().join("marks");

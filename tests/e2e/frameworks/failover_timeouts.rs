@@ -1,5 +1,5 @@
-//! Failover timeouts of frameworks: the time runs while a framework is disconnected, but not because the leader
-//! changed.
+//! Failover timeouts of frameworks: the time runs while a framework is disconnected, but not because the
+//! leader changed.
 
 use std::time::{Duration, Instant};
 
@@ -111,8 +111,8 @@ async fn expire_after_leaving() -> Result<()> {
 /// Time that frameworks have to subscribe again after a failover of the masters, in this test.
 const REREGISTER: Duration = Duration::from_secs(4);
 
-/// One framework disconnects before the leader is killed, and must expire after the re-registration time. The other one
-/// stays subscribed.
+/// One framework disconnects before the leader is killed, and must expire after the re-registration time. The
+/// other one stays subscribed.
 async fn leave_before_a_failover() -> Result<()> {
     let flag = format!("--framework-reregister-timeout={}secs", REREGISTER.as_secs());
     let settings = Settings { master_flags: vec![flag], ..Settings::default() };

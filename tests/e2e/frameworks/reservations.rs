@@ -1,5 +1,6 @@
-//! A framework reserves resources, creates a volume and launches a task on it with one ACCEPT. The reservation and the
-//! volume must survive the leader, the agent's process and the task, until the framework releases them.
+//! A framework reserves resources, creates a volume and launches a task on it with one ACCEPT. The
+//! reservation and the volume must survive the leader, the agent's process and the task, until the framework
+//! releases them.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
@@ -84,8 +85,8 @@ fn launch(task: TaskInfo) -> offer::Operation {
 /// A framework and the events that it has received.
 struct Owner {
     scheduler: Scheduler,
-    /// Offers that are not handled yet. The resources of an ended task may be offered before its terminal update
-    /// arrives.
+    /// Offers that are not handled yet. The resources of an ended task may be offered before its terminal
+    /// update arrives.
     offers: VecDeque<Offer>,
     /// Ids of all offers so far.
     seen: BTreeSet<String>,

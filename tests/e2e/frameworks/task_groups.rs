@@ -132,7 +132,8 @@ async fn fails_together() -> Result<()> {
 
 async fn exceeds_its_memory() -> Result<()> {
     let (_cluster, mut scheduler) = start().await?;
-    // The executor and the tasks may use 96 MB together. `tail` has to keep everything, because there is no line break.
+    // The executor and the tasks may use 96 MB together. `tail` has to keep everything, because there is no
+    // line break.
     let commands = [
         "head -c 60000000 /dev/zero | tail > /dev/null; exec sleep 1000",
         "head -c 200000000 /dev/zero | tail",

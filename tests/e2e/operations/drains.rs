@@ -80,7 +80,8 @@ async fn drain_over_a_failover() -> Result<()> {
     });
     tokio::select! {
         drained = drained => drained?,
-        // The scheduler must continue to receive and acknowledge updates, because an agent is drained only after that.
+        // The scheduler must continue to receive and acknowledge updates, because an agent is drained only
+        // after that.
         ended = until_ended(&mut scheduler) => bail!("the scheduler ended: {ended}"),
     }
     let slave = slave(&cluster).await.context("an agent")?;
@@ -96,7 +97,8 @@ async fn drain_over_a_failover() -> Result<()> {
     }
 }
 
-/// A drain waits until the framework acknowledges the end of its task, so it outlasts every timeout while the framework is away.
+/// A drain waits until the framework acknowledges the end of its task, so it outlasts every timeout while the
+/// framework is away.
 async fn drain_with_timeout() -> Result<()> {
     let cluster = Cluster::start(1, 1, Settings::default()).await?;
     drop(LongRunningTask::start_in(&cluster, "absent", 600.0).await?);

@@ -1,4 +1,5 @@
-//! Feature levels: the cluster switches to the new level by itself when the last old master has been upgraded.
+//! Feature levels: the cluster switches to the new level by itself when the last old master has been
+//! upgraded.
 //!
 //! New masters are those that may use the next level, which only debug builds have.
 

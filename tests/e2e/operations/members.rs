@@ -1,4 +1,5 @@
-//! Masters are added, removed and replaced with the commands of the runbook, while frameworks and agents continue.
+//! Masters are added, removed and replaced with the commands of the runbook, while frameworks and agents
+//! continue.
 
 use anyhow::{Context, Result, ensure};
 use mesarch_testkit::{Cluster, Node, Settings, wait_for};
@@ -170,7 +171,8 @@ async fn prints(masters: &str, command: &str, text: &str) -> Result<()> {
     found.context(last)
 }
 
-/// Starts a master with another client port than the one that the cluster knows, and kills it when its log and `status` say so.
+/// Starts a master with another client port than the one that the cluster knows, and kills it when its log
+/// and `status` say so.
 async fn restart_on_wrong_port(master: &mut Node, masters: &str) -> Result<()> {
     let known = master.address;
     let free = std::net::TcpListener::bind((known.ip(), 0))?.local_addr()?;

@@ -1,5 +1,5 @@
-//! A cluster is restored from a backup, or from the data of one remaining master, with the commands of the runbook.
-//! Tasks keep running.
+//! A cluster is restored from a backup, or from the data of one remaining master, with the commands of the
+//! runbook. Tasks keep running.
 
 use std::path::Path;
 
@@ -87,7 +87,8 @@ async fn restore() -> Result<()> {
     let dir = cluster.dir().join("restored");
     let names = [("FILE", file.display().to_string())];
     let names: Vec<(&str, &str)> = names.iter().map(|(name, value)| (*name, value.as_str())).collect();
-    // The backup contains a deactivated agent. The agent is reactivated before the restore, which must not undo that.
+    // The backup contains a deactivated agent. The agent is reactivated before the restore, which must not
+    // undo that.
     let agents = cluster.operator().get_json("/slaves").await?;
     let agent = json!({"agent_id": {"value": agents["slaves"][0]["id"]}});
     ensure!(operate(&cluster, "DEACTIVATE_AGENT", agent.clone()).await? == 200, "{agent}");

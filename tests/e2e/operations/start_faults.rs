@@ -1,6 +1,7 @@
 //! Injects a kill or an I/O error at the file operations of each way in which a master starts.
 //!
-//! The master must work despite the fault, or exit and name the real cause. Its next start must succeed and lose nothing.
+//! The master must work despite the fault, or exit and name the real cause. Its next start must succeed and
+//! lose nothing.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -150,7 +151,8 @@ impl Site {
         (voters.count() == nodes.len() && roles.iter().all(|role| weights.contains(role))).then_some(())
     }
 
-    /// Restores the backup for master 2 until the directory is complete. The first attempt has this environment.
+    /// Restores the backup for master 2 until the directory is complete. The first attempt has this
+    /// environment.
     async fn restore(&self, environment: Vec<(String, String)>) -> Result<()> {
         let dir = self.data_dir(2);
         let command = || {
@@ -197,7 +199,8 @@ impl Site {
         })
     }
 
-    /// Injects a fault at operation `number` on the files whose path in the data directory begins with `files`.
+    /// Injects a fault at operation `number` on the files whose path in the data directory begins with
+    /// `files`.
     async fn inject(&self, start: Start, fault: FileFault, files: &str, number: usize) -> Result<()> {
         self.clear()?;
         let (mut master, node, _other) = self.prepare(start).await?;

@@ -15,7 +15,8 @@ use crate::support::command::{Running, WITHIN, finish, mesarch};
 
 type Notifications = UnboundedReceiver<String>;
 
-/// Reads a socket all the time, like systemd. Its queue is short, and a full one would block a thread of the service.
+/// Reads a socket all the time, like systemd. Its queue is short, and a full one would block a thread of the
+/// service.
 fn receive_all(socket: UnixDatagram) -> Notifications {
     let (sender, receiver) = unbounded_channel();
     tokio::spawn(async move {

@@ -1,8 +1,9 @@
-//! Rolling upgrade under load: masters and agents are restarted one by one with the new version. One of each goes back
-//! to the old version in between.
+//! Rolling upgrade under load: masters and agents are restarted one by one with the new version. One of each
+//! goes back to the old version in between.
 //!
-//! In a debug build, the new masters may use the next feature level. By default, the old version is the same program.
-//! `cargo xtask upgrade-test` builds a real old version and passes its path in `MESARCH_UPGRADE_FROM`.
+//! In a debug build, the new masters may use the next feature level. By default, the old version is the same
+//! program. `cargo xtask upgrade-test` builds a real old version and passes its path in
+//! `MESARCH_UPGRADE_FROM`.
 
 use std::path::PathBuf;
 
@@ -74,7 +75,8 @@ impl Scene {
         self.check().await
     }
 
-    /// Checks that all tasks are known, that no resource is allocated twice, and that more tasks can be launched.
+    /// Checks that all tasks are known, that no resource is allocated twice, and that more tasks can be
+    /// launched.
     async fn check(&mut self) -> Result<()> {
         self.cluster.wait_until_ready().await?;
         self.load.check_all_known().await?;
@@ -87,7 +89,8 @@ impl Scene {
 
     /// Ends an agent and starts it with the new or the old version. The other agent takes the load meanwhile.
     ///
-    /// A task may run on the agent, but no launch may be in flight, because such a launch may be reported as dropped.
+    /// A task may run on the agent, but no launch may be in flight, because such a launch may be reported as
+    /// dropped.
     async fn restart_agent(&mut self, who: usize, newer: bool) -> Result<()> {
         self.load.settle().await?;
         self.load.check()?;
@@ -128,7 +131,8 @@ impl Scene {
         Ok(())
     }
 
-    /// Checks that the old version refuses a log with the new feature level, and that its error names both levels.
+    /// Checks that the old version refuses a log with the new feature level, and that its error names both
+    /// levels.
     async fn check_no_way_back(&mut self, who: usize) -> Result<()> {
         if self.versions.older.is_none() || self.old_level == NEW_LEVEL {
             return Ok(());
@@ -160,8 +164,8 @@ fn step(newer: bool) -> &'static str {
     if newer { "upgraded" } else { "back to the older version" }
 }
 
-/// Starts the load. Each load numbers its tasks from the start, so the marks of the previous one are deleted. They have
-/// been checked before.
+/// Starts the load. Each load numbers its tasks from the start, so the marks of the previous one are deleted.
+/// They have been checked before.
 async fn load(cluster: &Cluster) -> Result<TaskLoad> {
     let marks = cluster.dir().join("marks");
     std::fs::write(&marks, "")?;

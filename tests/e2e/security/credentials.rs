@@ -1,5 +1,5 @@
-//! Credentials that are wrong in one respect, sent to real servers. These tests show that each decision is connected to its
-//! request; the unit tests of the decision have its other cases.
+//! Credentials that are wrong in one respect, sent to real servers. These tests show that each decision is
+//! connected to its request; the unit tests of the decision have its other cases.
 //!
 //! | credential | test |
 //! |---|---|

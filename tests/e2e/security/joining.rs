@@ -35,7 +35,8 @@ async fn exits_with(node: &mut Node, code: i32, reason: &str) -> Result<()> {
     Ok(())
 }
 
-/// Starts a master that is admitted, but cannot become a member, and kills it. Its next start can. Returns its index.
+/// Starts a master that is admitted, but cannot become a member, and kills it. Its next start can. Returns
+/// its index.
 async fn interrupted_join(cluster: &mut Cluster) -> Result<usize> {
     let token = administer(cluster, &["join-token", "create", "master"]).await?;
     // The leader cannot reach it at this address.

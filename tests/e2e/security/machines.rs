@@ -1,4 +1,5 @@
-//! Masters and agents: who may join, the rotation of the CA, restores, and the move from a cluster without security.
+//! Masters and agents: who may join, the rotation of the CA, restores, and the move from a cluster without
+//! security.
 
 use std::path::Path;
 use std::time::Duration;
@@ -116,7 +117,8 @@ async fn strangers() -> Result<()> {
     cluster.wait_until_ready().await
 }
 
-/// Browsers and `curl` check only the name, so an agent with the name of another machine could collect credentials.
+/// Browsers and `curl` check only the name, so an agent with the name of another machine could collect
+/// credentials.
 async fn foreign_names() -> Result<()> {
     let cluster = Cluster::start(1, 0, secure()).await?;
     let token = administer(&cluster, &["join-token", "create", "agent"]).await?.parse()?;
@@ -267,7 +269,8 @@ async fn status_with_keys(dir: &Path, role: MachineRole, node: &Node) -> Result<
         .status)
 }
 
-/// Removes one of three masters. Checks that its keys then open neither the Raft port nor the calls between masters.
+/// Removes one of three masters. Checks that its keys then open neither the Raft port nor the calls between
+/// masters.
 pub(super) async fn remove_master(cluster: &mut Cluster, leader: usize, removed: usize) -> Result<()> {
     let follower = 3 - leader - removed;
     let stolen = steal_keys(cluster, removed)?;

@@ -1,8 +1,10 @@
-//! The implemented calls and endpoints in `conformance/surface/`, from every kind of caller, in every protocol.
+//! The implemented calls and endpoints in `conformance/surface/`, from every kind of caller, in every
+//! protocol.
 //!
-//! A request that needs a list of the ACLs is sent by a stranger, with a wrong token, by a user with all lists but this one,
-//! by a user with only this list, and by an administrator. Any other request must show nothing of a running task to a user
-//! without permissions. A member of another team than that of the task gets the same decisions as that user.
+//! A request that needs a list of the ACLs is sent by a stranger, with a wrong token, by a user with all
+//! lists but this one, by a user with only this list, and by an administrator. Any other request must show
+//! nothing of a running task to a user without permissions. A member of another team than that of the task
+//! gets the same decisions as that user.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -119,8 +121,8 @@ fn only(lists: &str) -> String {
     format!("only-{}", lists.replace(' ', "+"))
 }
 
-/// Returns the callers of a request, and their decisions. The administrator comes before the user without permissions, so
-/// that the response is in the cache.
+/// Returns the callers of a request, and their decisions. The administrator comes before the user without
+/// permissions, so that the response is in the cache.
 fn callers(needed: Option<&str>, is_for_users: bool) -> Vec<(Option<String>, Decision)> {
     use Decision::{Allowed, Forbidden, Unauthenticated};
     let user = |name: &str, decision| (Some(name.to_owned()), decision);
@@ -135,7 +137,8 @@ fn callers(needed: Option<&str>, is_for_users: bool) -> Vec<(Option<String>, Dec
     callers
 }
 
-/// The first valid example of each operator call, in all protocols. `fill` replaces the placeholders of the table.
+/// The first valid example of each operator call, in all protocols. `fill` replaces the placeholders of the
+/// table.
 fn calls(fill: &impl Fn(&str) -> String) -> Result<Vec<Case>> {
     let mut cases = Vec::new();
     let mut seen = BTreeSet::new();
@@ -298,7 +301,8 @@ fn framework_calls(api: &str, fill: &impl Fn(&str) -> String) -> Result<Vec<Case
     Ok(cases)
 }
 
-/// Only its own user may act as a framework, even if another user knows the stream id. No user may act as an executor.
+/// Only its own user may act as a framework, even if another user knows the stream id. No user may act as an
+/// executor.
 async fn framework_apis() -> Result<()> {
     use Decision::{Allowed, Forbidden, Unauthenticated};
     let cluster = Cluster::start(1, 1, secure()).await?;

@@ -1,4 +1,5 @@
-//! Administrative commands are safe to repeat, because an operator cannot always know whether the first one took effect.
+//! Administrative commands are safe to repeat, because an operator cannot always know whether the first one
+//! took effect.
 
 use anyhow::{Context, Result, ensure};
 use mesarch_testkit::{Cluster, wait_for};

@@ -1,4 +1,5 @@
-//! Little input without a credential that takes much memory when it is decoded, and the memory of the real processes.
+//! Little input without a credential that takes much memory when it is decoded, and the memory of the real
+//! processes.
 
 use std::time::Duration;
 
@@ -11,8 +12,8 @@ use tokio::time::timeout;
 
 use super::{connect, secure};
 
-/// The budget of 128 MiB for the decoded input of strangers, and room for code that is loaded and memory that is not reused at once.
-/// Without the budget, the floods take 240 and 415 MiB.
+/// The budget of 128 MiB for the decoded input of strangers, and room for code that is loaded and memory that
+/// is not reused at once. Without the budget, the floods take 240 and 415 MiB.
 const GROWTH_MIB_MAX: u64 = 224;
 /// Timeout for a whole flood, on a busy machine.
 const FLOOD_WITHIN: Duration = Duration::from_secs(180);
@@ -35,7 +36,8 @@ fn head(method: u8, path: &str) -> Vec<u8> {
     [&[method, 0x86, 0x04, path.len() as u8][..], path.as_bytes(), b"\x01\x04test"].concat()
 }
 
-/// Returns the input of an HTTP/2 connection that repeats a request, and ends with a ping. Its window has no room for responses.
+/// Returns the input of an HTTP/2 connection that repeats a request, and ends with a ping. Its window has no
+/// room for responses.
 fn requests(count: u32, flags: u8, head: &[u8]) -> Vec<u8> {
     let mut input = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
     input.extend(frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 0]));

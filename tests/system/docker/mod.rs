@@ -136,8 +136,8 @@ impl Test {
         Ok(Self { engine, registry, cluster, scheduler, health_check: None })
     }
 
-    /// Launches a task with these fields in its `docker`, `container` and `command`. A container with another type has no
-    /// `docker`.
+    /// Launches a task with these fields in its `docker`, `container` and `command`. A container with another
+    /// type has no `docker`.
     async fn launch(&mut self, id: &str, docker: Value, container: Value, command: Value) -> Result<()> {
         let calls = self.scheduler.calls();
         calls.revive(&[]).await?;
@@ -203,7 +203,8 @@ impl Test {
     }
 }
 
-/// A member of a team runs a container without further flags. It has no privileges, and the team's other tasks cannot reach it.
+/// A member of a team runs a container without further flags. It has no privileges, and the team's other
+/// tasks cannot reach it.
 async fn a_team_stays_inside_its_container(engine: &Engine) -> Result<()> {
     let agent_flags = vec![engine.daemon.agent_flag()];
     let cluster = Cluster::start(1, 1, Settings { agent_flags, ..secure() }).await?;
@@ -343,7 +344,8 @@ async fn both_runtimes_have_files_and_digests(test: &mut Test) -> Result<()> {
     Ok(())
 }
 
-/// The shell is the first process of its container, and such a process only gets signals for which it has a handler.
+/// The shell is the first process of its container, and such a process only gets signals for which it has a
+/// handler.
 async fn programs_below_a_shell_can_end_in_order(test: &mut Test) -> Result<()> {
     let image = json!({ "type": "MESOS",
         "mesos": { "image": { "type": "DOCKER", "docker": { "name": "box" } } } });
@@ -616,7 +618,8 @@ fn tasks_run_in_docker_containers() -> Result<()> {
     in_private_network(containers_run_and_end(task_processing))
 }
 
-/// Runs a test whose threads and processes share a private network, because the engine installs its firewall rules.
+/// Runs a test whose threads and processes share a private network, because the engine installs its firewall
+/// rules.
 fn in_private_network(test: impl Future<Output = Result<()>>) -> Result<()> {
     network::enter_loopback_only()?;
     Runtime::new()?.block_on(test)

@@ -21,7 +21,8 @@ const HTPASSWD: &str = "ci:$2b$04$abcdefghijklmnopqrstuu7govE5p0NSk1WUEk5C2Qm3hp
 const RUNTIMES: [&str; 2] = ["docker", "runc"];
 
 impl Registry {
-    /// Starts a registry that asks for the password. It has a copy of the present images of the open registry.
+    /// Starts a registry that asks for the password. It has a copy of the present images of the open
+    /// registry.
     async fn start_private(engine: &Engine, name: &str) -> Result<Self> {
         let address = free_address()?;
         let folder = engine.path(name);

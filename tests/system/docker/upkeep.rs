@@ -76,7 +76,8 @@ impl Test {
     }
 }
 
-/// The command of a task that the executor takes for an instance of a service. It obeys SIGTERM with the status 0.
+/// The command of a task that the executor takes for an instance of a service. It obeys SIGTERM with the
+/// status 0.
 fn service() -> Value {
     let variables = json!({ "variables": [{ "name": SLOT_VARIABLE, "value": "1" }] });
     json!({ "value": "trap 'exit 0' TERM; while :; do sleep 0.1; done", "environment": variables })

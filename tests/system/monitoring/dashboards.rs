@@ -1,4 +1,5 @@
-//! Checks the dashboards without Grafana: their form against its schema, and their queries in a real Prometheus.
+//! Checks the dashboards without Grafana: their form against its schema, and their queries in a real
+//! Prometheus.
 
 use std::fs;
 use std::path::Path;

@@ -1,6 +1,6 @@
-//! The files for Prometheus and Grafana. Each alert fires in a real Prometheus for its real cause: `work.rs` has those about the
-//! cluster's work and its failovers, `stacks.rs` those about stacks, and `machines.rs` those about disks, clocks and limits.
-//! `dashboards.rs` checks the dashboards.
+//! The files for Prometheus and Grafana. Each alert fires in a real Prometheus for its real cause: `work.rs`
+//! has those about the cluster's work and its failovers, `stacks.rs` those about stacks, and `machines.rs`
+//! those about disks, clocks and limits. `dashboards.rs` checks the dashboards.
 
 mod dashboards;
 mod machines;

@@ -37,8 +37,8 @@ pub(super) struct Prometheus {
 }
 
 impl Prometheus {
-    /// Starts Prometheus for a cluster. With a `ca`, it has no token yet. Alerts wait for seconds at most; the tests of
-    /// `promtool` check their delays.
+    /// Starts Prometheus for a cluster. With a `ca`, it has no token yet. Alerts wait for seconds at most;
+    /// the tests of `promtool` check their delays.
     pub(super) async fn start(cluster: &Cluster, ca: Option<&str>) -> Result<Self> {
         let folder = cluster.dir().join("prometheus");
         fs::create_dir(&folder)?;
@@ -135,7 +135,8 @@ impl Prometheus {
         shown.await.with_context(|| format!("expected {value}, got {last:?}; {}", self.last_log_line()))
     }
 
-    /// Waits until an alert fires, or until it does not. `alert` is a name, and may have label matchers after a comma.
+    /// Waits until an alert fires, or until it does not. `alert` is a name, and may have label matchers after
+    /// a comma.
     pub(super) async fn wait_for_alert(&self, alert: &str, fires: bool) -> Result<()> {
         let (name, labels) = alert.split_once(',').unwrap_or((alert, ""));
         let count = format!(

@@ -1,4 +1,5 @@
-//! One Prometheus watches a secure cluster while it fills up and loses masters and agents. The dashboards then show all this.
+//! One Prometheus watches a secure cluster while it fills up and loses masters and agents. The dashboards
+//! then show all this.
 
 use std::fs;
 

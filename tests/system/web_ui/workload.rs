@@ -47,7 +47,8 @@ impl Drop for Workload {
 }
 
 impl Workload {
-    /// Subscribes, and launches the jobs in the background. The framework suppresses its offers when it has launched all.
+    /// Subscribes, and launches the jobs in the background. The framework suppresses its offers when it has
+    /// launched all.
     pub(super) async fn start(cluster: &Cluster, name: &str, role: &str, jobs: Vec<Job>) -> Result<Self> {
         let info =
             FrameworkInfo { roles: vec![role.to_owned()], failover_timeout: Some(3600.0), ..framework(name) };

@@ -1,11 +1,11 @@
 //! Known bugs that can be enabled, to verify that the chaos suite or the simulator detects them.
 //!
-//! Each [`Fault`] breaks one guarantee of the design with a single `if` at the place that normally ensures it. Call
-//! [`on`] to check for a fault, and `switch_on` to enable one.
+//! Each [`Fault`] breaks one guarantee of the design with a single `if` at the place that normally ensures
+//! it. Call [`on`] to check for a fault, and `switch_on` to enable one.
 //!
 //! Invariants:
-//! - Without the feature `on`, the function [`on`] is a constant `false`, and the binary has neither the faults nor a
-//!   flag for them. No build enables the feature by default.
+//! - Without the feature `on`, the function [`on`] is a constant `false`, and the binary has neither the
+//!   faults nor a flag for them. No build enables the feature by default.
 //! - With the feature, no fault is active until `switch_on` is called.
 //! - This crate has no dependencies.
 
@@ -28,7 +28,8 @@ pub enum Fault {
     BarrierIgnored,
     /// A framework's call is answered when its command is queued, before the command is committed.
     AnswerBeforeCommit,
-    /// The conditions of a quota change are checked when the request arrives, but not when the command is applied.
+    /// The conditions of a quota change are checked when the request arrives, but not when the command is
+    /// applied.
     QuotaAtTheEdge,
     /// An agent may delete a status update before the framework's acknowledgement is committed.
     UpdateAcknowledgedEarly,
@@ -42,8 +43,8 @@ pub enum Fault {
     OverOffer,
     /// A master adds a local value to the replicated state, so that the masters' states differ.
     ReplicaDiffers,
-    /// The response to a stale read reports the index of the newest log entry, although the state does not include all
-    /// entries.
+    /// The response to a stale read reports the index of the newest log entry, although the state does not
+    /// include all entries.
     IndexUnapplied,
     /// A leader stays in office as long as its heartbeats are answered.
     HandoverSkipped,

@@ -46,7 +46,8 @@ pub fn parse_acls(text: &str) -> Result<Acls, InvalidFile> {
     skipped.into_iter().next().map_or(Ok(acls), |skipped| invalid(skipped.text))
 }
 
-/// Parses the JSON of Mesos' flag `--acls`. Skips unknown lists and fields as Mesos does, and returns them too.
+/// Parses the JSON of Mesos' flag `--acls`. Skips unknown lists and fields as Mesos does, and returns them
+/// too.
 ///
 /// # Errors
 /// Fails if a rule is incomplete or invalid, or if the file exceeds a limit.
@@ -73,7 +74,8 @@ pub fn import_acls(text: &str) -> Result<(Acls, Vec<Skipped>), InvalidFile> {
                 let successor = RENAMED_LISTS.iter().find(|(old, _)| *old == name);
                 let text = successor
                     .map_or(unknown, |(_, new)| format!("{name:?} is a list of older versions; use {new}"));
-                // Teams allow what no rule forbids, also in a closed cluster. A value that is no list may be a misspelled `permissive`.
+                // Teams allow what no rule forbids, also in a closed cluster. A value that is no list may be
+                // a misspelled `permissive`.
                 skipped.push(Skipped {
                     text,
                     allows_more: forbids(&value) || (permissive && !value.is_array()),
@@ -192,7 +194,8 @@ fn entity(value: &Value, skip: &mut impl FnMut(String, bool)) -> Result<Entity, 
     Ok(entity)
 }
 
-/// Parses the file of Mesos' flag `--credentials` or `--credential`: JSON, or lines with a principal and a secret. Returns these pairs.
+/// Parses the file of Mesos' flag `--credentials` or `--credential`: JSON, or lines with a principal and a
+/// secret. Returns these pairs.
 ///
 /// # Errors
 /// The error never contains a secret.

@@ -4,8 +4,8 @@ use mesarch_proto::mesos::v1::agent::{Call, call::Type};
 
 pub use crate::operator::InvalidCall;
 
-/// Checks that a call has a type and the field for this type. Returns the type. Accepts `UNKNOWN`, which the handler
-/// answers with status 501. The caller prefixes errors with "Failed to validate agent::Call: ".
+/// Checks that a call has a type and the field for this type. Returns the type. Accepts `UNKNOWN`, which the
+/// handler answers with status 501. The caller prefixes errors with "Failed to validate agent::Call: ".
 ///
 /// # Errors
 /// Fails if the type or its field is missing.

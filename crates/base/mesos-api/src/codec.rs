@@ -15,11 +15,12 @@ pub trait ApiMessage: prost::Message + Default + Json + Required + 'static {}
 
 impl<T: prost::Message + Default + Json + Required + 'static> ApiMessage for T {}
 
-/// Reasons why bytes are not a valid message. The text is sent to the client, so it describes only the client's
-/// request.
+/// Reasons why bytes are not a valid message. The text is sent to the client, so it describes only the
+/// client's request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The text is not valid JSON or does not match the message. Starts with the path of the field, if there is one.
+    /// The text is not valid JSON or does not match the message. Starts with the path of the field, if there
+    /// is one.
     #[error("{0}")]
     Json(String),
     /// A required field is missing in a protobuf message, or the bytes are damaged.
@@ -30,17 +31,19 @@ pub enum DecodeError {
     Protobuf(String),
 }
 
-/// Maximum memory for the lists in a call of a scheduler, in bytes. An ACCEPT can have tens of thousands of tasks.
+/// Maximum memory for the lists in a call of a scheduler, in bytes. An ACCEPT can have tens of thousands of
+/// tasks.
 const SCHEDULER_MEMORY_MAX: usize = 512 << 20;
 /// Maximum memory for the lists in any other call, in a task and in an executor, in bytes.
 pub const MEMORY_MAX: usize = 64 << 20;
-/// Maximum memory for the lists in a status update, in bytes. Updates are stored, and decoded again for responses.
+/// Maximum memory for the lists in a status update, in bytes. Updates are stored, and decoded again for
+/// responses.
 const STATUS_MEMORY_MAX: usize = 4 << 20;
 /// Maximum memory for lists, per encoded byte. The smallest valid launch needs less than half of it.
 const MEMORY_PER_BYTE: usize = 768;
 
-/// Decodes a message. The caller must limit the size of `bytes`. Lists have a memory limit in all messages that come from
-/// clients or agents.
+/// Decodes a message. The caller must limit the size of `bytes`. Lists have a memory limit in all messages
+/// that come from clients or agents.
 pub fn decode<T: ApiMessage>(content_type: ContentType, bytes: &[u8]) -> Result<T, DecodeError> {
     let bytes_max = match T::ROOT {
         "call" => {

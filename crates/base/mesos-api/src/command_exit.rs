@@ -1,5 +1,5 @@
-//! The exit status of a command as text. Frameworks expect this text in the message of the status update, which has no
-//! other field for it.
+//! The exit status of a command as text. Frameworks expect this text in the message of the status update,
+//! which has no other field for it.
 
 use std::{fmt, os::unix::process::ExitStatusExt, process::ExitStatus, str::FromStr};
 

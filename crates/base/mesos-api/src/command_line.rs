@@ -8,10 +8,12 @@ use prost::Message;
 /// Maximum length of a formatted command, in bytes. The rest is cut.
 const BYTES_MAX: usize = 4096;
 
-/// The command of the task of `mesarch run -i`. It exits with the status that `run` writes to a named pipe in the sandbox, and
-/// sleeps if it cannot create that. It ignores SIGTERM, so that the real command gets the grace period.
+/// The command of the task of `mesarch run -i`. It exits with the status that `run` writes to a named pipe in
+/// the sandbox, and sleeps if it cannot create that. It ignores SIGTERM, so that the real command gets the
+/// grace period.
 pub const WAITING_SCRIPT: &str = r#"trap '' TERM; pipe=$MESOS_SANDBOX/.exit-status; command -p mkfifo "$pipe"; read -r status <"$pipe" && exit "$status"; command -p sleep 2147483647"#;
-/// Key of the task label with the command of `mesarch run -i`. The task's own command only waits for that one.
+/// Key of the task label with the command of `mesarch run -i`. The task's own command only waits for that
+/// one.
 pub const COMMAND_LABEL: &str = "mesarch.command";
 
 /// Like [`task_command_line`], for an encoded `TaskInfo`.
@@ -29,7 +31,8 @@ pub fn task_command_line(info: &TaskInfo) -> String {
     label.map(|label| cut(label.value().to_owned())).or(own).unwrap_or_default()
 }
 
-/// Returns a command as one would type it in a shell, cut after 4 KiB. Omits the variables, which may contain secrets.
+/// Returns a command as one would type it in a shell, cut after 4 KiB. Omits the variables, which may contain
+/// secrets.
 pub fn command_line(command: &CommandInfo, container: Option<&ContainerInfo>) -> String {
     let line = if command.shell() {
         command.value().to_owned()

@@ -9,12 +9,13 @@ pub enum ContentType {
     Protobuf,
 }
 
-/// Content type of record streams. The headers `Message-Content-Type` and `Message-Accept` name the encoding of the
-/// records.
+/// Content type of record streams. The headers `Message-Content-Type` and `Message-Accept` name the encoding
+/// of the records.
 pub const RECORDIO: &str = "application/recordio";
 
 impl ContentType {
-    /// Parses a `Content-Type` header. Ignores case and parameters, unlike Mesos, which requires the exact text.
+    /// Parses a `Content-Type` header. Ignores case and parameters, unlike Mesos, which requires the exact
+    /// text.
     pub fn parse(header: &str) -> Option<Self> {
         let name = without_parameters(header);
         [Self::Json, Self::Protobuf].into_iter().find(|it| name.eq_ignore_ascii_case(it.as_str()))
@@ -28,8 +29,9 @@ impl ContentType {
         }
     }
 
-    /// Selects the encoding of a response. Prefers JSON, then protobuf. Returns `None` if the client accepts neither
-    /// (status 406). A missing `Accept` header accepts everything. Several headers must be joined by commas.
+    /// Selects the encoding of a response. Prefers JSON, then protobuf. Returns `None` if the client accepts
+    /// neither (status 406). A missing `Accept` header accepts everything. Several headers must be joined by
+    /// commas.
     pub fn negotiate(accept: Option<&str>) -> Option<Self> {
         [Self::Json, Self::Protobuf].into_iter().find(|it| accepts(accept, it.as_str()))
     }
@@ -42,8 +44,8 @@ pub fn is_recordio(header: &str) -> bool {
 
 /// Returns true if the `Accept` header allows `media_type`, which must be in lower case.
 ///
-/// The most specific matching range decides, so `application/json;q=0, */*` excludes only JSON. A quality of zero
-/// excludes a type; all other quality values and the order are ignored.
+/// The most specific matching range decides, so `application/json;q=0, */*` excludes only JSON. A quality of
+/// zero excludes a type; all other quality values and the order are ignored.
 pub fn accepts(accept: Option<&str>, media_type: &str) -> bool {
     let Some(accept) = accept.filter(|header| !header.trim().is_empty()) else {
         return true;
@@ -53,8 +55,8 @@ pub fn accepts(accept: Option<&str>, media_type: &str) -> bool {
     matching.max_by_key(|(specificity, _)| *specificity).is_some_and(|(_, allowed)| allowed)
 }
 
-/// Returns true if the `Accept-Encoding` header allows `coding`, which must be in lower case. Encodings that are not
-/// named are not allowed.
+/// Returns true if the `Accept-Encoding` header allows `coding`, which must be in lower case. Encodings that
+/// are not named are not allowed.
 pub fn accepts_encoding(accept: &str, coding: &str) -> bool {
     let named = |name: &str| accept.split(',').find(|it| without_parameters(it).eq_ignore_ascii_case(name));
     named(coding).or_else(|| named("*")).is_some_and(|range| !excluded(range))

@@ -1,8 +1,9 @@
 //! Reduces descriptions to the fields that masters need to count resources and to control tasks.
 //!
-//! If an agent's inventory is too large for the masters, the agent shortens the descriptions with these functions. The
-//! masters use the same functions to compare the executor of a new task with a shortened description. If the fields
-//! change, masters reject further tasks for executors whose descriptions an agent of another version has shortened.
+//! If an agent's inventory is too large for the masters, the agent shortens the descriptions with these
+//! functions. The masters use the same functions to compare the executor of a new task with a shortened
+//! description. If the fields change, masters reject further tasks for executors whose descriptions an agent
+//! of another version has shortened.
 
 use mesarch_proto::mesos::v1::{ContainerInfo, ExecutorInfo};
 
@@ -19,8 +20,8 @@ pub fn executor_essentials(info: ExecutorInfo) -> ExecutorInfo {
     }
 }
 
-/// Reduces the description of a container. Keeps `linux_info`, because masters check whether tasks share their
-/// executor's cgroups when other tasks join them.
+/// Reduces the description of a container. Keeps `linux_info`, because masters check whether tasks share
+/// their executor's cgroups when other tasks join them.
 pub fn container_essentials(info: ContainerInfo) -> ContainerInfo {
     ContainerInfo { r#type: info.r#type, linux_info: info.linux_info, ..ContainerInfo::default() }
 }

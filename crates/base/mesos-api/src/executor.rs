@@ -10,11 +10,12 @@ use crate::{ContentType, codec::DecodeError, recordio::RECORD_BYTES_MAX};
 /// Size of a uuid, in bytes.
 pub const UUID_BYTES: usize = 16;
 
-/// Maximum size of a task status, and of the data of a message between scheduler and executor, in bytes of protobuf. Every
-/// payload that fits into a call of the default size is accepted.
+/// Maximum size of a task status, and of the data of a message between scheduler and executor, in bytes of
+/// protobuf. Every payload that fits into a call of the default size is accepted.
 pub const PAYLOAD_BYTES_MAX: usize = RECORD_BYTES_MAX;
 
-/// Reasons for rejecting a call with status 400. The caller adds the prefix "Failed to validate executor::Call: ".
+/// Reasons for rejecting a call with status 400. The caller adds the prefix "Failed to validate
+/// executor::Call: ".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidCall {
     /// The field `type` is missing or has an unknown value.
@@ -61,8 +62,8 @@ pub enum InvalidCall {
     },
 }
 
-/// Checks that a call has a type and valid fields for this type. Returns the type. An update may omit the agent and
-/// executor ids, which the agent then adds.
+/// Checks that a call has a type and valid fields for this type. Returns the type. An update may omit the
+/// agent and executor ids, which the agent then adds.
 pub fn validate(call: &Call) -> Result<Type, InvalidCall> {
     let kind = call.r#type.and_then(|number| Type::try_from(number).ok()).ok_or(InvalidCall::NoType)?;
     match kind {
@@ -81,7 +82,8 @@ fn within(field: &'static str, bytes: usize) -> Result<(), InvalidCall> {
     if bytes > PAYLOAD_BYTES_MAX { Err(InvalidCall::TooLarge { field, bytes }) } else { Ok(()) }
 }
 
-/// Checks a status from the executor with this id, in an UPDATE call or among the unacknowledged updates of SUBSCRIBE.
+/// Checks a status from the executor with this id, in an UPDATE call or among the unacknowledged updates of
+/// SUBSCRIBE.
 pub fn validate_status(status: &TaskStatus, executor_id: &ExecutorId) -> Result<(), InvalidCall> {
     const FIELD: &str = "update.status";
     within(FIELD, status.encoded_len())?;

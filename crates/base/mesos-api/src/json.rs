@@ -21,8 +21,8 @@ pub fn encode<T: Json>(message: &T) -> Bytes {
     to_json_line(message).into()
 }
 
-/// Encodes a message as a single line without a line end. The line is pure ASCII (other characters become `\uXXXX`), so
-/// that its length is correct also for clients that count characters instead of bytes.
+/// Encodes a message as a single line without a line end. The line is pure ASCII (other characters become
+/// `\uXXXX`), so that its length is correct also for clients that count characters instead of bytes.
 pub fn to_json_line<T: Json>(message: &T) -> Vec<u8> {
     /// Large enough for most events and all small responses.
     const USUAL_BYTES: usize = 512;

@@ -1,7 +1,7 @@
 //! Codecs, validation and conversions for the Mesos API, without any I/O.
 //!
-//! [`decode`] and [`encode`] convert all messages of the v1 API between bytes and the generated types, as JSON or
-//! protobuf. The other modules handle the rest of a request:
+//! [`decode`] and [`encode`] convert all messages of the v1 API between bytes and the generated types, as
+//! JSON or protobuf. The other modules handle the rest of a request:
 //! - [`content_type`]: content types and `Accept` headers
 //! - [`recordio`]: frames of event streams
 //! - [`scheduler`], [`executor`], [`operator`], [`agent`]: validation of calls, without access
@@ -14,8 +14,8 @@
 //!
 //! Invariants:
 //! - Required fields are checked in both encodings. An error names the path of the field.
-//! - Decoding takes time linear in the input size. The caller limits the size; [`recordio::RECORD_BYTES_MAX`] is also
-//!   the default limit for request bodies.
+//! - Decoding takes time linear in the input size. The caller limits the size; [`recordio::RECORD_BYTES_MAX`]
+//!   is also the default limit for request bodies.
 //! - No input causes a panic.
 
 pub mod acl;

@@ -1,5 +1,5 @@
-//! Converts ids, versions and resources between our types and the messages of the agent link (`link.proto`). Masters,
-//! agents and the agent's checkpoint use the same messages.
+//! Converts ids, versions and resources between our types and the messages of the agent link (`link.proto`).
+//! Masters, agents and the agent's checkpoint use the same messages.
 
 use bytes::Bytes;
 use mesarch_proto::{link, mesos::v1};

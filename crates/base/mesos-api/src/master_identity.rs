@@ -5,8 +5,8 @@ use std::net::Ipv4Addr;
 use mesarch_proto::mesos::v1;
 use mesarch_types::{ClusterId, NodeId};
 
-/// Version of the Mesos API that masters and agents implement. Clients expect three integers and enable features based on
-/// them.
+/// Version of the Mesos API that masters and agents implement. Clients expect three integers and enable
+/// features based on them.
 pub const API_VERSION: &str = "1.11.0";
 
 /// Identity and address of a master. Cheap to clone.

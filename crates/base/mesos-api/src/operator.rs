@@ -2,7 +2,8 @@
 
 use mesarch_proto::mesos::v1::master::{Call, call::Type};
 
-/// Reasons for rejecting a call with status 400. The caller adds the prefix "Failed to validate master::Call: ".
+/// Reasons for rejecting a call with status 400. The caller adds the prefix "Failed to validate master::Call:
+/// ".
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidCall {
     /// The field `type` is missing or has an unknown value.

@@ -1,8 +1,9 @@
 //! The index of an output file, which says when each part of a task's output was written.
 //!
-//! The output of a task is one sequence of bytes, even if its file is rotated. The index of `stdout` is the file
-//! `.stdout.index`, and is rotated with it. It has one [`Entry`] for each second with output. The first entry has the
-//! position of the file's first byte. Output that ends in the second of its start needs no index, and gets none.
+//! The output of a task is one sequence of bytes, even if its file is rotated. The index of `stdout` is the
+//! file `.stdout.index`, and is rotated with it. It has one [`Entry`] for each second with output. The first
+//! entry has the position of the file's first byte. Output that ends in the second of its start needs no
+//! index, and gets none.
 
 /// Returns the name of the index of the output file `name`.
 pub fn name_of(name: &str) -> String {

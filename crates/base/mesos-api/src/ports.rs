@@ -1,7 +1,9 @@
-//! The ports that the instances of stacks and the containers of teams have on their agent, and who may reach them.
+//! The ports that the instances of stacks and the containers of teams have on their agent, and who may reach
+//! them.
 //!
-//! Mesos' port mappings have no address, and a task without a container has no mappings. The leader therefore lists the ports of an
-//! instance in a label. The bindings of Docker and the agent's packet rules both follow from [`host_ports`].
+//! Mesos' port mappings have no address, and a task without a container has no mappings. The leader therefore
+//! lists the ports of an instance in a label. The bindings of Docker and the agent's packet rules both follow
+//! from [`host_ports`].
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -83,8 +85,8 @@ pub fn is_isolated(task: &TaskInfo) -> bool {
     label(task, SERVICE_LABEL).is_some() || team::of_task(task).is_some()
 }
 
-/// Returns the ports in the label of a task. The other mapped ports of an [isolated](is_isolated) task are internal, if they are
-/// among its resources.
+/// Returns the ports in the label of a task. The other mapped ports of an [isolated](is_isolated) task are
+/// internal, if they are among its resources.
 pub fn host_ports(task: &TaskInfo) -> Vec<HostPort> {
     let words = label(task, PORTS_LABEL).unwrap_or_default().split(' ');
     let docker = task.container.iter().filter(|_| is_isolated(task)).flat_map(|container| &container.docker);

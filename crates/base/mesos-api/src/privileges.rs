@@ -1,7 +1,8 @@
-//! Finds the fields of a task that give access to its agent, and therefore need the ACL `run_privileged_containers`.
+//! Finds the fields of a task that give access to its agent, and therefore need the ACL
+//! `run_privileged_containers`.
 //!
-//! Masters ask before a launch, and agents before a user enters a container. Agents confine the Docker container of a team exactly if
-//! it has no such field, so all three must use this one rule.
+//! Masters ask before a launch, and agents before a user enters a container. Agents confine the Docker
+//! container of a team exactly if it has no such field, so all three must use this one rule.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,8 +35,9 @@ const HARMLESS_LOG_DRIVERS: &str = "json-file local none";
 const HARMLESS_LOG_OPTIONS: &str = "compress max-file max-size";
 /// Docker takes any flag of `mount` here, also `bind`.
 const HARMLESS_TMPFS_OPTIONS: &str = "exec gid mode noatime nodev noexec nosuid ro rw size uid";
-/// A memory limit does not make `memlock` harmless. Cached files are charged to the control group that has first read or written them,
-/// so a container could lock the files of its image at the cost of the engine or of another team.
+/// A memory limit does not make `memlock` harmless. Cached files are charged to the control group that has
+/// first read or written them, so a container could lock the files of its image at the cost of the engine or
+/// of another team.
 const HARMLESS_ULIMITS: &str = "core cpu data fsize locks nofile nproc rss stack";
 /// These belong to the network namespace of the container.
 const HARMLESS_SYSCTLS: &str = "net.core.somaxconn net.ipv4.ip_local_port_range net.ipv4.ip_unprivileged_port_start \
@@ -50,8 +52,8 @@ const SHOWN_CHARS_MAX: usize = 64;
 /// A field, with the part of its value that needs the permission. That part may be empty.
 type Privilege<'a> = (&'a str, &'a str);
 
-/// Describes each privileged field of a task once, such as `cap_add (MKNOD, SYS_TIME)`. The fields have their names in Compose, if they have
-/// any. `team` is the team in the mark that the task has or will get.
+/// Describes each privileged field of a task once, such as `cap_add (MKNOD, SYS_TIME)`. The fields have their
+/// names in Compose, if they have any. `team` is the team in the mark that the task has or will get.
 pub fn privileges(task: &TaskInfo, team: Option<&str>) -> Vec<String> {
     // Only a task with a command carries the mark.
     let team = team.filter(|_| task.command.is_some());
@@ -67,7 +69,8 @@ pub fn privileges(task: &TaskInfo, team: Option<&str>) -> Vec<String> {
     fields.into_iter().map(describe).collect()
 }
 
-/// Describes each privileged value of a launched task in full, so that a harmless one cannot hide another one from a reviewer.
+/// Describes each privileged value of a launched task in full, so that a harmless one cannot hide another one
+/// from a reviewer.
 pub fn privileged_values(task: &TaskInfo) -> BTreeSet<String> {
     let team = team::of_task(task);
     let mut found = Vec::new();
@@ -98,7 +101,8 @@ pub fn is_confined(task: &TaskInfo) -> bool {
     task.container.as_ref().is_some_and(|container| container.docker.is_some()) && !is_privileged(task)
 }
 
-/// Returns true for a confined container that cannot run as the Unix user of its team: it has a named volume, or chooses its user or groups.
+/// Returns true for a confined container that cannot run as the Unix user of its team: it has a named volume,
+/// or chooses its user or groups.
 pub fn needs_user_namespace(task: &TaskInfo) -> bool {
     let Some(container) = task.container.as_ref().filter(|_| is_confined(task)) else { return false };
     let mut parameters = container.docker.iter().flat_map(|docker| &docker.parameters);
@@ -106,7 +110,8 @@ pub fn needs_user_namespace(task: &TaskInfo) -> bool {
         || parameters.any(|parameter| matches!(parameter.key.as_str(), "user" | "group-add"))
 }
 
-/// Returns the name of a capability in the form of [`TEAM_CAPABILITIES`]. Docker ignores the case and the prefix `CAP_`.
+/// Returns the name of a capability in the form of [`TEAM_CAPABILITIES`]. Docker ignores the case and the
+/// prefix `CAP_`.
 pub fn capability_name(text: &str) -> String {
     let name = text.to_uppercase();
     name.strip_prefix("CAP_").unwrap_or(&name).to_owned()
@@ -121,14 +126,15 @@ fn of_container<'a>(container: &'a ContainerInfo, task: &TaskInfo, team: Option<
             found.extend(container.rlimit_info.as_ref().map(|_| ("rlimit_info", "")));
             found
         }
-        // The engine runs it as the user of its image, usually root, who can leave setuid programs in the sandbox.
+        // The engine runs it as the user of its image, usually root, who can leave setuid programs in the
+        // sandbox.
         _ => vec![("Docker outside of a team", "")],
     }
 }
 
 fn without_docker(container: &ContainerInfo) -> Vec<Privilege<'_>> {
-    // `runc` creates mount points as root, at paths that another task of the user can change meanwhile. Files alone are mounted before
-    // these paths exist.
+    // `runc` creates mount points as root, at paths that another task of the user can change meanwhile. Files
+    // alone are mounted before these paths exist.
     let has_image = container.mesos.as_ref().is_some_and(|mesos| mesos.image.is_some());
     let is_unsafe = |volume: &&Volume| if has_image { !is_file(volume) } else { is_outside_sandbox(volume) };
     let mut found: Vec<_> = container.volumes.iter().filter(is_unsafe).map(of_volume).collect();
@@ -163,7 +169,8 @@ fn of_volume(volume: &Volume) -> Privilege<'_> {
     ("volumes", named.map_or(volume.host_path(), |named| named.name.as_str()))
 }
 
-/// Finds the directories that a Docker container would share with the machine, with other teams, or with tasks outside of containers.
+/// Finds the directories that a Docker container would share with the machine, with other teams, or with
+/// tasks outside of containers.
 fn shared_files<'a>(container: &'a ContainerInfo, task: &TaskInfo, team: &str) -> Vec<Privilege<'a>> {
     let is_own = |volume: &Volume| {
         let source = volume.source.as_ref().filter(|source| source.host_path.is_none());

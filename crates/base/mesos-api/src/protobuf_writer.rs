@@ -1,8 +1,8 @@
-//! Protobuf encoder for messages whose parts are already encoded. It copies the parts instead of decoding and encoding
-//! them again.
+//! Protobuf encoder for messages whose parts are already encoded. It copies the parts instead of decoding and
+//! encoding them again.
 //!
-//! Callers must write the fields in the order of their numbers, as prost does. Then the result equals prost's encoding
-//! of the same message.
+//! Callers must write the fields in the order of their numbers, as prost does. Then the result equals prost's
+//! encoding of the same message.
 
 use mesarch_proto::wire::{Records, Value};
 use prost::encoding::{self, WireType, encode_key, encode_varint, encoded_len_varint};
@@ -76,8 +76,8 @@ impl<'a> Encoder<'a> {
     }
 }
 
-/// Appends the output of `write`, preceded by its length. The length is known only afterwards: one byte is reserved for
-/// it, and the output is moved if the length needs more.
+/// Appends the output of `write`, preceded by its length. The length is known only afterwards: one byte is
+/// reserved for it, and the output is moved if the length needs more.
 pub(crate) fn with_length(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     let place = out.len();
     out.push(0);

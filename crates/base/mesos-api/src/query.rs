@@ -33,15 +33,15 @@ impl Query {
         self.0.get(name).map(String::as_str)
     }
 
-    /// Returns a number of items, for example a limit. As in Mesos, a negative number means that there is no limit, and
-    /// a text that is not an integer of 32 bits counts as missing.
+    /// Returns a number of items, for example a limit. As in Mesos, a negative number means that there is no
+    /// limit, and a text that is not an integer of 32 bits counts as missing.
     pub fn count(&self, name: &str) -> Option<usize> {
         let number: i32 = self.get(name)?.parse().ok()?;
         Some(usize::try_from(number).unwrap_or(usize::MAX))
     }
 
-    /// Returns the JSONP callback. Ignores callbacks that are not a plain JavaScript name or path, to prevent script
-    /// injection.
+    /// Returns the JSONP callback. Ignores callbacks that are not a plain JavaScript name or path, to prevent
+    /// script injection.
     pub fn jsonp(&self) -> Option<&str> {
         let plain = |name: &&str| {
             !name.is_empty()
@@ -50,7 +50,8 @@ impl Query {
         self.get("jsonp").filter(plain)
     }
 
-    /// Removes all parameters except `names`, so that requests that differ only in other parameters compare as equal.
+    /// Removes all parameters except `names`, so that requests that differ only in other parameters compare
+    /// as equal.
     pub fn only(mut self, names: &[&str]) -> Self {
         self.0.retain(|name, _| names.contains(&name.as_str()));
         self
@@ -61,7 +62,8 @@ impl Query {
         if self.jsonp().is_some() { "text/javascript" } else { "application/json" }
     }
 
-    /// Wraps a JSON body into a call of the JSONP callback, if there is one. Returns the body and its content type.
+    /// Wraps a JSON body into a call of the JSONP callback, if there is one. Returns the body and its content
+    /// type.
     pub fn wrap(&self, json: Vec<u8>) -> (Vec<u8>, &'static str) {
         let Some(function) = self.jsonp() else {
             return (json, self.media());

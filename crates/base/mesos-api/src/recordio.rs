@@ -8,18 +8,19 @@ use crate::content_type::ContentType;
 /// Default maximum size of a record and of a request body, in bytes.
 pub const RECORD_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// Maximum size of an event that a client accepts, in bytes. An event can contain the data of a complete call. JSON may
-/// need up to six characters for a byte of the call, and adds field names.
+/// Maximum size of an event that a client accepts, in bytes. An event can contain the data of a complete
+/// call. JSON may need up to six characters for a byte of the call, and adds field names.
 pub const EVENT_BYTES_MAX: usize = 8 * RECORD_BYTES_MAX;
 
 /// Maximum number of digits in a record length.
 const HEADER_DIGITS_MAX: usize = 20;
 
-/// Initial buffer size, in bytes. Large enough for most events, and small enough for the allocator's fast path.
+/// Initial buffer size, in bytes. Large enough for most events, and small enough for the allocator's fast
+/// path.
 const USUAL_BYTES: usize = 1024;
 
-/// Encodes a record. The caller must send the result as one HTTP chunk, because some clients expect exactly one record
-/// per chunk.
+/// Encodes a record. The caller must send the result as one HTTP chunk, because some clients expect exactly
+/// one record per chunk.
 pub fn encode(record: &[u8]) -> Bytes {
     let header = record.len().to_string();
     let mut frame = Vec::with_capacity(header.len() + 1 + record.len());

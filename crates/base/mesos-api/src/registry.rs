@@ -1,7 +1,8 @@
-//! Names the registries of images, and carries a team's login for a registry to the executor that pulls the image.
+//! Names the registries of images, and carries a team's login for a registry to the executor that pulls the
+//! image.
 //!
-//! The login is a secret of the team, see [`secret_name`]. The leader adds it to each launch, so no task or revision has a copy,
-//! and a new password needs no deploy.
+//! The login is a secret of the team, see [`secret_name`]. The leader adds it to each launch, so no task or
+//! revision has a copy, and a new password needs no deploy.
 
 use mesarch_proto::mesos::v1::{Label, TaskInfo, container_info::Type};
 use serde::{Deserialize, Serialize};
@@ -9,7 +10,8 @@ use serde::{Deserialize, Serialize};
 /// The registry of the images whose names contain none.
 pub const DOCKER_HUB: &str = "docker.io";
 const DOCKER_HUB_ALIASES: [&str; 2] = ["index.docker.io", "registry-1.docker.io"];
-/// The label with an encoded [`TeamLogin`]. Only the copy of a task that its built-in executor receives has it.
+/// The label with an encoded [`TeamLogin`]. Only the copy of a task that its built-in executor receives has
+/// it.
 const LOGIN_LABEL: &str = "mesarch.registry_login";
 
 /// The login of a team for one registry.
@@ -42,7 +44,8 @@ impl std::fmt::Debug for TeamLogin {
     }
 }
 
-/// Replaces the login of a task. A framework can write the label too, and would thus get the images of another owner.
+/// Replaces the login of a task. A framework can write the label too, and would thus get the images of
+/// another owner.
 pub fn set_login(task: &mut TaskInfo, encoded: Option<String>) {
     if let Some(all) = &mut task.labels {
         all.labels.retain(|label| label.key != LOGIN_LABEL);
@@ -64,7 +67,8 @@ pub fn image_of(task: &TaskInfo) -> Option<&str> {
     Some(container.mesos.as_ref()?.image.as_ref()?.docker.as_ref()?.name.as_str())
 }
 
-/// Returns the registry in the name of an image. As in Docker, the first part is a registry if it looks like a host.
+/// Returns the registry in the name of an image. As in Docker, the first part is a registry if it looks like
+/// a host.
 pub fn named_registry(image: &str) -> Option<&str> {
     let (first, _) = image.split_once('/')?;
     let is_only_in_hosts = |letter: char| letter.is_ascii_uppercase() || matches!(letter, '.' | ':');

@@ -7,7 +7,8 @@ use mesarch_types::id::TEXT_ID_BYTES_MAX;
 
 use crate::executor::{PAYLOAD_BYTES_MAX, UUID_BYTES};
 
-/// Reasons for rejecting a call with status 400. The caller adds the prefix "Failed to validate scheduler::Call: ".
+/// Reasons for rejecting a call with status 400. The caller adds the prefix "Failed to validate
+/// scheduler::Call: ".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidCall {
     /// The field `type` is missing or has an unknown value.
@@ -40,8 +41,8 @@ pub enum InvalidCall {
     ExecutorIdTooLong(usize),
 }
 
-/// Checks that a call has a type and valid fields for this type. Returns the type. `principal` is the authenticated
-/// principal, if any.
+/// Checks that a call has a type and valid fields for this type. Returns the type. `principal` is the
+/// authenticated principal, if any.
 ///
 /// Accepts `UNKNOWN`, which the handler answers with status 501 after it has looked up the framework.
 pub fn validate(call: &Call, principal: Option<&str>) -> Result<Type, InvalidCall> {

@@ -15,7 +15,8 @@ pub fn commands(task: &TaskInfo) -> impl Iterator<Item = &CommandInfo> {
     [task.command.as_ref(), executor, health_check, check].into_iter().flatten()
 }
 
-/// Returns the secrets of all variables of a task, and then those of its files. Masters send the values to agents in this order.
+/// Returns the secrets of all variables of a task, and then those of its files. Masters send the values to
+/// agents in this order.
 pub fn secrets(task: &TaskInfo) -> impl Iterator<Item = &Secret> {
     variable_secrets(task).chain(files(task).map(|(_, secret)| secret))
 }
@@ -44,8 +45,8 @@ fn count_secrets(container: &ContainerInfo) -> usize {
         + csi.map(|csi| csi.node_stage_secrets.len() + csi.node_publish_secrets.len()).sum::<usize>()
 }
 
-/// Returns an operation on resources without the fields that can contain secrets. No valid one uses them, but masters also
-/// store the others.
+/// Returns an operation on resources without the fields that can contain secrets. No valid one uses them, but
+/// masters also store the others.
 pub fn without_secrets(mut operation: offer::Operation) -> offer::Operation {
     operation.launch = None;
     operation.launch_group = None;

@@ -1,4 +1,5 @@
-//! Writes long responses in pieces, as JSON or protobuf. Only one list item at a time exists as a message in memory.
+//! Writes long responses in pieces, as JSON or protobuf. Only one list item at a time exists as a message in
+//! memory.
 //!
 //! The result equals the output of [`encode`](crate::encode) for the complete message.
 
@@ -29,7 +30,8 @@ pub struct MessageWriter<'a> {
     pass: ChunkSink<'a>,
 }
 
-/// Receives the next piece of a long response. Returns false if the client has gone and the rest is not needed.
+/// Receives the next piece of a long response. Returns false if the client has gone and the rest is not
+/// needed.
 pub type ChunkSink<'a> = &'a mut dyn FnMut(&mut Vec<u8>) -> bool;
 
 /// Minimum size of a piece, in bytes.
@@ -42,9 +44,9 @@ pub fn message(content_type: ContentType, fields: impl FnOnce(&mut MessageWriter
     out
 }
 
-/// Writes a message and passes on finished pieces. JSON is passed on while lists are written. Protobuf is passed on
-/// only at the end, because the length of a message precedes its content. The output is incomplete if `pass` returns
-/// false.
+/// Writes a message and passes on finished pieces. JSON is passed on while lists are written. Protobuf is
+/// passed on only at the end, because the length of a message precedes its content. The output is incomplete
+/// if `pass` returns false.
 pub fn message_in_pieces(
     content_type: ContentType,
     pass: ChunkSink<'_>,
@@ -85,8 +87,8 @@ impl MessageWriter<'_> {
         }
     }
 
-    /// Writes a number. `value` must be zero or have an absolute value from 1e-5 to below 1e16, so that JSON needs no
-    /// exponent.
+    /// Writes a number. `value` must be zero or have an absolute value from 1e-5 to below 1e16, so that JSON
+    /// needs no exponent.
     pub fn double(&mut self, field: Field, value: f64) {
         match self.content_type {
             ContentType::Json => {
@@ -111,13 +113,14 @@ impl MessageWriter<'_> {
         }
     }
 
-    /// Writes a list. JSON contains the list even if it is empty. Items are created, written and dropped one by one.
+    /// Writes a list. JSON contains the list even if it is empty. Items are created, written and dropped one
+    /// by one.
     pub fn list<T: ApiMessage>(&mut self, field: Field, items: impl IntoIterator<Item = T>) {
         self.each(field, items, |content_type, item, out| codec::append(content_type, &item, out));
     }
 
-    /// Same as [`list`](Self::list), for items that `encode` writes as protobuf without building a message. If the
-    /// result of `encode` is not a valid `T`, JSON contains an empty message instead.
+    /// Same as [`list`](Self::list), for items that `encode` writes as protobuf without building a message.
+    /// If the result of `encode` is not a valid `T`, JSON contains an empty message instead.
     pub fn encoded<T: ApiMessage, I>(
         &mut self,
         field: Field,

@@ -1,7 +1,7 @@
 //! Marks the commands of teams, and gives their volumes the name of the team.
 //!
-//! The leader marks a command with a variable, because that stays with the command through checkpoints and executors. A framework
-//! can set the variable too, so only the last one counts, which is the leader's.
+//! The leader marks a command with a variable, because that stays with the command through checkpoints and
+//! executors. A framework can set the variable too, so only the last one counts, which is the leader's.
 
 use mesarch_proto::mesos::v1::{CommandInfo, TaskInfo, environment::Variable, volume::source::DockerVolume};
 use mesarch_types::data::is_volume_name;
@@ -37,13 +37,15 @@ fn of_command(command: &CommandInfo) -> Option<&str> {
     variables.iter().rfind(|variable| variable.name == TEAM_VARIABLE).map(|variable| variable.value())
 }
 
-/// Returns true for a volume that is only a directory of the agent or its engine. Options can mount any path or device.
+/// Returns true for a volume that is only a directory of the agent or its engine. Options can mount any path
+/// or device.
 fn is_plain(volume: &DockerVolume) -> bool {
     matches!(volume.driver(), "" | "local")
         && volume.driver_options.iter().all(|options| options.parameter.is_empty())
 }
 
-/// Returns the name of the team to which a volume with this name would belong. The names of teams have no dots.
+/// Returns the name of the team to which a volume with this name would belong. The names of teams have no
+/// dots.
 pub fn of_volume(name: &str) -> Option<&str> {
     name.split_once('.').map(|(team, _)| team)
 }
@@ -53,7 +55,8 @@ pub(crate) fn owns_volume(team: &str, volume: &DockerVolume) -> bool {
     of_volume(&volume.name) == Some(team) && is_volume_name(&volume.name) && is_plain(volume)
 }
 
-/// Puts the name of a team before the names of a task's plain volumes. The `external` ones exist already, and keep their names.
+/// Puts the name of a team before the names of a task's plain volumes. The `external` ones exist already, and
+/// keep their names.
 pub fn prefix_volumes(task: &mut TaskInfo, team: &str, external: &[String]) {
     let mounts = task.container.iter_mut().flat_map(|container| &mut container.volumes);
     for volume in mounts.filter_map(|mount| mount.source.as_mut()?.docker_volume.as_mut()) {

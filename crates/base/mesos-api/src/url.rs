@@ -9,8 +9,8 @@ pub fn authority(host: &str, port: impl Display) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-/// Decodes a path and removes superfluous slashes: `//slave%281%29/state/` becomes `/slave(1)/state`, and `/` becomes an
-/// empty text. Returns `None` for paths that contain `/..`, which Mesos does not serve either.
+/// Decodes a path and removes superfluous slashes: `//slave%281%29/state/` becomes `/slave(1)/state`, and `/`
+/// becomes an empty text. Returns `None` for paths that contain `/..`, which Mesos does not serve either.
 pub fn normal_path(path: &str) -> Option<Cow<'_, str>> {
     let mut normal = percent_decode_str(path.trim_end_matches('/')).decode_utf8_lossy();
     if normal.contains("//") || normal.ends_with('/') {

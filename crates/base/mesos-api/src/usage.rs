@@ -24,7 +24,8 @@ impl UsageSample {
         }
     }
 
-    /// Returns the average number of busy cores since an earlier measurement; `None` unless the agent's clock has advanced.
+    /// Returns the average number of busy cores since an earlier measurement; `None` unless the agent's clock
+    /// has advanced.
     pub fn cpus_since(&self, earlier: &Self) -> Option<f64> {
         // Without control groups, the CPU time of a process leaves the sum when the process ends.
         let used = (self.cpu_seconds - earlier.cpu_seconds).max(0.0);

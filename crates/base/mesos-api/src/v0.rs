@@ -11,8 +11,8 @@ use serde::{
     ser::{SerializeMap, Serializer},
 };
 
-/// Total amounts by resource name, reserved and unreserved together. Scalars are numbers; ranges and sets are strings.
-/// Revocable resources have separate names.
+/// Total amounts by resource name, reserved and unreserved together. Scalars are numbers; ranges and sets are
+/// strings. Revocable resources have separate names.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Amounts {
     /// Amounts of the resources in [`Self::ALWAYS`], in the same order.
@@ -20,8 +20,8 @@ pub struct Amounts {
     scalars: BTreeMap<String, Scalar>,
     ranges: BTreeMap<String, Ranges>,
     sets: BTreeMap<String, Set>,
-    /// Shared resources, which count only once. They are added only when the result is written, so that totals can
-    /// still be merged.
+    /// Shared resources, which count only once. They are added only when the result is written, so that
+    /// totals can still be merged.
     shared: Vec<Resource>,
 }
 
@@ -173,8 +173,8 @@ struct EndpointView {
 }
 
 impl HelpView {
-    /// Creates the list from pairs of path and description. The texts are not escaped, so they must not contain HTML
-    /// special characters.
+    /// Creates the list from pairs of path and description. The texts are not escaped, so they must not
+    /// contain HTML special characters.
     pub fn of(endpoints: impl Iterator<Item = (&'static str, &'static str)>) -> Self {
         Self { endpoints: endpoints.map(|(path, text)| EndpointView { path, text }).collect() }
     }

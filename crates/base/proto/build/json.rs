@@ -38,8 +38,8 @@ fn required_bits(message: &Message) -> u64 {
     required.fold(0, |bits, (index, _)| bits | 1 << index)
 }
 
-/// The field of `UPDATE_QUOTA` with the quotas. `GET_QUOTA` writes the same list as [`NAME_IN_GET_QUOTA`], and people copy that.
-/// Like any unknown field, it would be ignored, and nothing would change.
+/// The field of `UPDATE_QUOTA` with the quotas. `GET_QUOTA` writes the same list as [`NAME_IN_GET_QUOTA`],
+/// and people copy that. Like any unknown field, it would be ignored, and nothing would change.
 const QUOTAS: (&str, &str) = ("mesos.v1.master.Call.UpdateQuota", "quota_configs");
 const NAME_IN_GET_QUOTA: &str = "configs";
 

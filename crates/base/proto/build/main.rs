@@ -1,7 +1,7 @@
 //! Compiles all `.proto` files in the folder `proto/`, without `protoc`.
 //!
-//! For the messages of `mesos.v1*`, the build script also generates the JSON mapping (`json.rs`, `shapes.rs`). For all
-//! messages of `mesos`, it generates the tables of required fields (`required.rs`).
+//! For the messages of `mesos.v1*`, the build script also generates the JSON mapping (`json.rs`,
+//! `shapes.rs`). For all messages of `mesos`, it generates the tables of required fields (`required.rs`).
 
 #![expect(clippy::print_stdout, reason = "this is how a build script talks to cargo")]
 
@@ -71,16 +71,18 @@ fn write_descriptors(descriptors: &FileDescriptorSet, path: &Path) -> io::Result
     fs::write(path, prost::Message::encode_to_vec(&stripped))
 }
 
-/// Returns the code that re-exports the packages `mesarch.*`, so that their path does not start with `mesarch`.
+/// Returns the code that re-exports the packages `mesarch.*`, so that their path does not start with
+/// `mesarch`.
 fn exports(descriptors: &FileDescriptorSet) -> &'static str {
     let has_own_packages = descriptors.file.iter().any(|file| file.package().starts_with("mesarch."));
     if has_own_packages { "pub use self::mesarch::*;" } else { "" }
 }
 
-/// Generates messages and gRPC services, one file per package, and `modules.rs`, which nests them like the packages.
+/// Generates messages and gRPC services, one file per package, and `modules.rs`, which nests them like the
+/// packages.
 ///
-/// Clients can be created only from a channel. The caller can then set timeouts and limits for the channel. In
-/// addition, the generated function `connect` would conflict with a gRPC method of that name.
+/// Clients can be created only from a channel. The caller can then set timeouts and limits for the channel.
+/// In addition, the generated function `connect` would conflict with a gRPC method of that name.
 fn generate_messages(mut descriptors: FileDescriptorSet) -> io::Result<()> {
     for message in descriptors.file.iter_mut().flat_map(|file| &mut file.message_type) {
         remove_deprecation(message);
@@ -122,8 +124,8 @@ fn with_cluster_json(builder: Builder, descriptors: &FileDescriptorSet) -> Build
     builder
 }
 
-/// Removes the deprecation of fields. Fields that Mesos has deprecated are still part of its API, so a warning for each
-/// use would not help.
+/// Removes the deprecation of fields. Fields that Mesos has deprecated are still part of its API, so a
+/// warning for each use would not help.
 fn remove_deprecation(message: &mut DescriptorProto) {
     for field in &mut message.field {
         if let Some(options) = &mut field.options {

@@ -1,5 +1,5 @@
-//! Converts proto names to Rust names. The rules must be the same as in prost, otherwise the generated code does not
-//! compile.
+//! Converts proto names to Rust names. The rules must be the same as in prost, otherwise the generated code
+//! does not compile.
 
 use heck::{ToSnakeCase, ToUpperCamelCase};
 

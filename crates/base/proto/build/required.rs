@@ -1,5 +1,5 @@
-//! Generates a `Table` for each message. It lists the required fields, the lists of messages, and the fields whose
-//! messages have any of these.
+//! Generates a `Table` for each message. It lists the required fields, the lists of messages, and the fields
+//! whose messages have any of these.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;

@@ -163,7 +163,8 @@ impl Kind {
     }
 }
 
-/// Returns the value type of each map in a message, by the full name (with a leading dot) of the map's entry type.
+/// Returns the value type of each map in a message, by the full name (with a leading dot) of the map's entry
+/// type.
 fn map_entries(name: &str, message: &DescriptorProto) -> BTreeMap<String, Kind> {
     let entries = message.nested_type.iter().filter(|nested| is_map_entry(nested));
     entries.map(|entry| (format!(".{name}.{}", entry.name()), Kind::of(&entry.field[1]))).collect()

@@ -6,8 +6,8 @@ use std::fmt::Write;
 use crate::names;
 use crate::schema::{Field, Kind, Label, Message, Schema};
 
-/// Responses to operator reads whose lists are written even if they are empty. Mesos does the same, and tools access
-/// the lists without a check. All other empty lists are omitted.
+/// Responses to operator reads whose lists are written even if they are empty. Mesos does the same, and tools
+/// access the lists without a check. All other empty lists are omitted.
 const LISTS_ALWAYS_WRITTEN: [&str; 4] = ["GetTasks", "GetExecutors", "GetFrameworks", "GetAgents"];
 
 /// The only field where Mesos adds a v0 field (`checkpoint`) to a v1 message. Tools may read it.

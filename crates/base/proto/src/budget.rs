@@ -1,4 +1,5 @@
-//! Limits the memory of a decoded message. An empty item of a list has 2 bytes on the wire, and up to 11 KB in memory.
+//! Limits the memory of a decoded message. An empty item of a list has 2 bytes on the wire, and up to 11 KB
+//! in memory.
 //!
 //! The limit is a variable of the thread, because the generated decoders of JSON have no context.
 
@@ -14,8 +15,9 @@ thread_local! {
 #[error("the lists in this message would need more than {0} bytes of memory; send fewer items per call")]
 pub struct Exceeded(pub usize);
 
-/// Runs `decode` with a limit for the lists that [`required::check`](crate::required::check) and [`Json`](crate::json::Json) find.
-/// There is no limit outside of this function. Inside of another call, the lists count against both limits.
+/// Runs `decode` with a limit for the lists that [`required::check`](crate::required::check) and
+/// [`Json`](crate::json::Json) find. There is no limit outside of this function. Inside of another call, the
+/// lists count against both limits.
 pub fn within<T>(bytes_max: usize, decode: impl FnOnce() -> T) -> T {
     let outer = BUDGET.get();
     let (max, granted) = outer.filter(|(_, left)| *left < bytes_max).unwrap_or((bytes_max, bytes_max));

@@ -1,7 +1,7 @@
 //! Codec for our gRPC services with small buffers.
 //!
-//! Tens of thousands of links and watches stay open for as long as their agents run, and most are idle. With this
-//! codec, each uses a few hundred bytes for buffers instead of 16 KB with tonic's default codec.
+//! Tens of thousands of links and watches stay open for as long as their agents run, and most are idle. With
+//! this codec, each uses a few hundred bytes for buffers instead of 16 KB with tonic's default codec.
 
 use std::marker::PhantomData;
 
@@ -14,8 +14,8 @@ use tonic_prost::ProstDecoder;
 
 /// Initial size of a buffer, in bytes.
 const BUFFER_BYTES: usize = 256;
-/// Size up to which waiting messages are sent together, in bytes. The limit is low because a stream keeps the largest
-/// buffer that it has ever used.
+/// Size up to which waiting messages are sent together, in bytes. The limit is low because a stream keeps the
+/// largest buffer that it has ever used.
 const TOGETHER_BYTES: usize = 4096;
 
 fn settings() -> BufferSettings {

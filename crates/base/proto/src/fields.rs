@@ -1,6 +1,8 @@
-//! Reads and removes single fields of encoded Mesos messages. Decoding whole messages is too slow for 100,000 tasks.
+//! Reads and removes single fields of encoded Mesos messages. Decoding whole messages is too slow for 100,000
+//! tasks.
 //!
-//! The types of this module know the field numbers, so that their users do not. A malformed message has no fields.
+//! The types of this module know the field numbers, so that their users do not. A malformed message has no
+//! fields.
 
 use prost::Message;
 
@@ -122,8 +124,8 @@ impl<'a> TaskInfo<'a> {
         KillPolicy::decode(field(self.0, &[12])?).ok()
     }
 
-    /// Returns the message without `data`, `executor.data` and the contents of files (`container.volumes.source.secret.value`);
-    /// `None` if it has none of them.
+    /// Returns the message without `data`, `executor.data` and the contents of files
+    /// (`container.volumes.source.secret.value`); `None` if it has none of them.
     pub fn without_data(self) -> Option<Vec<u8>> {
         let paths: [&[u32]; 3] = [&[6], &[5, 4], &[9, 2, 5, 4, 3]];
         paths
@@ -168,7 +170,8 @@ impl<'a> TaskStatus<'a> {
         labels(self.0, 12).find(|(found, _)| *found == key).map(|(_, value)| value)
     }
 
-    /// `container_status.container_id`: the container of the executor, and the nested one of the task if it has one.
+    /// `container_status.container_id`: the container of the executor, and the nested one of the task if it
+    /// has one.
     pub fn containers(self) -> Option<(&'a str, Option<&'a str>)> {
         let id = field(self.0, &[13, 4])?;
         let own = text(id, &[1])?;

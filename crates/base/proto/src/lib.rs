@@ -1,6 +1,7 @@
 //! Rust types generated from the `.proto` files in the folder `proto/`, with the JSON mapping of Mesos.
 //!
-//! - `mesos::v1`: all messages of the Mesos v1 API for schedulers, executors, operators and resource providers
+//! - `mesos::v1`: all messages of the Mesos v1 API for schedulers, executors, operators and resource
+//!   providers
 //! - `mesos::internal`: the messages of Mesos' native drivers
 //! - `raft`, `link` and others: our own packages `mesarch.*`, with gRPC clients and servers
 //! - [`json`]: the JSON mapping for `mesos::v1`
@@ -12,8 +13,8 @@
 //! Invariants:
 //! - Field numbers, names, labels and defaults of `mesos.v1` equal those of Mesos 1.11. A test compares them.
 //! - Maps are sorted, so equal messages have equal encodings.
-//! - This crate checks only the form of a message, not its meaning. For example, it does not check that a role exists
-//!   or that a uuid has 16 bytes.
+//! - This crate checks only the form of a message, not its meaning. For example, it does not check that a
+//!   role exists or that a uuid has 16 bytes.
 //! - No input causes a panic or unbounded recursion.
 
 pub use generated::*;

@@ -1,14 +1,17 @@
 //! Checks required fields in encoded protobuf messages.
 //!
-//! prost accepts messages without their required fields, and a missing string then looks like an empty one. Therefore
-//! [`check`] examines the bytes before they are decoded, with tables from the build script. It skips messages that have
-//! neither required fields nor lists of messages at any depth. Lists count against the [`budget`].
+//! prost accepts messages without their required fields, and a missing string then looks like an empty one.
+//! Therefore [`check`] examines the bytes before they are decoded, with tables from the build script. It
+//! skips messages that have neither required fields nor lists of messages at any depth. Lists count against
+//! the [`budget`].
 //!
-//! When prost encodes a map, it omits values that equal the default of their type, including the required fields in
-//! them. [`complete`] adds these values again, so that clients that check required fields accept our messages.
+//! When prost encodes a map, it omits values that equal the default of their type, including the required
+//! fields in them. [`complete`] adds these values again, so that clients that check required fields accept
+//! our messages.
 //!
-//! If a singular message field occurs twice, each occurrence must be complete by itself. Protobuf would merge them, but
-//! no encoder writes such messages. As in Mesos, an unknown number in a required enum field counts as missing.
+//! If a singular message field occurs twice, each occurrence must be complete by itself. Protobuf would merge
+//! them, but no encoder writes such messages. As in Mesos, an unknown number in a required enum field counts
+//! as missing.
 
 use crate::budget;
 
@@ -68,8 +71,8 @@ pub enum RequiredError {
 
 /// Checks that all required fields are present, at any depth.
 ///
-/// Never panics, allocates only for an error, and takes time linear in the input size. A message that passes this check
-/// can still fail to decode.
+/// Never panics, allocates only for an error, and takes time linear in the input size. A message that passes
+/// this check can still fail to decode.
 pub fn check<T: Required>(bytes: &[u8]) -> Result<(), RequiredError> {
     let table = T::table();
     walk(table, bytes, DEPTH_MAX).map_err(|fault| fault.into_error(table.root))
@@ -162,8 +165,9 @@ fn entry_value(mut entry: &[u8], depth: usize) -> Result<Option<&[u8]>, Fault> {
     Ok(found)
 }
 
-/// Adds the map values that prost has omitted because they equal the default of their type. `out` contains prost's
-/// encoding of a message from position `start` on. Returns at once for message types without such maps.
+/// Adds the map values that prost has omitted because they equal the default of their type. `out` contains
+/// prost's encoding of a message from position `start` on. Returns at once for message types without such
+/// maps.
 pub fn complete<T: Required>(out: &mut Vec<u8>, start: usize) {
     // The bytes come from prost, so no error is possible.
     if let Ok(Some(completed)) = complete_message(T::table(), &out[start..], DEPTH_MAX) {

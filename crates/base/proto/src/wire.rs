@@ -74,11 +74,11 @@ pub fn record<'a>(bytes: &mut &'a [u8]) -> Result<(u32, Value<'a>), Malformed> {
     if number == 0 { Err(Malformed) } else { Ok((number, value)) }
 }
 
-/// Removes a field from an encoded message. `path` contains the field numbers from the outermost message to the removed
-/// field.
+/// Removes a field from an encoded message. `path` contains the field numbers from the outermost message to
+/// the removed field.
 ///
-/// Returns `None` if the field does not exist or the message is invalid. All other bytes stay unchanged, including
-/// fields that this version does not know.
+/// Returns `None` if the field does not exist or the message is invalid. All other bytes stay unchanged,
+/// including fields that this version does not know.
 pub fn without(message: &[u8], path: &[u32]) -> Option<Vec<u8>> {
     let (first, inner_path) = path.split_first()?;
     let mut shortened: Option<Vec<u8>> = None;
@@ -106,8 +106,8 @@ pub fn without(message: &[u8], path: &[u32]) -> Option<Vec<u8>> {
     shortened
 }
 
-/// Returns an encoded message with only the given fields. If the message is invalid, the fields after the invalid one are
-/// missing.
+/// Returns an encoded message with only the given fields. If the message is invalid, the fields after the
+/// invalid one are missing.
 pub fn only(message: &[u8], fields: &[u32]) -> Vec<u8> {
     let mut kept = Vec::new();
     let mut rest = message;
@@ -121,11 +121,11 @@ pub fn only(message: &[u8], fields: &[u32]) -> Vec<u8> {
     kept
 }
 
-/// Sets a field of an encoded message. `message` must have its fields in ascending order, as encoders write them, and
-/// the result has them in this order as well.
+/// Sets a field of an encoded message. `message` must have its fields in ascending order, as encoders write
+/// them, and the result has them in this order as well.
 ///
-/// Returns `None` if the message is invalid. All other bytes stay unchanged, including fields that this version does not
-/// know.
+/// Returns `None` if the message is invalid. All other bytes stay unchanged, including fields that this
+/// version does not know.
 pub fn with(message: &[u8], field: u32, value: Value<'_>) -> Option<Vec<u8>> {
     let mut changed = Vec::with_capacity(message.len() + 16);
     let mut value = Some(value);

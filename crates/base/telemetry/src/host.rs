@@ -54,8 +54,8 @@ pub struct Descriptors {
 impl Descriptors {
     /// Reads the current values. Returns `None` without a limit or without `/proc`.
     ///
-    /// Since Linux 6.2, the number of open descriptors is the size of the directory `/proc/self/fd`. On older kernels the
-    /// size is 0, and the entries are counted, which takes a millisecond for a few thousand.
+    /// Since Linux 6.2, the number of open descriptors is the size of the directory `/proc/self/fd`. On older
+    /// kernels the size is 0, and the entries are counted, which takes a millisecond for a few thousand.
     pub fn read() -> Option<Self> {
         let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current?;
         let folder = "/proc/self/fd";

@@ -1,5 +1,5 @@
-//! Logging as text to standard error, with a filter in the format of `RUST_LOG`. The log level can be raised for a
-//! limited time.
+//! Logging as text to standard error, with a filter in the format of `RUST_LOG`. The log level can be raised
+//! for a limited time.
 
 use std::{io::IsTerminal, sync::OnceLock, time::Duration};
 
@@ -11,8 +11,8 @@ use crate::stderr::LogWriter;
 /// Environment variable with the log filter. Used if no flag sets a filter.
 pub const FILTER_VARIABLE: &str = "RUST_LOG";
 
-/// Default log filter: our own messages from level `info`, and fewer messages of some dependencies. For example,
-/// openraft logs a warning for each attempt to reach a peer that is down.
+/// Default log filter: our own messages from level `info`, and fewer messages of some dependencies. For
+/// example, openraft logs a warning for each attempt to reach a peer that is down.
 pub const FILTER_DEFAULT: &str = "info,openraft=error,h2=warn,hyper=warn,tonic=warn,tower=warn,sled=warn";
 
 /// Reasons why logging could not be set up.
@@ -32,10 +32,11 @@ pub enum LogError {
     AlreadySet,
 }
 
-/// Starts logging to standard error. Uses `filter` if it is given, then [`FILTER_VARIABLE`], then [`FILTER_DEFAULT`].
+/// Starts logging to standard error. Uses `filter` if it is given, then [`FILTER_VARIABLE`], then
+/// [`FILTER_DEFAULT`].
 ///
-/// Colours are used only on a terminal. Messages that cannot be written are lost. Logging waits for the reader of
-/// standard error unless [`stderr::start`](crate::stderr::start) was called.
+/// Colours are used only on a terminal. Messages that cannot be written are lost. Logging waits for the
+/// reader of standard error unless [`stderr::start`](crate::stderr::start) was called.
 pub fn init(filter: Option<&str>) -> Result<(), LogError> {
     let from_environment = std::env::var(FILTER_VARIABLE).ok().filter(|text| !text.trim().is_empty());
     let text = filter.map(str::to_owned).or(from_environment).unwrap_or_else(|| FILTER_DEFAULT.to_owned());
@@ -43,7 +44,8 @@ pub fn init(filter: Option<&str>) -> Result<(), LogError> {
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(|| LogWriter)
-        // Otherwise, errors are reported with `eprintln!`, which blocks, and panics on a full disk or a closed pipe.
+        // Otherwise, errors are reported with `eprintln!`, which blocks, and panics on a full disk or a
+        // closed pipe.
         .log_internal_errors(false)
         .with_ansi(std::io::stderr().is_terminal())
         .with_filter_reloading();
@@ -73,7 +75,8 @@ struct Verbosity {
 #[derive(Default)]
 struct Raised {
     level: u32,
-    /// Number of changes. When the time of a change ends, the level is reset only if no newer change was made.
+    /// Number of changes. When the time of a change ends, the level is reset only if no newer change was
+    /// made.
     change: u64,
     /// The task that resets the level.
     end: Option<tokio::task::AbortHandle>,
@@ -90,14 +93,14 @@ pub enum VerbosityError {
     TooLong,
 }
 
-/// Returns the current verbosity level. 0: as configured; 1: our own messages from `debug`; 2 and higher: our own
-/// messages from `trace`.
+/// Returns the current verbosity level. 0: as configured; 1: our own messages from `debug`; 2 and higher: our
+/// own messages from `trace`.
 pub fn verbosity() -> u32 {
     VERBOSITY.get().map_or(0, |log| log.now.lock().level)
 }
 
-/// Sets the verbosity level for `duration`, then resets it to 0. See [`verbosity`] for the levels. Must be called in a
-/// tokio runtime.
+/// Sets the verbosity level for `duration`, then resets it to 0. See [`verbosity`] for the levels. Must be
+/// called in a tokio runtime.
 pub fn set_verbosity(level: u32, duration: Duration) -> Result<(), VerbosityError> {
     let log = VERBOSITY.get().ok_or(VerbosityError::NoLog)?;
     if duration > RAISED_MAX {

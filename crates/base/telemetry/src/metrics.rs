@@ -20,8 +20,8 @@ pub const BYTES_BUCKETS: [f64; 9] =
 pub const COUNT_BUCKETS: [f64; 12] =
     [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0, 4096.0];
 
-/// Interval at which old histogram samples are merged into the buckets. Rendering does this too, so the interval limits
-/// the memory use of nodes that are not scraped.
+/// Interval at which old histogram samples are merged into the buckets. Rendering does this too, so the
+/// interval limits the memory use of nodes that are not scraped.
 pub const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Error of the metrics setup.
@@ -42,15 +42,15 @@ impl std::fmt::Debug for Exporter {
 }
 
 impl Exporter {
-    /// Renders all metrics in the Prometheus text format. The time is proportional to the number of metrics. Does not
-    /// wait for a disk.
+    /// Renders all metrics in the Prometheus text format. The time is proportional to the number of metrics.
+    /// Does not wait for a disk.
     pub fn render(&self) -> String {
         record_process();
         self.handle.render() + &process::render_cpu_time()
     }
 
-    /// Starts a task that merges old histogram samples every [`UPKEEP_INTERVAL`], until the task is aborted. Must be
-    /// called in a tokio runtime.
+    /// Starts a task that merges old histogram samples every [`UPKEEP_INTERVAL`], until the task is aborted.
+    /// Must be called in a tokio runtime.
     pub fn run_upkeep(&self) -> JoinHandle<()> {
         let handle = self.handle.clone();
         tokio::spawn(async move {
@@ -71,7 +71,8 @@ fn record_process() {
     process::record();
 }
 
-/// Updates the gauges of the file system that has the data directory or the work directory. Waits for the disk.
+/// Updates the gauges of the file system that has the data directory or the work directory. Waits for the
+/// disk.
 pub fn record_disk(directory: &Path) {
     // Some file systems do not know their size.
     if let Some(disk) = rustix::fs::statvfs(directory).ok().filter(|disk| disk.f_blocks > 0) {
@@ -82,8 +83,8 @@ pub fn record_disk(directory: &Path) {
 
 /// Renders only the gauges and counters that `record` sets on this thread.
 ///
-/// The recorder of the process never forgets a series. Series of objects that come and go, such as roles, are therefore
-/// rendered with this function.
+/// The recorder of the process never forgets a series. Series of objects that come and go, such as roles, are
+/// therefore rendered with this function.
 pub fn render_separately(record: impl FnOnce()) -> String {
     let recorder = PrometheusBuilder::new().build_recorder();
     metrics::with_local_recorder(&recorder, || {
@@ -93,8 +94,8 @@ pub fn render_separately(record: impl FnOnce()) -> String {
     recorder.handle().render()
 }
 
-/// Installs the metrics recorder of this process and registers the help texts of all metrics in [`names`]. Fails if a
-/// recorder is already installed.
+/// Installs the metrics recorder of this process and registers the help texts of all metrics in [`names`].
+/// Fails if a recorder is already installed.
 pub fn install() -> Result<Exporter, InstallError> {
     let handle = builder()?.install_recorder()?;
     names::describe();

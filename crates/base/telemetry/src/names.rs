@@ -1,7 +1,7 @@
 //! Names and help texts of the metrics that tools, dashboards and alerts use.
 //!
-//! Names that only one crate uses stay in that crate. Renaming a metric in this list breaks dashboards and alerts of
-//! users.
+//! Names that only one crate uses stay in that crate. Renaming a metric in this list breaks dashboards and
+//! alerts of users.
 
 use metrics::{Unit, describe_counter, describe_gauge, describe_histogram};
 
@@ -689,7 +689,8 @@ pub fn describe() {
     }
 }
 
-/// Sets the metrics that describe the process. `component` is `master` or `agent`, `version` is the version of this program.
+/// Sets the metrics that describe the process. `component` is `master` or `agent`, `version` is the version
+/// of this program.
 pub fn record_start(component: &'static str, version: &'static str) {
     let since_epoch = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     metrics::gauge!(BUILD_INFO, "component" => component, "version" => version).set(1.0);

@@ -1,7 +1,7 @@
 //! The standard `process_*` metrics of Prometheus' client libraries.
 //!
-//! The crate `metrics-process` does not fit: it rounds the CPU time and the start time to whole seconds, and it cannot
-//! count the file descriptors when none is left.
+//! The crate `metrics-process` does not fit: it rounds the CPU time and the start time to whole seconds, and
+//! it cannot count the file descriptors when none is left.
 
 use rustix::time::{ClockId, clock_gettime};
 

@@ -1,8 +1,9 @@
 //! Writes to standard error without blocking the caller.
 //!
-//! The reader of standard error, such as journald or a Docker log driver, can stop for any time. A master that waited for it
-//! would stop the whole cluster. After [`start`], lines therefore go through a queue to a thread of their own. A full queue
-//! drops its oldest lines, so that the last error of a process is never dropped.
+//! The reader of standard error, such as journald or a Docker log driver, can stop for any time. A master
+//! that waited for it would stop the whole cluster. After [`start`], lines therefore go through a queue to a
+//! thread of their own. A full queue drops its oldest lines, so that the last error of a process is never
+//! dropped.
 
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
@@ -29,8 +30,8 @@ const FULL_PAUSE: Duration = Duration::from_millis(10);
 
 static QUEUE: OnceLock<Arc<LineQueue>> = OnceLock::new();
 
-/// Starts the writer thread. From now on, log messages, panics and [`write()`] do not wait for the reader of standard error.
-/// Call [`flush`] before the process ends.
+/// Starts the writer thread. From now on, log messages, panics and [`write()`] do not wait for the reader of
+/// standard error. Call [`flush`] before the process ends.
 ///
 /// # Errors
 /// Fails if the thread cannot be started.
@@ -52,8 +53,8 @@ pub fn start() -> io::Result<()> {
     Ok(())
 }
 
-/// Writes complete lines to standard error. Before [`start`], this waits for the reader. Errors are ignored, because there
-/// is no other place to report them.
+/// Writes complete lines to standard error. Before [`start`], this waits for the reader. Errors are ignored,
+/// because there is no other place to report them.
 pub fn write(lines: &[u8]) {
     match QUEUE.get() {
         Some(queue) => queue.push(lines.to_vec()),
@@ -87,7 +88,8 @@ impl Write for LogWriter {
     }
 }
 
-/// Standard error without the lock of [`io::stderr`], which a blocked write would keep from all other threads.
+/// Standard error without the lock of [`io::stderr`], which a blocked write would keep from all other
+/// threads.
 struct UnlockedStderr;
 
 impl Write for UnlockedStderr {
@@ -225,7 +227,8 @@ mod tests {
         (queue, reader)
     }
 
-    /// Reads up to the last line. Returns the number of lines that were read, and the number that were reported as dropped.
+    /// Reads up to the last line. Returns the number of lines that were read, and the number that were
+    /// reported as dropped.
     fn read_to_last(reader: io::PipeReader) -> (u64, u64) {
         let mut read = 1;
         let mut reported = 0;

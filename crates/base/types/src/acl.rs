@@ -1,8 +1,8 @@
 //! Access control lists (ACLs) with the semantics of Mesos.
 //!
-//! There is one list of rules per [`Action`]. The first rule whose principals and objects both match a request decides.
-//! If no rule matches, the user's [`Rights`] may allow the request. Otherwise [`Acls::permissive`] decides.
-//! [`Acls::permissions_with`] combines all three for one principal.
+//! There is one list of rules per [`Action`]. The first rule whose principals and objects both match a
+//! request decides. If no rule matches, the user's [`Rights`] may allow the request. Otherwise
+//! [`Acls::permissive`] decides. [`Acls::permissions_with`] combines all three for one principal.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -52,7 +52,8 @@ actions! {
     CreateVolume "create_volumes" "roles",
     DestroyVolume "destroy_volumes" "creator_principals",
     ResizeVolume "resize_volumes" "roles",
-    // Lists about resource providers and their disks have no effect. They exist so that the files of Mesos can be imported.
+    // Lists about resource providers and their disks have no effect. They exist so that the files of Mesos
+    // can be imported.
     CreateBlockDisk "create_block_disks" "roles",
     DestroyBlockDisk "destroy_block_disks" "roles",
     CreateMountDisk "create_mount_disks" "roles",
@@ -272,8 +273,8 @@ impl Serialize for NamedRule<'_> {
     }
 }
 
-/// The ACLs as they apply to one caller. Callers with equal permissions may see and do the same. The default value
-/// allows nothing.
+/// The ACLs as they apply to one caller. Callers with equal permissions may see and do the same. The default
+/// value allows nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct Permissions {
     /// Decision for requests that neither a rule nor `rights` decide.
@@ -350,13 +351,14 @@ impl Permissions {
         found.map(|(_, allows)| *allows).or(list.otherwise)
     }
 
-    /// Decides a request that belongs to no role. `object` is `None` if the action has no objects, or if the object has no
-    /// principal.
+    /// Decides a request that belongs to no role. `object` is `None` if the action has no objects, or if the
+    /// object has no principal.
     pub fn allows(&self, action: Action, object: Option<&str>) -> bool {
         self.allows_in(action, object, std::iter::empty::<&str>())
     }
 
-    /// Decides a request about a task, a framework or resources with these roles. Teams count only if they cover all of them.
+    /// Decides a request about a task, a framework or resources with these roles. Teams count only if they
+    /// cover all of them.
     pub fn allows_in(
         &self,
         action: Action,
@@ -400,7 +402,8 @@ impl Permissions {
         self.permissive
     }
 
-    /// Describes the rules that make a difference for the caller, one per item, such as `run_tasks: allows nobody`.
+    /// Describes the rules that make a difference for the caller, one per item, such as
+    /// `run_tasks: allows nobody`.
     pub fn describe_rules(&self) -> Vec<String> {
         let verb = |allows: bool| if allows { "allows" } else { "denies" };
         let mut rules = Vec::new();
@@ -425,7 +428,8 @@ impl Permissions {
         self.rights.read_access == Some(ReadAccess::Cluster)
     }
 
-    /// Returns the permissions at an agent. Agents cannot hide variables, so read-only users get only their metrics.
+    /// Returns the permissions at an agent. Agents cannot hide variables, so read-only users get only their
+    /// metrics.
     pub fn at_agent(&self) -> Self {
         let mut permissions = self.clone();
         permissions.rights.read_access = self.rights.read_access.map(|_| ReadAccess::Metrics);

@@ -1,6 +1,7 @@
 //! The parser for the addresses of machines in flags, files and forms.
 //!
-//! It accepts every form that has only one meaning. The programs store and send only `host:port` and `[ipv6]:port`.
+//! It accepts every form that has only one meaning. The programs store and send only `host:port` and
+//! `[ipv6]:port`.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
@@ -19,8 +20,8 @@ pub struct Address {
 }
 
 impl Address {
-    /// Parses `host`, `host:port`, `[ipv6]` or `[ipv6]:port`, also as a URL without a path or after `master@`. An IPv6 address
-    /// without brackets has no port.
+    /// Parses `host`, `host:port`, `[ipv6]` or `[ipv6]:port`, also as a URL without a path or after
+    /// `master@`. An IPv6 address without brackets has no port.
     pub fn parse(text: &str) -> Option<Self> {
         let text =
             PREFIXES.iter().fold(text.trim(), |rest, prefix| rest.strip_prefix(prefix).unwrap_or(rest));

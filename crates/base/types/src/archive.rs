@@ -1,21 +1,23 @@
 //! The compressed form in which a folder or a large file travels from a Compose file to an agent.
 //!
-//! An agent unpacks as root what a team has written. Unlike tar, this format therefore cannot express links, devices, owners or special
-//! permissions. It has no times either, so equal folders have equal archives.
+//! An agent unpacks as root what a team has written. Unlike tar, this format therefore cannot express links,
+//! devices, owners or special permissions. It has no times either, so equal folders have equal archives.
 //!
-//! Each entry is its kind in one byte, its path and its data. Both begin with their length in four bytes. Deflate compresses the whole.
+//! Each entry is its kind in one byte, its path and its data. Both begin with their length in four bytes.
+//! Deflate compresses the whole.
 
 use std::io::{Read, Write};
 
 use flate2::{Compression, read::DeflateDecoder, write::DeflateEncoder};
 
-/// Beginning of the key of a task label that marks a file as an archive. Its `container_path` follows. With an empty value, the task
-/// gets the unpacked archive at this path. Otherwise the archive is a *seed*: the value is the `container_path` of a named volume,
-/// which the archive fills before its first use.
+/// Beginning of the key of a task label that marks a file as an archive. Its `container_path` follows. With
+/// an empty value, the task gets the unpacked archive at this path. Otherwise the archive is a *seed*: the
+/// value is the `container_path` of a named volume, which the archive fills before its first use.
 pub const ARCHIVE_LABEL_PREFIX: &str = "mesarch.archive:";
 /// Beginning of the `container_path` of the seeds of Compose files. The name of the volume follows.
 pub const SEED_PATH_PREFIX: &str = "/.seed/";
-/// Maximum size of the unpacked archives of a task. Each entry counts [`ENTRY_BYTES`] in addition to its data.
+/// Maximum size of the unpacked archives of a task. Each entry counts [`ENTRY_BYTES`] in addition to its
+/// data.
 pub const UNPACKED_BYTES_MAX: usize = 8 << 20;
 /// The space that an entry takes on a disk without its data.
 pub const ENTRY_BYTES: usize = 4096;

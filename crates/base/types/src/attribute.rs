@@ -28,8 +28,8 @@ impl AttributeNumber {
         value.is_finite().then_some(Self(value))
     }
 
-    /// Parses a decimal number such as `52.22967` or `1e2`, or a hexadecimal integer such as `0x10`. As in Mesos, a text
-    /// that begins with a sign is not a number.
+    /// Parses a decimal number such as `52.22967` or `1e2`, or a hexadecimal integer such as `0x10`. As in
+    /// Mesos, a text that begins with a sign is not a number.
     fn parse(text: &str) -> Option<Self> {
         let digits = text.strip_prefix("0x").or_else(|| text.strip_prefix("0X"));
         match digits {
@@ -45,8 +45,8 @@ impl AttributeNumber {
         self.0
     }
 
-    /// The value rounded to three decimals, or to an integer if it is large, and at most [`Scalar::MAX`]. This is the form
-    /// in which the masters store it. Rounding the result again does not change it.
+    /// The value rounded to three decimals, or to an integer if it is large, and at most [`Scalar::MAX`].
+    /// This is the form in which the masters store it. Rounding the result again does not change it.
     pub fn rounded(self) -> Scalar {
         let has_exact_thousandths = self.0.abs() < INTEGERS_FROM;
         Scalar::from_f64(if has_exact_thousandths { self.0 } else { self.0.round() }).unwrap_or(Scalar::MAX)
@@ -118,8 +118,8 @@ pub enum AttributeValue {
     Text(#[cbor(n(0), with = "cbor")] Arc<str>),
 }
 
-/// One attribute of an agent. Several attributes may have the same name. Their order is kept, because offer constraints
-/// use the first one.
+/// One attribute of an agent. Several attributes may have the same name. Their order is kept, because offer
+/// constraints use the first one.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize)]
 pub struct Attribute {
     /// Name of the attribute.
@@ -164,8 +164,8 @@ pub enum AttributeTextError {
     },
 }
 
-/// Parses attributes in the format of Mesos' flags. Spaces are ignored. Attributes are separated by semicolons or line
-/// breaks.
+/// Parses attributes in the format of Mesos' flags. Spaces are ignored. Attributes are separated by
+/// semicolons or line breaks.
 pub fn parse_attributes(text: &str) -> Result<Vec<Attribute>, AttributeTextError> {
     let pieces = text.split([';', '\n']).map(without_spaces);
     pieces.filter(|piece| !piece.is_empty()).map(|piece| parse_attribute(&piece)).collect()

@@ -5,16 +5,17 @@
 //!
 //! # Changes after a release
 //!
-//! - The number, the type and the meaning of a field or variant never change. The numbers of removed ones are not used
-//!   again.
-//! - A new field is an `Option`, or it has the attribute `skip_if = "cbor::is_default"`. It takes no space while it has
-//!   its default value. Older entries therefore stay readable, and masters of different versions have equal snapshots.
+//! - The number, the type and the meaning of a field or variant never change. The numbers of removed ones are
+//!   not used again.
+//! - A new field is an `Option`, or it has the attribute `skip_if = "cbor::is_default"`. It takes no space
+//!   while it has its default value. Older entries therefore stay readable, and masters of different versions
+//!   have equal snapshots.
 //! - New fields and variants are written only from a new feature level on, which older versions refuse.
-//! - [`from_slice`] accepts only bytes that this version would write for the same value. An older version therefore
-//!   never ignores a field that it does not know.
+//! - [`from_slice`] accepts only bytes that this version would write for the same value. An older version
+//!   therefore never ignores a field that it does not know.
 //!
-//! Limits and syntax are checked when a request arrives, and not again when an entry is read. A stricter version, or a new
-//! version of a third-party parser, therefore still reads every stored entry.
+//! Limits and syntax are checked when a request arrives, and not again when an entry is read. A stricter
+//! version, or a new version of a third-party parser, therefore still reads every stored entry.
 
 use std::{
     any::type_name,
@@ -80,8 +81,9 @@ pub fn from_slice<T: Encode<()> + for<'b> Decode<'b, ()>>(bytes: &[u8]) -> Resul
     }
 }
 
-/// Numbers of the fields that contain the byte at `position`, from the outermost one on. The outermost value begins at
-/// `begin`. In an inner enum, field 0 is the number of the variant, and field 1 contains its fields.
+/// Numbers of the fields that contain the byte at `position`, from the outermost one on. The outermost value
+/// begins at `begin`. In an inner enum, field 0 is the number of the variant, and field 1 contains its
+/// fields.
 fn field_at(bytes: &[u8], begin: usize, position: usize) -> String {
     let mut input = Decoder::new(bytes);
     let mut path = Vec::new();
@@ -305,8 +307,8 @@ pub mod list {
     }
 }
 
-/// Implements the encoding of collections with an invariant. They are written as the list of their items, and built
-/// again when they are read.
+/// Implements the encoding of collections with an invariant. They are written as the list of their items, and
+/// built again when they are read.
 macro_rules! cbor_lists {
     ($($name:ty: |$all:ident| $items:expr, $build:expr;)+) => {
         $(impl<C> minicbor::Encode<C> for $name {

@@ -1,7 +1,8 @@
-//! The conditions of an agent: the parts of its machine that do not work at the moment, and the kind of its Docker Engine.
+//! The conditions of an agent: the parts of its machine that do not work at the moment, and the kind of its
+//! Docker Engine.
 //!
-//! An agent probes these parts, and reports the result with each answer to a ping. The leader keeps it only in memory, because a new
-//! leader hears it again.
+//! An agent probes these parts, and reports the result with each answer to a ping. The leader keeps it only
+//! in memory, because a new leader hears it again.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +21,8 @@ pub enum AgentCondition {
     EngineHangs = 3,
     /// The disk with the images and containers is full.
     EngineDiskFull = 4,
-    /// Docker's rules in the packet filter were deleted, so containers reach no other machine. Or the agent cannot install its own.
+    /// Docker's rules in the packet filter were deleted, so containers reach no other machine. Or the agent
+    /// cannot install its own.
     PacketRulesMissing = 5,
     /// The Docker Engine runs with `userns-remap`, so teams can run ordinary images. This is no fault.
     RemapsUsers = 6,

@@ -1,7 +1,7 @@
 //! Offer constraints: conditions on the agents that a framework wants to be offered in a role.
 //!
-//! The API checks and limits constraints. Constraints store patterns as text. A [`PatternCache`] compiles the patterns
-//! when they are compared with agents.
+//! The API checks and limits constraints. Constraints store patterns as text. A [`PatternCache`] compiles the
+//! patterns when they are compared with agents.
 
 mod cache;
 mod re2;
@@ -42,8 +42,8 @@ pub enum Selector {
 
 /// Condition on the selected property.
 ///
-/// Text conditions apply only to text: an attribute that is a number or a range satisfies all of them. A missing
-/// property satisfies `NotExists` and the other negated conditions.
+/// Text conditions apply only to text: an attribute that is a number or a range satisfies all of them. A
+/// missing property satisfies `NotExists` and the other negated conditions.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize)]
 pub enum Predicate {
     /// The property exists.
@@ -113,8 +113,8 @@ impl Constraints {
         Ok(Self::stored(groups))
     }
 
-    /// Creates constraints without checking them. Constraints in the log and in snapshots are not checked either.
-    /// Without a group they accept no agent.
+    /// Creates constraints without checking them. Constraints in the log and in snapshots are not checked
+    /// either. Without a group they accept no agent.
     pub fn stored(groups: Vec<Vec<Constraint>>) -> Self {
         Self(groups.into_iter().map(Vec::into_boxed_slice).collect())
     }
@@ -196,8 +196,8 @@ impl Selector {
 }
 
 impl Constraint {
-    /// Returns true if the agent satisfies the constraint. If this version cannot compile the pattern, no agent does.
-    /// That can happen if another version accepted the constraint.
+    /// Returns true if the agent satisfies the constraint. If this version cannot compile the pattern, no
+    /// agent does. That can happen if another version accepted the constraint.
     pub fn holds(&self, agent: &AgentView, patterns: &mut PatternCache) -> bool {
         let found = self.selector.find(agent);
         match &self.predicate {

@@ -1,4 +1,5 @@
-//! The data of stacks: the ids of volumes, and the labels with which masters and agents describe them to each other.
+//! The data of stacks: the ids of volumes, and the labels with which masters and agents describe them to each
+//! other.
 //!
 //! A *volume* is a named volume, a writable host path, or all anonymous volumes of one slot together.
 //! `ops/docs/reference/stack-rules.md` has the rules.
@@ -8,12 +9,13 @@ use std::{fmt, path::Path};
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-/// Beginning of the keys of the task labels that only the scheduler of stacks may set. An instance that keeps no data has none.
+/// Beginning of the keys of the task labels that only the scheduler of stacks may set. An instance that keeps
+/// no data has none.
 pub const DATA_LABEL_PREFIX: &str = "mesarch.data.";
 /// Key of the task label with the name of the stack.
 pub const STACK_LABEL: &str = "mesarch.data.stack";
-/// Key of the task labels with the [`VolumeId`]s of local data. The agent creates it at its first use, and never again. With the id
-/// of a slot, the agent keeps the anonymous volumes of the task after its end.
+/// Key of the task labels with the [`VolumeId`]s of local data. The agent creates it at its first use, and
+/// never again. With the id of a slot, the agent keeps the anonymous volumes of the task after its end.
 pub const LOCAL_LABEL: &str = "mesarch.data.local";
 /// Key of the task labels with the ids of named volumes that must exist already.
 pub const EXTERNAL_LABEL: &str = "mesarch.data.external";
@@ -21,10 +23,12 @@ pub const EXTERNAL_LABEL: &str = "mesarch.data.external";
 pub const SHARED_LABEL: &str = "mesarch.data.shared";
 /// Key of the task labels with the ids of shared volumes that an instance has used, perhaps on another agent.
 pub const USED_LABEL: &str = "mesarch.data.used";
-/// Key of the task labels with the container paths of anonymous volumes. Each works like a VOLUME of the image.
+/// Key of the task labels with the container paths of anonymous volumes. Each works like a VOLUME of the
+/// image.
 pub const ANONYMOUS_VOLUME_LABEL: &str = "mesarch.anonymous_volume";
-/// Key of the label of TASK_RUNNING with the container paths of the task's anonymous volumes, separated by `, `. These are the
-/// declared ones, and each VOLUME of the image that no other mount covers. The label is absent if there are none.
+/// Key of the label of TASK_RUNNING with the container paths of the task's anonymous volumes, separated by
+/// `, `. These are the declared ones, and each VOLUME of the image that no other mount covers. The label is
+/// absent if there are none.
 pub const ANONYMOUS_VOLUMES_LABEL: &str = "mesarch.anonymous_volumes";
 
 /// The host paths that belong to the machine, with everything below them.
@@ -57,7 +61,8 @@ pub fn is_volume_name(name: &str) -> bool {
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
 }
 
-/// The host directory that a volume of Docker's local driver binds, if any. `option` looks up the options of the volume.
+/// The host directory that a volume of Docker's local driver binds, if any. `option` looks up the options of
+/// the volume.
 pub fn bound_directory<'a>(option: impl Fn(&str) -> Option<&'a str>) -> Option<&'a str> {
     let is_bind = option("o")?.split(',').any(|flag| matches!(flag, "bind" | "rbind"));
     if is_bind { option("device") } else { None }
@@ -87,8 +92,8 @@ impl Storage {
     }
 }
 
-/// Identifies a volume in the cluster: `shop_data` is a named volume, `shop:/srv/db` a host path of the stack `shop`, and
-/// `shop_db@1f0c9a27` the anonymous volumes of its service `db`.
+/// Identifies a volume in the cluster: `shop_data` is a named volume, `shop:/srv/db` a host path of the stack
+/// `shop`, and `shop_db@1f0c9a27` the anonymous volumes of its service `db`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Serialize, Deserialize)]
 #[cbor(transparent)]
 pub struct VolumeId(#[n(0)] String);
@@ -110,8 +115,8 @@ impl VolumeId {
         Self(if source.starts_with('/') { format!("{stack}:{source}") } else { source.to_owned() })
     }
 
-    /// The id of the anonymous volumes of a service's first slot, or of a global service. `team` is a hash of the stack's team,
-    /// because another team may use the name of a removed stack.
+    /// The id of the anonymous volumes of a service's first slot, or of a global service. `team` is a hash of
+    /// the stack's team, because another team may use the name of a removed stack.
     pub fn of_slot(stack: &str, service: &str, team: u32) -> Self {
         Self(format!("{stack}_{service}@{team:08x}"))
     }

@@ -1,8 +1,9 @@
-//! Digest of tasks. An agent and the masters compare this single number to find out whether they know the same tasks.
+//! Digest of tasks. An agent and the masters compare this single number to find out whether they know the
+//! same tasks.
 //!
-//! The digest is the wrapping sum of [`task_hash`] over all tasks. A sum does not depend on the order, and adding,
-//! removing or acknowledging a task updates it in constant time. The hashed bytes are part of the protocol between
-//! agents and masters. Any change to them requires a new [`DIGEST_FORM`].
+//! The digest is the wrapping sum of [`task_hash`] over all tasks. A sum does not depend on the order, and
+//! adding, removing or acknowledging a task updates it in constant time. The hashed bytes are part of the
+//! protocol between agents and masters. Any change to them requires a new [`DIGEST_FORM`].
 
 use crate::{FrameworkId, LaunchId, TaskId, UpdateUuid};
 

@@ -2,7 +2,8 @@
 
 use std::{fmt, str::FromStr, sync::Arc};
 
-/// A region and a zone within it. Only region-aware frameworks are offered agents from other regions than the leader's.
+/// A region and a zone within it. Only region-aware frameworks are offered agents from other regions than the
+/// leader's.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FaultDomain {
     /// Region, for example a city.

@@ -61,7 +61,8 @@ impl UnitStyle {
     }
 }
 
-/// Formats milliseconds in the largest unit, up to hours, that gives a whole number. [`parse_ms`] returns the same value.
+/// Formats milliseconds in the largest unit, up to hours, that gives a whole number. [`parse_ms`] returns the
+/// same value.
 pub fn format_exact(ms: u64, style: UnitStyle) -> String {
     let [seconds, minutes, hours, _] = style.suffixes();
     match ms {
@@ -74,7 +75,8 @@ pub fn format_exact(ms: u64, style: UnitStyle) -> String {
     }
 }
 
-/// Formats milliseconds for people: rounded down, in the largest unit from seconds to days that gives at least 2.
+/// Formats milliseconds for people: rounded down, in the largest unit from seconds to days that gives at
+/// least 2.
 ///
 /// `span` in the web UI's `app.js` uses the same limits.
 pub fn format_rounded(ms: u64, style: UnitStyle) -> String {

@@ -4,7 +4,8 @@ use std::path::{Component, Path};
 
 /// Maximum size of the files of a task, in bytes. An archive counts with its compressed size.
 pub const FILES_BYTES_MAX: usize = 512 << 10;
-/// Beginning of the key of a task label with options of a mount, separated by commas. The `container_path` follows.
+/// Beginning of the key of a task label with options of a mount, separated by commas. The `container_path`
+/// follows.
 pub const MOUNT_LABEL_PREFIX: &str = "mesarch.mount:";
 /// The options in such a label, with Docker's names. Without Docker, only `nocopy` has an effect.
 pub const MOUNT_OPTIONS: [&str; 9] =

@@ -4,8 +4,8 @@ use minicbor::{Decode, Encode};
 
 use crate::{Millis, resource::Resources};
 
-/// Maximum number of filters in the cluster. Beyond it, the filter that expires first is dropped, and a metric counts
-/// the drops.
+/// Maximum number of filters in the cluster. Beyond it, the filter that expires first is dropped, and a
+/// metric counts the drops.
 pub const FILTERS_MAX: usize = 2_000_000;
 /// Default duration of a filter.
 pub const REFUSE_DEFAULT: Millis = Millis::from_secs(5);
@@ -24,15 +24,15 @@ pub struct RefuseFilter {
 }
 
 impl RefuseFilter {
-    /// Returns true if the filter blocks an offer of `offered` at `now`. Only offers without additional resources are
-    /// blocked. `offered` must have no allocated role.
+    /// Returns true if the filter blocks an offer of `offered` at `now`. Only offers without additional
+    /// resources are blocked. `offered` must have no allocated role.
     pub fn blocks(&self, offered: &Resources, now: Millis) -> bool {
         now < self.until && self.refused.contains(offered)
     }
 }
 
-/// Duration of a filter that a framework requests with `refuse_ms`: at least the allocation interval and at most
-/// [`REFUSE_MAX`]. Returns `None` for zero, which creates no filter.
+/// Duration of a filter that a framework requests with `refuse_ms`: at least the allocation interval and at
+/// most [`REFUSE_MAX`]. Returns `None` for zero, which creates no filter.
 pub fn refuse_duration(refuse_ms: Millis, allocation_interval: Millis) -> Option<Millis> {
     (refuse_ms > Millis::ZERO).then(|| refuse_ms.max(allocation_interval).min(REFUSE_MAX))
 }

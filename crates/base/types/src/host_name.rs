@@ -42,7 +42,8 @@ impl ShortHosts {
         Self(names.map(|(position, host)| ((*host).to_owned(), length(position, host))).collect())
     }
 
-    /// Returns as many labels of a name as distinguish it from the others. Addresses and unknown names stay whole.
+    /// Returns as many labels of a name as distinguish it from the others. Addresses and unknown names stay
+    /// whole.
     pub fn of<'a>(&self, host: &'a str) -> &'a str {
         self.0.get(host).filter(|length| **length > 0).map_or(host, |length| &host[..*length])
     }

@@ -22,9 +22,9 @@ pub const TEXT_ID_BYTES_MAX: usize = 255;
 /// Length up to which the id of a task is not shortened, in bytes.
 pub const TASK_ID_BYTES: usize = 24;
 
-/// Returns true if `id` is valid for a task, executor or framework. As in Mesos, ids become directory names. A valid id
-/// is not empty, has at most [`TEXT_ID_BYTES_MAX`] bytes, contains no control character, `/` or `\`, and is neither `.`
-/// nor `..`.
+/// Returns true if `id` is valid for a task, executor or framework. As in Mesos, ids become directory names.
+/// A valid id is not empty, has at most [`TEXT_ID_BYTES_MAX`] bytes, contains no control character, `/` or
+/// `\`, and is neither `.` nor `..`.
 pub fn valid_text_id(id: &str) -> bool {
     !id.is_empty()
         && id.len() <= TEXT_ID_BYTES_MAX
@@ -33,8 +33,8 @@ pub fn valid_text_id(id: &str) -> bool {
         && !id.chars().any(|c| c.is_control() || c == '/' || c == '\\')
 }
 
-/// Returns true if `name` can be the host name of an agent: a valid text id without white space. Host names become parts
-/// of URLs and log lines.
+/// Returns true if `name` can be the host name of an agent: a valid text id without white space. Host names
+/// become parts of URLs and log lines.
 pub fn valid_host_name(name: &str) -> bool {
     valid_text_id(name) && !name.contains(char::is_whitespace)
 }
@@ -46,8 +46,8 @@ macro_rules! text_id {
         #[cbor(transparent)]
         pub struct $name(#[cbor(n(0), with = "cbor")] Arc<str>);
 
-        /// Compares the addresses first. Most equal ids share their allocation, and reading the text can miss the CPU
-        /// cache.
+        /// Compares the addresses first. Most equal ids share their allocation, and reading the text can miss
+        /// the CPU cache.
         impl PartialEq for $name {
             fn eq(&self, other: &Self) -> bool {
                 Arc::ptr_eq(&self.0, &other.0) || self.0 == other.0
@@ -127,7 +127,8 @@ text_id!(
     FrameworkId
 );
 text_id!(
-    /// Id of an agent: `<cluster>-<incarnation>-S<number>`, assigned by the masters. It survives restarts of the agent.
+    /// Id of an agent: `<cluster>-<incarnation>-S<number>`, assigned by the masters. It survives restarts of
+    /// the agent.
     AgentId
 );
 text_id!(
@@ -143,8 +144,8 @@ text_id!(
     ExecutorId
 );
 text_id!(
-    /// Id of an operation on resources, chosen by a framework that wants status updates about it. Unique among the
-    /// framework's unacknowledged operations.
+    /// Id of an operation on resources, chosen by a framework that wants status updates about it. Unique
+    /// among the framework's unacknowledged operations.
     OperationId
 );
 text_id!(
@@ -152,8 +153,8 @@ text_id!(
     ContainerId
 );
 text_id!(
-    /// Id of a scheduler's event stream, as in the header `Mesos-Stream-Id`: a UUID. The stream of a native driver also
-    /// has a space and the driver's pid, so that the next leader recognizes the driver.
+    /// Id of a scheduler's event stream, as in the header `Mesos-Stream-Id`: a UUID. The stream of a native
+    /// driver also has a space and the driver's pid, so that the next leader recognizes the driver.
     StreamId
 );
 
@@ -246,9 +247,9 @@ impl fmt::Display for NodeId {
 
 /// Id of a task launch: the log index of the accepting entry, and the position of the task in that entry.
 ///
-/// A framework may use a task id again, and each use has its own launch id. A message with an older launch id than the
-/// live one belongs to an earlier task and is ignored. Launch ids increase, so an agent stores only the highest one
-/// instead of a list of finished launches.
+/// A framework may use a task id again, and each use has its own launch id. A message with an older launch id
+/// than the live one belongs to an earlier task and is ignored. Launch ids increase, so an agent stores only
+/// the highest one instead of a list of finished launches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize)]
 pub struct LaunchId {
     /// Log index of the entry that accepted the task.
@@ -282,14 +283,14 @@ impl fmt::Display for LaunchId {
 /// Log position (entry and command) at which something began, for example a subscription. See
 /// [`At::epoch`](crate::CommandStamp::epoch).
 ///
-/// A command that ends something contains the epoch of its beginning. The command is rejected if there is a newer
-/// beginning.
+/// A command that ends something contains the epoch of its beginning. The command is rejected if there is a
+/// newer beginning.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize)]
 #[cbor(transparent)]
 pub struct Epoch(#[n(0)] pub u64);
 
-/// Fencing token of a leader. An agent stores the highest token that it has seen, and rejects messages with a lower
-/// one.
+/// Fencing token of a leader. An agent stores the highest token that it has seen, and rejects messages with a
+/// lower one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct FencingToken {
     /// Id of the cluster. Tokens of different clusters are not comparable; an agent rejects them.

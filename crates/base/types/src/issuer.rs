@@ -66,8 +66,8 @@ pub enum Grant {
     Admin,
 }
 
-/// Returns true if a principal has the form `LABEL(ISSUER-HASH)`. Local users have no parentheses, and the names of machines
-/// begin with one.
+/// Returns true if a principal has the form `LABEL(ISSUER-HASH)`. Local users have no parentheses, and the
+/// names of machines begin with one.
 pub fn is_user_of_issuer(principal: &str) -> bool {
     principal.ends_with(')') && !principal.starts_with('(')
 }

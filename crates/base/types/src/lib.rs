@@ -1,13 +1,14 @@
 //! Data types that all crates of the cluster share: ids, times, resources, roles, quotas, task states, offer
-//! constraints and ACLs. Start reading at [`id`] for identifiers and at [`resource`] for resources and their arithmetic.
-//! [`cbor`] is the format in which the masters store them.
+//! constraints and ACLs. Start reading at [`id`] for identifiers and at [`resource`] for resources and their
+//! arithmetic. [`cbor`] is the format in which the masters store them.
 //!
 //! # Invariants
 //!
-//! - All types are plain values with deterministic operations. They know nothing of protocols, files or threads.
+//! - All types are plain values with deterministic operations. They know nothing of protocols, files or
+//!   threads.
 //! - No I/O, no clock, no randomness, and no iteration in hash order.
-//! - Quantities are fixed-point integers. Floating point is used only to convert between a `double` of the API and a
-//!   [`resource::Scalar`].
+//! - Quantities are fixed-point integers. Floating point is used only to convert between a `double` of the
+//!   API and a [`resource::Scalar`].
 
 #![deny(clippy::float_arithmetic)]
 
@@ -71,31 +72,37 @@ fn hex<S: serde::Serializer>(bytes: &bytes::Bytes, serializer: S) -> Result<S::O
     serializer.collect_str(&format_args!("{bytes:x}"))
 }
 
-/// Maximum number of processes and threads of a run's tasks. Stops fork bombs; no useful program needs as many.
+/// Maximum number of processes and threads of a run's tasks. Stops fork bombs; no useful program needs as
+/// many.
 pub const PIDS_MAX: u32 = 10_000;
 
 /// Key of the label with which `mesarch run` marks its frameworks.
 pub const RUN_LABEL: &str = "mesarch.run";
-/// Key of the task label that selects the health checks of stacks: they report only changes, and never kill the task. Its value
-/// is the interval until the check first passes, in milliseconds. Without a value, the default applies.
+/// Key of the task label that selects the health checks of stacks: they report only changes, and never kill
+/// the task. Its value is the interval until the check first passes, in milliseconds. Without a value, the
+/// default applies.
 pub const START_INTERVAL_LABEL: &str = "mesarch.start_interval_ms";
-/// Key of the task label with the TCP ports on which the program of an instance may listen, separated by spaces. An instance has it
-/// if its health check has no type. The executor then uses the HEALTHCHECK of the image, or else these ports.
+/// Key of the task label with the TCP ports on which the program of an instance may listen, separated by
+/// spaces. An instance has it if its health check has no type. The executor then uses the HEALTHCHECK of the
+/// image, or else these ports.
 pub const CHECK_PORTS_LABEL: &str = "mesarch.check_ports";
-/// Key of the status label with the check that the executor has chosen: [`CHECK_OF_IMAGE`] or [`CHECK_OF_PORTS`].
+/// Key of the status label with the check that the executor has chosen: [`CHECK_OF_IMAGE`] or
+/// [`CHECK_OF_PORTS`].
 pub const CHOSEN_CHECK_LABEL: &str = "mesarch.check";
 /// Value of [`CHOSEN_CHECK_LABEL`] for the HEALTHCHECK of the image.
 pub const CHECK_OF_IMAGE: &str = "image";
-/// Value of [`CHOSEN_CHECK_LABEL`] for connections to the ports. Nobody wrote this check, so it never stops an instance.
+/// Value of [`CHOSEN_CHECK_LABEL`] for connections to the ports. Nobody wrote this check, so it never stops
+/// an instance.
 pub const CHECK_OF_PORTS: &str = "ports";
-/// Beginning of the key of a task label with the owner and mode of a file, which is a volume with the source SECRET. The
-/// `container_path` follows. The value is `UID:GID:MODE` with an octal mode; each part may be empty.
+/// Beginning of the key of a task label with the owner and mode of a file, which is a volume with the source
+/// SECRET. The `container_path` follows. The value is `UID:GID:MODE` with an octal mode; each part may be
+/// empty.
 pub const FILE_LABEL_PREFIX: &str = "mesarch.file:";
-/// Key of the task label with which the container of an instance is registered at the forwarder. Its value is `STACK/SERVICE`, followed
-/// by ` names` if the container calls services by name.
+/// Key of the task label with which the container of an instance is registered at the forwarder. Its value is
+/// `STACK/SERVICE`, followed by ` names` if the container calls services by name.
 pub const SERVICE_LABEL: &str = "mesarch.service";
-/// Key of the task label with the number of the command's first words that belong to the entry point. The command of a run
-/// replaces only the others.
+/// Key of the task label with the number of the command's first words that belong to the entry point. The
+/// command of a run replaces only the others.
 pub const ENTRYPOINT_WORDS_LABEL: &str = "mesarch.entrypoint_words";
 /// Beginning of the Docker labels from which other tools learn the stack, service and slot of a container.
 pub const COMPOSE_LABEL_PREFIX: &str = "com.docker.compose.";

@@ -1,8 +1,9 @@
 //! Quotas, weights and priorities, which operators set.
 //!
-//! The constructors check all limits. The APIs create these values before a command is proposed, so later readers need
-//! no checks. Reading the log and snapshots checks nothing, and neither do the `stored` constructors. A version with
-//! stricter limits can therefore still read values that an older version accepted.
+//! The constructors check all limits. The APIs create these values before a command is proposed, so later
+//! readers need no checks. Reading the log and snapshots checks nothing, and neither do the `stored`
+//! constructors. A version with stricter limits can therefore still read values that an older version
+//! accepted.
 
 use std::{fmt, num::NonZeroU64, sync::Arc};
 
@@ -81,7 +82,8 @@ pub enum QuotaError {
 
 /// Guarantees and limits of a top-level role, including all its descendants.
 ///
-/// Resources that are not in `guarantees` are not guaranteed. Resources that are not in `limits` are not limited.
+/// Resources that are not in `guarantees` are not guaranteed. Resources that are not in `limits` are not
+/// limited.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
 pub struct Quota {
     #[n(0)]
@@ -93,9 +95,10 @@ pub struct Quota {
 }
 
 impl Quota {
-    /// Creates a quota for `role`. An amount must not be negative and must not exceed [`QUOTA_BYTES_KINDS_MAX`] (`mem`
-    /// and `disk`) or [`QUOTA_AMOUNT_MAX`] (others). A guarantee must not exceed the limit. Each part has at most
-    /// [`QUOTA_KINDS_MAX`] kinds. If both parts are empty, the role has no quota.
+    /// Creates a quota for `role`. An amount must not be negative and must not exceed
+    /// [`QUOTA_BYTES_KINDS_MAX`] (`mem` and `disk`) or [`QUOTA_AMOUNT_MAX`] (others). A guarantee must not
+    /// exceed the limit. Each part has at most [`QUOTA_KINDS_MAX`] kinds. If both parts are empty, the role
+    /// has no quota.
     pub fn new(role: Role, guarantees: Quantities, limits: Quantities) -> Result<Self, QuotaError> {
         if !role.is_valid() {
             return Err(QuotaError::InvalidRole { role });
@@ -121,8 +124,8 @@ impl Quota {
         Self { role, guarantees: without_zeros(guarantees), limits }
     }
 
-    /// Creates a quota from `double`s of the API, rounded to thousandths. Rejects numbers that are not finite, and
-    /// non-zero numbers that round to zero.
+    /// Creates a quota from `double`s of the API, rounded to thousandths. Rejects numbers that are not
+    /// finite, and non-zero numbers that round to zero.
     pub fn from_doubles<'a>(
         role: Role,
         guarantees: impl IntoIterator<Item = (&'a str, f64)>,
@@ -166,7 +169,8 @@ impl Quota {
         }
     }
 
-    /// Checks that the sum of all guarantees does not exceed `capacity`, the non-revocable resources of all agents.
+    /// Checks that the sum of all guarantees does not exceed `capacity`, the non-revocable resources of all
+    /// agents.
     pub fn check_capacity<'a>(
         quotas: impl IntoIterator<Item = &'a Self>,
         capacity: &Quantities,
@@ -284,8 +288,8 @@ pub struct PriorityError {
     pub value: i64,
 }
 
-/// Priority of a role or framework under the strict-priority policy. Higher priorities are served first; zero is the
-/// default.
+/// Priority of a role or framework under the strict-priority policy. Higher priorities are served first; zero
+/// is the default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize)]
 #[cbor(transparent)]
 pub struct Priority(#[n(0)] i32);

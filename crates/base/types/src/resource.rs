@@ -1,7 +1,8 @@
 //! Resources of agents and tasks: single resources, canonical collections and plain quantities.
 //!
-//! Most code uses [`Resources`]: merged, sorted, cheap to clone, with exact fixed-point arithmetic. [`Quantities`]
-//! contains only amounts by name, without reservations or disk information, and is used for shares and quotas.
+//! Most code uses [`Resources`]: merged, sorted, cheap to clone, with exact fixed-point arithmetic.
+//! [`Quantities`] contains only amounts by name, without reservations or disk information, and is used for
+//! shares and quotas.
 
 mod arithmetic;
 mod operation;
@@ -88,8 +89,8 @@ pub enum DiskSource {
 /// Disk information beyond the size.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize)]
 pub struct Disk {
-    /// Canonical encoding of the v1 message `Resource.DiskInfo`. Only compared, except when a volume is destroyed: then
-    /// its field `source` is extracted.
+    /// Canonical encoding of the v1 message `Resource.DiskInfo`. Only compared, except when a volume is
+    /// destroyed: then its field `source` is extracted.
     #[cbor(n(0), with = "cbor")]
     #[serde(serialize_with = "hex")]
     pub info: Bytes,
@@ -191,14 +192,15 @@ impl Resource {
         self.reservations.last().map(|reservation| &reservation.role)
     }
 
-    /// Returns true if the resource may be offered to a framework in `role`. It must be unreserved, or reserved for
-    /// `role` or one of its ancestors.
+    /// Returns true if the resource may be offered to a framework in `role`. It must be unreserved, or
+    /// reserved for `role` or one of its ancestors.
     pub fn is_allocatable_to(&self, role: &Role) -> bool {
         self.reserved_role().is_none_or(|reserved| reserved == role || reserved.is_ancestor_of(role))
     }
 
-    /// Returns true if allocating the resource consumes quota. That is the case for unreserved, non-revocable scalars.
-    /// Reserved resources consume quota from their reservation on, whether they are allocated or not.
+    /// Returns true if allocating the resource consumes quota. That is the case for unreserved, non-revocable
+    /// scalars. Reserved resources consume quota from their reservation on, whether they are allocated or
+    /// not.
     pub fn counts_in_quota(&self) -> bool {
         matches!(self.value, Value::Scalar(_)) && self.reservations.is_empty() && !self.revocable
     }
@@ -208,13 +210,14 @@ impl Resource {
         self.disk.as_ref().is_some_and(|disk| disk.persistence_id.is_some())
     }
 
-    /// Returns true if the resource can only be allocated as a whole. This includes shared volumes: each use counts as
-    /// another copy.
+    /// Returns true if the resource can only be allocated as a whole. This includes shared volumes: each use
+    /// counts as another copy.
     pub fn is_indivisible(&self) -> bool {
         self.shared || self.disk.as_ref().is_some_and(|disk| disk.is_indivisible())
     }
 
-    /// Orders resources by all properties that prevent merging. Two resources that compare equal can be added.
+    /// Orders resources by all properties that prevent merging. Two resources that compare equal can be
+    /// added.
     pub(crate) fn cmp_key(&self, other: &Self) -> Ordering {
         let by_conditions = cmp_text(&self.name, &other.name)
             .then_with(|| self.value.kind().cmp(&other.value.kind()))
@@ -245,8 +248,8 @@ impl fmt::Display for Reservation {
     }
 }
 
-/// Formats as `name(role,principal)[volume]{REV}:value`. Plain, reserved and revocable resources can be parsed from
-/// this text. Labels, disks, providers and the allocated role cannot.
+/// Formats as `name(role,principal)[volume]{REV}:value`. Plain, reserved and revocable resources can be
+/// parsed from this text. Labels, disks, providers and the allocated role cannot.
 impl fmt::Display for Resource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.name)?;

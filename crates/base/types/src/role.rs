@@ -2,7 +2,8 @@
 
 use crate::{Role, id::TEXT_ID_BYTES_MAX};
 
-/// Maximum length of a role in bytes. As for ids, because the role becomes the name of the directory of its volumes.
+/// Maximum length of a role in bytes. As for ids, because the role becomes the name of the directory of its
+/// volumes.
 pub const ROLE_BYTES_MAX: usize = TEXT_ID_BYTES_MAX;
 
 /// Maximum number of components of a role. The masters keep data for every ancestor of a role.
@@ -59,9 +60,9 @@ pub enum InvalidRole {
 }
 
 impl Role {
-    /// Parses a role name: `*`, or non-empty components that are separated by slashes. A component must not be `.`,
-    /// `..` or `*`, start with `-`, or contain whitespace or delete characters. A role has at most [`ROLE_BYTES_MAX`]
-    /// bytes and [`ROLE_DEPTH_MAX`] components.
+    /// Parses a role name: `*`, or non-empty components that are separated by slashes. A component must not
+    /// be `.`, `..` or `*`, start with `-`, or contain whitespace or delete characters. A role has at most
+    /// [`ROLE_BYTES_MAX`] bytes and [`ROLE_DEPTH_MAX`] components.
     pub fn parse(text: &str) -> Result<Self, InvalidRole> {
         if text.len() > ROLE_BYTES_MAX {
             return Err(InvalidRole::TooLong { bytes: text.len() });
@@ -105,8 +106,8 @@ impl Role {
 
     /// All ancestors, outermost first. For `a/b/c` these are `a` and `a/b`.
     ///
-    /// A role that was not parsed can have more than [`ROLE_DEPTH_MAX`] components. Such a role has only its outermost
-    /// ancestors. The text of all of them would grow with the square of its length.
+    /// A role that was not parsed can have more than [`ROLE_DEPTH_MAX`] components. Such a role has only its
+    /// outermost ancestors. The text of all of them would grow with the square of its length.
     pub fn ancestors(&self) -> impl Iterator<Item = &str> {
         let slashes = self.as_str().match_indices('/').take(ROLE_DEPTH_MAX - 1);
         slashes.map(|(slash, _)| &self.as_str()[..slash])

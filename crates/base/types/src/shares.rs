@@ -1,7 +1,7 @@
 //! Accounting for limits that several users, agents or addresses share.
 //!
-//! With only a total limit, one holder can take everything and keep all others out. [`Shares`] therefore counts each holder.
-//! Callers choose the maximum share, and bring their own lock.
+//! With only a total limit, one holder can take everything and keep all others out. [`Shares`] therefore
+//! counts each holder. Callers choose the maximum share, and bring their own lock.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,8 @@ impl Shares {
         self.total
     }
 
-    /// Adds `amount` to the share of `holder`. Returns false and adds nothing if the share would exceed `share_max`.
+    /// Adds `amount` to the share of `holder`. Returns false and adds nothing if the share would exceed
+    /// `share_max`.
     #[must_use]
     pub fn try_add(&mut self, holder: &str, amount: usize, share_max: usize) -> bool {
         let fits = self.held_by(holder).checked_add(amount).is_some_and(|share| share <= share_max);

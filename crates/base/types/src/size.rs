@@ -1,4 +1,5 @@
-//! Parses sizes of memory and disk space, such as `512M` or `1.5GiB`. All units are powers of 1,024, as in Mesos and Docker.
+//! Parses sizes of memory and disk space, such as `512M` or `1.5GiB`. All units are powers of 1,024, as in
+//! Mesos and Docker.
 
 use parse_size::Config;
 
@@ -17,7 +18,8 @@ pub fn parse_bytes(text: &str) -> Result<u64, InvalidSize> {
     parse(text, 1)
 }
 
-/// Parses the size in a setting, and returns it in bytes. Rejects a number without a unit, which could mean bytes or MB.
+/// Parses the size in a setting, and returns it in bytes. Rejects a number without a unit, which could mean
+/// bytes or MB.
 pub fn parse_bytes_with_unit(text: &str) -> Result<u64, InvalidSize> {
     if !text.ends_with(char::is_alphabetic) {
         return Err(InvalidSize);

@@ -4,12 +4,14 @@
 const NAME_BYTES_MAX: usize = 64;
 /// Maximum number of names that are compared, so that a typing error is cheap in a large cluster too.
 const CANDIDATES_MAX: usize = 10_000;
-/// Length from which a text may be a part of the name that is meant, or differ from it. Shorter texts resemble too many names.
+/// Length from which a text may be a part of the name that is meant, or differ from it. Shorter texts
+/// resemble too many names.
 const TEXT_BYTES_MIN: usize = 3;
 /// Length from which a text may have two typing errors.
 const TWO_ERRORS_BYTES_MIN: usize = 8;
 
-/// Returns the candidate with the fewest typing errors, or else one that contains the text. Of equal ones, the first counts.
+/// Returns the candidate with the fewest typing errors, or else one that contains the text. Of equal ones,
+/// the first counts.
 pub fn closest<'a>(text: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     if !(TEXT_BYTES_MIN..=NAME_BYTES_MAX).contains(&text.len()) {
         return None;

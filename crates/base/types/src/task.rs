@@ -51,8 +51,8 @@ impl TaskState {
         Self::ALL.into_iter().find(|state| *state as i32 == number)
     }
 
-    /// Returns true if the task has ended and holds no resources. TASK_UNREACHABLE is not terminal, because the task
-    /// may return.
+    /// Returns true if the task has ended and holds no resources. TASK_UNREACHABLE is not terminal, because
+    /// the task may return.
     pub fn is_terminal(self) -> bool {
         use TaskState::*;
         matches!(self, Finished | Failed | Killed | Error | Lost | Dropped | Gone | GoneByOperator)

@@ -50,7 +50,8 @@ pub struct Rights {
     pub read_access: Option<ReadAccess>,
 }
 
-/// Returns true if a team may have this name. It is then also a valid role and a valid part of the name of a secret.
+/// Returns true if a team may have this name. It is then also a valid role and a valid part of the name of a
+/// secret.
 pub fn is_team_name(name: &str) -> bool {
     let is_plain = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit();
     name.len() <= TEAM_NAME_BYTES_MAX
@@ -65,8 +66,8 @@ pub fn team_user_id(user: &str) -> Option<u32> {
 
 /// Returns all of [`TEAM_USER_IDS`], in the order in which the team with this name takes the first free one.
 ///
-/// The order depends only on the name, because files and processes outlast the masters' record of a team. After a restore, a
-/// counter would give the id of a forgotten team to the next new one.
+/// The order depends only on the name, because files and processes outlast the masters' record of a team.
+/// After a restore, a counter would give the id of a forgotten team to the next new one.
 pub fn unix_users_for(team: &str) -> impl Iterator<Item = String> + use<> {
     let first = u64::from(*TEAM_USER_IDS.start());
     let last = u64::from(*TEAM_USER_IDS.end());
@@ -85,7 +86,8 @@ impl Team {
         role.split('/').next() == Some(&self.name)
     }
 
-    /// Returns true if members may do this. `role` is the role of the task, framework or resources in question.
+    /// Returns true if members may do this. `role` is the role of the task, framework or resources in
+    /// question.
     pub fn allows(&self, action: Action, object: Option<&str>, role: Option<&str>) -> bool {
         use Action::*;
         let is_inside = role.is_some_and(|role| self.has_role(role));
@@ -115,8 +117,8 @@ impl Team {
         }
     }
 
-    /// Returns a sentence for each list of the ACLs that takes a right from a member, or opens the team to another user.
-    /// `is_outsider` is false for members, administrators and names without a user.
+    /// Returns a sentence for each list of the ACLs that takes a right from a member, or opens the team to
+    /// another user. `is_outsider` is false for members, administrators and names without a user.
     pub fn conflicts(
         &self,
         acls: &Acls,

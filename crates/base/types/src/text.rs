@@ -18,8 +18,8 @@ pub fn shortened(mut chars: impl Iterator<Item = char>, chars_max: usize) -> Str
     text
 }
 
-/// Returns true if a message reports a lack of disk space, in the words of Linux or of an agent. Other programs, such as the
-/// Docker Engine, pass on only the text of such an error.
+/// Returns true if a message reports a lack of disk space, in the words of Linux or of an agent. Other
+/// programs, such as the Docker Engine, pass on only the text of such an error.
 pub fn reports_full_disk(message: &str) -> bool {
     let message = message.to_lowercase();
     let phrases = ["no space left on device", "disk quota exceeded", "the disk of the agent is full"];

@@ -1,12 +1,13 @@
-//! Time types. Decisions depend only on *cluster time*. *Wall-clock time* is for display and maintenance windows.
+//! Time types. Decisions depend only on *cluster time*. *Wall-clock time* is for display and maintenance
+//! windows.
 
 use minicbor::{Decode, Encode};
 use serde::Serialize;
 
 use crate::{Epoch, LaunchId};
 
-/// Milliseconds: a duration, or the cluster time since the cluster was created. Cluster time is only used to measure
-/// durations.
+/// Milliseconds: a duration, or the cluster time since the cluster was created. Cluster time is only used to
+/// measure durations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize)]
 #[cbor(transparent)]
 pub struct Millis(#[n(0)] pub u64);
@@ -38,9 +39,9 @@ impl Millis {
 #[cbor(transparent)]
 pub struct WallMillis(#[n(0)] pub u64);
 
-/// Version of an agent's converted resources. It increases with each change. It also increases when the cluster is
-/// restored from a backup, because a restored cluster has a higher incarnation. The default value means that nothing
-/// was ever converted.
+/// Version of an agent's converted resources. It increases with each change. It also increases when the
+/// cluster is restored from a backup, because a restored cluster has a higher incarnation. The default value
+/// means that nothing was ever converted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize)]
 pub struct ResourceVersion {
     /// Incarnation of the cluster at the change.
@@ -66,22 +67,24 @@ pub struct CommandStamp {
     pub wall: WallMillis,
 }
 
-/// Maximum number of tasks that one command may launch. Also used as the distance between the launch ids of consecutive
-/// commands in an entry.
+/// Maximum number of tasks that one command may launch. Also used as the distance between the launch ids of
+/// consecutive commands in an entry.
 pub const LAUNCHES_PER_COMMAND_MAX: u32 = 1000;
 
-/// Maximum number of commands in one entry; the proposer adds at most 256. Also used as the distance between the epochs
-/// of consecutive entries.
+/// Maximum number of commands in one entry; the proposer adds at most 256. Also used as the distance between
+/// the epochs of consecutive entries.
 pub const COMMANDS_PER_ENTRY_MAX: u32 = 4096;
 
 impl CommandStamp {
-    /// Epoch of everything that begins with this command. Epochs are unique per command and increase with the log.
+    /// Epoch of everything that begins with this command. Epochs are unique per command and increase with the
+    /// log.
     pub fn epoch(&self) -> Epoch {
         debug_assert!(self.position < COMMANDS_PER_ENTRY_MAX);
         Epoch(self.index * u64::from(COMMANDS_PER_ENTRY_MAX) + u64::from(self.position))
     }
 
-    /// Launch id of the task with index `task` in this command. The index must be below [`LAUNCHES_PER_COMMAND_MAX`].
+    /// Launch id of the task with index `task` in this command. The index must be below
+    /// [`LAUNCHES_PER_COMMAND_MAX`].
     pub fn launch(&self, task: u32) -> LaunchId {
         debug_assert!(task < LAUNCHES_PER_COMMAND_MAX);
         LaunchId { index: self.index, position: self.position * LAUNCHES_PER_COMMAND_MAX + task }

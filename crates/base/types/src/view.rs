@@ -1,7 +1,7 @@
 //! The allocator's data about agents and frameworks.
 //!
-//! The crate `state` creates these views. The planner reads them. `apply` checks a plan with the same predicates, so
-//! that both always decide the same way.
+//! The crate `state` creates these views. The planner reads them. `apply` checks a plan with the same
+//! predicates, so that both always decide the same way.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,7 +30,8 @@ pub struct AgentView {
     pub total: Resources,
     /// Capabilities of the agent.
     pub capabilities: AgentCapabilities,
-    /// True if the agent's resources may be offered: it is attached or expected, and neither draining nor deactivated.
+    /// True if the agent's resources may be offered: it is attached or expected, and neither draining nor
+    /// deactivated.
     pub active: bool,
     /// Region of the agent; `None` if it is the masters' own region.
     pub region: Option<Arc<str>>,
@@ -38,8 +39,8 @@ pub struct AgentView {
     pub zone: Option<Arc<str>>,
     /// Planned outage, if maintenance is scheduled.
     pub unavailability: Option<Unavailability>,
-    /// Increases with every change of attributes, capabilities, activation or total. A plan contains the version that
-    /// it is based on.
+    /// Increases with every change of attributes, capabilities, activation or total. A plan contains the
+    /// version that it is based on.
     pub version: u64,
 }
 
@@ -67,8 +68,8 @@ pub struct FrameworkView {
     pub capabilities: FrameworkCapabilities,
     /// True if the framework is connected and may receive offers.
     pub active: bool,
-    /// Minimum offer sizes by role. A role without an entry uses the default of the cluster. An empty list accepts
-    /// offers of any size.
+    /// Minimum offer sizes by role. A role without an entry uses the default of the cluster. An empty list
+    /// accepts offers of any size.
     pub min_allocatable: BTreeMap<Role, Vec<Quantities>>,
     /// Offer constraints by role. A role without an entry accepts any agent.
     pub constraints: BTreeMap<Role, Constraints>,
@@ -83,8 +84,8 @@ impl FrameworkView {
     }
 }
 
-/// Returns true if a framework with these capabilities may be offered `resource`. Shared, revocable and refined
-/// resources each require a capability.
+/// Returns true if a framework with these capabilities may be offered `resource`. Shared, revocable and
+/// refined resources each require a capability.
 pub fn can_handle(capabilities: FrameworkCapabilities, resource: &Resource) -> bool {
     let has = |one| capabilities.has(one);
     let handles_sharing = !resource.shared || has(FrameworkCapability::SharedResources);
@@ -94,8 +95,8 @@ pub fn can_handle(capabilities: FrameworkCapabilities, resource: &Resource) -> b
     handles_sharing && handles_revocation && handles_refinement
 }
 
-/// Returns true if `offered` is large enough for an offer: it contains at least one of the `alternatives`, or there are
-/// none.
+/// Returns true if `offered` is large enough for an offer: it contains at least one of the `alternatives`, or
+/// there are none.
 pub fn is_allocatable(offered: &Resources, alternatives: &[Quantities]) -> bool {
     alternatives.is_empty()
         || alternatives.iter().any(|least| least.iter().all(|(name, amount)| offered.size_of(name) >= amount))

@@ -19,17 +19,18 @@ use crate::{
 /// Timeouts and intervals, all in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// Maximum time from the start of an executor to its first SUBSCRIBE, and from a restart of the agent to the next SUBSCRIBE
-    /// of an executor. The end of an executor's process is noticed earlier.
+    /// Maximum time from the start of an executor to its first SUBSCRIBE, and from a restart of the agent to
+    /// the next SUBSCRIBE of an executor. The end of an executor's process is noticed earlier.
     pub registration_timeout: Millis,
-    /// Time until an unacknowledged update is repeated for the first time. The interval doubles with each repetition.
+    /// Time until an unacknowledged update is repeated for the first time. The interval doubles with each
+    /// repetition.
     pub repeat_first: Millis,
     /// Maximum interval between repetitions of an update.
     pub repeat_max: Millis,
     /// Maximum time that the command executor may keep running after its task has ended.
     pub linger_max: Millis,
-    /// Messages sent less than this time before a link broke may be lost, so the agent sends them again on the next
-    /// link.
+    /// Messages sent less than this time before a link broke may be lost, so the agent sends them again on
+    /// the next link.
     pub in_flight_window: Millis,
 }
 
@@ -56,13 +57,14 @@ pub struct Agent {
     pub(crate) deadlines: Deadlines,
     /// Recently removed tasks that the masters may not know to be removed, oldest first.
     pub(crate) forgotten: VecDeque<(Millis, TaskKey, mesarch_types::UpdateUuid)>,
-    /// Ended executors that the masters have not confirmed yet, at most [`EXITS_MAX`](crate::attach::EXITS_MAX).
+    /// Ended executors that the masters have not confirmed yet, at most
+    /// [`EXITS_MAX`](crate::attach::EXITS_MAX).
     pub(crate) exited: BTreeMap<ExecutorKey, Exit>,
-    /// The next link must send the full inventory, because the masters may have missed the end of an executor. Set
-    /// after a restart and when `exited` overflows.
+    /// The next link must send the full inventory, because the masters may have missed the end of an
+    /// executor. Set after a restart and when `exited` overflows.
     pub(crate) owes_inventory: bool,
-    /// Frameworks that were already ending when the link opened, and whose removal the leader has not ordered since. An interrupted
-    /// shutdown of the agent ends frameworks that the masters still have.
+    /// Frameworks that were already ending when the link opened, and whose removal the leader has not ordered
+    /// since. An interrupted shutdown of the agent ends frameworks that the masters still have.
     pub(crate) unordered_endings: BTreeSet<FrameworkId>,
     /// Set once this agent is shut down.
     pub(crate) ended: Option<crate::Shutdown>,
@@ -178,8 +180,8 @@ impl Agent {
         }
     }
 
-    /// Processes one input and returns the outputs, which the shell must perform in order (see the guarantees of the
-    /// crate).
+    /// Processes one input and returns the outputs, which the shell must perform in order (see the guarantees
+    /// of the crate).
     pub fn step(&mut self, now: Now, input: Input) -> Vec<Output> {
         let mut out = StepOutput { now, outputs: Vec::new() };
         match input {
@@ -219,7 +221,8 @@ impl Agent {
         &self.durable
     }
 
-    /// The stored state of a copy of the agent, for removing what a reader may not see. The copy must not take steps.
+    /// The stored state of a copy of the agent, for removing what a reader may not see. The copy must not
+    /// take steps.
     pub fn durable_for_readers(&mut self) -> &mut DurableState {
         &mut self.durable
     }
@@ -307,7 +310,8 @@ impl Agent {
         }
     }
 
-    /// Checks the fence of a message. A higher fence is stored; a lower one or one of another cluster is refused.
+    /// Checks the fence of a message. A higher fence is stored; a lower one or one of another cluster is
+    /// refused.
     fn check_fencing_token(&mut self, out: &mut StepOutput, fence: FencingToken) -> Result<(), LinkRefusal> {
         match &self.durable.fence {
             Some(highest) if highest.cluster != fence.cluster => return Err(LinkRefusal::OtherCluster),

@@ -14,7 +14,8 @@ use crate::{
 /// Maximum number of tasks that an Attach message lists. If there are more, the agent sends an inventory.
 pub const LISTED_MAX: usize = 256;
 
-/// Maximum number of unconfirmed executor ends that are kept. If there are more, the next link sends an inventory.
+/// Maximum number of unconfirmed executor ends that are kept. If there are more, the next link sends an
+/// inventory.
 pub(crate) const EXITS_MAX: usize = 4096;
 
 /// The first message on a link.
@@ -32,8 +33,8 @@ pub struct Hello {
     pub inventory_wanted: bool,
     /// The highest fence that the agent has accepted.
     pub highest: Option<FencingToken>,
-    /// Version of the resource changes that the agent has stored. The default value if it has never received any, or if it has
-    /// not wiped all destroyed volumes yet.
+    /// Version of the resource changes that the agent has stored. The default value if it has never received
+    /// any, or if it has not wiped all destroyed volumes yet.
     pub stored: ResourceVersion,
 }
 
@@ -109,7 +110,8 @@ impl Agent {
         }
     }
 
-    /// Lists all tasks, executors and frameworks that the agent runs or whose last update is not acknowledged.
+    /// Lists all tasks, executors and frameworks that the agent runs or whose last update is not
+    /// acknowledged.
     pub fn inventory(&self) -> Inventory {
         let known = self.durable.tasks.iter().filter(|(_, task)| !task.info.is_empty());
         let tasks = known.map(|(key, task)| InventoryTask {
@@ -130,8 +132,8 @@ impl Agent {
         }
     }
 
-    /// Handles the leader's confirmation. The agent repeats messages that may be lost, and sends the oldest update of
-    /// each task.
+    /// Handles the leader's confirmation. The agent repeats messages that may be lost, and sends the oldest
+    /// update of each task.
     pub(crate) fn attach(&mut self, out: &mut StepOutput, agent: AgentId) {
         let Some(link) = &mut self.link else { return };
         match &self.durable.agent {
@@ -166,11 +168,11 @@ impl Agent {
         }
     }
 
-    /// Reports that an executor has no run left and none planned. The report is repeated on every link until the
-    /// masters confirm it.
+    /// Reports that an executor has no run left and none planned. The report is repeated on every link until
+    /// the masters confirm it.
     ///
-    /// Launches arrive in order. The newest accepted launch therefore tells the masters which launches for this
-    /// executor were still on their way. Those start another run, to which this report does not apply.
+    /// Launches arrive in order. The newest accepted launch therefore tells the masters which launches for
+    /// this executor were still on their way. Those start another run, to which this report does not apply.
     pub(crate) fn report_exit(&mut self, out: &mut StepOutput, executor: ExecutorKey, status: i32) {
         let newest = self.durable.newest;
         if self.attached() {
@@ -194,8 +196,8 @@ impl Agent {
             self.drop_settled(now);
         }
         self.forgotten.push_back((now, key, uuid));
-        // If the masters miss some of these entries, the digests differ and the leader requests an inventory. The bound
-        // is safe, because the masters repeat acknowledgements that were not confirmed.
+        // If the masters miss some of these entries, the digests differ and the leader requests an inventory.
+        // The bound is safe, because the masters repeat acknowledgements that were not confirmed.
         if self.forgotten.len() > LISTED_MAX + 1 {
             self.forgotten.pop_front();
         }
@@ -203,15 +205,16 @@ impl Agent {
 
     /// Removes entries that were sent long enough ago to have arrived.
     ///
-    /// Call this only while the agent is attached or when its link closes, because time without a link does not prove
-    /// delivery.
+    /// Call this only while the agent is attached or when its link closes, because time without a link does
+    /// not prove delivery.
     fn drop_settled(&mut self, now: Millis) {
         let settled = now.saturating_sub(self.config.in_flight_window);
         while self.forgotten.pop_front_if(|(at, ..)| *at < settled).is_some() {}
     }
 }
 
-/// Returns true if agent and masters agree on the task unless a message was lost: all its updates are acknowledged.
+/// Returns true if agent and masters agree on the task unless a message was lost: all its updates are
+/// acknowledged.
 fn quiescent(task: &TaskFacts) -> bool {
     task.updates.is_empty() && task.acknowledged.is_some()
 }

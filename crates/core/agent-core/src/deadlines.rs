@@ -1,4 +1,5 @@
-//! Deadlines in order of time. An entry may be out of date, so the handler checks the task or run when it is due.
+//! Deadlines in order of time. An entry may be out of date, so the handler checks the task or run when it is
+//! due.
 
 use std::collections::BTreeSet;
 

@@ -1,8 +1,8 @@
 //! Deterministic uuids for the agent's own updates and containers.
 //!
-//! A launch happens on one agent only, so a hash over the launch is as unique as a random number. A derived uuid also
-//! survives a crash: if the agent creates an update, crashes before the update is stored, and creates it again, the
-//! uuid is the same.
+//! A launch happens on one agent only, so a hash over the launch is as unique as a random number. A derived
+//! uuid also survives a crash: if the agent creates an update, crashes before the update is stored, and
+//! creates it again, the uuid is the same.
 
 use blake2::{Blake2b, Digest, digest::consts::U16};
 use mesarch_types::{ContainerId, LaunchId, TaskKey, TaskState, UpdateUuid, digest::task_hash};
@@ -11,7 +11,8 @@ use crate::ExecutorKey;
 
 const UPDATE_DOMAIN: &[u8; 12] = b"agent-update";
 
-/// Derives the uuid of an update that the agent itself creates. The agent creates at most one per launch and state.
+/// Derives the uuid of an update that the agent itself creates. The agent creates at most one per launch and
+/// state.
 pub(crate) fn update_uuid(key: &TaskKey, state: TaskState) -> UpdateUuid {
     let salt = salt(UPDATE_DOMAIN, state as i32);
     uuid(task_hash(&key.framework, &key.task, key.launch, Some(salt)))
@@ -33,8 +34,8 @@ pub(crate) fn next_container(executor: &ExecutorKey, never_started: &ContainerId
 
 /// Derives a container id from its parts.
 ///
-/// The hash is cryptographic, because a framework chooses the parts. With the id of another container, its executor would get
-/// that container's token.
+/// The hash is cryptographic, because a framework chooses the parts. With the id of another container, its
+/// executor would get that container's token.
 fn container_of(parts: &[&str]) -> ContainerId {
     let mut hasher = Blake2b::<U16>::new();
     for part in parts {

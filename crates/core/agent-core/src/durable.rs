@@ -13,8 +13,8 @@ use crate::{ExecutorKey, ExecutorSpec, FrameworkSpec, Record, ResourceFacts, Run
 /// Maximum number of ended launches that are remembered one by one. The watermark covers the older ones.
 pub const FINISHED_MAX: usize = 4096;
 
-/// Maximum number of unacknowledged updates per task. At the limit, a new update replaces the last one, so the
-/// framework receives the oldest and the newest states.
+/// Maximum number of unacknowledged updates per task. At the limit, a new update replaces the last one, so
+/// the framework receives the oldest and the newest states.
 pub const UPDATES_MAX: usize = 256;
 
 /// Number of update uuids remembered per task, to recognise updates that an executor repeats.
@@ -217,8 +217,8 @@ impl DurableState {
             return;
         };
         task.state = update.state;
-        // The first update has been sent already and is never replaced. A terminal update is never replaced either,
-        // because no update follows it.
+        // The first update has been sent already and is never replaced. A terminal update is never replaced
+        // either, because no update follows it.
         if task.updates.len() >= UPDATES_MAX {
             task.updates.pop_back();
         }
@@ -276,8 +276,8 @@ impl DurableState {
         self.frameworks.remove(id);
     }
 
-    /// Removes a framework that has no tasks and no executors left. A removed framework stays until the masters know
-    /// that it is gone from this agent.
+    /// Removes a framework that has no tasks and no executors left. A removed framework stays until the
+    /// masters know that it is gone from this agent.
     fn prune_framework(&mut self, id: &FrameworkId) {
         let idle = self.runs_of_framework(id).next().is_none()
             && self.tasks_of_framework(id).next().is_none()

@@ -15,18 +15,20 @@ use crate::{
 /// Wait status of a run whose process never existed or whose status is unknown.
 pub(crate) const UNKNOWN_STATUS: i32 = -1;
 
-/// Delay of a timer from which the agent, or the whole machine, must have stood still. The SUBSCRIBE of an executor can then still
-/// wait to be read, so the executor gets its time again.
+/// Delay of a timer from which the agent, or the whole machine, must have stood still. The SUBSCRIBE of an
+/// executor can then still wait to be read, so the executor gets its time again.
 const AGENT_PAUSE_MIN: Millis = Millis::from_secs(1);
 
-/// Time for a disconnected executor to subscribe again and receive SHUTDOWN. Executors pause for at most 15 s between attempts.
+/// Time for a disconnected executor to subscribe again and receive SHUTDOWN. Executors pause for at most 15 s
+/// between attempts.
 const RESUBSCRIBE_WAIT: Millis = Millis::from_secs(20);
 
-/// Maximum grace period of the executors of a removed framework. Their resources are offered again at once, and no call can
-/// reach them any more.
+/// Maximum grace period of the executors of a removed framework. Their resources are offered again at once,
+/// and no call can reach them any more.
 const TEARDOWN_GRACE_MAX: Millis = Millis::from_secs(300);
 
-/// Time that a command executor has to report the end of a killed task after the grace period. It includes [`RESUBSCRIBE_WAIT`].
+/// Time that a command executor has to report the end of a killed task after the grace period. It includes
+/// [`RESUBSCRIBE_WAIT`].
 const KILL_MARGIN: Millis = Millis::from_secs(30);
 
 const NOT_KILLED: (Reason, &str) =
@@ -106,7 +108,8 @@ impl Agent {
         }
     }
 
-    /// Queues the launches again that the executor has not received, because the agent or the stream ended before.
+    /// Queues the launches again that the executor has not received, because the agent or the stream ended
+    /// before.
     ///
     /// The executor lists each task that it has received and for which no update is acknowledged.
     fn repeat_lost_launches(&mut self, out: &mut StepOutput, run: &Run, listed: &[mesarch_types::TaskId]) {
@@ -140,7 +143,8 @@ impl Agent {
         self.end_if_unused(out, Some(run.clone()));
     }
 
-    /// Resets the delivery of tasks that their executor has never received. Tasks that were killed since then end now.
+    /// Resets the delivery of tasks that their executor has never received. Tasks that were killed since then
+    /// end now.
     fn take_back(&mut self, out: &mut StepOutput, tasks: &[TaskKey], stage: DeliveryStage) {
         let mut killed = Vec::new();
         for key in tasks {
@@ -216,8 +220,8 @@ impl Agent {
         }
     }
 
-    /// Sends SHUTDOWN and starts the grace period. An executor that has lost its stream and still has tasks gets time to
-    /// subscribe again first. Other runs without a stream are killed at once.
+    /// Sends SHUTDOWN and starts the grace period. An executor that has lost its stream and still has tasks
+    /// gets time to subscribe again first. Other runs without a stream are killed at once.
     pub(crate) fn end_run(&mut self, out: &mut StepOutput, run: &Run) {
         let key = run.key();
         let grace = self.durable.runs.get(&key).map_or(Millis::ZERO, |facts| facts.spec.shutdown_grace);
@@ -275,7 +279,8 @@ impl Agent {
         out.outputs.push(Output::KillExecutor(key.run(&state.container)));
     }
 
-    /// Limits how long a command executor may take for the kill of its task. A frozen one would never send SIGKILL.
+    /// Limits how long a command executor may take for the kill of its task. A frozen one would never send
+    /// SIGKILL.
     pub(crate) fn limit_kill(&mut self, out: &StepOutput, key: &TaskKey, grace: Option<Millis>) {
         let is_killed = self.deliveries.get(key).is_some_and(|delivery| delivery.kill.is_some());
         let task = self.durable.tasks.get(key);
@@ -373,8 +378,8 @@ impl Agent {
 
     /// Reports the end of an executor, unless a run of it still exists.
     ///
-    /// For the masters, the executor exists until this report. If tasks wait for a new run, `run_over` starts that run
-    /// first, so the executor is not reported as ended in between.
+    /// For the masters, the executor exists until this report. If tasks wait for a new run, `run_over` starts
+    /// that run first, so the executor is not reported as ended in between.
     pub(crate) fn report_exit_unless_run(
         &mut self,
         out: &mut StepOutput,

@@ -1,8 +1,8 @@
-//! Task groups. An agent accepts all tasks of a group or none, and sends them to the executor in one event. Until then,
-//! killing one task kills the whole group.
+//! Task groups. An agent accepts all tasks of a group or none, and sends them to the executor in one event.
+//! Until then, killing one task kills the whole group.
 //!
-//! All records of a group belong to one step and are stored together. An agent that reports one task of a group
-//! therefore knows them all.
+//! All records of a group belong to one step and are stored together. An agent that reports one task of a
+//! group therefore knows them all.
 
 use mesarch_types::{Reason, TaskState};
 
@@ -37,7 +37,8 @@ impl Agent {
     }
 }
 
-/// The rejection for a group whose tasks did not all arrive, because one was killed or removed by the masters before.
+/// The rejection for a group whose tasks did not all arrive, because one was killed or removed by the masters
+/// before.
 fn broken() -> LaunchRejection {
     let message = "Another task of the group had ended before the group reached the agent";
     LaunchRejection::new(TaskState::Dropped, Reason::TaskKilledDuringLaunch, message)

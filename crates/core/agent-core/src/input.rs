@@ -52,8 +52,8 @@ pub enum Input {
         /// The error message for the framework.
         message: Arc<str>,
     },
-    /// A launch was not sent to its executor, because the resources of its tasks are not usable or a task was killed before
-    /// they were. Other tasks of the executor continue.
+    /// A launch was not sent to its executor, because the resources of its tasks are not usable or a task was
+    /// killed before they were. Other tasks of the executor continue.
     LaunchAbandoned {
         /// The executor run.
         run: Run,
@@ -97,8 +97,8 @@ pub enum Input {
         /// The limit and the use, as text.
         message: Arc<str>,
     },
-    /// A previous agent process has stored an executor run but did not start its process. Nothing can start it any more, so
-    /// its tasks get a new run.
+    /// A previous agent process has stored an executor run but did not start its process. Nothing can start
+    /// it any more, so its tasks get a new run.
     ExecutorNeverStarted {
         /// The executor run.
         run: Run,
@@ -219,14 +219,14 @@ pub struct RunTask {
     pub framework: FrameworkSpec,
     /// The task's executor.
     pub executor: ExecutorSpec,
-    /// Resources of the task and its executor that exist only because of an operation (reservations and volumes),
-    /// without allocation info.
+    /// Resources of the task and its executor that exist only because of an operation (reservations and
+    /// volumes), without allocation info.
     pub converted: Resources,
-    /// The reason why this agent cannot run the task, for example a missing feature. The agent reports it in a
-    /// TASK_FAILED.
+    /// The reason why this agent cannot run the task, for example a missing feature. The agent reports it in
+    /// a TASK_FAILED.
     pub refused: Option<Arc<str>>,
-    /// The reason why this agent cannot start any task at the moment, for example a full disk. The agent reports it in a
-    /// TASK_DROPPED.
+    /// The reason why this agent cannot start any task at the moment, for example a full disk. The agent
+    /// reports it in a TASK_DROPPED.
     pub unavailable: Option<Arc<str>>,
 }
 

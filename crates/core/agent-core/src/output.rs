@@ -1,5 +1,5 @@
-//! Outputs of the agent's state machine. The shell performs them in order, each after the records before it are on
-//! disk.
+//! Outputs of the agent's state machine. The shell performs them in order, each after the records before it
+//! are on disk.
 
 use bytes::Bytes;
 use mesarch_types::{
@@ -101,13 +101,13 @@ pub enum ToMaster {
     },
     /// The agent has no tasks or executors of this framework left.
     ForgotFramework(FrameworkId),
-    /// A framework's executor has ended, or its launches were rejected, and no run of it exists or is planned. The
-    /// agent repeats the message until the masters confirm it.
+    /// A framework's executor has ended, or its launches were rejected, and no run of it exists or is
+    /// planned. The agent repeats the message until the masters confirm it.
     ExecutorExited {
         /// The executor.
         executor: ExecutorKey,
-        /// The newest launch, of any framework, that the agent had accepted at that time. Later launches start another
-        /// run.
+        /// The newest launch, of any framework, that the agent had accepted at that time. Later launches
+        /// start another run.
         newest: LaunchId,
         /// Raw wait status, or −1 if unknown.
         status: i32,

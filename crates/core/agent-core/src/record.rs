@@ -143,8 +143,8 @@ pub enum Record {
     Watermark(#[n(0)] LaunchId),
 }
 
-/// Content of [`Record::Task`]. A new launch has the state STAGING and no acknowledged update. Snapshots contain later
-/// states.
+/// Content of [`Record::Task`]. A new launch has the state STAGING and no acknowledged update. Snapshots
+/// contain later states.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct TaskRecord {
     /// Identifies the launch.
@@ -156,8 +156,8 @@ pub struct TaskRecord {
     /// The task's executor.
     #[n(2)]
     pub executor: ExecutorSpec,
-    /// The container of the executor run. `None` while the task waits for the end of an earlier run, or if it was never
-    /// assigned to a run.
+    /// The container of the executor run. `None` while the task waits for the end of an earlier run, or if it
+    /// was never assigned to a run.
     #[n(3)]
     pub container: Option<ContainerId>,
     /// The newest known state.
@@ -174,8 +174,8 @@ pub struct TaskRecord {
     pub group: Option<LaunchId>,
 }
 
-/// The result of all operations on the agent's resources (reservations and volumes), at one position of the masters'
-/// log.
+/// The result of all operations on the agent's resources (reservations and volumes), at one position of the
+/// masters' log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ResourceFacts {
     /// The log position.

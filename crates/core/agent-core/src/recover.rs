@@ -16,8 +16,9 @@ const NOT_MEANT_TO_SURVIVE: (Reason, &str) =
 impl Agent {
     /// Rebuilds the agent from its stored records.
     ///
-    /// Executors get time to subscribe again. Launches that had no executor run yet get one. If the process of a run is
-    /// known to be dead, the shell reports [`Input::ExecutorExited`](crate::Input::ExecutorExited) right afterwards.
+    /// Executors get time to subscribe again. Launches that had no executor run yet get one. If the process
+    /// of a run is known to be dead, the shell reports
+    /// [`Input::ExecutorExited`](crate::Input::ExecutorExited) right afterwards.
     pub fn recover(
         config: Config,
         now: Now,
@@ -38,9 +39,9 @@ impl Agent {
 
     fn restore_deliveries(&mut self) {
         for (key, task) in &self.durable.tasks {
-            // The records do not say whether LAUNCH was sent. A task with a stored run counts as sent, and the
-            // executor's next SUBSCRIBE corrects this. The run is stored before its process starts, so a container
-            // without a stored run was never started.
+            // The records do not say whether LAUNCH was sent. A task with a stored run counts as sent, and
+            // the executor's next SUBSCRIBE corrects this. The run is stored before its process starts, so a
+            // container without a stored run was never started.
             let run = self.durable.runs.get(&ExecutorKey::new(&key.framework, &task.executor.id));
             let begun = run.is_some_and(|run| task.container.as_ref() == Some(&run.container));
             let stage = if begun { DeliveryStage::Sent } else { DeliveryStage::Waiting };
@@ -60,8 +61,8 @@ impl Agent {
             let Some(state) = self.present(&run) else { continue };
             state.used = states.is_empty() || states.iter().any(|state| *state != TaskState::Staging);
             if !survives {
-                // The executor ends by itself, because it has lost its agent or has been told to shut down. Its tasks need time
-                // for that.
+                // The executor ends by itself, because it has lost its agent or has been told to shut down.
+                // Its tasks need time for that.
                 state.phase = RunPhase::Ending;
                 state.why = Some(owned(NOT_MEANT_TO_SURVIVE));
             }
@@ -77,8 +78,8 @@ impl Agent {
         framework.is_some_and(|facts| facts.spec.checkpoint && !facts.ending)
     }
 
-    /// Starts runs for tasks that were waiting at the crash: between the end of one run and the start of the next, or
-    /// between a launch and the start of its run.
+    /// Starts runs for tasks that were waiting at the crash: between the end of one run and the start of the
+    /// next, or between a launch and the start of its run.
     fn start_all_waiting(&mut self, out: &mut StepOutput) {
         let executor =
             |(key, task): (&TaskKey, &TaskFacts)| ExecutorKey::new(&key.framework, &task.executor.id);

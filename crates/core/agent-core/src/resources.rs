@@ -1,11 +1,12 @@
 //! Storage of reservations and volumes that operators and frameworks create on the agent's resources.
 //!
-//! The masters' log is authoritative, so the agent replaces its stored version whenever the leader sends a different
-//! one. The received version is never older than the stored one, because links keep the order and the fence excludes
-//! former leaders. A cluster that was restored from a backup adopts the stored version before it changes anything.
+//! The masters' log is authoritative, so the agent replaces its stored version whenever the leader sends a
+//! different one. The received version is never older than the stored one, because links keep the order and
+//! the fence excludes former leaders. A cluster that was restored from a backup adopts the stored version
+//! before it changes anything.
 //!
-//! The resources that an agent reports are never changed. Reservations and volumes are stored beside it, before the agent
-//! answers and before any launch that uses them.
+//! The resources that an agent reports are never changed. Reservations and volumes are stored beside it,
+//! before the agent answers and before any launch that uses them.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +15,8 @@ use mesarch_types::{DiskSource, Resource, ResourceVersion, Resources, Role};
 use crate::{Agent, Output, Record, ResourceFacts, ToMaster, agent::StepOutput};
 
 impl Agent {
-    /// Stores a new version of the resource changes and confirms it, as soon as all destroyed volumes are wiped.
+    /// Stores a new version of the resource changes and confirms it, as soon as all destroyed volumes are
+    /// wiped.
     pub(crate) fn store_resources(&mut self, out: &mut StepOutput, received: ResourceFacts) {
         let present = &self.durable.resources;
         if received.version != present.version {
@@ -43,7 +45,8 @@ impl Agent {
         }
     }
 
-    /// The version to confirm in the handshake. While a volume is being wiped, the masters send their version again.
+    /// The version to confirm in the handshake. While a volume is being wiped, the masters send their version
+    /// again.
     pub(crate) fn confirmed_resources(&self) -> ResourceVersion {
         let present = &self.durable.resources;
         if present.gone.is_empty() { present.version } else { ResourceVersion::default() }
@@ -56,8 +59,8 @@ impl Agent {
         before.made.filter(|volume| volume_key(volume).is_some_and(|key| !kept.contains(&key)))
     }
 
-    /// Requests that the stored volumes exist on disk, and that those in `gone` are wiped. This is repeated at start, because
-    /// a crash may have interrupted it.
+    /// Requests that the stored volumes exist on disk, and that those in `gone` are wiped. This is repeated
+    /// at start, because a crash may have interrupted it.
     pub(crate) fn align_volumes(&self, out: &mut StepOutput, gone: Resources) {
         let made = self.durable.resources.made.clone();
         if made.iter().any(Resource::is_persistent) || !gone.is_empty() {
@@ -65,8 +68,8 @@ impl Agent {
         }
     }
 
-    /// Returns true if the agent has the reservations and volumes that a task uses. An agent that has never received a
-    /// version accepts all, because its cluster does not send them.
+    /// Returns true if the agent has the reservations and volumes that a task uses. An agent that has never
+    /// received a version accepts all, because its cluster does not send them.
     pub(crate) fn has_converted(&self, wanted: &Resources) -> bool {
         let known = &self.durable.resources;
         known.version == Default::default() || known.made.contains(&wanted.with_volumes_of(&known.made))

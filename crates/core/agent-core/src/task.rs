@@ -138,8 +138,8 @@ impl Agent {
         lives.find(|(_, task)| !task.state.is_terminal()).map(|(older, _)| older.clone())
     }
 
-    /// Returns true if a different executor runs under the same id. Two command executors never conflict: the second
-    /// starts after the first has ended.
+    /// Returns true if a different executor runs under the same id. Two command executors never conflict: the
+    /// second starts after the first has ended.
     fn clashes(&self, executor: &ExecutorKey, wanted: &ExecutorSpec) -> bool {
         let differs = |present: &ExecutorSpec| present != wanted && !(present.command && wanted.command);
         self.usable(executor) && self.durable.runs.get(executor).is_some_and(|run| differs(&run.spec))
@@ -202,8 +202,8 @@ impl Agent {
         self.commit(out, Record::Task(record));
     }
 
-    /// Accepts a launch only to report that it will never run. If nothing else needs its executor, that is reported as
-    /// ended too.
+    /// Accepts a launch only to report that it will never run. If nothing else needs its executor, that is
+    /// reported as ended too.
     pub(crate) fn object(
         &mut self,
         out: &mut StepOutput,
@@ -287,8 +287,8 @@ impl Agent {
         self.runs.get(&run.key()).is_some_and(|state| state.phase == RunPhase::Subscribed)
     }
 
-    /// Handles a kill for an unknown launch: the launch has not arrived yet, or the agent has lost it. The agent
-    /// records the task as killed, so that the launch never runs.
+    /// Handles a kill for an unknown launch: the launch has not arrived yet, or the agent has lost it. The
+    /// agent records the task as killed, so that the launch never runs.
     fn kill_unknown(&mut self, out: &mut StepOutput, key: &TaskKey) {
         if self.ending(&key.framework) {
             return;

@@ -1,5 +1,5 @@
-//! Status updates. An update is stored before it is sent. Each task has one update in flight, which is repeated until
-//! it is acknowledged.
+//! Status updates. An update is stored before it is sent. Each task has one update in flight, which is
+//! repeated until it is acknowledged.
 
 use mesarch_types::{Millis, Reason, TaskKey, TaskState, UpdateUuid, backoff::doubled_millis};
 
@@ -13,11 +13,14 @@ const BACKLOG_BYTES_MAX: usize = 128 << 20;
 /// The same for all frameworks together, because a user can start many.
 const ALL_BACKLOGS_BYTES_MAX: usize = 512 << 20;
 const BACKLOG_FULL: &str = "The agent dropped the details of this update: the framework has 128 MiB of unacknowledged updates on the agent, or all have 512 MiB";
-/// The limit does not apply to a task with fewer unacknowledged updates than this, unless an update exceeds [`USUAL_BYTES`].
+/// The limit does not apply to a task with fewer unacknowledged updates than this, unless an update exceeds
+/// [`USUAL_BYTES`].
 const USUAL_UPDATES: usize = 8;
-/// Maximum size of a usual update, in bytes. Each update counts as at least this size, so the limit also bounds their number.
+/// Maximum size of a usual update, in bytes. Each update counts as at least this size, so the limit also
+/// bounds their number.
 const USUAL_BYTES: usize = 16 << 10;
-/// Maximum number of tasks on the agent up to which usual updates are exempt. Ended tasks count until their updates are acknowledged.
+/// Maximum number of tasks on the agent up to which usual updates are exempt. Ended tasks count until their
+/// updates are acknowledged.
 const USUAL_TASKS: usize = ALL_BACKLOGS_BYTES_MAX / (USUAL_UPDATES * USUAL_BYTES);
 
 fn cost(update: &Update) -> usize {
@@ -28,8 +31,8 @@ fn cost(update: &Update) -> usize {
 }
 
 impl Agent {
-    /// Handles an update from an executor. The executor always receives ACKNOWLEDGED, also if the agent ignores the
-    /// update.
+    /// Handles an update from an executor. The executor always receives ACKNOWLEDGED, also if the agent
+    /// ignores the update.
     pub(crate) fn executor_update(&mut self, out: &mut StepOutput, run: &Run, update: ExecutorUpdate) {
         let Some(present) = self.present(run) else { return };
         present.used = true;
@@ -47,7 +50,8 @@ impl Agent {
         out.executor(run, ExecutorEvent::Acknowledged(task, uuid));
     }
 
-    /// Applies [`BACKLOG_BYTES_MAX`] and [`ALL_BACKLOGS_BYTES_MAX`]. Above them, only a state that is not queued yet is stored, without the executor's fields.
+    /// Applies [`BACKLOG_BYTES_MAX`] and [`ALL_BACKLOGS_BYTES_MAX`]. Above them, only a state that is not
+    /// queued yet is stored, without the executor's fields.
     fn body_within_limit(&self, key: &TaskKey, update: ExecutorUpdate) -> Option<Body> {
         let queued = &self.durable.tasks.get(key)?.updates;
         let is_usual = queued.len() < USUAL_UPDATES
@@ -70,9 +74,9 @@ impl Agent {
 
     /// Finds the launch to which an update applies. Returns `None` if the update must be ignored.
     ///
-    /// Ignored updates are: updates for a task of another run, repeated updates, updates after the terminal one, and
-    /// updates of a removed framework. One run may have executed several launches of the same task id, one after the
-    /// other. An earlier launch that has ended may still wait for its acknowledgement.
+    /// Ignored updates are: updates for a task of another run, repeated updates, updates after the terminal
+    /// one, and updates of a removed framework. One run may have executed several launches of the same task
+    /// id, one after the other. An earlier launch that has ended may still wait for its acknowledgement.
     fn wanted(&self, run: &Run, update: &ExecutorUpdate) -> Option<TaskKey> {
         let own = |(_, task): &(&TaskKey, &TaskFacts)| task.container.as_ref() == Some(&run.container);
         let mut own = self.durable.lives(&run.framework, &update.task).filter(own);
@@ -104,7 +108,8 @@ impl Agent {
         }
     }
 
-    /// Sends the oldest unacknowledged update if the agent is attached. The update is repeated after `interval`.
+    /// Sends the oldest unacknowledged update if the agent is attached. The update is repeated after
+    /// `interval`.
     pub(crate) fn send_head(&mut self, out: &mut StepOutput, key: &TaskKey, interval: Millis) {
         if !self.attached() || self.ending(&key.framework) {
             return;
@@ -144,14 +149,15 @@ impl Agent {
         self.send_head(out, key, longer);
     }
 
-    /// Handles the committed acknowledgement of the oldest update: stores it, confirms it to the masters, and sends the
-    /// next update.
+    /// Handles the committed acknowledgement of the oldest update: stores it, confirms it to the masters, and
+    /// sends the next update.
     pub(crate) fn acknowledged(&mut self, out: &mut StepOutput, key: &TaskKey, uuid: UpdateUuid) {
         let Some(task) = self.durable.tasks.get(key) else {
             return out.master(ToMaster::Forgot { key: key.clone(), uuid });
         };
         if task.updates.front().is_none_or(|head| head.uuid != uuid) {
-            // A repeated acknowledgement is confirmed again. All others refer to updates that were never sent.
+            // A repeated acknowledgement is confirmed again. All others refer to updates that were never
+            // sent.
             if task.acknowledged == Some(uuid) {
                 out.master(ToMaster::Forgot { key: key.clone(), uuid });
             }

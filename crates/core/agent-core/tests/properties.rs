@@ -1,7 +1,7 @@
 //! Property tests with random histories of one agent.
 //!
-//! Messages are late, duplicated or lost. Executors exit, subscribe again and repeat updates. The agent crashes before
-//! its records are stored, or between any two outputs.
+//! Messages are late, duplicated or lost. Executors exit, subscribe again and repeat updates. The agent
+//! crashes before its records are stored, or between any two outputs.
 
 #![allow(clippy::unwrap_used, reason = "in a test a panic is the report")]
 
@@ -143,8 +143,8 @@ impl World {
         assert_eq!(self.durable().together(&key(launch)).len(), infos.len(), "a part of a group");
     }
 
-    /// Asserts that a master receives the updates of a launch in order, after they are stored and before they are
-    /// acknowledged.
+    /// Asserts that a master receives the updates of a launch in order, after they are stored and before they
+    /// are acknowledged.
     fn hear(&mut self, key: TaskKey, update: &Update) {
         let stored = self.durable();
         assert_eq!(stored.tasks[&key].updates.front().map(|head| head.uuid), Some(update.uuid));

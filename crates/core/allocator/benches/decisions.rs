@@ -1,7 +1,7 @@
 //! Benchmarks for single decisions on a fully allocated cluster: `cargo bench -p mesarch-allocator`.
 //!
-//! Each decision is undone afterwards, so that all repetitions measure the same work. The time for undoing is not
-//! counted.
+//! Each decision is undone afterwards, so that all repetitions measure the same work. The time for undoing is
+//! not counted.
 #![expect(missing_docs, reason = "made by the macros")]
 #![expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "it measures time")]
 
@@ -85,8 +85,8 @@ fn an_agent_is_added(load: &mut Load, count: u64) -> Duration {
     })
 }
 
-/// Explains why the last framework gets no offer of an agent that another framework has just declined. This evaluates
-/// the complete order.
+/// Explains why the last framework gets no offer of an agent that another framework has just declined. This
+/// evaluates the complete order.
 fn a_pair_is_explained(load: &mut Load, count: u64) -> Duration {
     let asking = load.outstanding().last().expect("offers").framework.clone();
     let declined = load.outstanding()[0].clone();

@@ -1,8 +1,8 @@
-//! Measures the allocator alone, in milliseconds of wall-clock and CPU time: full cycles with many cluster shapes,
-//! single decisions, and ticks of a cluster in which all frameworks have filters for everything.
+//! Measures the allocator alone, in milliseconds of wall-clock and CPU time: full cycles with many cluster
+//! shapes, single decisions, and ticks of a cluster in which all frameworks have filters for everything.
 //!
-//! `cycle [AGENTS FRAMEWORKS ROLES [QUOTA_ROLES] ROUNDS]`. Without arguments, it measures all shapes of the design
-//! targets.
+//! `cycle [AGENTS FRAMEWORKS ROLES [QUOTA_ROLES] ROUNDS]`. Without arguments, it measures all shapes of the
+//! design targets.
 #![expect(clippy::print_stdout, reason = "its result")]
 #![expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "it measures time")]
 #![expect(clippy::float_arithmetic, reason = "it shows milliseconds")]

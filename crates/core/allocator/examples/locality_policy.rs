@@ -1,7 +1,8 @@
-//! Example of a custom policy: within a role, an agent is offered to the framework whose input data it stores.
+//! Example of a custom policy: within a role, an agent is offered to the framework whose input data it
+//! stores.
 //!
-//! A crate with a custom policy needs three things: a type that implements the trait, a name in a registry, and a
-//! binary that passes the registry to the master. In this example, the binary runs a scenario instead.
+//! A crate with a custom policy needs three things: a type that implements the trait, a name in a registry,
+//! and a binary that passes the registry to the master. In this example, the binary runs a scenario instead.
 #![expect(clippy::print_stdout, reason = "its result")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,8 +22,8 @@ impl Inputs {
     }
 }
 
-/// Prefers frameworks with input data on the agent, then those with data in the agent's rack, then all others. Equally
-/// close frameworks share by dominant share.
+/// Prefers frameworks with input data on the agent, then those with data in the agent's rack, then all
+/// others. Equally close frameworks share by dominant share.
 #[derive(Clone, Debug)]
 struct Locality {
     inputs: Inputs,

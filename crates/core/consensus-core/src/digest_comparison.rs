@@ -1,20 +1,20 @@
 //! Detection of replicas whose state differs although they applied the same log.
 //!
-//! Some log entries are *checkpoints* (see [`is_checkpoint`]). They follow from the log alone, so all replicas compute
-//! the digest of their state after the same entries. The replicas exchange these digests, and each one evaluates only
-//! *itself*:
+//! Some log entries are *checkpoints* (see [`is_checkpoint`]). They follow from the log alone, so all
+//! replicas compute the digest of their state after the same entries. The replicas exchange these digests,
+//! and each one evaluates only *itself*:
 //!
-//! - If a majority of the voters at that entry has the same digest and this replica has another one, this replica must
-//!   stop.
-//! - If no majority has the same digest, nobody knows which state is correct, and no replica stops. The split is
-//!   reported. A later checkpoint, with replicas that are absent now, may decide it.
+//! - If a majority of the voters at that entry has the same digest and this replica has another one, this
+//!   replica must stop.
+//! - If no majority has the same digest, nobody knows which state is correct, and no replica stops. The split
+//!   is reported. A later checkpoint, with replicas that are absent now, may decide it.
 //!
 //! # Correctness
 //!
-//! The state after an entry and the voters at that entry never change. Two majorities of the same voters have a member
-//! in common, so at most one digest can win an entry. Lost messages only delay the verdict, and repeated or late
-//! messages do not change it. Replicas report only their own digest. It therefore does not matter which replica is the
-//! leader, or whether the leader is the one that differs.
+//! The state after an entry and the voters at that entry never change. Two majorities of the same voters have
+//! a member in common, so at most one digest can win an entry. Lost messages only delay the verdict, and
+//! repeated or late messages do not change it. Replicas report only their own digest. It therefore does not
+//! matter which replica is the leader, or whether the leader is the one that differs.
 //!
 //! A replica may have no digest for an entry: it was down, started from a later snapshot, or was too busy.
 //! Such a replica does not vote and is not evaluated. Checkpoints are not part of the log,
@@ -24,17 +24,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_types::{Millis, NodeId};
 
-/// Number of checkpoints that a replica remembers for itself and for each other replica. There are several, because
-/// some replicas lag behind.
+/// Number of checkpoints that a replica remembers for itself and for each other replica. There are several,
+/// because some replicas lag behind.
 pub const CHECKPOINTS_KEPT: usize = 8;
 /// Maximum number of other replicas whose digests are stored.
 const REPLICAS_MAX: usize = 64;
 
-/// Returns true if an entry that moved cluster time from `before` to `after` is a checkpoint: the first entry in each
-/// period of `every`. Returns false if `every` is zero.
+/// Returns true if an entry that moved cluster time from `before` to `after` is a checkpoint: the first entry
+/// in each period of `every`. Returns false if `every` is zero.
 ///
-/// The interval is a time and not a number of entries, because this limits the share of time that digests take. A
-/// digest of a large state is expensive, no matter how many entries are applied.
+/// The interval is a time and not a number of entries, because this limits the share of time that digests
+/// take. A digest of a large state is expensive, no matter how many entries are applied.
 pub fn is_checkpoint(before: Millis, after: Millis, every: Millis) -> bool {
     every > Millis::ZERO && before.0 / every.0 != after.0 / every.0
 }
@@ -48,8 +48,8 @@ pub struct Checkpoint {
     pub digest: u128,
 }
 
-/// Voters at an entry. There are two sets during a membership change, and a majority must then include a majority of
-/// each set.
+/// Voters at an entry. There are two sets during a membership change, and a majority must then include a
+/// majority of each set.
 pub type Voters = Vec<BTreeSet<NodeId>>;
 
 /// Result for one checkpoint of this replica.
@@ -68,8 +68,8 @@ pub enum DigestVerdict {
     Split,
     /// The checkpoint was dropped before enough replicas had reported.
     Undecided,
-    /// This replica agrees with a majority and another replica does not. The other replica stops itself as soon as it
-    /// receives the digests.
+    /// This replica agrees with a majority and another replica does not. The other replica stops itself as
+    /// soon as it receives the digests.
     OtherDiffers {
         /// The replica that differs.
         node: NodeId,
@@ -102,8 +102,8 @@ impl DigestComparison {
         Self { me, own: BTreeMap::new(), others: BTreeMap::new() }
     }
 
-    /// Adds a digest of this replica; `voters` are the voters at that entry. Returns new verdicts by log index. Each
-    /// verdict is returned once.
+    /// Adds a digest of this replica; `voters` are the voters at that entry. Returns new verdicts by log
+    /// index. Each verdict is returned once.
     pub fn computed(&mut self, checkpoint: Checkpoint, voters: Voters) -> Vec<(u64, DigestVerdict)> {
         let own =
             LocalDigest { digest: checkpoint.digest, voters, verdict: None, differing: BTreeSet::new() };
@@ -120,8 +120,8 @@ impl DigestComparison {
         verdicts
     }
 
-    /// Adds digests that replica `from` has reported. A newer digest for the same entry replaces the older one. Returns
-    /// new verdicts by log index. Each verdict is returned once.
+    /// Adds digests that replica `from` has reported. A newer digest for the same entry replaces the older
+    /// one. Returns new verdicts by log index. Each verdict is returned once.
     pub fn record_digests(&mut self, from: NodeId, checkpoints: &[Checkpoint]) -> Vec<(u64, DigestVerdict)> {
         if from == self.me || (self.others.len() >= REPLICAS_MAX && !self.others.contains_key(&from)) {
             return Vec::new();
@@ -216,8 +216,9 @@ mod tests {
         (5, DigestVerdict::OtherDiffers { node: NodeId(node), theirs })
     }
 
-    /// Checks the verdicts of replica 1 with digest 7. `others` contains the digests of the other replicas for the same
-    /// entry. After replica 1 agrees with a majority, it must also report each replica with digest 8.
+    /// Checks the verdicts of replica 1 with digest 7. `others` contains the digests of the other replicas
+    /// for the same entry. After replica 1 agrees with a majority, it must also report each replica with
+    /// digest 8.
     fn check(voters: &[&[u64]], others: &[(u64, u128)], expect: Option<DigestVerdict>) {
         let voters: Voters = voters.iter().map(|nodes| set(nodes)).collect();
         let mut early = DigestComparison::new(NodeId(1));

@@ -1,14 +1,16 @@
 //! Decides when a leader that runs, but cannot work, hands its leadership over.
 //!
-//! The rule looks at progress, not at causes. Each master measures its [`Vitals`] and sends them to the others. A leader
-//! hands over if it has a [`Trouble`], and another voter would do better:
+//! The rule looks at progress, not at causes. Each master measures its [`Vitals`] and sends them to the
+//! others. A leader hands over if it has a [`Trouble`], and another voter would do better:
 //!
-//! - Most troubles can be compared between the masters. If all have the same one, no master is better, and the leader stays.
-//! - A leader with a slow disk commits through its followers. While it does, it hands over only if the disk seems to hang,
-//!   and waits longer each time. Disks that all stop now and then would otherwise move the leadership in a circle.
-//! - Some troubles appear only while a master leads. A master that handed over because of one is *on probation*, and is
-//!   no successor for such a trouble. If all masters have it, each leads once, and the last one stays until a probation
-//!   ends. Probations grow up to a minute.
+//! - Most troubles can be compared between the masters. If all have the same one, no master is better, and
+//!   the leader stays.
+//! - A leader with a slow disk commits through its followers. While it does, it hands over only if the disk
+//!   seems to hang, and waits longer each time. Disks that all stop now and then would otherwise move the
+//!   leadership in a circle.
+//! - Some troubles appear only while a master leads. A master that handed over because of one is *on
+//!   probation*, and is no successor for such a trouble. If all masters have it, each leads once, and the
+//!   last one stays until a probation ends. Probations grow up to a minute.
 //!
 //! A [`HandoverRule`] lives as long as the process.
 
@@ -32,22 +34,26 @@ const FASTER_BY: u32 = 3;
 const STALL_MAX: Duration = Duration::from_millis(2500);
 /// Number of replication rounds by which [`STALL_MAX`] is extended.
 const STALL_ROUNDS: u32 = 3;
-/// Minimum number of agents that reach another master but not this one. One agent alone must not move the leadership.
+/// Minimum number of agents that reach another master but not this one. One agent alone must not move the
+/// leadership.
 const MISSING_AGENTS_MIN: u32 = 2;
 /// Time for which a trouble must last. After a pause of the process, all measurements are wrong for a moment.
 const CONFIRM_AFTER: Duration = Duration::from_millis(500);
 /// Time for agents to connect to a new leader.
 const AGENTS_GRACE: Duration = Duration::from_millis(2500);
-/// Minimum time between two attempts of a master to hand over. The leader accepts no commands during an attempt.
+/// Minimum time between two attempts of a master to hand over. The leader accepts no commands during an
+/// attempt.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
-/// Minimum time after an attempt for lack of resources. Free resources may vary around the reserve on all masters.
+/// Minimum time after an attempt for lack of resources. Free resources may vary around the reserve on all
+/// masters.
 const RETRY_RESOURCES_AFTER: Duration = Duration::from_secs(10);
 /// A trouble that begins within this time after the election has probably come with the leadership.
 const YOUNG_TERM: Duration = Duration::from_secs(5);
 /// Shortest probation of a master that had worked as the leader.
 const PROBATION_MIN: Duration = Duration::from_secs(15);
-/// Longest probation, and that of a master whose trouble began in a young term. If the trouble ends on the other masters
-/// only, a sick leader stays for this long. By default, it would mark agents unreachable after 75 s.
+/// Longest probation, and that of a master whose trouble began in a young term. If the trouble ends on the
+/// other masters only, a sick leader stays for this long. By default, it would mark agents unreachable after
+/// 75 s.
 const PROBATION_MAX: Duration = Duration::from_secs(60);
 /// Time after the end of a probation within which the next one is twice as long.
 const PROBATION_REMEMBERED_FOR: Duration = Duration::from_secs(120);
@@ -55,12 +61,14 @@ const PROBATION_REMEMBERED_FOR: Duration = Duration::from_secs(120);
 /// Measurements of one master that show whether it could lead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Vitals {
-    /// Time that local work takes: the running or the last write to the log, or a request to Raft, whichever is longest.
+    /// Time that local work takes: the running or the last write to the log, or a request to Raft, whichever
+    /// is longest.
     pub delay: Duration,
-    /// Longest [`delay`](Self::delay) in the fastest quorum that this master reaches. [`Duration::MAX`] if it reaches none.
+    /// Longest [`delay`](Self::delay) in the fastest quorum that this master reaches. [`Duration::MAX`] if it
+    /// reaches none.
     pub quorum_delay: Duration,
-    /// Time for which log entries have waited to be committed or applied, while none was, or a request has waited for Raft.
-    /// Followers count only entries that they know to be committed.
+    /// Time for which log entries have waited to be committed or applied, while none was, or a request has
+    /// waited for Raft. Followers count only entries that they know to be committed.
     pub stall: Duration,
     /// True if disk space, memory or file descriptors have reached their reserve.
     pub lacks_resources: bool,
@@ -68,17 +76,19 @@ pub struct Vitals {
     pub agents: AgentContacts,
     /// True if this master has recently handed over because of a trouble that only a leader can notice.
     pub is_on_probation: bool,
-    /// True if agents and clients look for this master at another address. Such a master is always on probation, so it is no
-    /// successor for another one.
+    /// True if agents and clients look for this master at another address. Such a master is always on
+    /// probation, so it is no successor for another one.
     pub is_misplaced: bool,
 }
 
-/// Numbers of the agents that reach a master. In a large cluster, all masters count the same sample of the agents.
+/// Numbers of the agents that reach a master. In a large cluster, all masters count the same sample of the
+/// agents.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AgentContacts {
     /// Agents that have reached the master in the last seconds.
     pub recent: u32,
-    /// Those of them that have done so for some seconds. They have had the time to reach the other masters too.
+    /// Those of them that have done so for some seconds. They have had the time to reach the other masters
+    /// too.
     pub steady: u32,
 }
 
@@ -157,8 +167,8 @@ impl Trouble {
         }
     }
 
-    /// Returns true if leading itself can cause the trouble, so that a successor may get it too. Agents also fail to reach
-    /// a leader that is overloaded.
+    /// Returns true if leading itself can cause the trouble, so that a successor may get it too. Agents also
+    /// fail to reach a leader that is overloaded.
     fn can_follow_leadership(self) -> bool {
         matches!(self, Self::Stalled | Self::CutOff)
     }
@@ -207,7 +217,8 @@ impl HandoverRule {
         now < self.probation_ends
     }
 
-    /// Decides whether to hand over. Call it several times per second; `view` is `None` while this master does not lead.
+    /// Decides whether to hand over. Call it several times per second; `view` is `None` while this master
+    /// does not lead.
     pub fn decide(&mut self, now: Duration, view: Option<&LeaderView<'_>>) -> HandoverDecision {
         let hang_limit = if now < self.raised_until { self.raised_hang_limit } else { HANG_LIMIT_MIN };
         let troubles = view.map(|view| view.troubles(hang_limit)).unwrap_or_default();
@@ -253,7 +264,8 @@ impl LeaderView<'_> {
     /// Returns the leader's troubles, the most serious one first.
     fn troubles(&self, hang_limit: Duration) -> Vec<Trouble> {
         let misses_agents = self.others.iter().any(|(_, other)| self.own.misses_agents_of(other));
-        // A round includes the running writes. Without a limit, it would grow faster than the stall that they cause.
+        // A round includes the running writes. Without a limit, it would grow faster than the stall that they
+        // cause.
         let round = self.round.min(DELAY_MAX);
         let delay_max = if self.own.stall > WORK_WAITS_AFTER { DELAY_MAX } else { hang_limit };
         // Without a quorum, the lease ends and the others elect a leader.
@@ -269,7 +281,8 @@ impl LeaderView<'_> {
         all.into_iter().filter(|(_, is_present)| *is_present).map(|(trouble, _)| trouble).collect()
     }
 
-    /// Returns the best voter without this trouble that reaches a working quorum. The leader need not reach that quorum.
+    /// Returns the best voter without this trouble that reaches a working quorum. The leader need not reach
+    /// that quorum.
     fn successor(&self, trouble: Trouble) -> Option<NodeId> {
         let delay_max =
             if trouble == Trouble::Slow { self.own.longest_delay() / FASTER_BY } else { DELAY_MAX };

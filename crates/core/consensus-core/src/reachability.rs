@@ -1,11 +1,13 @@
 //! Decides how many voters may fail, from their reports about whom they reach.
 //!
-//! A leader that reaches all voters proves little about the next election. A candidate asks for votes on connections that it
-//! opens itself, and a firewall can block these in one direction. A voter also refuses every candidate with a shorter log, and
-//! any voter may be the only one with the last entry. One voter that reaches a majority is therefore not enough.
+//! A leader that reaches all voters proves little about the next election. A candidate asks for votes on
+//! connections that it opens itself, and a firewall can block these in one direction. A voter also refuses
+//! every candidate with a shorter log, and any voter may be the only one with the last entry. One voter that
+//! reaches a majority is therefore not enough.
 //!
-//! An election is certain if there is a *group* of voters in which each member reaches a majority of all voters: the member
-//! with the longest log then gets the votes of the others. If each member reaches one more, any voter may fail.
+//! An election is certain if there is a *group* of voters in which each member reaches a majority of all
+//! voters: the member with the longest log then gets the votes of the others. If each member reaches one
+//! more, any voter may fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +24,8 @@ pub enum Blockage {
     LargePackets,
 }
 
-/// The report of one master: the voters that it does not reach on its own connections. Empty in a healthy cluster.
+/// The report of one master: the voters that it does not reach on its own connections. Empty in a healthy
+/// cluster.
 pub type Unreached = BTreeMap<NodeId, Blockage>;
 
 /// A direction between two running voters that does not work.
@@ -36,8 +39,8 @@ pub struct BlockedPath {
     pub blockage: Blockage,
 }
 
-/// Returns the blocked paths in the current reports of the voters. A voter that sends no report and answers nobody is down, so
-/// the paths to it are left out.
+/// Returns the blocked paths in the current reports of the voters. A voter that sends no report and answers
+/// nobody is down, so the paths to it are left out.
 pub fn blocked_paths(reports: &BTreeMap<NodeId, Unreached>) -> Vec<BlockedPath> {
     let runs = |node: &NodeId| {
         reports.contains_key(node) || reports.values().any(|report| report.get(node) != Some(&Blockage::All))
@@ -50,8 +53,8 @@ pub fn blocked_paths(reports: &BTreeMap<NodeId, Unreached>) -> Vec<BlockedPath> 
     paths
 }
 
-/// Returns how many of the `healthy` voters may fail, whichever they are, so that the others still elect a leader. `None` if an
-/// election is not certain even now. `voters` is the number of all voters.
+/// Returns how many of the `healthy` voters may fail, whichever they are, so that the others still elect a
+/// leader. `None` if an election is not certain even now. `voters` is the number of all voters.
 pub fn failures_tolerated(voters: usize, healthy: &BTreeSet<NodeId>, blocked: &[BlockedPath]) -> Option<u32> {
     let mut group = healthy.clone();
     let mut most_votes = 0;
@@ -66,8 +69,8 @@ pub fn failures_tolerated(voters: usize, healthy: &BTreeSet<NodeId>, blocked: &[
     most_votes.checked_sub(voters / 2 + 1).map(|spare| spare as u32)
 }
 
-/// Returns how many of the voters with these vitals may fail, so that one is left that agents and clients reach, and that
-/// accepts new work.
+/// Returns how many of the voters with these vitals may fail, so that one is left that agents and clients
+/// reach, and that accepts new work.
 pub fn spare_leaders(voters: &[Vitals]) -> u32 {
     let is_reached = |own: &&Vitals| !own.is_misplaced && !voters.iter().any(|other| own.is_cut_off(other));
     voters.iter().filter(is_reached).filter(|own| !own.lacks_resources).count().saturating_sub(1) as u32

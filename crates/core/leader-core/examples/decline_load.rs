@@ -75,8 +75,8 @@ impl Load {
         }
     }
 
-    /// Simulates one second. The leader runs whenever it requests a wake-up, and each offer is declined shortly after
-    /// it was made.
+    /// Simulates one second. The leader runs whenever it requests a wake-up, and each offer is declined
+    /// shortly after it was made.
     fn second(&mut self, refuse: Millis) {
         let end = Millis(self.now.0 + 1000);
         while self.now < end {

@@ -1,5 +1,6 @@
-//! The table by which a forwarder routes connections to the instances of services, and the rules for who may reach whom. The
-//! leader computes a table for each agent, and sends only its changes. The agent passes them on to its forwarder.
+//! The table by which a forwarder routes connections to the instances of services, and the rules for who may
+//! reach whom. The leader computes a table for each agent, and sends only its changes. The agent passes them
+//! on to its forwarder.
 //!
 //! - [`Table::changes_since`] and [`Table::apply`] keep two copies equal.
 //! - [`Table::lookup`] answers the DNS queries of a container.
@@ -147,9 +148,11 @@ impl Table {
         self.services.iter().map(|(name, route)| (name.to_string(), route.service.digest)).collect()
     }
 
-    /// The digest of the published services and of where their instances run. The leader sends the same ones to all agents.
+    /// The digest of the published services and of where their instances run. The leader sends the same ones
+    /// to all agents.
     ///
-    /// Readiness does not count: the absence of an agent changes that of its own instances, while its routes stay right.
+    /// Readiness does not count: the absence of an agent changes that of its own instances, while its routes
+    /// stay right.
     pub fn published_digest(&self) -> u64 {
         let published = self.services.values().filter(|route| !route.service.published.is_empty());
         published.fold(0, |sum, route| sum.wrapping_add(route.service.location_digest))
@@ -193,8 +196,8 @@ impl Table {
         }
     }
 
-    /// Returns the table without the instances on this agent that do not run, because another task may get their ports. `runs` gets
-    /// the ids of a framework and a task.
+    /// Returns the table without the instances on this agent that do not run, because another task may get
+    /// their ports. `runs` gets the ids of a framework and a task.
     pub fn without_ended(&self, runs: impl Fn(&str, &str) -> bool) -> Self {
         let mut table = self.clone();
         for (name, route) in &self.services {
@@ -234,7 +237,8 @@ impl Table {
         instance.agent == *self.agent
     }
 
-    /// Returns the service of a task on this agent. Any framework can give its task the id and the labels of an instance.
+    /// Returns the service of a task on this agent. Any framework can give its task the id and the labels of
+    /// an instance.
     pub fn service_of(&self, framework: &str, task: &InstanceName) -> Option<&Route> {
         let (route, instance) = self.instance(task)?;
         if route.service.framework == framework && self.is_local(instance) { Some(route) } else { None }
@@ -247,8 +251,9 @@ impl Table {
             .is_some_and(|(route, other)| route.may_reach(target, other))
     }
 
-    /// Returns the services that a host name means in the containers of the service `caller`, if they may reach them. A link hides
-    /// the services of the own stack, which hide those of its external networks. Several services may have one name.
+    /// Returns the services that a host name means in the containers of the service `caller`, if they may
+    /// reach them. A link hides the services of the own stack, which hide those of its external networks.
+    /// Several services may have one name.
     fn resolve(&self, caller: &str, host: &str) -> Vec<String> {
         let (Some(route), Some((stack, _))) = (self.route(caller), caller.split_once('/')) else {
             return Vec::new();
@@ -283,9 +288,11 @@ impl Table {
         found
     }
 
-    /// Returns the meaning of a host name in the containers of the service `caller`, or `None` for an outside name.
+    /// Returns the meaning of a host name in the containers of the service `caller`, or `None` for an outside
+    /// name.
     ///
-    /// `tasks.NAME` has a destination for each slot with a ready instance. Its address thus stays valid through an update.
+    /// `tasks.NAME` has a destination for each slot with a ready instance. Its address thus stays valid
+    /// through an update.
     pub fn lookup(&self, caller: &str, host: &str) -> Option<Lookup> {
         let services = self.resolve(caller, host);
         if services == [caller] && self.route(caller)?.service.is_single {
@@ -318,10 +325,12 @@ impl Table {
         if self.reaches(caller, &destination.name) { vec![destination.name.clone()] } else { Vec::new() }
     }
 
-    /// Returns the service of `caller` and the id of its agent, if the forwarder that has proved `key` may connect it to the
-    /// service `target`. An agent thus gets only the connections that its own instances may have.
+    /// Returns the service of `caller` and the id of its agent, if the forwarder that has proved `key` may
+    /// connect it to the service `target`. An agent thus gets only the connections that its own instances may
+    /// have.
     ///
-    /// Any instance of the service on that agent counts. While this agent is away, its table lacks the successors of instances.
+    /// Any instance of the service on that agent counts. While this agent is away, its table lacks the
+    /// successors of instances.
     pub fn admits(
         &self,
         caller: &InstanceName,

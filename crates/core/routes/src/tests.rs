@@ -3,7 +3,8 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Has the stacks `shop`, `blog` and `data`, each with an instance `t` of `web` on the agent `a`. Only `shop` links to `data`.
+/// Has the stacks `shop`, `blog` and `data`, each with an instance `t` of `web` on the agent `a`. Only `shop`
+/// links to `data`.
 fn table() -> Table {
     let route = |stack: &str| {
         let link = ("db".to_owned(), Link { service: "data/web".into(), role: "data".into() });
@@ -194,7 +195,8 @@ fn edit(table: &mut Table, (service, task, state): (u8, u16, i32)) {
     table.services.insert(name, Arc::new(route));
 }
 
-/// The two tables share most nodes of their trees. The comparison skips these, and must not skip the entry after them.
+/// The two tables share most nodes of their trees. The comparison skips these, and must not skip the entry
+/// after them.
 #[test]
 fn an_update_has_the_changed_instance_at_every_position_of_a_large_service() {
     let mut old = Table::default();

@@ -1,7 +1,8 @@
 //! Grants the starts and stops that keep a service available.
 //!
-//! With N slots and the parallelism P, a service has at most N + P instances, and those in their shutdown delay. A ready instance is retired only if N stay ready, or
-//! N − P if it stops first. A [deferred](is_deferred) slot need not have a ready instance.
+//! With N slots and the parallelism P, a service has at most N + P instances, and those in their shutdown
+//! delay. A ready instance is retired only if N stay ready, or N − P if it stops first. A
+//! [deferred](is_deferred) slot need not have a ready instance.
 
 use std::collections::BTreeSet;
 
@@ -99,14 +100,16 @@ fn needed_instances(view: &ServiceView<'_>) -> usize {
     open.filter(|(id, slot)| !is_deferred(view, slot) || view.has_ready_instance(**id)).count()
 }
 
-/// Returns true if the second instance of a slot may occupy the only agent on which an empty slot could start.
+/// Returns true if the second instance of a slot may occupy the only agent on which an empty slot could
+/// start.
 fn lacks_agents(view: &ServiceView<'_>) -> bool {
     let mut waits = view.service.slots.values().filter_map(|slot| slot.wait);
     view.spec.limit_per_agent().is_some()
         && waits.any(|(reason, _)| matches!(reason, WaitReason::LimitPerAgent | WaitReason::Ports))
 }
 
-/// Grants the starts that fit into N + P instances, with at most P slots that have two. Empty slots come first.
+/// Grants the starts that fit into N + P instances, with at most P slots that have two. Empty slots come
+/// first.
 fn limit_surge<'a>(view: &ServiceView<'a>, mut starts: Vec<Request<'a>>, orders: &mut Orders<'a>) {
     if starts.is_empty() {
         return;

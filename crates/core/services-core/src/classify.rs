@@ -1,6 +1,7 @@
 //! Finds what each slot of a service needs, without regard to the other slots.
 //!
-//! The best instance of a slot stays, and the others are surplus. If the best one has a defect too, it needs a successor.
+//! The best instance of a slot stays, and the others are surplus. If the best one has a defect too, it needs
+//! a successor.
 
 use mesarch_fault_injection::{Fault, on};
 use mesarch_state::model::stack::{Instance, Place, Slot, StopReason, WaitReason};
@@ -97,7 +98,8 @@ fn must_leave(view: &ServiceView<'_>, slot: &Slot, instance: &Instance) -> bool 
 
 fn need_of_defect<'a>(view: &ServiceView<'a>, target: Target<'a>, old: Retirement<'a>) -> Need<'a> {
     let instance = old.member.instance;
-    // Without room elsewhere, the successor of an instance that leaves because of a drawback would start on the same machine.
+    // Without room elsewhere, the successor of an instance that leaves because of a drawback would start on
+    // the same machine.
     let is_useless = !instance.is_ready() && !old.reason.is_drawback();
     if is_useless || must_leave(view, target.slot, instance) {
         Need::Stop(old)
@@ -155,7 +157,8 @@ fn excludes_successor(view: &ServiceView<'_>, target: Target<'_>, instance: &Ins
         && !on(Fault::IgnorePredecessor)
 }
 
-/// Makes the place of a slot equal to that of its good instance. During an update, it stays large enough for a rollback.
+/// Makes the place of a slot equal to that of its good instance. During an update, it stays large enough for
+/// a rollback.
 fn fit_place<'a>(view: &ServiceView<'a>, slot: &Slot, only: Member<'a>) -> Need<'a> {
     let Some(task) = view.task(only).filter(|task| !task.state.is_terminal()) else { return Need::Nothing };
 

@@ -11,7 +11,8 @@ use mesarch_state::{
 };
 use mesarch_types::{AgentId, ConditionsByAgent, Millis, PatternCache, TaskId, WallMillis};
 
-/// Time in which agents return to a new leader. After a time without any master, they try to connect every ten seconds.
+/// Time in which agents return to a new leader. After a time without any master, they try to connect every
+/// ten seconds.
 const RETURN_TIME: Millis = Millis::from_secs(15);
 
 /// The inputs of a decision that are not in the state.
@@ -23,10 +24,11 @@ pub struct Inputs<'a> {
     pub wall: WallMillis,
     /// The agents that have conditions.
     pub conditions: &'a ConditionsByAgent,
-    /// The last cluster time at which the masters lacked disk space or memory. Stacks get no offers and no updates then, so a shortage
-    /// works like a pause. It lasts while this time is not before `now`.
+    /// The last cluster time at which the masters lacked disk space or memory. Stacks get no offers and no
+    /// updates then, so a shortage works like a pause. It lasts while this time is not before `now`.
     pub last_shortage: Option<Millis>,
-    /// The results for the pulls of the last decision. `None` means that all agents have all images, as in a plan.
+    /// The results for the pulls of the last decision. `None` means that all agents have all images, as in a
+    /// plan.
     pub pulls: Option<&'a PullResults>,
 }
 
@@ -103,8 +105,8 @@ impl<'a> Context<'a> {
         (self.has_shortage() || self.stack.pause.is_some()) && !self.stack.is_removing
     }
 
-    /// Returns true after a restore, while agents that the backup lacks have time to return, and while agents end the tasks of
-    /// replaced frameworks.
+    /// Returns true after a restore, while agents that the backup lacks have time to return, and while agents
+    /// end the tasks of replaced frameworks.
     pub(crate) fn awaits_agents(&self) -> bool {
         self.state.awaits_unknown_agents_at(self.inputs.now) || self.state.is_ending_replaced_framework()
     }
@@ -229,7 +231,8 @@ impl<'a> ServiceView<'a> {
         self.context.stack.spec(self.name, revision).expect("the state keeps the revisions in use")
     }
 
-    /// Returns `None` before the first rollout. A slot that a rollout has not reached is repaired with its old revision.
+    /// Returns `None` before the first rollout. A slot that a rollout has not reached is repaired with its
+    /// old revision.
     pub(crate) fn target(&self, id: SlotId) -> Option<Target<'a>> {
         let service = self.service;
         let slot = service.slots.get(&id)?;
@@ -247,7 +250,8 @@ impl<'a> ServiceView<'a> {
         self.context.effective_deadline(start.saturating_add(self.spec.update.deadline))
     }
 
-    /// Returns true if the instance has been ready for the time `monitor`, and its agent could report a failure.
+    /// Returns true if the instance has been ready for the time `monitor`, and its agent could report a
+    /// failure.
     pub(crate) fn is_stable(&self, instance: &Instance) -> bool {
         self.stable_at(instance).is_some_and(|at| self.context.is_due(at))
     }

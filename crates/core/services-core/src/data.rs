@@ -45,7 +45,8 @@ pub(crate) fn located_volumes(
     volumes
 }
 
-/// Returns true if the anonymous volumes of a slot outlast its instances. The first slot keeps its data if replicas are added.
+/// Returns true if the anonymous volumes of a slot outlast its instances. The first slot keeps its data if
+/// replicas are added.
 pub(crate) fn keeps_anonymous_volumes(
     state: &State,
     stack: &Stack,
@@ -160,8 +161,9 @@ pub(crate) fn possible_user<'a>(
     if is_doubtful { Some(unheard) } else { None }
 }
 
-/// Returns true if a VOLUME of its image, of which the masters have no record, may decide the agent of a service. An image that was
-/// stable in the first slot would have left a record, and other local data decides the agent by itself.
+/// Returns true if a VOLUME of its image, of which the masters have no record, may decide the agent of a
+/// service. An image that was stable in the first slot would have left a record, and other local data decides
+/// the agent by itself.
 fn may_be_bound_by_image(stack: &Stack, name: &str) -> bool {
     let Some(service) = stack.services.get(name) else { return false };
     let template = |revision: Option<u32>| stack.spec(name, revision?).map(|spec| &spec.template);
@@ -180,8 +182,8 @@ pub(crate) fn awaited_agent<'a>(view: &ServiceView<'a>, target: Target<'_>) -> O
     volumes.into_iter().find_map(|(id, usage)| possible_user(state, stack, &id, usage))
 }
 
-/// Returns true if an instance that has not reported its start has no data on its agent. A Docker Engine that hangs may still start its
-/// container later, so the only writer of shared data must stay too.
+/// Returns true if an instance that has not reported its start has no data on its agent. A Docker Engine that
+/// hangs may still start its container later, so the only writer of shared data must stay too.
 pub(crate) fn may_start_elsewhere(view: &ServiceView<'_>, instance: &Instance) -> bool {
     let locations = locations(view.context.state, view.context.stack, view.name, instance);
     let has_local_data =
@@ -189,8 +191,8 @@ pub(crate) fn may_start_elsewhere(view: &ServiceView<'_>, instance: &Instance) -
     !view.spec.is_global && !has_local_data && !is_only_shared_writer(view, instance)
 }
 
-/// Returns true if an instance of another service still writes a volume that this slot takes over from it. The other service may be
-/// the same one under an earlier name.
+/// Returns true if an instance of another service still writes a volume that this slot takes over from it.
+/// The other service may be the same one under an earlier name.
 pub(crate) fn awaits_handover(view: &ServiceView<'_>, target: Target<'_>) -> bool {
     let stack = view.context.stack;
     let volumes = &target.spec.template.volumes;

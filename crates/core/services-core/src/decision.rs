@@ -24,18 +24,21 @@ use crate::{
 /// The result of one look at a stack.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Decision {
-    /// The command to commit, after which the stack needs the next decision. `None` if there is nothing to do now.
+    /// The command to commit, after which the stack needs the next decision. `None` if there is nothing to do
+    /// now.
     pub step: Option<StepStack>,
     /// Cluster time at which a delay or a deadline ends.
     pub timer: Option<Millis>,
-    /// Cluster time for the next look at inputs that change without a `Change::Stack`: other agents, and the time of day.
+    /// Cluster time for the next look at inputs that change without a `Change::Stack`: other agents, and the
+    /// time of day.
     pub poll: Option<Millis>,
     /// The resources that the stack would accept at once.
     pub wanted: Vec<(AgentId, Resources)>,
-    /// The volumes about which the agents should be asked, for [`locate`](survey::locate). Each decision repeats them while a
-    /// location stays unclear.
+    /// The volumes about which the agents should be asked, for [`locate`](survey::locate). Each decision
+    /// repeats them while a location stays unclear.
     pub questions: BTreeSet<VolumeId>,
-    /// The images that agents should pull, for [`Inputs::pulls`]. Each decision repeats them while it needs their results.
+    /// The images that agents should pull, for [`Inputs::pulls`]. Each decision repeats them while it needs
+    /// their results.
     pub pulls: BTreeSet<Pull>,
 }
 
@@ -134,7 +137,8 @@ fn slot_orders<'a>(view: &ServiceView<'a>) -> Orders<'a> {
     orders
 }
 
-/// The retired instances whose shutdown delay is over. In a pause, only requests of users and drains stop instances.
+/// The retired instances whose shutdown delay is over. In a pause, only requests of users and drains stop
+/// instances.
 fn retired_tasks<'a>(context: &Context<'a>) -> Vec<&'a TaskId> {
     let mut tasks = Vec::new();
     for (id, instance) in context.stack.services.values().flat_map(|service| &service.instances) {

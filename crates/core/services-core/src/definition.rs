@@ -1,4 +1,5 @@
-//! Checks the definition that a client has sent, and fills in its defaults. Errors name the fields as Compose files do.
+//! Checks the definition that a client has sent, and fills in its defaults. Errors name the fields as Compose
+//! files do.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -67,7 +68,8 @@ const SPREAD_MAX: usize = 8;
 const SECOND: u64 = 1000;
 const DAY: u64 = 86_400 * SECOND;
 const DURATION_MAX: u64 = 366 * DAY;
-/// An unhealthy instance gets no requests, so its replacement can wait until an overload or a slow start has passed.
+/// An unhealthy instance gets no requests, so its replacement can wait until an overload or a slow start has
+/// passed.
 const REPLACE_UNHEALTHY_AFTER_DEFAULT: u64 = 120 * SECOND;
 /// The reservation of an instance that names none: 0.1 cores and 128 MB, or its limit if that is lower.
 const RESERVATION_DEFAULT: [(&str, Scalar); 2] = [("cpus", Scalar(100)), ("mem", Scalar(128_000))];
@@ -90,7 +92,8 @@ pub fn framework_spec(name: &str, role: &Role, user: &str) -> FrameworkSpec {
     use FrameworkCapability::{
         GpuResources, MultiRole, PartitionAware, ReservationRefinement, TaskKillingState,
     };
-    /// After a restore, agents report stacks that the backup lacks. Their tasks must run on until a deploy replaces them.
+    /// After a restore, agents report stacks that the backup lacks. Their tasks must run on until a deploy
+    /// replaces them.
     const FAILOVER_SECONDS: u32 = 100 * 365 * 86_400;
     let capabilities = FrameworkCapabilities::from_iter([
         GpuResources,
@@ -128,8 +131,8 @@ pub fn framework_spec(name: &str, role: &Role, user: &str) -> FrameworkSpec {
     }
 }
 
-/// Converts the services of a definition to their stored form. `prepare` gets the name and the task of each, with its resources.
-/// It validates the task, and seals its secrets.
+/// Converts the services of a definition to their stored form. `prepare` gets the name and the task of each,
+/// with its resources. It validates the task, and seals its secrets.
 ///
 /// # Errors
 /// Returns all errors, each in the form `services.NAME: FIELD: message`.
@@ -197,8 +200,8 @@ fn check_stack_limits(services: &[pb::Service]) -> Result<(), String> {
     traefik::check_count(services.iter().map(|service| &service.labels))
 }
 
-/// Returns true for a global service in containers that has no other service to call. Jobs need no mark, because each run has new
-/// containers.
+/// Returns true for a global service in containers that has no other service to call. Jobs need no mark,
+/// because each run has new containers.
 fn lacks_names(service: &pb::Service, all: &[pb::Service]) -> bool {
     let mut servers = all.iter().filter(|other| other.job.is_none()).map(|other| &other.name);
     service.is_global
@@ -209,7 +212,8 @@ fn lacks_names(service: &pb::Service, all: &[pb::Service]) -> bool {
         && servers.all(|name| *name == service.name)
 }
 
-/// Replaces a task's reservation of memory by its limit. Under a quota, it could not use more than its reservation.
+/// Replaces a task's reservation of memory by its limit. Under a quota, it could not use more than its
+/// reservation.
 pub fn reserve_memory_limit(task: &mut TaskInfo) {
     let limit = task.limits.get("mem").map(|limit| limit.value);
     if let Some(value) = limit.filter(|limit| limit.is_finite()) {
@@ -228,8 +232,9 @@ pub(crate) fn compile_unchecked(service: &pb::Service) -> ServiceSpec {
     Compiler { service, data: &StackData::of(&[]), errors: &mut Vec::new() }.spec(|_, _| Ok(()))
 }
 
-/// Keeps earlier restarts and pulls from making an equal template look new. With `pull`, all templates with an image are new.
-/// So are those with `pull_policy: always`, because only the agents can tell whether a tag has moved.
+/// Keeps earlier restarts and pulls from making an equal template look new. With `pull`, all templates with
+/// an image are new. So are those with `pull_policy: always`, because only the agents can tell whether a tag
+/// has moved.
 pub fn carry_over(stack: Option<&Stack>, services: &mut Services, pull: bool) {
     for (name, spec) in services {
         let template = &mut Arc::make_mut(spec).template;
@@ -263,8 +268,9 @@ fn last_pull(stack: &Stack, image: &str) -> Option<u32> {
         .max()
 }
 
-/// Returns true for a single instance whose clients would not follow it to a successor. Without ports, both would do the work of a
-/// scheduler. With a fixed port, the successor would start on another agent, and thus at another address.
+/// Returns true for a single instance whose clients would not follow it to a successor. Without ports, both
+/// would do the work of a scheduler. With a fixed port, the successor would start on another agent, and thus
+/// at another address.
 pub(crate) fn stops_first_by_default(is_global: bool, replicas: Option<u32>, template: &Template) -> bool {
     let is_single = !is_global && replicas.is_none_or(|replicas| replicas <= 1);
     is_single && (template.ports.is_empty() || template.ports.iter().any(|port| port.host.is_some()))
@@ -772,8 +778,8 @@ impl Compiler<'_> {
         amounts
     }
 
-    /// Adds the label that makes a check fit rollouts. A service without a check gets one without a type, for which the executor
-    /// chooses the HEALTHCHECK of the image or the TCP ports.
+    /// Adds the label that makes a check fit rollouts. A service without a check gets one without a type, for
+    /// which the executor chooses the HEALTHCHECK of the image or the TCP ports.
     fn complete_check(&mut self, task: &mut TaskInfo, ports: &[Port], has_image: bool) {
         let service = self.service;
         let tcp_targets = || {

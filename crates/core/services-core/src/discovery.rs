@@ -35,8 +35,8 @@ impl Endpoint<'_> {
     }
 }
 
-/// The ready instances of a service or job that have ports. If there are none, those that were ready until their agents became silent,
-/// because these may have lost only the masters.
+/// The ready instances of a service or job that have ports. If there are none, those that were ready until
+/// their agents became silent, because these may have lost only the masters.
 pub fn ready_instances<'a>(
     state: &'a State,
     stack: &'a Stack,
@@ -66,7 +66,8 @@ fn was_ready(state: &State, stack: &Stack, task: &TaskId, instance: &Instance) -
     runs && instance.is_healthy == Some(true) && instance.retirement.is_none()
 }
 
-/// Returns true for an IP address or a DNS name. An agent chooses its own host name, and could break the documents of all.
+/// Returns true for an IP address or a DNS name. An agent chooses its own host name, and could break the
+/// documents of all.
 fn is_plain_host(host: &str) -> bool {
     let is_label = |label: &str| {
         (1..=63).contains(&label.len())

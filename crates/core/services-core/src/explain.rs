@@ -1,4 +1,5 @@
-//! Explains a [`WaitReason`] with names and numbers. The log has only the reason, because the numbers change all the time.
+//! Explains a [`WaitReason`] with names and numbers. The log has only the reason, because the numbers change
+//! all the time.
 
 use mesarch_state::{
     State,
@@ -26,7 +27,8 @@ use crate::{
 pub(crate) const REMAPPING_HIDES: &str =
     "this hides the present images, containers and volumes of the engine";
 
-/// Returns the reason why a slot waits, with what it lacks and the way out; `None` if it does not wait. The text may name agents.
+/// Returns the reason why a slot waits, with what it lacks and the way out; `None` if it does not wait. The
+/// text may name agents.
 pub fn explain(
     state: &State,
     conditions: &ConditionsByAgent,
@@ -37,7 +39,8 @@ pub fn explain(
     with_view(state, conditions, stack, service, |view| explain_wait(view, slot))
 }
 
-/// Returns the agent that has all replicas of a service, if there are several, and if another agent could take some of them.
+/// Returns the agent that has all replicas of a service, if there are several, and if another agent could
+/// take some of them.
 pub fn single_point_of_failure(
     state: &State,
     conditions: &ConditionsByAgent,

@@ -19,7 +19,8 @@ use crate::{
     schedule::Schedule,
 };
 
-/// Time by which the last scheduled time may be ahead of the clock. Beyond it, a clock was wrong, and would block the job.
+/// Time by which the last scheduled time may be ahead of the clock. Beyond it, a clock was wrong, and would
+/// block the job.
 const CLOCK_ERROR_MAX: Millis = Millis::from_secs(86_400);
 
 /// Time for which the job of a one-off command stays after its end, so that its caller can read the result.

@@ -1,17 +1,19 @@
-//! The scheduler of stacks. It compares what a stack should run with what runs, and returns the next launches and stops together
-//! with their reasons. The leader commits them as one log entry. `ops/docs/reference/stack-rules.md` lists the rules.
+//! The scheduler of stacks. It compares what a stack should run with what runs, and returns the next launches
+//! and stops together with their reasons. The leader commits them as one log entry.
+//! `ops/docs/reference/stack-rules.md` lists the rules.
 //!
 //! - [`compile`] checks a definition, and fills in its defaults. [`decompile()`] is its inverse.
 //! - [`decide`] returns the next step of one stack. [`explain()`] says why a slot waits.
 //! - [`locate`] turns the answers of agents into the locations of volumes.
 //! - [`plan()`] repeats `decide` on a [`Simulation`] to predict the effect of a change.
-//! - [`RouteIndex`] has the table of each agent's forwarder. [`ready_instances`] and [`traefik`] serve discovery.
+//! - [`RouteIndex`] has the table of each agent's forwarder. [`ready_instances`] and [`traefik`] serve
+//!   discovery.
 //!
 //! # Design
 //!
-//! A service has *slots*, and each slot should have one good instance. A slot owns a *place*: resources on one agent, which the state
-//! counts as used with or without an instance. A restart therefore needs no offer, and no other tenant can take the room of a
-//! database. The scheduler keeps no account of its own.
+//! A service has *slots*, and each slot should have one good instance. A slot owns a *place*: resources on
+//! one agent, which the state counts as used with or without an instance. A restart therefore needs no offer,
+//! and no other tenant can take the room of a database. The scheduler keeps no account of its own.
 //!
 //! Repairs, updates, drains and returning agents are one case, which passes the numbered stages below with
 //! plain data between them. **A file uses only the files before it in this table.** The test `layers.rs` of
@@ -40,13 +42,15 @@
 //! the state. Rollouts only change the revision that a slot should run. Jobs skip stages 2 and 3, and write
 //! their orders directly.
 //!
-//! The scheduler is a part of the leader, and not a framework of its own. A separate process would launch everybody's tasks with
-//! its own rights, need two commits for a launch and its record, and need its own election and storage.
+//! The scheduler is a part of the leader, and not a framework of its own. A separate process would launch
+//! everybody's tasks with its own rights, need two commits for a launch and its record, and need its own
+//! election and storage.
 //!
 //! # Invariants
 //!
 //! - No I/O, no clock, no randomness.
-//! - The scheduler has no memory. Each decision follows from the replicated state and its [`Inputs`], so a failover only repeats pulls.
+//! - The scheduler has no memory. Each decision follows from the replicated state and its [`Inputs`], so a
+//!   failover only repeats pulls.
 //! - A stack with nothing to do returns no step, and so writes nothing to the log.
 
 mod agents;

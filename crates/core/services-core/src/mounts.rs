@@ -1,4 +1,5 @@
-//! Decides which mounts of a definition have data. A mount that one service only reads has data if another one writes it.
+//! Decides which mounts of a definition have data. A mount that one service only reads has data if another
+//! one writes it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,7 +37,8 @@ fn mounts(service: &pb::Service) -> impl Iterator<Item = Mount> {
     volumes.filter_map(|volume| mount(volume, &service.external_volumes))
 }
 
-/// A named volume that binds a directory counts as that host path, because the files are there with or without the volume.
+/// A named volume that binds a directory counts as that host path, because the files are there with or
+/// without the volume.
 fn mount(volume: &v1::Volume, external: &[String]) -> Option<Mount> {
     let is_writable = volume.mode() == v1::volume::Mode::Rw;
     let source = volume.source.as_ref();
@@ -123,8 +125,8 @@ impl StackData {
         Self(with_data.map(|mount| mount.source).collect())
     }
 
-    /// The data that a service uses. A host path also uses each written path above it, and unless its service is global,
-    /// each one below it.
+    /// The data that a service uses. A host path also uses each written path above it, and unless its service
+    /// is global, each one below it.
     pub(crate) fn used_by(&self, service: &pb::Service) -> BTreeMap<String, VolumeUse> {
         let mut volumes = BTreeMap::new();
         for mount in mounts(service) {

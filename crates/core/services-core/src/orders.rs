@@ -9,7 +9,8 @@ use mesarch_state::{
 
 use crate::context::{Member, Target};
 
-/// Maximum number of actions, of kills, and of changes of places, in one step. The others follow in the next one.
+/// Maximum number of actions, of kills, and of changes of places, in one step. The others follow in the next
+/// one.
 pub(crate) const ACTIONS_MAX: usize = 500;
 
 /// Maximum number of launches in one step.
@@ -32,7 +33,8 @@ pub(crate) struct Request<'a> {
     pub(crate) target: Target<'a>,
     /// The defect of the slot's present instance, if it has one.
     pub(crate) defect: Option<StopReason>,
-    /// The instance that stops first, as soon as the slot has that room. Without one, the new instance starts at once.
+    /// The instance that stops first, as soon as the slot has that room. Without one, the new instance starts
+    /// at once.
     pub(crate) predecessor: Option<Retirement<'a>>,
 }
 

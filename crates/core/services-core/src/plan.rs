@@ -1,5 +1,5 @@
-//! Predicts the effect of a change by running the scheduler on a [`Simulation`]. The time of day stands still, so no schedule
-//! comes due.
+//! Predicts the effect of a change by running the scheduler on a [`Simulation`]. The time of day stands
+//! still, so no schedule comes due.
 
 use std::{
     cell::LazyCell,
@@ -36,7 +36,8 @@ use crate::{
     users::{Writers, only_agent},
 };
 
-/// Limits the time of a plan. Each decision counts as the number of the stack's slots and of the agents, plus [`STEP_WORK`].
+/// Limits the time of a plan. Each decision counts as the number of the stack's slots and of the agents, plus
+/// [`STEP_WORK`].
 const WORK_MAX: usize = 500_000;
 const STEP_WORK: usize = 100;
 /// Launches count by the size of their templates.
@@ -66,7 +67,8 @@ struct Recorder {
     lines: Vec<String>,
 }
 
-/// Returns what the stack `name` does if every new instance works. `simulation` has the change, and `before` lacks it.
+/// Returns what the stack `name` does if every new instance works. `simulation` has the change, and `before`
+/// lacks it.
 pub fn plan(before: Option<&Stack>, mut simulation: Simulation, name: &str) -> StackPlan {
     let Some(changed) = simulation.state.stack(name).cloned() else { return StackPlan::default() };
     let start = simulation.clone();
@@ -358,7 +360,8 @@ fn late_pull(old: Option<&ServiceSpec>, new: &ServiceSpec, trace: &ServiceTrace)
     )
 }
 
-/// Adds each note of [`user_in_container`] only to the first service to which it applies, because these notes are long.
+/// Adds each note of [`user_in_container`] only to the first service to which it applies, because these notes
+/// are long.
 fn add_notes_about_users(simulation: &Simulation, stack: &Stack, services: &mut [ServicePlan]) {
     let mut by_note = BTreeMap::<String, Vec<&mut ServicePlan>>::new();
     for service in services {
@@ -440,7 +443,8 @@ fn data_notes(start: &Simulation, end: &State, stack: &Stack, name: &str, spec: 
     notes
 }
 
-/// Names the local data of a service that no service uses after the change. A new name of a service or volume may be the cause.
+/// Names the local data of a service that no service uses after the change. A new name of a service or volume
+/// may be the cause.
 fn unused_data(state: &State, before: &Stack, after: &Stack, name: &str) -> Vec<String> {
     let is_used = |id: &VolumeId| {
         after.services.keys().any(|name| {
@@ -459,7 +463,8 @@ fn unused_data(state: &State, before: &Stack, after: &Stack, name: &str) -> Vec<
     notes
 }
 
-/// Names, by service, the data that a stack begins to write although other stacks write it. `end` has the agents of that data.
+/// Names, by service, the data that a stack begins to write although other stacks write it. `end` has the
+/// agents of that data.
 fn conflicts(before: Option<&Stack>, after: &Stack, end: &State) -> BTreeMap<String, Vec<String>> {
     let earlier_specs = before
         .into_iter()

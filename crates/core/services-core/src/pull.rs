@@ -1,6 +1,7 @@
 //! Keeps a stop-first instance running until the agent of its successor has the new image.
 //!
-//! The results of pulls are inputs, and not in the state. A new leader asks again, which is cheap for an image that is there.
+//! The results of pulls are inputs, and not in the state. A new leader asks again, which is cheap for an
+//! image that is there.
 
 use std::collections::BTreeSet;
 
@@ -40,7 +41,8 @@ pub(crate) fn has_new_image(old: &Template, new: &Template) -> bool {
     new.image().is_some() && new.image_key != old.image_key
 }
 
-/// Returns false for a task with URIs. A fetched file may have the login for the registry, and only a start fetches it.
+/// Returns false for a task with URIs. A fetched file may have the login for the registry, and only a start
+/// fetches it.
 pub(crate) fn can_pull_early(template: &Template) -> bool {
     template_task(template).command.is_none_or(|command| command.uris.is_empty())
 }

@@ -1,7 +1,7 @@
 //! Rollouts: when they begin, which slots they reach, and when they succeed or fail.
 //!
-//! A rollout only changes the revision that a slot should run. The stages then replace the instance, in the same way as for a
-//! drain or a repair.
+//! A rollout only changes the revision that a slot should run. The stages then replace the instance, in the
+//! same way as for a drain or a repair.
 
 use std::collections::BTreeSet;
 
@@ -102,7 +102,8 @@ fn dependency(view: &ServiceView<'_>, name: &str, condition: Condition) -> Depen
     }
 }
 
-/// The new and updated slots that have only a stable, current instance, and perhaps its predecessor in its shutdown delay.
+/// The new and updated slots that have only a stable, current instance, and perhaps its predecessor in its
+/// shutdown delay.
 pub(crate) fn completed_slots(view: &ServiceView<'_>) -> Vec<SlotId> {
     let open = view.service.slots.iter().filter(|(_, slot)| slot.is_updating || slot.revision.is_none());
     let done = open.filter(|(id, slot)| {
@@ -198,7 +199,8 @@ fn is_rolled_out(view: &ServiceView<'_>) -> bool {
         })
 }
 
-/// The time that the definition allows between two slots: the delay, and the grace period of instances that are stopping.
+/// The time that the definition allows between two slots: the delay, and the grace period of instances that
+/// are stopping.
 fn intended_pause(view: &ServiceView<'_>) -> Millis {
     let stopping = view.reachable().filter(|member| member.instance.retirement.is_some());
     let tasks = stopping.filter_map(|member| view.task(member));

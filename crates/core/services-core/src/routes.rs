@@ -1,8 +1,8 @@
 //! Derives the tables of the forwarders from the stacks.
 //!
-//! An agent gets the services that publish ports, and those that its own instances call or are called by. A change of one
-//! instance thus concerns all agents only if its service is published, and they get only that instance. An agent with an
-//! instance in an external network gets all services of that network.
+//! An agent gets the services that publish ports, and those that its own instances call or are called by. A
+//! change of one instance thus concerns all agents only if its service is published, and they get only that
+//! instance. An agent with an instance in an external network gets all services of that network.
 
 use std::{
     cell::LazyCell,
@@ -67,7 +67,8 @@ impl<'a> ExternalNetworks<'a> {
     }
 }
 
-/// Returns an error for each external network that would have too many services with this revision of a stack.
+/// Returns an error for each external network that would have too many services with this revision of a
+/// stack.
 pub fn overfull_networks(state: &State, stack: &str, role: &Role, revision: &Revision) -> Vec<String> {
     let others = ExternalNetworks::around(state, stack, role).members;
     let mut counts = BTreeMap::<&str, usize>::new();
@@ -235,13 +236,14 @@ fn instance(
 
 /// Computes the updates for one agent.
 ///
-/// After a restore, the agent may have routes to instances that the masters do not know. These routes are *held*: the agent loses
-/// none of their instances until successors are ready, or the instances end.
+/// After a restore, the agent may have routes to instances that the masters do not know. These routes are
+/// *held*: the agent loses none of their instances until successors are ready, or the instances end.
 #[derive(Debug)]
 pub struct RouteFeed {
     /// The table of the last update.
     sent: Table,
-    /// The names of the held routes. Only a route that the agent had before this stream can be newer than the state.
+    /// The names of the held routes. Only a route that the agent had before this stream can be newer than the
+    /// state.
     held: BTreeSet<String>,
 }
 
@@ -276,8 +278,8 @@ impl RouteFeed {
         !self.held.is_empty()
     }
 
-    /// Reduces the held routes of a table to those whose instances the agent adds to its own. A successor needs that after the
-    /// pause: its container gets its names only when the forwarder knows it.
+    /// Reduces the held routes of a table to those whose instances the agent adds to its own. A successor
+    /// needs that after the pause: its container gets its names only when the forwarder knows it.
     fn additions(&self, state: &State, mut table: Table) -> Table {
         for name in &self.held {
             let is_paused = state.stack(stack_of(name)).is_some_and(|stack| is_paused_by_restore(stack));
@@ -286,7 +288,8 @@ impl RouteFeed {
                 continue;
             };
 
-            // The agent's route has further instances, so a later stream must not take it for the masters' one.
+            // The agent's route has further instances, so a later stream must not take it for the masters'
+            // one.
             let service = &mut Arc::make_mut(&mut route).service;
             service.digest = !service.digest;
             table.services.insert(name.as_str().into(), route);
@@ -307,7 +310,8 @@ fn is_paused_by_restore(stack: &Stack) -> bool {
     stack.pause == Some(Pause::Restore) && !stack.is_removing
 }
 
-/// Returns those of the services, named `STACK/SERVICE`, that may have instances which the masters do not know.
+/// Returns those of the services, named `STACK/SERVICE`, that may have instances which the masters do not
+/// know.
 fn held_routes<'a>(state: &State, services: impl Iterator<Item = &'a String>) -> BTreeSet<String> {
     let lacks_agent = LazyCell::new(|| state.agents().any(|agent| state.is_unheard(agent)));
     // Nobody acknowledges the last update of such a task, so it stays after its end.

@@ -1,5 +1,5 @@
-//! Cron expressions in a time zone. As in Vixie cron, a fixed time in a skipped hour is due after the gap, and one in a repeated
-//! hour is due once.
+//! Cron expressions in a time zone. As in Vixie cron, a fixed time in a skipped hour is due after the gap,
+//! and one in a repeated hour is due once.
 
 use chrono::{DateTime, Datelike, TimeZone};
 use chrono_tz::Tz;
@@ -18,7 +18,8 @@ pub(crate) struct Schedule {
     zone: Tz,
 }
 
-/// Returns the first scheduled time of a job after `after`, also as a text in the job's time zone. `None` without a schedule.
+/// Returns the first scheduled time of a job after `after`, also as a text in the job's time zone. `None`
+/// without a schedule.
 pub fn next_run(spec: &ServiceSpec, after: WallMillis) -> Option<(WallMillis, String)> {
     let schedule = Schedule::of(spec)?;
     schedule.next_after(after).map(|time| (time, schedule.format(time)))
@@ -48,8 +49,9 @@ impl Schedule {
         Ok(Self { cron, zone })
     }
 
-    /// Returns true if a time is due in four years with a leap day. A search that finds nothing goes on until croner's last year, and
-    /// would take seconds from today. The first years to check are therefore shortly before that one.
+    /// Returns true if a time is due in four years with a leap day. A search that finds nothing goes on until
+    /// croner's last year, and would take seconds from today. The first years to check are therefore shortly
+    /// before that one.
     pub(crate) fn recurs(&self) -> bool {
         /// From this year on, chrono-tz has no daylight saving time, and so no skipped hours.
         const END_OF_ZONE_RULES: i32 = 2100;

@@ -51,8 +51,8 @@ impl Simulation {
         self.state.apply(at, command).outcome
     }
 
-    /// Makes one decision about a stack, applies its step, and offers what the stack wants. Returns the decision, and true if
-    /// the state has changed.
+    /// Makes one decision about a stack, applies its step, and offers what the stack wants. Returns the
+    /// decision, and true if the state has changed.
     pub fn step(&mut self, name: &str) -> (Decision, bool) {
         let Some(stack) = self.state.stack(name).cloned() else { return Default::default() };
         let decision = self.decide(&stack);
@@ -92,7 +92,8 @@ impl Simulation {
         self.apply(Command::StepStack(step)) == Outcome::Done
     }
 
-    /// Returns true if an offer was possible. Other frameworks lose their offers, as they would after some time.
+    /// Returns true if an offer was possible. Other frameworks lose their offers, as they would after some
+    /// time.
     fn offer(&mut self, stack: &Stack, wanted: &[(AgentId, Resources)]) -> bool {
         if wanted.is_empty() {
             return false;

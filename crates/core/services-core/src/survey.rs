@@ -1,5 +1,5 @@
-//! Finds the data of volumes by asking the agents: before the first use, because it may be there from Docker Compose, and after a
-//! restore, because it may have moved since the backup.
+//! Finds the data of volumes by asking the agents: before the first use, because it may be there from Docker
+//! Compose, and after a restore, because it may have moved since the backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,7 +41,8 @@ pub struct Finding {
     pub identity: String,
 }
 
-/// The volumes of a stack that have no certain agent. Shared ones are among them, because further agents may have mounted them.
+/// The volumes of a stack that have no certain agent. Shared ones are among them, because further agents may
+/// have mounted them.
 pub fn unlocated_volumes(state: &State, stack: &Stack) -> BTreeSet<VolumeId> {
     unlocated(state, stack).into_keys().collect()
 }
@@ -106,7 +107,8 @@ pub fn locate(state: &State, stack: &Stack, survey: &Survey) -> Option<StepStack
     for (id, usage) in unlocated(state, stack) {
         let Some(findings) = survey.findings.get(&id) else { continue };
 
-        // An agent that is away may return with a newer copy. Nothing starts in the pause, so those that the backup lacks have time too.
+        // An agent that is away may return with a newer copy. Nothing starts in the pause, so those that the
+        // backup lacks have time too.
         let waits = stack.pause == Some(Pause::Restore) || possible_user(state, stack, &id, usage).is_some();
         let is_in_use = findings.values().any(|finding| finding.exists && finding.is_in_use);
         if (waits && !is_in_use) || unanswered.iter().any(|task| unknown::keeps_using(task, &id)) {
@@ -183,7 +185,8 @@ fn judge(
     }
 }
 
-/// The agents with a local copy that passes a test, the best first. Of several agents that see one directory, only the best counts.
+/// The agents with a local copy that passes a test, the best first. Of several agents that see one directory,
+/// only the best counts.
 fn distinct_copies(
     state: &State,
     findings: &BTreeMap<AgentId, Finding>,

@@ -27,7 +27,8 @@ use crate::{
     template::{has_own_network, is_memory_limited, needs_names, template_task},
 };
 
-/// Encodes the overlay of the launch at this position in its step. Merging appends to lists, and replaces other fields.
+/// Encodes the overlay of the launch at this position in its step. Merging appends to lists, and replaces
+/// other fields.
 pub(crate) fn overlay(
     context: &Context<'_>,
     spec: &ServiceSpec,
@@ -92,7 +93,8 @@ pub(crate) fn overlay(
     task.encode_to_vec()
 }
 
-/// Encodes a task of a service that names its image in the same way as the next launch. It is only good for a pull.
+/// Encodes a task of a service that names its image in the same way as the next launch. It is only good for a
+/// pull.
 pub fn pull_task(stack: &Stack, template: &Template) -> Vec<u8> {
     let digest = stack.digests.get(&template.image_key);
     let must_pull = digest.is_none() && template.pulled_in > 0;
@@ -109,8 +111,9 @@ fn service_label(stack: &Stack, service: &str, spec: &ServiceSpec) -> v1::Label 
     label(SERVICE_LABEL, format!("{}/{service}{suffix}", stack.name))
 }
 
-/// Returns the Docker labels that monitors and log shippers know from Compose. Compose itself manages only containers that also
-/// have the label `config-hash`, so `docker compose down` on the agent leaves the instances alone.
+/// Returns the Docker labels that monitors and log shippers know from Compose. Compose itself manages only
+/// containers that also have the label `config-hash`, so `docker compose down` on the agent leaves the
+/// instances alone.
 fn compose_labels(stack: &Stack, launch: &InstanceLaunch) -> [v1::Parameter; 4] {
     let of_one_off = service_of_one_off(&launch.service);
     let number = launch.slot.number.to_string();

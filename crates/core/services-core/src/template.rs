@@ -24,7 +24,8 @@ pub fn has_own_network(task: &TaskInfo) -> bool {
     docker.is_some_and(|docker| !matches!(docker.network(), Network::Host | Network::None))
 }
 
-/// Returns true if the instances of a service are containers with their own network, and have a service to call.
+/// Returns true if the instances of a service are containers with their own network, and have a service to
+/// call.
 pub fn needs_names(stack: &Stack, service: &str, spec: &ServiceSpec) -> bool {
     // For its own name alone, each instance of a log shipper would need the routes to all others.
     let has_target = stack.services.keys().any(|name| {

@@ -114,7 +114,8 @@ fn retire_all(view: &ServiceView<'_>) -> Vec<ServiceAction> {
     retire_where(view, |_| Some(StopReason::Removed))
 }
 
-/// The unreachable instances for which a removal waits. The same service could be deployed again, and would not know about them.
+/// The unreachable instances for which a removal waits. The same service could be deployed again, and would
+/// not know about them.
 pub(crate) fn awaited<'v>(view: &'v ServiceView<'_>) -> impl Iterator<Item = &'v Instance> {
     let instances = view.service.instances.values().map(|instance| &**instance);
     instances.filter(|instance| !instance.is_reachable && must_return(view, instance))
@@ -130,8 +131,8 @@ fn remove(view: &ServiceView<'_>) -> Vec<ServiceAction> {
     vec![ServiceAction::Remove]
 }
 
-/// Retires the instances that wait for an engine that does not answer, if another agent is fit for them. Otherwise an engine that is
-/// only slow would get the same start again and again, and finish none.
+/// Retires the instances that wait for an engine that does not answer, if another agent is fit for them.
+/// Otherwise an engine that is only slow would get the same start again and again, and finish none.
 fn retire_stranded(view: &ServiceView<'_>) -> Vec<ServiceAction> {
     retire_where(view, |Member { instance, .. }| {
         let spec = view.spec_in(instance.revision);
@@ -226,8 +227,8 @@ fn retire_without_successor(view: &ServiceView<'_>) -> Vec<ServiceAction> {
     })
 }
 
-/// Returns true if an instance cannot leave its draining agent, and no task there stops before it. Instances with data follow all
-/// tasks that can move, and global ones come last, because the others may need them.
+/// Returns true if an instance cannot leave its draining agent, and no task there stops before it. Instances
+/// with data follow all tasks that can move, and global ones come last, because the others may need them.
 fn is_next_in_drain(view: &ServiceView<'_>, instance: &Instance) -> bool {
     let state = view.context.state;
     if !view.context.is_draining(&instance.agent) {
@@ -256,8 +257,8 @@ pub(crate) fn recovery_deadline(view: &ServiceView<'_>, instance: &Instance) -> 
     Some(since.saturating_add(view.spec.restart.replace_unhealthy_after))
 }
 
-/// Retires one instance that stays unhealthy, unless the last one still lacks a successor with a result. If all checks fail because
-/// a database is down, the service is thus not restarted as a whole.
+/// Retires one instance that stays unhealthy, unless the last one still lacks a successor with a result. If
+/// all checks fail because a database is down, the service is thus not restarted as a whole.
 fn retire_unhealthy(view: &ServiceView<'_>) -> Vec<ServiceAction> {
     let slots = &view.service.slots;
     let unhealthy = view

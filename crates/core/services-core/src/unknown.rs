@@ -1,11 +1,12 @@
 //! The tasks without a record, which agents report after a restore.
 //!
-//! Such a task is newer than the backup, so it is the best evidence of where its data is. One rule keeps that evidence: **the
-//! scheduler stops the task only if a successor would get the same data.** Until then it runs, and the agents are asked for its
-//! volumes. If the masters have one of them on another agent, only `stack volume assign` ends the conflict.
+//! Such a task is newer than the backup, so it is the best evidence of where its data is. One rule keeps that
+//! evidence: **the scheduler stops the task only if a successor would get the same data.** Until then it
+//! runs, and the agents are asked for its volumes. If the masters have one of them on another agent, only
+//! `stack volume assign` ends the conflict.
 //!
-//! The revision that the backup records for a slot may be older than that data. So a rollout reaches all vacant slots of the task's
-//! service at once, and the task runs until it has.
+//! The revision that the backup records for a slot may be older than that data. So a rollout reaches all
+//! vacant slots of the task's service at once, and the task runs until it has.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -103,7 +104,8 @@ pub(crate) fn vacant_slots(view: &ServiceView<'_>) -> BTreeSet<SlotId> {
     view.service.slots.keys().copied().filter(|id| id.run == 0 && view.is_vacant(*id)).collect()
 }
 
-/// Returns true if a vacant slot would start another template than the one that a rollout is about to give it.
+/// Returns true if a vacant slot would start another template than the one that a rollout is about to give
+/// it.
 fn awaits_rollout(view: &ServiceView<'_>) -> bool {
     let service = view.service;
     if view.context.stack.is_removing_service(view.name) {
@@ -194,8 +196,8 @@ pub(crate) fn conflict<'a>(view: &ServiceView<'a>, target: Target<'_>) -> Option
     })
 }
 
-/// Returns the step that follows the assignment of a volume to an agent: it stops the tasks without a record that use another copy.
-/// `None` if there are none.
+/// Returns the step that follows the assignment of a volume to an agent: it stops the tasks without a record
+/// that use another copy. `None` if there are none.
 pub fn end_conflict(state: &State, stack: &Stack, id: &VolumeId, chosen: &AgentId) -> Option<StepStack> {
     let losers = state.unknown_instances(stack).filter(|task| task.agent != *chosen && keeps_using(task, id));
     let kills: Vec<_> = losers.map(|task| task.spec.id.clone()).collect();

@@ -52,8 +52,8 @@ pub fn future_users<'a>(state: &'a State, id: &VolumeId, agent: &AgentId) -> BTr
     users
 }
 
-/// The stacks that write each named volume, host path or directory of a network file system, each with the only agent on which it
-/// does so.
+/// The stacks that write each named volume, host path or directory of a network file system, each with the
+/// only agent on which it does so.
 pub(crate) struct Writers<'a>(BTreeMap<String, BTreeSet<(&'a str, Option<&'a AgentId>)>>);
 
 impl<'a> Writers<'a> {

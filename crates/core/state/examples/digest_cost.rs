@@ -1,5 +1,6 @@
-//! Measures the cost of the digest of a large state. Usage: `digest_cost [AGENTS] [TASKS_PER_AGENT]`; the defaults are
-//! 50,000 and 10. Masters compute one digest per minute, outside of the thread that applies the log.
+//! Measures the cost of the digest of a large state. Usage: `digest_cost [AGENTS] [TASKS_PER_AGENT]`; the
+//! defaults are 50,000 and 10. Masters compute one digest per minute, outside of the thread that applies the
+//! log.
 
 #![expect(
     clippy::disallowed_methods,

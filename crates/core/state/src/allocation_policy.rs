@@ -1,8 +1,9 @@
 //! Allocation policy, quotas, weights and priorities, and the consumption of roles with a quota.
 //!
-//! Consumption is defined as in the allocator. It is the sum of all resources that are reserved for the role or its
-//! descendants, whether they are in use or not, and of the unreserved, non-revocable scalars that frameworks in these
-//! roles hold. The state tracks consumption only for roles with a quota, so that clusters without quotas have no cost.
+//! Consumption is defined as in the allocator. It is the sum of all resources that are reserved for the role
+//! or its descendants, whether they are in use or not, and of the unreserved, non-revocable scalars that
+//! frameworks in these roles hold. The state tracks consumption only for roles with a quota, so that clusters
+//! without quotas have no cost.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -43,8 +44,8 @@ pub(crate) struct AllocationPolicy {
     /// Hosts whose agents may be offered; `None` allows all hosts.
     #[cbor(n(5), with = "cbor")]
     pub(crate) whitelist: Option<OrdSet<Arc<str>>>,
-    /// Consumption of each role with a quota, including offers, without zero amounts. Derived from the agents and their
-    /// ledgers.
+    /// Consumption of each role with a quota, including offers, without zero amounts. Derived from the agents
+    /// and their ledgers.
     #[cbor(skip)]
     pub(crate) consumed: OrdMap<Role, Quantities>,
 }

@@ -1,7 +1,8 @@
 //! Context for applying one command: the state, and the resulting changes and effects.
 //!
-//! This file contains the operations that several commands share: accounting of resources, offers, outboxes and
-//! executors. Each method keeps indexes and accounting consistent, and records the resulting changes and effects.
+//! This file contains the operations that several commands share: accounting of resources, offers, outboxes
+//! and executors. Each method keeps indexes and accounting consistent, and records the resulting changes and
+//! effects.
 
 use std::sync::Arc;
 
@@ -66,8 +67,8 @@ impl<'a> ApplyContext<'a> {
         self.state.frameworks.get_mut(id).map(Arc::make_mut)
     }
 
-    /// Modifies a task of the task table. Use the dedicated methods to change `state`, `acknowledged` or `reported`,
-    /// because other records depend on them.
+    /// Modifies a task of the task table. Use the dedicated methods to change `state`, `acknowledged` or
+    /// `reported`, because other records depend on them.
     pub(crate) fn edit_task<T>(&mut self, key: &TaskKey, edit: impl FnOnce(&mut Task) -> T) -> Option<T> {
         let task = Arc::make_mut(self.state.tasks.get_mut(key)?);
         let before = DeliveryTargets::of(task);
@@ -105,7 +106,8 @@ impl<'a> ApplyContext<'a> {
         }
     }
 
-    /// Adds a holding without recording a change. For resources that move from one kind of holding to the other.
+    /// Adds a holding without recording a change. For resources that move from one kind of holding to the
+    /// other.
     pub(crate) fn add_holding(
         &mut self,
         side: LedgerKind,
@@ -116,7 +118,8 @@ impl<'a> ApplyContext<'a> {
         self.add_holding_with(side, agent, holder, resources, |_| ());
     }
 
-    /// Like [`ApplyContext::add_holding`], but also applies `change` to the agent, so that it is looked up only once.
+    /// Like [`ApplyContext::add_holding`], but also applies `change` to the agent, so that it is looked up
+    /// only once.
     pub(crate) fn add_holding_with(
         &mut self,
         side: LedgerKind,
@@ -150,7 +153,8 @@ impl<'a> ApplyContext<'a> {
         self.released(agent, holder, resources, how);
     }
 
-    /// Removes a holding without recording a change. The holder has already been removed or holds nothing any more.
+    /// Removes a holding without recording a change. The holder has already been removed or holds nothing any
+    /// more.
     pub(crate) fn remove_holding(
         &mut self,
         side: LedgerKind,
@@ -161,7 +165,8 @@ impl<'a> ApplyContext<'a> {
         self.remove_holding_with(side, agent, holder, resources, |_| ());
     }
 
-    /// Like [`ApplyContext::remove_holding`], but also applies `change` to the agent, so that it is looked up only once.
+    /// Like [`ApplyContext::remove_holding`], but also applies `change` to the agent, so that it is looked up
+    /// only once.
     fn remove_holding_with(
         &mut self,
         side: LedgerKind,
@@ -200,7 +205,8 @@ impl<'a> ApplyContext<'a> {
         self.rebuild_uncounted_ledger(agent);
     }
 
-    /// Like [`ApplyContext::rebuild_ledger`], for an agent whose consumption [`ApplyContext::count_agent`] has already subtracted.
+    /// Like [`ApplyContext::rebuild_ledger`], for an agent whose consumption [`ApplyContext::count_agent`]
+    /// has already subtracted.
     pub(crate) fn rebuild_uncounted_ledger(&mut self, agent: &AgentId) {
         let Some(ledger) = self.state.computed_ledger(agent) else {
             return;
@@ -294,8 +300,8 @@ impl<'a> ApplyContext<'a> {
         Some(executor)
     }
 
-    /// Adds an executor; the caller adds its holding. Tasks of an earlier run of the executor that wait for an
-    /// acknowledgement are assigned to the new run.
+    /// Adds an executor; the caller adds its holding. Tasks of an earlier run of the executor that wait for
+    /// an acknowledgement are assigned to the new run.
     pub(crate) fn add_executor(&mut self, mut executor: Executor) {
         let key = executor.key.clone();
         executor.tasks = self.state.tasks_of_executor(&key);
@@ -320,8 +326,8 @@ impl<'a> ApplyContext<'a> {
 }
 
 impl Framework {
-    /// Adds an item to the outbox. A full outbox drops the oldest RESCIND or FAILURE. If it contains neither, it drops
-    /// the oldest update; the framework recovers by reconciliation.
+    /// Adds an item to the outbox. A full outbox drops the oldest RESCIND or FAILURE. If it contains neither,
+    /// it drops the oldest update; the framework recovers by reconciliation.
     pub(crate) fn post(&mut self, item: OutboxItem, items_max: usize) -> OutboxPosition {
         if self.outbox.len() >= items_max {
             let oldest = self.outbox_minor.get_min().copied();

@@ -1,5 +1,5 @@
-//! Changes of the state, in order. Every replica updates its indexes, event streams and metrics from them. Each of
-//! these can also be rebuilt from a state.
+//! Changes of the state, in order. Every replica updates its indexes, event streams and metrics from them.
+//! Each of these can also be rebuilt from a state.
 
 use std::sync::Arc;
 
@@ -9,8 +9,8 @@ use mesarch_types::{
 
 use crate::{command::ExecutorKey, model::AuditRecord};
 
-/// One change. A change names the entity and does not copy it. Readers look up the entity in the state after the
-/// change, unless the entity has been removed.
+/// One change. A change names the entity and does not copy it. Readers look up the entity in the state after
+/// the change, unless the entity has been removed.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
     /// A new leader's term began.
@@ -39,7 +39,8 @@ pub enum Change {
         /// The way in which the resources became free.
         how: Released,
     },
-    /// Resources that a framework holds were converted. The agent's new total is reported as a separate change.
+    /// Resources that a framework holds were converted. The agent's new total is reported as a separate
+    /// change.
     Converted {
         /// The consumed resources and their holder.
         holding: Holding,
@@ -70,8 +71,8 @@ pub enum Change {
         framework: FrameworkId,
         /// Agent that the framework was asked to leave.
         agent: AgentId,
-        /// Cluster time until which the framework wants no further inverse offer for the agent; `None` if the framework
-        /// did not answer.
+        /// Cluster time until which the framework wants no further inverse offer for the agent; `None` if the
+        /// framework did not answer.
         until: Option<Millis>,
     },
     /// A task was added.
@@ -85,8 +86,8 @@ pub enum Change {
         /// The new state.
         state: TaskState,
     },
-    /// A task ended, was refused, or became unreachable. Each of these happens once to a task. For metrics only: the
-    /// other changes describe the effect on the state.
+    /// A task ended, was refused, or became unreachable. Each of these happens once to a task. For metrics
+    /// only: the other changes describe the effect on the state.
     TaskOutcome {
         /// The state that the framework receives.
         state: TaskState,
@@ -125,13 +126,13 @@ pub struct Holding {
 /// The way in which resources became free.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Released {
-    /// The framework declined them, or did not use them in an ACCEPT. They are not offered to the same framework and role
-    /// before the next allocation interval and before `until`.
+    /// The framework declined them, or did not use them in an ACCEPT. They are not offered to the same
+    /// framework and role before the next allocation interval and before `until`.
     Refused {
         /// Cluster time at which the offer filter ends. There is no filter if this time is not in the future.
         until: Millis,
     },
-    /// A task or executor ended, an offer was withdrawn or lost, or a framework was removed. The resources are offered
-    /// again at once.
+    /// A task or executor ended, an offer was withdrawn or lost, or a framework was removed. The resources
+    /// are offered again at once.
     Freed,
 }

@@ -1,9 +1,10 @@
 //! Commands: the content of the Raft log.
 //!
-//! A command contains everything that must not be computed while applying it: random values such as uuids and stream
-//! ids, times (in a [`CommandStamp`](mesarch_types::CommandStamp)), and the result of the syntax checks. `apply` checks a command only
-//! against the stored state. A command that ends something names the start that it refers to, for example the
-//! subscription or the link, so that a late command does not end a newer one.
+//! A command contains everything that must not be computed while applying it: random values such as uuids and
+//! stream ids, times (in a [`CommandStamp`](mesarch_types::CommandStamp)), and the result of the syntax
+//! checks. `apply` checks a command only against the stored state. A command that ends something names the
+//! start that it refers to, for example the subscription or the link, so that a late command does not end a
+//! newer one.
 
 mod administration;
 mod agent;
@@ -57,8 +58,8 @@ pub use task::{
 /// One command of the log.
 #[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
 pub enum Command {
-    /// Starts the term of a new leader, whose effects count from here on. All streams and links of the previous term
-    /// must be confirmed.
+    /// Starts the term of a new leader, whose effects count from here on. All streams and links of the
+    /// previous term must be confirmed.
     #[n(0)]
     BeginTerm(#[n(0)] BeginTerm),
     /// Raises the feature level of the cluster permanently.
@@ -94,7 +95,8 @@ pub enum Command {
     /// Reports that the stream of a scheduler has ended.
     #[n(9)]
     Disconnect(#[n(0)] Disconnect),
-    /// Takes the offers from a framework whose native driver has aborted. It gets none until it subscribes again.
+    /// Takes the offers from a framework whose native driver has aborted. It gets none until it subscribes
+    /// again.
     #[n(51)]
     DeactivateFramework(#[n(0)] DeactivateFramework),
     /// Suppresses offers to a framework for some of its roles.
@@ -181,7 +183,8 @@ pub enum Command {
     /// Ends the maintenance of machines that were down.
     #[n(36)]
     StopMaintenance(#[n(0)] Machines),
-    /// Issues the inverse offers that the leader planned: requests to leave agents whose machines will be down.
+    /// Issues the inverse offers that the leader planned: requests to leave agents whose machines will be
+    /// down.
     #[n(37)]
     IssueInverseOffers(#[n(0)] IssueInverseOffers),
     /// Records the answer of a framework to inverse offers.
@@ -216,7 +219,8 @@ impl Command {
         cbor::to_vec(self).into()
     }
 
-    /// Decodes a command from the log. Never panics. After an error, this version must not continue with the log.
+    /// Decodes a command from the log. Never panics. After an error, this version must not continue with the
+    /// log.
     ///
     /// # Errors
     /// The bytes are not a command, or a newer version wrote it.
@@ -229,7 +233,8 @@ impl Command {
     }
 }
 
-/// See [`Command::BeginTerm`]. The first one sets the id of the cluster. A later one with another id is rejected.
+/// See [`Command::BeginTerm`]. The first one sets the id of the cluster. A later one with another id is
+/// rejected.
 #[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
 pub struct BeginTerm {
     /// Cluster id from the proposer's data directory.
@@ -238,10 +243,12 @@ pub struct BeginTerm {
     /// Incarnation of the cluster. Restore and recovery raise it; nothing lowers it.
     #[n(1)]
     pub incarnation: u64,
-    /// Initial feature level of a new cluster. Ignored in an existing cluster, whose level only [`SetLevel`] raises.
+    /// Initial feature level of a new cluster. Ignored in an existing cluster, whose level only [`SetLevel`]
+    /// raises.
     #[n(2)]
     pub level: u32,
-    /// Initial allocation policy of a new cluster; `None` selects the default. Ignored in an existing cluster.
+    /// Initial allocation policy of a new cluster; `None` selects the default. Ignored in an existing
+    /// cluster.
     #[cbor(n(3), with = "cbor")]
     pub policy: Option<Arc<str>>,
     /// The election that the proposer has won. `None` if it has begun this term before.
@@ -249,8 +256,9 @@ pub struct BeginTerm {
     pub election: Option<crate::model::Election>,
 }
 
-/// See [`Command::SetLevel`]. The leader proposes this command only after every member has reported that it supports
-/// the level. A level that is not above the present one is rejected. A replica that does not support the level stops.
+/// See [`Command::SetLevel`]. The leader proposes this command only after every member has reported that it
+/// supports the level. A level that is not above the present one is rejected. A replica that does not support
+/// the level stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
 pub struct SetLevel {
     /// The new feature level.

@@ -1,14 +1,15 @@
 //! Effects: work for the leader after an entry is applied. Followers ignore them.
 //!
-//! An effect only names its entities. The leader looks them up in the newest state and skips effects that no longer
-//! apply. Effects may be carried out twice. If a leader dies before it has carried out an effect,
-//! [`open_work`](crate::open_work) lists the effect again for the next leader. The few effects that may be lost say so
-//! in their documentation.
+//! An effect only names its entities. The leader looks them up in the newest state and skips effects that no
+//! longer apply. Effects may be carried out twice. If a leader dies before it has carried out an effect,
+//! [`open_work`](crate::open_work) lists the effect again for the next leader. The few effects that may be
+//! lost say so in their documentation.
 //!
-//! A promised event that a client could miss stays in the state until it is *delivered*: its connection has taken the event
-//! out of its queue and asked for the next one, and this is committed. Until then, RESCIND, FAILURE and updates without uuid are
-//! sent again on the next stream, so they may arrive twice after a failover. Data in the buffers of a broken connection is lost.
-//! Updates with a uuid are repeated until they are acknowledged; for the others, the scheduler has to reconcile.
+//! A promised event that a client could miss stays in the state until it is *delivered*: its connection has
+//! taken the event out of its queue and asked for the next one, and this is committed. Until then, RESCIND,
+//! FAILURE and updates without uuid are sent again on the next stream, so they may arrive twice after a
+//! failover. Data in the buffers of a broken connection is lost. Updates with a uuid are repeated until they
+//! are acknowledged; for the others, the scheduler has to reconcile.
 
 use mesarch_types::{
     AgentId, Epoch, FrameworkId, LaunchId, OfferId, OperationId, StreamId, TaskId, UpdateUuid,
@@ -62,8 +63,8 @@ pub enum Effect {
         /// Id of the status. Distinguishes operations that use the same id one after the other.
         uuid: UpdateUuid,
     },
-    /// Closes a stream that has been replaced or whose framework was removed. May be lost, because the stream ends with
-    /// its leader.
+    /// Closes a stream that has been replaced or whose framework was removed. May be lost, because the stream
+    /// ends with its leader.
     CloseStream {
         /// Owner of the stream.
         framework: FrameworkId,
@@ -74,8 +75,8 @@ pub enum Effect {
         /// Message of the final ERROR event; `None` closes the stream without one.
         error: Option<&'static str>,
     },
-    /// Sends an agent its converted resources. The agent stores them before anything that depends on them. The message
-    /// contains the newest version at the time of sending.
+    /// Sends an agent its converted resources. The agent stores them before anything that depends on them.
+    /// The message contains the newest version at the time of sending.
     SendResources {
         /// Recipient of the message.
         agent: AgentId,
@@ -98,8 +99,8 @@ pub enum Effect {
         /// Launch of the group's first task, which identifies the group.
         launch: LaunchId,
     },
-    /// Asks the agent to kill a task. May be lost only for a launch that is not in the task table. The agent reports
-    /// such a launch again in its next update or inventory.
+    /// Asks the agent to kill a task. May be lost only for a launch that is not in the task table. The agent
+    /// reports such a launch again in its next update or inventory.
     KillTask {
         /// Agent that runs the task.
         agent: AgentId,
@@ -110,8 +111,8 @@ pub enum Effect {
         /// Launch of the task.
         launch: LaunchId,
     },
-    /// Sends the acknowledgement of an update to the agent. May be lost only if it answers a repeated or unknown
-    /// update. The agent repeats such an update until it receives the acknowledgement.
+    /// Sends the acknowledgement of an update to the agent. May be lost only if it answers a repeated or
+    /// unknown update. The agent repeats such an update until it receives the acknowledgement.
     SendAcknowledgement {
         /// Agent that sent the update.
         agent: AgentId,

@@ -10,8 +10,8 @@ use crate::{
     model::{COMPLETED_TASKS_MAX, Framework, Task},
 };
 
-/// Maximum total size of the ended tasks of all frameworks, in bytes. The framework with the largest history loses its oldest task, so
-/// that it cannot push out the tasks of others.
+/// Maximum total size of the ended tasks of all frameworks, in bytes. The framework with the largest history
+/// loses its oldest task, so that it cannot push out the tasks of others.
 pub(crate) const ENDED_TASKS_BYTES_MAX: usize = 512 << 20;
 /// Estimated memory for an ended task without its texts, statuses and resources, in bytes.
 const TASK_BYTES: usize = 512;
@@ -62,8 +62,8 @@ fn size(task: &Arc<Task>) -> usize {
 }
 
 impl State {
-    /// Adds an ended task to its framework. Drops the oldest task of the framework if there are too many, and tasks of the
-    /// largest histories while all together have more than `bytes_max` bytes.
+    /// Adds an ended task to its framework. Drops the oldest task of the framework if there are too many, and
+    /// tasks of the largest histories while all together have more than `bytes_max` bytes.
     pub(crate) fn add_ended_task(&mut self, task: Arc<Task>, bytes_max: usize) {
         let Some(framework) = self.frameworks.get_mut(&task.framework).map(Arc::make_mut) else {
             return;

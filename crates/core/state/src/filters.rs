@@ -11,7 +11,8 @@ use imbl::{OrdMap, OrdSet};
 
 /// Maximum duration of filters that only the leader stores. They may be lost in a failover.
 pub(crate) const SHORT_REFUSAL_MAX: Millis = Millis::from_secs(10);
-/// Number of expired filters that one insertion removes. It is above one, so that expired filters never accumulate.
+/// Number of expired filters that one insertion removes. It is above one, so that expired filters never
+/// accumulate.
 const PRUNED_PER_INSERT: usize = 8;
 
 /// An offer filter in the replicated state.
@@ -30,10 +31,11 @@ pub struct ReplicatedFilter {
 /// Key of a filter. The serial number distinguishes filters of the same framework, role and agent.
 pub(crate) type FilterKey = (FrameworkId, Role, AgentId, u64);
 
-/// All replicated offer filters, at most [`FILTERS_MAX`]. Beyond that, the filter that expires first is dropped.
+/// All replicated offer filters, at most [`FILTERS_MAX`]. Beyond that, the filter that expires first is
+/// dropped.
 ///
-/// Filters expire by cluster time, without a log entry. Readers skip expired filters, and each insertion removes a few
-/// of them.
+/// Filters expire by cluster time, without a log entry. Readers skip expired filters, and each insertion
+/// removes a few of them.
 #[derive(Clone, Debug, Default, Encode, Decode)]
 pub(crate) struct Filters {
     #[cbor(skip)]

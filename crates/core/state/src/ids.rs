@@ -1,5 +1,5 @@
-//! Generation of ids of the form `<cluster>-<incarnation>-<number>`. Different clusters therefore never assign the same
-//! id, and neither do a cluster and its restored copy.
+//! Generation of ids of the form `<cluster>-<incarnation>-<number>`. Different clusters therefore never
+//! assign the same id, and neither do a cluster and its restored copy.
 
 use mesarch_types::{AgentId, FrameworkId, OfferId};
 

@@ -1,6 +1,7 @@
 //! Derived data of the state: the entities' lists of related entities, sums and ledgers.
 //!
-//! `apply` keeps this data up to date. Snapshots do not contain it, so it is rebuilt after a snapshot is read.
+//! `apply` keeps this data up to date. Snapshots do not contain it, so it is rebuilt after a snapshot is
+//! read.
 
 use std::{collections::BTreeSet, sync::Arc};
 

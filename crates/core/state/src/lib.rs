@@ -1,15 +1,16 @@
-//! The replicated state machine of the masters. Every master applies the same committed [`Command`]s in the same order
-//! to its own [`State`]. The state holds everything that must survive a failover: agents, frameworks, tasks, offers,
-//! quotas, the maintenance schedule, users, ACLs and the audit trail.
+//! The replicated state machine of the masters. Every master applies the same committed [`Command`]s in the
+//! same order to its own [`State`]. The state holds everything that must survive a failover: agents,
+//! frameworks, tasks, offers, quotas, the maintenance schedule, users, ACLs and the audit trail.
 //!
 //! Start reading at [`command`], then [`State::apply`] and the file for the command in `apply/`.
 //!
 //! - [`Command`]: an entry of the Raft log
 //! - [`State`]: the replicated state; [`State::apply`] is its only writer. Clones are cheap and independent.
 //! - [`Outcome`]: the answer to the proposer. A rejected command is an outcome, too.
-//! - [`Change`]: a difference in the state. Indexes, event streams and metrics on every master are built from changes.
-//! - [`Effect`]: work for the leader, for example sending a task to its agent. [`open_work()`] lists the pending
-//!   effects again for a new leader.
+//! - [`Change`]: a difference in the state. Indexes, event streams and metrics on every master are built from
+//!   changes.
+//! - [`Effect`]: work for the leader, for example sending a task to its agent. [`open_work()`] lists the
+//!   pending effects again for a new leader.
 //!
 //! # Invariants
 //!

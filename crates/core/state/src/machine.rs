@@ -28,17 +28,18 @@ use crate::{
 
 /// The highest feature level that this version supports.
 ///
-/// Every change in how a command affects a state raises this level. Replicas of different versions therefore agree as
-/// long as the cluster stays at the lower level.
+/// Every change in how a command affects a state raises this level. Replicas of different versions therefore
+/// agree as long as the cluster stays at the lower level.
 pub const FEATURE_LEVEL_MAX: u32 = 1;
 
-/// The lowest feature level that this version supports. Logs and snapshots of clusters on a lower level are refused.
+/// The lowest feature level that this version supports. Logs and snapshots of clusters on a lower level are
+/// refused.
 pub const FEATURE_LEVEL_MIN: u32 = 1;
 
 /// The feature levels on which this build runs.
 ///
-/// A debug build has one level above [`FEATURE_LEVEL_MAX`], with which tests play the next version. That level changes no
-/// command, and a master reaches it only with `--feature-level-max`.
+/// A debug build has one level above [`FEATURE_LEVEL_MAX`], with which tests play the next version. That
+/// level changes no command, and a master reaches it only with `--feature-level-max`.
 pub const FEATURE_LEVELS: RangeInclusive<u32> =
     FEATURE_LEVEL_MIN..=FEATURE_LEVEL_MAX + cfg!(any(test, debug_assertions)) as u32;
 
@@ -49,8 +50,8 @@ pub const FEATURE_LEVELS: RangeInclusive<u32> =
 pub struct State {
     pub(crate) meta: Meta,
     pub(crate) agents: OrdMap<AgentId, Arc<Agent>>,
-    /// Agent ids by registration nonce, so that an agent that repeats its registration gets the same id. Includes
-    /// unreachable agents.
+    /// Agent ids by registration nonce, so that an agent that repeats its registration gets the same id.
+    /// Includes unreachable agents.
     pub(crate) nonces: OrdMap<[u8; 16], AgentId>,
     pub(crate) unreachable: OrdMap<AgentId, Arc<UnreachableAgent>>,
     /// Unreachable agents by age. The oldest one is forgotten when there are too many.
@@ -71,14 +72,16 @@ pub struct State {
     pub(crate) task_sizes: crate::task_sizes::TaskSizes,
     /// Size and age of the ended tasks.
     pub(crate) ended: EndedTasks,
-    /// Task groups by the launch of their first task. A group is kept until its agent has reported all of its tasks.
+    /// Task groups by the launch of their first task. A group is kept until its agent has reported all of its
+    /// tasks.
     pub(crate) groups: OrdMap<LaunchId, Arc<TaskGroup>>,
     pub(crate) executors: OrdMap<ExecutorKey, Arc<Executor>>,
     pub(crate) offers: OrdMap<OfferId, Arc<Offer>>,
     /// Operations that are pending, or whose final status the framework has not acknowledged.
     pub(crate) operations: OrdMap<OperationKey, Arc<Operation>>,
-    /// Launches of the backup from which the cluster was restored, if an ACCEPT was answered with their state before
-    /// their agent attached. The framework is notified if the agent does not have the task. Empty before a restore.
+    /// Launches of the backup from which the cluster was restored, if an ACCEPT was answered with their state
+    /// before their agent attached. The framework is notified if the agent does not have the task. Empty
+    /// before a restore.
     pub(crate) answered_from_backup: OrdSet<LaunchId>,
     /// Offer filters that last longer than ten seconds.
     pub(crate) filters: Filters,
@@ -111,7 +114,8 @@ pub(crate) struct Meta {
     pub(crate) level: u32,
     #[n(3)]
     pub(crate) term: u64,
-    /// Log index of the entry that began the term. An earlier leader may have sent the launches of earlier entries.
+    /// Log index of the entry that began the term. An earlier leader may have sent the launches of earlier
+    /// entries.
     #[n(4)]
     pub(crate) term_index: u64,
     /// Cluster time at which the term began.
@@ -151,7 +155,8 @@ pub struct Applied {
     pub outcome: Outcome,
     /// All changes in order. Every replica updates its indexes, event streams and metrics from them.
     pub changes: Vec<Change>,
-    /// Work for the leader; followers ignore it. Effects are idempotent, because they may run twice after a failover.
+    /// Work for the leader; followers ignore it. Effects are idempotent, because they may run twice after a
+    /// failover.
     pub effects: Vec<Effect>,
 }
 
@@ -169,8 +174,8 @@ impl State {
         Self::default()
     }
 
-    /// Returns an error if this version does not support the cluster's feature level. The cluster has a level from its
-    /// first `BeginTerm` on.
+    /// Returns an error if this version does not support the cluster's feature level. The cluster has a level
+    /// from its first `BeginTerm` on.
     pub fn check_level(&self) -> Result<(), UnsupportedLevel> {
         if FEATURE_LEVELS.contains(&self.meta.level) || self.meta.cluster.is_none() {
             Ok(())
@@ -181,8 +186,8 @@ impl State {
 
     /// Applies one committed command and returns an outcome for it, on every replica.
     ///
-    /// The result depends only on `self` and the arguments. The leader chose the times in `at`; they are part of the
-    /// log entry. Commands before the first `BeginTerm` of the log are rejected.
+    /// The result depends only on `self` and the arguments. The leader chose the times in `at`; they are part
+    /// of the log entry. Commands before the first `BeginTerm` of the log are rejected.
     pub fn apply(&mut self, at: CommandStamp, command: Command) -> Applied {
         self.meta.now = self.meta.now.max(at.now);
         self.meta.wall = at.wall;

@@ -1,7 +1,8 @@
-//! Entities of the state: agents, frameworks, tasks, executors and offers, and a bounded number of removed ones.
+//! Entities of the state: agents, frameworks, tasks, executors and offers, and a bounded number of removed
+//! ones.
 //!
-//! Entities are plain values behind `Arc`s in ordered maps that share their structure. A clone of the state is
-//! therefore cheap, and a change copies only the entities that it touches.
+//! Entities are plain values behind `Arc`s in ordered maps that share their structure. A clone of the state
+//! is therefore cheap, and a change copies only the entities that it touches.
 
 mod agent;
 mod audit;

@@ -213,8 +213,8 @@ pub enum SecurityError {
 pub enum LaunchResult {
     /// The task was launched, and is STAGING under this launch id.
     Launched(LaunchId),
-    /// The framework already has a live task with this id. The framework receives its known state, and nothing is
-    /// launched.
+    /// The framework already has a live task with this id. The framework receives its known state, and
+    /// nothing is launched.
     AlreadyLive(TaskId),
     /// The task was not launched. The framework receives the reason in a status update.
     Refused(LaunchRefusal),

@@ -1,7 +1,7 @@
 //! Index of tasks with undelivered messages.
 //!
-//! Only few tasks have any at a time. A framework or agent that connects again needs exactly these, and the index
-//! avoids a search through up to a million tasks.
+//! Only few tasks have any at a time. A framework or agent that connects again needs exactly these, and the
+//! index avoids a search through up to a million tasks.
 
 use imbl::{OrdMap, OrdSet};
 use mesarch_types::{AgentId, FrameworkId, TaskId};

@@ -1,8 +1,8 @@
 //! Lists the pending effects of a state.
 //!
-//! A new leader does not replay the effects of earlier leaders. Instead it derives from the state what is still to be
-//! done, and does it, possibly for the second time. Frameworks without a stream and agents without a link have no
-//! pending effects; theirs are listed when they connect again.
+//! A new leader does not replay the effects of earlier leaders. Instead it derives from the state what is
+//! still to be done, and does it, possibly for the second time. Frameworks without a stream and agents
+//! without a link have no pending effects; theirs are listed when they connect again.
 
 use std::collections::BTreeSet;
 
@@ -21,8 +21,8 @@ pub fn open_work(state: &State) -> Vec<Effect> {
     frameworks.chain(state.agents().flat_map(|known| open_work_of_agent(state, &known.id))).collect()
 }
 
-/// Pending effects for one framework, in this order: outbox in log order, unacknowledged updates, final statuses of
-/// operations, offers, inverse offers. Empty if the framework has no stream.
+/// Pending effects for one framework, in this order: outbox in log order, unacknowledged updates, final
+/// statuses of operations, offers, inverse offers. Empty if the framework has no stream.
 pub fn open_work_of_framework(state: &State, id: &FrameworkId) -> Vec<Effect> {
     let Some(framework) = state.framework(id).filter(|known| known.is_connected()) else {
         return Vec::new();
@@ -44,8 +44,9 @@ pub fn open_work_of_framework(state: &State, id: &FrameworkId) -> Vec<Effect> {
     outbox.chain(updates).chain(operations).chain(offers).chain(inverse).collect()
 }
 
-/// Unacknowledged updates of a framework's tasks. After a restore, the framework may have acknowledged an update since the
-/// backup and used the task id again. The update therefore waits until the agent attaches and repeats it.
+/// Unacknowledged updates of a framework's tasks. After a restore, the framework may have acknowledged an
+/// update since the backup and used the task id again. The update therefore waits until the agent attaches
+/// and repeats it.
 fn pending_updates<'a>(state: &'a State, framework: &'a Framework) -> impl Iterator<Item = Effect> + 'a {
     let due = state.tasks_due_to_framework(&framework.id);
     let due = due.filter(|task| state.agent(&task.agent).is_some_and(|agent| !state.is_unheard(agent)));
@@ -115,7 +116,8 @@ fn needs_launch(task: &Task) -> bool {
     !task.reported && !task.state.is_terminal()
 }
 
-/// Launches that the agent has not reported. A group is sent as a unit, with all its tasks that are still in the table.
+/// Launches that the agent has not reported. A group is sent as a unit, with all its tasks that are still in
+/// the table.
 fn launches(state: &State, tasks: &[&Task]) -> Vec<Effect> {
     let mut groups = BTreeSet::new();
     let mut effects = Vec::new();

@@ -122,8 +122,8 @@ impl State {
         self.agents.values().map(|agent| &**agent)
     }
 
-    /// Connection state of an agent. An agent whose link belongs to an earlier leader counts as expected. Deriving this
-    /// here avoids a change of every agent when a term begins.
+    /// Connection state of an agent. An agent whose link belongs to an earlier leader counts as expected.
+    /// Deriving this here avoids a change of every agent when a term begins.
     pub fn attachment(&self, agent: &Agent) -> Attachment {
         let term_began = CommandStamp { index: self.meta.term_index, ..CommandStamp::default() }.epoch();
         match agent.attachment {
@@ -137,7 +137,8 @@ impl State {
         matches!(self.attachment(agent), Attachment::Attached { .. })
     }
 
-    /// The part of a team's share of memory that further tasks of `role` may use, in bytes. Unlimited outside of teams.
+    /// The part of a team's share of memory that further tasks of `role` may use, in bytes. Unlimited outside
+    /// of teams.
     pub fn free_task_bytes(&self, role: &Role) -> usize {
         let team = role.top_level();
         if !self.security.teams.contains_key(team) {
@@ -146,7 +147,8 @@ impl State {
         crate::model::TASK_BYTES_PER_TEAM_MAX.saturating_sub(self.task_sizes.of(team))
     }
 
-    /// Returns true if a framework does not read its events, and its user has reached the limit of unread ones.
+    /// Returns true if a framework does not read its events, and its user has reached the limit of unread
+    /// ones.
     pub fn has_too_many_unread(&self, id: &mesarch_types::FrameworkId) -> bool {
         /// A framework with fewer items is not checked, because the sum takes time.
         const FEW: usize = 100;
@@ -159,8 +161,8 @@ impl State {
             && own.map(|other| other.outbox.len()).sum::<usize>() >= crate::model::OUTBOX_PER_USER_MAX
     }
 
-    /// Returns true if the agent has not attached since the cluster was restored. The masters then do not know what it
-    /// runs: its tasks in the state are those of the backup.
+    /// Returns true if the agent has not attached since the cluster was restored. The masters then do not
+    /// know what it runs: its tasks in the state are those of the backup.
     pub fn is_unheard(&self, agent: &Agent) -> bool {
         agent.incarnation != self.meta.incarnation
     }
@@ -172,7 +174,8 @@ impl State {
         self.agents().chain(unreachable).find(|agent| self.is_unheard(agent))
     }
 
-    /// Returns true while an agent shuts down a framework that is newer than a restored backup, and whose stack was deployed again.
+    /// Returns true while an agent shuts down a framework that is newer than a restored backup, and whose
+    /// stack was deployed again.
     pub fn is_ending_replaced_framework(&self) -> bool {
         let mut ending = self.agents().flat_map(|agent| agent.pending_shutdowns.iter());
         self.meta.restored_at.is_some() && ending.any(|id| self.is_unknown_framework(id))
@@ -182,7 +185,8 @@ impl State {
         !self.frameworks.contains_key(id) && !self.removed.contains_key(id)
     }
 
-    /// Returns true for 15 s after a restore. In this time, agents return that are missing or unreachable in the backup.
+    /// Returns true for 15 s after a restore. In this time, agents return that are missing or unreachable in
+    /// the backup.
     pub fn awaits_unknown_agents(&self) -> bool {
         self.awaits_unknown_agents_at(self.meta.now)
     }
@@ -194,8 +198,8 @@ impl State {
         self.meta.restored_at.is_some_and(|at| now < at.saturating_add(RETURN_TIME))
     }
 
-    /// Like [`State::agents`], with the shared allocations. The state never modifies a record that a reader holds, but
-    /// replaces it.
+    /// Like [`State::agents`], with the shared allocations. The state never modifies a record that a reader
+    /// holds, but replaces it.
     pub fn agent_arcs(&self) -> impl Iterator<Item = &Arc<Agent>> {
         self.agents.values()
     }
@@ -210,8 +214,8 @@ impl State {
         self.unreachable.values().map(|away| &**away)
     }
 
-    /// Checks the nonce of an agent that attaches. If none is stored for the id, every nonce is accepted that no other
-    /// agent has. After a restore, the other agent may be the same machine under an earlier id.
+    /// Checks the nonce of an agent that attaches. If none is stored for the id, every nonce is accepted that
+    /// no other agent has. After a restore, the other agent may be the same machine under an earlier id.
     ///
     /// # Errors
     /// Returns [`CommandRejection::WrongNonce`] if the agent has another nonce.
@@ -324,8 +328,8 @@ impl State {
         self.offers.values().map(|offer| &**offer)
     }
 
-    /// The task, if it is in the task table. The table contains live tasks, and ended ones whose last update is not
-    /// acknowledged.
+    /// The task, if it is in the task table. The table contains live tasks, and ended ones whose last update
+    /// is not acknowledged.
     pub fn task(&self, framework: &FrameworkId, task: &TaskId) -> Option<&Task> {
         self.tasks.get(&(framework.clone(), task.clone())).map(|task| &**task)
     }
@@ -340,10 +344,11 @@ impl State {
         self.task_arcs_of(framework).map(|task| &**task)
     }
 
-    /// Like [`State::tasks_of`], with the shared allocations. The state never modifies a record that a reader holds,
-    /// but replaces it.
+    /// Like [`State::tasks_of`], with the shared allocations. The state never modifies a record that a reader
+    /// holds, but replaces it.
     pub fn task_arcs_of<'a>(&'a self, framework: &'a FrameworkId) -> impl Iterator<Item = &'a Arc<Task>> {
-        // Tasks of one framework are adjacent in the map. One range scan is much cheaper than a lookup for each task.
+        // Tasks of one framework are adjacent in the map. One range scan is much cheaper than a lookup for
+        // each task.
         let own = self.tasks.range((framework.clone(), TaskId::from(""))..);
         own.take_while(move |((owner, _), _)| owner == framework).map(|(_, task)| task)
     }
@@ -389,8 +394,8 @@ impl State {
         self.unreachable.get(agent)?.tasks.get(key).map(|task| &**task)
     }
 
-    /// Answer to a reconciliation of one task, if it is in the task table or on an unreachable agent: the last state
-    /// sent to the framework, the agent, and the time since which the agent is unreachable.
+    /// Answer to a reconciliation of one task, if it is in the task table or on an unreachable agent: the
+    /// last state sent to the framework, the agent, and the time since which the agent is unreachable.
     pub fn known_state(
         &self,
         framework: &FrameworkId,
@@ -441,8 +446,8 @@ impl State {
         self.allocation_settings.quotas.values()
     }
 
-    /// Consumption of each top-level role from reservations and running tasks, without offers. Iterates over all
-    /// agents.
+    /// Consumption of each top-level role from reservations and running tasks, without offers. Iterates over
+    /// all agents.
     pub fn consumption_in_use(&self) -> BTreeMap<Role, Quantities> {
         self.consumption(HoldingScope::Used)
     }
@@ -537,8 +542,8 @@ impl State {
         expect == digest && unsettled == known.unsettled
     }
 
-    /// Returns true if the agent has not yet confirmed that it stored this acknowledgement. The leader repeats the
-    /// acknowledgement whenever the agent attaches, until then.
+    /// Returns true if the agent has not yet confirmed that it stored this acknowledgement. The leader
+    /// repeats the acknowledgement whenever the agent attaches, until then.
     pub fn owes_acknowledgement(
         &self,
         agent: &AgentId,
@@ -555,8 +560,8 @@ impl State {
         self.agent(agent).is_some_and(|known| known.forgetting.get(&ended) == Some(&uuid))
     }
 
-    /// Hash of the snapshot encoding. Replicas that applied the same entries have equal digests. Encodes the whole
-    /// state.
+    /// Hash of the snapshot encoding. Replicas that applied the same entries have equal digests. Encodes the
+    /// whole state.
     pub fn digest(&self) -> u128 {
         snapshot::digest(self)
     }

@@ -1,8 +1,9 @@
 //! Encoding and decoding of snapshots.
 //!
-//! A snapshot consists of a header and records. Each record has a length and contains one entity, so that writing and
-//! reading need little memory in addition to the state. The last record contains the number of records, so that a
-//! truncated file is detected. Derived data is not stored but rebuilt. Equal states have equal records.
+//! A snapshot consists of a header and records. Each record has a length and contains one entity, so that
+//! writing and reading need little memory in addition to the state. The last record contains the number of
+//! records, so that a truncated file is detected. Derived data is not stored but rebuilt. Equal states have
+//! equal records.
 //!
 //! [`cbor`] documents how the types in the records may change.
 
@@ -34,12 +35,12 @@ use crate::{
 
 /// Magic number at the start of every snapshot.
 const MAGIC: [u8; 8] = *b"mesarch\0";
-/// Version of the format of snapshots and of the log. It changes only if older versions could not read the new format at
-/// any feature level. New fields, variants and records need no new version.
+/// Version of the format of snapshots and of the log. It changes only if older versions could not read the
+/// new format at any feature level. New fields, variants and records need no new version.
 const FORMAT: u8 = 2;
-/// Maximum size of a record in bytes. The largest records are those of unreachable agents with their tasks, and of
-/// frameworks with their outbox and history. They can contain a thousand tasks of 1 MiB each, and their executors.
-/// Memory is allocated only for bytes that are present.
+/// Maximum size of a record in bytes. The largest records are those of unreachable agents with their tasks,
+/// and of frameworks with their outbox and history. They can contain a thousand tasks of 1 MiB each, and
+/// their executors. Memory is allocated only for bytes that are present.
 const RECORD_BYTES_MAX: u64 = 1 << 36;
 
 /// Reason why a snapshot cannot be read.
@@ -78,8 +79,8 @@ pub enum RestoreError {
 /// Content of a record. An entity follows the entities that it refers to.
 #[derive(Encode, Decode)]
 enum Record {
-    /// Version that wrote the snapshot, for error messages. Not part of the digest, because masters of different
-    /// versions compare their digests.
+    /// Version that wrote the snapshot, for error messages. Not part of the digest, because masters of
+    /// different versions compare their digests.
     #[n(0)]
     Writer(#[n(0)] String),
     #[n(1)]
@@ -181,7 +182,8 @@ fn decode_records(input: &mut dyn Read) -> Result<State, RestoreError> {
             Ok(content) => state.add(content),
             Err(error) => return Err(RestoreError::Record { record, writer, error }),
         }
-        // Checked at each record, because a newer level is the most useful reason for unknown content in the next one.
+        // Checked at each record, because a newer level is the most useful reason for unknown content in the
+        // next one.
         state.check_level()?;
     }
     state.reindex();
@@ -238,8 +240,8 @@ impl State {
             .chain(self.volumes.iter().map(|(id, volume)| Record::Volume(id.clone(), volume.clone())))
     }
 
-    /// Returns the agent with its current attachment. The stored one may date from an earlier term, and replicas compare
-    /// the records.
+    /// Returns the agent with its current attachment. The stored one may date from an earlier term, and
+    /// replicas compare the records.
     fn with_present_attachment(&self, agent: &Arc<Agent>) -> Arc<Agent> {
         match self.attachment(agent) {
             present if present == agent.attachment => agent.clone(),

@@ -9,7 +9,8 @@ use crate::model::Task;
 /// Size of a task without its descriptions and statuses, in bytes.
 const OVERHEAD_BYTES: usize = 1024;
 
-/// Total size of the tasks in the task table by top-level role, in bytes. Contains no zeros, and is not part of snapshots.
+/// Total size of the tasks in the task table by top-level role, in bytes. Contains no zeros, and is not part
+/// of snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TaskSizes(OrdMap<Arc<str>, usize>);
 

@@ -1,5 +1,5 @@
-//! A small cluster for unit tests. Every command is encoded and decoded, and the invariants are checked after every
-//! command.
+//! A small cluster for unit tests. Every command is encoded and decoded, and the invariants are checked after
+//! every command.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -369,8 +369,8 @@ impl World {
     }
 }
 
-/// Returns true if the effect's documentation allows its loss. A stream ends with its leader. An agent repeats an
-/// update about an unknown launch until it gets an answer.
+/// Returns true if the effect's documentation allows its loss. A stream ends with its leader. An agent
+/// repeats an update about an unknown launch until it gets an answer.
 fn may_be_lost(command: &Command, effect: &Effect) -> bool {
     match effect {
         Effect::CloseStream { .. } => true,

@@ -182,8 +182,8 @@ impl Viewer<'_> {
         }))
     }
 
-    /// Returns the agent without the resources that hidden roles have reserved or hold, and without its lists of tasks,
-    /// executors and offers.
+    /// Returns the agent without the resources that hidden roles have reserved or hold, and without its lists
+    /// of tasks, executors and offers.
     pub fn agent(self, agent: &Agent) -> Agent {
         let mut copy = agent.clone();
         (copy.tasks, copy.executors, copy.offers, copy.operations) = Default::default();

@@ -23,7 +23,8 @@ use crate::{
 };
 
 const MB: u64 = 1024 * 1024;
-/// Memory and disk space reserved for the operating system, in MB. Machines with less than twice as much keep half.
+/// Memory and disk space reserved for the operating system, in MB. Machines with less than twice as much keep
+/// half.
 const MEM_KEPT_MB: u64 = 1024;
 const DISK_KEPT_MB: u64 = 5 * 1024;
 /// Fallback values of Mesos if the machine's memory or disk size is unknown.
@@ -48,7 +49,8 @@ pub(crate) struct AgentIdentity {
 }
 
 impl AgentIdentity {
-    /// Describes an agent that listens on `listening`. Blocking: an advertised host name is resolved with DNS.
+    /// Describes an agent that listens on `listening`. Blocking: an advertised host name is resolved with
+    /// DNS.
     pub(crate) fn new(options: &Options, listening: SocketAddr) -> Result<Self, InvalidOptions> {
         let (name, address) = found_at(options, listening)?;
         let resources = resources(options)?;
@@ -81,7 +83,8 @@ impl AgentIdentity {
         })
     }
 
-    /// The advertised IP address, unless the machine has lost it since the start. Only the host name leads to the agent then.
+    /// The advertised IP address, unless the machine has lost it since the start. Only the host name leads to
+    /// the agent then.
     pub(crate) fn present_ip(&self) -> Option<IpAddr> {
         Some(self.address.ip()).filter(|ip| !self.was_local || is_local(*ip))
     }

@@ -46,7 +46,8 @@ fn output_size(text: &str) -> Result<u64, String> {
     mut_arg("idle_timeout_ms", |flag| flag.default_value(UNUSED_MAX))
 )]
 pub struct Options {
-    /// Client addresses (`host:port`) of the masters. Not all are needed, because the agent learns the others from them.
+    /// Client addresses (`host:port`) of the masters. Not all are needed, because the agent learns the others
+    /// from them.
     #[arg(skip = vec!["127.0.0.1:5050".to_owned()])]
     pub masters: Vec<String>,
     /// Address to listen on, for executors and tools
@@ -56,17 +57,19 @@ pub struct Options {
     /// 0.0.0.0
     #[arg(long, value_name = "HOST[:PORT]")]
     pub advertise: Option<String>,
-    /// Host name under which masters, frameworks and commands reach this machine [default: the advertised address]
+    /// Host name under which masters, frameworks and commands reach this machine
+    /// [default: the advertised address]
     #[arg(long, value_name = "NAME")]
     pub hostname: Option<String>,
     /// Port on which other agents reach the services on this one. It is open only while stacks need it
     #[arg(long, default_value_t = 5053, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub forwarder_port: u16,
-    /// Address of the published ports whose Compose file names none; `::` also serves IPv6 [default: 0.0.0.0, or `::` if --listen
-    /// has an IPv6 address, or that address if it is on loopback]
+    /// Address of the published ports whose Compose file names none; `::` also serves IPv6
+    /// [default: 0.0.0.0, or `::` if --listen has an IPv6 address, or that address if it is on loopback]
     #[arg(long, value_name = "IP")]
     pub publish_address: Option<IpAddr>,
-    /// Networks whose machines reach internal ports and the processes of teams, separated by commas. The default is all private ranges
+    /// Networks whose machines reach internal ports and the processes of teams, separated by commas. The
+    /// default is all private ranges
     #[arg(
         long,
         value_name = "CIDR",
@@ -74,22 +77,23 @@ pub struct Options {
         default_value = "10.0.0.0/8,172.16.0.0/12,192.168.0.0/16,100.64.0.0/10,fc00::/7"
     )]
     pub cluster_networks: Vec<ipnet::IpNet>,
-    /// Range for the addresses that the names of services have in containers. The agent takes one /22, which containers then cannot
-    /// reach elsewhere. A change applies when no stack needs the forwarder
+    /// Range for the addresses that the names of services have in containers. The agent takes one /22, which
+    /// containers then cannot reach elsewhere. A change applies when no stack needs the forwarder
     #[arg(long, value_name = "CIDR", default_value = "198.18.0.0/16", value_parser = parse_name_network)]
     pub name_network: ipnet::Ipv4Net,
-    /// Let the tasks of teams reach the metadata service of the cloud, which has the credentials of this machine
+    /// Let the tasks of teams reach the metadata service of the cloud, which has the credentials of this
+    /// machine
     #[arg(long)]
     pub allow_cloud_metadata: bool,
-    /// Do not isolate the network of stacks and teams with packet rules and Docker networks. Containers then do not see the
-    /// addresses of their clients
+    /// Do not isolate the network of stacks and teams with packet rules and Docker networks. Containers then
+    /// do not see the addresses of their clients
     #[arg(long)]
     pub no_packet_rules: bool,
     /// Directory for checkpoints and sandboxes
     #[arg(long, default_value = "/var/lib/mesarch/agent", value_name = "DIR")]
     pub work_dir: PathBuf,
-    /// Resources to offer, as `name(role):value;…` or as a JSON list, which can also describe disks; resources that are not listed
-    /// are detected on the machine
+    /// Resources to offer, as `name(role):value;…` or as a JSON list, which can also describe disks;
+    /// resources that are not listed are detected on the machine
     #[arg(long, value_parser = mesos_flags::text, value_name = "TEXT|file:///PATH")]
     pub resources: Option<String>,
     /// Attributes of this machine that frameworks see, as `name:value;…`
@@ -98,16 +102,16 @@ pub struct Options {
     /// Role of resources that are detected, or listed without a role
     #[arg(long, default_value = "*", value_name = "ROLE")]
     pub default_role: String,
-    /// Region and zone of this machine; agents outside the leader's region are offered only to region-aware frameworks
-    /// [default: the leader's region and zone]
+    /// Region and zone of this machine; agents outside the leader's region are offered only to region-aware
+    /// frameworks [default: the leader's region and zone]
     #[arg(long, value_parser = mesos_flags::domain, value_name = "REGION/ZONE")]
     pub domain: Option<FaultDomain>,
-    /// Absolute path of `mesarch-executor` of the same version, with which tasks start faster and need less memory
-    /// [default: the one beside this program or in ../libexec; without one, this program]
+    /// Absolute path of `mesarch-executor` of the same version, with which tasks start faster and need less
+    /// memory [default: the one beside this program or in ../libexec; without one, this program]
     #[arg(long, value_name = "FILE")]
     pub executor_program: Option<PathBuf>,
-    /// `optional` admits custom executors that do not send their token. Every process that reaches this agent can then send
-    /// status updates for any task
+    /// `optional` admits custom executors that do not send their token. Every process that reaches this agent
+    /// can then send status updates for any task
     #[arg(
         long,
         value_enum,
@@ -119,8 +123,8 @@ pub struct Options {
     /// Serve custom executors that use Mesos' old executor driver, which speaks libprocess
     #[arg(long)]
     pub native_executors: bool,
-    /// Run all tasks as the user of the agent, and not as the users that their frameworks request. Only an agent that runs as
-    /// root can switch users
+    /// Run all tasks as the user of the agent, and not as the users that their frameworks request. Only an
+    /// agent that runs as root can switch users
     #[arg(long)]
     pub no_switch_user: bool,
     /// Do not limit the memory, the CPU time and the number of processes of tasks
@@ -132,20 +136,20 @@ pub struct Options {
     /// Socket of the Docker Engine, for tasks with Docker containers
     #[arg(long, default_value = "/var/run/docker.sock", value_name = "PATH")]
     pub docker_socket: PathBuf,
-    /// File with logins or credential helpers for the registries of images, in the format of ~/.docker/config.json. All teams can
-    /// use them
+    /// File with logins or credential helpers for the registries of images, in the format of
+    /// ~/.docker/config.json. All teams can use them
     #[arg(long, value_parser = mesos_flags::path, value_name = "FILE")]
     pub docker_config: Option<PathBuf>,
-    /// URL of the registry, or directory with archives of `docker save`, for images that run without Docker [default: Docker
-    /// Hub]. The name of an image can also contain its registry
+    /// URL of the registry, or directory with archives of `docker save`, for images that run without Docker
+    /// [default: Docker Hub]. The name of an image can also contain its registry
     #[arg(long, value_parser = mesos_flags::url_or_path, value_name = "URL|DIR")]
     pub docker_registry: Option<String>,
-    /// Registries that may speak plain HTTP or have a certificate that cannot be checked, for images that run without Docker.
-    /// Those on this machine are always among them
+    /// Registries that may speak plain HTTP or have a certificate that cannot be checked, for images that run
+    /// without Docker. Those on this machine are always among them
     #[arg(long = "insecure-registry", value_delimiter = ',', value_name = "HOST[:PORT]")]
     pub insecure_registries: Vec<String>,
-    /// Directory that several agents mount from the same network file system. Services with a host path below it can run on each
-    /// of these agents. Can be repeated
+    /// Directory that several agents mount from the same network file system. Services with a host path below
+    /// it can run on each of these agents. Can be repeated
     #[arg(long = "shared-path", value_name = "DIR")]
     pub shared_paths: Vec<PathBuf>,
     /// Size of the cache for files that tasks fetch, for each user; 0B turns it off
@@ -154,13 +158,15 @@ pub struct Options {
     /// Kill executors whose sandbox uses more disk space than requested
     #[arg(long)]
     pub enforce_container_disk_quota: bool,
-    /// Part of the disk that should stay free. If less is free, the sandboxes of all ended executors are deleted
+    /// Part of the disk that should stay free. If less is free, the sandboxes of all ended executors are
+    /// deleted
     #[arg(long, default_value_t = 0.1, value_name = "PART")]
     pub gc_disk_headroom: f64,
     /// Time for an executor to subscribe after its start, or after a restart of the agent; then it is killed
     #[arg(long = "executor-registration-timeout", default_value = "1mins", value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
     pub executor_registration_timeout_ms: u64,
-    /// Longest pause between two attempts of an executor to subscribe again after a restart of the agent, at most 15secs
+    /// Longest pause between two attempts of an executor to subscribe again after a restart of the agent, at
+    /// most 15secs
     #[arg(long = "executor-reregistration-timeout", default_value = "2secs", value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
     pub executor_reregistration_timeout_ms: u64,
     /// Time for an executor to shut down; then it is killed with SIGKILL
@@ -195,13 +201,14 @@ pub struct Options {
     pub join: Option<JoinToken>,
 }
 
-/// Authentication of executors. Each executor gets a token in the variable `MESOS_EXECUTOR_AUTHENTICATION_TOKEN`.
+/// Authentication of executors. Each executor gets a token in the variable
+/// `MESOS_EXECUTOR_AUTHENTICATION_TOKEN`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum ExecutorAuth {
     /// Every call needs the token of its executor.
     Required,
-    /// Calls without a token are accepted, so every process that reaches the agent can act as any executor. Wrong tokens are
-    /// still rejected.
+    /// Calls without a token are accepted, so every process that reaches the agent can act as any executor.
+    /// Wrong tokens are still rejected.
     Optional,
 }
 

@@ -1,4 +1,5 @@
-//! Parses the resources that an operator declares: `name(role):value;…`, or a JSON list as in Mesos. Only JSON can describe disks.
+//! Parses the resources that an operator declares: `name(role):value;…`, or a JSON list as in Mesos. Only
+//! JSON can describe disks.
 
 use mesarch_client::with_causes;
 use mesarch_mesos_api::{convert::resources_from_v1, json};

@@ -10,9 +10,9 @@ use crate::election::Election;
 use crate::moves::Moves;
 use crate::status::Members;
 
-/// Logs an error, and lets other nodes win elections, while the members know this node under other addresses. `advertised`
-/// contains the addresses of this process. `initial` has those in the list of the first members, whose Raft address can be a
-/// proxy's on purpose.
+/// Logs an error, and lets other nodes win elections, while the members know this node under other addresses.
+/// `advertised` contains the addresses of this process. `initial` has those in the list of the first members,
+/// whose Raft address can be a proxy's on purpose.
 pub(crate) async fn check_address(
     node: NodeId,
     advertised: NodeInfo,
@@ -43,8 +43,8 @@ pub(crate) async fn check_address(
     }
 }
 
-/// Says what to do if a master was started with other ports or IP addresses than those that the cluster knows. Host names are not
-/// compared, because a machine can have several.
+/// Says what to do if a master was started with other ports or IP addresses than those that the cluster
+/// knows. Host names are not compared, because a machine can have several.
 pub fn address_mismatch(node: NodeId, known: &NodeInfo, advertised: &NodeInfo) -> Option<String> {
     let ports = [("Raft", &known.raft, &advertised.raft), ("client", &known.client, &advertised.client)];
     let (port, known, ours) = ports.into_iter().find(|(_, known, ours)| differs(known, ours))?;

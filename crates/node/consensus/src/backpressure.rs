@@ -1,9 +1,10 @@
 //! Slows down the leader while all other voters lag in applying committed entries.
 //!
-//! A follower first stores committed entries in its log and applies them later. On a slow or busy machine, the number
-//! of unapplied entries grows, and a new leader must apply all of them before it can serve clients. If even the voter
-//! with the smallest lag is behind, the leader therefore pauses between entries. The pause grows with the lag. Requests
-//! then wait a little longer now, instead of several seconds after a leader failure.
+//! A follower first stores committed entries in its log and applies them later. On a slow or busy machine,
+//! the number of unapplied entries grows, and a new leader must apply all of them before it can serve
+//! clients. If even the voter with the smallest lag is behind, the leader therefore pauses between entries.
+//! The pause grows with the lag. Requests then wait a little longer now, instead of several seconds after a
+//! leader failure.
 //!
 //! The pauses are bounded. Followers that report no lag do not slow down the leader.
 
@@ -18,13 +19,14 @@ use tokio::time::Instant;
 const NEAR: Duration = Duration::from_millis(100);
 /// Divisor that turns the lag above [`NEAR`] into a pause.
 const PAUSES: u32 = 2;
-/// Maximum pause between two entries. With this pause, the leader still writes a thousand commands per second.
+/// Maximum pause between two entries. With this pause, the leader still writes a thousand commands per
+/// second.
 const PAUSE_MAX: Duration = Duration::from_millis(250);
-/// Maximum first pause. Each later pause is at most about twice the previous one. A new leader therefore serves clients
-/// at full speed at first, even if the other nodes lag.
+/// Maximum first pause. Each later pause is at most about twice the previous one. A new leader therefore
+/// serves clients at full speed at first, even if the other nodes lag.
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
-/// Maximum lag that is taken into account. A voter with a larger lag was much slower than the others, and counts only
-/// because the faster voters failed. Waiting for it would take too long.
+/// Maximum lag that is taken into account. A voter with a larger lag was much slower than the others, and
+/// counts only because the faster voters failed. Waiting for it would take too long.
 const BEHIND_MAX: Duration = Duration::from_secs(15);
 /// Time for which a lag reported by a follower is valid.
 const WORD_MAX: Duration = Duration::from_secs(1);
@@ -34,13 +36,14 @@ const WORD_MAX: Duration = Duration::from_secs(1);
 pub(crate) struct ApplyLagThrottle(Arc<Mutex<BTreeMap<u64, (Duration, Instant)>>>);
 
 impl ApplyLagThrottle {
-    /// Records the lag of a follower: the time for which a committed entry has been waiting to be applied there.
+    /// Records the lag of a follower: the time for which a committed entry has been waiting to be applied
+    /// there.
     pub(crate) fn note(&self, node: u64, behind: Duration) {
         self.0.lock().insert(node, (behind, Instant::now()));
     }
 
-    /// Returns the smallest lag of all voters with a valid report, ignoring lags above [`BEHIND_MAX`]. Returns zero if
-    /// there is none.
+    /// Returns the smallest lag of all voters with a valid report, ignoring lags above [`BEHIND_MAX`].
+    /// Returns zero if there is none.
     pub(crate) fn behind(&self, votes: impl Fn(u64) -> bool) -> Duration {
         let words = self.0.lock();
         let recent = words.iter().filter(|(node, (_, at))| votes(**node) && at.elapsed() <= WORD_MAX);
@@ -49,8 +52,8 @@ impl ApplyLagThrottle {
     }
 }
 
-/// Returns the minimum time between two entries. `behind` is the smallest lag of the voters, and `last` is the previous
-/// pause.
+/// Returns the minimum time between two entries. `behind` is the smallest lag of the voters, and `last` is
+/// the previous pause.
 pub(crate) fn pause(behind: Duration, last: Duration) -> Duration {
     let wanted = (behind.saturating_sub(NEAR) / PAUSES).min(PAUSE_MAX);
     wanted.min(2 * last + FIRST_PAUSE)

@@ -1,7 +1,8 @@
 //! Runs blocking work outside the async worker threads.
 //!
-//! Short work runs on the blocking threads of the runtime. Long background work runs on separate threads with low
-//! priority. In a simulated network (feature `turmoil`), all work runs immediately, while virtual time stands still.
+//! Short work runs on the blocking threads of the runtime. Long background work runs on separate threads with
+//! low priority. In a simulated network (feature `turmoil`), all work runs immediately, while virtual time
+//! stands still.
 
 use std::{
     io,
@@ -13,8 +14,8 @@ use tokio::sync::oneshot;
 /// Niceness that is set for background threads. Higher values mean a lower priority.
 const NICENESS: i32 = 5;
 
-/// Lowers the priority of the current thread. The priority cannot be raised again, so call this only on a thread that
-/// does nothing else.
+/// Lowers the priority of the current thread. The priority cannot be raised again, so call this only on a
+/// thread that does nothing else.
 pub fn lower_thread_priority() {
     if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
         tracing::debug!(%error, "cannot lower the priority of a thread");
@@ -31,7 +32,8 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)
 }
 
-/// Runs long blocking work on a new thread with low priority. `name` is the name of the thread, with at most 15 bytes.
+/// Runs long blocking work on a new thread with low priority. `name` is the name of the thread, with at most
+/// 15 bytes.
 ///
 /// # Errors
 /// The thread cannot be created, or the work panicked.

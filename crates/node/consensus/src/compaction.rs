@@ -12,8 +12,8 @@ use crate::state_machine::Raft;
 
 /// Interval between two checks.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Size of the entries after the newest snapshot in bytes after which a snapshot is taken while disk space is low. The log
-/// frees space in files of about this size.
+/// Size of the entries after the newest snapshot in bytes after which a snapshot is taken while disk space is
+/// low. The log frees space in files of about this size.
 const LOW_DISK_SNAPSHOT_BYTES: u64 = 16 << 20;
 
 /// Action that is necessary to keep the log within its limits.
@@ -24,8 +24,8 @@ enum CompactionAction {
     Purge(u64),
 }
 
-/// Takes snapshots and purges the log according to its size in bytes, until `stop`. While disk space is low (`full`), the log
-/// keeps only entries that no snapshot covers.
+/// Takes snapshots and purges the log according to its size in bytes, until `stop`. While disk space is low
+/// (`full`), the log keeps only entries that no snapshot covers.
 pub(crate) async fn compact(
     raft: Raft,
     log: Log,
@@ -58,8 +58,8 @@ pub(crate) async fn compact(
     }
 }
 
-/// Returns the thresholds while only `free` bytes are free on the disk. A node stops if it cannot write a snapshot, and the
-/// next one needs about as much space as the newest one (`newest_bytes`).
+/// Returns the thresholds while only `free` bytes are free on the disk. A node stops if it cannot write a
+/// snapshot, and the next one needs about as much space as the newest one (`newest_bytes`).
 fn on_low_disk(options: Compaction, free: u64, newest_bytes: u64) -> Compaction {
     let has_space = free / 2 > newest_bytes;
     let snapshot_bytes =

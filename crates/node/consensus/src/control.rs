@@ -103,12 +103,12 @@ pub enum SnapshotError {
     Stopped,
 }
 
-/// Number of lease periods after which a leader without a quorum counts as replaced. An election begins after about
-/// two lease periods.
+/// Number of lease periods after which a leader without a quorum counts as replaced. An election begins after
+/// about two lease periods.
 const ABANDONED_AFTER_LEASES: u32 = 5;
 
-/// Returns the time after which a leader without responses from a quorum counts as replaced, for a given lease
-/// duration. By then, another node leads if a quorum exists.
+/// Returns the time after which a leader without responses from a quorum counts as replaced, for a given
+/// lease duration. By then, another node leads if a quorum exists.
 pub(crate) fn abandoned_after(lease: Duration) -> Duration {
     lease * ABANDONED_AFTER_LEASES
 }
@@ -161,15 +161,16 @@ impl RaftControl {
                 {
                     return Ok(());
                 }
-                // The lease has ended, or Raft counted an old response as a new one. Ask the other nodes again.
+                // The lease has ended, or Raft counted an old response as a new one. Ask the other nodes
+                // again.
                 policy = ReadPolicy::ReadIndex;
             }
             Err(ReadError::NoQuorum)
         })
     }
 
-    /// Returns true if no quorum has answered this leader for so long that another node leads by now, provided that a
-    /// quorum exists.
+    /// Returns true if no quorum has answered this leader for so long that another node leads by now,
+    /// provided that a quorum exists.
     pub(crate) fn is_abandoned(&self) -> bool {
         let silence = self.election.borrow().quorum_silence(Instant::now());
         silence.is_some_and(|silence| silence > abandoned_after(self.lease))
@@ -260,7 +261,8 @@ impl RaftControl {
         })
     }
 
-    /// Checks that the member runs at `new`, and that no copy of it runs at `old`. Two copies could vote twice.
+    /// Checks that the member runs at `new`, and that no copy of it runs at `old`. Two copies could vote
+    /// twice.
     async fn check_move(
         &self,
         node: NodeId,
@@ -314,8 +316,8 @@ impl RaftControl {
             }
             let removed = BTreeSet::from([node.0]);
             if self.members().voters.contains_key(&node) {
-                // Make the voter a learner first. It then still receives the log entry about this change, and starts no
-                // more elections.
+                // Make the voter a learner first. It then still receives the log entry about this change, and
+                // starts no more elections.
                 self.change(ChangeMembers::RemoveVoters(removed.clone())).await?;
                 self.brought_up(node).await;
             }
@@ -370,8 +372,8 @@ impl RaftControl {
                 if self.log.write_duration() > DISK_HANGS_AFTER {
                     return Err(SnapshotError::DiskHangs);
                 }
-                // A snapshot in progress may have started before `goal` was applied. Request snapshots until one covers
-                // `goal`.
+                // A snapshot in progress may have started before `goal` was applied. Request snapshots until
+                // one covers `goal`.
                 if let Ok(Err(_)) =
                     tokio::time::timeout(DISK_HANGS_AFTER, self.raft.trigger().snapshot()).await
                 {
@@ -448,7 +450,8 @@ impl RaftControl {
         self.raft.metrics().borrow_watched().clone()
     }
 
-    /// Returns true if this node has applied an entry of its current term, and thus all committed entries of earlier terms.
+    /// Returns true if this node has applied an entry of its current term, and thus all committed entries of
+    /// earlier terms.
     pub(crate) fn has_applied_current_term(&self) -> bool {
         let metrics = self.metrics();
         metrics.last_applied.is_some_and(|entry| entry.leader_id.term == metrics.current_term)
@@ -471,8 +474,8 @@ impl RaftControl {
         Err(MembershipError::NotLeader { leader: leadership.leader.as_ref().map(|(node, _)| *node) })
     }
 
-    /// Checks a rule against the current health of the members. Repeats a failed check for [`RULE_RETRY_TIME`], because a
-    /// new leader has not received responses from all members yet.
+    /// Checks a rule against the current health of the members. Repeats a failed check for
+    /// [`RULE_RETRY_TIME`], because a new leader has not received responses from all members yet.
     async fn comply(
         &self,
         rule: impl Fn(&Members, &BTreeMap<NodeId, Health>) -> Result<(), MembershipRefusal> + Send + Sync,
@@ -489,8 +492,9 @@ impl RaftControl {
         }
     }
 
-    /// Checks that the process at `info` responds, has the expected id, belongs to no other cluster and supports
-    /// feature `level`. Repeats a failed request for [`ANSWER_RETRY_TIME`], because the process may have just started.
+    /// Checks that the process at `info` responds, has the expected id, belongs to no other cluster and
+    /// supports feature `level`. Repeats a failed request for [`ANSWER_RETRY_TIME`], because the process may
+    /// have just started.
     async fn probe(&self, node: NodeId, info: &NodeInfo, level: u32) -> Result<(), MembershipRefusal> {
         let peer = self.dialer.peer(node, info);
         let deadline = Instant::now() + ANSWER_RETRY_TIME;
@@ -510,8 +514,8 @@ impl RaftControl {
 
     /// Exchanges with all other members the disk ids that each member has recorded for each node.
     ///
-    /// A member that joined after a node was lost has no record of this node. It would accept an empty disk under the
-    /// lost node's id, while the other members refuse that disk forever.
+    /// A member that joined after a node was lost has no record of this node. It would accept an empty disk
+    /// under the lost node's id, while the other members refuse that disk forever.
     pub(crate) async fn exchange_disks(&self) {
         let me = NodeId(self.metrics().id);
         let members = self.members();
@@ -520,8 +524,8 @@ impl RaftControl {
         join_all(calls.collect::<Vec<_>>()).await;
     }
 
-    /// Exchanges disk ids with one member. Members that do not respond, or whose version lacks this request, are
-    /// skipped.
+    /// Exchanges disk ids with one member. Members that do not respond, or whose version lacks this request,
+    /// are skipped.
     async fn exchange_disks_with(&self, node: NodeId, info: &NodeInfo) {
         if let Err(error) = self.dialer.peer(node, info).exchange_disks().await {
             tracing::debug!(%node, %error, "cannot exchange disk ids with a member");

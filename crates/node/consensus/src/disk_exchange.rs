@@ -1,7 +1,7 @@
 //! Spreads the disk ids of the members, so that each member knows all others soon after they have joined.
 //!
-//! A stranger can use the node id of a member until the receiver knows the member's disk id. Followers send nothing to each
-//! other for long times, so they would otherwise learn their disk ids late.
+//! A stranger can use the node id of a member until the receiver knows the member's disk id. Followers send
+//! nothing to each other for long times, so they would otherwise learn their disk ids late.
 
 use std::sync::Arc;
 use std::time::Duration;

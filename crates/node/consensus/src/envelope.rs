@@ -7,8 +7,8 @@ use prost::Message;
 
 use crate::machine::{Corrupt, Stamp};
 
-/// Identifies the process that proposed an entry. After a restart, a node is a different origin, because its earlier
-/// pending commands are gone.
+/// Identifies the process that proposed an entry. After a restart, a node is a different origin, because its
+/// earlier pending commands are gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin {
     /// Id of the node.

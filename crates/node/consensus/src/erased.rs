@@ -1,8 +1,8 @@
-//! Erases the types of a [`Machine`], so that openraft is compiled only once, in this crate, and not again for each
-//! machine.
+//! Erases the types of a [`Machine`], so that openraft is compiled only once, in this crate, and not again
+//! for each machine.
 //!
-//! A crate that starts a node compiles only the queue, the pending proposals and the wrappers in this file for its own
-//! types.
+//! A crate that starts a node compiles only the queue, the pending proposals and the wrappers in this file
+//! for its own types.
 //!
 //! Only `Consensus::start` and `Handle` may be generic over the machine or its outcomes.
 
@@ -21,7 +21,8 @@ use crate::proposal_queue::{BatchThreshold, Queue};
 
 /// A [`Machine`] with the pending proposals for its outcomes, without their types.
 pub(crate) trait DynMachine: Send + Sync {
-    /// Applies a committed entry. The following call of [`resolve`](DynMachine::resolve) delivers the outcomes.
+    /// Applies a committed entry. The following call of [`resolve`](DynMachine::resolve) delivers the
+    /// outcomes.
     fn apply(&mut self, entry: EntryContext, envelope: Envelope) -> BoxFuture<'_, Result<(), Corrupt>>;
 
     /// Resolves pending proposals after an entry of `term` was applied, with or without commands.
@@ -54,9 +55,9 @@ pub(crate) trait DynProposals: Send + Sync {
     /// Waits until queued commands should be packed. Cancel-safe.
     fn batch_ready(&self, wanted: BatchThreshold) -> BoxFuture<'_, ()>;
 
-    /// Takes the commands of the next entry out of the queue, as [`Queue::take`] does, and registers them as pending
-    /// proposals. Refuses commands if this node no longer leads in their term. Returns `None` if nothing is left to
-    /// pack.
+    /// Takes the commands of the next entry out of the queue, as [`Queue::take`] does, and registers them as
+    /// pending proposals. Refuses commands if this node no longer leads in their term. Returns `None` if
+    /// nothing is left to pack.
     fn pack(
         &self,
         wanted: BatchThreshold,

@@ -1,11 +1,11 @@
 //! The first start of a node, which belongs to no cluster yet.
 //!
-//! All initial members of a cluster start with the same list. The one with the lowest id creates the cluster, but only
-//! when all of them run and belong to no cluster. Otherwise a member that has lost its disk could create a second
-//! cluster while the members of the first one are down.
+//! All initial members of a cluster start with the same list. The one with the lowest id creates the cluster,
+//! but only when all of them run and belong to no cluster. Otherwise a member that has lost its disk could
+//! create a second cluster while the members of the first one are down.
 //!
-//! The creator also connects to itself, and compares the members' ports for clients with the list. The addresses in the
-//! list become permanent with the cluster, so a wrong one must be noticed before.
+//! The creator also connects to itself, and compares the members' ports for clients with the list. The
+//! addresses in the list become permanent with the cluster, so a wrong one must be noticed before.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -95,8 +95,8 @@ impl FirstStart {
         }
     }
 
-    /// Returns true if the address names this machine and has the ports of this node. The hosts file often maps the own
-    /// name of a machine to loopback, where this node may not listen.
+    /// Returns true if the address names this machine and has the ports of this node. The hosts file often
+    /// maps the own name of a machine to loopback, where this node may not listen.
     async fn is_own_name(&self, info: &NodeInfo) -> bool {
         let ports =
             |info: &NodeInfo| [&info.raft, &info.client].map(|address| port_of(address).map(str::to_owned));
@@ -128,8 +128,8 @@ fn reasons(creator: Option<&NodeId>, obstacles: &[String]) -> String {
     }
 }
 
-/// Returns the reason why the cluster cannot begin yet with a member of the list, which can be this node. `answer`
-/// contains the member's cluster and its address for clients.
+/// Returns the reason why the cluster cannot begin yet with a member of the list, which can be this node.
+/// `answer` contains the member's cluster and its address for clients.
 fn obstacle(
     id: NodeId,
     info: &NodeInfo,
@@ -145,10 +145,12 @@ fn obstacle(
     Some(format!("master {id} at {} {why}", info.raft))
 }
 
-/// Writes the first log entry of a cluster whose creation an earlier process began. Must run before Raft starts.
+/// Writes the first log entry of a cluster whose creation an earlier process began. Must run before Raft
+/// starts.
 ///
-/// Raft writes this entry and its first vote at the same time. After a crash that has left only the vote, Raft would
-/// refuse to write the entry, and have no members for ever. The vote must stay, because other masters may have seen it.
+/// Raft writes this entry and its first vote at the same time. After a crash that has left only the vote,
+/// Raft would refuse to write the entry, and have no members for ever. The vote must stay, because other
+/// masters may have seen it.
 pub(crate) async fn restore_first_entry(dir: &DataDir, log: &Log) -> Result<(), StartError> {
     let has_only_vote = !log.is_blank() && log.entries() == 0 && log.purged().is_none();
     let Some(members) = dir.identity().bootstrap.filter(|_| has_only_vote) else {

@@ -9,7 +9,8 @@ struct CgroupFiles {
     folder: &'static str,
     limit: &'static str,
     used: &'static str,
-    /// Lines of `memory.stat` with the page cache. It counts as used memory, but the kernel reclaims it when necessary.
+    /// Lines of `memory.stat` with the page cache. It counts as used memory, but the kernel reclaims it when
+    /// necessary.
     reclaimable: [&'static str; 2],
 }
 
@@ -26,17 +27,19 @@ const V2: CgroupFiles = CgroupFiles {
     reclaimable: ["inactive_file ", "active_file "],
 };
 
-/// Returns the smallest amount of free memory of the machine and of all control groups that contain this process.
+/// Returns the smallest amount of free memory of the machine and of all control groups that contain this
+/// process.
 pub(crate) fn free_memory() -> Option<u64> {
     let machine = fs::read_to_string("/proc/meminfo").ok().and_then(|text| available(&text));
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     machine.into_iter().chain(free_in_cgroups(Path::new("/sys/fs/cgroup"), &groups)).min()
 }
 
-/// Returns the smallest amount of free memory of the control groups in `groups`, the content of `/proc/self/cgroup`.
+/// Returns the smallest amount of free memory of the control groups in `groups`, the content of
+/// `/proc/self/cgroup`.
 ///
-/// In a container, the path can name a group outside of the mounted hierarchy. The container's own group is then the
-/// root of the hierarchy, which is always checked.
+/// In a container, the path can name a group outside of the mounted hierarchy. The container's own group is
+/// then the root of the hierarchy, which is always checked.
 fn free_in_cgroups(mount: &Path, groups: &str) -> Option<u64> {
     let lines = groups.lines().filter_map(|line| {
         let mut parts = line.splitn(3, ':').skip(1);

@@ -31,7 +31,8 @@ pub(crate) const QUEUE_WAIT: Duration = Duration::from_secs(1);
 /// Interval at which a leader checks that a quorum still responds.
 const ABANDONED_LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// Reason why a command was not proposed. The command had no effect, so the caller can propose it again on any node.
+/// Reason why a command was not proposed. The command had no effect, so the caller can propose it again on
+/// any node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// This node is not the leader in the requested term.
@@ -59,18 +60,18 @@ pub enum ProposeError {
     Stopped,
 }
 
-/// Options for proposing a command. By default, a command is refused while a resource is nearly exhausted, and is
-/// packed into the next entry.
+/// Options for proposing a command. By default, a command is refused while a resource is nearly exhausted,
+/// and is packed into the next entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ProposeOptions {
     /// Part of the reserve that the command may use while a resource is nearly exhausted.
     pub reserve: ReserveUse,
-    /// Allows the command to wait in the queue for up to 50 ms, because no caller waits for its outcome. The wait ends
-    /// early when a command without this option follows, when the queued commands fill an entry, or when
-    /// [`Handle::flush_batch`] is called.
+    /// Allows the command to wait in the queue for up to 50 ms, because no caller waits for its outcome. The
+    /// wait ends early when a command without this option follows, when the queued commands fill an entry, or
+    /// when [`Handle::flush_batch`] is called.
     pub can_wait: bool,
-    /// Marks a command whose client gets its answer as soon as the command is queued, so that the client will not
-    /// retry. If this node gives up the command while it still leads, [`Handle::losses`] changes.
+    /// Marks a command whose client gets its answer as soon as the command is queued, so that the client will
+    /// not retry. If this node gives up the command while it still leads, [`Handle::losses`] changes.
     pub promised: bool,
 }
 
@@ -87,8 +88,8 @@ pub enum ProposalError {
 
 /// A future for the outcome of a queued command. It resolves after this node has applied the command.
 ///
-/// There is no deadline: the ticket stays pending while the command may still commit. Dropping the ticket does not
-/// cancel the command.
+/// There is no deadline: the ticket stays pending while the command may still commit. Dropping the ticket
+/// does not cancel the command.
 #[derive(Debug)]
 #[must_use = "the command may be refused later"]
 pub struct Ticket<O> {
@@ -143,8 +144,8 @@ impl<O: Send + 'static> Handle<O> {
 
     /// Proposes `command` in `term`, and only in that term.
     ///
-    /// Waits at most one second for a free slot in the queue. Commands that one task proposes in order are applied in
-    /// that order. The term is checked again when the command is appended.
+    /// Waits at most one second for a free slot in the queue. Commands that one task proposes in order are
+    /// applied in that order. The term is checked again when the command is appended.
     pub async fn propose_in(
         &self,
         options: ProposeOptions,
@@ -171,8 +172,8 @@ impl<O: Send + 'static> Handle<O> {
         self.shared.full.borrow().clone()
     }
 
-    /// Ends the extra wait of all queued [`can_wait`](ProposeOptions::can_wait) commands, because a caller now waits for
-    /// one of them. Later commands are not affected.
+    /// Ends the extra wait of all queued [`can_wait`](ProposeOptions::can_wait) commands, because a caller
+    /// now waits for one of them. Later commands are not affected.
     pub fn flush_batch(&self) {
         self.proposals.queue.flush_batch();
     }
@@ -193,29 +194,31 @@ impl<O: Send + 'static> Handle<O> {
         self.shared.control.leadership.clone()
     }
 
-    /// Waits until the local state includes everything that was committed on any node before this call (ReadIndex).
+    /// Waits until the local state includes everything that was committed on any node before this call
+    /// (ReadIndex).
     ///
     /// Works only on the leader. Times out after 5 s.
     pub async fn read_barrier(&self) -> Result<(), ReadError> {
         self.shared.control.read(openraft::ReadPolicy::ReadIndex).await
     }
 
-    /// Like [`read_barrier`](Handle::read_barrier), but relies on the leader lease instead of asking a quorum.
+    /// Like [`read_barrier`](Handle::read_barrier), but relies on the leader lease instead of asking a
+    /// quorum.
     ///
-    /// This is cheaper. The state can be stale, by at most 500 ms, only if this running leader refuses the connections of a
-    /// quorum, or if its clock stops.
+    /// This is cheaper. The state can be stale, by at most 500 ms, only if this running leader refuses the
+    /// connections of a quorum, or if its clock stops.
     pub async fn lease_read(&self) -> Result<(), ReadError> {
         self.shared.control.read(openraft::ReadPolicy::LeaseRead).await
     }
 
     /// Waits until no quorum has responded to this leader for five lease periods.
     ///
-    /// Until then, commands that this leader accepts wait for a quorum. Raft keeps such a leader in its term until it
-    /// learns of a newer term, although it cannot commit. Servers should therefore close their client connections when
-    /// this future resolves.
+    /// Until then, commands that this leader accepts wait for a quorum. Raft keeps such a leader in its term
+    /// until it learns of a newer term, although it cannot commit. Servers should therefore close their
+    /// client connections when this future resolves.
     pub async fn abandoned(&self) {
-        // Require two checks in a row: after a pause of this process, the responses of the other nodes may not be
-        // processed yet.
+        // Require two checks in a row: after a pause of this process, the responses of the other nodes may
+        // not be processed yet.
         let mut looks = 0;
         while looks < 2 {
             tokio::time::sleep(ABANDONED_LOOK_EVERY).await;
@@ -223,22 +226,23 @@ impl<O: Send + 'static> Handle<O> {
         }
     }
 
-    /// Returns a watch that changes when this node gives up an entry with a [`promised`](ProposeOptions::promised)
-    /// command while it still leads. Earlier losses are not reported.
+    /// Returns a watch that changes when this node gives up an entry with a
+    /// [`promised`](ProposeOptions::promised) command while it still leads. Earlier losses are not reported.
     pub fn losses(&self) -> watch::Receiver<u64> {
         let mut losses = self.shared.losses.clone();
         losses.mark_unchanged();
         losses
     }
 
-    /// Transfers the leadership to `to`, or by default to a healthy follower with the longest log. Returns when another
-    /// node leads. Times out after 2.5 s, or later with slow disks and networks; this node then continues to lead.
+    /// Transfers the leadership to `to`, or by default to a healthy follower with the longest log. Returns
+    /// when another node leads. Times out after 2.5 s, or later with slow disks and networks; this node then
+    /// continues to lead.
     pub async fn transfer(&self, to: Option<NodeId>) -> Result<(), TransferError> {
         self.shared.control.transfer(to).await
     }
 
-    /// Returns a snapshot that covers at least everything applied on this node at the time of the call. Uses the newest
-    /// snapshot if that covers enough. Times out after 5 min.
+    /// Returns a snapshot that covers at least everything applied on this node at the time of the call. Uses
+    /// the newest snapshot if that covers enough. Times out after 5 min.
     ///
     /// # Errors
     /// Nothing is applied yet, the snapshot is not written in time, or the node is stopping.
@@ -266,7 +270,8 @@ impl<O: Send + 'static> Handle<O> {
         self.shared.control.vitals()
     }
 
-    /// Returns the blocked paths between running voters. A path appears after about 3 s, or 5 s if only large packets are lost.
+    /// Returns the blocked paths between running voters. A path appears after about 3 s, or 5 s if only large
+    /// packets are lost.
     pub fn blocked_paths(&self) -> Vec<BlockedPath> {
         self.shared.control.blocked_paths()
     }
@@ -277,8 +282,8 @@ impl<O: Send + 'static> Handle<O> {
         (NodeId(*control.raft.node_id()), control.election.borrow().election_cause)
     }
 
-    /// Returns true while a membership change is in progress (joint consensus). If this leader fails, the next leader
-    /// has to finish the change.
+    /// Returns true while a membership change is in progress (joint consensus). If this leader fails, the
+    /// next leader has to finish the change.
     pub fn is_changing_members(&self) -> bool {
         self.shared.control.is_joint()
     }
@@ -293,16 +298,16 @@ impl<O: Send + 'static> Handle<O> {
         self.shared.applied.clone()
     }
 
-    /// Returns the age of the local state: committed changes of this last period may be missing. `None` if the age is
-    /// unknown.
+    /// Returns the age of the local state: committed changes of this last period may be missing. `None` if
+    /// the age is unknown.
     ///
-    /// - On a follower, this is the time since the newest message from the leader whose committed entries are all
-    ///   applied here.
-    /// - On the leader, this is the time since a quorum last responded. Until the first response, and until it has applied
-    ///   the entries of earlier leaders, it is the time as on a follower.
+    /// - On a follower, this is the time since the newest message from the leader whose committed entries are
+    ///   all applied here.
+    /// - On the leader, this is the time since a quorum last responded. Until the first response, and until
+    ///   it has applied the entries of earlier leaders, it is the time as on a follower.
     ///
-    /// Network latency is not included. If the other nodes have replaced a leader that still runs, changes by the new
-    /// leader are not accounted for.
+    /// Network latency is not included. If the other nodes have replaced a leader that still runs, changes by
+    /// the new leader are not accounted for.
     pub fn staleness(&self) -> Option<Duration> {
         let control = &self.shared.control;
         // Release the lock at once: `status` takes it again, and would wait forever behind a writer.
@@ -324,25 +329,26 @@ impl<O: Send + 'static> Handle<O> {
         status
     }
 
-    /// Returns the id of this node's cluster and the incarnation of the cluster. The id is `None` until the node has
-    /// joined a cluster.
+    /// Returns the id of this node's cluster and the incarnation of the cluster. The id is `None` until the
+    /// node has joined a cluster.
     pub fn identity(&self) -> (Option<ClusterId>, u64) {
         (self.shared.identity)()
     }
 
     /// Adds a learner: a node that receives the log and does not vote.
     ///
-    /// The process of the new node must respond, belong to no other cluster and support feature `level`. Has no effect
-    /// if the node is already a member. Takes at most 45 s.
+    /// The process of the new node must respond, belong to no other cluster and support feature `level`. Has
+    /// no effect if the node is already a member. Takes at most 45 s.
     ///
     /// # Errors
-    /// A [`MembershipRefusal`](crate::MembershipRefusal) or Raft prevents the change, or this node does not lead. After
-    /// `Unknown`, the node may still be added.
+    /// A [`MembershipRefusal`](crate::MembershipRefusal) or Raft prevents the change, or this node does not
+    /// lead. After `Unknown`, the node may still be added.
     pub async fn add_learner(&self, node: NodeId, info: NodeInfo, level: u32) -> Result<(), MembershipError> {
         self.shared.control.add_learner(node, info, level).await
     }
 
-    /// Changes the addresses of a member. It must respond at the new Raft address, and no copy of it at the old one.
+    /// Changes the addresses of a member. It must respond at the new Raft address, and no copy of it at the
+    /// old one.
     ///
     /// # Errors
     /// See [`Handle::add_learner`].
@@ -350,8 +356,8 @@ impl<O: Send + 'static> Handle<O> {
         self.shared.control.update(node, info).await
     }
 
-    /// Returns the member whose Raft address the new `node` has taken over, if there is one. That member cannot run any more,
-    /// because `node` has answered at its address. Changes nothing.
+    /// Returns the member whose Raft address the new `node` has taken over, if there is one. That member
+    /// cannot run any more, because `node` has answered at its address. Changes nothing.
     ///
     /// # Errors
     /// `node` could not be added even after the removal of that member, or this node does not lead.
@@ -372,10 +378,11 @@ impl<O: Send + 'static> Handle<O> {
         self.shared.control.promote(node).await
     }
 
-    /// Removes a learner, or a voter if the remaining voters keep a quorum. The caller must not use its id again.
+    /// Removes a learner, or a voter if the remaining voters keep a quorum. The caller must not use its id
+    /// again.
     ///
-    /// A leader that is asked to remove itself transfers the leadership instead and returns `NotLeader`. Takes at most
-    /// 70 s.
+    /// A leader that is asked to remove itself transfers the leadership instead and returns `NotLeader`.
+    /// Takes at most 70 s.
     ///
     /// # Errors
     /// Same as for [`add_learner`](Handle::add_learner).
@@ -383,8 +390,8 @@ impl<O: Send + 'static> Handle<O> {
         self.shared.control.remove(node).await
     }
 
-    /// Asks all members, including learners, for the highest feature level that they support. The value is `None` if a
-    /// member does not respond within five seconds.
+    /// Asks all members, including learners, for the highest feature level that they support. The value is
+    /// `None` if a member does not respond within five seconds.
     pub async fn known_levels(&self) -> BTreeMap<NodeId, Option<u32>> {
         self.shared.control.known_levels().await
     }

@@ -1,4 +1,5 @@
-//! Publishes the current leader and the members of the cluster, derived from Raft's metrics and from heartbeats.
+//! Publishes the current leader and the members of the cluster, derived from Raft's metrics and from
+//! heartbeats.
 
 use mesarch_storage::types::StoredMembership;
 use mesarch_storage::{Fatal, NodeInfo, Types};
@@ -20,8 +21,8 @@ use crate::status::Members;
 pub struct RaftLeadership {
     /// The newest term that this node knows.
     pub term: u64,
-    /// The elected leader of that term, if this node knows the leader and its address. A node that has just joined
-    /// learns the id of the leader before it receives the membership entry with the address.
+    /// The elected leader of that term, if this node knows the leader and its address. A node that has just
+    /// joined learns the id of the leader before it receives the membership entry with the address.
     pub leader: Option<(NodeId, NodeInfo)>,
     /// True if this node is the established leader of that term.
     pub is_self: bool,
@@ -98,8 +99,8 @@ fn view_of(metrics: &RaftMetrics<Types>) -> RaftView {
     }
 }
 
-/// `claim` has the newest term in which another node has claimed to lead, and this node. Raft does not learn of it while it
-/// waits for the disk, but this node must still send its clients to the new leader.
+/// `claim` has the newest term in which another node has claimed to lead, and this node. Raft does not learn
+/// of it while it waits for the disk, but this node must still send its clients to the new leader.
 fn leadership_of(metrics: &RaftMetrics<Types>, claim: Option<(u64, u64)>) -> RaftLeadership {
     let known = (metrics.current_term, metrics.current_leader.is_some());
     if let Some((term, node)) = claim.filter(|(term, _)| (*term, true) > known) {

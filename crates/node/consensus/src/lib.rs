@@ -1,28 +1,28 @@
-//! Replicates commands with Raft (openraft): proposals, leadership, linearizable reads, membership and snapshots. A
-//! master proposes commands as opaque bytes and supplies a [`Machine`] that applies them. Every replica applies the
-//! same commands in the same order, and an acknowledged command is never lost.
+//! Replicates commands with Raft (openraft): proposals, leadership, linearizable reads, membership and
+//! snapshots. A master proposes commands as opaque bytes and supplies a [`Machine`] that applies them. Every
+//! replica applies the same commands in the same order, and an acknowledged command is never lost.
 //!
 //! Main types:
 //!
-//! - [`Consensus::start`] starts a node. It returns a [`Handle`] for proposals, reads and membership changes, and a
-//!   [`RunningNode`] to stop the node.
+//! - [`Consensus::start`] starts a node. It returns a [`Handle`] for proposals, reads and membership changes,
+//!   and a [`RunningNode`] to stop the node.
 //! - [`Machine`] is the replicated state machine.
 //! - [`Ticket`] resolves to the outcome of one command.
 //!
-//! For the implementation, start reading at `proposer` (write path) and `state_machine` (apply path). Then see
-//! `network`, `election` (replaces a dead or sick leader) and `membership_health` (rules for
-//! membership changes).
+//! For the implementation, start reading at `proposer` (write path) and `state_machine` (apply path). Then
+//! see `network`, `election` (replaces a dead or sick leader) and `membership_health` (rules for membership
+//! changes).
 //!
 //! Invariants:
 //!
-//! - A [`Ticket`] returns the outcome of the *local* machine. When the ticket resolves, reads on this node include the
-//!   command. While the command may still commit, the ticket stays pending. When this node applies an entry of a newer
-//!   term, pending commands of older terms can no longer commit.
-//! - A command is proposed only in the term that the caller specifies, and at most once. After a command may have been
-//!   appended, it is never proposed again.
+//! - A [`Ticket`] returns the outcome of the *local* machine. When the ticket resolves, reads on this node
+//!   include the command. While the command may still commit, the ticket stays pending. When this node
+//!   applies an entry of a newer term, pending commands of older terms can no longer commit.
+//! - A command is proposed only in the term that the caller specifies, and at most once. After a command may
+//!   have been appended, it is never proposed again.
 //! - Commands that one task proposes in order are applied in that order.
-//! - A node stops if its state differs from the state of a majority, if its data is corrupt, or if a write fails
-//!   ([`RunningNode::failed`]).
+//! - A node stops if its state differs from the state of a majority, if its data is corrupt, or if a write
+//!   fails ([`RunningNode::failed`]).
 //! - This crate never inspects a command, and never executes the effects of a command.
 
 mod address_check;

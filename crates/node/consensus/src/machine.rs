@@ -64,7 +64,8 @@ impl Corrupt {
     }
 }
 
-/// A replicated state machine. The master implements this trait for its state; tests use a small register machine.
+/// A replicated state machine. The master implements this trait for its state; tests use a small register
+/// machine.
 pub trait Machine: Send + Sync + 'static {
     /// Result of a command, returned to its proposer.
     type Outcome: Send + Sync + 'static;
@@ -85,12 +86,12 @@ pub trait Machine: Send + Sync + 'static {
 
     /// Returns true if all replicas compare their states after the entry that was just applied.
     ///
-    /// The result must depend only on the log, so that all replicas agree. It should be true rarely, because a digest
-    /// costs as much as a snapshot.
+    /// The result must depend only on the log, so that all replicas agree. It should be true rarely, because
+    /// a digest costs as much as a snapshot.
     fn is_checkpoint(&self) -> bool;
 
-    /// Returns a hash of everything that [`encode`](Machine::encode) writes. Replicas with equal states return equal
-    /// hashes. Runs on a blocking thread, which also drops the copy.
+    /// Returns a hash of everything that [`encode`](Machine::encode) writes. Replicas with equal states
+    /// return equal hashes. Runs on a blocking thread, which also drops the copy.
     fn digest(frozen: Self::Frozen) -> u128;
 
     /// Writes a frozen state to `out`. Runs on a blocking thread, which also drops the copy.

@@ -1,8 +1,8 @@
 //! Tracks the health of the members, and checks membership changes against rules that preserve the quorum.
 //!
-//! Raft itself accepts any change that the current majority commits, even if the new members have no majority of
-//! running nodes. The leader therefore first checks each change against the current health of the members. A refusal
-//! names the violated rule.
+//! Raft itself accepts any change that the current majority commits, even if the new members have no majority
+//! of running nodes. The leader therefore first checks each change against the current health of the members.
+//! A refusal names the violated rule.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,20 +27,22 @@ use crate::status::{Members, Role, SnapshotProgress, Status};
 
 /// Maximum number of missing log entries with which a member counts as healthy.
 pub const LAG_ENTRIES_MAX: u64 = 1_000;
-/// Minimum time without a response after which a member counts as unhealthy. Four heartbeat intervals apply if they are
-/// longer.
+/// Minimum time without a response after which a member counts as unhealthy. Four heartbeat intervals apply
+/// if they are longer.
 const SILENCE_MIN: Duration = Duration::from_secs(2);
-/// Number of replication rounds by which the silence of a slow or distant member may be longer. Its answers wait for its disk.
+/// Number of replication rounds by which the silence of a slow or distant member may be longer. Its answers
+/// wait for its disk.
 const SILENCE_ROUNDS: u64 = 4;
-/// Duration of one write to its log, in ms, after which the leader counts as unhealthy. It continues to commit through the
-/// followers, but its own disk no longer counts for a quorum.
+/// Duration of one write to its log, in ms, after which the leader counts as unhealthy. It continues to
+/// commit through the followers, but its own disk no longer counts for a quorum.
 const LEADER_WRITE_MS_MAX: u64 = 5_000;
 /// Interval between two checks of the members.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Time after which a leader completes a membership change that an earlier leader left unfinished.
 const UNFINISHED_MAX: Duration = Duration::from_secs(5);
 
-/// Reason why a membership change is refused. The refused change has no effect. Each message names the violated rule.
+/// Reason why a membership change is refused. The refused change has no effect. Each message names the
+/// violated rule.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipRefusal {
     /// The node is not a member of the cluster.
@@ -89,8 +91,8 @@ pub enum MembershipRefusal {
         /// Description of the failure.
         why: String,
     },
-    /// The new node does not support the feature level of the cluster. It would stop at the first entry that it cannot
-    /// decode.
+    /// The new node does not support the feature level of the cluster. It would stop at the first entry that
+    /// it cannot decode.
     #[error("rule \"level\": node {node} supports feature levels up to {known}, the cluster uses {level}")]
     TooOld {
         /// The node.
@@ -148,16 +150,16 @@ pub enum MembershipRefusal {
 /// Health of a member, as seen by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Health {
-    /// True if the member has responded recently and is missing at most [`LAG_ENTRIES_MAX`] log entries. The leader is
-    /// healthy unless a write to its log has been running for more than 5 s.
+    /// True if the member has responded recently and is missing at most [`LAG_ENTRIES_MAX`] log entries. The
+    /// leader is healthy unless a write to its log has been running for more than 5 s.
     pub healthy: bool,
     /// Time in ms since `healthy` last changed under the current leader.
     pub for_ms: u64,
-    /// Time in ms since the last response; `None` if the member has not responded to the current leader. Always 0 for
-    /// the leader itself.
+    /// Time in ms since the last response; `None` if the member has not responded to the current leader.
+    /// Always 0 for the leader itself.
     pub silent_ms: Option<u64>,
-    /// Number of entries of the leader's log that the member is not known to have; `None` if the leader has no
-    /// information.
+    /// Number of entries of the leader's log that the member is not known to have; `None` if the leader has
+    /// no information.
     pub lag: Option<u64>,
     /// The snapshot transfer to this member, if one is in progress.
     pub snapshot: Option<SnapshotProgress>,
@@ -233,7 +235,8 @@ pub(crate) fn is_loopback(info: &NodeInfo) -> Option<bool> {
     info.raft.parse().ok().map(|address: std::net::SocketAddr| address.ip().is_loopback())
 }
 
-/// Checks whether `node` may become a member with these addresses. Returns true if the node is already a member.
+/// Checks whether `node` may become a member with these addresses. Returns true if the node is already a
+/// member.
 pub(crate) fn may_add(members: &Members, node: NodeId, info: &NodeInfo) -> Result<bool, MembershipRefusal> {
     for (other, known) in members.all() {
         if *other == node {
@@ -251,8 +254,8 @@ pub(crate) fn may_add(members: &Members, node: NodeId, info: &NodeInfo) -> Resul
     Ok(false)
 }
 
-/// Returns the other member at the Raft address of the new `node`, if there is one. Checks that `node` may become a member in
-/// its place.
+/// Returns the other member at the Raft address of the new `node`, if there is one. Checks that `node` may
+/// become a member in its place.
 pub(crate) fn may_replace(
     members: &Members,
     node: NodeId,
@@ -317,7 +320,8 @@ pub(crate) fn may_remove(
     })
 }
 
-/// Updates the gauges of the members and of the open proposals until `stop`. Completes membership changes that an earlier leader left unfinished.
+/// Updates the gauges of the members and of the open proposals until `stop`. Completes membership changes
+/// that an earlier leader left unfinished.
 pub(crate) async fn watch_members(
     control: Arc<RaftControl>,
     throttle: ApplyLagThrottle,
@@ -365,8 +369,8 @@ fn show(status: &Status, health: &BTreeMap<NodeId, Health>, shown: &mut BTreeSet
     shown.retain(|node| health.contains_key(node));
 }
 
-/// Returns the gauges of a member. Unknown values are NaN. All values are unknown on masters that do not lead, and
-/// after the member was removed.
+/// Returns the gauges of a member. Unknown values are NaN. All values are unknown on masters that do not
+/// lead, and after the member was removed.
 fn gauges(health: Option<&Health>) -> [(&'static str, f64); 6] {
     let snapshot = health.and_then(|it| it.snapshot);
     let known = [

@@ -20,8 +20,8 @@ pub const ENTRY_COMMANDS: &str = "mesarch_raft_entry_commands";
 pub const COMMIT_SECONDS: &str = "mesarch_raft_commit_seconds";
 /// Gauge: proposed commands without an outcome.
 pub const COMMANDS_OPEN: &str = "mesarch_raft_commands_open";
-/// Gauge in seconds, on the leader: time for which committed entries have been waiting to be applied on the voter with
-/// the smallest lag. 0 on other nodes.
+/// Gauge in seconds, on the leader: time for which committed entries have been waiting to be applied on the
+/// voter with the smallest lag. 0 on other nodes.
 pub const NEAREST_BEHIND: &str = "mesarch_raft_nearest_voter_behind_seconds";
 /// Counter: elections that this node started because the leader's process had provably ended.
 pub const CRASH_ELECTIONS: &str = "mesarch_raft_crash_elections_total";
@@ -38,18 +38,21 @@ pub const FULL: &str = "mesarch_raft_full";
 
 /// Gauge by `role` (`voter`, `learner`): members of the cluster, as known by this master.
 pub const MEMBERS: &str = "mesarch_raft_members";
-/// Gauge by `node`, 0 or 1: the member is healthy, as seen by the leader. All gauges of single members are NaN on
-/// masters that do not lead.
+/// Gauge by `node`, 0 or 1: the member is healthy, as seen by the leader. All gauges of single members are
+/// NaN on masters that do not lead.
 pub const MEMBER_HEALTHY: &str = "mesarch_raft_member_healthy";
-/// Gauge by `node`, in seconds: time since the member last became healthy or unhealthy under the current leader.
+/// Gauge by `node`, in seconds: time since the member last became healthy or unhealthy under the current
+/// leader.
 pub const MEMBER_STABLE: &str = "mesarch_raft_member_stable_seconds";
 /// Gauge by `node`: entries of the leader's log that the member is not known to have.
 pub const MEMBER_LAG: &str = "mesarch_raft_member_lag_entries";
 /// Gauge by `node`, in seconds: time since the member last responded to the leader.
 pub const MEMBER_SILENT: &str = "mesarch_raft_member_silent_seconds";
-/// Gauge by `node`, in bytes: sent part of a snapshot that is being transferred to the member. NaN without a transfer.
+/// Gauge by `node`, in bytes: sent part of a snapshot that is being transferred to the member. NaN without a
+/// transfer.
 pub const MEMBER_SNAPSHOT_SENT: &str = "mesarch_raft_member_snapshot_sent_bytes";
-/// Gauge by `node`, in bytes: size of the snapshot that is being transferred to the member. NaN without a transfer.
+/// Gauge by `node`, in bytes: size of the snapshot that is being transferred to the member. NaN without a
+/// transfer.
 pub const MEMBER_SNAPSHOT: &str = "mesarch_raft_member_snapshot_bytes";
 
 /// Counter by `result`: checkpoints whose state was compared with the other masters.
@@ -59,8 +62,8 @@ pub const MEMBER_SNAPSHOT: &str = "mesarch_raft_member_snapshot_bytes";
 /// - `split`: no majority has the same state.
 /// - `undecided`: too few masters sent a digest.
 /// - `skipped`: no digest was computed, because the previous one took too long.
-/// - `other_differed`: another master differs from a majority that includes this one. This is counted for each such
-///   master, in addition to the result for this master.
+/// - `other_differed`: another master differs from a majority that includes this one. This is counted for
+///   each such master, in addition to the result for this master.
 pub const DIGEST_CHECKS: &str = "mesarch_state_digest_checks_total";
 /// Histogram in seconds: time to compute the digest of a state, on a background thread.
 pub const DIGEST_SECONDS: &str = "mesarch_state_digest_seconds";

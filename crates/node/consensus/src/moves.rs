@@ -1,8 +1,8 @@
 //! New addresses of members that the log does not contain yet.
 //!
-//! If a majority has moved, no leader can commit their addresses. The operator then gives each node the new ones, which replace
-//! those of the log until a leader has committed them. The list has no effect afterwards, so that one that stays in a
-//! configuration file cannot undo a later move.
+//! If a majority has moved, no leader can commit their addresses. The operator then gives each node the new
+//! ones, which replace those of the log until a leader has committed them. The list has no effect afterwards,
+//! so that one that stays in a configuration file cannot undo a later move.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,7 +37,8 @@ fn text(moved: &BTreeMap<NodeId, NodeInfo>) -> String {
 }
 
 impl Moves {
-    /// Returns the moves of the operator's list, except those that an earlier process has seen committed. Blocks.
+    /// Returns the moves of the operator's list, except those that an earlier process has seen committed.
+    /// Blocks.
     pub(crate) fn open(dir: &DataDir, moved: &BTreeMap<NodeId, NodeInfo>) -> Result<Self, DiskError> {
         let stored = dir.committed_moves()?;
         // A node that joins later gets the present addresses from its leader.

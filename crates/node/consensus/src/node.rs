@@ -48,8 +48,8 @@ pub struct RunningNode {
     pub(crate) address: Option<SocketAddr>,
     proposals: Arc<dyn DynProposals>,
     server: JoinHandle<()>,
-    /// Closes the listener. Not cancelled on drop, because the other nodes would wrongly conclude that this process has
-    /// ended while Raft still runs.
+    /// Closes the listener. Not cancelled on drop, because the other nodes would wrongly conclude that this
+    /// process has ended while Raft still runs.
     stop_serving: CancellationToken,
     stop: CancellationToken,
     tasks: Vec<(&'static str, JoinHandle<()>)>,
@@ -94,22 +94,22 @@ impl RunningNode {
         self.address
     }
 
-    /// Waits for a fatal error and returns its description. The caller should then [`halt`](RunningNode::halt) the node
-    /// and exit the process with an error.
+    /// Waits for a fatal error and returns its description. The caller should then
+    /// [`halt`](RunningNode::halt) the node and exit the process with an error.
     pub async fn failed(&self) -> Arc<str> {
         self.fatal.reported().await
     }
 
-    /// Shuts the node down cleanly: transfers the leadership if this node leads, stops Raft, closes the listener, then
-    /// syncs and closes the log.
+    /// Shuts the node down cleanly: transfers the leadership if this node leads, stops Raft, closes the
+    /// listener, then syncs and closes the log.
     pub async fn stop(self) -> Result<(), StopError> {
         match self.control.transfer(None).await {
             Ok(()) => tracing::info!("handed the leadership over"),
             Err(TransferError::NotLeader | TransferError::NoTarget) => {}
             Err(error) => tracing::warn!(%error, "stopping without handing the leadership over"),
         }
-        // Wait even if this node does not lead: it may have lost the leadership just before, with commands still
-        // pending.
+        // Wait even if this node does not lead: it may have lost the leadership just before, with commands
+        // still pending.
         if timeout(SETTLE_DEADLINE, self.settled()).await.is_err() {
             tracing::warn!(open = self.proposals.open(), "the outcome of some commands is unknown");
         }
@@ -118,8 +118,8 @@ impl RunningNode {
 
     /// Waits until every command that this node proposed has an outcome.
     ///
-    /// The next leader commits the commands that are in its log. Its first entry proves that the others will never
-    /// commit. Clients that wait for these commands therefore get a definite answer.
+    /// The next leader commits the commands that are in its log. Its first entry proves that the others will
+    /// never commit. Clients that wait for these commands therefore get a definite answer.
     async fn settled(&self) {
         while self.proposals.open() > 0 {
             sleep(SETTLE_PAUSE).await;
@@ -129,8 +129,8 @@ impl RunningNode {
     /// Shuts the node down at once, without a leadership transfer.
     pub async fn halt(mut self) -> Result<(), StopError> {
         self.stop.cancel();
-        // Stop Raft before the listener closes: the other nodes treat a refused connection as proof that this process
-        // has ended.
+        // Stop Raft before the listener closes: the other nodes treat a refused connection as proof that this
+        // process has ended.
         let raft = timeout(RAFT_DEADLINE, self.control.shutdown()).await;
         self.stop_serving.cancel();
         drop(timeout(TASK_DEADLINE, &mut self.server).await);
@@ -145,8 +145,8 @@ impl RunningNode {
             }
         }
         self.proposals.close_waiters();
-        // Limit the wait: a disk that does not respond must not keep the process alive. All syncs were requested
-        // earlier.
+        // Limit the wait: a disk that does not respond must not keep the process alive. All syncs were
+        // requested earlier.
         let closed = timeout(LOG_DEADLINE, self.log.close()).await;
         self.dir.release();
         raft.map_err(|_| StopError::Raft)?;
@@ -160,8 +160,8 @@ impl RunningNode {
 
 /// Aborts the process if the Raft listener ends while Raft still runs.
 ///
-/// The other nodes would treat the closed listener as proof that this process has ended, and ignore the lease of this
-/// leader. Only ending the process makes that proof true.
+/// The other nodes would treat the closed listener as proof that this process has ended, and ignore the lease
+/// of this leader. Only ending the process makes that proof true.
 async fn guard_listener(
     mut server: JoinHandle<Result<(), tonic::transport::Error>>,
     stop_serving: CancellationToken,

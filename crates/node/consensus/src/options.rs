@@ -20,22 +20,23 @@ pub struct Options {
     pub raft_listen: SocketAddr,
     /// Addresses at which other nodes and clients reach this node.
     pub advertise: NodeInfo,
-    /// Initial members of the cluster, including this node. Use the same list on all of them, at every start: it is
-    /// ignored once the node belongs to a cluster.
+    /// Initial members of the cluster, including this node. Use the same list on all of them, at every start:
+    /// it is ignored once the node belongs to a cluster.
     pub bootstrap: Option<BTreeMap<NodeId, NodeInfo>>,
     /// New addresses of members. They replace those in the log until a leader has committed them.
     pub moved: BTreeMap<NodeId, NodeInfo>,
     /// Heartbeat interval and election timeouts.
     pub timing: Timing,
-    /// Replaces a leader at once if it refuses the connections of a quorum. Disable this if a proxy or firewall between the
-    /// masters may refuse connections to a running master, and reads must never be stale.
+    /// Replaces a leader at once if it refuses the connections of a quorum. Disable this if a proxy or
+    /// firewall between the masters may refuse connections to a running master, and reads must never be
+    /// stale.
     pub crash_detector: bool,
     /// Thresholds for snapshots and for purging the log.
     pub compaction: Compaction,
     /// Resources that must stay free. Proposals are refused before this reserve is used.
     pub reserve: Reserve,
-    /// The highest feature level of commands that the machine supports. Must be above zero. Other nodes can query this
-    /// value.
+    /// The highest feature level of commands that the machine supports. Must be above zero. Other nodes can
+    /// query this value.
     pub feature_level: u32,
 }
 
@@ -81,16 +82,17 @@ impl Options {
     }
 }
 
-/// Heartbeat interval and election timeouts on a fast network. Measured round trips and syncs extend the timeouts.
+/// Heartbeat interval and election timeouts on a fast network. Measured round trips and syncs extend the
+/// timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
     /// Interval between two heartbeats.
     pub heartbeat: Duration,
-    /// Minimum time between the end of an unresponsive leader's lease and an election. Each election uses a random time
-    /// between the minimum and the maximum.
+    /// Minimum time between the end of an unresponsive leader's lease and an election. Each election uses a
+    /// random time between the minimum and the maximum.
     pub election_min: Duration,
-    /// Maximum time between the end of the lease and an election. Also the time after a heartbeat of the leader for which
-    /// this node refuses all candidates.
+    /// Maximum time between the end of the lease and an election. Also the time after a heartbeat of the
+    /// leader for which this node refuses all candidates.
     pub election_max: Duration,
 }
 
@@ -101,8 +103,8 @@ impl Default for Timing {
     }
 }
 
-/// Thresholds for snapshots, and for the entries that remain in the log after a snapshot. Followers that lag slightly
-/// read these entries instead of a snapshot.
+/// Thresholds for snapshots, and for the entries that remain in the log after a snapshot. Followers that lag
+/// slightly read these entries instead of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Compaction {
     /// Number of entries after which a snapshot is taken.

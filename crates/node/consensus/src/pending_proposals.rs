@@ -1,5 +1,5 @@
-//! Tracks proposed commands until their outcomes are known. Outcomes come from the local apply path, never from Raft's
-//! response to a write.
+//! Tracks proposed commands until their outcomes are known. Outcomes come from the local apply path, never
+//! from Raft's response to a write.
 
 use std::collections::BTreeMap;
 
@@ -42,8 +42,8 @@ impl<O> PendingProposals<O> {
         self.origin
     }
 
-    /// Assigns sequence numbers to commands that are about to be proposed in `term`, and returns the first number.
-    /// Returns `None` if the commands can no longer commit; their callers are then notified.
+    /// Assigns sequence numbers to commands that are about to be proposed in `term`, and returns the first
+    /// number. Returns `None` if the commands can no longer commit; their callers are then notified.
     pub(crate) fn register(&self, term: u64, replies: Vec<Reply<O>>) -> Option<u64> {
         let mut table = self.table.lock();
         let refusal = match (table.closed, term < table.applied_term) {
@@ -68,8 +68,8 @@ impl<O> PendingProposals<O> {
 
     /// Processes an applied entry of `term`.
     ///
-    /// If this process proposed the entry, its commands get their outcomes. If the term is new, the pending commands of
-    /// older terms can never commit, because their entries would have to precede this one.
+    /// If this process proposed the entry, its commands get their outcomes. If the term is new, the pending
+    /// commands of older terms can never commit, because their entries would have to precede this one.
     pub(crate) fn applied(&self, term: u64, entry: Option<(Origin, u64, Vec<O>)>) {
         let mut table = self.table.lock();
         if let Some((origin, first, outcomes)) = entry
@@ -87,15 +87,16 @@ impl<O> PendingProposals<O> {
         }
     }
 
-    /// Processes an installed snapshot that ends in `term`. The snapshot may cover entries of this process, so the
-    /// outcomes of pending commands up to this term are unknown.
+    /// Processes an installed snapshot that ends in `term`. The snapshot may cover entries of this process,
+    /// so the outcomes of pending commands up to this term are unknown.
     pub(crate) fn installed(&self, term: u64) {
         let mut table = self.table.lock();
         table.applied_term = table.applied_term.max(term);
         table.resolve_before(term + 1, ProposalError::Unknown);
     }
 
-    /// Reports that `count` commands, starting with sequence number `first`, were refused before they were appended.
+    /// Reports that `count` commands, starting with sequence number `first`, were refused before they were
+    /// appended.
     pub(crate) fn refuse(&self, first: u64, count: u64) {
         let mut table = self.table.lock();
         for sequence in first..first + count {
@@ -110,8 +111,8 @@ impl<O> PendingProposals<O> {
         self.table.lock().open.len()
     }
 
-    /// Reports all pending commands as unknown, because no further entry is applied. Commands that are registered later
-    /// get the same result.
+    /// Reports all pending commands as unknown, because no further entry is applied. Commands that are
+    /// registered later get the same result.
     pub(crate) fn close(&self) {
         let mut table = self.table.lock();
         table.closed = true;

@@ -1,9 +1,9 @@
-//! Queue of commands that wait to be packed into log entries, in order of arrival. The number of commands and their
-//! size are limited.
+//! Queue of commands that wait to be packed into log entries, in order of arrival. The number of commands and
+//! their size are limited.
 //!
-//! Each entry costs a disk write, a sync and two messages, regardless of its size. It also publishes a new state, and
-//! the next entry copies the parts of this state that it changes. Waking the proposer costs about as much as packing a
-//! command. Two rules therefore reduce the number of entries and wake-ups:
+//! Each entry costs a disk write, a sync and two messages, regardless of its size. It also publishes a new
+//! state, and the next entry copies the parts of this state that it changes. Waking the proposer costs about
+//! as much as packing a command. Two rules therefore reduce the number of entries and wake-ups:
 //!
 //! - A *deferrable* command, for which no caller waits, does not cause an entry by itself.
 //! - While entries are in flight, a few commands do not cause another entry; see [`BatchThreshold`].
@@ -34,8 +34,8 @@ pub(crate) struct Queued<O> {
 pub(crate) enum BatchThreshold {
     /// At least one command is urgent, or a deferrable command has waited for the maximum time.
     Little,
-    /// The queued commands fill an entry. The proposer uses this threshold while entries are in flight: the next entry
-    /// then also contains the commands that arrive until one of these entries is done.
+    /// The queued commands fill an entry. The proposer uses this threshold while entries are in flight: the
+    /// next entry then also contains the commands that arrive until one of these entries is done.
     Much,
 }
 
@@ -143,10 +143,11 @@ impl<O> Queue<O> {
         }
     }
 
-    /// Takes commands of one term from the front of the queue, if the queue has reached the threshold `wanted`.
+    /// Takes commands of one term from the front of the queue, if the queue has reached the threshold
+    /// `wanted`.
     ///
-    /// `fits` decides whether to take another command. Its arguments are the number of commands taken so far, and their
-    /// size in bytes including the next command.
+    /// `fits` decides whether to take another command. Its arguments are the number of commands taken so far,
+    /// and their size in bytes including the next command.
     pub(crate) fn take(&self, wanted: BatchThreshold, fits: impl Fn(usize, usize) -> bool) -> Batch<O> {
         let mut batch = Batch { commands: Vec::new(), room: None };
         let mut waiting = self.waiting.lock();
@@ -194,15 +195,16 @@ impl<O> Queue<O> {
 }
 
 impl<O> QueuedProposal<O> {
-    /// Reports that the command was not committed, because Raft never received it. The receiver may already be dropped.
+    /// Reports that the command was not committed, because Raft never received it. The receiver may already
+    /// be dropped.
     fn refuse(self) {
         drop(self.command.reply.send(Err(ProposalError::NotCommitted)));
     }
 }
 
 impl<O> Waiting<O> {
-    /// Returns true if the queue has reached the threshold `wanted`. An urgent command also releases the deferrable
-    /// commands before it, because the order must not change.
+    /// Returns true if the queue has reached the threshold `wanted`. An urgent command also releases the
+    /// deferrable commands before it, because the order must not change.
     fn is_batch_ready(&self, now: Instant, wanted: BatchThreshold, bounds: &QueueLimits) -> bool {
         let is_little = || self.urgent > 0 || self.due().is_some_and(|due| due <= now);
         self.is_much(bounds) || (wanted == BatchThreshold::Little && is_little())
@@ -212,7 +214,8 @@ impl<O> Waiting<O> {
         self.commands.len() >= bounds.enough || self.bytes >= bounds.enough_bytes
     }
 
-    /// Returns the time at which the first command has waited for the maximum time; `None` if that command is urgent.
+    /// Returns the time at which the first command has waited for the maximum time; `None` if that command is
+    /// urgent.
     fn due(&self) -> Option<Instant> {
         self.commands.front().and_then(|held| held.due)
     }
@@ -242,8 +245,8 @@ impl<O> Waiting<O> {
 }
 
 impl<O> QueuePermit<'_, O> {
-    /// Adds `command` to the queue. Wakes the proposer if it can pack an entry now, or if it has to start a timer for a
-    /// deferrable command.
+    /// Adds `command` to the queue. Wakes the proposer if it can pack an entry now, or if it has to start a
+    /// timer for a deferrable command.
     pub(crate) fn put(self, command: Queued<O>) {
         let Self { queue, slot, room } = self;
         // `take` returns this permit when it removes the command.
@@ -331,7 +334,8 @@ mod tests {
                 let queue = queue.clone();
                 async move { queue.batch_ready(BatchThreshold::Much).await }
             });
-            // The test runtime has one thread: the task runs until it waits, and runs again after a notification.
+            // The test runtime has one thread: the task runs until it waits, and runs again after a
+            // notification.
             tokio::task::yield_now().await;
             for bytes in lengths.iter() {
                 put(&queue, command(1, *bytes, false));

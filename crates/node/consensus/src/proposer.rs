@@ -1,11 +1,12 @@
 //! The write path: one task packs queued commands into log entries and keeps a few entries in flight.
 //!
-//! Packing allows 100,000 commands per second on a log that syncs a few thousand times per second. Each entry names the
-//! term for which it was packed, and Raft appends the entry in this term or not at all.
+//! Packing allows 100,000 commands per second on a log that syncs a few thousand times per second. Each entry
+//! names the term for which it was packed, and Raft appends the entry in this term or not at all.
 //!
 //! An entry may be refused *before* it is appended, because the leader has no quorum or is transferring its
-//! leadership. The proposer then retries the entry, in order and for a limited time. After any other result, the entry
-//! may have been appended and is not sent again. The outcomes of its commands come from the local apply path.
+//! leadership. The proposer then retries the entry, in order and for a limited time. After any other result,
+//! the entry may have been appended and is not sent again. The outcomes of its commands come from the local
+//! apply path.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,7 +38,8 @@ use crate::status::Members;
 
 /// Maximum number of commands in one entry.
 const ENTRY_COMMANDS_MAX: usize = 256;
-/// Limits of the proposal queue. The byte limit leaves room for two commands of maximum size and some smaller ones.
+/// Limits of the proposal queue. The byte limit leaves room for two commands of maximum size and some smaller
+/// ones.
 pub(crate) const QUEUE: QueueLimits = QueueLimits {
     commands: 16_384,
     bytes: 64 << 20,
@@ -51,17 +53,18 @@ pub const PACKED_BYTES_MAX: usize = 256 << 10;
 const ENVELOPE_BYTES_MAX: usize = 64 + 8 * ENTRY_COMMANDS_MAX;
 /// Maximum size of a command in bytes.
 ///
-/// The largest command that a client can cause is an ACCEPT call of 8 MiB. Its command contains each byte about three
-/// times at most: in the TaskInfo, in the ExecutorInfo within it, and in the numeric form of the resources of both. The
-/// limit is not higher, because a follower acknowledges heartbeats only after it has synced the entries before them.
+/// The largest command that a client can cause is an ACCEPT call of 8 MiB. Its command contains each byte
+/// about three times at most: in the TaskInfo, in the ExecutorInfo within it, and in the numeric form of the
+/// resources of both. The limit is not higher, because a follower acknowledges heartbeats only after it has
+/// synced the entries before them.
 pub const COMMAND_BYTES_MAX: usize = 24 << 20;
 /// Maximum size of any entry in bytes.
 pub(crate) const ENTRY_BYTES_MAX: usize = COMMAND_BYTES_MAX + ENVELOPE_BYTES_MAX;
 /// Maximum number of entries that are in flight in Raft.
 const ENTRIES_IN_FLIGHT: usize = 8;
-/// Number of entries in flight from which only full entries are sent, because an entry with one command costs every
-/// master nearly as much as an entry with many. The value is two, so that one entry can be written to disk while
-/// another is on the network.
+/// Number of entries in flight from which only full entries are sent, because an entry with one command costs
+/// every master nearly as much as an entry with many. The value is two, so that one entry can be written to
+/// disk while another is on the network.
 const FULL_BATCHES_FROM: usize = 2;
 /// Pause before refused entries are sent again.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
@@ -99,8 +102,9 @@ pub(crate) struct ProposerDeps {
     /// Number of entries with promised commands that were given up while this node led.
     pub(crate) losses: watch::Sender<u64>,
     pub(crate) clock: Clock,
-    /// Maximum time for which a refused entry is retried. This is longer than the time after which clients are
-    /// disconnected from a leader without a quorum. A short loss of the quorum therefore only delays commands.
+    /// Maximum time for which a refused entry is retried. This is longer than the time after which clients
+    /// are disconnected from a leader without a quorum. A short loss of the quorum therefore only delays
+    /// commands.
     pub(crate) order_timeout: Duration,
     pub(crate) stop: CancellationToken,
 }
@@ -110,11 +114,11 @@ pub(crate) struct Proposer {
     in_flight: FuturesUnordered<BoxFuture<'static, (InFlightEntry, AppendResult)>>,
     /// Refused entries by first sequence number. No new entry is sent while this map is not empty.
     refused: BTreeMap<u64, InFlightEntry>,
-    /// First sequence number of the newest entry that may have been appended. Older entries must not be appended after
-    /// it.
+    /// First sequence number of the newest entry that may have been appended. Older entries must not be
+    /// appended after it.
     appended: u64,
-    /// Time at which the newest entry was sent. The next entry follows after `pause` at the earliest, so that slow
-    /// followers can catch up.
+    /// Time at which the newest entry was sent. The next entry follows after `pause` at the earliest, so that
+    /// slow followers can catch up.
     sent: Instant,
     pause: Duration,
     metrics: ProposeMetrics,
@@ -138,8 +142,8 @@ impl Proposer {
         loop {
             self.pack().await;
 
-            // Read the remaining pause only once. If it ended between two reads, no branch of the `select!` would be
-            // enabled.
+            // Read the remaining pause only once. If it ended between two reads, no branch of the `select!`
+            // would be enabled.
             let pause = self.pause_left();
             let may_send = self.has_capacity() && pause.is_zero();
             let must_retry = self.in_flight.is_empty() && !self.refused.is_empty();
@@ -237,8 +241,9 @@ impl Proposer {
         }
     }
 
-    /// Sends refused entries again, in order. Called only while no entry is in flight. Gives up an entry if a newer one
-    /// may have been appended, if this node no longer leads in its term, or if its retry time is over.
+    /// Sends refused entries again, in order. Called only while no entry is in flight. Gives up an entry if a
+    /// newer one may have been appended, if this node no longer leads in its term, or if its retry time is
+    /// over.
     async fn retry(&mut self) {
         for (first, entry) in std::mem::take(&mut self.refused) {
             let keeps_order = first > self.appended;
@@ -265,14 +270,14 @@ impl Drop for Proposer {
     }
 }
 
-/// Returns true if an entry with `packed` commands has room for another command. `bytes` is the total size of the
-/// commands including the new one.
+/// Returns true if an entry with `packed` commands has room for another command. `bytes` is the total size of
+/// the commands including the new one.
 fn fits(packed: usize, bytes: usize) -> bool {
     packed == 0 || (packed < ENTRY_COMMANDS_MAX && bytes <= PACKED_BYTES_MAX - ENVELOPE_BYTES_MAX)
 }
 
-/// Decides whether an entry may have been appended. Only two errors prove that it was not; after any other error, the
-/// entry may still commit.
+/// Decides whether an entry may have been appended. Only two errors prove that it was not; after any other
+/// error, the entry may still commit.
 fn append_result(result: &ClientWriteResult<Types>) -> AppendResult {
     match result {
         Err(ClientWriteError::ForwardToLeader(forward)) => match forward.reason {

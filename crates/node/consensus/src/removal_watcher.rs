@@ -1,12 +1,12 @@
 //! Detects that this node was removed from its cluster, and then stops the node.
 //!
-//! The leader first makes a removed voter a learner. The node usually receives this log entry and starts no more
-//! elections. It does not receive the next entry, which removes it completely. A node that hears from no leader
-//! therefore asks the members that it knows.
+//! The leader first makes a removed voter a learner. The node usually receives this log entry and starts no
+//! more elections. It does not receive the next entry, which removes it completely. A node that hears from no
+//! leader therefore asks the members that it knows.
 //!
-//! A member reports only committed membership. If the reported entry is newer than the newest entry in which this node
-//! was a member, the node was removed since then. A node that is catching up may not have received the entry that added
-//! it yet, and must not treat an older membership as its removal.
+//! A member reports only committed membership. If the reported entry is newer than the newest entry in which
+//! this node was a member, the node was removed since then. A node that is catching up may not have received
+//! the entry that added it yet, and must not treat an older membership as its removal.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -80,8 +80,8 @@ impl RemovalWatcher {
 
     /// Records the newest committed membership entry that includes this node.
     ///
-    /// Uncommitted entries do not count. If another leader replaces such an entry, the node never became a member, so
-    /// that it cannot have been removed.
+    /// Uncommitted entries do not count. If another leader replaces such an entry, the node never became a
+    /// member, so that it cannot have been removed.
     fn note_membership(&mut self) {
         if let Some(decided) = self.control.member_since(self.dir.identity().node) {
             self.member_at = Some(decided);
@@ -93,8 +93,8 @@ impl RemovalWatcher {
             && self.staleness.staleness().is_none_or(|silence| silence > SILENCE_MAX)
     }
 
-    /// Asks the other members, and returns the log index of the entry that removed this node, if a member knows one.
-    /// `known` is the newest entry in which this node was a member.
+    /// Asks the other members, and returns the log index of the entry that removed this node, if a member
+    /// knows one. `known` is the newest entry in which this node was a member.
     async fn removed(&self, known: u64) -> Option<u64> {
         let me = self.dir.identity().node;
         let members = self.control.members();
@@ -129,8 +129,8 @@ impl RemovalWatcher {
     }
 }
 
-/// Answers whether `node` is a member. `decided` is the log index of the newest membership entry on this node. Entries
-/// up to `applied` are committed.
+/// Answers whether `node` is a member. `decided` is the log index of the newest membership entry on this
+/// node. Entries up to `applied` are committed.
 pub(crate) fn membership_status_of(
     node: NodeId,
     is_member: impl Fn(NodeId) -> bool,
@@ -151,8 +151,8 @@ mod tests {
     #[test]
     fn only_a_newer_committed_decision_removes_a_node() {
         let member = |node: NodeId| node == NodeId(1);
-        // Columns: `decided` and `applied` on the member that answers, `known` on node 2, and whether node 2 was
-        // removed.
+        // Columns: `decided` and `applied` on the member that answers, `known` on node 2, and whether node 2
+        // was removed.
         for (decided, applied, known, expect) in [
             (10, 20, 5, true),
             (10, 10, 9, true),

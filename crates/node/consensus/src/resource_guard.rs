@@ -1,5 +1,5 @@
-//! Refuses proposals before disk space, memory or file descriptors run out, so that a reserve remains for Raft and the
-//! operator.
+//! Refuses proposals before disk space, memory or file descriptors run out, so that a reserve remains for
+//! Raft and the operator.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -45,10 +45,11 @@ pub enum ReserveUse {
     /// Refuses the command as soon as the reserve is reached.
     #[default]
     None,
-    /// Refuses the command when only the last quarter of the reserved disk space is left. For frequent commands that are
-    /// repeated later.
+    /// Refuses the command when only the last quarter of the reserved disk space is left. For frequent
+    /// commands that are repeated later.
     Most,
-    /// Never refuses the command. For commands that the leader needs to operate, and for commands that free resources.
+    /// Never refuses the command. For commands that the leader needs to operate, and for commands that free
+    /// resources.
     All,
 }
 
@@ -91,7 +92,8 @@ pub(crate) async fn watch_resources(
     }
 }
 
-/// Returns the first resource that has reached its reserve. Resources that cannot be measured are ignored. Blocks.
+/// Returns the first resource that has reached its reserve. Resources that cannot be measured are ignored.
+/// Blocks.
 pub(crate) fn shortage(path: &Path, reserve: Reserve) -> Option<ResourceExhausted> {
     let looks = [
         (Resource::Disk, free_disk(path), reserve.disk_bytes),

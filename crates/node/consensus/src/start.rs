@@ -61,8 +61,8 @@ pub struct Deps {
     pub clock: Clock,
     /// A Raft listener that is already bound. If `None`, the node binds one to [`Options::raft_listen`].
     pub listener: Option<TcpListener>,
-    /// Returns the address to dial for a peer, for example the address of a proxy that injects faults. If `None`, peers
-    /// are dialed at the Raft address that they advertise.
+    /// Returns the address to dial for a peer, for example the address of a proxy that injects faults. If
+    /// `None`, peers are dialed at the Raft address that they advertise.
     pub route: Option<Route>,
     /// Opens the log instead of [`SledLog`], for example to inject faults and delays.
     pub disk: Option<Disk>,
@@ -110,8 +110,8 @@ pub enum StartError {
         /// Description of the problem.
         what: String,
     },
-    /// An earlier process stopped because its state differed from the state of a majority, and the stored data may
-    /// contain the wrong state.
+    /// An earlier process stopped because its state differed from the state of a majority, and the stored
+    /// data may contain the wrong state.
     #[error(
         "{}: the state after log entry {differs} differed from that of a majority of the masters, and the stored data, with \
          a snapshot of the log up to entry {covered}, may be damaged; keep this directory to investigate the cause, \
@@ -182,8 +182,8 @@ struct OpenStorage {
 }
 
 impl Consensus {
-    /// Starts a node. If it belongs to no cluster and [`Options::bootstrap`] is set, it creates the cluster in the
-    /// background as soon as all initial members run.
+    /// Starts a node. If it belongs to no cluster and [`Options::bootstrap`] is set, it creates the cluster
+    /// in the background as soon as all initial members run.
     ///
     /// Returns after the local state is restored. A leader may not be known yet.
     pub async fn start<M: Machine>(
@@ -200,8 +200,8 @@ impl Consensus {
     }
 }
 
-/// Starts a node without generic types, so that Raft is compiled in this crate only. The function is neither `async`
-/// nor inlined, because callers would otherwise compile its body again.
+/// Starts a node without generic types, so that Raft is compiled in this crate only. The function is neither
+/// `async` nor inlined, because callers would otherwise compile its body again.
 #[inline(never)]
 fn start(
     options: Options,
@@ -523,8 +523,8 @@ fn refuse_removed(dir: &DataDir) -> Result<(), StartError> {
     }
 }
 
-/// Checks that a snapshot covers all purged log entries. Otherwise, the restored state would silently lack these
-/// entries.
+/// Checks that a snapshot covers all purged log entries. Otherwise, the restored state would silently lack
+/// these entries.
 fn require_continuity(dir: &DataDir, log: &Log, snapshots: &SnapshotStore) -> Result<(), DiskError> {
     let covered = snapshots.newest().and_then(|newest| newest.meta().last_log_id);
     match log.purged() {
@@ -552,15 +552,15 @@ fn config(options: &Options) -> Result<Config, StartError> {
     let request_timeout = ELECTION_TIME_MAX.as_millis() as u64;
     let config = Config {
         cluster_name: "mesarch".into(),
-        // The module `election` has the timers. openraft uses these three times only as the timeouts of empty appends and of
-        // votes, and as an upper bound of the lease.
+        // The module `election` has the timers. openraft uses these three times only as the timeouts of empty
+        // appends and of votes, and as an upper bound of the lease.
         enable_tick: false,
         heartbeat_interval: request_timeout,
         election_timeout_min: request_timeout + 1,
         election_timeout_max: request_timeout + 2,
-        // A leader sends entries to followers before its own disk has synced them. After a crash and restart, it may
-        // lack entries that the followers have, or that are committed. If it continued to lead in the same term, it
-        // would assign the log ids of these entries to new ones.
+        // A leader sends entries to followers before its own disk has synced them. After a crash and restart,
+        // it may lack entries that the followers have, or that are committed. If it continued to lead in the
+        // same term, it would assign the log ids of these entries to new ones.
         enable_leader_restore: Some(false),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(compaction.snapshot_entries),
         replication_lag_threshold: compaction.snapshot_entries.saturating_mul(2),

@@ -1,12 +1,13 @@
-//! Compares the state of this node with the states of the other members. [`mesarch_consensus_core::digest_comparison`] decides
-//! which node stops, and explains why this is safe.
+//! Compares the state of this node with the states of the other members.
+//! [`mesarch_consensus_core::digest_comparison`] decides which node stops, and explains why this is safe.
 //!
-//! After a checkpoint, the apply path passes on an O(1) copy of the state. A background task computes the digests, one
-//! at a time, and exchanges them with the other members. Digests that other members send arrive through the Raft
-//! service.
+//! After a checkpoint, the apply path passes on an O(1) copy of the state. A background task computes the
+//! digests, one at a time, and exchanges them with the other members. Digests that other members send arrive
+//! through the Raft service.
 //!
-//! A node whose state differs from a majority records this in its data directory, sends its digests once more, and stops.
-//! At the next start, [`refuse_damage`] allows the node to run only from a state before the difference.
+//! A node whose state differs from a majority records this in its data directory, sends its digests once
+//! more, and stops. At the next start, [`refuse_damage`] allows the node to run only from a state before the
+//! difference.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,8 +28,8 @@ use crate::metrics::{self, DigestMetrics};
 use crate::network::client::Dialer;
 use crate::start::StartError;
 
-/// Maximum number of states that wait for their digest while another digest is computed. If the queue is full, the
-/// checkpoint is skipped.
+/// Maximum number of states that wait for their digest while another digest is computed. If the queue is
+/// full, the checkpoint is skipped.
 pub(crate) const QUEUE_STATES: usize = 1;
 /// Interval for asking the other members again about checkpoints without a verdict.
 const ASK_AGAIN: Duration = Duration::from_secs(5);
@@ -51,8 +52,8 @@ struct Shared {
     agreed: AtomicU64,
     /// Data directory, which stores the [`DivergenceMarker`] for the next start.
     dir: Arc<DataDir>,
-    /// True once this process has found its state damaged. More verdicts may follow until the process ends, and must
-    /// not change the marker.
+    /// True once this process has found its state damaged. More verdicts may follow until the process ends,
+    /// and must not change the marker.
     damaged: Mutex<bool>,
     /// The reason to stop. It is set after the marker is on disk.
     damage: SetOnce<String>,
@@ -116,8 +117,8 @@ impl DigestExchange {
         }
     }
 
-    /// Handles a checkpoint on which a majority agrees with this node. The first one in a process clears the marker of
-    /// an earlier process.
+    /// Handles a checkpoint on which a majority agrees with this node. The first one in a process clears the
+    /// marker of an earlier process.
     fn agrees(&self, index: u64) {
         let damaged = self.0.damaged.lock();
         if *damaged || self.0.agreed.fetch_max(index, Ordering::Relaxed) > 0 {
@@ -134,8 +135,8 @@ impl DigestExchange {
         }
     }
 
-    /// Records that the state of this node differs from the majority. Blocking on the disk is acceptable, because this
-    /// node stops anyway.
+    /// Records that the state of this node differs from the majority. Blocking on the disk is acceptable,
+    /// because this node stops anyway.
     fn damaged(&self, differs: u64, ours: u128, theirs: u128) {
         if std::mem::replace(&mut *self.0.damaged.lock(), true) {
             return;
@@ -153,8 +154,8 @@ impl DigestExchange {
 
     /// Waits until this node is damaged, runs `send_digests`, and reports a fatal error.
     ///
-    /// The slowest node has the digests of the others before its own. If it stopped at once, the others would never see
-    /// the difference, and their metrics are the only source of the alert.
+    /// The slowest node has the digests of the others before its own. If it stopped at once, the others would
+    /// never see the difference, and their metrics are the only source of the alert.
     async fn stop_if_damaged(&self, send_digests: impl Future<Output = ()>) {
         let reason = self.0.damage.wait().await;
         send_digests.await;
@@ -164,8 +165,9 @@ impl DigestExchange {
 
 /// Refuses to start from a snapshot that may contain the wrong state for which an earlier process stopped.
 ///
-/// If the snapshot is older than that state, the node replays the log from the snapshot. This repairs errors that
-/// existed only in memory. If the state differs again after the replay, the next start is refused. Blocks.
+/// If the snapshot is older than that state, the node replays the log from the snapshot. This repairs errors
+/// that existed only in memory. If the state differs again after the replay, the next start is refused.
+/// Blocks.
 pub(crate) fn refuse_damage(dir: &DataDir, snapshots: &SnapshotStore) -> Result<(), StartError> {
     let Some(damage) = dir.damage()? else { return Ok(()) };
     let newest = snapshots.newest();
@@ -196,8 +198,8 @@ impl Checkpoints {
         (Self { me, queue, metrics: DigestMetrics::new() }, taken)
     }
 
-    /// Passes on a copy of the state. Does nothing if this node is the only voter. Skips the checkpoint if the queue is
-    /// full, because an earlier digest takes too long.
+    /// Passes on a copy of the state. Does nothing if this node is the only voter. Skips the checkpoint if
+    /// the queue is full, because an earlier digest takes too long.
     pub(crate) fn take(&self, index: u64, voters: Voters, freeze: impl FnOnce() -> Box<dyn DynFrozen>) {
         if voters.iter().flatten().all(|node| *node == self.me) {
             return;
@@ -245,8 +247,8 @@ async fn compute_and_exchange(
     }
 }
 
-/// Computes a digest on a background thread. The copy is dropped there as well: it may be the last reference to large
-/// parts of the old state.
+/// Computes a digest on a background thread. The copy is dropped there as well: it may be the last reference
+/// to large parts of the old state.
 async fn digest(taken: FrozenState, digests: &DigestExchange) {
     let FrozenState { index, frozen, voters } = taken;
     let timer = digests.0.metrics.seconds.clone();
@@ -262,8 +264,8 @@ async fn digest(taken: FrozenState, digests: &DigestExchange) {
     }
 }
 
-/// Sends the digests of this node to all other members concurrently, and processes their responses. Members that do not
-/// respond are asked again later.
+/// Sends the digests of this node to all other members concurrently, and processes their responses. Members
+/// that do not respond are asked again later.
 async fn exchange(digests: &DigestExchange, control: &RaftControl, dialer: &Dialer) {
     let ours = digests.checkpoints();
     let members = control.members();

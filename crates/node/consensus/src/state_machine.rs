@@ -1,5 +1,5 @@
-//! The apply path: passes committed entries to the [`Machine`](crate::Machine), resolves tickets, and writes and
-//! installs snapshots.
+//! The apply path: passes committed entries to the [`Machine`](crate::Machine), resolves tickets, and writes
+//! and installs snapshots.
 
 use std::io;
 
@@ -164,8 +164,8 @@ impl RaftStateMachine<Types> for Applier {
         Strm: Stream<Item = Result<EntryResponder<Types>, io::Error>> + Unpin + OptionalSend,
     {
         while let Some(next) = entries.next().await {
-            // The previous entry may have woken Raft tasks on this thread. Let them run between entries. Otherwise, a
-            // node with many entries to apply would not respond to votes.
+            // The previous entry may have woken Raft tasks on this thread. Let them run between entries.
+            // Otherwise, a node with many entries to apply would not respond to votes.
             tokio::task::yield_now().await;
             let (entry, responder) = next?;
             let id = entry.log_id;
@@ -220,8 +220,8 @@ impl RaftSnapshotBuilder<Types> for Builder {
         let frozen = frozen.ok_or_else(|| io::Error::other("the state was already taken"))?;
         let store = self.snapshots.clone();
         let meta = self.meta.clone();
-        // Encoding and dropping half a million values takes long. Use a separate thread, so that other tasks are not
-        // delayed.
+        // Encoding and dropping half a million values takes long. Use a separate thread, so that other tasks
+        // are not delayed.
         let write = move || store.write(&meta, |out| frozen.encode(out));
         let file = blocking::run("snapshot", write).await?.map_err(|error| {
             self.fatal.report(format_args!("cannot write a snapshot: {}", with_causes(&error)));

@@ -81,8 +81,8 @@ pub struct Replication {
     pub matched: Option<u64>,
     /// Time in ms since the node last responded; `None` if the node has never responded.
     pub silent_ms: Option<u64>,
-    /// Time in ms that the node needs to store an entry: one round trip and one sync. 0 if the node is sick or does not
-    /// answer heartbeats.
+    /// Time in ms that the node needs to store an entry: one round trip and one sync. 0 if the node is sick
+    /// or does not answer heartbeats.
     pub round_ms: u64,
     /// The snapshot transfer in progress, if any.
     pub snapshot: Option<SnapshotProgress>,
@@ -127,7 +127,8 @@ pub struct Status {
     pub replication: BTreeMap<NodeId, Replication>,
     /// The resource that is nearly exhausted, if any.
     pub full: Option<ResourceExhausted>,
-    /// Reason why this node cannot join its cluster, if there is one. Only another data directory or node id helps.
+    /// Reason why this node cannot join its cluster, if there is one. Only another data directory or node id
+    /// helps.
     pub obstacle: Option<String>,
 }
 
@@ -138,7 +139,8 @@ impl Status {
         Self::of(&RaftMetrics::new_initial(node.0))
     }
 
-    /// Adopts what Raft does not know: the end of the leader's process, or a later leader while Raft waits for the disk.
+    /// Adopts what Raft does not know: the end of the leader's process, or a later leader while Raft waits
+    /// for the disk.
     pub(crate) fn follow(&mut self, leadership: &RaftLeadership) {
         let leads = self.role == Role::Leader;
         let is_stale = leadership.term < self.term || (leads && leadership.term == self.term);

@@ -1,14 +1,16 @@
-//! Control groups. They limit the resources of tasks, and they contain every process that a task has started, even in
-//! another session.
+//! Control groups. They limit the resources of tasks, and they contain every process that a task has started,
+//! even in another session.
 //!
-//! Each run has the group `mesarch/CONTAINER-AGENT` with two children. The processes of built-in executors are in
-//! `executor`. Everything that frameworks start is in the children of `workload`, which has the limits of the run. Therefore,
-//! the memory limit ends a task and not its built-in executor. The group of a task has the child `processes`; containers with
-//! an image have their groups beside it. A third child, `fetching`, is created when files of a task are fetched. Docker
-//! containers have their groups in the group of the run, see `docker.rs`.
+//! Each run has the group `mesarch/CONTAINER-AGENT` with two children. The processes of built-in executors
+//! are in `executor`. Everything that frameworks start is in the children of `workload`, which has the limits
+//! of the run. Therefore, the memory limit ends a task and not its built-in executor. The group of a task has
+//! the child `processes`; containers with an image have their groups beside it. A third child, `fetching`, is
+//! created when files of a task are fetched. Docker containers have their groups in the group of the run, see
+//! `docker.rs`.
 //!
-//! In version 1 of the kernel's interface, a group is one directory per controller. In version 2, it is one directory. On a machine
-//! with both, a group also has a directory of version 2 without controllers, because packet rules recognize sockets by it.
+//! In version 1 of the kernel's interface, a group is one directory per controller. In version 2, it is one
+//! directory. On a machine with both, a group also has a directory of version 2 without controllers, because
+//! packet rules recognize sockets by it.
 
 mod docker;
 mod fetching;
@@ -63,7 +65,8 @@ const QUOTA_MAX_US: f64 = 1e6 * PERIOD_US;
 /// Minimum memory limit, in megabytes, as in Mesos.
 const MEMORY_MIN_MB: f64 = 32.0;
 const MB: f64 = 1_048_576.0;
-/// Minimum age at which an empty group counts as left behind. A new group is empty until its executor enters it.
+/// Minimum age at which an empty group counts as left behind. A new group is empty until its executor enters
+/// it.
 const LEFTOVER_AGE: Duration = Duration::from_secs(60);
 
 /// The control groups of an agent's runs.
@@ -92,13 +95,15 @@ pub struct Limits {
 }
 
 impl RunGroups {
-    /// Prepares the groups of the agent with this work directory, and removes groups that other agents left behind.
+    /// Prepares the groups of the agent with this work directory, and removes groups that other agents left
+    /// behind.
     ///
     /// # Errors
     /// Fails if a controller is missing or this process is not allowed to create groups.
     pub fn new(work_dir: &Path) -> io::Result<Self> {
         let facts = fs::metadata(work_dir)?;
-        // A new directory may get the number of a deleted one. Neither value changes if the directory is moved.
+        // A new directory may get the number of a deleted one. Neither value changes if the directory is
+        // moved.
         let created = facts.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
         let created = created.unwrap_or_default().as_nanos();
         let root = Cgroup::root()?;
@@ -111,8 +116,8 @@ impl RunGroups {
         Ok(Self { root, agent: format!("{:x}-{created:x}", facts.ino()), is_unified })
     }
 
-    /// Resource use of all executors and tasks on this machine, for all its agents. The CPU time includes that of ended
-    /// runs.
+    /// Resource use of all executors and tasks on this machine, for all its agents. The CPU time includes
+    /// that of ended runs.
     pub fn usage(&self) -> Option<Usage> {
         self.root.usage()
     }
@@ -122,8 +127,8 @@ impl RunGroups {
         self.root.child(&format!("{container}-{}", self.agent))
     }
 
-    /// The path of a run's group of version 2, relative to [`MOUNTS`]. The group is at level 2 of the machine's hierarchy. `None` without
-    /// version 2, and in a container, where the level is unknown.
+    /// The path of a run's group of version 2, relative to [`MOUNTS`]. The group is at level 2 of the
+    /// machine's hierarchy. `None` without version 2, and in a container, where the level is unknown.
     pub fn unified_path(&self, container: &ContainerId) -> Option<String> {
         let dir = self.of(container).0.pop().filter(|_| self.is_unified)?;
         Some(dir.strip_prefix(MOUNTS).ok()?.to_str()?.to_owned())
@@ -133,8 +138,8 @@ impl RunGroups {
 impl Limits {
     /// The common limits of tasks and the executor that runs them.
     ///
-    /// `TaskInfo.limits` contains maximums; infinity means that there is none. Without such an entry, a task can use as
-    /// much memory as it requests, and all cores that are idle.
+    /// `TaskInfo.limits` contains maximums; infinity means that there is none. Without such an entry, a task
+    /// can use as much memory as it requests, and all cores that are idle.
     pub fn new(executor: &[Resource], tasks: &[TaskInfo]) -> Self {
         let sum = |amounts: &mut dyn Iterator<Item = f64>| amounts.reduce(|sum, amount| sum + amount);
         let requested = |resources: &[Resource], name: &str| {
@@ -205,7 +210,8 @@ impl Cgroup {
     pub(crate) fn of_process(pid: i32) -> Option<Self> {
         let dirs = hierarchies(&fs::read_to_string("/proc/self/mounts").ok()?).ok()?;
         let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
-        // Each line is `number:controllers:path`. In version 1, a mount point has the name of its controllers.
+        // Each line is `number:controllers:path`. In version 1, a mount point has the name of its
+        // controllers.
         let place = |dir: &PathBuf| {
             groups.lines().find_map(|line| {
                 let (_, rest) = line.split_once(':')?;
@@ -281,8 +287,8 @@ impl Cgroup {
     /// Files that move a process with a single thread into the group.
     fn member_files(&self) -> impl Iterator<Item = PathBuf> {
         self.0.iter().map(|dir| {
-            // Only version 1 has the file `tasks`, which moves one thread. To move a whole process, the kernel first waits for all
-            // CPUs, which takes 5 to 15 ms.
+            // Only version 1 has the file `tasks`, which moves one thread. To move a whole process, the
+            // kernel first waits for all CPUs, which takes 5 to 15 ms.
             let thread = dir.join("tasks");
             if thread.exists() { thread } else { dir.join("cgroup.procs") }
         })
@@ -322,8 +328,8 @@ impl Cgroup {
         self.child(TASKS).limit(limits)
     }
 
-    /// Sets the limits of a group. A memory limit below the current use would end processes that were allowed to use so
-    /// much; in that case, the old limit stays.
+    /// Sets the limits of a group. A memory limit below the current use would end processes that were allowed
+    /// to use so much; in that case, the old limit stays.
     pub(crate) fn limit(&self, limits: &Limits) -> io::Result<()> {
         self.share_cpus(limits)?;
         // The versions have different words for "no limit".
@@ -478,8 +484,8 @@ fn about(path: &Path, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
-/// Returns true if the group does not exist, was removed after the file was opened, or contains only threads of processes
-/// that its parent lists.
+/// Returns true if the group does not exist, was removed after the file was opened, or contains only threads
+/// of processes that its parent lists.
 fn has_no_processes(error: &io::Error) -> bool {
     let gone = [Errno::NOENT, Errno::NODEV, Errno::OPNOTSUPP];
     gone.iter().any(|errno| error.raw_os_error() == Some(errno.raw_os_error()))

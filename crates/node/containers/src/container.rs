@@ -31,7 +31,8 @@ use crate::{
     volumes::Sandbox,
 };
 
-/// Variables of the default executor that its tasks inherit. Tasks of the command executor inherit all of them, as in Mesos.
+/// Variables of the default executor that its tasks inherit. Tasks of the command executor inherit all of
+/// them, as in Mesos.
 const SHARED: [&str; 3] = ["MESOS_SANDBOX", "MESOS_ALLOCATION_ROLE", "MESOS_CONTAINER_IP"];
 
 /// Maximum time for systemd to say whether the machine shuts down. Without an answer, the exit status counts.
@@ -53,8 +54,8 @@ pub struct Container {
     pub task: TaskInfo,
     /// Sandbox of the executor.
     pub sandbox: PathBuf,
-    /// Directories of the persistent volumes that [`Container::start`] mounts at the same paths in an image. They must not come from
-    /// the links in the sandbox, because tasks can replace those.
+    /// Directories of the persistent volumes that [`Container::start`] mounts at the same paths in an image.
+    /// They must not come from the links in the sandbox, because tasks can replace those.
     pub persistent_volumes: Vec<PathBuf>,
     /// The user of commands that request none. `None` means that all commands run as the user of the agent.
     pub default_user: Option<String>,
@@ -112,8 +113,8 @@ pub struct Ending {
 }
 
 impl Ending {
-    /// Drops the status 0 of a stack's instance while the machine shuts down. Servers obey systemd's signal with that status, and
-    /// would count as completed. Tasks of frameworks keep their status, as in Mesos.
+    /// Drops the status 0 of a stack's instance while the machine shuts down. Servers obey systemd's signal
+    /// with that status, and would count as completed. Tasks of frameworks keep their status, as in Mesos.
     async fn without_success_in_shutdown(
         self,
         task: &TaskInfo,
@@ -137,7 +138,8 @@ async fn is_shutting_down() -> bool {
 
     let mut command = tokio::process::Command::new("systemctl");
     command.arg("is-system-running").env_clear().env("PATH", PATH).current_dir("/");
-    // Without a process group of its own, the executor would take the process for an orphan, and wait for it first.
+    // Without a process group of its own, the executor would take the process for an orphan, and wait for it
+    // first.
     command.stdin(Stdio::null()).process_group(0).kill_on_drop(true);
 
     let answer = tokio::time::timeout(SYSTEMD_WITHIN, command.output()).await;
@@ -187,17 +189,19 @@ impl Container {
         self.runtime().exec(self, command, mode).await
     }
 
-    /// Runs the command of a check in the container. Returns its exit status, or 128 plus the number of the signal that ended it.
+    /// Runs the command of a check in the container. Returns its exit status, or 128 plus the number of the
+    /// signal that ended it.
     ///
     /// # Errors
-    /// Returns [`ExecError::Failed`] if the command does not exist, or runs for longer than `longest`. It is killed then.
+    /// Returns [`ExecError::Failed`] if the command does not exist, or runs for longer than `longest`. It is
+    /// killed then.
     pub async fn check(self: Arc<Self>, command: CommandInfo, longest: Duration) -> Result<i32, ExecError> {
         let exec = tokio::time::timeout(longest, self.exec(command, ExecMode::Check)).await;
         run_to_end(exec.map_err(io::Error::from)??, longest).await
     }
 
-    /// The program of a container without an image, with its volumes and resource limits. `command` replaces that of the
-    /// task. Blocking.
+    /// The program of a container without an image, with its volumes and resource limits. `command` replaces
+    /// that of the task. Blocking.
     ///
     /// # Errors
     /// Returns an error if the user does not exist or a volume is invalid.
@@ -283,8 +287,8 @@ impl Container {
         variables
     }
 
-    /// The variables that another command in the container inherits. A command of another user gets none of the task's,
-    /// because the task could run its own code as this user with `PATH` or `LD_PRELOAD`.
+    /// The variables that another command in the container inherits. A command of another user gets none of
+    /// the task's, because the task could run its own code as this user with `PATH` or `LD_PRELOAD`.
     pub(crate) fn variables_for(&self, command: &CommandInfo) -> Variables {
         if self.user(Some(command)) == self.user(None) {
             return self.variables();
@@ -303,7 +307,8 @@ impl Container {
         program
     }
 
-    /// Returns true if the container belongs to a team. All programs in it are then confined, whoever starts them.
+    /// Returns true if the container belongs to a team. All programs in it are then confined, whoever starts
+    /// them.
     pub(crate) fn is_of_team(&self) -> bool {
         self.task.command.as_ref().is_some_and(mesarch_mesos_api::team::is_marked)
     }
@@ -313,7 +318,8 @@ impl Container {
         self.persistent_volumes.iter().map(fs::canonicalize).collect()
     }
 
-    /// Returns the persistent volumes of the task and of its executor, for [`Sandbox::link_targets`]. Blocking.
+    /// Returns the persistent volumes of the task and of its executor, for [`Sandbox::link_targets`].
+    /// Blocking.
     pub(crate) fn link_targets(&self) -> io::Result<Vec<PathBuf>> {
         let executor_resources = self.task.executor.iter().flat_map(|executor| &executor.resources);
         Ok([self.resolve_volumes()?, self.locate(executor_resources)?].concat())
@@ -327,8 +333,8 @@ impl Container {
         located.map(|volume| volume.and_then(|(_, host_path)| fs::canonicalize(host_path))).collect()
     }
 
-    /// The task's container, with a mount over the directory of each read-only persistent volume. The sandbox has only a link to it.
-    /// Files are left out, because the launcher does not mount them.
+    /// The task's container, with a mount over the directory of each read-only persistent volume. The sandbox
+    /// has only a link to it. Files are left out, because the launcher does not mount them.
     pub(crate) fn info_with_read_only_volumes(
         &self,
     ) -> io::Result<Option<mesarch_proto::mesos::v1::ContainerInfo>> {
@@ -354,7 +360,8 @@ impl Container {
         Ok(info)
     }
 
-    /// Like [`Container::resolve_volumes`], but returns only the volumes that the task or its executor uses with the mode RO.
+    /// Like [`Container::resolve_volumes`], but returns only the volumes that the task or its executor uses
+    /// with the mode RO.
     pub(crate) fn read_only_volumes(&self) -> io::Result<Vec<PathBuf>> {
         let mode = |resource: &Resource| Some(resource.disk.as_ref()?.volume.as_ref()?.mode());
         let read_only = self

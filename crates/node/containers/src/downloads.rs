@@ -1,7 +1,7 @@
 //! Settings for everything that an agent downloads for tasks: files and images.
 //!
-//! The agent passes them to its built-in executors and launchers in an environment variable. The programs of tasks do not get
-//! them, because the address of a proxy can contain a password.
+//! The agent passes them to its built-in executors and launchers in an environment variable. The programs of
+//! tasks do not get them, because the address of a proxy can contain a password.
 
 use std::{collections::BTreeMap, env, time::Duration};
 
@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 /// Variable with the encoded [`DownloadSettings`].
 pub(crate) const DOWNLOADS: &str = "MESARCH_DOWNLOADS";
-/// Variables that name proxies. Some programs read only the names in capitals, and others only those in small letters.
+/// Variables that name proxies. Some programs read only the names in capitals, and others only those in small
+/// letters.
 const PROXIES: [&str; 5] = ["http_proxy", "https_proxy", "ftp_proxy", "all_proxy", "no_proxy"];
 /// Variables that name the certificates of trusted authorities.
 const CERTIFICATES: [&str; 3] = ["SSL_CERT_FILE", "SSL_CERT_DIR", "CURL_CA_BUNDLE"];

@@ -28,7 +28,8 @@ pub enum ExecMode {
 /// Reason why a command or another check has no result.
 #[derive(Debug, thiserror::Error)]
 pub enum ExecError {
-    /// The cause is in the container: it is paused, or the program does not exist or has not answered in time.
+    /// The cause is in the container: it is paused, or the program does not exist or has not answered in
+    /// time.
     #[error("{0}")]
     Failed(#[source] io::Error),
     /// The cause is outside of the container, and says nothing about its health.
@@ -54,8 +55,8 @@ pub trait Exec: Send {
     /// Sends a signal to the command and everything that it has started.
     async fn signal(&mut self, signal: Signal);
 
-    /// Kills the command, also after a cancelled start. Returns when the command cannot continue, with its status if it had
-    /// ended by itself.
+    /// Kills the command, also after a cancelled start. Returns when the command cannot continue, with its
+    /// status if it had ended by itself.
     async fn kill(&mut self) -> io::Result<Option<ExitStatus>> {
         self.signal(Signal::KILL).await;
         Ok(None)

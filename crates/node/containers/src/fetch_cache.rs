@@ -1,4 +1,5 @@
-//! Cache for files that several tasks fetch. Like in Mesos, a file stays until the space is needed or the agent restarts.
+//! Cache for files that several tasks fetch. Like in Mesos, a file stays until the space is needed or the
+//! agent restarts.
 //!
 //! Each user has a directory. The launchers of the user's tasks share it, and each file has a lock.
 
@@ -42,7 +43,8 @@ pub(crate) struct FetchCache {
 }
 
 impl FetchCache {
-    /// The cache for the files of a command. Returns `None` if the command does not use one, or if `bytes_max` is 0. Blocking.
+    /// The cache for the files of a command. Returns `None` if the command does not use one, or if
+    /// `bytes_max` is 0. Blocking.
     pub(crate) fn for_command(
         root: &Path,
         command: &CommandInfo,
@@ -53,8 +55,8 @@ impl FetchCache {
         is_used.then(|| Self::of_user(root, owner, bytes_max)).flatten()
     }
 
-    /// Creates the directory of a user, if it does not exist. Returns `None` if this fails: files are fetched without a cache
-    /// then. Blocking.
+    /// Creates the directory of a user, if it does not exist. Returns `None` if this fails: files are fetched
+    /// without a cache then. Blocking.
     fn of_user(root: &Path, owner: Option<&User>, bytes_max: u64) -> Option<Self> {
         let directory = root.join(owner.map_or("agent", |owner| &owner.name));
         let created = fs::create_dir_all(&directory)
@@ -69,8 +71,9 @@ impl FetchCache {
         }
     }
 
-    /// Returns the path of a cached file. If it is missing, `fetch` writes it to a path. Only one process fetches a file at a
-    /// time; the others wait. The file stays in place as long as the lock exists. Blocking.
+    /// Returns the path of a cached file. If it is missing, `fetch` writes it to a path. Only one process
+    /// fetches a file at a time; the others wait. The file stays in place as long as the lock exists.
+    /// Blocking.
     pub(crate) fn get(
         &self,
         uri: &str,
@@ -114,8 +117,8 @@ pub fn clear_fetch_caches(work_dir: &Path) {
     }
 }
 
-/// Deletes files that nobody reads or writes, the oldest first, until the directory has at most `bytes_max` bytes. Unfinished
-/// downloads of killed tasks count, too.
+/// Deletes files that nobody reads or writes, the oldest first, until the directory has at most `bytes_max`
+/// bytes. Unfinished downloads of killed tasks count, too.
 fn shrink(directory: &Path, bytes_max: u64) {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let mut files: Vec<_> = entries
@@ -130,7 +133,8 @@ fn shrink(directory: &Path, bytes_max: u64) {
         if total <= bytes_max {
             return;
         }
-        // The agent calls this as root, and the user of the directory can replace the lock file by a link or a pipe.
+        // The agent calls this as root, and the user of the directory can replace the lock file by a link or
+        // a pipe.
         let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let Ok(lock) = open(path.with_extension(LOCK), flags, Mode::empty()) else { continue };
         let is_unused = flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok();

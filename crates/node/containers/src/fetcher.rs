@@ -1,8 +1,8 @@
 //! Fetches the files that a command needs into its sandbox, and unpacks archives.
 //!
-//! This runs in the launcher of the task, with the rights of the task's user, and ends if the task is killed. Like in
-//! Mesos, downloads and archives are left to the programs `curl`, `tar`, `gzip` and `unzip`. They know all the formats, and
-//! they place no file of an archive outside the sandbox.
+//! This runs in the launcher of the task, with the rights of the task's user, and ends if the task is killed.
+//! Like in Mesos, downloads and archives are left to the programs `curl`, `tar`, `gzip` and `unzip`. They
+//! know all the formats, and they place no file of an archive outside the sandbox.
 
 use std::{
     fs::{self, File},
@@ -59,7 +59,8 @@ pub fn refusal(uris: &[Uri]) -> Option<String> {
     })
 }
 
-/// Removes the user, the password and the query from a URI. Messages become part of a task's status, which read-only users see.
+/// Removes the user, the password and the query from a URI. Messages become part of a task's status, which
+/// read-only users see.
 fn without_secrets(uri: &str) -> String {
     let (scheme, rest) = uri.split_at(uri.find("://").map_or(0, |end| end + "://".len()));
     // Passwords often contain '/' or '?' that nobody has escaped.
@@ -167,9 +168,11 @@ fn unpack(archive: &Path, sandbox: &Path) -> io::Result<()> {
     let has = |suffix: &str| name.ends_with(suffix);
     if TAR.into_iter().any(has) {
         let mut tar = program("tar");
-        // Otherwise, root would get files of the users in the archive, and `.` in it would change the sandbox.
+        // Otherwise, root would get files of the users in the archive, and `.` in it would change the
+        // sandbox.
         tar.args(["--no-same-owner", "--no-same-permissions", "--no-overwrite-dir"]);
-        // Persistent volumes are links. As in Mesos, a directory of the same name is unpacked into the volume.
+        // Persistent volumes are links. As in Mesos, a directory of the same name is unpacked into the
+        // volume.
         tar.arg("--keep-directory-symlink");
         tar.arg("--extract").arg("--directory").arg(sandbox).arg("--file").arg(archive);
         return run(&mut tar);

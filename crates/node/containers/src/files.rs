@@ -32,8 +32,8 @@ pub fn fetch_caches(work_dir: &Path) -> PathBuf {
 
 /// Deletes a directory with everything in it, except mounted file systems. Blocking.
 ///
-/// Tasks can nest directories so deeply that a recursive function would overflow its stack. The program `rm` can delete
-/// them.
+/// Tasks can nest directories so deeply that a recursive function would overflow its stack. The program `rm`
+/// can delete them.
 pub fn delete_tree(path: &Path) -> io::Result<()> {
     let mut rm = Command::new("rm");
     rm.args(["--recursive", "--force", "--one-file-system", "--"]).arg(path);
@@ -44,8 +44,8 @@ pub fn delete_tree(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The space of a directory with everything in it. Symbolic links are not followed, and a file with several names counts once.
-/// Returns `None` if the deadline passes first. Blocking.
+/// The space of a directory with everything in it. Symbolic links are not followed, and a file with several
+/// names counts once. Returns `None` if the deadline passes first. Blocking.
 pub fn bytes_below(directory: &Path, deadline: Option<Instant>) -> Option<u64> {
     let mut sum = 0;
     let mut open = vec![directory.to_owned()];

@@ -1,5 +1,5 @@
-//! Settings that a process inherits from whoever has started the agent: the limit of open files, and the permissions that new
-//! files do not get.
+//! Settings that a process inherits from whoever has started the agent: the limit of open files, and the
+//! permissions that new files do not get.
 
 use std::{fs, sync::OnceLock};
 
@@ -14,7 +14,8 @@ const UMASK: Mode = Mode::from_raw_mode(0o022);
 /// Directory with the open files of this process.
 const FILES: &str = "/proc/self/fd";
 
-/// The soft limit of open files at the first call, which must precede any change of the limit. `None` means that there is none.
+/// The soft limit of open files at the first call, which must precede any change of the limit. `None` means
+/// that there is none.
 pub fn open_files() -> Option<u64> {
     static OPEN_FILES: OnceLock<Option<u64>> = OnceLock::new();
     *OPEN_FILES.get_or_init(|| getrlimit(Resource::Nofile).current)
@@ -33,8 +34,8 @@ pub(crate) fn open_files_range(soft: u64) -> (u64, u64) {
 
 /// Number of files that this process may still open. `None` if that is unknown or unlimited.
 ///
-/// Since Linux 6.2, the size of the directory is the number of open files. On older kernels, the entries are counted, which fails if
-/// no file can be opened.
+/// Since Linux 6.2, the size of the directory is the number of open files. On older kernels, the entries are
+/// counted, which fails if no file can be opened.
 pub fn free_files() -> Option<u64> {
     let limit = getrlimit(Resource::Nofile).current?;
     let open = match fs::metadata(FILES).ok()?.len() {

@@ -1,15 +1,16 @@
 //! Ends containers whose first process is a shell.
 //!
-//! The kernel does not deliver a signal to the first process of a container unless the process handles it. A shell would
-//! therefore run its next commands when its programs end. If it exits instead, the kernel kills the other programs before their
-//! grace period is over.
+//! The kernel does not deliver a signal to the first process of a container unless the process handles it. A
+//! shell would therefore run its next commands when its programs end. If it exits instead, the kernel kills
+//! the other programs before their grace period is over.
 
 use rustix::process::Signal;
 use tokio::task::spawn_blocking;
 
 use crate::process::{ProcessId, ProcessState, TaskProcesses, handles, ignores, read_text, send, tree};
 
-/// Names of shells. Other programs may wait for a signal without a visible handler, so they must not be stopped.
+/// Names of shells. Other programs may wait for a signal without a visible handler, so they must not be
+/// stopped.
 const SHELLS: [&str; 5] = ["sh", "ash", "bash", "dash", "zsh"];
 
 /// A shell that neither handles nor ignores the signal that ends its container.

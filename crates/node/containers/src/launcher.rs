@@ -1,13 +1,14 @@
-//! The launcher: a process that prepares itself for the program of a framework and then replaces itself with it.
+//! The launcher: a process that prepares itself for the program of a framework and then replaces itself with
+//! it.
 //!
-//! The agent starts custom executors this way, and the built-in executors start tasks this way. The launcher enters its
-//! control group, gives up the agent's privileges, fetches the files of the command, and executes the program. It can
-//! make these calls safely, whereas a forked child of a multi-threaded program cannot.
+//! The agent starts custom executors this way, and the built-in executors start tasks this way. The launcher
+//! enters its control group, gives up the agent's privileges, fetches the files of the command, and executes
+//! the program. It can make these calls safely, whereas a forked child of a multi-threaded program cannot.
 //!
-//! The launcher's own environment comes from the agent. Everything that a framework chooses arrives through the
-//! standard input, because variables such as `LD_PRELOAD` must not have an effect while the process has the agent's
-//! privileges. The standard input is a socket. It closes when the program runs; until then, the launcher can report an
-//! error on it.
+//! The launcher's own environment comes from the agent. Everything that a framework chooses arrives through
+//! the standard input, because variables such as `LD_PRELOAD` must not have an effect while the process has
+//! the agent's privileges. The standard input is a socket. It closes when the program runs; until then, the
+//! launcher can report an error on it.
 
 pub(crate) mod exec;
 pub(crate) mod task;
@@ -92,8 +93,8 @@ pub struct Program {
     /// Cache for fetched files.
     cache: Option<FetchCache>,
     pub(crate) input: ProgramInput,
-    /// Number of layers of the container's file system. They are the links `0`, `1`, … in the directory, the uppermost first,
-    /// and the file system appears at `root`. 0 means that there is none.
+    /// Number of layers of the container's file system. They are the links `0`, `1`, … in the directory, the
+    /// uppermost first, and the file system appears at `root`. 0 means that there is none.
     pub(crate) layers: usize,
     /// Volumes that get the files of the image if they are empty.
     #[serde(default)]
@@ -174,8 +175,8 @@ impl Program {
         Ok(Self { mounts: mounts.map_err(io::Error::other)?, limits: limits_of(container), ..self })
     }
 
-    /// Lets the program run next to the one of this container: with the same volumes and resource limits. `user` is the user of
-    /// the container, and `process` finds its first process.
+    /// Lets the program run next to the one of this container: with the same volumes and resource limits.
+    /// `user` is the user of the container, and `process` finds its first process.
     pub(crate) fn beside(
         self,
         container: Option<&ContainerInfo>,
@@ -219,7 +220,8 @@ pub struct Launch {
 }
 
 impl Launch {
-    /// Starts the process. `command` is the subcommand [`SUBCOMMAND`] of this program, or that of a built-in executor.
+    /// Starts the process. `command` is the subcommand [`SUBCOMMAND`] of this program, or that of a built-in
+    /// executor.
     pub fn spawn(mut command: tokio::process::Command) -> io::Result<Self> {
         let (socket, input) = UnixStream::pair()?;
         socket.set_nonblocking(true)?;
@@ -243,16 +245,16 @@ impl Launch {
     }
 }
 
-/// Takes the socket of [`Launch::spawn`] from the standard input, so that no child inherits it. Returns `None` if this process
-/// was started in another way.
+/// Takes the socket of [`Launch::spawn`] from the standard input, so that no child inherits it. Returns
+/// `None` if this process was started in another way.
 pub fn take_socket() -> io::Result<Option<UnixStream>> {
     let socket = UnixStream::from(rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stdin(), 3)?);
     rustix::stdio::dup2_stdin(fs::File::open("/dev/null")?)?;
     Ok(socket.local_addr().is_ok().then_some(socket))
 }
 
-/// Runs the launcher: replaces this process with the program that it receives. Returns only after an error, which the
-/// starting process has received.
+/// Runs the launcher: replaces this process with the program that it receives. Returns only after an error,
+/// which the starting process has received.
 pub fn main() -> ExitCode {
     // The copy closes when the program runs. The program itself gets an empty input.
     let starter = rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stdin(), 3).map(UnixStream::from);
@@ -274,7 +276,8 @@ pub fn main() -> ExitCode {
     ExitCode::from(NOT_STARTED)
 }
 
-/// Runs the launcher as a child process, and records the raw wait status of its program. The agent can restart meanwhile.
+/// Runs the launcher as a child process, and records the raw wait status of its program. The agent can
+/// restart meanwhile.
 pub fn monitor() -> ExitCode {
     // The launcher reports errors to the agent.
     if run_child().is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
@@ -293,7 +296,8 @@ fn run_child() -> io::Result<()> {
     write_private(&note.with_file_name(STATUS), &status.to_string())
 }
 
-/// Receives a program and gives this process everything that the program needs. Returns the program's path and command.
+/// Receives a program and gives this process everything that the program needs. Returns the program's path
+/// and command.
 fn prepare(starter: &mut UnixStream) -> io::Result<(String, Command)> {
     enter_session()?;
     let mut text = Vec::new();
@@ -310,7 +314,8 @@ fn prepare(starter: &mut UnixStream) -> io::Result<(String, Command)> {
     set_input(&mut command, &program.input)?;
     let has_volumes = !program.mounts.is_empty() || program.beside.is_some();
     let is_of_team = program.is_of_team || program.user.as_deref().and_then(team_user_id).is_some();
-    // A volume could cover `curl` or one of its libraries. The fetcher then gets no more than the task itself.
+    // A volume could cover `curl` or one of its libraries. The fetcher then gets no more than the task
+    // itself.
     let trusts_fetcher = !(is_of_team && has_volumes);
     // This writes files as root. After the mounts, the task could decide where their paths lead.
     let own_group = (!program.uris.is_empty() && trusts_fetcher).then(begin_fetching).transpose()?;
@@ -340,8 +345,8 @@ fn prepare(starter: &mut UnixStream) -> io::Result<(String, Command)> {
     set_limits(&RLimitInfo::decode(program.limits.as_slice())?)?;
     if let Some(user) = user {
         user.assume(own_group.is_some())?;
-        // A task can put a link into the path, which root has followed to a place that the user cannot reach. The user
-        // starts again from `/`, because the link could now lead to `/proc/self/cwd`.
+        // A task can put a link into the path, which root has followed to a place that the user cannot reach.
+        // The user starts again from `/`, because the link could now lead to `/proc/self/cwd`.
         if env::current_dir().ok().as_ref() != Some(&program.directory) {
             env::set_current_dir("/")?;
             enter()?;
@@ -369,11 +374,11 @@ fn prepare(starter: &mut UnixStream) -> io::Result<(String, Command)> {
     Ok((program.path, command))
 }
 
-/// Moves this process into its control group and its own session, and records its identity, as far as the agent has
-/// requested this.
+/// Moves this process into its control group and its own session, and records its identity, as far as the
+/// agent has requested this.
 ///
-/// The recorded identity (process id, start time, boot id) allows a later agent process to find the executor without
-/// confusing it with another process.
+/// The recorded identity (process id, start time, boot id) allows a later agent process to find the executor
+/// without confusing it with another process.
 pub fn enter_session() -> io::Result<()> {
     if let Some(group) = env::var_os(CGROUP) {
         Cgroup::from_variable(&group).enter()?;
@@ -394,12 +399,13 @@ fn write_private(path: &Path, text: &str) -> io::Result<()> {
     fs::rename(&fresh, path)
 }
 
-/// Removes what this process has inherited from whoever started the agent: open files, ignored and blocked signals, and
-/// the permissions of new files.
+/// Removes what this process has inherited from whoever started the agent: open files, ignored and blocked
+/// signals, and the permissions of new files.
 fn forget_parent() -> io::Result<()> {
     close_fds::set_fds_cloexec(3, &[]);
     inherited::set_umask();
-    // Signals with a handler get their default action when the program starts. Ignored ones would stay ignored.
+    // Signals with a handler get their default action when the program starts. Ignored ones would stay
+    // ignored.
     let unused = Arc::new(AtomicBool::new(false));
     for signal in Signal::iterator().filter(|signal| !FIXED.contains(signal)) {
         signal_hook::flag::register(signal as i32, unused.clone())?;
@@ -420,8 +426,8 @@ fn join_mounts(process: &str, user: Option<&UserIds>) -> io::Result<()> {
     let gone = || io::Error::new(io::ErrorKind::NotFound, "the task has ended");
     let process: ProcessId = process.parse().map_err(|_| gone())?;
     let namespace = fs::File::open(format!("/proc/{}/ns/mnt", process.pid)).map_err(|_| gone())?;
-    // In a user namespace of its own, the task decides where paths lead, which this process would follow as root. It cannot
-    // return from there, so it has not been there when the file was opened.
+    // In a user namespace of its own, the task decides where paths lead, which this process would follow as
+    // root. It cannot return from there, so it has not been there when the file was opened.
     if fs::read_link(format!("/proc/{}/ns/user", process.pid)).ok()
         != fs::read_link("/proc/self/ns/user").ok()
     {
@@ -429,7 +435,8 @@ fn join_mounts(process: &str, user: Option<&UserIds>) -> io::Result<()> {
             "no command can run next to a task with volumes that has entered a user namespace",
         ));
     }
-    // The process id may come from a status update, which the task's owner can forge. Only root can change its user.
+    // The process id may come from a status update, which the task's owner can forge. Only root can change
+    // its user.
     if let Some(uid) = user.map(|user| user.user.uid).filter(|uid| !uid.is_root()) {
         let status = fs::read(format!("/proc/{}/status", process.pid)).map_err(|_| gone())?;
         let expected = format!("Uid:\t{uid}\t");
@@ -444,8 +451,8 @@ fn join_mounts(process: &str, user: Option<&UserIds>) -> io::Result<()> {
     Ok(setns(namespace, CloneFlags::CLONE_NEWNS)?)
 }
 
-/// Mounts the file system of a container. Devices in an image must not work: other processes of the same user reach them
-/// through `/proc`, without the limits of the container.
+/// Mounts the file system of a container. Devices in an image must not work: other processes of the same user
+/// reach them through `/proc`, without the limits of the container.
 fn mount_layers(count: usize) -> io::Result<()> {
     let layers: Vec<String> = (0..count).map(|number| number.to_string()).collect();
     let options = format!("lowerdir={},upperdir=upper,workdir=work", layers.join(":"));
@@ -485,8 +492,9 @@ impl UserIds {
 
     /// Gives up the privileges of the current user for those of this one.
     ///
-    /// With `is_fetching`, the real group differs from the effective one. The kernel then hides the memory and the environment
-    /// of the programs that download, which contain the password of the agent's proxy, from the user's other processes.
+    /// With `is_fetching`, the real group differs from the effective one. The kernel then hides the memory
+    /// and the environment of the programs that download, which contain the password of the agent's proxy,
+    /// from the user's other processes.
     fn assume(&self, is_fetching: bool) -> io::Result<()> {
         if self.user.uid == Uid::effective() {
             return Ok(());

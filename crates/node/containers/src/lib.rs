@@ -1,17 +1,21 @@
-//! Runs the programs of tasks on one machine: as plain commands, in images with `runc`, or in a Docker Engine.
+//! Runs the programs of tasks on one machine: as plain commands, in images with `runc`, or in a Docker
+//! Engine.
 //!
-//! Callers describe a [`Container`], and this crate selects its runtime. A built-in executor [starts](Container::start) the
-//! container and waits for its end. Any process that has the same description, such as a restarted agent, can
-//! [run commands](Container::exec) in the container. [`RunContainers`] measures and removes all containers of an executor run.
+//! Callers describe a [`Container`], and this crate selects its runtime. A built-in executor
+//! [starts](Container::start) the container and waits for its end. Any process that has the same description,
+//! such as a restarted agent, can [run commands](Container::exec) in the container. [`RunContainers`]
+//! measures and removes all containers of an executor run.
 //!
-//! `runtime.rs` has the trait of the runtimes, and `command/`, `images/` and `docker/` implement it. The public modules are the
-//! parts with which the agent also starts and tracks executors.
+//! `runtime.rs` has the trait of the runtimes, and `command/`, `images/` and `docker/` implement it. The
+//! public modules are the parts with which the agent also starts and tracks executors.
 //!
 //! # Invariants
 //!
-//! - Only `runtime.rs` names the runtimes. No other code asks which one a task uses. [`data`] knows only where named volumes are.
+//! - Only `runtime.rs` names the runtimes. No other code asks which one a task uses. [`data`] knows only
+//!   where named volumes are.
 //! - No container starts on missing data, see [`data`].
-//! - Nothing that a framework chooses has an effect on a process with the agent's privileges, see [`launcher`].
+//! - Nothing that a framework chooses has an effect on a process with the agent's privileges, see
+//!   [`launcher`].
 //! - A signal interrupts the download of files and images, and every wait for a Docker Engine during a start.
 
 mod command;

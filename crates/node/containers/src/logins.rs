@@ -1,4 +1,5 @@
-//! Finds the login for the registry of an image: that of the task's team, or one in the files of the Docker command line.
+//! Finds the login for the registry of an image: that of the task's team, or one in the files of the Docker
+//! command line.
 
 use std::{
     collections::BTreeMap,
@@ -63,7 +64,8 @@ impl Login {
         }
     }
 
-    /// Passes the login to `skopeo`, whose `flag` names a file with logins. All users can read the arguments of a program.
+    /// Passes the login to `skopeo`, whose `flag` names a file with logins. All users can read the arguments
+    /// of a program.
     pub(crate) fn add_to_skopeo(&self, skopeo: &mut Command, flag: &str) -> io::Result<()> {
         let auth = STANDARD.encode(format!("{}:{}", self.user, self.password));
         let entry = json!({ "auth": auth, "identitytoken": self.identity_token });
@@ -191,7 +193,8 @@ impl Config {
         serde_json::from_str(&text).map_err(|error| failed(format!("line {} is invalid", error.line())))
     }
 
-    /// Returns a helper only for a registry that the file names. Some helpers give their token to any host, and a team chooses it.
+    /// Returns a helper only for a registry that the file names. Some helpers give their token to any host,
+    /// and a team chooses it.
     fn helper(&self, registry: &str) -> Option<&str> {
         let own = self.cred_helpers.iter().find(|(server, _)| normalize(server) == registry);
         let is_named = self.auths.keys().any(|server| normalize(server) == registry);
@@ -211,7 +214,8 @@ impl Config {
     }
 }
 
-/// Returns the login in the files of a sandbox. Their helpers are not run, because they would have the rights of the agent.
+/// Returns the login in the files of a sandbox. Their helpers are not run, because they would have the rights
+/// of the agent.
 pub(crate) fn in_sandbox(sandbox: &Path, registry: &str) -> Option<Login> {
     let text = IN_SANDBOX.iter().find_map(|name| read_in_sandbox(sandbox, Path::new(name)))?;
     serde_json::from_str::<Config>(&text).ok()?.login(registry)
@@ -264,7 +268,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("config.json");
         fs::write(&file, config.to_string()).unwrap();
-        // A file that this process has just written can be open in the child of another test, and then cannot be executed.
+        // A file that this process has just written can be open in the child of another test, and then cannot
+        // be executed.
         let install = r#"printf '#!/bin/sh\n%s\n' "$1" >"$0" && chmod +x "$0""#;
         let mut shell = std::process::Command::new("sh");
         shell.args(["-c", install]).arg(dir.path().join("docker-credential-test")).arg(script);

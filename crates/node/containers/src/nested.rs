@@ -1,7 +1,8 @@
-//! Containers that an executor nests in its own. Unlike other sessions, they have their own sandbox and survive the agent.
+//! Containers that an executor nests in its own. Unlike other sessions, they have their own sandbox and
+//! survive the agent.
 //!
-//! A monitor (`crate::launcher::monitor`) starts the program of such a container and records its exit status. These files are
-//! below `meta/runs/RUN/nested/CONTAINER`:
+//! A monitor (`crate::launcher::monitor`) starts the program of such a container and records its exit status.
+//! These files are below `meta/runs/RUN/nested/CONTAINER`:
 //!
 //! | file | content |
 //! |---|---|
@@ -35,7 +36,8 @@ use crate::{
     users,
 };
 
-/// Directory for nested containers in that of their run, and for their sandboxes in the one of their parent, as in Mesos.
+/// Directory for nested containers in that of their run, and for their sandboxes in the one of their parent,
+/// as in Mesos.
 const NESTED: &str = "nested";
 const SANDBOXES: &str = "containers";
 const ID: &str = "id";

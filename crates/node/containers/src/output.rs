@@ -1,7 +1,8 @@
 //! The output of tasks: files in the sandbox that do not grow without limit.
 //!
-//! A file that has reached its maximum size is renamed, `stdout` to `stdout.1`, and replaces the previous one there. A task
-//! writes into a pipe, so it cannot write faster than the executor copies. [`output_index`] describes the index of a file.
+//! A file that has reached its maximum size is renamed, `stdout` to `stdout.1`, and replaces the previous one
+//! there. A task writes into a pipe, so it cannot write faster than the executor copies. [`output_index`]
+//! describes the index of a file.
 
 use std::{
     fs::File,
@@ -25,14 +26,15 @@ use crate::users;
 const CHUNK_BYTES: usize = 64 * 1024;
 /// Size of an index at which its file is rotated, in bytes. This is 12 days with output in each second.
 const INDEX_BYTES_MAX: u64 = 16 << 20;
-/// Maximum time to copy the rest of the output after the end of a task. A process that has escaped from the task could hold
-/// the pipe open forever.
+/// Maximum time to copy the rest of the output after the end of a task. A process that has escaped from the
+/// task could hold the pipe open forever.
 pub(crate) const REST_WITHIN: Duration = Duration::from_secs(10);
 
 /// One output file of a task.
 #[derive(Debug)]
 pub(crate) struct OutputFile {
-    /// The directory that contains the file. Its user can change everything in it, so no path is followed again.
+    /// The directory that contains the file. Its user can change everything in it, so no path is followed
+    /// again.
     directory: OwnedFd,
     name: &'static str,
     owner: Option<User>,
@@ -122,7 +124,8 @@ impl OutputFile {
         Ok(())
     }
 
-    /// Starts a new file. The file stays empty until its index exists, so readers never take its bytes for older ones.
+    /// Starts a new file. The file stays empty until its index exists, so readers never take its bytes for
+    /// older ones.
     fn rotate(&mut self, second: u64) -> io::Result<()> {
         let older = format!("{}.1", self.name);
         // Renaming fails if the task has removed or replaced the files. Its older output is lost then.
@@ -214,8 +217,8 @@ impl OutputWriter {
         self.file.as_ref().is_some_and(|file| file.lost_bytes > 0)
     }
 
-    /// Appends data. After an error, for example because the disk is full, this data is lost and later data is written
-    /// again if possible.
+    /// Appends data. After an error, for example because the disk is full, this data is lost and later data
+    /// is written again if possible.
     pub(crate) async fn write(&mut self, data: Vec<u8>) {
         let Some(mut file) = self.file.take() else { return };
         let written = tokio::task::spawn_blocking(move || {

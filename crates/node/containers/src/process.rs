@@ -1,5 +1,5 @@
-//! Identifies processes, waits for their end, and ends whole runs. Also works for processes that are not children
-//! of the agent.
+//! Identifies processes, waits for their end, and ends whole runs. Also works for processes that are not
+//! children of the agent.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -22,8 +22,8 @@ const ROUNDS_AT_ONCE: usize = 8;
 /// First and longest pause before the next search.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// The first process of the machine. All others descend from it or from process 0, which a Docker Engine also names if a process
-/// has not started yet.
+/// The first process of the machine. All others descend from it or from process 0, which a Docker Engine also
+/// names if a process has not started yet.
 const INIT: i32 = 1;
 /// The kernel's flag for a process that is exiting.
 const PF_EXITING: u64 = 4;
@@ -55,7 +55,8 @@ impl ProcessId {
         Ok(Self { pid, start: stat.start, boot: boot()? })
     }
 
-    /// Reads the identity that a process has written to `path`. Returns `None` if the file is missing or incomplete.
+    /// Reads the identity that a process has written to `path`. Returns `None` if the file is missing or
+    /// incomplete.
     pub(crate) fn noted(path: &Path) -> Option<Self> {
         fs::read_to_string(path).ok()?.lines().next()?.parse().ok()
     }
@@ -74,8 +75,8 @@ impl ProcessId {
         }
     }
 
-    /// Returns true if the process has ended or is exiting. The first process of a container is exiting while the kernel kills the
-    /// others.
+    /// Returns true if the process has ended or is exiting. The first process of a container is exiting while
+    /// the kernel kills the others.
     pub fn is_ending(&self) -> bool {
         Stat::read(self.pid)
             .map_or_else(|error| is_gone(&error), |stat| stat.start != self.start || stat.is_exiting)
@@ -118,7 +119,8 @@ impl ProcessId {
             Err(rustix::io::Errno::SRCH) => return Ok(()),
             Err(error) => return Err(error.into()),
         };
-        // The descriptor was opened by process id. Only this check ensures that it refers to the right process.
+        // The descriptor was opened by process id. Only this check ensures that it refers to the right
+        // process.
         if self.read_state()? != ProcessState::Runs {
             return Ok(());
         }
@@ -136,8 +138,8 @@ impl ProcessId {
 pub enum ProcessState {
     /// The process is running.
     Runs,
-    /// The process has ended. Other processes of its session may still run. Until they end, the kernel does not reuse
-    /// the session id.
+    /// The process has ended. Other processes of its session may still run. Until they end, the kernel does
+    /// not reuse the session id.
     Ended,
     /// The id belongs to another process or to an earlier boot. No process of the session is left.
     Replaced,
@@ -195,7 +197,8 @@ pub fn boot() -> io::Result<String> {
     Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }
 
-/// Reads a file of a process in `/proc`. The name of the process need not be UTF-8, because the kernel cuts it after 15 bytes.
+/// Reads a file of a process in `/proc`. The name of the process need not be UTF-8, because the kernel cuts
+/// it after 15 bytes.
 pub(crate) fn read_text(pid: i32, file: &str) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&fs::read(format!("/proc/{pid}/{file}"))?).into_owned())
 }
@@ -268,7 +271,8 @@ impl Stat {
         }
     }
 
-    /// Returns false for zombies and dead processes. The state is that of the main thread, which can end before the others.
+    /// Returns false for zombies and dead processes. The state is that of the main thread, which can end
+    /// before the others.
     pub(crate) fn is_alive(&self) -> bool {
         !matches!(self.state, 'Z' | 'X') || self.threads > 1
     }
@@ -297,10 +301,11 @@ impl Stat {
     }
 }
 
-/// Kills all processes of a run and returns when none is left: those of its session, and those of its control group.
+/// Kills all processes of a run and returns when none is left: those of its session, and those of its control
+/// group.
 ///
-/// There is no timeout. The resources of a process must not be reused while the process exists, even if it cannot end
-/// because it is blocked in the kernel. Such processes are logged.
+/// There is no timeout. The resources of a process must not be reused while the process exists, even if it
+/// cannot end because it is blocked in the kernel. Such processes are logged.
 pub async fn end_run(session: Option<i32>, group: Option<Cgroup>) {
     let began = Instant::now();
     let mut pauses = ExponentialDelay::new(PAUSE_MIN, PAUSE_MAX);
@@ -350,8 +355,8 @@ pub(crate) fn kill_run(session: Option<i32>, group: Option<&Cgroup>) -> io::Resu
     members()
 }
 
-/// Selects the processes that belong to a task although they are not descendants of its first process, because their
-/// parents have ended.
+/// Selects the processes that belong to a task although they are not descendants of its first process,
+/// because their parents have ended.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum TaskProcesses<'group> {
     /// All processes in this control group.
@@ -360,7 +365,8 @@ pub(crate) enum TaskProcesses<'group> {
     Group(i32),
 }
 
-/// Sends a signal to a process, its descendants, and all other processes in `scope`, but not to this process. Blocking.
+/// Sends a signal to a process, its descendants, and all other processes in `scope`, but not to this process.
+/// Blocking.
 ///
 /// `root` is `None` if the first process has ended, because another one may have its number.
 pub(crate) fn signal_tree(root: Option<i32>, scope: TaskProcesses<'_>, signal: Signal) {
@@ -381,7 +387,8 @@ pub(crate) fn signal_tree(root: Option<i32>, scope: TaskProcesses<'_>, signal: S
     }
 }
 
-/// A process, its descendants, and all other processes in `scope`. Empty if the process cannot belong to a task.
+/// A process, its descendants, and all other processes in `scope`. Empty if the process cannot belong to a
+/// task.
 pub(crate) fn tree(root: Option<i32>, scope: TaskProcesses<'_>) -> Vec<i32> {
     let group = if let TaskProcesses::Group(group) = scope { Some(group) } else { None };
     if let Some(pid) = root.into_iter().chain(group).find(|pid| *pid <= INIT) {
@@ -432,8 +439,8 @@ fn add_tree(tree: &mut Vec<i32>, group: i32) {
     tree.extend(all.iter().filter(|(_, stat)| stat.group == group).map(|(pid, _)| *pid));
 }
 
-/// Makes this process the parent of all its descendants whose own parent has ended, so that it can find and kill them.
-/// The returned future waits for them when they end.
+/// Makes this process the parent of all its descendants whose own parent has ended, so that it can find and
+/// kill them. The returned future waits for them when they end.
 pub fn adopt_orphans() -> impl Future<Output = ()> {
     let own = rustix::process::getpid();
     if let Err(error) = rustix::process::set_child_subreaper(Some(own)) {
@@ -496,8 +503,8 @@ thread_local! {
     pub(crate) static SEARCHES: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
-/// All processes of the machine. Returns an error if an existing process cannot be read, because it must not count as
-/// ended.
+/// All processes of the machine. Returns an error if an existing process cannot be read, because it must not
+/// count as ended.
 pub(crate) fn processes() -> io::Result<Vec<(i32, Stat)>> {
     #[cfg(test)]
     SEARCHES.set(SEARCHES.get() + 1);

@@ -1,5 +1,5 @@
-//! The interface of the runtimes, and their list. A new runtime is a folder that implements [`Runtime`], and an entry in
-//! [`RUNTIMES`].
+//! The interface of the runtimes, and their list. A new runtime is a folder that implements [`Runtime`], and
+//! an entry in [`RUNTIMES`].
 
 use std::{io, path::PathBuf, sync::Arc};
 
@@ -18,8 +18,9 @@ const RUNTIMES: &[&dyn Runtime] = &[&docker::DockerRuntime, &images::ImageRuntim
 
 /// A way to run the program of a task.
 ///
-/// Executors and agents are separate processes, and the agent can restart at any time. A runtime therefore has no state in memory:
-/// it finds a container by the ids in the description, and by files in [`RunContainers::meta`].
+/// Executors and agents are separate processes, and the agent can restart at any time. A runtime therefore
+/// has no state in memory: it finds a container by the ids in the description, and by files in
+/// [`RunContainers::meta`].
 #[async_trait]
 pub(crate) trait Runtime: Sync {
     /// Returns true if the framework has requested this runtime.
@@ -27,10 +28,12 @@ pub(crate) trait Runtime: Sync {
 
     fn properties(&self) -> Properties;
 
-    /// Reason why `info`, the container of `task` or of its executor, cannot run, if any. The text names the field.
+    /// Reason why `info`, the container of `task` or of its executor, cannot run, if any. The text names the
+    /// field.
     fn refusal(&self, task: &TaskInfo, info: &ContainerInfo, used: ContainerUse) -> Option<String>;
 
-    /// See [`Container::start`]. The runtime calls [`Container::fetch`] and [`crate::data::prepare`] before the program starts.
+    /// See [`Container::start`]. The runtime calls [`Container::fetch`] and [`crate::data::prepare`] before
+    /// the program starts.
     async fn start(&self, container: Arc<Container>, signals: Signals) -> io::Result<Started>;
 
     /// See [`pull_image`].
@@ -56,8 +59,8 @@ pub(crate) trait Runtime: Sync {
         Vec::new()
     }
 
-    /// See [`RunContainers::remove`]. Called for every run, because the tasks of a group can have any runtime. `executor` is the
-    /// container of the executor, which a command executor shares with its task.
+    /// See [`RunContainers::remove`]. Called for every run, because the tasks of a group can have any
+    /// runtime. `executor` is the container of the executor, which a command executor shares with its task.
     async fn remove(
         &self,
         _run: &RunContainers,
@@ -107,7 +110,8 @@ pub fn properties(info: Option<&ContainerInfo>) -> Properties {
     select(info).properties()
 }
 
-/// Pulls the image of a task with the same logins and checks as its start. Does nothing while the runtime cannot start any task.
+/// Pulls the image of a task with the same logins and checks as its start. Does nothing while the runtime
+/// cannot start any task.
 ///
 /// # Errors
 /// Returns the error with which the start would fail.
@@ -127,8 +131,8 @@ pub async fn pull_image(settings: Arc<Settings>, task: TaskInfo) -> io::Result<(
     runtime.pull(&container).await
 }
 
-/// The removal of a container that does not run any more. It may take arbitrarily long, and [`resume_removals`] continues it
-/// after a restart of the agent.
+/// The removal of a container that does not run any more. It may take arbitrarily long, and
+/// [`resume_removals`] continues it after a restart of the agent.
 pub type Removal = BoxFuture<'static, ()>;
 
 /// The removals that earlier agent processes have not finished. Blocking.
@@ -147,8 +151,9 @@ pub fn prune_images(settings: &Settings, kept: &[Image]) -> io::Result<()> {
     Ok(())
 }
 
-/// Deletes pulled images outside the work directory, the least recently used first, before the free part of their disk falls
-/// to `headroom`. Each call also records which images are in use, so the agent calls this periodically.
+/// Deletes pulled images outside the work directory, the least recently used first, before the free part of
+/// their disk falls to `headroom`. Each call also records which images are in use, so the agent calls this
+/// periodically.
 ///
 /// # Errors
 /// Returns an error if a runtime that has such images does not answer.
@@ -199,8 +204,8 @@ impl RunContainers {
         RUNTIMES.iter().flat_map(|runtime| runtime.written_directories(self)).collect()
     }
 
-    /// Removes the containers after the end of their executor. Returns when none of them runs. The caller finishes the returned
-    /// removals in the background.
+    /// Removes the containers after the end of their executor. Returns when none of them runs. The caller
+    /// finishes the returned removals in the background.
     pub async fn remove(&self, executor: Option<&ContainerInfo>, end: RunEnd) -> Vec<Removal> {
         let mut removals = Vec::new();
         for runtime in RUNTIMES {

@@ -1,8 +1,9 @@
 //! The files of a task: volumes with the source SECRET.
 //!
-//! Their content is never in the sandbox, which the agent's API serves, other tasks can change, and the agent keeps for a week. It is
-//! below [`RunContainers::meta`](crate::RunContainers::meta), so the agent also deletes it after a crash of the executor. A container
-//! with an image gets read-only mounts. A plain command gets links in its sandbox, which need no root.
+//! Their content is never in the sandbox, which the agent's API serves, other tasks can change, and the agent
+//! keeps for a week. It is below [`RunContainers::meta`](crate::RunContainers::meta), so the agent also
+//! deletes it after a crash of the executor. A container with an image gets read-only mounts. A plain command
+//! gets links in its sandbox, which need no root.
 //!
 //! A file can be an [`archive`]. The task then gets its content, which may be a folder.
 
@@ -75,7 +76,8 @@ pub(crate) fn refusal(task: &TaskInfo) -> Option<String> {
     Some(format!("container.volumes: {}", refusal.or_else(|| file_targets::conflict(targets()))?))
 }
 
-/// Writes the files of a container with an image. `ids` are its user and group, unless the image chooses them. Blocking.
+/// Writes the files of a container with an image. `ids` are its user and group, unless the image chooses
+/// them. Blocking.
 pub(crate) fn write_for_mounts(
     container: &Container,
     ids: Option<(u32, u32)>,
@@ -162,7 +164,8 @@ fn write(
 
 /// Creates the entries of an archive at `root`, which must not exist. Blocking.
 ///
-/// The folders get their access last, and `root` at the very end. No other user can therefore add a link meanwhile.
+/// The folders get their access last, and `root` at the very end. No other user can therefore add a link
+/// meanwhile.
 pub(crate) fn write_entries(
     root: &Path,
     entries: &[Entry],

@@ -11,13 +11,15 @@ use crate::{
     downloads::{DOWNLOADS, DownloadSettings},
 };
 
-/// Settings for the containers of an agent, which passes them to its built-in executors. All paths are absolute.
+/// Settings for the containers of an agent, which passes them to its built-in executors. All paths are
+/// absolute.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Settings {
     /// Work directory of the agent.
     pub work_dir: PathBuf,
-    /// Program with the subcommands of [`launcher`](crate::launcher), and its arguments before the subcommand.
+    /// Program with the subcommands of [`launcher`](crate::launcher), and its arguments before the
+    /// subcommand.
     pub program: Vec<PathBuf>,
     /// Socket of the Docker Engine.
     pub docker_socket: PathBuf,
@@ -25,7 +27,8 @@ pub struct Settings {
     pub docker_config: Option<PathBuf>,
     /// Environment variables of the credential helpers that this file names.
     pub helper_variables: BTreeMap<String, String>,
-    /// Source of the images that run without Docker. `None` means that the name of each image contains its registry.
+    /// Source of the images that run without Docker. `None` means that the name of each image contains its
+    /// registry.
     pub docker_registry: Option<String>,
     /// The addresses for the ports of stacks and teams.
     pub addresses: AgentAddresses,
@@ -39,13 +42,15 @@ pub struct Settings {
     pub fetch_cache_bytes_max: u64,
     /// Maximum size of an output file, in bytes. At this size, the file is rotated.
     pub output_bytes_max: u64,
-    /// Soft limit of open files for the programs of frameworks; `None` means that they inherit the limit. The agent's own, raised
-    /// limit would break programs that use `select`, or that close all possible files when they start.
+    /// Soft limit of open files for the programs of frameworks; `None` means that they inherit the limit. The
+    /// agent's own, raised limit would break programs that use `select`, or that close all possible files
+    /// when they start.
     pub open_files: Option<u64>,
 }
 
 impl Settings {
-    /// Prepares a subcommand of [`Settings::program`] that enters `group` and inherits no environment variables.
+    /// Prepares a subcommand of [`Settings::program`] that enters `group` and inherits no environment
+    /// variables.
     pub fn command(&self, subcommand: &str, group: Option<&Cgroup>) -> Command {
         let mut command = Command::new(self.program.first().cloned().unwrap_or_default());
         command.arg0("mesarch").args(self.program.iter().skip(1)).arg(subcommand).env_clear();

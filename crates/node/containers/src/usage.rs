@@ -96,8 +96,8 @@ mod tests {
 
     #[test]
     fn usage_includes_the_session_and_its_descendants() {
-        // Process 10 leads a session with 11 and 12. Process 13 has its own session, 14 is an orphan in the session of
-        // 10, and 99 does not belong to it.
+        // Process 10 leads a session with 11 and 12. Process 13 has its own session, 14 is an orphan in the
+        // session of 10, and 99 does not belong to it.
         let all = [
             (10, stat(1, 10)),
             (11, stat(10, 10)),

@@ -1,4 +1,5 @@
-//! Users of this machine, as which tasks run, and the permissions of their directories and of the agent's files.
+//! Users of this machine, as which tasks run, and the permissions of their directories and of the agent's
+//! files.
 
 use std::{
     fs, io,
@@ -20,7 +21,8 @@ pub const PRIVATE: u32 = 0o600;
 /// Permissions of a directory that contains the directories of several users.
 const SHARED: u32 = 0o755;
 
-/// Finds a user by name. The numbers that are reserved for teams need no account. Blocking: the user may come from a directory service.
+/// Finds a user by name. The numbers that are reserved for teams need no account. Blocking: the user may come
+/// from a directory service.
 ///
 /// # Errors
 /// Returns an error that names the user if it does not exist.
@@ -61,8 +63,8 @@ pub fn share(directory: &Path) -> io::Result<()> {
     fs::set_permissions(directory, fs::Permissions::from_mode(SHARED))
 }
 
-/// Lets all users pass through the work directory to their sandboxes. Returns the directories above it through which they
-/// cannot pass.
+/// Lets all users pass through the work directory to their sandboxes. Returns the directories above it
+/// through which they cannot pass.
 pub fn open_path(work_dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mode = |directory: &Path| fs::metadata(directory).map(|found| found.permissions().mode());
     let own = mode(work_dir)?;

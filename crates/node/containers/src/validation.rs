@@ -1,4 +1,5 @@
-//! Rejects containers with unsupported features. A task must not start without a feature that its framework expects.
+//! Rejects containers with unsupported features. A task must not start without a feature that its framework
+//! expects.
 
 use mesarch_mesos_api::secrets::is_file;
 use mesarch_proto::mesos::v1::{ContainerInfo, NetworkInfo, Resource, TaskInfo, executor_info, linux_info};
@@ -21,7 +22,8 @@ pub(crate) enum ContainerUse {
     Task { in_group: bool },
     /// A custom executor with its tasks.
     Executor,
-    /// Nothing that gets the features of this container: the default executor, or a task of a custom executor.
+    /// Nothing that gets the features of this container: the default executor, or a task of a custom
+    /// executor.
     Nothing,
 }
 

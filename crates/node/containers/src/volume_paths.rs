@@ -1,7 +1,7 @@
 //! Paths of persistent volumes.
 //!
-//! A volume is the directory `volumes/roles/<role>/<id>` (slashes in the role become spaces), under the work directory
-//! or under the root of its disk. A volume of type MOUNT is a whole file system.
+//! A volume is the directory `volumes/roles/<role>/<id>` (slashes in the role become spaces), under the work
+//! directory or under the root of its disk. A volume of type MOUNT is a whole file system.
 
 use std::{
     io::{self, ErrorKind},
@@ -15,8 +15,8 @@ use prost::Message;
 /// Directory for volumes under the root of a disk.
 pub const VOLUMES: &str = "volumes";
 
-/// Directory of a persistent volume. `None` if the resource is not a volume, or if its id or role is not a valid
-/// directory name.
+/// Directory of a persistent volume. `None` if the resource is not a volume, or if its id or role is not a
+/// valid directory name.
 pub fn path(work_dir: &Path, resource: &Resource) -> Option<PathBuf> {
     let disk = resource.disk.as_ref()?;
     let id = disk.persistence_id.as_deref()?;

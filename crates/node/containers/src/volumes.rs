@@ -1,8 +1,9 @@
 //! Volumes and resource limits that a container sets for its program, without Docker.
 //!
-//! A volume is a directory or file that the program sees at another path. The launcher mounts it in its own mount namespace, so it
-//! disappears with the last process of the container. Other tasks of the same user can change their sandboxes meanwhile, so
-//! everything is opened before the first mount, and new entries in the directories of a user are created as this user.
+//! A volume is a directory or file that the program sees at another path. The launcher mounts it in its own
+//! mount namespace, so it disappears with the last process of the container. Other tasks of the same user can
+//! change their sandboxes meanwhile, so everything is opened before the first mount, and new entries in the
+//! directories of a user are created as this user.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -80,8 +81,8 @@ pub(crate) enum VolumePath {
     Machine(PathBuf),
     /// A new path in a directory that only the agent's user can change.
     New(PathBuf),
-    /// A path in a sandbox, created if it does not exist. The task can create links there, so its links are followed only if
-    /// they stay in their directory.
+    /// A path in a sandbox, created if it does not exist. The task can create links there, so its links are
+    /// followed only if they stay in their directory.
     Sandbox {
         sandbox: PathBuf,
         path: PathBuf,
@@ -99,8 +100,9 @@ pub(crate) struct Sandbox<'container> {
     /// The sandbox of the executor, if the container is nested in the one of the executor.
     pub(crate) parent: Option<&'container Path>,
     pub(crate) owner: Option<&'container User>,
-    /// The only directories to which links may lead out of a sandbox. The owner of a link proves nothing: root in a
-    /// container, or in an archive, makes links that look like those of the agent, and tasks can move them to other sandboxes.
+    /// The only directories to which links may lead out of a sandbox. The owner of a link proves nothing:
+    /// root in a container, or in an archive, makes links that look like those of the agent, and tasks can
+    /// move them to other sandboxes.
     pub(crate) link_targets: &'container [PathBuf],
 }
 
@@ -114,12 +116,14 @@ impl Sandbox<'_> {
     /// Creates a directory below the sandbox, unless it exists.
     ///
     /// # Errors
-    /// Returns an error if the path contains a link that leads out of the sandbox, and not to a persistent volume.
+    /// Returns an error if the path contains a link that leads out of the sandbox, and not to a persistent
+    /// volume.
     pub(crate) fn create_directory(&self, path: &str) -> io::Result<()> {
         self.volume_path(self.directory, path).open(FileType::Directory).map(drop)
     }
 
-    /// Creates a link to `original`, and its directory like [`Sandbox::create_directory`]. Fails if `path` exists.
+    /// Creates a link to `original`, and its directory like [`Sandbox::create_directory`]. Fails if `path`
+    /// exists.
     pub(crate) fn create_link(&self, path: &Path, original: &Path) -> io::Result<()> {
         let (parent, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
         let parent = self.volume_path(self.directory, parent).open(FileType::Directory)?;
@@ -189,8 +193,8 @@ impl Sandbox<'_> {
     }
 }
 
-/// Reason why a container cannot have its volumes or limits, if any. `in_group` means that the container is nested in the one
-/// of an executor.
+/// Reason why a container cannot have its volumes or limits, if any. `in_group` means that the container is
+/// nested in the one of an executor.
 pub(crate) fn refusal(container: &ContainerInfo, in_group: bool) -> Option<String> {
     let nowhere = Path::new("");
     let sandbox =

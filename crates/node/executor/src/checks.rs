@@ -1,8 +1,8 @@
 //! Health checks and checks of tasks, with the rules of Mesos.
 //!
-//! A health check decides whether a task is healthy; a task that is not healthy for too long is killed. A check only
-//! reports its result. Both run inside the network and the container of the task. A check that cannot run, for example
-//! because the Docker Engine restarts, has no result: it says nothing about the task.
+//! A health check decides whether a task is healthy; a task that is not healthy for too long is killed. A
+//! check only reports its result. Both run inside the network and the container of the task. A check that
+//! cannot run, for example because the Docker Engine restarts, has no result: it says nothing about the task.
 //!
 //! The health checks of stacks have the rules of Compose instead, see [`StackCheck`] and [`StackHealth`].
 
@@ -37,7 +37,8 @@ use crate::{
 const UNLIMITED: Duration = Duration::from_secs(365 * 86_400);
 /// Shortest timeout of a check. `curl` treats a timeout below one millisecond as no timeout.
 const TIMEOUT_MIN: Duration = Duration::from_millis(2);
-/// Time for which results are held back after the end of the task's first process. The end of the task cancels them.
+/// Time for which results are held back after the end of the task's first process. The end of the task
+/// cancels them.
 const ENDS_WITHIN: Duration = Duration::from_secs(30);
 /// Status codes of healthy services.
 const HEALTHY_STATUS: std::ops::Range<u32> = 200..400;
@@ -258,7 +259,8 @@ async fn watch<R: CommandRunner>(check: CheckInfo, target: CheckTarget<R>, repor
     }
 }
 
-/// The status of a check. `result` is `None` before the first result; the inner value is `None` if the check got no answer.
+/// The status of a check. `result` is `None` before the first result; the inner value is `None` if the check
+/// got no answer.
 fn status(kind: check_info::Type, result: Option<Option<u32>>) -> CheckStatusInfo {
     use check_status_info::{Command, Http, Tcp};
     let mut status = CheckStatusInfo { r#type: Some(kind as i32), ..Default::default() };
@@ -331,7 +333,8 @@ fn address(protocol: Protocol, port: u32) -> SocketAddr {
     SocketAddr::new(ip, u16::try_from(port).unwrap_or(0))
 }
 
-/// Tries the addresses in turn. Each gets an equal part of the time, so a port that drops packets cannot hide the others.
+/// Tries the addresses in turn. Each gets an equal part of the time, so a port that drops packets cannot hide
+/// the others.
 fn connect_to_any(addresses: &[SocketAddr], longest: Duration) -> io::Result<()> {
     let part = longest / u32::try_from(addresses.len()).unwrap_or(u32::MAX).max(1);
     let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);
@@ -359,7 +362,8 @@ async fn in_network<T: Send + 'static>(
     match timeout(longest, &mut result).await {
         Ok(result) => result.map_err(io::Error::other)?,
         Err(late) => {
-            // The job has the same timeout. Without this wait, a short interval could pile up threads and processes.
+            // The job has the same timeout. Without this wait, a short interval could pile up threads and
+            // processes.
             let _ = result.await;
             Err(ExecError::Failed(late.into()))
         }
@@ -376,10 +380,11 @@ fn enter_network(pid: Option<i32>) -> io::Result<()> {
     setns(theirs, CloneFlags::CLONE_NEWNET).map_err(io::Error::from)
 }
 
-/// Returns the status code of an HTTP response, like Mesos with the program `curl`. It follows redirects and accepts any
-/// certificate.
+/// Returns the status code of an HTTP response, like Mesos with the program `curl`. It follows redirects and
+/// accepts any certificate.
 fn request(url: &str, longest: Duration) -> Result<u32, ExecError> {
-    /// By convention, no account has this id. Tasks that run as `nobody` could send signals to a process with that one.
+    /// By convention, no account has this id. Tasks that run as `nobody` could send signals to a process with
+    /// that one.
     const UNUSED_ID: u32 = 65_533;
     let mut curl = Command::new("curl");
     // The task's server chooses the responses and the targets of redirects.

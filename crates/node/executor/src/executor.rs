@@ -31,7 +31,8 @@ use crate::{
 
 /// The part of the shutdown grace period that the executor needs for itself. Its tasks get the rest.
 const OWN_GRACE: Duration = Duration::from_secs(2);
-/// Maximum time that the executor waits for the processes of its tasks after their grace period, when it has lost its agent.
+/// Maximum time that the executor waits for the processes of its tasks after their grace period, when it has
+/// lost its agent.
 const GIVE_UP_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of queued signals for a task, and of queued reports of started programs.
 const QUEUE_MAX: usize = 8;
@@ -109,7 +110,8 @@ impl Executor {
                 checked = self.checked.recv() => Next::Checked(checked),
                 ended = self.processes.join_next(), if !self.processes.is_empty() => Next::Ended(ended),
                 permit = self.updates.reserve(), if !self.unsent.is_empty() => {
-                    // A failed reservation means that the subscription has ended, which the next event reports.
+                    // A failed reservation means that the subscription has ended, which the next event
+                    // reports.
                     if let (Ok(permit), Some(status)) = (permit, self.unsent.pop_front()) {
                         permit.send(status);
                     }
@@ -135,7 +137,8 @@ impl Executor {
         }
     }
 
-    /// Returns true if the executor can end. An executor that has never received a task keeps waiting for one.
+    /// Returns true if the executor can end. An executor that has never received a task keeps waiting for
+    /// one.
     fn is_finished(&self) -> bool {
         let may_end = self.groups > 0 || self.is_shutting_down;
         may_end && self.tasks.is_empty() && self.unsent.is_empty() && self.unacknowledged.is_empty()
@@ -159,7 +162,8 @@ impl Executor {
                 self.unacknowledged.remove(&uuid);
             }
             (Event::Shutdown, _) => self.shut_down(),
-            // The SDK subscribes again and repeats unacknowledged updates. These executors do not support messages.
+            // The SDK subscribes again and repeats unacknowledged updates. These executors do not support
+            // messages.
             (
                 Event::Launch(_) | Event::LaunchGroup(_) | Event::Message(_) | Event::Disconnected { .. },
                 _,

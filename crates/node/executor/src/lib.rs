@@ -1,13 +1,15 @@
-//! The built-in executors: separate processes that run the tasks of frameworks without an executor of their own, and
-//! survive restarts of the agent. The programs `mesarch-executor` and `mesarch` both call [`run_if_requested`].
+//! The built-in executors: separate processes that run the tasks of frameworks without an executor of their
+//! own, and survive restarts of the agent. The programs `mesarch-executor` and `mesarch` both call
+//! [`run_if_requested`].
 //!
-//! The command executor runs one task. The default executor runs task groups; each of their tasks has its own directory.
-//! The tasks of a group start together. If one of them fails or is killed, the executor kills the others.
+//! The command executor runs one task. The default executor runs task groups; each of their tasks has its own
+//! directory. The tasks of a group start together. If one of them fails or is killed, the executor kills the
+//! others.
 //!
-//! Both use the v1 executor API through the SDK: on the socket with which the agent has started them, and after a restart of
-//! the agent on a Unix socket, or without security over HTTP. They keep each update until the agent has
-//! acknowledged it, and repeat unacknowledged updates in order after a reconnection. They end when no task is running and
-//! the agent has acknowledged all updates.
+//! Both use the v1 executor API through the SDK: on the socket with which the agent has started them, and
+//! after a restart of the agent on a Unix socket, or without security over HTTP. They keep each update until
+//! the agent has acknowledged it, and repeat unacknowledged updates in order after a reconnection. They end
+//! when no task is running and the agent has acknowledged all updates.
 //!
 //! | file | content |
 //! |---|---|
@@ -64,7 +66,8 @@ const OUTPUT_MB_DEFAULT: u64 = 100;
 const EVENTS_MAX: usize = 64;
 /// Maximum number of updates queued for the subscription. Further updates wait in the executor.
 const UPDATES_MAX: usize = 64;
-/// Maximum pause between attempts to subscribe. After a restart, the agent waits only a little longer by default.
+/// Maximum pause between attempts to subscribe. After a restart, the agent waits only a little longer by
+/// default.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// An event from the agent, or the reason why no more events will follow.
@@ -113,7 +116,8 @@ struct ExecutorConfig {
     run: RunContainers,
     /// Time from SHUTDOWN until the agent kills the executor.
     shutdown_grace: Duration,
-    /// The user of tasks that do not request one. `None` means that all tasks run as the user of the executor.
+    /// The user of tasks that do not request one. `None` means that all tasks run as the user of the
+    /// executor.
     user: Option<String>,
 }
 
@@ -139,8 +143,9 @@ impl ExecutorConfig {
     }
 }
 
-/// Runs a built-in executor, the launcher or the forwarder, if the first argument of this process is one of their hidden
-/// subcommands. Returns `None` otherwise. All settings come from the environment. The process must not have other threads yet.
+/// Runs a built-in executor, the launcher or the forwarder, if the first argument of this process is one of
+/// their hidden subcommands. Returns `None` otherwise. All settings come from the environment. The process
+/// must not have other threads yet.
 pub fn run_if_requested() -> Option<ExitCode> {
     let kind = match std::env::args_os().nth(1)?.to_str()? {
         launcher::SUBCOMMAND => return Some(launcher::main()),
@@ -198,7 +203,8 @@ async fn run(subscription: Subscription, config: ExecutorConfig) -> ExitCode {
     tasks.spawn(async {
         tokio::select! {
             () = exchange(subscription, sender, outgoing) => {}
-            // A machine that shuts down signals all processes. The tasks need the executor for their output until they have ended.
+            // A machine that shuts down signals all processes. The tasks need the executor for their output
+            // until they have ended.
             Some(()) = terminated() => tracing::warn!("received SIGTERM; leaving the agent and ending all tasks"),
         }
     });

@@ -1,5 +1,5 @@
-//! Tasks that have ended because they exceeded a limit. Frameworks learn this from the reason of the last status update, from
-//! its message, and from its field `limitation`.
+//! Tasks that have ended because they exceeded a limit. Frameworks learn this from the reason of the last
+//! status update, from its message, and from its field `limitation`.
 
 use std::{fmt, str::FromStr};
 
@@ -9,7 +9,8 @@ use mesarch_types::Reason;
 
 /// A limit that a task has exceeded, in megabytes.
 ///
-/// Its text is the message of the status update, as in Mesos. [`FromStr`] parses the text, because the agent stores only that.
+/// Its text is the message of the status update, as in Mesos. [`FromStr`] parses the text, because the agent
+/// stores only that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the names say it all")]
 pub enum Limitation {

@@ -1,7 +1,8 @@
-//! Chooses the health check of a stack's instance: its own, or else the HEALTHCHECK of its image, or else its TCP ports.
+//! Chooses the health check of a stack's instance: its own, or else the HEALTHCHECK of its image, or else its
+//! TCP ports.
 //!
-//! The image is known only after the pull, so the masters cannot choose. They send a health check without a type instead. It has
-//! only the timings that the user has set.
+//! The image is known only after the pull, so the masters cannot choose. They send a health check without a
+//! type instead. It has only the timings that the user has set.
 
 use std::time::Duration;
 

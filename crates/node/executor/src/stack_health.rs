@@ -1,4 +1,5 @@
-//! The rules for the health checks of stacks. The leader replaces unhealthy instances, so these checks never kill.
+//! The rules for the health checks of stacks. The leader replaces unhealthy instances, so these checks never
+//! kill.
 
 use std::time::Duration;
 
@@ -9,9 +10,11 @@ use crate::checks::seconds;
 
 /// Shortest pause between two probes.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
-/// Interval at which an unhealthy task repeats its report, because restored masters take every task for healthy.
+/// Interval at which an unhealthy task repeats its report, because restored masters take every task for
+/// healthy.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
-/// Time for which a task stays unhealthy after a relapse. It doubles with each one, because each report is a log entry.
+/// Time for which a task stays unhealthy after a relapse. It doubles with each one, because each report is a
+/// log entry.
 const HOLD_MIN: Duration = Duration::from_secs(1);
 const HOLD_MAX: Duration = Duration::from_secs(30);
 /// Time for which a task must have been healthy, so that a failure is no relapse.

@@ -1,7 +1,8 @@
-//! Fills in Swarm's templates, such as `{{.Task.Slot}}`, in the variables and the host name of a stack's instance.
+//! Fills in Swarm's templates, such as `{{.Task.Slot}}`, in the variables and the host name of a stack's
+//! instance.
 //!
-//! The masters cannot do this, because many variables are sealed until they reach the agent. Other text in double braces stays, as
-//! in Compose: it is usually a template for the program itself.
+//! The masters cannot do this, because many variables are sealed until they reach the agent. Other text in
+//! double braces stays, as in Compose: it is usually a template for the program itself.
 
 use std::{collections::BTreeMap, env::consts};
 

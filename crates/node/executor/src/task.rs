@@ -130,7 +130,8 @@ impl Task {
 
     /// Sends SIGTERM now, and SIGKILL after the grace period. Returns true for the first kill.
     ///
-    /// The grace period comes from `policy`, from the task's own policy, or is `default`. A second kill can only shorten it.
+    /// The grace period comes from `policy`, from the task's own policy, or is `default`. A second kill can
+    /// only shorten it.
     pub(super) fn kill(&mut self, policy: Option<&KillPolicy>, default: Duration) -> bool {
         let own = kill_grace(self.info.kill_policy.as_ref());
         let grace = kill_grace(policy).or(own).map_or(default, |grace| Duration::from_millis(grace.0));
@@ -166,7 +167,8 @@ impl Task {
 
     /// Sends a signal to all processes of the task.
     pub(super) fn signal(&self, signal: Signal) {
-        // Fails only if the task has already ended. At most three signals are sent, and the queue has room for them.
+        // Fails only if the task has already ended. At most three signals are sent, and the queue has room
+        // for them.
         let _ = self.signals.try_send(signal);
     }
 

@@ -1,4 +1,5 @@
-//! Reads the descriptions of tasks and frameworks. The agent uses the same functions to compute its own timeouts.
+//! Reads the descriptions of tasks and frameworks. The agent uses the same functions to compute its own
+//! timeouts.
 
 use mesarch_proto::mesos::v1::{DurationInfo, FrameworkInfo, KillPolicy, framework_info};
 use mesarch_types::Millis;

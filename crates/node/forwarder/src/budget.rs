@@ -1,9 +1,10 @@
 //! Limits on connections that no single party can use up.
 //!
-//! At a limit, the source with the most connections loses its oldest one. Refusing all new connections would let one stranger
-//! keep everybody out.
+//! At a limit, the source with the most connections loses its oldest one. Refusing all new connections would
+//! let one stranger keep everybody out.
 //!
-//! [`Shares`] only counts here: the limit is not a fixed share, because it shrinks with the free connections and evicts.
+//! [`Shares`] only counts here: the limit is not a fixed share, because it shrinks with the free connections
+//! and evicts.
 
 use std::{
     cmp::Reverse,
@@ -31,7 +32,8 @@ pub(crate) struct Budget {
 struct Counts {
     next: u64,
     by_holder: HashMap<String, Share>,
-    /// The number of connections of each source at all holders. A client must not get one share for each port.
+    /// The number of connections of each source at all holders. A client must not get one share for each
+    /// port.
     by_source: Shares,
     /// The last holder that has reached its share.
     full: Option<(String, Instant)>,
@@ -85,8 +87,9 @@ impl Counts {
         Some(())
     }
 
-    /// Closes the oldest connection of the source with the highest `rank`, and returns its holder. `rank` gets a holder with its
-    /// number of connections, and the number of a source there. It returns `None` for a source that must not lose any.
+    /// Closes the oldest connection of the source with the highest `rank`, and returns its holder. `rank`
+    /// gets a holder with its number of connections, and the number of a source there. It returns `None` for
+    /// a source that must not lose any.
     fn evict(&mut self, rank: impl Fn(&str, usize, usize) -> Option<usize>) -> Option<String> {
         let all = self.by_holder.iter().flat_map(|(holder, share)| {
             share.by_source.iter().map(move |source| (holder, share.total, source))
@@ -107,7 +110,8 @@ impl Counts {
         self.remove(&holder, &source, number).map(|()| holder)
     }
 
-    /// Evicts from a source with at least `least` connections, if it or its holder would still have more than `held`.
+    /// Evicts from a source with at least `least` connections, if it or its holder would still have more than
+    /// `held`.
     fn evict_from_larger(&mut self, held: usize, least: usize) -> Option<String> {
         self.evict(|_, other, of_source| {
             Some(other.max(of_source)).filter(|size| *size > held + 1 && of_source >= least)
@@ -120,24 +124,28 @@ impl Budget {
         Self { limit, counts: Mutex::default() }
     }
 
-    /// Counts an established connection. It displaces only one of a source that then still has as many as its own.
+    /// Counts an established connection. It displaces only one of a source that then still has as many as its
+    /// own.
     pub(crate) fn acquire(&self, holder: &str, source: &str) -> Result<Permit<'_>, LimitReached> {
         self.insert(holder, source, |own| own + 2)
             .ok_or_else(|| LimitReached { holder: holder.to_owned(), limit: self.limit })
     }
 
-    /// Counts a connection whose sender is still unknown. It always gets room, because it may be the only genuine one.
+    /// Counts a connection whose sender is still unknown. It always gets room, because it may be the only
+    /// genuine one.
     pub(crate) fn acquire_unidentified(&self, holder: &str, source: IpAddr) -> Option<Permit<'_>> {
         self.insert(holder, &source_of(source), |_| 0)
     }
 
-    /// `least` gets the number of the source's connections, and returns how many a source must have to lose one.
+    /// `least` gets the number of the source's connections, and returns how many a source must have to lose
+    /// one.
     fn insert(&self, holder: &str, source: &str, least: impl Fn(usize) -> usize) -> Option<Permit<'_>> {
         let mut counts = self.counts.lock();
         let own = counts.by_source.held_by(source);
         let held = counts.by_holder.get(holder).map_or(0, |share| share.total);
         if held >= HELD_PER_FREE * (self.limit - counts.by_source.total()) {
-            // A client with many addresses has no busy source. A holder therefore gets half of an equal share in any case.
+            // A client with many addresses has no busy source. A holder therefore gets half of an equal share
+            // in any case.
             let is_starving = 2 * held.max(own) * counts.by_holder.len() < self.limit;
             let loser = counts.evict_from_larger(held, least(own));
             let loser = loser.or_else(|| is_starving.then(|| counts.evict_from_larger(held, 1))?);

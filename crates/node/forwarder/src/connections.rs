@@ -35,16 +35,19 @@ use crate::{
     shared::{Config, Shared},
 };
 
-/// Time in which the sender of a connection must be identified. A container can connect before its executor has registered it.
+/// Time in which the sender of a connection must be identified. A container can connect before its executor
+/// has registered it.
 const IDENTIFY_WITHIN: Duration = Duration::from_secs(10);
-/// Time for which a connection waits for an instance that accepts it. It bridges the restart of a single instance.
+/// Time for which a connection waits for an instance that accepts it. It bridges the restart of a single
+/// instance.
 const INSTANCE_WITHIN: Duration = Duration::from_secs(10);
 /// Maximum number of instances that are tried before the table is read again.
 const ATTEMPTS_MAX: usize = 8;
 /// First and longest pause between two such rounds.
 const PAUSE: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// Maximum time until a local instance accepts a connection. It is shorter than the time for which peers wait.
+/// Maximum time until a local instance accepts a connection. It is shorter than the time for which peers
+/// wait.
 const ACCEPT_WITHIN: Duration = Duration::from_secs(2);
 
 /// A failed connection of a client or a container, with its destination. The agent logs it.
@@ -261,8 +264,8 @@ async fn read_request(
     Some((stream, peer.fingerprint(), request))
 }
 
-/// Checks the request of a peer, and counts it. Also returns the id of the caller's agent. Every agent may use a published
-/// port, like any client.
+/// Checks the request of a peer, and counts it. Also returns the id of the caller's agent. Every agent may
+/// use a published port, like any client.
 fn admit<'a>(
     shared: &'a Shared,
     request: &ConnectRequest,
@@ -340,7 +343,8 @@ async fn open(
     }
 }
 
-/// Returns the instances to try: ready ones first, and among them those whose agent answers. Otherwise the order is random.
+/// Returns the instances to try: ready ones first, and among them those whose agent answers. Otherwise the
+/// order is random.
 fn candidates(
     shared: &Shared,
     table: &Table,
@@ -422,7 +426,8 @@ async fn open_local(shared: &Shared, request: &ConnectRequest) -> Result<Socket,
     let port = *instance.host_ports.get(&target).ok_or(DialError::UnknownPort(target))?;
     // Many programs trust connections from the loopback address, so the source is always the machine's own.
     let own = config.own_ip;
-    // If another team listens at the first address, the agent's packet rules refuse the connection. The second address needs time too.
+    // If another team listens at the first address, the agent's packet rules refuse the connection. The
+    // second address needs time too.
     match dial(Source::Own(own), own, port, deadline - ACCEPT_WITHIN / 4).await {
         Err(first) if own.is_ipv4() => {
             dial(Source::Own(own), Ipv4Addr::LOCALHOST.into(), port, deadline).await.or(Err(first))

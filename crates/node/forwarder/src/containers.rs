@@ -20,7 +20,8 @@ use crate::{machine::Network, redirect::DESTINATIONS_MAX};
 
 /// Start of the reserved range 240.0.0.0/5, whose addresses stand for clients with IPv6.
 const IPV6_CLIENTS: u32 = 240 << 24;
-/// Length of a list of destinations from which it takes no further slots. The rest stays for the names of services.
+/// Length of a list of destinations from which it takes no further slots. The rest stays for the names of
+/// services.
 const SLOTS_BELOW: usize = 768;
 
 /// A running container of an instance.
@@ -79,8 +80,8 @@ impl Registration {
         position
     }
 
-    /// Returns the address that the container sees for a client. `None` stands for that of its gateway, because the container
-    /// would not send replies to its loopback or its own network through the gateway.
+    /// Returns the address that the container sees for a client. `None` stands for that of its gateway,
+    /// because the container would not send replies to its loopback or its own network through the gateway.
     pub(crate) fn source_for(&self, client: IpAddr) -> Option<Ipv4Addr> {
         match client.to_canonical() {
             client if client.is_loopback() => None,

@@ -96,8 +96,9 @@ pub async fn read_frame<M: Message + Default>(
     Ok(M::decode(&frame[..])?)
 }
 
-/// Waits until the forwarder can serve the names of a new container. Returns the address of its resolver, or `None` if names do not
-/// work on this machine. A query that the container sent earlier would leave the machine.
+/// Waits until the forwarder can serve the names of a new container. Returns the address of its resolver, or
+/// `None` if names do not work on this machine. A query that the container sent earlier would leave the
+/// machine.
 ///
 /// # Errors
 /// Fails if the forwarder does not get the routes in time.

@@ -32,16 +32,16 @@ const LAST_ANSWER_WITHIN: Duration = Duration::from_secs(1);
 const FIN_WITHIN: Duration = Duration::from_secs(2);
 /// Interval between two checks of a half-closed connection.
 const CLOSED_POLL: Duration = Duration::from_secs(5);
-/// Idle time until the kernel tests a connection, and the interval of further tests. Only a side that has lost
-/// the connection fails them.
+/// Idle time until the kernel tests a connection, and the interval of further tests. Only a side that has
+/// lost the connection fails them.
 const KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(15));
 /// Idle time until the kernel tests a connection between forwarders, and the interval of further tests.
 const PEER_KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(5));
 /// Number of failed tests that end a connection between forwarders, after 30 s in all.
 const PEER_TESTS_MAX: u32 = 4;
 
-/// A TCP connection that is reset unless it was shut down in order, also if this process is killed. The receiver would otherwise
-/// take a truncated stream for a complete one. Clones share the connection.
+/// A TCP connection that is reset unless it was shut down in order, also if this process is killed. The
+/// receiver would otherwise take a truncated stream for a complete one. Clones share the connection.
 #[derive(Clone)]
 pub(crate) struct Socket {
     stream: Arc<TcpStream>,
@@ -78,8 +78,9 @@ impl Socket {
         Ok(socket)
     }
 
-    /// Sends no FIN before the other side has, because TLS marks the end of the stream. The side that closes first keeps its
-    /// port for a minute, which would limit all connections from one agent to another to about 470 per second.
+    /// Sends no FIN before the other side has, because TLS marks the end of the stream. The side that closes
+    /// first keeps its port for a minute, which would limit all connections from one agent to another to
+    /// about 470 per second.
     pub(crate) fn closing_last(self) -> Self {
         Self { closes_last: true, ..self }
     }
@@ -106,7 +107,8 @@ impl Socket {
         }
     }
 
-    /// Completes when the other side no longer has the connection. Reading shows that only until the end of the stream.
+    /// Completes when the other side no longer has the connection. Reading shows that only until the end of
+    /// the stream.
     async fn closed(&self) {
         loop {
             sleep(CLOSED_POLL).await;
@@ -219,8 +221,8 @@ pub(crate) async fn copy_both(client: End, server: End) {
     let (from_server, to_server) = split(server.stream);
     let mut requests = pin!(copy(from_client, to_server));
     let mut responses = pin!(copy(from_server, to_client));
-    // Dropping the streams passes a failure on. A side that has ended its stream may have closed the whole connection, and the
-    // other side must not keep it for ever.
+    // Dropping the streams passes a failure on. A side that has ended its stream may have closed the whole
+    // connection, and the other side must not keep it for ever.
     let (rest, ended) = tokio::select! {
         result = &mut requests => (responses, result.map(|()| &client.socket)),
         result = &mut responses => (requests, result.map(|()| &server.socket)),

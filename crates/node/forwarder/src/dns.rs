@@ -1,8 +1,9 @@
-//! The resolver of the containers. It answers for the names of a container's stack, and relays other queries to the nameservers of
-//! the machine, which may be on its loopback.
+//! The resolver of the containers. It answers for the names of a container's stack, and relays other queries
+//! to the nameservers of the machine, which may be on its loopback.
 //!
-//! Docker's resolver at 127.0.0.11 asks this one first, and goes to its next nameserver after REFUSED, SERVFAIL or no answer. So a
-//! container with nameservers of its own gets REFUSED: the forwarder never sends to an address that a file has chosen.
+//! Docker's resolver at 127.0.0.11 asks this one first, and goes to its next nameserver after REFUSED,
+//! SERVFAIL or no answer. So a container with nameservers of its own gets REFUSED: the forwarder never sends
+//! to an address that a file has chosen.
 
 use std::{
     io,
@@ -223,7 +224,8 @@ mod tests {
         query.build_bytes_vec().unwrap()
     }
 
-    /// Returns the number of records, and whether there are more. Only `tasks.web` exists, with 100 addresses.
+    /// Returns the number of records, and whether there are more. Only `tasks.web` exists, with 100
+    /// addresses.
     fn ask(name: &str, kind: TYPE, transport: Transport) -> Option<(usize, bool)> {
         let addresses =
             |name: &str| (name == "tasks.web").then(|| (0..100).map(Ipv4Addr::from_bits).collect());

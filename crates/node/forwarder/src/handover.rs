@@ -1,11 +1,12 @@
 //! Replaces a running forwarder by one with another program, without closing a port.
 //!
-//! The successor copies the listening sockets out of its predecessor, and sends it SIGUSR2. The predecessor then stops accepting, and
-//! leaves its packet rules in place. New connections and queries wait in the sockets until the successor has its table. The two
-//! programs need no protocol for this, so it also works between any two versions, and with a predecessor that hangs.
+//! The successor copies the listening sockets out of its predecessor, and sends it SIGUSR2. The predecessor
+//! then stops accepting, and leaves its packet rules in place. New connections and queries wait in the
+//! sockets until the successor has its table. The two programs need no protocol for this, so it also works
+//! between any two versions, and with a predecessor that hangs.
 //!
-//! Open connections cannot move, because their TLS sessions are in the predecessor's memory. It gets no more routes and cannot
-//! revoke them, so they continue only for [`HANDOVER_DRAIN`].
+//! Open connections cannot move, because their TLS sessions are in the predecessor's memory. It gets no more
+//! routes and cannot revoke them, so they continue only for [`HANDOVER_DRAIN`].
 
 use std::{
     collections::BTreeMap,
@@ -25,7 +26,8 @@ use rustix::{
 
 use crate::redirect::Redirect;
 
-/// Variable with the process id of the forwarder to replace. The standard output is then a pidfd of that process.
+/// Variable with the process id of the forwarder to replace. The standard output is then a pidfd of that
+/// process.
 pub const PREDECESSOR: &str = "MESARCH_FORWARDER_REPLACES";
 /// Time for which the connections of a replaced forwarder continue.
 pub const HANDOVER_DRAIN: Duration = Duration::from_secs(10);
@@ -85,7 +87,8 @@ impl InheritedSockets {
 pub(crate) fn take_over() -> io::Result<InheritedSockets> {
     let Ok(pid) = std::env::var(PREDECESSOR) else { return Ok(InheritedSockets::default()) };
     let process = io::stdout().as_fd().try_clone_to_owned()?;
-    // Copying needs the right to trace the process. Without it, the ports must be free before this process listens.
+    // Copying needs the right to trace the process. Without it, the ports must be free before this process
+    // listens.
     let Ok(sockets) = InheritedSockets::copy_from(&pid, &process) else {
         kill(&process);
         return Ok(InheritedSockets::default());

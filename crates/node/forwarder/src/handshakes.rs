@@ -1,10 +1,12 @@
 //! Delays the TCP handshake of a container until an instance has accepted its connection.
 //!
-//! The kernel completes a handshake before the forwarder sees the connection. A script that waits for `db:5432` would then continue
-//! although nothing listens. Readiness cannot decide that, because a service without ports and checks is ready as soon as it runs.
-//! Each SYN therefore waits in a netfilter queue while the forwarder connects to an instance. Then it passes, or gets a reset.
+//! The kernel completes a handshake before the forwarder sees the connection. A script that waits for
+//! `db:5432` would then continue although nothing listens. Readiness cannot decide that, because a service
+//! without ports and checks is ready as soon as it runs. Each SYN therefore waits in a netfilter queue while
+//! the forwarder connects to an instance. Then it passes, or gets a reset.
 //!
-//! The messages are those of `linux/netfilter/nfnetlink_queue.h`. The crate `nfq` has no descriptor that Tokio could poll.
+//! The messages are those of `linux/netfilter/nfnetlink_queue.h`. The crate `nfq` has no descriptor that
+//! Tokio could poll.
 
 use std::{
     collections::{HashMap, hash_map::Entry},
@@ -36,7 +38,8 @@ use crate::{
 
 /// Maximum time between the release of a SYN and the end of its handshake. The container may have given up.
 const COMPLETE_WITHIN: Duration = Duration::from_secs(5);
-/// Maximum number of packets in the queue. It exceeds the budgets for connections, so no container can fill the queue.
+/// Maximum number of packets in the queue. It exceeds the budgets for connections, so no container can fill
+/// the queue.
 const PACKETS_MAX: u32 = 16_384;
 /// The room of a packet in the buffer of the socket. The kernel doubles it.
 const BUFFERED_BYTES: usize = 1024;
@@ -91,8 +94,8 @@ impl Queue {
     pub(crate) fn bind(number: u16) -> io::Result<Self> {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, Some(netlink::NETFILTER))?;
-        // The default buffer has room for about 200 unread packets, so a burst of one container would drop the SYNs of others.
-        // In a user namespace, that size stays.
+        // The default buffer has room for about 200 unread packets, so a burst of one container would drop
+        // the SYNs of others. In a user namespace, that size stays.
         let _ = sockopt::set_socket_recv_buffer_size_force(&socket, PACKETS_MAX as usize * BUFFERED_BYTES);
         #[expect(
             deprecated,
@@ -143,7 +146,8 @@ impl Queue {
         let _ = self.send(NFQNL_MSG_VERDICT, &attributes);
     }
 
-    /// Returns the id of the next packet, and its flow if it has one. Errors mean that the kernel has dropped packets.
+    /// Returns the id of the next packet, and its flow if it has one. Errors mean that the kernel has dropped
+    /// packets.
     async fn next(&self) -> Option<(u32, Option<Flow>)> {
         let mut message = [0_u8; 1024];
         let read = |socket: &OwnedFd| -> io::Result<usize> {

@@ -1,27 +1,31 @@
-//! The forwarder: a process on each agent that copies TCP streams to the instances of services. It serves the names in
-//! containers, the ports that are published on every agent, and the forwarders of other agents.
+//! The forwarder: a process on each agent that copies TCP streams to the instances of services. It serves the
+//! names in containers, the ports that are published on every agent, and the forwarders of other agents.
 //!
-//! It is a process of its own, so that connections outlive the agent. The agent starts it when there are routes, and sends them
-//! over a Unix socket ([`control`]). Executors register their containers there. After an upgrade, a new forwarder takes over the
-//! ports of the old one (`handover.rs`).
+//! It is a process of its own, so that connections outlive the agent. The agent starts it when there are
+//! routes, and sends them over a Unix socket ([`control`]). Executors register their containers there. After
+//! an upgrade, a new forwarder takes over the ports of the old one (`handover.rs`).
 //!
-//! The forwarder is the nameserver of these containers. A name gets an address in the agent's block of `--name-network`, and nftables
-//! redirects that block to the forwarder. The source address identifies the container, and the destination is a position in its own
-//! list of names. No address is therefore allocated in the cluster, and a stranger's connection means nothing. An overlay network
-//! would need root on every agent, kernel modules, and a plan for addresses.
+//! The forwarder is the nameserver of these containers. A name gets an address in the agent's block of
+//! `--name-network`, and nftables redirects that block to the forwarder. The source address identifies the
+//! container, and the destination is a position in its own list of names. No address is therefore allocated
+//! in the cluster, and a stranger's connection means nothing. An overlay network would need root on every
+//! agent, kernel modules, and a plan for addresses.
 //!
-//! A container sees the address of a client of its published port: the last forwarder binds its socket to that address, and the
-//! agent's packet rules lead the replies back.
+//! A container sees the address of a client of its published port: the last forwarder binds its socket to
+//! that address, and the agent's packet rules lead the replies back.
 //!
 //! Start reading at `process.rs`, then `connections.rs`.
 //!
 //! # Invariants
 //!
-//! - A connection goes only to an instance in the table, and only if [`mesarch_routes`] allows it. Both forwarders check that.
+//! - A connection goes only to an instance in the table, and only if [`mesarch_routes`] allows it. Both
+//!   forwarders check that.
 //! - An address never changes its meaning while its container runs.
-//! - Connections whose sender is still unknown have a budget of their own, and so have those to published ports.
+//! - Connections whose sender is still unknown have a budget of their own, and so have those to published
+//!   ports.
 //! - A stream ends in order only if its sender has ended it. Every failure becomes a reset.
-//! - The published ports close for outdated routes only while the agent has no leader, and another agent has one.
+//! - The published ports close for outdated routes only while the agent has no leader, and another agent has
+//!   one.
 //! - Without routes, the process removes its rule and its socket, and exits.
 
 mod budget;

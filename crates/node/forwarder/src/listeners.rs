@@ -1,4 +1,5 @@
-//! Keeps the listeners and the nftables rule in line with the table. Whatever fails is reported, and tried again.
+//! Keeps the listeners and the nftables rule in line with the table. Whatever fails is reported, and tried
+//! again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,7 +37,8 @@ pub(crate) const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 const RULE_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of checks for which a connection that has not arrived is reported. A port scan causes one too.
 const MISSING_CHECKS_MAX: u32 = 12;
-/// Time for which the port of another program must be free until it is published. That program may only be restarting.
+/// Time for which the port of another program must be free until it is published. That program may only be
+/// restarting.
 const FREE_FOR: Duration = Duration::from_secs(60);
 
 /// The clients of a listener.
@@ -55,7 +57,8 @@ fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
     socket.bind(address).map(|()| socket)
 }
 
-/// Fails if another program has listened on the address within [`FREE_FOR`]. `last_use` has the times at which one was seen.
+/// Fails if another program has listened on the address within [`FREE_FOR`]. `last_use` has the times at
+/// which one was seen.
 fn check_free(address: SocketAddr, last_use: &mut BTreeMap<SocketAddr, Instant>) -> io::Result<()> {
     last_use.retain(|_, at| at.elapsed() < FREE_FOR);
     if bind(address).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse) {
@@ -64,7 +67,8 @@ fn check_free(address: SocketAddr, last_use: &mut BTreeMap<SocketAddr, Instant>)
     if last_use.contains_key(&address) { Err(rustix::io::Errno::ADDRINUSE.into()) } else { Ok(()) }
 }
 
-/// Returns the port, and the task that accepts its connections. These outlast the task, and end with the process.
+/// Returns the port, and the task that accepts its connections. These outlast the task, and end with the
+/// process.
 fn listen(
     shared: &Arc<Shared>,
     address: SocketAddr,
@@ -264,7 +268,8 @@ async fn listen_for_containers(
     Ok((Ports { tcp, udp }, [accepting, answering]))
 }
 
-/// Makes the handshakes with the addresses of a block wait for an instance. `serving` is the task that reads the queue.
+/// Makes the handshakes with the addresses of a block wait for an instance. `serving` is the task that reads
+/// the queue.
 async fn keep_queue(
     shared: &Arc<Shared>,
     block: Block,
@@ -294,12 +299,14 @@ fn report_names_fault(shared: &Shared, reason: String) {
 
 /// Compares the connections that match the rule with those that arrive. Returns when the rule is gone.
 async fn watch_rule(shared: &Shared, redirect: &Redirect) {
-    // The counters at the last check, and the checks since a connection has matched, unless one has arrived meanwhile.
+    // The counters at the last check, and the checks since a connection has matched, unless one has arrived
+    // meanwhile.
     let mut last = (0, shared.redirected.load(Relaxed));
     let mut missing_for = None;
     loop {
         sleep(RULE_INTERVAL).await;
-        // A connection that arrives while `nft` runs may be missing from its count, so it also belongs to the next check.
+        // A connection that arrives while `nft` runs may be missing from its count, so it also belongs to the
+        // next check.
         let arrived_before = shared.redirected.load(Relaxed);
         let Some(matched) = redirect.count().await else { return };
         let arrived = shared.redirected.load(Relaxed);

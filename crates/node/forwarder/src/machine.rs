@@ -1,4 +1,5 @@
-//! The network of this machine: its addresses and routes, and the programs that change its rules. The agent uses them too.
+//! The network of this machine: its addresses and routes, and the programs that change its rules. The agent
+//! uses them too.
 
 use std::{
     io,
@@ -101,7 +102,8 @@ pub async fn nft(commands: &str) -> Result<String, ToolError> {
     NFT.run("--file -", &format!("{commands}\n")).await
 }
 
-/// Returns the address of this machine at which connections to the `advertised` one arrive. They differ behind NAT.
+/// Returns the address of this machine at which connections to the `advertised` one arrive. They differ
+/// behind NAT.
 pub fn own_ip(listen: IpAddr, advertised: IpAddr) -> IpAddr {
     // Connecting a UDP socket sends nothing.
     let routed = || {

@@ -1,7 +1,7 @@
 //! Connections to the forwarders of other agents, and the record of those that do not answer.
 //!
-//! Each peer is probed when it appears in the table, so that operators learn of a firewall before a client does. Probes
-//! also show that a peer is dead, and carry the reports of [`crate::staleness`].
+//! Each peer is probed when it appears in the table, so that operators learn of a firewall before a client
+//! does. Probes also show that a peer is dead, and carry the reports of [`crate::staleness`].
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -31,7 +31,8 @@ use crate::{
 
 /// Maximum size of the frames between forwarders, in bytes.
 pub(crate) const PEER_FRAME_BYTES_MAX: usize = 2048;
-/// Maximum time until a peer has answered. It covers three round trips over a long distance, and a lost packet.
+/// Maximum time until a peer has answered. It covers three round trips over a long distance, and a lost
+/// packet.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 /// rustls alone would read 4 KiB at a time.
 const READ_BUFFER_BYTES: usize = 32 << 10;
@@ -95,7 +96,8 @@ impl Peers {
         self.contacts.lock().get(agent).is_some_and(|contact| contact.failure.is_some())
     }
 
-    /// Returns true if the peer has failed for [`DEAD_AFTER`]. Asks for a probe, unless the peer has answered since `sent_at`.
+    /// Returns true if the peer has failed for [`DEAD_AFTER`]. Asks for a probe, unless the peer has answered
+    /// since `sent_at`.
     pub(crate) fn check_dead(&self, agent: &str, sent_at: Instant) -> bool {
         let mut contacts = self.contacts.lock();
         let Some(contact) = contacts.get_mut(agent) else { return false };

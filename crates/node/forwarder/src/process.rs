@@ -111,7 +111,8 @@ async fn drained(shared: &Shared) {
     }
 }
 
-/// Completes when the work directory was emptied, or the agent has been absent for as long as executors wait for it.
+/// Completes when the work directory was emptied, or the agent has been absent for as long as executors wait
+/// for it.
 async fn abandoned(shared: &Shared, socket: &Path) {
     // Counting ticks leaves out the time in which the whole machine was frozen.
     let mut absent = Duration::ZERO;

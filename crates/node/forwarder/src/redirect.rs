@@ -1,10 +1,10 @@
 //! The packet rules that lead the addresses of names to the forwarder.
 //!
-//! The nftables table `mesarch_N` claims a block of addresses, and the name of its chain identifies the agent. A restarted forwarder
-//! thus finds the block that running containers use.
+//! The nftables table `mesarch_N` claims a block of addresses, and the name of its chain identifies the
+//! agent. A restarted forwarder thus finds the block that running containers use.
 //!
-//! The forwarder knows a container only by its address, and acts on its first packet. So the block takes packets only from the
-//! bridge to which their source belongs.
+//! The forwarder knows a container only by its address, and acts on its first packet. So the block takes
+//! packets only from the bridge to which their source belongs.
 
 use std::net::Ipv4Addr;
 
@@ -20,7 +20,8 @@ const FIRST_DESTINATION: u32 = 2;
 pub(crate) const DESTINATIONS_MAX: usize = (1 << HOST_BITS) - FIRST_DESTINATION as usize;
 /// The mark of a SYN that gets a reset.
 pub(crate) const REFUSED_MARK: u32 = 4250;
-/// Maximum number of DNS queries of one container in a second. Further ones are dropped, so that they cannot fill the socket.
+/// Maximum number of DNS queries of one container in a second. Further ones are dropped, so that they cannot
+/// fill the socket.
 const QUERIES_PER_SECOND_MAX: u32 = 2000;
 const TABLE_PREFIX: &str = "mesarch_";
 
@@ -61,7 +62,8 @@ impl Block {
         self.0 as u16 | 0x8000
     }
 
-    /// Changes or checks the rule that sends each SYN to the queue. Without a forwarder, the rule does nothing.
+    /// Changes or checks the rule that sends each SYN to the queue. Without a forwarder, the rule does
+    /// nothing.
     ///
     /// Some kernels that run Docker have the queue only for `iptables`.
     async fn queue_rule(self, action: &str) -> Result<String, ToolError> {
@@ -89,8 +91,8 @@ pub(crate) fn position(address: Ipv4Addr) -> Option<usize> {
     offset.checked_sub(FIRST_DESTINATION).map(|position| position as usize)
 }
 
-/// Chooses a block of `range` that no other agent has, from `preferred` on. Containers cannot reach a network that overlaps it, so
-/// the more specific a route is, the more it counts against the blocks that it overlaps.
+/// Chooses a block of `range` that no other agent has, from `preferred` on. Containers cannot reach a network
+/// that overlaps it, so the more specific a route is, the more it counts against the blocks that it overlaps.
 fn free_block(range: Network, preferred: Block, taken: &[Block], routes: &[Network]) -> Option<Block> {
     let first = (range.address.to_bits() & range.mask) >> HOST_BITS;
     let last_offset = !range.mask >> HOST_BITS;
@@ -175,8 +177,8 @@ impl Redirect {
         Ok(block)
     }
 
-    /// Returns the number of connections and queries that the rules have redirected, or `None` if they are gone. A firewall that
-    /// reloads its settings may delete all rules.
+    /// Returns the number of connections and queries that the rules have redirected, or `None` if they are
+    /// gone. A firewall that reloads its settings may delete all rules.
     pub(crate) async fn count(&self) -> Option<u64> {
         let rules = self.rules(self.block).await?;
         let counters = rules.split("counter packets ").skip(1);

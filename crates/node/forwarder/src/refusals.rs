@@ -1,7 +1,7 @@
 //! Limits the retries at instances that refuse connections.
 //!
-//! Each attempt at another agent costs a TLS handshake. If all connections that wait for one instance tried on their own, they
-//! would delay those of everybody else.
+//! Each attempt at another agent costs a TLS handshake. If all connections that wait for one instance tried
+//! on their own, they would delay those of everybody else.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -17,9 +17,11 @@ const LIFETIME: Duration = Duration::from_secs(10);
 /// Number of ports of one instance for which a caller has turns of their own. All further ports share theirs.
 const PORTS_MAX: usize = 8;
 
-/// The task of the target, and the calling service or else the published port. One caller's refusals delay no other caller.
+/// The task of the target, and the calling service or else the published port. One caller's refusals delay no
+/// other caller.
 type Key = (String, Result<String, u32>);
-/// The time of the last attempt at each port that has refused, and has accepted nothing since. `None` is for all further ports.
+/// The time of the last attempt at each port that has refused, and has accepted nothing since. `None` is for
+/// all further ports.
 type Attempts = HashMap<Option<u32>, Instant>;
 
 #[derive(Default)]

@@ -1,7 +1,9 @@
-//! Ends the connections to gone agents, to replaced instances and to dead machines, and those whose route has left the table.
+//! Ends the connections to gone agents, to replaced instances and to dead machines, and those whose route has
+//! left the table.
 //!
-//! A route leaves when an instance has ended. The socket buffers may then still hold megabytes that the instance has sent, and a
-//! direct connection would deliver them. A connection without a route therefore continues while it carries data.
+//! A route leaves when an instance has ended. The socket buffers may then still hold megabytes that the
+//! instance has sent, and a direct connection would deliver them. A connection without a route therefore
+//! continues while it carries data.
 
 use std::time::Duration;
 
@@ -32,7 +34,8 @@ impl Delivery {
     }
 }
 
-/// Completes when the connection between two sockets must end. `agent` has the instance at the far end, if there is one.
+/// Completes when the connection between two sockets must end. `agent` has the instance at the far end, if
+/// there is one.
 pub(crate) async fn revocation(
     shared: &Shared,
     sockets: [&Socket; 2],
@@ -59,8 +62,8 @@ pub(crate) async fn revocation(
     }
 }
 
-/// Completes when an instance on a silent agent is replaced, or leaves the table. Its machine is probably dead, and will send
-/// neither data nor a reset. `state` is the state with which the instance was chosen.
+/// Completes when an instance on a silent agent is replaced, or leaves the table. Its machine is probably
+/// dead, and will send neither data nor a reset. `state` is the state with which the instance was chosen.
 pub(crate) async fn replacement(shared: &Shared, target: &InstanceName, state: State) {
     let mut silent = shared.silent.subscribe();
     let mut was_silent = state == State::Silent;
@@ -75,10 +78,11 @@ pub(crate) async fn replacement(shared: &Shared, target: &InstanceName, state: S
     }
 }
 
-/// Completes when the data on a connection to the forwarder of `agent` gets no answer, and that forwarder answers no probes either.
+/// Completes when the data on a connection to the forwarder of `agent` gets no answer, and that forwarder
+/// answers no probes either.
 ///
-/// The kernel sends no keep-alives while data is unacknowledged, and repeats the data for 15 minutes. `TCP_USER_TIMEOUT` would
-/// limit that, but it also ends the connection of a receiver that only pauses.
+/// The kernel sends no keep-alives while data is unacknowledged, and repeats the data for 15 minutes.
+/// `TCP_USER_TIMEOUT` would limit that, but it also ends the connection of a receiver that only pauses.
 pub(crate) async fn peer_failure(shared: &Shared, socket: &Socket, agent: &str) {
     let mut received = socket.received();
     let mut unanswered = 0;

@@ -44,8 +44,9 @@ pub(crate) struct Config {
     pub(crate) name_network: Option<Network>,
     /// `None` if security is off.
     pub(crate) identity: Option<Identity>,
-    /// The first certificates of this process, if they were replaced. An agent that is away during a rotation of the CA keeps
-    /// its old ones. Trusting them costs nothing, because the table decides which key gets what.
+    /// The first certificates of this process, if they were replaced. An agent that is away during a rotation
+    /// of the CA keeps its old ones. Trusting them costs nothing, because the table decides which key gets
+    /// what.
     first_identity: Option<Identity>,
 }
 
@@ -84,7 +85,8 @@ pub(crate) struct Shared {
     pub(crate) config: watch::Sender<Option<Arc<Config>>>,
     /// `None` until the agent has sent one.
     pub(crate) table: watch::Sender<Option<Table>>,
-    /// The task ids and states of the instances on silent agents. Connections wait for changes of this list, which are rare.
+    /// The task ids and states of the instances on silent agents. Connections wait for changes of this list,
+    /// which are rare.
     pub(crate) silent: watch::Sender<Vec<(Arc<str>, State)>>,
     pub(crate) staleness: Mutex<Staleness>,
     pub(crate) containers: watch::Sender<Containers>,

@@ -1,9 +1,10 @@
-//! Detects that the routes are outdated, so that the published ports close and a load balancer leaves this agent.
+//! Detects that the routes are outdated, so that the published ports close and a load balancer leaves this
+//! agent.
 //!
-//! An agent without a leader cannot tell whether the masters are down, or only out of its reach. Its peers can: each forwarder
-//! whose agent has a leader reports the digest of its published routes in every request and reply. A forwarder with a leader
-//! ignores these reports, so no agent can close the ports of a working cluster. Learning the routes of a peer instead would let
-//! any agent redirect the clients of others.
+//! An agent without a leader cannot tell whether the masters are down, or only out of its reach. Its peers
+//! can: each forwarder whose agent has a leader reports the digest of its published routes in every request
+//! and reply. A forwarder with a leader ignores these reports, so no agent can close the ports of a working
+//! cluster. Learning the routes of a peer instead would let any agent redirect the clients of others.
 
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ use tokio::time::Instant;
 
 /// Time after which a heartbeat no longer proves a leader. The agent may have ended or hang.
 const HEARTBEAT_LIFETIME: Duration = Duration::from_secs(5);
-/// Time for which peers must report other routes. After a failover or an outage, agents find the leader within 10 s.
+/// Time for which peers must report other routes. After a failover or an outage, agents find the leader
+/// within 10 s.
 const STALE_AFTER: Duration = Duration::from_secs(15);
 /// Time after which reports are forgotten. The peers may have lost the masters too.
 const REPORT_LIFETIME: Duration = Duration::from_secs(30);
@@ -69,7 +71,8 @@ mod tests {
     const OWN: u64 = 1;
     const OTHER: u64 = 2;
 
-    /// Returns the seconds of two minutes in which the routes are stale. Each second has at most one heartbeat and one report.
+    /// Returns the seconds of two minutes in which the routes are stale. Each second has at most one
+    /// heartbeat and one report.
     fn stale_seconds(
         has_leader: impl Fn(u64) -> Option<bool>,
         report: impl Fn(u64) -> Option<u64>,

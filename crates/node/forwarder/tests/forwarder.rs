@@ -1,4 +1,5 @@
-//! Forwarders in one process, with real sockets and TLS. `tests/system/scenarios/services.sh` covers containers and nftables.
+//! Forwarders in one process, with real sockets and TLS. `tests/system/scenarios/services.sh` covers
+//! containers and nftables.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
@@ -170,7 +171,8 @@ async fn read_to_end(stream: &mut (impl AsyncReadExt + Unpin)) -> Result<Vec<u8>
     timeout(WITHIN, stream.read_to_end(&mut data)).await.unwrap().map(|_| data).map_err(|error| error.kind())
 }
 
-/// Two agents. The first one publishes a port, whose instances run on the second one with these states and ports.
+/// Two agents. The first one publishes a port, whose instances run on the second one with these states and
+/// ports.
 async fn publish(instances: &[(State, SocketAddr)]) -> (SocketAddr, [Agent; 2]) {
     let authority = Authority::generate().unwrap();
     let public = on_agent();

@@ -1,8 +1,8 @@
-//! Processes large calls on separate threads, with limited concurrency. This keeps the worker threads available for
-//! other requests.
+//! Processes large calls on separate threads, with limited concurrency. This keeps the worker threads
+//! available for other requests.
 //!
-//! [`UserPermits`] uses semaphores and not [`mesarch_types::Shares`], because work above the limit waits in order and is not
-//! refused at once.
+//! [`UserPermits`] uses semaphores and not [`mesarch_types::Shares`], because work above the limit waits in
+//! order and is not refused at once.
 
 use std::{
     collections::HashMap,

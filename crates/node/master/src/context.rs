@@ -39,16 +39,17 @@ use crate::{
     security::{Authenticator, MasterKeys, issuers::Issuers},
 };
 
-/// Minimum time for which a request waits for a leader before it is rejected. Some clients retry without a delay, so a
-/// minimum is needed.
+/// Minimum time for which a request waits for a leader before it is rejected. Some clients retry without a
+/// delay, so a minimum is needed.
 const HOLD_MIN: Duration = Duration::from_millis(200);
-/// Maximum time for which a request waits for a leader. Requests get different timeouts between the minimum and the
-/// maximum.
+/// Maximum time for which a request waits for a leader. Requests get different timeouts between the minimum
+/// and the maximum.
 const HOLD_MAX: Duration = Duration::from_millis(500);
 /// Maximum number of requests that wait for a leader. Further requests are rejected at once.
 const HELD_MAX: usize = 4096;
 
-/// Time without news from a quorum after which a master assumes that it has none. A longer `--election-max` extends it.
+/// Time without news from a quorum after which a master assumes that it has none. A longer `--election-max`
+/// extends it.
 const QUORUM_SILENCE_MAX: Duration = Duration::from_secs(3);
 /// Time without a quorum after which a master no longer relies on the users that it knows.
 const CUT_OFF_AFTER: Duration = Duration::from_secs(60);
@@ -121,7 +122,8 @@ pub(crate) struct ServerContext {
     pub(crate) leader_health: tokio::sync::Mutex<Option<(Instant, ReportKey, Option<Health>)>>,
 }
 
-/// The term, the leader and the members with their votes, as this master knew them when it asked for a report.
+/// The term, the leader and the members with their votes, as this master knew them when it asked for a
+/// report.
 type ReportKey = (u64, Option<u64>, Vec<(u64, bool)>);
 
 /// Returns the published state of this master, for reads.
@@ -165,12 +167,14 @@ impl ServerContext {
         self.consensus.staleness().is_some_and(|age| age <= silence_max)
     }
 
-    /// Returns true if this master may have missed the removal of a user long ago. It then serves users only for diagnosis.
+    /// Returns true if this master may have missed the removal of a user long ago. It then serves users only
+    /// for diagnosis.
     pub(crate) fn is_cut_off(&self) -> bool {
         self.consensus.staleness().unwrap_or_else(|| self.uptime.elapsed()) > CUT_OFF_AFTER
     }
 
-    /// Replaces the refusal of a credential while this master has no quorum: the credential may be newer than its state.
+    /// Replaces the refusal of a credential while this master has no quorum: the credential may be newer than
+    /// its state.
     pub(crate) fn unless_cut_off(&self, error: AuthenticationError) -> AuthenticationError {
         // A client that repeats its request soon reaches the limit of failed logins.
         if matches!(error, AuthenticationError::Invalid | AuthenticationError::TooManyFailures(_))
@@ -207,8 +211,8 @@ impl ServerContext {
         }
     }
 
-    /// Returns how long a request waits for a leader. Successive requests get evenly distributed timeouts, without
-    /// random numbers.
+    /// Returns how long a request waits for a leader. Successive requests get evenly distributed timeouts,
+    /// without random numbers.
     fn leader_wait(&self) -> Duration {
         const STEP_MS: u64 = 37;
         let span = (HOLD_MAX - HOLD_MIN).as_millis() as u64;

@@ -1,13 +1,15 @@
 //! The master of a Mesarch cluster.
 //!
-//! A master serves frameworks, agents and operators on one port. All masters replicate the cluster's state with Raft;
-//! the elected leader makes offers and launches tasks. This crate contains the I/O: it turns HTTP and gRPC calls into
-//! commands for the replicated log, and sends the resulting events to frameworks and agents.
+//! A master serves frameworks, agents and operators on one port. All masters replicate the cluster's state
+//! with Raft; the elected leader makes offers and launches tasks. This crate contains the I/O: it turns HTTP
+//! and gRPC calls into commands for the replicated log, and sends the resulting events to frameworks and
+//! agents.
 //!
 //! Start reading at [`Master::start`]. The main modules are:
 //!
 //! - `transport`: translates HTTP, gRPC and the web UI
-//! - `operator` and `scheduler`: the operations of operators and the calls of frameworks, independent of the protocol
+//! - `operator` and `scheduler`: the operations of operators and the calls of frameworks, independent of the
+//!   protocol
 //! - `leader`: one term: proposals, effects, links to agents, streams to frameworks
 //! - `security`: the identity of this master, and the checks of callers
 //! - `replica`: state machine, published state, clock and members, which every master has
@@ -16,12 +18,12 @@
 //!
 //! # Invariants
 //!
-//! - Clients hear only about committed changes. SUBSCRIBED and the 202 response to ACCEPT, REVIVE, KILL, SHUTDOWN and
-//!   TEARDOWN are sent after the commit. A status update reaches its framework after the update is committed, and a
-//!   task reaches its agent after the ACCEPT is committed.
-//! - Only the leader serves calls and reads, and only after its BeginTerm command is applied. Other masters redirect
-//!   clients to the leader (307). While there is no leader, they delay requests for a moment and then reject them
-//!   (503).
+//! - Clients hear only about committed changes. SUBSCRIBED and the 202 response to ACCEPT, REVIVE, KILL,
+//!   SHUTDOWN and TEARDOWN are sent after the commit. A status update reaches its framework after the update
+//!   is committed, and a task reaches its agent after the ACCEPT is committed.
+//! - Only the leader serves calls and reads, and only after its BeginTerm command is applied. Other masters
+//!   redirect clients to the leader (307). While there is no leader, they delay requests for a moment and
+//!   then reject them (503).
 //! - Every queue to a peer has a limit. A peer that reads too slowly loses its stream or link, but no data.
 //! - This crate does not decide which offers are made, which agents are removed or which work is pending.
 //!   `mesarch_leader_core` and `mesarch_state` decide that.

@@ -37,15 +37,15 @@ pub const ATTACHES: &str = "mesarch_master_agent_attach_total";
 /// Counter: messages between schedulers and executors that were dropped because the receiver read too slowly.
 pub const MESSAGES_DROPPED: &str = "mesarch_master_messages_dropped_total";
 /// Gauge on the leader: frameworks that want offers but have no resources and got no offer for ten allocation
-/// intervals. Frameworks with several roles count once per role. With the policy `priority`, these frameworks are
-/// starving.
+/// intervals. Frameworks with several roles count once per role. With the policy `priority`, these frameworks
+/// are starving.
 pub const STARVING: &str = "mesarch_allocator_starving";
 /// Counter: unanswered offers that were rescinded for other frameworks.
 pub const OFFERS_EXPIRED: &str = "mesarch_allocator_offers_expired_total";
 /// Gauge: frameworks that come last, because they have answered no offer since one expired.
 pub const HOARDING: &str = "mesarch_allocator_hoarding_frameworks";
-/// Histogram in seconds, on the leader: time from the start of an offer plan until its last offer is applied or
-/// rejected. Plans run one at a time.
+/// Histogram in seconds, on the leader: time from the start of an offer plan until its last offer is applied
+/// or rejected. Plans run one at a time.
 pub const PLAN_SECONDS: &str = "mesarch_allocator_plan_seconds";
 /// Histogram on the leader: number of offers per plan, without empty plans.
 pub const PLAN_OFFERS: &str = "mesarch_allocator_plan_offers";
@@ -73,15 +73,16 @@ pub const TASK_FAILURES: &str = "mesarch_task_failures_total";
 /// Counter by `reason` (`unreachable` or `operator`): agents that were removed while this master led.
 pub const AGENT_REMOVALS: &str = "mesarch_master_agent_removals_total";
 
-/// Gauge on the leader: agents that should be marked unreachable but are held back, because too many agents are
-/// disconnected at once.
+/// Gauge on the leader: agents that should be marked unreachable but are held back, because too many agents
+/// are disconnected at once.
 pub const REMOVALS_HELD: &str = "mesarch_master_agent_removals_held";
 /// Counter: connections to agents closed because the masters cannot accept a message.
 pub const AGENTS_REFUSED: &str = "mesarch_agents_refused_total";
 /// Gauge by `mode` (`draining` or `down`): machines in the maintenance schedule.
 pub const MACHINES: &str = "mesarch_maintenance_machines";
 
-/// Sets the gauges that would otherwise appear only with their first change. Alerts need a value from the start.
+/// Sets the gauges that would otherwise appear only with their first change. Alerts need a value from the
+/// start.
 pub(crate) fn begin() {
     leading(false);
     subscribers_open(0);

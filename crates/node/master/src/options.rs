@@ -23,14 +23,14 @@ use mesarch_types::{
     duration::{UnitStyle, format_exact, parse_ms},
 };
 
-/// Valid range of [`Options::snapshot_entries`]. With fewer entries, the master would write snapshots all the time.
-/// More entries would not fit into memory.
+/// Valid range of [`Options::snapshot_entries`]. With fewer entries, the master would write snapshots all the
+/// time. More entries would not fit into memory.
 pub const SNAPSHOT_ENTRIES: RangeInclusive<u64> = 10..=1_000_000;
 
 /// Valid range of [`Options::state_digest_interval_ms`].
 pub const STATE_DIGEST_INTERVAL_MS: RangeInclusive<u64> = 100..=86_400_000;
-/// Default interval between state digests, in ms. In a large cluster, a digest takes about a third of a second of CPU
-/// time, which is then about half a percent of one core.
+/// Default interval between state digests, in ms. In a large cluster, a digest takes about a third of a
+/// second of CPU time, which is then about half a percent of one core.
 const STATE_DIGEST_INTERVAL_MS_DEFAULT: u64 = 60_000;
 
 /// Default port for other masters.
@@ -41,7 +41,8 @@ const TIMES: &str = "Times, such as 500ms, 5secs or 10mins";
 /// Settings of a master, and their flags. [`Master::start`](crate::Master::start) validates them.
 #[derive(Clone, Debug, PartialEq, Parser)]
 pub struct Options {
-    /// Number of this master, unique in the cluster and bound to its data directory; never reuse it with another disk
+    /// Number of this master, unique in the cluster and bound to its data directory; never reuse it with
+    /// another disk
     #[arg(long, default_value_t = 1, value_name = "N")]
     pub node_id: u64,
     /// Address to listen on, for agents, frameworks and operators
@@ -50,12 +51,12 @@ pub struct Options {
     /// Address to listen on, for other masters [default: port 5052 at the address of --listen]
     #[arg(long, value_parser = parse_listen::<RAFT_PORT>, value_name = "IP:PORT")]
     pub raft_listen: Option<SocketAddr>,
-    /// Address to answer DNS queries for the instances of stacks on, with UDP and TCP. Whoever reaches it sees the addresses
-    /// of all teams [default: off]
+    /// Address to answer DNS queries for the instances of stacks on, with UDP and TCP. Whoever reaches it
+    /// sees the addresses of all teams [default: off]
     #[arg(long, value_parser = parse_listen::<53>, value_name = "IP:PORT")]
     pub dns_listen: Option<SocketAddr>,
-    /// Address to answer ZooKeeper clients on, read-only, so that frameworks find the leader with zk://. Whoever reaches it sees
-    /// the leader's address [default: off]
+    /// Address to answer ZooKeeper clients on, read-only, so that frameworks find the leader with zk://.
+    /// Whoever reaches it sees the leader's address [default: off]
     #[arg(long, value_parser = parse_listen::<2181>, value_name = "IP:PORT")]
     pub zookeeper_listen: Option<SocketAddr>,
     /// Path in the zk:// address of frameworks; must be the same on all masters
@@ -70,53 +71,57 @@ pub struct Options {
     /// Name of the cluster, for display
     #[arg(long, default_value = "", value_name = "NAME")]
     pub cluster: String,
-    /// Color of the top bar of the web UI, such as '#7a1f2b', to tell clusters apart; must be dark enough for white text
+    /// Color of the top bar of the web UI, such as '#7a1f2b', to tell clusters apart; must be dark enough for
+    /// white text
     #[arg(long, value_name = "COLOR")]
     pub ui_color: Option<crate::BarColor>,
-    /// The first members, as number=host:raftport/clientport separated by commas; the same on all of them, and ignored
-    /// once this master belongs to a cluster. Several first members need --insecure or --accept-insecure
+    /// The first members, as number=host:raftport/clientport separated by commas; the same on all of them,
+    /// and ignored once this master belongs to a cluster. Several first members need --insecure or
+    /// --accept-insecure
     #[arg(long, default_value = "", value_name = "LIST", value_parser = parse_members)]
     pub initial_masters: BTreeMap<u64, MasterAddress>,
-    /// New addresses of members, in the form of --initial-masters, if a majority has moved; the same on all masters. Ignored once the
-    /// cluster has committed them. Otherwise use `mesarch members update`
+    /// New addresses of members, in the form of --initial-masters, if a majority has moved; the same on all
+    /// masters. Ignored once the cluster has committed them. Otherwise use `mesarch members update`
     #[arg(long, default_value = "", value_name = "LIST", value_parser = parse_members)]
     pub moved_masters: BTreeMap<u64, MasterAddress>,
-    /// Create a cluster of this master alone, unless it already belongs to a cluster or --initial-masters is given
+    /// Create a cluster of this master alone, unless it already belongs to a cluster or --initial-masters is
+    /// given
     #[arg(long)]
     pub bootstrap: bool,
-    /// Time to listen for other masters before a cluster is created; if one connects, the start fails, because this master
-    /// has probably lost its disk
+    /// Time to listen for other masters before a cluster is created; if one connects, the start fails,
+    /// because this master has probably lost its disk
     #[arg(long = "bootstrap-wait", default_value = "3secs", value_name = "TIME", value_parser = parse_ms)]
     pub bootstrap_wait_ms: u64,
     /// Maximum number of agents that are marked unreachable per second
     #[arg(long, default_value_t = Config::default().agent_removals_per_second_max, value_name = "N")]
     pub agent_removals_per_second_max: u32,
-    /// Mark no agent unreachable while more than this percentage of all agents is disconnected, because the masters'
-    /// own network may have failed; 100 disables this limit
+    /// Mark no agent unreachable while more than this percentage of all agents is disconnected, because the
+    /// masters' own network may have failed; 100 disables this limit
     #[arg(long, default_value_t = Config::default().agent_removal_limit_percent, value_name = "PERCENT")]
     pub agent_removal_limit_percent: u32,
     /// Maximum number of offers per second
     #[arg(long, default_value_t = Config::default().offers_per_second_max, value_name = "N")]
     pub offers_per_second_max: u32,
-    /// Wait for the election timeout even if the leader's machine refuses connections, which normally proves that its
-    /// process has ended
+    /// Wait for the election timeout even if the leader's machine refuses connections, which normally proves
+    /// that its process has ended
     #[arg(long)]
     pub no_crash_detector: bool,
     /// Interval between the heartbeats of a master
     #[arg(long = "heartbeat", default_value = format_exact(Timing::default().heartbeat.as_millis() as u64, UnitStyle::Mesos), value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
     pub heartbeat_ms: u64,
-    /// Minimum delay between the end of the leader's lease and an election. Slow networks and disks extend all timeouts
-    /// of elections by themselves. Until a master has known a leader, it uses the default
+    /// Minimum delay between the end of the leader's lease and an election. Slow networks and disks extend
+    /// all timeouts of elections by themselves. Until a master has known a leader, it uses the default
     #[arg(long = "election-min", default_value = format_exact(Timing::default().election_min.as_millis() as u64, UnitStyle::Mesos), value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
     pub election_min_ms: u64,
-    /// Maximum delay between the end of the leader's lease and an election; also the time after the leader's heartbeat for
-    /// which this master refuses all candidates
+    /// Maximum delay between the end of the leader's lease and an election; also the time after the leader's
+    /// heartbeat for which this master refuses all candidates
     #[arg(long = "election-max", default_value = format_exact(Timing::default().election_max.as_millis() as u64, UnitStyle::Mesos), value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
     pub election_max_ms: u64,
     /// Minimum time for frameworks to subscribe again after a change of leader, before any of them expires
     #[arg(long = "framework-reregister-timeout", default_value = format_exact(Config::default().framework_reregister_timeout.0, UnitStyle::Mesos), value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
     pub framework_reregister_timeout_ms: u64,
-    /// Time for a disconnected agent to return before it is marked unreachable; continues when the leader changes
+    /// Time for a disconnected agent to return before it is marked unreachable; continues when the leader
+    /// changes
     #[arg(long = "agent-reregister-timeout", default_value = format_exact(Config::default().agent_reregister_timeout.0, UnitStyle::Mesos), value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
     pub agent_reregister_timeout_ms: u64,
     /// Time for an agent to answer a ping
@@ -128,14 +133,15 @@ pub struct Options {
     /// Time before declined resources are offered again
     #[arg(long = "allocation-interval", default_value = format_exact(Config::default().allocation_interval.0, UnitStyle::Mesos), value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
     pub allocation_interval_ms: u64,
-    /// Time after which an unanswered offer is rescinded if another framework could get its resources; 0s for never
+    /// Time after which an unanswered offer is rescinded if another framework could get its resources; 0s for
+    /// never
     #[arg(long = "offer-timeout", default_value = "10secs", value_name = "TIME", value_parser = parse_ms, help_heading = TIMES)]
     pub offer_timeout_ms: u64,
     /// Allocation policy of a new cluster: drf, priority or random; `mesarch policy set` changes it later
     #[arg(long, default_value = POLICY_DEFAULT, value_parser = mesos_flags::allocator, value_name = "NAME", help_heading = "Allocation")]
     pub allocator: String,
-    /// Minimum resources of an offer, as alternatives of which one must be met; frameworks can override it; empty for
-    /// no minimum
+    /// Minimum resources of an offer, as alternatives of which one must be met; frameworks can override it;
+    /// empty for no minimum
     #[arg(long, default_value = "cpus:0.01|mem:32", value_name = "AMOUNTS|…", help_heading = "Allocation")]
     pub min_allocatable_resources: String,
     /// Resource names to exclude from the calculation of fair shares, separated by commas
@@ -147,28 +153,30 @@ pub struct Options {
     /// Region and zone of this master; agents in other regions are offered only to region-aware frameworks
     #[arg(long, value_parser = mesos_flags::domain, value_name = "REGION/ZONE", help_heading = "Allocation")]
     pub domain: Option<FaultDomain>,
-    /// Number of log entries between two snapshots, 10 to 1000000; a fifth of them is kept in the log for masters that
-    /// lag slightly
+    /// Number of log entries between two snapshots, 10 to 1000000; a fifth of them is kept in the log for
+    /// masters that lag slightly
     #[arg(long, default_value_t = Compaction::default().snapshot_entries, value_name = "N", help_heading = "Advanced")]
     pub snapshot_entries: u64,
     /// Interval at which masters compare their states, 100ms to 1days; must be the same on all masters
     #[arg(long = "state-digest-interval", default_value = format_exact(STATE_DIGEST_INTERVAL_MS_DEFAULT, UnitStyle::Mesos), value_name = "TIME", value_parser = parse_ms, help_heading = "Advanced")]
     pub state_digest_interval_ms: u64,
-    /// Highest feature level that the cluster may reach; a lower level keeps a downgrade to an older version possible
+    /// Highest feature level that the cluster may reach; a lower level keeps a downgrade to an older version
+    /// possible
     #[arg(long, default_value_t = FEATURE_LEVEL_MAX, value_name = "N", help_heading = "Advanced")]
     pub feature_level_max: u32,
-    /// Accept schedulers that use Mesos' native driver, such as Spark and Marathon. They find the leader with --zookeeper-listen
+    /// Accept schedulers that use Mesos' native driver, such as Spark and Marathon. They find the leader with
+    /// --zookeeper-listen
     #[arg(long, help_heading = "Native frameworks")]
     pub native_schedulers: bool,
-    /// Networks in which a native driver may listen although it connects from another address, separated by commas. Any client can
-    /// make this master send requests to them
+    /// Networks in which a native driver may listen although it connects from another address, separated by
+    /// commas. Any client can make this master send requests to them
     #[arg(long, value_delimiter = ',', value_name = "IP/PREFIX", help_heading = "Native frameworks")]
     pub native_scheduler_networks: Vec<ipnet::IpNet>,
     /// Limits of the client port.
     #[command(flatten)]
     pub port: PortOptions,
-    /// File with the key that encrypts the CA and secrets; the same on all masters, and needed for a restore [default:
-    /// security/cluster.key in the data directory]
+    /// File with the key that encrypts the CA and secrets; the same on all masters, and needed for a restore
+    /// [default: security/cluster.key in the data directory]
     #[arg(long, value_name = "FILE", help_heading = "Security")]
     pub cluster_key: Option<PathBuf>,
     /// Treatment of clients, agents and masters without TLS and credentials.
@@ -390,7 +398,8 @@ impl Options {
         flags
     }
 
-    /// Returns the time without a message after which an agent looks for another leader. It covers at least two pings.
+    /// Returns the time without a message after which an agent looks for another leader. It covers at least
+    /// two pings.
     pub(crate) fn agent_silence_max(&self) -> Millis {
         Millis(self.agent_ping_timeout_ms.saturating_mul(u64::from(self.max_agent_ping_timeouts.max(2))))
     }

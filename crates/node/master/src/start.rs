@@ -60,16 +60,17 @@ use crate::{
     transport::{dns, grpc, http, zookeeper},
 };
 
-/// Maximum number of connections that wait to be accepted. The kernel has its own limit (`net.core.somaxconn`).
+/// Maximum number of connections that wait to be accepted. The kernel has its own limit
+/// (`net.core.somaxconn`).
 ///
-/// The value is high because tens of thousands of agents connect at once after a master restarts. An agent whose
-/// connection does not fit into the backlog retries only after a second.
+/// The value is high because tens of thousands of agents connect at once after a master restarts. An agent
+/// whose connection does not fit into the backlog retries only after a second.
 const BACKLOG: u32 = 1 << 16;
 
 /// Optional dependencies of a master, in addition to its [`Options`].
 ///
-/// To use your own allocation policy, build your own binary and register the policy there. Operators can then choose it
-/// by name:
+/// To use your own allocation policy, build your own binary and register the policy there. Operators can then
+/// choose it by name:
 ///
 /// ```
 /// use mesarch_master::{Contender, Deps, Policies, Policy, Rank, Registry};
@@ -98,7 +99,8 @@ pub struct Deps {
     pub client_listener: Option<TcpListener>,
     /// A bound Raft listener, which replaces [`Options::raft_listen`](field@Options::raft_listen).
     pub raft_listener: Option<TcpListener>,
-    /// Allocation policies that operators can choose from. All masters of a cluster should have the same policies.
+    /// Allocation policies that operators can choose from. All masters of a cluster should have the same
+    /// policies.
     pub policies: Registry,
 }
 
@@ -185,8 +187,8 @@ impl Master {
         Self::boxed(options, deps.into())
     }
 
-    /// Creates the boxed future in this crate, so that the compiler does not build all of the master again in every
-    /// program that starts one.
+    /// Creates the boxed future in this crate, so that the compiler does not build all of the master again in
+    /// every program that starts one.
     #[inline(never)]
     fn boxed(options: Options, deps: Deps) -> BoxFuture<'static, Result<Running, StartError>> {
         Self::start_with(options, deps).boxed()
@@ -346,8 +348,8 @@ impl Master {
     }
 }
 
-/// Fails if this master would create a cluster although the members of another one connect to it. Writes nothing, so that
-/// the master can still join that cluster.
+/// Fails if this master would create a cluster although the members of another one connect to it. Writes
+/// nothing, so that the master can still join that cluster.
 async fn refuse_second_cluster(options: &Options, raft: ReservedPort) -> Result<ReservedPort, StartError> {
     let must_listen = options.creates_cluster_alone() && options.bootstrap_wait_ms > 0;
     if !must_listen || belongs_to_cluster(&options.data_dir).map_err(mesarch_consensus::StartError::from)? {
@@ -396,7 +398,8 @@ async fn start_consensus(
     check_ins: Arc<AgentCheckIns>,
 ) -> Result<(Handle<CommandResult>, mesarch_consensus::RunningNode), mesarch_consensus::StartError> {
     let address = options.raft_listen;
-    // Register the listener with this runtime. Otherwise a busy client runtime would delay new Raft connections.
+    // Register the listener with this runtime. Otherwise a busy client runtime would delay new Raft
+    // connections.
     let moved = listener.into_std().and_then(TcpListener::from_std);
     let listener = moved.map_err(|source| mesarch_consensus::StartError::Listen { address, source })?;
 
@@ -411,8 +414,8 @@ async fn start_consensus(
 
 /// A port that is bound at startup but accepts connections only later.
 ///
-/// Binding early reports a port conflict at once. Until the port is open, clients get "connection refused" and retry.
-/// In the kernel's accept queue they would wait, time out and connect again.
+/// Binding early reports a port conflict at once. Until the port is open, clients get "connection refused"
+/// and retry. In the kernel's accept queue they would wait, time out and connect again.
 struct ReservedPort {
     setting: &'static str,
     address: SocketAddr,
@@ -438,7 +441,8 @@ impl ReservedPort {
         Ok(Self { setting, address, state })
     }
 
-    /// The bound address. If the configured port is 0, this contains the port that the operating system has chosen.
+    /// The bound address. If the configured port is 0, this contains the port that the operating system has
+    /// chosen.
     fn address(&self) -> SocketAddr {
         let bound = match &self.state {
             PortState::Closed(socket) => socket.local_addr(),
@@ -465,8 +469,9 @@ fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
         return Ok(socket);
     }
 
-    // Connections of an earlier process may be in TIME_WAIT. `SO_REUSEADDR` allows binding nevertheless. It must not be
-    // set otherwise: some kernels then let a second process bind the same port, even if the option is cleared afterwards.
+    // Connections of an earlier process may be in TIME_WAIT. `SO_REUSEADDR` allows binding nevertheless. It
+    // must not be set otherwise: some kernels then let a second process bind the same port, even if the
+    // option is cleared afterwards.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.set_reuseaddr(false)?;
@@ -515,7 +520,8 @@ fn node_infos(
         .collect()
 }
 
-/// Returns the initial members of the cluster, or `None` if this master waits until operators add it to a cluster.
+/// Returns the initial members of the cluster, or `None` if this master waits until operators add it to a
+/// cluster.
 fn initial_members(
     options: &Options,
     node: NodeId,
@@ -530,8 +536,8 @@ fn initial_members(
 }
 
 impl Running {
-    /// Returns a future that ends when clients can connect. The first master of a secure cluster gets its certificate only after
-    /// it has created the cluster and the configuration of the administrator.
+    /// Returns a future that ends when clients can connect. The first master of a secure cluster gets its
+    /// certificate only after it has created the cluster and the configuration of the administrator.
     pub fn ready(&self) -> impl Future<Output = ()> + use<> {
         let identity = self.required_identity.clone();
         async move {
@@ -558,8 +564,8 @@ impl Running {
 
     /// Shuts the master down gracefully.
     ///
-    /// The master first transfers its leadership, so that clients are redirected to the new leader at once. Then it
-    /// stops Raft, closes streams and links, and gives open connections a short time to finish.
+    /// The master first transfers its leadership, so that clients are redirected to the new leader at once.
+    /// Then it stops Raft, closes streams and links, and gives open connections a short time to finish.
     pub async fn shutdown(self) {
         let Self { consensus, stop, stop_serving, leader, server, raft_threads, .. } = self;
         if let Err(error) = consensus.stop().await {
@@ -576,8 +582,8 @@ impl Running {
     /// Stops the master as if its process had been killed, without transferring leadership. For tests.
     pub async fn kill(self) {
         let Self { consensus, leader, server, raft_threads, .. } = self;
-        // Stop the leader task first. Otherwise it would notice the broken connections and commit that streams and
-        // links have ended.
+        // Stop the leader task first. Otherwise it would notice the broken connections and commit that
+        // streams and links have ended.
         leader.abort();
         join("leader", leader).await;
 

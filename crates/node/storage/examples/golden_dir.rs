@@ -1,7 +1,7 @@
 //! Writes a data directory in the current formats to `tests/golden`.
 //!
-//! Run this example only when a format has a new version, after increasing `NEWEST`. Never run it to fix a failing
-//! test: files of released versions must not change.
+//! Run this example only when a format has a new version, after increasing `NEWEST`. Never run it to fix a
+//! failing test: files of released versions must not change.
 
 #[path = "../tests/integration/support.rs"]
 mod support;

@@ -1,7 +1,7 @@
 //! Interface between the Raft log and the disk.
 //!
-//! [`SledLog`](crate::SledLog) is the log of a master, and [`MemoryLog`](crate::MemoryLog) is for tests. Both are called
-//! only from the storage thread, so the interface is synchronous.
+//! [`SledLog`](crate::SledLog) is the log of a master, and [`MemoryLog`](crate::MemoryLog) is for tests. Both
+//! are called only from the storage thread, so the interface is synchronous.
 
 use std::collections::BTreeMap;
 
@@ -46,8 +46,8 @@ pub struct Loaded {
 
 /// A log on disk.
 ///
-/// Operations take effect in the order of the calls and are durable after the next [`sync`]. A crash before the sync
-/// leaves a prefix of them.
+/// Operations take effect in the order of the calls and are durable after the next [`sync`]. A crash before
+/// the sync leaves a prefix of them.
 ///
 /// [`sync`]: LogBackend::sync
 pub trait LogBackend: Send + 'static {
@@ -57,7 +57,8 @@ pub trait LogBackend: Send + 'static {
     fn append(&mut self, records: &[Record]) -> Result<(), DiskError>;
     /// Removes the entries from index `from` on.
     fn truncate(&mut self, from: u64) -> Result<(), DiskError>;
-    /// Removes the entries up to and including `upto`. [`housekeep`](LogBackend::housekeep) frees their disk space.
+    /// Removes the entries up to and including `upto`. [`housekeep`](LogBackend::housekeep) frees their disk
+    /// space.
     fn purge(&mut self, upto: u64) -> Result<(), DiskError>;
     /// Stores a small value.
     fn put_meta(&mut self, key: MetaKey, value: &[u8]) -> Result<(), DiskError>;

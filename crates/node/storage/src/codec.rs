@@ -1,5 +1,5 @@
-//! Binary formats of stored entries, votes and log ids. The layouts are fixed; the backends add checksums and format
-//! versions.
+//! Binary formats of stored entries, votes and log ids. The layouts are fixed; the backends add checksums and
+//! format versions.
 
 use bytes::Bytes;
 use openraft::EntryPayload;

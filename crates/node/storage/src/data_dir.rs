@@ -1,4 +1,5 @@
-//! The data directory of a master. It belongs to one node of one cluster, and one process at a time can use it.
+//! The data directory of a master. It belongs to one node of one cluster, and one process at a time can use
+//! it.
 //!
 //! ```text
 //! identity    node, cluster and disk id (see Identity)
@@ -53,8 +54,8 @@ pub enum DataDirError {
     Disk(#[from] DiskError),
 }
 
-/// Maximum number of peers whose disk id is stored. Further peers are accepted without a check of their disk id.
-/// Masters are replaced rarely, so the limit is not reached in practice.
+/// Maximum number of peers whose disk id is stored. Further peers are accepted without a check of their disk
+/// id. Masters are replaced rarely, so the limit is not reached in practice.
 const PEERS_MAX: usize = 1024;
 
 /// An open, locked data directory.
@@ -99,7 +100,8 @@ impl DataDir {
         &self.path
     }
 
-    /// Releases the lock, so that the next process can use the directory. Call this only after the last write.
+    /// Releases the lock, so that the next process can use the directory. Call this only after the last
+    /// write.
     pub fn release(&self) {
         if let Err(error) = self.lock.unlock() {
             tracing::warn!(path = %self.path.display(), %error, "cannot unlock the data directory");
@@ -121,11 +123,11 @@ impl DataDir {
         self.identity.lock().clone()
     }
 
-    /// Starts the bootstrap of a cluster with `members`, unless the node already belongs to a cluster. Blocks. Returns
-    /// the id of the node's cluster.
+    /// Starts the bootstrap of a cluster with `members`, unless the node already belongs to a cluster.
+    /// Blocks. Returns the id of the node's cluster.
     ///
-    /// Generates the cluster id and stores it with the members before the log is written. If the process crashes in
-    /// between, the next start finishes the bootstrap.
+    /// Generates the cluster id and stores it with the members before the log is written. If the process
+    /// crashes in between, the next start finishes the bootstrap.
     pub fn begin_bootstrap(&self, members: &BTreeMap<u64, NodeInfo>) -> Result<ClusterId, DiskError> {
         let mut identity = self.identity.lock();
         if let Some(cluster) = identity.cluster {
@@ -147,8 +149,8 @@ impl DataDir {
 
     /// Joins `cluster`, unless the node has already joined one. Blocks.
     ///
-    /// Returns the cluster and incarnation to which the node belongs now. They differ from the arguments if the node
-    /// had joined before.
+    /// Returns the cluster and incarnation to which the node belongs now. They differ from the arguments if
+    /// the node had joined before.
     pub fn adopt(&self, cluster: ClusterId, incarnation: u64) -> Result<(ClusterId, u64), DiskError> {
         let mut identity = self.identity.lock();
         if let Some(cluster) = identity.cluster {
@@ -200,7 +202,8 @@ impl DataDir {
         replace(&removal_file(&self.path), &removal.encode())
     }
 
-    /// Reads the record of the node's removal from its cluster. Returns `None` if the node was not removed. Blocks.
+    /// Reads the record of the node's removal from its cluster. Returns `None` if the node was not removed.
+    /// Blocks.
     pub fn removal(&self) -> Result<Option<RemovalMarker>, DiskError> {
         read_removal(&self.path)
     }
@@ -225,7 +228,8 @@ impl DataDir {
     }
 }
 
-/// Fails if a directory without an identity has other files, so that a wrong path is never taken as a data directory.
+/// Fails if a directory without an identity has other files, so that a wrong path is never taken as a data
+/// directory.
 fn refuse_foreign(path: &Path) -> Result<(), DataDirError> {
     if path.join("identity").try_exists().map_err(cannot("inspect", path))? {
         return Ok(());
@@ -296,8 +300,8 @@ pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 
 pub(crate) const FOLDERS: [&str; 2] = ["log", "snapshots"];
 
-/// Creates a new data directory: first the folders, then the identity. Therefore an identity without a log folder means
-/// that the log was lost.
+/// Creates a new data directory: first the folders, then the identity. Therefore an identity without a log
+/// folder means that the log was lost.
 fn create(path: &Path, node: NodeId) -> Result<Identity, DiskError> {
     for folder in FOLDERS {
         create_dir(&path.join(folder))?;
@@ -311,7 +315,8 @@ pub(crate) fn write_identity(path: &Path, identity: &Identity) -> Result<(), Dis
     replace(&path.join("identity"), &identity.encode())
 }
 
-/// Fails if the log folder is missing. A node that has lost its vote and log must not continue under its old id.
+/// Fails if the log folder is missing. A node that has lost its vote and log must not continue under its old
+/// id.
 fn require_folder(path: &Path) -> Result<(), DiskError> {
     match fs::metadata(path) {
         Ok(found) if found.is_dir() => Ok(()),

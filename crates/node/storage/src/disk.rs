@@ -79,7 +79,8 @@ impl DiskError {
         Self::Version { path: path.to_path_buf(), found, known }
     }
 
-    /// Replaces the path of a file below `copy` by its path below `original`, for errors about a copied directory.
+    /// Replaces the path of a file below `copy` by its path below `original`, for errors about a copied
+    /// directory.
     pub(crate) fn moved(mut self, copy: &Path, original: &Path) -> Self {
         let (Self::Full { path }
         | Self::Denied { path }
@@ -111,10 +112,11 @@ pub(crate) fn sync_dir(path: &Path) -> Result<(), DiskError> {
 
 /// Drops the page cache of all files below `folder`, so that the next reads return the data on disk.
 ///
-/// When a write to the disk fails, Linux reports the error once, keeps the page in its cache and marks the page as
-/// clean. The page is never written again, and later readers, such as the restarted process, see data that the next
-/// reboot loses. Only clean pages can be dropped, so this function syncs each file first. An error of that sync is only
-/// logged: the file then has the content that is on disk, which is what the caller needs.
+/// When a write to the disk fails, Linux reports the error once, keeps the page in its cache and marks the
+/// page as clean. The page is never written again, and later readers, such as the restarted process, see data
+/// that the next reboot loses. Only clean pages can be dropped, so this function syncs each file first. An
+/// error of that sync is only logged: the file then has the content that is on disk, which is what the caller
+/// needs.
 pub(crate) fn drop_page_cache(folder: &Path) -> Result<(), DiskError> {
     for entry in fs::read_dir(folder).map_err(cannot("list", folder))? {
         let entry = entry.map_err(cannot("list", folder))?;
@@ -148,8 +150,8 @@ pub(crate) fn remove_folder(folder: &Path) -> Result<(), DiskError> {
     }
 }
 
-/// Creates a directory that only its owner can access (mode 0700), and its parents with default permissions. Syncs the
-/// parent directory.
+/// Creates a directory that only its owner can access (mode 0700), and its parents with default permissions.
+/// Syncs the parent directory.
 pub(crate) fn create_dir(path: &Path) -> Result<(), DiskError> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     let above = parent.map_or(Ok(()), fs::create_dir_all);
@@ -158,8 +160,8 @@ pub(crate) fn create_dir(path: &Path) -> Result<(), DiskError> {
     parent.map_or(Ok(()), sync_dir)
 }
 
-/// Replaces the content of `path` atomically and durably: writes a temporary file, syncs and renames it, and syncs the
-/// directory.
+/// Replaces the content of `path` atomically and durably: writes a temporary file, syncs and renames it, and
+/// syncs the directory.
 pub(crate) fn replace(path: &Path, bytes: &[u8]) -> Result<(), DiskError> {
     let beside = path.with_extension("tmp");
     let mut file = File::create(&beside).map_err(cannot("create", &beside))?;
@@ -183,8 +185,8 @@ pub(crate) fn seal(magic: [u8; 8], version: u32, body: &[u8]) -> Vec<u8> {
     sealed
 }
 
-/// Checks the header that [`seal`] added. Returns the format version, which may be newer than this program supports,
-/// and the body.
+/// Checks the header that [`seal`] added. Returns the format version, which may be newer than this program
+/// supports, and the body.
 pub(crate) fn unseal<'a>(
     path: &Path,
     magic: [u8; 8],

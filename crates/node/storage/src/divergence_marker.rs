@@ -1,9 +1,9 @@
 //! The `damage` file: records that this node's state differs from the majority's state.
 //!
-//! The wrong state may exist only in memory. Then a restart heals the node: it loads an older snapshot and replays the
-//! log. If a snapshot was written after the states diverged, that snapshot may contain the wrong state, and every
-//! restart would load it again. [`DivergenceMarker::may_be_in`] distinguishes the two cases. The file must be on disk before the
-//! process ends.
+//! The wrong state may exist only in memory. Then a restart heals the node: it loads an older snapshot and
+//! replays the log. If a snapshot was written after the states diverged, that snapshot may contain the wrong
+//! state, and every restart would load it again. [`DivergenceMarker::may_be_in`] distinguishes the two cases.
+//! The file must be on disk before the process ends.
 
 use std::path::Path;
 
@@ -19,19 +19,19 @@ const VERSION: u32 = 1;
 /// The range of log entries in which a node's state diverged from the majority's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DivergenceMarker {
-    /// Index of the newest entry after which the states were equal. `None` if no comparison has succeeded since the
-    /// process started.
+    /// Index of the newest entry after which the states were equal. `None` if no comparison has succeeded
+    /// since the process started.
     pub agreed: Option<u64>,
     /// Index of the entry after which the states were found to differ.
     pub differs: u64,
-    /// Set if the previous run found the same divergence and the states were never equal since. Another restart would
-    /// not help.
+    /// Set if the previous run found the same divergence and the states were never equal since. Another
+    /// restart would not help.
     pub again: bool,
 }
 
 impl DivergenceMarker {
-    /// Returns true if a snapshot that covers the log up to entry `covered` can contain the wrong state. 0 means that
-    /// there is no snapshot.
+    /// Returns true if a snapshot that covers the log up to entry `covered` can contain the wrong state. 0
+    /// means that there is no snapshot.
     pub fn may_be_in(&self, covered: u64) -> bool {
         covered > 0 && self.agreed.is_none_or(|agreed| covered > agreed)
     }

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-/// Shared state for a node's fatal error. All clones see the first reported reason; later reports are ignored.
+/// Shared state for a node's fatal error. All clones see the first reported reason; later reports are
+/// ignored.
 #[derive(Clone, Debug)]
 pub struct Fatal {
     reason: Arc<watch::Sender<Option<Arc<str>>>>,

@@ -27,8 +27,8 @@ pub fn unique_bytes() -> [u8; 16] {
     }
 }
 
-/// Unique id of a data directory, generated when the directory is created. Other nodes use it to detect a node that
-/// comes back with an empty disk.
+/// Unique id of a data directory, generated when the directory is created. Other nodes use it to detect a
+/// node that comes back with an empty disk.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct DiskId(pub [u8; 16]);
 

@@ -1,14 +1,16 @@
 //! Durable storage of a master: the Raft log, the vote, snapshots and the node's identity.
 //!
-//! Each master owns one data directory. Raft (the crate `consensus`) appends log entries and stores snapshots here, and
-//! reads both back after a restart. This crate treats commands as opaque bytes and never talks to other nodes.
+//! Each master owns one data directory. Raft (the crate `consensus`) appends log entries and stores snapshots
+//! here, and reads both back after a restart. This crate treats commands as opaque bytes and never talks to
+//! other nodes.
 //!
 //! Main types, in reading order:
 //! - [`types`]: openraft's configuration and the aliases for its generic types
 //! - [`Log`]: the Raft log and vote; reads come from memory, one thread does all writes
 //! - [`LogBackend`]: the interface to the disk, implemented by [`SledLog`] and, for tests, [`MemoryLog`]
 //! - [`SnapshotStore`]: snapshot files
-//! - [`DataDir`]: the locked directory with the node's [`Identity`], a [`DivergenceMarker`] and a [`RemovalMarker`]
+//! - [`DataDir`]: the locked directory with the node's [`Identity`], a [`DivergenceMarker`] and a
+//!   [`RemovalMarker`]
 //! - [`restore`]: creates the data directory of a restored cluster
 //! - [`OfflineDataDir`]: read-only access to the directory of a stopped master, for debugging
 //!
@@ -16,12 +18,13 @@
 //!
 //! Acknowledged data survives a crash of the process and of the host:
 //! - [`Log`] acknowledges an append or a vote only after `fdatasync`, and never reorders writes.
-//! - A snapshot becomes visible only when the complete file, with its checksum, is on disk under its final name.
-//! - Every file has a magic number, a format version and a checksum. Corrupt data is reported, never repaired. The only
-//!   exception is the torn end of a write that was not acknowledged, which is cut off.
+//! - A snapshot becomes visible only when the complete file, with its checksum, is on disk under its final
+//!   name.
+//! - Every file has a magic number, a format version and a checksum. Corrupt data is reported, never
+//!   repaired. The only exception is the torn end of a write that was not acknowledged, which is cut off.
 //! - A failed write stops the node. The error is reported to Raft and through [`Fatal`].
-//! - [`DataDir::open`] drops the page cache of all files, because after a failed write the cache can hold data that is
-//!   not on disk.
+//! - [`DataDir::open`] drops the page cache of all files, because after a failed write the cache can hold
+//!   data that is not on disk.
 //! - A failed read never changes the log: [`SledLog::recover`] keeps a copy until sled has read everything.
 
 pub mod backend;

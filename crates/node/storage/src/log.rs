@@ -37,7 +37,8 @@ struct Shared {
     thread: Mutex<Option<Running>>,
 }
 
-/// In-memory copy of the log: all entries that are not purged, the vote, and the committed and purged log ids.
+/// In-memory copy of the log: all entries that are not purged, the vote, and the committed and purged log
+/// ids.
 #[derive(Default)]
 struct InMemoryLog {
     /// The entries, with consecutive indexes.
@@ -93,14 +94,15 @@ impl Log {
         self.shared.times.lock().busy_since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Time that a write takes at present: that of the last synced write, or of the current one if that is longer. The time
-    /// that the size of a write explains does not count.
+    /// Time that a write takes at present: that of the last synced write, or of the current one if that is
+    /// longer. The time that the size of a write explains does not count.
     pub fn write_latency(&self) -> Duration {
         let times = self.shared.times.lock();
         times.last_synced.max(times.latency())
     }
 
-    /// Starts a sync unless a write is running, so that [`Log::write_latency`] gets a new value. Does not wait.
+    /// Starts a sync unless a write is running, so that [`Log::write_latency`] gets a new value. Does not
+    /// wait.
     pub fn sync_if_idle(&self) {
         if self.shared.times.lock().busy_since.is_none() {
             let (done, _) = oneshot::channel();
@@ -145,8 +147,8 @@ impl Log {
         newest_first.take_while(|entry| entry.log_id.index > index).map(entry_bytes).sum()
     }
 
-    /// Returns the index up to which the log must be purged so that at most `bytes` remain, or `None` if the log is
-    /// already small enough.
+    /// Returns the index up to which the log must be purged so that at most `bytes` remain, or `None` if the
+    /// log is already small enough.
     pub fn purge_point(&self, bytes: u64) -> Option<u64> {
         let memory = self.memory();
         let mut remaining = 0;
@@ -198,7 +200,8 @@ impl InMemoryLog {
             }
         }
 
-        // After a crash, the purged log id can be stored while the purged entries are still on disk. Skip them.
+        // After a crash, the purged log id can be stored while the purged entries are still on disk. Skip
+        // them.
         let first = memory.purged.map_or(0, |id| id.index + 1);
         let mut expected = first;
         for record in loaded.records.iter().skip_while(|record| record.index < first) {
@@ -316,8 +319,9 @@ impl RaftLogStorage<Types> for Log {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let value = encode_vote(vote);
         if self.has_voted_for(vote) {
-            // The vote for this candidate is already on disk, so this node rejects all other candidates of the term.
-            // The `committed` flag can wait for the next sync. Syncing now would only delay every election.
+            // The vote for this candidate is already on disk, so this node rejects all other candidates of
+            // the term. The `committed` flag can wait for the next sync. Syncing now would only delay every
+            // election.
             self.send(Op::Meta(MetaKey::Vote, value, None)).await?;
         } else {
             self.send_and_wait(|done| Op::Meta(MetaKey::Vote, value, Some(done))).await?;

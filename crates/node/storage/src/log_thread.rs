@@ -1,8 +1,8 @@
 //! The storage thread writes the Raft log with group commit.
 //!
-//! All queued operations are written together, synced once, and only then acknowledged. With a sync time of 0.2 ms this
-//! allows 100,000 commands per second. Votes and truncations use the same queue as appends, so all writes keep their
-//! order.
+//! All queued operations are written together, synced once, and only then acknowledged. With a sync time of
+//! 0.2 ms this allows 100,000 commands per second. Votes and truncations use the same queue as appends, so
+//! all writes keep their order.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -68,8 +68,8 @@ pub(crate) enum Op {
 /// Handle of the storage thread.
 #[cfg(not(feature = "turmoil"))]
 pub(crate) type Running = thread::JoinHandle<()>;
-/// Handle of the task that replaces the storage thread in a simulated network, where a real thread would continue while
-/// virtual time stands still.
+/// Handle of the task that replaces the storage thread in a simulated network, where a real thread would
+/// continue while virtual time stands still.
 #[cfg(feature = "turmoil")]
 pub(crate) type Running = tokio::task::JoinHandle<()>;
 
@@ -77,7 +77,8 @@ pub(crate) type Running = tokio::task::JoinHandle<()>;
 #[cfg(feature = "turmoil")]
 const SIMULATED_SYNC: Duration = Duration::from_millis(1);
 
-/// Starts the storage thread. The thread ends after [`Op::Close`] or when all senders of the queue are dropped.
+/// Starts the storage thread. The thread ends after [`Op::Close`] or when all senders of the queue are
+/// dropped.
 pub(crate) fn spawn(
     backend: Box<dyn LogBackend>,
     queue: mpsc::Receiver<Op>,
@@ -204,8 +205,8 @@ impl Worker {
             next = if is_full { None } else { self.queue.try_recv().ok() };
         }
 
-        // Injected fault: acknowledge records that are not on disk. A process crash then loses them, as a host crash
-        // would.
+        // Injected fault: acknowledge records that are not on disk. A process crash then loses them, as a
+        // host crash would.
         if on(Fault::AckBeforeSync) && !self.group.close {
             self.keep_unwritten();
         }
@@ -227,7 +228,8 @@ impl Worker {
                 self.group.flushed.push(flushed);
                 Ok(())
             }
-            // Injected fault, continued: do not store the committed log id, because the entries may not be on disk.
+            // Injected fault, continued: do not store the committed log id, because the entries may not be on
+            // disk.
             Op::Meta(MetaKey::Committed, _, done) if on(Fault::AckBeforeSync) => {
                 self.group.done.extend(done);
                 Ok(())

@@ -1,4 +1,5 @@
-//! The Raft log in memory, for tests: a reference for [`SledLog`](crate::SledLog), and a disk that never delays a node.
+//! The Raft log in memory, for tests: a reference for [`SledLog`](crate::SledLog), and a disk that never
+//! delays a node.
 
 use std::sync::Arc;
 
@@ -8,8 +9,8 @@ use parking_lot::Mutex;
 use crate::DiskError;
 use crate::backend::{Loaded, LogBackend, MetaKey, Record};
 
-/// A log in memory. Clones share their content, so a restarted node finds its log again. Like a crash of the host,
-/// [`load`](LogBackend::load) loses the changes since the last sync.
+/// A log in memory. Clones share their content, so a restarted node finds its log again. Like a crash of the
+/// host, [`load`](LogBackend::load) loses the changes since the last sync.
 #[derive(Clone, Default)]
 pub struct MemoryLog(Arc<Mutex<Content>>);
 
@@ -42,8 +43,8 @@ impl Content {
 }
 
 impl MemoryLog {
-    /// Makes the first unsynced changes durable. `choose` gets the number of unsynced changes and returns how many to
-    /// keep.
+    /// Makes the first unsynced changes durable. `choose` gets the number of unsynced changes and returns how
+    /// many to keep.
     pub fn sync_some(&self, choose: impl FnOnce(usize) -> usize) {
         let mut content = self.0.lock();
         let changes = choose(content.unsynced.len());

@@ -1,8 +1,8 @@
 //! Read-only access to the data directory of a stopped master, for debugging.
 //!
-//! While the directory is open, a shared lock prevents that a master starts in it. Snapshots are read in place. sled
-//! cannot open a database without writing to it, so its files are copied first. Nothing is repaired: damaged data is
-//! reported as an error, and all other data is returned.
+//! While the directory is open, a shared lock prevents that a master starts in it. Snapshots are read in
+//! place. sled cannot open a database without writing to it, so its files are copied first. Nothing is
+//! repaired: damaged data is reported as an error, and all other data is returned.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -66,15 +66,16 @@ impl OfflineDataDir {
         read_damage(&self.path)
     }
 
-    /// Reads the record of the node's removal from its cluster. Returns `None` if the node was not removed. Blocks.
+    /// Reads the record of the node's removal from its cluster. Returns `None` if the node was not removed.
+    /// Blocks.
     pub fn removal(&self) -> Result<Option<RemovalMarker>, DiskError> {
         read_removal(&self.path)
     }
 
     /// Reads the log entries from index `from` on. Blocks, and so does each step of the returned iterator.
     ///
-    /// `scratch` must be an empty directory. It receives a copy of the log's files, and must exist as long as the
-    /// returned log.
+    /// `scratch` must be an empty directory. It receives a copy of the log's files, and must exist as long as
+    /// the returned log.
     ///
     /// # Errors
     /// Fails if the log cannot be opened at all. Damaged entries are returned as items of the iterator.
@@ -85,8 +86,8 @@ impl OfflineDataDir {
         StoredLog::new(&folder, from, sled_log::Scan::new(opened, &folder, from)?)
     }
 
-    /// Opens all snapshot files, oldest first, and checks their complete content. A damaged file is returned as an
-    /// error. Blocks.
+    /// Opens all snapshot files, oldest first, and checks their complete content. A damaged file is returned
+    /// as an error. Blocks.
     pub fn snapshots(&self) -> Result<Vec<Result<SnapshotFile, DiskError>>, DiskError> {
         let folder = self.path.join("snapshots");
         let mut paths = Vec::new();
@@ -101,8 +102,8 @@ impl OfflineDataDir {
     }
 }
 
-/// Iterates over the log entries of a stopped master, in order. Damaged or missing entries give an error. The iteration
-/// continues with the next entry that can be read.
+/// Iterates over the log entries of a stopped master, in order. Damaged or missing entries give an error. The
+/// iteration continues with the next entry that can be read.
 pub struct StoredLog {
     path: PathBuf,
     purged: Option<LogId>,
@@ -126,13 +127,14 @@ impl StoredLog {
         Ok(Self { path: path.to_path_buf(), purged, committed, expected, ready: None, records })
     }
 
-    /// Log id of the newest purged entry, or `None` if nothing was purged. A snapshot covers the purged entries.
+    /// Log id of the newest purged entry, or `None` if nothing was purged. A snapshot covers the purged
+    /// entries.
     pub fn purged(&self) -> Option<LogId> {
         self.purged
     }
 
-    /// The newest entry that this master knew to be committed. Later entries may be committed, or may have been
-    /// replaced by the next leader.
+    /// The newest entry that this master knew to be committed. Later entries may be committed, or may have
+    /// been replaced by the next leader.
     pub fn committed(&self) -> Option<LogId> {
         self.committed
     }
@@ -179,8 +181,8 @@ impl Iterator for StoredLog {
     }
 }
 
-/// Takes a shared lock on the directory, so that several readers can work at the same time. The lock file is opened
-/// read-only, so that a directory on a read-only file system can be read.
+/// Takes a shared lock on the directory, so that several readers can work at the same time. The lock file is
+/// opened read-only, so that a directory on a read-only file system can be read.
 fn lock_for_reading(path: &Path) -> Result<Option<File>, StoppedDirError> {
     let lock_path = path.join("lock");
     let file = match File::open(&lock_path) {

@@ -1,12 +1,12 @@
-//! Creates the data directory of a restored cluster, from a backup or from the state that one surviving master has
-//! left.
+//! Creates the data directory of a restored cluster, from a backup or from the state that one surviving
+//! master has left.
 //!
-//! The new directory has a snapshot of the state and an empty log that starts after the snapshot. The only voter is the
-//! node that owns the directory. The identity is written last, so a master does not start in an incomplete directory.
-//! A restore that was interrupted can be repeated.
+//! The new directory has a snapshot of the state and an empty log that starts after the snapshot. The only
+//! voter is the node that owns the directory. The identity is written last, so a master does not start in an
+//! incomplete directory. A restore that was interrupted can be repeated.
 //!
-//! The restored cluster has a higher incarnation, and continues with higher terms and log indexes than the old one can have used.
-//! No launch id and no other id is therefore used twice.
+//! The restored cluster has a higher incarnation, and continues with higher terms and log indexes than the
+//! old one can have used. No launch id and no other id is therefore used twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -26,26 +26,26 @@ use crate::{DiskError, Identity, NodeInfo, SledLog, SnapshotStore, unique_bytes}
 /// File that marks an incomplete directory. The process that writes the directory locks it.
 const MARKER: &str = "restoring";
 
-/// Log indexes reserved for each millisecond since [`NUMBERING_BEGAN_MS`], see [`first_index`]. This allows a million
-/// entries per second, 100 times more than a cluster writes.
+/// Log indexes reserved for each millisecond since [`NUMBERING_BEGAN_MS`], see [`first_index`]. This allows a
+/// million entries per second, 100 times more than a cluster writes.
 const INDEXES_PER_MS: u64 = 1 << 10;
-/// Start of the index numbering: 2026-01-01T00:00:00Z, in milliseconds since 1970. Log indexes stay below 2^52 until
-/// the year 2165, so that the position of each command fits into 64 bits.
+/// Start of the index numbering: 2026-01-01T00:00:00Z, in milliseconds since 1970. Log indexes stay below
+/// 2^52 until the year 2165, so that the position of each command fits into 64 bits.
 const NUMBERING_BEGAN_MS: u64 = 1_767_225_600_000;
-/// Fallback if the clock cannot be used: the new cluster starts a random multiple of this number after the last known
-/// index. The multiplier is between 1 and [`RANDOM_STEPS`].
+/// Fallback if the clock cannot be used: the new cluster starts a random multiple of this number after the
+/// last known index. The multiplier is between 1 and [`RANDOM_STEPS`].
 const STEP: u64 = 1 << 32;
 const RANDOM_STEPS: u64 = 1 << 12;
 
-/// Returns the first log index of a restored cluster. `last` is the last entry of the backup or of the surviving
-/// master.
+/// Returns the first log index of a restored cluster. `last` is the last entry of the backup or of the
+/// surviving master.
 ///
-/// Launch ids are log indexes, and agents remember the launches of the old cluster. Therefore no index may be used
-/// twice: neither an index that the old cluster used after the backup, nor one of another restore of the same backup.
-/// The index is derived from the current time, which grows with each restore.
+/// Launch ids are log indexes, and agents remember the launches of the old cluster. Therefore no index may be
+/// used twice: neither an index that the old cluster used after the backup, nor one of another restore of the
+/// same backup. The index is derived from the current time, which grows with each restore.
 ///
-/// If the clock is wrong, now or at an earlier restore, the indexes of its time may be used already. In that case
-/// `random` makes a repetition unlikely.
+/// If the clock is wrong, now or at an earlier restore, the indexes of its time may be used already. In that
+/// case `random` makes a repetition unlikely.
 fn first_index(last: u64, now_ms: u64, random: u64) -> u64 {
     let by_time = now_ms.saturating_sub(NUMBERING_BEGAN_MS).saturating_mul(INDEXES_PER_MS);
     if by_time > last { by_time } else { last + STEP * (1 + random % RANDOM_STEPS) }
@@ -53,9 +53,9 @@ fn first_index(last: u64, now_ms: u64, random: u64) -> u64 {
 
 /// Distance between the last known term of the old cluster and the first term of the new one.
 ///
-/// The old cluster may have held elections after the backup, and its remaining nodes may hold more. Agents and
-/// frameworks follow the highest term that they know, so the new cluster must stay ahead. 2^32 terms are one election
-/// per second for 136 years.
+/// The old cluster may have held elections after the backup, and its remaining nodes may hold more. Agents
+/// and frameworks follow the highest term that they know, so the new cluster must stay ahead. 2^32 terms are
+/// one election per second for 136 years.
 pub const TERMS_SKIPPED: u64 = 1 << 32;
 
 /// Reasons why a data directory was not created.
@@ -84,15 +84,15 @@ pub struct RestoreImage {
     pub info: NodeInfo,
     /// The cluster id. It stays the same, because agents belong to the cluster.
     pub cluster: ClusterId,
-    /// The new incarnation. It must be higher than all earlier ones, so that agents and frameworks ignore remaining
-    /// nodes of the old cluster.
+    /// The new incarnation. It must be higher than all earlier ones, so that agents and frameworks ignore
+    /// remaining nodes of the old cluster.
     pub incarnation: u64,
     /// Term and index of the last entry that the state includes.
     pub last: LogId,
 }
 
-/// Creates the data directory for the first master of a restored cluster. `encode` writes the state. Returns the log
-/// index of the new snapshot. Blocks.
+/// Creates the data directory for the first master of a restored cluster. `encode` writes the state. Returns
+/// the log index of the new snapshot. Blocks.
 ///
 /// # Errors
 /// Fails if the directory is not empty or cannot be written.
@@ -127,7 +127,8 @@ pub fn write(
     Ok(last.index)
 }
 
-/// Marks an empty directory, or removes the data of an interrupted restore from it. Returns the locked marker.
+/// Marks an empty directory, or removes the data of an interrupted restore from it. Returns the locked
+/// marker.
 fn claim(path: &Path) -> Result<File, SeedError> {
     let not_empty = || SeedError::NotEmpty { path: path.to_path_buf() };
     let marker_path = path.join(MARKER);

@@ -1,18 +1,18 @@
 //! The Raft log in a sled database.
 //!
-//! sled's cost is per key, so entries that are appended together share a key, up to [`CHUNK_BYTES`]. A larger entry is
-//! split over several keys. Values never exceed this size, because sled 0.34 stores values of 16 KB and more in
-//! separate files that it never syncs.
+//! sled's cost is per key, so entries that are appended together share a key, up to [`CHUNK_BYTES`]. A larger
+//! entry is split over several keys. Values never exceed this size, because sled 0.34 stores values of 16 KB
+//! and more in separate files that it never syncs.
 //!
-//! sled's `flush()` does not flush the disk's write cache. Therefore every sync ends with `fdatasync` on our own file
-//! descriptor, and sled's timed flush is disabled.
+//! sled's `flush()` does not flush the disk's write cache. Therefore every sync ends with `fdatasync` on our
+//! own file descriptor, and sled's timed flush is disabled.
 //!
 //! Format:
 //! - Key: index of the first entry, part number (both big endian).
 //! - Value: checksum of the rest, kind, then either length-prefixed entries or one part of a large entry.
 //!
-//! After damage to its file, sled can silently lose data. The modules `sync_marker` and `log_checksum` detect this.
-//! The module `recovery` prevents that a failed read causes such damage.
+//! After damage to its file, sled can silently lose data. The modules `sync_marker` and `log_checksum` detect
+//! this. The module `recovery` prevents that a failed read causes such damage.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::{self, File};
@@ -32,12 +32,13 @@ use crate::disk::{cannot, create_dir, sync_dir};
 pub const CHUNK_BYTES: usize = 8 << 10;
 /// Maximum number of keys removed in one batch. Removing 10,000 keys at once blocks for 0.1 s.
 const PURGE_SLICE_KEYS: usize = 64;
-/// Size of sled's page cache, in bytes. Reads are served from our own memory, so the cache needs to hold only the
-/// newest part of the tree.
+/// Size of sled's page cache, in bytes. Reads are served from our own memory, so the cache needs to hold only
+/// the newest part of the tree.
 const PAGE_CACHE_BYTES: u64 = 64 << 20;
 const FORMAT_VERSION: u32 = 1;
-/// Maximum time to wait for sled's file lock. The data directory has its own lock, so only an earlier log of this
-/// process can hold this one: sled's background jobs continue for a while after their database is dropped.
+/// Maximum time to wait for sled's file lock. The data directory has its own lock, so only an earlier log of
+/// this process can hold this one: sled's background jobs continue for a while after their database is
+/// dropped.
 const LOCK_WAIT: Duration = Duration::from_secs(5);
 /// Time between two attempts to take the lock.
 const LOCK_PAUSE: Duration = Duration::from_millis(5);
@@ -103,8 +104,8 @@ pub struct SledLog {
 }
 
 impl SledLog {
-    /// Opens or creates the database in the directory `path`. A failed read can destroy it, so use [`SledLog::recover`] for
-    /// the only copy of a log.
+    /// Opens or creates the database in the directory `path`. A failed read can destroy it, so use
+    /// [`SledLog::recover`] for the only copy of a log.
     pub fn open(path: &Path) -> Result<Self, DiskError> {
         Self::open_with(path, |file| Box::new(move || file.sync_data()))
     }
@@ -145,8 +146,8 @@ impl SledLog {
             _error_watch: error_watch,
         };
         opened.guarded(|log| log.check_format().and_then(|()| log.sync()))?;
-        // sled writes this file in two steps and never syncs it. sled cannot open a database with an incomplete `conf`
-        // file.
+        // sled writes this file in two steps and never syncs it. sled cannot open a database with an
+        // incomplete `conf` file.
         let settings = opened.path.join("conf");
         File::open(&settings).and_then(|file| file.sync_all()).map_err(cannot("sync", &settings))?;
         sync_dir(&opened.path)?;
@@ -240,7 +241,8 @@ impl SledLog {
         self.chunks.insert(record.index, Chunk { last: record.index, parts });
     }
 
-    /// If one chunk contains both `from - 1` and `from`, rewrites this chunk without the entries from `from` on.
+    /// If one chunk contains both `from - 1` and `from`, rewrites this chunk without the entries from `from`
+    /// on.
     fn cut_chunk(&mut self, from: u64, batch: &mut sled::Batch) -> Result<(), DiskError> {
         let straddling = self.chunks.range(..from).next_back().filter(|(_, chunk)| chunk.last >= from);
         let Some((&first, _)) = straddling else {
@@ -365,8 +367,9 @@ impl SledLog {
 impl Drop for SledLog {
     /// Flushes and syncs the database before sled does.
     ///
-    /// sled also syncs its file when it is dropped, and panics if that fails. If the sync fails here, or sled finds
-    /// damage, the database is leaked instead of dropped. That is acceptable because the process is about to end.
+    /// sled also syncs its file when it is dropped, and panics if that fails. If the sync fails here, or sled
+    /// finds damage, the database is leaked instead of dropped. That is acceptable because the process is
+    /// about to end.
     fn drop(&mut self) {
         // Even if the file can no longer be opened here, sled still has it open and syncs it.
         let Ok(file) = File::open(self.path.join("db")) else { return };
@@ -412,8 +415,8 @@ impl LogBackend for SledLog {
     }
 
     fn truncate(&mut self, from: u64) -> Result<(), DiskError> {
-        // Record the new range first. After a crash between the two writes, the log then has more entries than
-        // recorded, never fewer.
+        // Record the new range first. After a crash between the two writes, the log then has more entries
+        // than recorded, never fewer.
         self.sums.truncate(from);
         self.put_extent(&[])?;
         let mut batch = sled::Batch::default();
@@ -537,8 +540,8 @@ fn put_frame(value: &mut Vec<u8>, bytes: &[u8]) {
     value.extend_from_slice(bytes);
 }
 
-/// Removes `snap.*.generating` files, which a crash can leave. sled does not open a database with such a file. They
-/// contain no data that the log does not have.
+/// Removes `snap.*.generating` files, which a crash can leave. sled does not open a database with such a
+/// file. They contain no data that the log does not have.
 fn remove_unfinished_snapshots(path: &Path) -> Result<(), DiskError> {
     for entry in fs::read_dir(path).map_err(cannot("list", path))? {
         let file = entry.map_err(cannot("list", path))?.path();

@@ -1,9 +1,9 @@
-//! Snapshot files. A file is written under a temporary name, synced and renamed, and completely checked before it is
-//! used.
+//! Snapshot files. A file is written under a temporary name, synced and renamed, and completely checked
+//! before it is used.
 //!
-//! Format: magic number, version, length of the metadata, metadata (what the snapshot covers), the state as one zstd
-//! stream, and a trailer with the checksum of everything before it. The leader sends the file unchanged to a lagging
-//! node. So the state is encoded only once, and the receiver checks the same checksum.
+//! Format: magic number, version, length of the metadata, metadata (what the snapshot covers), the state as
+//! one zstd stream, and a trailer with the checksum of everything before it. The leader sends the file
+//! unchanged to a lagging node. So the state is encoded only once, and the receiver checks the same checksum.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufReader, BufWriter, Read, Write};
@@ -33,8 +33,9 @@ const META_BYTES_MAX: u32 = 1 << 20;
 /// Level 1 is fast and already reduces the size to a sixth.
 const ZSTD_LEVEL: i32 = 1;
 const BUFFER_BYTES: usize = 256 << 10;
-/// Number of bytes after which a growing file is synced. The Raft log uses the same disk, and its next sync waits for
-/// writes in progress: 10 ms longer if a snapshot of 7 MB is synced at once, 1 ms at most with this limit.
+/// Number of bytes after which a growing file is synced. The Raft log uses the same disk, and its next sync
+/// waits for writes in progress: 10 ms longer if a snapshot of 7 MB is synced at once, 1 ms at most with this
+/// limit.
 const SYNC_EVERY_BYTES: usize = BUFFER_BYTES;
 
 /// A snapshot file that was completely checked. Cheap to clone; stays readable after the file was deleted.
@@ -48,7 +49,8 @@ struct Open {
     bytes: u64,
     body_from: u64,
     meta: SnapshotMeta,
-    /// Set for a file that is not part of the store yet. Such a file is deleted when its last handle is dropped.
+    /// Set for a file that is not part of the store yet. Such a file is deleted when its last handle is
+    /// dropped.
     temporary: AtomicBool,
     /// The last error of a reader of the state.
     read_error: Mutex<Option<DiskError>>,
@@ -89,7 +91,8 @@ impl SnapshotFile {
         zstd::stream::read::Decoder::new(BufReader::with_capacity(BUFFER_BYTES, body))
     }
 
-    /// Returns the error if a reader from [`SnapshotFile::state`] could not read the file. Its content may be intact.
+    /// Returns the error if a reader from [`SnapshotFile::state`] could not read the file. Its content may be
+    /// intact.
     pub fn take_read_error(&self) -> Option<DiskError> {
         self.0.read_error.lock().take()
     }
@@ -172,14 +175,15 @@ struct Store {
     unfinished: AtomicU64,
     /// The error of the newest snapshot that could not be read when the folder was opened.
     read_error: Mutex<Option<DiskError>>,
-    /// Shared by all snapshots. zstd allocates its 1.3 MB with the C library, which keeps freed memory in an arena for each
-    /// thread, and each snapshot has a new thread.
+    /// Shared by all snapshots. zstd allocates its 1.3 MB with the C library, which keeps freed memory in an
+    /// arena for each thread, and each snapshot has a new thread.
     compressor: Mutex<CCtx<'static>>,
 }
 
 impl SnapshotStore {
-    /// Opens the folder, removes unfinished files and selects the newest valid snapshot. A damaged or unreadable
-    /// snapshot is logged and skipped, and its file stays. A snapshot of a newer format version is an error.
+    /// Opens the folder, removes unfinished files and selects the newest valid snapshot. A damaged or
+    /// unreadable snapshot is logged and skipped, and its file stays. A snapshot of a newer format version is
+    /// an error.
     pub fn open(folder: &Path) -> Result<Self, DiskError> {
         create_dir(folder)?;
         let mut names = Vec::new();
@@ -207,7 +211,8 @@ impl SnapshotStore {
         Ok(Self(Arc::new(store)))
     }
 
-    /// Returns the error if [`SnapshotStore::open`] has skipped a snapshot that it could not read. That one may be intact.
+    /// Returns the error if [`SnapshotStore::open`] has skipped a snapshot that it could not read. That one
+    /// may be intact.
     pub fn take_read_error(&self) -> Option<DiskError> {
         self.0.read_error.lock().take()
     }
@@ -217,8 +222,8 @@ impl SnapshotStore {
         self.0.kept.lock().newest.clone()
     }
 
-    /// Writes a snapshot with the metadata `meta`. `encode` writes the state. The snapshot is durable when this
-    /// function returns. Blocks.
+    /// Writes a snapshot with the metadata `meta`. `encode` writes the state. The snapshot is durable when
+    /// this function returns. Blocks.
     pub fn write(
         &self,
         meta: &SnapshotMeta,
@@ -242,8 +247,8 @@ impl SnapshotStore {
         Ok(IncomingSnapshot { path, file: Some(IncrementalSyncFile::new(file)), expected: bytes, written: 0 })
     }
 
-    /// Moves a written or received file to its final name, durably. Removes all snapshots except the newest one and its
-    /// predecessor. A file that already has its final name stays unchanged. Blocks.
+    /// Moves a written or received file to its final name, durably. Removes all snapshots except the newest
+    /// one and its predecessor. A file that already has its final name stays unchanged. Blocks.
     pub fn adopt(&self, snapshot: &SnapshotFile) -> Result<SnapshotFile, DiskError> {
         let mut kept = self.0.kept.lock();
         let path = self.0.folder.join(file_name(snapshot.meta()));
@@ -281,8 +286,8 @@ impl SnapshotStore {
     }
 }
 
-/// The snapshots that stay in the folder: the newest one and its predecessor. The predecessor is used for debugging and
-/// if the newest one is damaged.
+/// The snapshots that stay in the folder: the newest one and its predecessor. The predecessor is used for
+/// debugging and if the newest one is damaged.
 #[derive(Debug)]
 struct RetainedSnapshots {
     newest: Option<SnapshotFile>,
@@ -352,9 +357,9 @@ impl Drop for IncomingSnapshot {
 /// Opens a snapshot, or logs the error and returns `None` if it is damaged or unreadable. Stores the first
 /// failed read in `read_error`.
 ///
-/// Skipping a damaged snapshot loses nothing. The caller compares the older snapshot with the purged part of the log,
-/// and stops if entries between them are missing. If no entry is missing, the older state and the log lead to the same
-/// state as the damaged snapshot.
+/// Skipping a damaged snapshot loses nothing. The caller compares the older snapshot with the purged part of
+/// the log, and stops if entries between them are missing. If no entry is missing, the older state and the
+/// log lead to the same state as the damaged snapshot.
 fn open_or_log(path: &Path, read_error: &mut Option<DiskError>) -> Result<Option<SnapshotFile>, DiskError> {
     match SnapshotFile::open(path, false) {
         Ok(snapshot) => Ok(Some(snapshot)),
@@ -452,8 +457,9 @@ fn write_file(
     out.to.into_inner().map_err(|error| error.into_error())?.finish()
 }
 
-/// Checks the complete file. Returns its metadata and the position of the state. The magic number, the version and the
-/// trailer have the same position in all versions, so that damage is not mistaken for a newer version.
+/// Checks the complete file. Returns its metadata and the position of the state. The magic number, the
+/// version and the trailer have the same position in all versions, so that damage is not mistaken for a newer
+/// version.
 fn check(path: &Path, file: &File, bytes: u64) -> Result<(SnapshotMeta, u64), DiskError> {
     let wrong = |what: &str| DiskError::corrupt(path, what);
     let content = bytes.checked_sub(TRAILER_BYTES).filter(|content| *content >= HEAD_BYTES);

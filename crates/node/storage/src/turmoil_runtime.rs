@@ -1,7 +1,8 @@
 //! openraft runtime for masters in a simulated network (feature `turmoil`).
 //!
-//! Works like the tokio runtime, with two differences: random numbers come from a seed, and blocking work runs directly
-//! on the calling task, while virtual time stands still. Therefore the same seed always gives the same run.
+//! Works like the tokio runtime, with two differences: random numbers come from a seed, and blocking work
+//! runs directly on the calling task, while virtual time stands still. Therefore the same seed always gives
+//! the same run.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -13,8 +14,8 @@ use openraft_rt::deterministic_rng::DeterministicRng;
 use openraft_rt::{AsyncRuntime, OptionalSend};
 use openraft_rt_tokio::TokioRuntime;
 
-/// openraft's seeded random number generator. It works only inside a task that it has started itself, but other code
-/// calls into Raft as well. `thread_rng` therefore opens a new scope for each call.
+/// openraft's seeded random number generator. It works only inside a task that it has started itself, but
+/// other code calls into Raft as well. `thread_rng` therefore opens a new scope for each call.
 type SeededRng = DeterministicRng<TokioRuntime>;
 
 thread_local! {

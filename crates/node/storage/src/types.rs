@@ -44,7 +44,8 @@ impl fmt::Display for Payload {
 }
 
 openraft::declare_raft_types!(
-    /// openraft's configuration. `leader_id_std` allows one leader per term, so a term alone works as a fencing token.
+    /// openraft's configuration. `leader_id_std` allows one leader per term, so a term alone works as a
+    /// fencing token.
     pub Types:
         D = Payload,
         R = (),

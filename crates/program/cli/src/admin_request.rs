@@ -1,4 +1,5 @@
-//! Shared code of the commands that change a cluster: they find the leader, send one request and print the response.
+//! Shared code of the commands that change a cluster: they find the leader, send one request and print the
+//! response.
 
 use std::io::IsTerminal;
 use std::path::Path;
@@ -78,7 +79,8 @@ impl Target {
         Ok(self.masters()?.operator().with_leader_timeout(LEADER_WITHIN))
     }
 
-    /// Returns a client for commands that only show something. Without a leader, they show the last known state.
+    /// Returns a client for commands that only show something. Without a leader, they show the last known
+    /// state.
     pub(super) fn viewer(&self) -> Result<Operator> {
         Ok(self.masters()?.operator().with_leader_timeout(ELECTION_WITHIN).accepting_stale())
     }
@@ -107,8 +109,8 @@ pub(super) async fn change<T>(
     .await
 }
 
-/// Sends an idempotent request to the leader. If another master becomes the leader before the response, the request
-/// goes there.
+/// Sends an idempotent request to the leader. If another master becomes the leader before the response, the
+/// request goes there.
 pub async fn ask<T>(
     target: &Target,
     call: impl AsyncFn(AdminClient<GrpcChannel>) -> Result<Response<T>, Status>,
@@ -174,7 +176,8 @@ async fn ask_leader<T>(
     Ok(target.operator()?.with_leader_timeout(leader_within).ask_leader(delivery, call).await?)
 }
 
-/// Sends a request to all masters at once and returns the first successful response. The caller limits the time.
+/// Sends a request to all masters at once and returns the first successful response. The caller limits the
+/// time.
 pub async fn ask_any_master<T>(
     target: &Target,
     call: impl AsyncFn(AdminClient<GrpcChannel>) -> Result<Response<T>, Status>,
@@ -196,8 +199,8 @@ pub async fn ask_any_master<T>(
     Err(last)
 }
 
-/// Sends a request about users to all masters at once. Returns the first `wanted` answers, or those that arrive in time, but at
-/// least one.
+/// Sends a request about users to all masters at once. Returns the first `wanted` answers, or those that
+/// arrive in time, but at least one.
 pub(super) async fn ask_each_master<T>(
     target: &Target,
     wanted: usize,

@@ -17,7 +17,8 @@ pub(super) struct Confirmation {
 }
 
 impl Confirmation {
-    /// Names the cluster, and fails unless the user agrees to `consequence`, which continues the words "This".
+    /// Names the cluster, and fails unless the user agrees to `consequence`, which continues the words
+    /// "This".
     pub(super) fn ask(&self, target: &Target, consequence: &str) -> Result<()> {
         let consequence = printable(consequence);
         if !self.yes && !io::stdin().is_terminal() {

@@ -1,4 +1,5 @@
-//! Error output and exit statuses of the commands: one line on standard error, and a status that scripts can rely on.
+//! Error output and exit statuses of the commands: one line on standard error, and a status that scripts can
+//! rely on.
 
 use mesarch_client::{Ended, OperatorError};
 use mesarch_mesos_api::command_exit::CommandExit;
@@ -9,7 +10,8 @@ use rustix::process::Signal;
 const STATUS_FAILED: u8 = 1;
 /// Exit status for wrong usage or invalid input.
 pub const STATUS_USAGE: u8 = 2;
-/// Exit status of `run`, `exec`, `job run` and `service run` if Mesarch failed or the usage was wrong. Any other status is the task's own.
+/// Exit status of `run`, `exec`, `job run` and `service run` if Mesarch failed or the usage was wrong. Any
+/// other status is the task's own.
 pub const STATUS_RUN: u8 = 125;
 
 /// Returns 128+n for signal n.
@@ -17,8 +19,8 @@ pub fn status_of_signal(signal: Signal) -> u8 {
     u8::try_from(signal.as_raw()).map_or(u8::MAX, |number| number.saturating_add(128))
 }
 
-/// Parses the exit status or signal from the message of the command executor. The Mesos API has no separate field for
-/// it.
+/// Parses the exit status or signal from the message of the command executor. The Mesos API has no separate
+/// field for it.
 pub(crate) fn own_status(message: &str) -> Option<u8> {
     match message.parse().ok()? {
         CommandExit::Exited(status) => u8::try_from(status).ok(),
@@ -26,7 +28,8 @@ pub(crate) fn own_status(message: &str) -> Option<u8> {
     }
 }
 
-/// A run of a job that has not succeeded. Its text ends with the last message of the failed task, if there is one.
+/// A run of a job that has not succeeded. Its text ends with the last message of the failed task, if there is
+/// one.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct FailedRun(pub(crate) String);
@@ -53,7 +56,8 @@ const NO_LEADER_HINT: &str = "`mesarch status` shows which masters are missing. 
 const NO_MASTER_HINT: &str = "check that --master or $MESARCH_MASTER names the masters; `mesarch dev` starts a local cluster, \
     which is ready when it has printed its address";
 
-/// Hint for EIO. A file system can keep a block whose write has failed unreadable for as long as it is mounted.
+/// Hint for EIO. A file system can keep a block whose write has failed unreadable for as long as it is
+/// mounted.
 const IO_ERROR_HINT: &str = "after a failed write, this error can last until the file system is mounted again, although the \
     data is intact; check the disk with `dmesg`, and mount it again or reboot";
 

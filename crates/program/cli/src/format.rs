@@ -22,7 +22,8 @@ pub(super) fn utc_seconds(seconds: f64) -> String {
     time.map_or_else(|| "-".to_owned(), |time| time.to_rfc3339_opts(SecondsFormat::Secs, true))
 }
 
-/// Formats a duration in one unit, such as `90s`, `5m` or `3d`. A negative duration is `0s`, because clocks differ.
+/// Formats a duration in one unit, such as `90s`, `5m` or `3d`. A negative duration is `0s`, because clocks
+/// differ.
 pub(super) fn duration(seconds: f64) -> String {
     format_rounded((seconds * 1000.0) as u64, UnitStyle::Short)
 }

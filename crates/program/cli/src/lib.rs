@@ -1,7 +1,8 @@
-//! The commands of users and operators, from `mesarch run` to `mesarch audit`. They know a cluster only through its APIs.
+//! The commands of users and operators, from `mesarch run` to `mesarch audit`. They know a cluster only
+//! through its APIs.
 //!
-//! Start reading at [`Command`], then at the file of a command in `commands/`. The public modules serve the commands of the
-//! binary that also open snapshots or run nodes.
+//! Start reading at [`Command`], then at the file of a command in `commands/`. The public modules serve the
+//! commands of the binary that also open snapshots or run nodes.
 //!
 //! # Invariants
 //!

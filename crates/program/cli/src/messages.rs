@@ -36,12 +36,14 @@ fn write(text: &str) {
     }
 }
 
-/// Passes all later messages to `write`, for a process that must not wait for standard error. Only the first call has an effect.
+/// Passes all later messages to `write`, for a process that must not wait for standard error. Only the first
+/// call has an effect.
 pub fn set_writer(write: fn(&[u8])) {
     WRITER.get_or_init(|| write);
 }
 
-/// Writes the messages on another thread, so that a slow reader of standard error does not block the caller of [`eprint()`].
+/// Writes the messages on another thread, so that a slow reader of standard error does not block the caller
+/// of [`eprint()`].
 pub(super) struct BackgroundWriter(JoinHandle<()>);
 
 impl BackgroundWriter {

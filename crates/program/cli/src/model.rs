@@ -13,8 +13,8 @@ use crate::exit_status::usage;
 use crate::format::{count, duration};
 use crate::messages::eprint;
 
-/// Time for which a master waits for a change before it answers, in milliseconds. Problems of masters, and ages, change without
-/// the state.
+/// Time for which a master waits for a change before it answers, in milliseconds. Problems of masters, and
+/// ages, change without the state.
 const WAIT_MS: u32 = 1000;
 
 /// Returns a warning if tasks can use more than they have requested.
@@ -100,7 +100,8 @@ pub(super) async fn task(operator: &Operator, name: &str, framework: Option<&str
     first(find(operator, named(Kind::Task, name, framework)).await?.tasks)
 }
 
-/// Returns the full id of a framework or agent, for commands that only pass it on. A full id needs no request.
+/// Returns the full id of a framework or agent, for commands that only pass it on. A full id needs no
+/// request.
 pub async fn full_id(operator: &Operator, kind: Kind, name: &str) -> Result<String> {
     match kind {
         _ if without_cluster(name) != name => Ok(name.to_owned()),

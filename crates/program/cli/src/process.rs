@@ -17,8 +17,8 @@ pub fn command_runtime() -> anyhow::Result<Runtime> {
 
 /// SIGTERM and SIGINT of this process.
 ///
-/// [`StopSignals::new`] installs the signal handlers, so a signal during startup also leads to an orderly shutdown.
-/// From then on, the signals do not end the process by themselves.
+/// [`StopSignals::new`] installs the signal handlers, so a signal during startup also leads to an orderly
+/// shutdown. From then on, the signals do not end the process by themselves.
 pub struct StopSignals {
     terminate: unix::Signal,
     interrupt: unix::Signal,

@@ -1,8 +1,8 @@
 //! Tables without lines, which fit the terminal.
 //!
-//! A table that is too wide loses the domains of its hosts, and then parts of its flexible texts. On a terminal, it also
-//! wraps sentences and leaves out expendable columns. If that is not enough, each row becomes a block of lines. Programs that read
-//! a pipe always get all columns, and one line for each row.
+//! A table that is too wide loses the domains of its hosts, and then parts of its flexible texts. On a
+//! terminal, it also wraps sentences and leaves out expendable columns. If that is not enough, each row
+//! becomes a block of lines. Programs that read a pipe always get all columns, and one line for each row.
 
 use std::collections::HashSet;
 use std::io::IsTerminal;
@@ -149,7 +149,8 @@ pub(super) fn render(screen: Screen, heads: &[(&str, Style)], rows: &[Vec<String
     render_with_expendable(screen, heads, rows, &[])
 }
 
-/// Like [`render`]. A narrow terminal leaves out columns with the titles in `expendable`. Later ones are more important.
+/// Like [`render`]. A narrow terminal leaves out columns with the titles in `expendable`. Later ones are more
+/// important.
 pub(super) fn render_with_expendable(
     screen: Screen,
     heads: &[(&str, Style)],
@@ -240,7 +241,8 @@ fn block(screen: Screen, heads: &[(&str, Style)], row: &[String]) -> String {
     render(screen, &[("", Style::Exact); 2], &lines)
 }
 
-/// Cuts a sentence at its end, and a name in its middle, because names such as `shop_web.1` often differ only at their ends.
+/// Cuts a sentence at its end, and a name in its middle, because names such as `shop_web.1` often differ only
+/// at their ends.
 fn shortened(text: &str, width: usize) -> String {
     if text.width() <= width {
         return text.to_owned();

@@ -20,7 +20,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Moves the cursor home and clears the screen.
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
-/// Prints `page` until the user interrupts or the reader has left. Only an error of the first page ends the loop.
+/// Prints `page` until the user interrupts or the reader has left. Only an error of the first page ends the
+/// loop.
 ///
 /// A terminal shows the newest page. Other readers get each page that differs from the previous one.
 pub(super) async fn watch(
@@ -50,8 +51,8 @@ pub(super) async fn watch(
     Ok(())
 }
 
-/// Returns the time of the next poll, right after the previous one. The pause grows if a poll is slow, so that a large
-/// cluster spends little of its time on one client.
+/// Returns the time of the next poll, right after the previous one. The pause grows if a poll is slow, so
+/// that a large cluster spends little of its time on one client.
 fn next_poll(pause_min: Duration, poll_began: Instant) -> Instant {
     /// Time for connections and handshakes, which does not depend on the size of the cluster.
     const OVERHEAD: Duration = Duration::from_millis(300);

@@ -16,8 +16,8 @@ pub(crate) fn visible_width(text: &str) -> usize {
     first.width() + coloured.map(|(_, visible)| visible.width()).sum::<usize>()
 }
 
-/// Splits a text into lines of at most `width` columns. A longer word gets a line of its own. A `command` stays on one line if
-/// it fits, so that it can be copied.
+/// Splits a text into lines of at most `width` columns. A longer word gets a line of its own. A `command`
+/// stays on one line if it fits, so that it can be copied.
 pub(crate) fn fill(text: &str, width: usize) -> Vec<String> {
     let mut is_quoted = false;
     let phrases = text.split(|letter| {

@@ -8,7 +8,8 @@ use std::thread;
 
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-/// Number of bytes that fill the pipe. This is more than the capacity of a pipe and the reader's buffer together.
+/// Number of bytes that fill the pipe. This is more than the capacity of a pipe and the reader's buffer
+/// together.
 const FILLER_BYTES: usize = 2 << 20;
 /// The byte that fills the pipe. It is not copied to the log.
 const FILLER: u8 = 0;

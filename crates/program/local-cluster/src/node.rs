@@ -19,8 +19,8 @@ const STOP_WITHIN: Duration = Duration::from_secs(20);
 /// Number of log lines that are printed after a failed test.
 const TAIL_LINES: usize = 60;
 
-/// A master or an agent: its configuration, and its process while it runs. The process is killed when this value is
-/// dropped.
+/// A master or an agent: its configuration, and its process while it runs. The process is killed when this
+/// value is dropped.
 #[derive(Debug)]
 pub struct Node {
     /// Name of the node, such as `master-1`.
@@ -29,7 +29,8 @@ pub struct Node {
     pub address: SocketAddr,
     /// Client address as others use it, `host:port`. It has the name of the node's host, if there is one.
     pub advertised: String,
-    /// Command that runs the node's program on another host by `exec`. Empty if the program is started directly.
+    /// Command that runs the node's program on another host by `exec`. Empty if the program is started
+    /// directly.
     enter: Vec<String>,
     environment: Vec<(String, String)>,
     program: PathBuf,
@@ -62,7 +63,8 @@ impl Node {
         }
     }
 
-    /// Sets the command `enter`, which starts the node's program by `exec`, for example in a network namespace.
+    /// Sets the command `enter`, which starts the node's program by `exec`, for example in a network
+    /// namespace.
     pub fn inside(mut self, enter: Vec<String>) -> Self {
         self.enter = enter;
         self
@@ -84,8 +86,8 @@ impl Node {
         self.environment.extend(variables);
     }
 
-    /// Starts the process. The process ends together with the calling thread, so call this method from the thread of
-    /// the test.
+    /// Starts the process. The process ends together with the calling thread, so call this method from the
+    /// thread of the test.
     pub fn start(&mut self) -> Result<()> {
         anyhow::ensure!(self.child.is_none(), "{} is already running", self.name);
 
@@ -121,8 +123,8 @@ impl Node {
         opened.with_context(|| format!("cannot write {}", self.log.display()))
     }
 
-    /// Removes all flags that begin with `starts_with` for the next starts. Example: `--bootstrap` is used only for the
-    /// first start.
+    /// Removes all flags that begin with `starts_with` for the next starts. Example: `--bootstrap` is used
+    /// only for the first start.
     pub fn forget_flag(&mut self, starts_with: &str) {
         self.arguments.retain(|argument| !argument.starts_with(starts_with));
     }

@@ -1,8 +1,9 @@
 //! Selects free ports for clusters on this machine.
 //!
-//! Masters need each other's ports before the first one starts, and use the same ports after a restart. Therefore the
-//! ports are below the kernel's range for outgoing connections, and the clusters of a process never share a port. A port
-//! looks free while its node is down, so processes reserve whole blocks of ports against each other.
+//! Masters need each other's ports before the first one starts, and use the same ports after a restart.
+//! Therefore the ports are below the kernel's range for outgoing connections, and the clusters of a process
+//! never share a port. A port looks free while its node is down, so processes reserve whole blocks of ports
+//! against each other.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -20,7 +21,8 @@ use parking_lot::{Mutex, const_mutex};
 
 /// Range of ports: above common services, and below the ports that agents offer to tasks by default.
 const SEARCH: Range<u16> = 16_000..31_000;
-/// Distance between the first ports of two processes, so that parallel test processes start at different ports.
+/// Distance between the first ports of two processes, so that parallel test processes start at different
+/// ports.
 const PROCESS_STEP: u32 = 7919;
 /// Number of ports that a process reserves at once.
 const BLOCK_PORTS: u16 = 50;
@@ -61,7 +63,8 @@ fn reserve(block: u16) -> bool {
     }
 }
 
-/// The name of an abstract socket is a lock that works across users, and that the kernel releases after a crash.
+/// The name of an abstract socket is a lock that works across users, and that the kernel releases after a
+/// crash.
 fn lock(block: u16) -> std::io::Result<UnixDatagram> {
     UnixDatagram::bind_addr(&net::SocketAddr::from_abstract_name(format!("mesarch-ports-{block}"))?)
 }

@@ -17,8 +17,9 @@ pub fn admin_config(first_data_dir: &Path) -> PathBuf {
     first_data_dir.join("security/admin.toml")
 }
 
-/// Starts masters and agents without the flags `--bootstrap` and `--join`, and returns the administrator's access. If the
-/// cluster is new, the first master creates it and the others join it. `config` is the path from [`admin_config`].
+/// Starts masters and agents without the flags `--bootstrap` and `--join`, and returns the administrator's
+/// access. If the cluster is new, the first master creates it and the others join it. `config` is the path
+/// from [`admin_config`].
 pub async fn start(
     program: &Path,
     masters: &mut [Node],

@@ -11,8 +11,8 @@ const INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// Longest such interval.
 const INTERVAL_MAX: Duration = Duration::from_millis(100);
 
-/// Calls `condition` until it returns `Some`, for at most [`DEADLINE`]. `what` describes the condition in the timeout
-/// error.
+/// Calls `condition` until it returns `Some`, for at most [`DEADLINE`]. `what` describes the condition in the
+/// timeout error.
 pub async fn wait_for<T>(what: &str, condition: impl AsyncFnMut() -> Option<T>) -> anyhow::Result<T> {
     wait_for_within(DEADLINE, what, condition).await
 }

@@ -77,8 +77,8 @@ fn dashed(argument: &str) -> Option<String> {
     })
 }
 
-/// Replaces a library's option names in an error by the names of the flags in `A`: the first word, and all words with
-/// an underscore.
+/// Replaces a library's option names in an error by the names of the flags in `A`: the first word, and all
+/// words with an underscore.
 pub(crate) fn named_as_flags<A: clap::Args>(text: &str) -> String {
     let command = A::augment_args(clap::Command::new("flags"));
     let flags: Vec<&str> = command.get_arguments().filter_map(clap::Arg::get_long).collect();
@@ -92,7 +92,8 @@ pub(crate) fn named_as_flags<A: clap::Args>(text: &str) -> String {
     words.collect()
 }
 
-/// Prints help and version to standard output with status 0, and any other error as one line on standard error.
+/// Prints help and version to standard output with status 0, and any other error as one line on standard
+/// error.
 pub(crate) fn report(error: &clap::Error) -> ExitCode {
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {

@@ -6,7 +6,8 @@ use mesarch_cli::exit_status::{self, STATUS_USAGE, line};
 use mesarch_consensus::StartError::{Damaged, Removed};
 use mesarch_master::{SecurityError, StartError, StopError};
 
-/// Exit status of a master or agent that can never start on its directory again. The systemd units do not restart it.
+/// Exit status of a master or agent that can never start on its directory again. The systemd units do not
+/// restart it.
 const STATUS_REPLACE: u8 = 3;
 
 /// Prints the error with its causes and returns the exit status.
@@ -15,8 +16,8 @@ pub(crate) fn report(error: &anyhow::Error, runs_command: bool) -> ExitCode {
     ExitCode::from(if runs_command { exit_status::status_of_run(error) } else { status(error) })
 }
 
-/// Only a marker in the data directory, or the leader, proves that a restart is useless. A log that looks corrupt, or a missing
-/// certificate, may be a failed read or a disk that is not mounted yet.
+/// Only a marker in the data directory, or the leader, proves that a restart is useless. A log that looks
+/// corrupt, or a missing certificate, may be a failed read or a disk that is not mounted yet.
 fn status(error: &anyhow::Error) -> u8 {
     match error.downcast_ref() {
         Some(StartError::Consensus(Damaged { .. } | Removed { .. })) => STATUS_REPLACE,

@@ -1,8 +1,11 @@
-//! The `mesarch` binary: masters, agents, local test clusters and the command-line tools for users and operators.
+//! The `mesarch` binary: masters, agents, local test clusters and the command-line tools for users and
+//! operators.
 //!
-//! The commands that need only the APIs of a cluster are in [`mesarch_cli`]. Each other one has a file in `commands/`.
+//! The commands that need only the APIs of a cluster are in [`mesarch_cli`]. Each other one has a file in
+//! `commands/`.
 //!
-//! Invariants: logic that a library could hold does not belong here, and standard output carries results only.
+//! Invariants: logic that a library could hold does not belong here, and standard output carries results
+//! only.
 
 mod arguments;
 mod cluster;

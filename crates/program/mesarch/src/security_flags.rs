@@ -12,21 +12,24 @@ use mesarch_cli::exit_status::usage;
 #[derive(clap::Args)]
 #[command(next_help_heading = "Security")]
 pub(crate) struct Security {
-    /// Token from `mesarch join-token create` with which this machine joins its cluster; ignored after that. All users of this machine
-    /// can read its command line, so pass a token with several uses in a file or in the variable
+    /// Token from `mesarch join-token create` with which this machine joins its cluster; ignored after that.
+    /// All users of this machine can read its command line, so pass a token with several uses in a file or in
+    /// the variable
     #[arg(long, env = "MESARCH_JOIN", hide_env_values = true, value_name = "TOKEN|file:///PATH")]
     join: Option<String>,
     /// Turn TLS, authentication and ACLs off. Anyone who can connect, also any task, controls the cluster
     #[arg(long, env = "MESARCH_INSECURE")]
     insecure: bool,
-    /// Accept machines and clients without TLS and credentials too, while a running cluster is moved to security
+    /// Accept machines and clients without TLS and credentials too, while a running cluster is moved to
+    /// security
     #[arg(long)]
     accept_insecure: bool,
-    /// Accept HTTP beside HTTPS, for clients without TLS. They still need credentials, which the network can then read
+    /// Accept HTTP beside HTTPS, for clients without TLS. They still need credentials, which the network can
+    /// then read
     #[arg(long)]
     plain_http: bool,
-    /// PEM file with your own certificate for browsers and other HTTPS clients; read again every 30 s [default: a
-    /// certificate of the cluster's CA]
+    /// PEM file with your own certificate for browsers and other HTTPS clients; read again every 30 s
+    /// [default: a certificate of the cluster's CA]
     #[arg(long, requires = "tls_key", value_name = "FILE")]
     tls_cert: Option<PathBuf>,
     /// PEM file with the private key of --tls-cert
@@ -53,8 +56,9 @@ impl Security {
         Ok(())
     }
 
-    /// Checks the flags and parses the token. Clap would repeat an invalid one in its error. `keys` is the folder with this machine's certificates:
-    /// after the machine has joined, the file with the token may be deleted.
+    /// Checks the flags and parses the token. Clap would repeat an invalid one in its error. `keys` is the
+    /// folder with this machine's certificates: after the machine has joined, the file with the token may be
+    /// deleted.
     pub(crate) fn token(&self, keys: &Path) -> anyhow::Result<Option<JoinToken>> {
         self.check()?;
         let parse = |value| mesos_flags::text(value)?.parse::<JoinToken>().map_err(|error| error.to_string());

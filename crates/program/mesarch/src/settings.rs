@@ -1,7 +1,8 @@
 //! Flags of masters and agents from a file and from the environment.
 //!
-//! Each setting becomes a flag before clap parses the command line, so all three sources have the same names, formats and
-//! checks. A flag overrides a variable, a variable the table of the host, and that table the common one.
+//! Each setting becomes a flag before clap parses the command line, so all three sources have the same names,
+//! formats and checks. A flag overrides a variable, a variable the table of the host, and that table the
+//! common one.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -83,8 +84,9 @@ impl SettingsFile {
         named(host).or_else(|| named(host.split('.').next()?))
     }
 
-    /// Fails if other hosts have tables, and this one lacks the flag that tells machines apart. Its table is then probably missing
-    /// or misspelled. The default number would belong to another master, and the default address is loopback.
+    /// Fails if other hosts have tables, and this one lacks the flag that tells machines apart. Its table is
+    /// then probably missing or misspelled. The default number would belong to another master, and the
+    /// default address is loopback.
     pub(crate) fn check_identity(
         &self,
         service: &str,
@@ -149,7 +151,8 @@ fn words(flag: &str, argument: &Arg, value: &Value) -> Result<Vec<String>, Strin
     }
 }
 
-/// Adds the variables such as `MESARCH_MASTER_NODE_ID`, and the shorter ones that some flags have. Empty ones count as absent.
+/// Adds the variables such as `MESARCH_MASTER_NODE_ID`, and the shorter ones that some flags have. Empty ones
+/// count as absent.
 pub(crate) fn add_variables(settings: &mut Settings, service: &Command) -> Result<()> {
     let prefix = format!("MESARCH_{}_", service.get_name()).to_uppercase();
     let mut known = vec![MASTER_KEYS_VARIABLE.to_owned()];

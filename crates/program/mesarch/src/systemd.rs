@@ -7,8 +7,8 @@ const NOTIFICATIONS_PER_TIMEOUT: u32 = 4;
 
 /// Reports that this process serves requests, and then notifies the watchdog until the runtime ends.
 ///
-/// The watchdog therefore detects a process whose worker threads no longer run. It ignores the state of disks and of other
-/// machines, because a restart would not repair these.
+/// The watchdog therefore detects a process whose worker threads no longer run. It ignores the state of disks
+/// and of other machines, because a restart would not repair these.
 pub(crate) fn report_ready() {
     notify(NotifyState::Ready);
     let Some(timeout) = sd_notify::watchdog_enabled() else { return };

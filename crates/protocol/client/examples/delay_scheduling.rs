@@ -1,23 +1,23 @@
-//! Example of delay scheduling: a framework that prefers agents that store its input, and waits for them for a limited
-//! time.
+//! Example of delay scheduling: a framework that prefers agents that store its input, and waits for them for
+//! a limited time.
 //!
 //! ```sh
 //! target/debug/mesarch dev --agents 3     # and in another terminal:
 //! cargo run --example delay_scheduling -- --input agent-2.localhost --wait 5s --tasks 4
 //! ```
 //!
-//! Reading from a local disk is faster than reading over the network. Agents become free all the time, so a framework
-//! that declines an offer soon gets a better one. The cluster loses nothing, because the declined resources are
-//! offered to other frameworks. The framework follows three rules:
+//! Reading from a local disk is faster than reading over the network. Agents become free all the time, so a
+//! framework that declines an offer soon gets a better one. The cluster loses nothing, because the declined
+//! resources are offered to other frameworks. The framework follows three rules:
 //!
 //! 1. It accepts an offer of an agent with input and resets the waiting time.
-//! 2. It declines other offers with a *short* filter, so that the agent is offered again soon. The first declined
-//!    offer starts the waiting time.
-//! 3. After `--wait`, it accepts offers of any agent until an agent with input is offered again. Tasks therefore never
-//!    starve.
+//! 2. It declines other offers with a *short* filter, so that the agent is offered again soon. The first
+//!    declined offer starts the waiting time.
+//! 3. After `--wait`, it accepts offers of any agent until an agent with input is offered again. Tasks
+//!    therefore never starve.
 //!
-//! No timer is needed at the end of the waiting time: the filters are short, so the next offer arrives soon. The
-//! benchmark `mesarch-bench delay-scheduling` measures the effect on a large cluster.
+//! No timer is needed at the end of the waiting time: the filters are short, so the next offer arrives soon.
+//! The benchmark `mesarch-bench delay-scheduling` measures the effect on a large cluster.
 #![expect(clippy::print_stdout, reason = "its result")]
 
 use std::{

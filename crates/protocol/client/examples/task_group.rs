@@ -1,4 +1,5 @@
-//! Example of a task group: two tasks that start together and share the network. If one of them fails, the other is killed.
+//! Example of a task group: two tasks that start together and share the network. If one of them fails, the
+//! other is killed.
 //!
 //! ```sh
 //! mesarch dev                   # in another terminal:
@@ -53,8 +54,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(calls.teardown().await?)
 }
 
-/// The executor and the tasks of the group, if the offer is large enough. The agent has the executor: the framework only
-/// names its resources.
+/// The executor and the tasks of the group, if the offer is large enough. The agent has the executor: the
+/// framework only names its resources.
 fn group(offer: &Offer) -> Option<(ExecutorInfo, Vec<TaskInfo>)> {
     let disk = offer.resources.iter().find(|resource| resource.name == "disk")?;
     let mut resources = carve(&offer.resources, 0.1, 32.0)?;

@@ -23,14 +23,14 @@ use crate::relay::Relays;
 /// Maximum time for which [`resolve_ahead`] waits.
 pub(crate) const RESOLVE_WITHIN: Duration = Duration::from_secs(7);
 
-/// Time without data after which a connection to an agent is probed. A master that relays the connection may have frozen,
-/// and another one can replace it.
+/// Time without data after which a connection to an agent is probed. A master that relays the connection may
+/// have frozen, and another one can replace it.
 const AGENT_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for the answer to such a probe.
 const AGENT_KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// Resolves the names in `addresses` (`host:port`), all at once, so that later connections do not wait for DNS. Call this before
-/// a short timeout starts. The connections report errors.
+/// Resolves the names in `addresses` (`host:port`), all at once, so that later connections do not wait for
+/// DNS. Call this before a short timeout starts. The connections report errors.
 pub async fn resolve_ahead(addresses: &[&str]) {
     let lookups = join_all(addresses.iter().map(|address| mesarch_security::resolve(address)));
     drop(tokio::time::timeout(RESOLVE_WITHIN, lookups).await);
@@ -42,7 +42,8 @@ pub type GrpcChannel = InterceptedService<Channel, AddCredential>;
 /// The way in which a client connects to masters and agents, and proves its identity. Cheap to clone.
 ///
 /// The default has no TLS and no credential, for clusters that run with `--insecure`.
-/// [`master_discovery::resolve`](crate::master_discovery::resolve) reads the access from the user's configuration.
+/// [`master_discovery::resolve`](crate::master_discovery::resolve) reads the access from the user's
+/// configuration.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
     connector: Connector,
@@ -58,8 +59,8 @@ impl Access {
         Self { connector: Connector::trusting(trust), credential, ..Self::default() }
     }
 
-    /// Uses the key of a master, which is in the folder `security` of its data directory. Such a client may do
-    /// everything, so an operator can replace a lost token of the administrator.
+    /// Uses the key of a master, which is in the folder `security` of its data directory. Such a client may
+    /// do everything, so an operator can replace a lost token of the administrator.
     ///
     /// # Errors
     /// Fails if the folder cannot be read, or has no certificate.
@@ -71,14 +72,14 @@ impl Access {
         Ok(Self { connector: Connector::of_machine(&identity, SecurityMode::Required), ..Self::default() })
     }
 
-    /// Lets masters relay the connections to those masters and agents that this machine cannot reach, as behind a load balancer
-    /// or an SSH tunnel. One reachable master is then enough.
+    /// Lets masters relay the connections to those masters and agents that this machine cannot reach, as
+    /// behind a load balancer or an SSH tunnel. One reachable master is then enough.
     pub fn with_relays(self) -> Self {
         Self { relays: Some(Relays::default()), ..self }
     }
 
-    /// Accepts only the agent of this task. Another agent may answer at the address that it has reported, and commands for the task
-    /// would then run in a container there.
+    /// Accepts only the agent of this task. Another agent may answer at the address that it has reported, and
+    /// commands for the task would then run in a container there.
     pub fn to_agent_of(&self, task: &mesarch_proto::cluster::Task) -> Self {
         let agent_key = Fingerprint::from_hex(&task.agent_key);
         Self { agent_key, ..self.clone() }
@@ -92,7 +93,8 @@ impl Access {
         }
     }
 
-    /// Returns the cluster of the master to which a direct connection to `address` leads, if the master names it.
+    /// Returns the cluster of the master to which a direct connection to `address` leads, if the master names
+    /// it.
     pub(crate) async fn cluster_at(&self, address: &str) -> Option<String> {
         let direct = Self { relays: None, ..self.clone() };
         direct.get(MachineRole::Master, address, "/redirect").await.ok()?.cluster
@@ -188,7 +190,8 @@ pub struct AgentChannel {
 }
 
 impl AgentChannel {
-    /// Returns the connection, which connects again after an error. Its calls have a proof for this agent instead of the token.
+    /// Returns the connection, which connects again after an error. Its calls have a proof for this agent
+    /// instead of the token.
     ///
     /// # Errors
     /// Fails if the agent has not been reached yet. The call can be repeated.

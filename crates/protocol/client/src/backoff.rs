@@ -10,8 +10,9 @@ pub const FIRST: Duration = Duration::from_millis(20);
 /// Upper bound of all pauses.
 pub const LONGEST: Duration = Duration::from_secs(1);
 
-/// Exponential backoff with jitter. The bound doubles from the first pause, usually [`FIRST`], to the longest one. Each
-/// pause is a random value from the upper half of its bound, so that many clients do not retry at the same moment.
+/// Exponential backoff with jitter. The bound doubles from the first pause, usually [`FIRST`], to the longest
+/// one. Each pause is a random value from the upper half of its bound, so that many clients do not retry at
+/// the same moment.
 #[derive(Debug)]
 pub struct Backoff {
     bounds: ExponentialDelay,

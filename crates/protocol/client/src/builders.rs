@@ -11,8 +11,8 @@ fn current_user() -> String {
     user.map_or_else(|| "nobody".to_owned(), |user| user.name)
 }
 
-/// Creates a framework in role `*` with all capabilities that the SDK supports. Its tasks continue when the agent
-/// restarts.
+/// Creates a framework in role `*` with all capabilities that the SDK supports. Its tasks continue when the
+/// agent restarts.
 pub fn framework(name: &str) -> FrameworkInfo {
     use framework_info::capability::Type;
     let capability = |kind: Type| framework_info::Capability { r#type: Some(kind as i32) };
@@ -58,7 +58,8 @@ pub fn carve(offered: &[Resource], cpus: f64, mem_mb: f64) -> Option<Vec<Resourc
     Some(taken)
 }
 
-/// Like [`carve`], for one scalar resource such as `disk` or `gpus`. Volumes and separate disks are not taken.
+/// Like [`carve`], for one scalar resource such as `disk` or `gpus`. Volumes and separate disks are not
+/// taken.
 pub fn take_scalar(offered: &[Resource], name: &str, amount: f64) -> Option<Vec<Resource>> {
     let mut missing = thousandths(amount);
     let mut taken = Vec::new();
@@ -135,8 +136,8 @@ impl TaskBuilder {
         builder
     }
 
-    /// Creates a task that runs a Docker image without a Docker Engine. `command` replaces the one of the image, unless it is
-    /// empty.
+    /// Creates a task that runs a Docker image without a Docker Engine. `command` replaces the one of the
+    /// image, unless it is empty.
     pub fn image(id: &str, image: &str, command: &[String]) -> Self {
         let command = CommandInfo {
             shell: Some(false),
@@ -228,7 +229,8 @@ impl TaskBuilder {
         self
     }
 
-    /// Sets an environment variable of the command to the value of a stored secret. Has no effect on tasks without a command.
+    /// Sets an environment variable of the command to the value of a stored secret. Has no effect on tasks
+    /// without a command.
     pub fn secret(mut self, name: &str, secret: &str) -> Self {
         if let Some(command) = &mut self.task.command {
             let reference = Some(crate::v1::secret::Reference { name: secret.to_owned(), key: None });

@@ -52,7 +52,8 @@ pub(crate) fn variable(name: &str) -> Option<String> {
 }
 
 impl Config {
-    /// Returns the settings of the user's current context, or those of [`Config::main_file`] if there is no such context.
+    /// Returns the settings of the user's current context, or those of [`Config::main_file`] if there is no
+    /// such context.
     ///
     /// # Errors
     /// Fails if a file cannot be read or is invalid.
@@ -61,8 +62,8 @@ impl Config {
         main.current_context().map_or(Ok(main.clone()), |name| main.of_context(&name))
     }
 
-    /// Reads the file in [`CONFIG_VARIABLE`], or else `mesarch/config.toml` in `$XDG_CONFIG_HOME` or `~/.config`. The
-    /// latter may be missing.
+    /// Reads the file in [`CONFIG_VARIABLE`], or else `mesarch/config.toml` in `$XDG_CONFIG_HOME` or
+    /// `~/.config`. The latter may be missing.
     ///
     /// # Errors
     /// Fails if the file cannot be read or is invalid.

@@ -57,8 +57,8 @@ pub enum CallError {
 }
 
 impl CallError {
-    /// Says whether repeating the call can help. After an unknown outcome, the answer is [`Retry::Never`], because a
-    /// retry could execute the call twice.
+    /// Says whether repeating the call can help. After an unknown outcome, the answer is [`Retry::Never`],
+    /// because a retry could execute the call twice.
     pub fn retry(&self) -> Retry {
         match self {
             CallError::Refused { .. } | CallError::OutcomeUnknown { .. } | CallError::Ended(_) => {
@@ -84,8 +84,8 @@ impl CallError {
 /// Reason why a subscription has ended for good.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Ended {
-    /// The master sent ERROR (invalid, removed, or replaced by another instance), or all masters rejected the first
-    /// SUBSCRIBE.
+    /// The master sent ERROR (invalid, removed, or replaced by another instance), or all masters rejected the
+    /// first SUBSCRIBE.
     #[error("the subscription was refused: {0}")]
     Refused(String),
     /// No leader accepted the first subscription in time.
@@ -102,7 +102,8 @@ pub enum Ended {
 }
 
 impl Ended {
-    /// Returns true if the masters have removed the framework. The ERROR event of Mesos has no code, only this text.
+    /// Returns true if the masters have removed the framework. The ERROR event of Mesos has no code, only
+    /// this text.
     pub fn is_removal(&self) -> bool {
         matches!(self, Self::Refused(message) if message.contains("has been removed"))
     }
@@ -267,7 +268,8 @@ pub enum ResolveError {
         /// The path and the cause.
         reason: String,
     },
-    /// The address is a URL of ZooKeeper. Contains the name of the flag or variable, and not the URL, which may have a password.
+    /// The address is a URL of ZooKeeper. Contains the name of the flag or variable, and not the URL, which
+    /// may have a password.
     #[error(
         "{0} names ZooKeeper, which Mesarch does not use; list the masters as host:port, separated by commas"
     )]

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Maximum size of the queued events of one event stream, in bytes. At this limit, the stream is not read until the
-/// application takes an event.
+/// Maximum size of the queued events of one event stream, in bytes. At this limit, the stream is not read
+/// until the application takes an event.
 pub(crate) const EVENTS_QUEUED_BYTES_MAX: usize = 64 << 20;
 
 /// An event with its share of the limit, which is returned when the application takes the event.

@@ -41,7 +41,8 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 const ANSWER_BYTES_MAX: usize = 64 * 1024;
 /// Maximum time without data from the agent, which sends a heartbeat every 30 s.
 const SILENCE_MAX: Duration = Duration::from_secs(100);
-/// Number of pieces of input that wait for the agent. [`Session::attach_input`] describes what happens at the limit.
+/// Number of pieces of input that wait for the agent. [`Session::attach_input`] describes what happens at the
+/// limit.
 const INPUTS_MAX: usize = 16;
 
 /// Output of a command. With a terminal, everything is standard output.
@@ -76,8 +77,8 @@ pub struct Session {
 }
 
 impl Session {
-    /// Starts a command in a container on the agent at `agent` (`host:port`). `TaskStatus.container_status` names the
-    /// container of a task. With `terminal`, the command gets a terminal of this size.
+    /// Starts a command in a container on the agent at `agent` (`host:port`). `TaskStatus.container_status`
+    /// names the container of a task. With `terminal`, the command gets a terminal of this size.
     ///
     /// # Errors
     /// Fails if the agent cannot be reached or cannot start the command.
@@ -141,10 +142,11 @@ impl Session {
         }
     }
 
-    /// Opens the input of the command. Senders wait while the command does not read its input. Dropping the sender does not
-    /// close the input; see [`Input::End`].
+    /// Opens the input of the command. Senders wait while the command does not read its input. Dropping the
+    /// sender does not close the input; see [`Input::End`].
     ///
-    /// The second result receives the agent's reason if it refuses the input. The command then waits for input forever.
+    /// The second result receives the agent's reason if it refuses the input. The command then waits for
+    /// input forever.
     ///
     /// # Errors
     /// Fails if the agent cannot be reached.
@@ -183,7 +185,8 @@ impl Session {
         request.headers_mut().extend(authorization.map(|value| (header::AUTHORIZATION, value)));
         let (refuse, refusal) = oneshot::channel();
         let answer = async move {
-            // The response arrives when the command has ended. Other errors only mean that it reads no more input.
+            // The response arrives when the command has ended. Other errors only mean that it reads no more
+            // input.
             let Ok(response) = sender.send_request(request).await else { return };
             if matches!(response.status().as_u16(), 401 | 403 | 429 | 503) {
                 let _ = refuse.send(read_reason(response).await);

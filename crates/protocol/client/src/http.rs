@@ -1,7 +1,7 @@
 //! A single HTTP/1.1 connection.
 //!
-//! hyper's connection pool is not used, because it repeats requests by its own rules. The SDK must know whether a
-//! failed request may have reached the master.
+//! hyper's connection pool is not used, because it repeats requests by its own rules. The SDK must know
+//! whether a failed request may have reached the master.
 
 use std::time::Duration;
 
@@ -17,7 +17,8 @@ use tokio::time::timeout;
 
 use crate::Access;
 
-/// Timeout for a TCP connection. It is short, so that an unreachable host does not delay the search for the leader.
+/// Timeout for a TCP connection. It is short, so that an unreachable host does not delay the search for the
+/// leader.
 pub(crate) const CONNECT_MAX: Duration = Duration::from_secs(1);
 /// Timeout for a TLS handshake.
 pub(crate) const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
@@ -177,7 +178,8 @@ pub(crate) async fn read_body(
     collected.map(|all| all.to_bytes()).map_err(|error| TransportError::Body(error.to_string()))
 }
 
-/// Reads the text of an error response, up to [`REASON_BYTES_MAX`]. Returns the name of the status if there is no text.
+/// Reads the text of an error response, up to [`REASON_BYTES_MAX`]. Returns the name of the status if there
+/// is no text.
 pub(crate) async fn read_reason(response: Response<Incoming>) -> String {
     let status = response.status();
     match read_body(response, REASON_BYTES_MAX, CONNECT_MAX).await {

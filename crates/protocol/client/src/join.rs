@@ -18,7 +18,8 @@ const NEXT_AFTER: Duration = Duration::from_secs(2);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// Time between two warnings while no leader answers.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
-/// Time for which all masters must have another CA until the token counts as wrong. A master that starts has none yet.
+/// Time for which all masters must have another CA until the token counts as wrong. A master that starts has
+/// none yet.
 const UNTRUSTED_FOR: Duration = Duration::from_secs(5);
 
 /// The cluster does not admit this machine, and a retry cannot change that.
@@ -26,8 +27,8 @@ const UNTRUSTED_FOR: Duration = Duration::from_secs(5);
 #[error("cannot join the cluster: {0}")]
 pub struct JoinRefused(pub String);
 
-/// Asks the leader for certificates, and retries until one answers. Sends the token only to masters with a certificate of
-/// the token's CA. `masters` are tried in addition to those in the token.
+/// Asks the leader for certificates, and retries until one answers. Sends the token only to masters with a
+/// certificate of the token's CA. `masters` are tried in addition to those in the token.
 ///
 /// # Errors
 /// The token is wrong, or the leader rejects `request`.

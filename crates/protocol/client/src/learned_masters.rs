@@ -1,7 +1,7 @@
 //! The addresses that a client has learned from the masters, for its later runs.
 //!
-//! They are cached and not written into the configuration, which may be read-only or shared. Only clients with TLS use them:
-//! another cluster may get an address later, and only its certificate shows that.
+//! They are cached and not written into the configuration, which may be read-only or shared. Only clients
+//! with TLS use them: another cluster may get an address later, and only its certificate shows that.
 
 use std::path::PathBuf;
 
@@ -17,7 +17,8 @@ use crate::{
 pub(crate) struct LearnedMasters(PathBuf);
 
 impl LearnedMasters {
-    /// Returns the file for the cluster with these configured addresses. `None` without a CA or a home directory.
+    /// Returns the file for the cluster with these configured addresses. `None` without a CA or a home
+    /// directory.
     pub(crate) fn of(config: &Config, addresses: &[String]) -> Option<Self> {
         let ca = config.ca_file().map(|path| path.display().to_string()).or_else(|| config.ca.clone())?;
         let dir = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")? + "/.cache"))?;
@@ -30,7 +31,8 @@ impl LearnedMasters {
         parse(&std::fs::read_to_string(&self.0).unwrap_or_default(), "cache").unwrap_or_default()
     }
 
-    /// Replaces the addresses, if they have changed. A client also works without the file, so failures are only logged.
+    /// Replaces the addresses, if they have changed. A client also works without the file, so failures are
+    /// only logged.
     pub(crate) fn store(&self, members: &[String]) {
         if members.is_empty() || self.read() == members {
             return;

@@ -1,5 +1,5 @@
-//! The client SDK of Mesarch, for frameworks, executors and operator tools. It finds the leading master and follows
-//! leader changes.
+//! The client SDK of Mesarch, for frameworks, executors and operator tools. It finds the leading master and
+//! follows leader changes.
 //!
 //! | entry point | use |
 //! |---|---|
@@ -12,10 +12,11 @@
 //! # Guarantees
 //!
 //! - A call that returns `Ok` was accepted by a leader.
-//! - Every error says whether a retry can help ([`Retry`]), and whether the call may have had an effect nevertheless
-//!   ([`CallError::OutcomeUnknown`]).
+//! - Every error says whether a retry can help ([`Retry`]), and whether the call may have had an effect
+//!   nevertheless ([`CallError::OutcomeUnknown`]).
 //! - Every wait has a deadline, and every queue has a limit.
-//! - The SDK never repeats a call that may have launched something, never hides a lost subscription, and never prints.
+//! - The SDK never repeats a call that may have launched something, never hides a lost subscription, and
+//!   never prints.
 //!
 //! # Example
 //!

@@ -30,7 +30,8 @@ const ALIVE_WITHIN: Duration = Duration::from_millis(200);
 /// The masters of a cluster, and the source of their addresses.
 #[derive(Clone, Debug)]
 pub struct Masters {
-    /// Addresses as `host:port`: the configured ones, then those that earlier clients have learned from the masters.
+    /// Addresses as `host:port`: the configured ones, then those that earlier clients have learned from the
+    /// masters.
     pub addresses: Vec<String>,
     /// Source of the addresses.
     pub source: Source,
@@ -98,7 +99,8 @@ impl Masters {
         Ok(Self { addresses, source, access, configured, learned })
     }
 
-    /// Names the cluster in few words: by its first address and the source, for example `m1:5050,… (from MESARCH_MASTER)`.
+    /// Names the cluster in few words: by its first address and the source, for example
+    /// `m1:5050,… (from MESARCH_MASTER)`.
     pub fn label(&self) -> String {
         let addresses = match self.configured() {
             [first, _, ..] => format!("{first},…"),
@@ -115,7 +117,8 @@ impl Masters {
         &self.addresses[..self.configured.min(self.addresses.len())]
     }
 
-    /// Adds the configured addresses that other machines can use too, such as that of a load balancer, before `members`.
+    /// Adds the configured addresses that other machines can use too, such as that of a load balancer, before
+    /// `members`.
     pub fn before_members(&self, members: Vec<String>) -> Vec<String> {
         // A tunnel ends on this machine.
         let is_local =
@@ -125,8 +128,9 @@ impl Masters {
         [further.cloned().collect(), members].concat()
     }
 
-    /// Replaces the learned addresses by the members that the configured masters list now, and stores these. Call this before
-    /// [`Masters::addresses`] are used for a change: the learned ones may belong to a cluster that a restored one has replaced.
+    /// Replaces the learned addresses by the members that the configured masters list now, and stores these.
+    /// Call this before [`Masters::addresses`] are used for a change: the learned ones may belong to a
+    /// cluster that a restored one has replaced.
     pub async fn refreshed(mut self) -> Self {
         if let Some(learned) = &self.learned
             && let Some(mut members) = self.operator().members_of_configured().await
@@ -149,8 +153,8 @@ impl Masters {
 
 /// Determines the masters' addresses, and the access that [`config`](crate::config) describes.
 ///
-/// The first of these sources counts: the flag, [`MASTERS_VARIABLE`], the configuration file ([`Config::of_user`]), the only
-/// running development cluster on this machine, [`ADDRESS_DEFAULT`].
+/// The first of these sources counts: the flag, [`MASTERS_VARIABLE`], the configuration file
+/// ([`Config::of_user`]), the only running development cluster on this machine, [`ADDRESS_DEFAULT`].
 ///
 /// # Errors
 /// Returns an error if several development clusters run, so that no command reaches a cluster by accident.
@@ -174,7 +178,8 @@ pub fn resolve(flag: Option<&str>) -> Result<Masters, ResolveError> {
     Masters::new(addresses, source, &config.with_environment(), is_chosen)
 }
 
-/// Like [`resolve`], for a context that the user has just named. Environment variables do not override its settings.
+/// Like [`resolve`], for a context that the user has just named. Environment variables do not override its
+/// settings.
 ///
 /// # Errors
 /// Returns an error if there is no such context, or if it is invalid.
@@ -205,7 +210,8 @@ fn addresses(flag: Option<&str>, config: &Config) -> Result<(Vec<String>, Source
     Ok(dev.unwrap_or_else(|| (vec![ADDRESS_DEFAULT.to_owned()], Source::Default)))
 }
 
-/// Like [`parse`], and `file:///PATH` stands for the content of the file. The text must therefore come from the user, never from a peer.
+/// Like [`parse`], and `file:///PATH` stands for the content of the file. The text must therefore come from
+/// the user, never from a peer.
 pub fn parse_setting(text: &str, origin: &'static str) -> Result<Vec<String>, ResolveError> {
     parse(&flag_value::text(text).map_err(|reason| ResolveError::File { origin, reason })?, origin)
 }
@@ -223,8 +229,8 @@ pub fn parse(text: &str, origin: &'static str) -> Result<Vec<String>, ResolveErr
     entries(text).map(|entry| Address::parse(entry).map(with_port).ok_or_else(|| wrong(entry))).collect()
 }
 
-/// Directory in which running development clusters are registered: `$XDG_RUNTIME_DIR/mesarch`, or a directory of this
-/// user in the temporary directory.
+/// Directory in which running development clusters are registered: `$XDG_RUNTIME_DIR/mesarch`, or a directory
+/// of this user in the temporary directory.
 pub fn runtime_dir() -> PathBuf {
     match std::env::var_os("XDG_RUNTIME_DIR").filter(|dir| !dir.is_empty()) {
         Some(dir) => Path::new(&dir).join("mesarch"),
@@ -280,8 +286,8 @@ fn answers(address: &str) -> bool {
     candidates.any(|candidate| TcpStream::connect_timeout(&candidate, ALIVE_WITHIN).is_ok())
 }
 
-/// Parses `1=host:raftport/clientport,…` into addresses by node id. An empty text means no masters. If clients use
-/// another host than the masters, the form is `1=host:raftport/host:clientport`.
+/// Parses `1=host:raftport/clientport,…` into addresses by node id. An empty text means no masters. If
+/// clients use another host than the masters, the form is `1=host:raftport/host:clientport`.
 pub fn parse_members(text: &str) -> Result<BTreeMap<u64, MasterAddress>, String> {
     let mut masters = BTreeMap::new();
     for entry in entries(text) {

@@ -1,5 +1,5 @@
-//! Cleans up executors and tasks after a local cluster, because they survive their agents. For programs that start such
-//! clusters, like [`readiness`](crate::readiness).
+//! Cleans up executors and tasks after a local cluster, because they survive their agents. For programs that
+//! start such clusters, like [`readiness`](crate::readiness).
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -12,16 +12,17 @@ use rustix::process::{Pid, Signal, kill_process};
 const SANDBOX_VARIABLES: [&[u8]; 2] = [b"MESOS_SANDBOX=", b"MESOS_DIRECTORY="];
 /// Environment variable with the work directory of a forwarder's agent.
 const FORWARDER_VARIABLE: &[u8] = b"MESARCH_FORWARDER_OF=";
-/// Maximum time until killed processes are gone. Usually this takes milliseconds, but a process may have to wait for
-/// its last write to a slow disk.
+/// Maximum time until killed processes are gone. Usually this takes milliseconds, but a process may have to
+/// wait for its last write to a slow disk.
 const GONE_WITHIN: Duration = Duration::from_secs(5);
 /// Interval between searches. A process may have started others since the last search.
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 
-/// Kills all processes of this user whose sandbox is below `dir`, including their sessions, and stops the forwarders of the
-/// agents there.
+/// Kills all processes of this user whose sandbox is below `dir`, including their sessions, and stops the
+/// forwarders of the agents there.
 ///
-/// Returns when the processes are gone, or after five seconds. Does nothing if `dir` is relative or the root directory.
+/// Returns when the processes are gone, or after five seconds. Does nothing if `dir` is relative or the root
+/// directory.
 pub fn kill_orphans(dir: &Path) {
     if !dir.is_absolute() || dir.parent().is_none() {
         return;
@@ -45,8 +46,8 @@ pub fn kill_orphans(dir: &Path) {
     }
 }
 
-/// The processes whose environment names a sandbox below `dir`, and all processes in their sessions. The latter may
-/// have another environment.
+/// The processes whose environment names a sandbox below `dir`, and all processes in their sessions. The
+/// latter may have another environment.
 pub fn with_sandbox_below(dir: &Path) -> Vec<Pid> {
     let all = processes();
     let ours = with_path_below(&all, &SANDBOX_VARIABLES, dir);
@@ -72,7 +73,8 @@ fn with_path_below(processes: &[Pid], variables: &[&[u8]], dir: &Path) -> Vec<Pi
     processes.iter().copied().filter(names_it).collect()
 }
 
-/// The process that leads the session of `pid`. It is 0 for threads of the kernel, which a [`Pid`] cannot contain.
+/// The process that leads the session of `pid`. It is 0 for threads of the kernel, which a [`Pid`] cannot
+/// contain.
 fn session_of(pid: Pid) -> Option<i32> {
     let pid = nix::unistd::Pid::from_raw(pid.as_raw_nonzero().get());
     nix::unistd::getsid(Some(pid)).ok().map(nix::unistd::Pid::as_raw)

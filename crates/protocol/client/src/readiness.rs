@@ -53,8 +53,8 @@ pub fn active_agents(state: &Value) -> usize {
 
 /// Checks the cluster once and returns the leader's address. All addresses are `host:port`.
 ///
-/// The cluster is ready if all `masters` name the same leader, the leader serves requests, and each of `agents` is
-/// attached and active.
+/// The cluster is ready if all `masters` name the same leader, the leader serves requests, and each of
+/// `agents` is attached and active.
 pub async fn check(access: &Access, masters: &[String], agents: &[String]) -> Result<String, NotReady> {
     let leader = agreed_leader(access, masters).await?;
     let state = json(&access.get(MachineRole::Master, &leader, "/state").await?);
@@ -89,8 +89,8 @@ fn json(reply: &Reply) -> Option<Value> {
     if reply.status == 200 { serde_json::from_slice(&reply.body).ok() } else { None }
 }
 
-/// Compares an agent's state with the leader's. Both are needed, because a new leader counts agents as active for some
-/// time before they reconnect.
+/// Compares an agent's state with the leader's. Both are needed, because a new leader counts agents as active
+/// for some time before they reconnect.
 fn is_attached(reported: &Value, state: &Value) -> bool {
     let agents = state["slaves"].as_array().map(Vec::as_slice).unwrap_or_default();
     reported["attached"] == true

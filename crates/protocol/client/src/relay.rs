@@ -1,7 +1,7 @@
 //! Connections through a master, to servers that this machine cannot reach.
 //!
-//! The master only copies bytes. TLS runs from this client to the server inside them, so the server sees the caller's own
-//! credential, and all protocols work unchanged.
+//! The master only copies bytes. TLS runs from this client to the server inside them, so the server sees the
+//! caller's own credential, and all protocols work unchanged.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -38,9 +38,11 @@ struct Reached {
     masters: Vec<String>,
     /// True if a loopback address of the cluster may belong to another server on this machine.
     is_loopback_remote: bool,
-    /// The cluster behind a tunnel or load balancer. It can be a restored copy with the addresses and the CA of the original.
+    /// The cluster behind a tunnel or load balancer. It can be a restored copy with the addresses and the CA
+    /// of the original.
     tunneled_cluster: Option<String>,
-    /// True if an address of that cluster has led directly to another cluster. No other address is then used directly.
+    /// True if an address of that cluster has led directly to another cluster. No other address is then used
+    /// directly.
     is_network_remote: bool,
 }
 
@@ -99,8 +101,8 @@ impl Relays {
 
     /// Records that a master of `cluster` has answered at an address that no member has.
     ///
-    /// Without TLS, connections to loopback addresses then use only relays. A client at the end of a tunnel would otherwise change a
-    /// local cluster that has the same addresses.
+    /// Without TLS, connections to loopback addresses then use only relays. A client at the end of a tunnel
+    /// would otherwise change a local cluster that has the same addresses.
     pub(crate) fn found_tunnel(&self, cluster: Option<&str>, uses_tls: bool) {
         let mut reached = self.0.lock();
         reached.is_loopback_remote |= !uses_tls;
@@ -136,7 +138,8 @@ impl Relays {
         reached.truncate(REACHED_MAX);
     }
 
-    /// Returns the next master to ask. A master that was reached before is down now, and its failure must be known at once.
+    /// Returns the next master to ask. A master that was reached before is down now, and its failure must be
+    /// known at once.
     fn next(&self, address: &str, tried: &[String]) -> Option<String> {
         let reached = self.0.lock();
         let is_direct = reached.contains(address);
@@ -155,7 +158,8 @@ fn combined(direct: Option<io::Error>, relayed: Option<String>) -> io::Error {
     }
 }
 
-/// Asks `master` for a stream to `address`. The bodies of the request and of the response are its two directions.
+/// Asks `master` for a stream to `address`. The bodies of the request and of the response are its two
+/// directions.
 async fn relay(access: &Access, master: &str, address: &str) -> io::Result<Stream> {
     let (stream, _) = access.connector(MachineRole::Master).connect(master).await?;
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;

@@ -40,7 +40,8 @@ impl Draft {
         self.docker.parameters.extend(parameters);
     }
 
-    /// Files for a single Docker Engine have the labels for Traefik on the container, so the service gets them too.
+    /// Files for a single Docker Engine have the labels for Traefik on the container, so the service gets
+    /// them too.
     pub(crate) fn add_labels(&mut self, field: &Field, labels: BTreeMap<String, String>) {
         self.pass(field, "label", labels.iter().map(|(name, value)| format!("{name}={value}")));
         self.service.labels.extend(labels.into_iter().filter(|(name, _)| name.starts_with("traefik.")));
@@ -125,7 +126,8 @@ pub(crate) fn open_input(field: &Field, draft: &mut Draft) {
     }
 }
 
-/// A terminal would merge stdout and stderr. Most files want it only to keep a shell alive, which an open input does too.
+/// A terminal would merge stdout and stderr. Most files want it only to keep a shell alive, which an open
+/// input does too.
 pub(crate) fn tty(field: &Field, draft: &mut Draft) {
     if field.is_true() {
         field.remark("the input stays open, but is no terminal; `mesarch exec` has one");

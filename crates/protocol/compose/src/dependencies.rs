@@ -56,7 +56,8 @@ pub(crate) fn links(field: &Field, draft: &mut Draft) {
     }
 }
 
-/// Checks the dependencies of all services, and records each at both of its ends. `fields` has an entry for each draft.
+/// Checks the dependencies of all services, and records each at both of its ends. `fields` has an entry for
+/// each draft.
 pub(crate) fn resolve(fields: &BTreeMap<&str, Field>, drafts: &mut BTreeMap<String, Draft>) {
     let mut edges = Vec::new();
     for (name, draft) in drafts.iter_mut() {

@@ -125,7 +125,8 @@ pub(crate) fn finish(field: &Field, draft: &mut Draft) {
         }
     }
     let is_declared = draft.has_job_mode || has_schedule;
-    // As a service, a migration would count as rolled out while it still runs, and a rollback would repeat an old one.
+    // As a service, a migration would count as rolled out while it still runs, and a rollback would repeat an
+    // old one.
     let is_awaited = draft.relations.is_awaited && draft.restart != Some(Restart::Always);
     if is_awaited && !is_declared && draft.restart != Some(Restart::Never) {
         draft.job.max_attempts.get_or_insert(AWAITED_ATTEMPTS);

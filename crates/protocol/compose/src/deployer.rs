@@ -1,6 +1,7 @@
 //! Decides which files and variables of the deployer a Compose file may take.
 //!
-//! The author of a file may have fewer rights than the user who deploys it, and the stack's team can read all that the stack gets.
+//! The author of a file may have fewer rights than the user who deploys it, and the stack's team can read all
+//! that the stack gets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! Typed access to the YAML tree. A conversion returns `None` for an absent field, and after it has reported an invalid one.
+//! Typed access to the YAML tree. A conversion returns `None` for an absent field, and after it has reported
+//! an invalid one.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;

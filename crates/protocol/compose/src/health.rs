@@ -53,7 +53,8 @@ struct Timing {
 }
 
 const COMPOSE_TIMING: Timing = Timing { interval: 30.0, timeout: 30.0, retries: 3, start_period: 0.0 };
-/// For `x-mesarch.check` in a service. An instance that hangs is not ready after `retries * (interval + timeout)`, which is 12 s.
+/// For `x-mesarch.check` in a service. An instance that hangs is not ready after
+/// `retries * (interval + timeout)`, which is 12 s.
 const SERVICE_TIMING: Timing = Timing { interval: 2.0, timeout: 4.0, retries: 2, start_period: 60.0 };
 
 impl Timing {
@@ -129,7 +130,8 @@ pub(crate) fn finish(
             healthcheck.fail("needs `test` or a TCP port; a job does not use the HEALTHCHECK of its image")
         }
         None if runtime == Runtime::Command => healthcheck.fail("needs `test`, an image or a TCP port"),
-        // The executor applies the timings to the HEALTHCHECK of the image, or else to the check of the ports.
+        // The executor applies the timings to the HEALTHCHECK of the image, or else to the check of the
+        // ports.
         _ => Some(timing),
     }
 }

@@ -1,12 +1,14 @@
-//! Reads a Compose file, and the files that it names, as the definition of a stack. `ops/docs/reference/compose.md` lists the fields.
+//! Reads a Compose file, and the files that it names, as the definition of a stack.
+//! `ops/docs/reference/compose.md` lists the fields.
 //!
-//! Start reading at [`read_project`], then at `load/`, and at the table of fields in `service.rs`. [`marathon`] writes a Compose file for
-//! Marathon's apps, and [`write()`] one for a definition.
+//! Start reading at [`read_project`], then at `load/`, and at the table of fields in `service.rs`.
+//! [`marathon`] writes a Compose file for Marathon's apps, and [`write()`] one for a definition.
 //!
 //! # Invariants
 //!
 //! - No field is dropped silently: a mapping reports every key that no code has taken.
-//! - An error does not end its stage, so that the user gets all errors of the files, or else of the fields, at once.
+//! - An error does not end its stage, so that the user gets all errors of the files, or else of the fields,
+//!   at once.
 //! - The definition does not depend on the order of keys.
 //! - Only `reader.rs` reads files and variables. It checks each with [`Deployer`], and lists it.
 //! - Time, memory and recursion are bounded for every input.
@@ -54,7 +56,8 @@ pub struct ComposeFile {
     pub warnings: Vec<Diagnostic>,
     /// The Compose files in the order of their merge, without included and extended ones.
     pub compose_files: Vec<PathBuf>,
-    /// The further files that were read, after following links. Those in the folder of the Compose file are relative to it.
+    /// The further files that were read, after following links. Those in the folder of the Compose file are
+    /// relative to it.
     pub files: BTreeSet<PathBuf>,
     /// The variables that were taken from the deployer's environment.
     pub variables: BTreeSet<String>,
@@ -109,13 +112,15 @@ impl ComposeFile {
         self.has_name
     }
 
-    /// Adds the file and the line to an error of the masters, which has the form `services.NAME: FIELD: message`.
+    /// Adds the file and the line to an error of the masters, which has the form
+    /// `services.NAME: FIELD: message`.
     pub fn locate(&self, error: &str) -> Diagnostic {
         let mut parts = error.split(": ");
         let service = parts.next().unwrap_or_default();
         let field = parts.next().unwrap_or_default();
 
-        // The field may be nested in the service. The shortest path wins; without one, use the service's line.
+        // The field may be nested in the service. The shortest path wins; without one, use the service's
+        // line.
         let prefix = format!("{service}.");
         let suffix = format!(".{field}");
         let fields =

@@ -1,5 +1,5 @@
-//! The networks of a file, and the host names of its services. A stack has one network of its own, so only the external ones
-//! decide who reaches whom.
+//! The networks of a file, and the host names of its services. A stack has one network of its own, so only
+//! the external ones decide who reaches whom.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -91,7 +91,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Returns the canonical path and the content of a file. `project` is the canonical path of the folder that must contain it.
+    /// Returns the canonical path and the content of a file. `project` is the canonical path of the folder
+    /// that must contain it.
     fn load(&self, project: &Path, path: &Path, bytes_max: usize) -> Result<(PathBuf, Vec<u8>), String> {
         self.charge(FILE_COST_BYTES)?;
         // Opening a named pipe would block.
@@ -138,7 +139,8 @@ impl Reader {
         Ok(entries)
     }
 
-    /// Adds an entry and those below it, without their data. A folder with much data is therefore refused before any is read.
+    /// Adds an entry and those below it, without their data. A folder with much data is therefore refused
+    /// before any is read.
     fn list(&self, tree: &mut Tree, name: &str, depth: usize) -> Result<(), String> {
         let path = below(tree.root, name);
         let failed = |error: &dyn Display| format!("{}: {error}", path.display());
@@ -185,7 +187,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Reads a file that the deployer has chosen. It may be in any folder, but no link may lead out of that one.
+    /// Reads a file that the deployer has chosen. It may be in any folder, but no link may lead out of that
+    /// one.
     pub(crate) fn read_chosen_text(&self, path: &Path) -> Result<String, String> {
         let folder = canonical(folder_of(path))?;
         let project = if folder.starts_with(&self.project) { &self.project } else { &folder };

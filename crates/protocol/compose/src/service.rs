@@ -1,7 +1,7 @@
 //! The table of the fields of a service, and its command and variables.
 //!
-//! A service is read in three stages. [`SERVICE`] fills a [`Draft`], `dependencies.rs` adds what the other services say about it, and
-//! [`finish`] applies the rules that concern several fields.
+//! A service is read in three stages. [`SERVICE`] fills a [`Draft`], `dependencies.rs` adds what the other
+//! services say about it, and [`finish`] applies the rules that concern several fields.
 
 use std::collections::BTreeMap;
 
@@ -62,7 +62,8 @@ const NO_REAL_TIME: &str = "instances cannot have real-time scheduling; reserve 
 const NO_HOOKS: &str = "there are no hooks; run the command in the `entrypoint`";
 pub(crate) const NO_MODELS: &str = "Mesarch runs no models; run the model's server as a service";
 
-/// The first two rows choose the runtime, on which others depend. `deploy` is last, because it overrides `restart`.
+/// The first two rows choose the runtime, on which others depend. `deploy` is last, because it overrides
+/// `restart`.
 pub(crate) const SERVICE: &[Row] = &[
     Row::read("image", container::image),
     Row::section("x-mesarch", EXTENSION),
@@ -241,7 +242,8 @@ pub(crate) fn shell_command(line: Option<String>) -> CommandInfo {
     CommandInfo { shell: Some(true), value: line, ..CommandInfo::default() }
 }
 
-/// A command without a shell. As in Mesos, the arguments begin with the name of the program, except in Docker.
+/// A command without a shell. As in Mesos, the arguments begin with the name of the program, except in
+/// Docker.
 pub(crate) fn program(words: &[String], runtime: Runtime) -> CommandInfo {
     let skipped = if runtime == Runtime::Docker { 1 } else { 0 };
     let arguments = words.iter().skip(skipped).cloned().collect();

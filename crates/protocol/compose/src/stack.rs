@@ -24,7 +24,8 @@ pub(crate) fn read(root: &Field) -> (String, Definition) {
     let declarations = Declarations::read(&mut top, &name);
     let services = top.take("services");
     let mut extension = top.take("x-mesarch").mapping();
-    // The role decides which secrets and volumes a stack gets without consent, so the author of a file must not choose it.
+    // The role decides which secrets and volumes a stack gets without consent, so the author of a file must
+    // not choose it.
     extension.take("role").refuse("a file cannot choose its team or role; use --team");
     let definition = Definition {
         services: read_services(&services, &declarations, &networks),

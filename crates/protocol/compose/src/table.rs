@@ -1,7 +1,7 @@
 //! Tables that say what happens to each key of a mapping.
 //!
-//! A field takes effect, is ignored with a warning, or is refused with the way out. A key without a row is an error. The rows run in
-//! the order of their table, and only for fields that are set.
+//! A field takes effect, is ignored with a warning, or is refused with the way out. A key without a row is an
+//! error. The rows run in the order of their table, and only for fields that are set.
 
 use crate::field::{Field, Mapping};
 

@@ -18,7 +18,8 @@ pub(crate) struct Expanded {
     pub(crate) has_variable: bool,
 }
 
-/// Substitutes the variables of `reader`, or else those of the first of `scopes` that has them. The text is in this line of `file`.
+/// Substitutes the variables of `reader`, or else those of the first of `scopes` that has them. The text is
+/// in this line of `file`.
 pub(crate) fn expand(
     reader: &Reader,
     scopes: &[&Variables],

@@ -195,7 +195,8 @@ impl Builder<'_> {
     }
 }
 
-/// Builds a mapping from alternating keys and values. Its own keys override merged ones, and earlier merges override later ones.
+/// Builds a mapping from alternating keys and values. Its own keys override merged ones, and earlier merges
+/// override later ones.
 fn mapping(children: &[Node]) -> Result<Value, Error> {
     let mut entries = BTreeMap::new();
     let mut merged = Vec::new();

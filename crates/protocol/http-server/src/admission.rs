@@ -23,7 +23,8 @@ use crate::{
 
 /// Interval at which the files of an [`HttpsCertificate`] are read again.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
-/// Interval at which idle principals are forgotten. Each CI job that signs in, and each executor, can have a new name.
+/// Interval at which idle principals are forgotten. Each CI job that signs in, and each executor, can have a
+/// new name.
 const SWEEP_INTERVAL: Millis = Millis::from_secs(10);
 
 /// Pause before a message is checked again against the limits of its principal.
@@ -38,9 +39,10 @@ pub enum EndpointAccess {
     Realm(&'static str),
     /// Same as [`Realm`](Self::Realm), but only administrators may send bodies that are not small.
     Administration(&'static str),
-    /// A message whose sender reads no response. Its credential is [not in a header](ConnectionService::proved_credential).
-    /// If security is required, a message without one is treated as [`Open`](Self::Open). At a limit of its principal, it waits.
-    /// It is handled even if its sender has closed the connection.
+    /// A message whose sender reads no response. Its credential is
+    /// [not in a header](ConnectionService::proved_credential). If security is required, a message without
+    /// one is treated as [`Open`](Self::Open). At a limit of its principal, it waits. It is handled even if
+    /// its sender has closed the connection.
     Message,
 }
 
@@ -146,7 +148,8 @@ impl Admission {
         Self { advertised: Some(host.to_owned()), ..self }
     }
 
-    /// Reads the operator's certificate periodically and after SIGHUP, so that it can be renewed without a restart. Never returns.
+    /// Reads the operator's certificate periodically and after SIGHUP, so that it can be renewed without a
+    /// restart. Never returns.
     pub(crate) async fn reload_certificate(&self) {
         let (Some(identity), Some(files)) = (&self.identity, &self.options.https_certificate) else {
             return std::future::pending().await;

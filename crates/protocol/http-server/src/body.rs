@@ -1,5 +1,5 @@
-//! Reads request bodies, and decompresses them if necessary. Limits the size of each body, the time to receive it, and
-//! the memory of all large bodies together.
+//! Reads request bodies, and decompresses them if necessary. Limits the size of each body, the time to
+//! receive it, and the memory of all large bodies together.
 
 use std::{
     sync::{
@@ -38,8 +38,8 @@ pub struct BodyLimits {
     pub small_bytes: usize,
     /// Maximum memory for all large bodies together, in bytes.
     pub in_flight_max: usize,
-    /// Maximum time to receive and discard the rest of a body that is too large. Many clients read the error response
-    /// only after they have sent the whole body.
+    /// Maximum time to receive and discard the rest of a body that is too large. Many clients read the error
+    /// response only after they have sent the whole body.
     pub linger: Duration,
 }
 
@@ -144,8 +144,8 @@ pub struct BodyReader {
     accepts_gzip: bool,
 }
 
-/// A complete body. Its memory counts against the limit until this value is dropped, so keep it as long as the bytes
-/// are in use.
+/// A complete body. Its memory counts against the limit until this value is dropped, so keep it as long as
+/// the bytes are in use.
 #[derive(Debug)]
 pub struct BufferedBody {
     /// Content of the body.
@@ -193,7 +193,8 @@ impl BodyReader {
         Self::new(BodyLimits { bytes_max: self.limits.small_bytes, ..*self.limits })
     }
 
-    /// Returns a reader for small bodies that are not compressed. A stranger is charged only for the bytes that it sends.
+    /// Returns a reader for small bodies that are not compressed. A stranger is charged only for the bytes
+    /// that it sends.
     pub(crate) fn for_strangers(&self) -> Self {
         Self { accepts_gzip: false, ..self.only_small() }
     }
@@ -203,8 +204,8 @@ impl BodyReader {
         &self.limits
     }
 
-    /// Reads a complete body of at most [`BodyLimits::bytes_max`] bytes. A compressed body is decompressed, and the limit
-    /// then also applies to the result.
+    /// Reads a complete body of at most [`BodyLimits::bytes_max`] bytes. A compressed body is decompressed,
+    /// and the limit then also applies to the result.
     ///
     /// # Errors
     /// See [`BodyError`].

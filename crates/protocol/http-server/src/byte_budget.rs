@@ -23,7 +23,8 @@ impl ByteBudget {
         Arc::strong_count(&self.0) > 1
     }
 
-    /// Counts `data` against the limit until its last copy is dropped. Returns `None` if the limit is reached.
+    /// Counts `data` against the limit until its last copy is dropped. Returns `None` if the limit is
+    /// reached.
     pub fn charge(&self, data: Bytes) -> Option<Bytes> {
         let bytes = u32::try_from(data.len() + ITEM_OVERHEAD).ok()?;
         let permit = self.0.clone().try_acquire_many_owned(bytes).ok()?;

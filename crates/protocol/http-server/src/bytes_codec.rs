@@ -1,5 +1,5 @@
-//! gRPC codec for messages that are already encoded. Handlers check required fields before they decode a request, as
-//! for HTTP, and events are sent in the form in which they were queued.
+//! gRPC codec for messages that are already encoded. Handlers check required fields before they decode a
+//! request, as for HTTP, and events are sent in the form in which they were queued.
 
 use bytes::{Buf, BufMut, Bytes};
 use tonic::{

@@ -20,7 +20,8 @@ pub struct Client {
     pub address: IpAddr,
     /// The client's TLS key and certificates, if it has sent any.
     pub peer: Peer,
-    /// The address at which the server has accepted the connection; `None` if the client is only named by another server.
+    /// The address at which the server has accepted the connection; `None` if the client is only named by
+    /// another server.
     pub local: Option<SocketAddr>,
     /// Values that handlers keep for the connection. They are dropped with the last clone of this client.
     pub extensions: Arc<Mutex<http::Extensions>>,
@@ -115,7 +116,8 @@ impl Caller {
         }
     }
 
-    /// The name in logs and in the audit trail; empty for an anonymous caller. No user has a name with parentheses.
+    /// The name in logs and in the audit trail; empty for an anonymous caller. No user has a name with
+    /// parentheses.
     pub fn name(&self) -> &str {
         match &self.kind {
             CallerKind::Anonymous => "",

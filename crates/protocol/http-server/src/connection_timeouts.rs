@@ -1,7 +1,7 @@
 //! Idle and slow-client timeouts of a connection.
 //!
-//! The timers of the HTTP library do not cover two cases: the time before the first bytes identify the protocol, and a
-//! client that stops reading a response.
+//! The timers of the HTTP library do not cover two cases: the time before the first bytes identify the
+//! protocol, and a client that stops reading a response.
 
 use std::{
     future::pending,
@@ -48,8 +48,8 @@ pub struct RequestGuard(Arc<ConnectionTimeouts>);
 impl ConnectionTimeouts {
     /// Starts the timeouts of a new connection.
     ///
-    /// `first_wait` limits the time until the head of the first request has arrived. `idle_wait` limits the time
-    /// between two requests, including the head of the second one.
+    /// `first_wait` limits the time until the head of the first request has arrived. `idle_wait` limits the
+    /// time between two requests, including the head of the second one.
     pub fn new(first_wait: Duration, idle_wait: Duration) -> Arc<Self> {
         Arc::new(Self {
             first_wait,
@@ -78,8 +78,8 @@ impl ConnectionTimeouts {
         *self.idle_since.lock() = Instant::now();
     }
 
-    /// Closes the connection after `wait`, unless [`spare`](ConnectionTimeouts::spare) is called before. If a deadline is already
-    /// set, the earlier one applies.
+    /// Closes the connection after `wait`, unless [`spare`](ConnectionTimeouts::spare) is called before. If a
+    /// deadline is already set, the earlier one applies.
     pub fn cut_within(&self, wait: Duration) {
         let at = Instant::now() + wait;
         self.deadline
@@ -130,7 +130,8 @@ impl RequestGuard {
 
 impl Drop for RequestGuard {
     fn drop(&mut self) {
-        // Set the time before the counter, so that a reader that sees no open request also sees the correct time.
+        // Set the time before the counter, so that a reader that sees no open request also sees the correct
+        // time.
         *self.0.idle_since.lock() = Instant::now();
         self.0.open.fetch_sub(1, Ordering::Relaxed);
     }

@@ -46,8 +46,8 @@ pub(crate) enum CrossOriginError {
 }
 
 impl CrossOriginPolicy {
-    /// Checks the head of a request. `is_own_name` compares a host name in lower case with the advertised names.
-    /// `is_page` allows links from other sites.
+    /// Checks the head of a request. `is_own_name` compares a host name in lower case with the advertised
+    /// names. `is_page` allows links from other sites.
     pub(crate) fn check<B>(
         &self,
         request: &Request<B>,
@@ -74,7 +74,8 @@ impl CrossOriginPolicy {
         if is_page && is_navigation && request.method() == Method::GET {
             return Ok(());
         }
-        // Browsers send `Sec-Fetch-Site` only to loopback and over TLS. It stays correct behind a proxy that changes `Host`.
+        // Browsers send `Sec-Fetch-Site` only to loopback and over TLS. It stays correct behind a proxy that
+        // changes `Host`.
         let is_own_page = match (text(&SEC_FETCH_SITE), text(&header::ORIGIN)) {
             (Some(site), _) => site == "same-origin" || site == "none",
             (None, Some(origin)) => {
@@ -91,8 +92,8 @@ impl CrossOriginPolicy {
         is_own_name: impl FnOnce(&str) -> bool,
     ) -> Result<(), CrossOriginError> {
         let host = authority.split_once(':').map_or(authority, |(host, _port)| host);
-        // Public DNS has no names without a dot, so a page cannot come from such a name. An IPv6 address has no dot before its
-        // first colon.
+        // Public DNS has no names without a dot, so a page cannot come from such a name. An IPv6 address has
+        // no dot before its first colon.
         if !host.contains('.') || host.parse::<IpAddr>().is_ok() {
             return Ok(());
         }

@@ -34,7 +34,8 @@ pub type Outgoing<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// Metadata key for the leader's client address (`host:port`), in responses of masters that do not lead.
 pub const LEADER: &str = "mesarch-leader";
-/// Metadata key in responses of masters that know no leader. The client may repeat the call after the election.
+/// Metadata key in responses of masters that know no leader. The client may repeat the call after the
+/// election.
 pub const NO_LEADER: &str = "mesarch-no-leader";
 
 /// Path prefixes of all gRPC services.
@@ -46,9 +47,11 @@ const REFLECTION_PREFIX: &str = "/grpc.reflection.";
 /// Size of the gRPC header before each message, in bytes.
 pub(crate) const FRAME_BYTES: usize = 5;
 
-/// End of the paths of the operator calls of masters and agents. Each of their responses is a copy of a part of the state.
+/// End of the paths of the operator calls of masters and agents. Each of their responses is a copy of a part
+/// of the state.
 const OPERATOR_CALL: &str = "Operator/Submit";
-/// Maximum memory of such responses that users have not read yet, in bytes. Those of administrators do not count.
+/// Maximum memory of such responses that users have not read yet, in bytes. Those of administrators do not
+/// count.
 const UNREAD_BYTES_MAX: usize = 512 << 20;
 /// Responses up to this size in bytes do not count.
 const UNCOUNTED_BYTES: usize = 64 << 10;
@@ -57,8 +60,8 @@ static UNREAD: LazyLock<ByteBudget> = LazyLock::new(|| ByteBudget::new(UNREAD_BY
 /// Header with the timeout of a call.
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
-/// Adds reflection for the services `names` and the health service. Includes the versions v1 and v1alpha, because tools
-/// use either of them. `descriptors` is an encoded file descriptor set.
+/// Adds reflection for the services `names` and the health service. Includes the versions v1 and v1alpha,
+/// because tools use either of them. `descriptors` is an encoded file descriptor set.
 ///
 /// # Errors
 /// Fails if the descriptors are invalid.
@@ -85,8 +88,8 @@ pub fn is_call(path: &str) -> bool {
     PREFIXES.iter().any(|prefix| path.starts_with(prefix))
 }
 
-/// Answers a gRPC call. A call whose deadline has passed is not started, or aborted. Commands that the call has already
-/// proposed stay in the log.
+/// Answers a gRPC call. A call whose deadline has passed is not started, or aborted. Commands that the call
+/// has already proposed stay in the log.
 ///
 /// The handler finds `context` in the extensions of its request.
 pub(crate) async fn answer(
@@ -106,7 +109,8 @@ pub(crate) async fn answer(
         }
     });
     let Some(deadline) = deadline else { return work.await };
-    // Check first: a timer can fire up to one millisecond late, and the call could already have started by then.
+    // Check first: a timer can fire up to one millisecond late, and the call could already have started by
+    // then.
     if deadline <= Instant::now() {
         return expired().into_http();
     }

@@ -1,7 +1,8 @@
 //! Upper estimates of the memory that input causes.
 //!
-//! The size of input says little: in HTTP/2, one byte can stand for a whole header, and twelve bytes for a request. The estimate must
-//! come before the decoder, which also keeps unfinished headers, trailers and unread responses that no handler sees.
+//! The size of input says little: in HTTP/2, one byte can stand for a whole header, and twelve bytes for a
+//! request. The estimate must come before the decoder, which also keeps unfinished headers, trailers and
+//! unread responses that no handler sees.
 
 /// Cost of the buffers of an HTTP connection, including one HTTP/1 request with 100 headers, in bytes.
 const CONNECTION_COST: usize = 48 << 10;
@@ -59,7 +60,8 @@ impl InputCost {
         total
     }
 
-    /// Consumes the start of `input`, which is not empty. Returns the number of consumed bytes, and their cost.
+    /// Consumes the start of `input`, which is not empty. Returns the number of consumed bytes, and their
+    /// cost.
     fn step(&mut self, input: &[u8]) -> (usize, usize) {
         match *self {
             Self::Received => (input.len(), input.len()),

@@ -1,13 +1,14 @@
 //! HTTP server of masters and agents: HTTP/1.1, HTTP/2 and gRPC on one port.
 //!
-//! This crate does everything that happens before a request handler runs: TLS, authentication, limits, timeouts,
-//! request ids and graceful shutdown. It also has the few handlers that masters and agents share.
+//! This crate does everything that happens before a request handler runs: TLS, authentication, limits,
+//! timeouts, request ids and graceful shutdown. It also has the few handlers that masters and agents share.
 //!
 //! Main items:
 //! - [`serve`]: accepts connections until shutdown; start reading here
 //! - [`ConnectionService`]: the interface to the request handlers, implemented by the master and the agent
 //! - [`Admission`]: TLS, authentication, and the limits of each principal
-//! - [`Limits`]: limits for connections and request heads, with connections reserved for non-framework clients
+//! - [`Limits`]: limits for connections and request heads, with connections reserved for non-framework
+//!   clients
 //! - [`ConnectionTimeouts`]: idle and slow-client timeouts of a connection
 //! - [`BodyReader`]: reads request bodies within size, time and memory limits
 //! - [`ByteBudget`]: memory limit for the data in a queue

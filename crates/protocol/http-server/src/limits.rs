@@ -16,8 +16,8 @@ const RESERVE_MAX: usize = 1024;
 pub struct Limits {
     /// Maximum number of open connections.
     pub connections_max: usize,
-    /// Number of connections that are reserved for agents, executors, masters and operators. They can connect even if
-    /// frameworks use all other connections.
+    /// Number of connections that are reserved for agents, executors, masters and operators. They can connect
+    /// even if frameworks use all other connections.
     pub reserve: usize,
     /// Maximum time until the head of a new connection's first request has arrived.
     pub first_wait: Duration,
@@ -50,7 +50,8 @@ impl Limits {
     }
 }
 
-/// Raises the process's limit of open files to the allowed maximum. Returns the new limit; `None` means that there is none.
+/// Raises the process's limit of open files to the allowed maximum. Returns the new limit; `None` means that
+/// there is none.
 pub fn raise_open_files() -> Option<u64> {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
@@ -63,8 +64,8 @@ pub fn raise_open_files() -> Option<u64> {
     }
 }
 
-/// Raises the process's limit of open files to the allowed maximum. Returns the number of connections that leave
-/// `reserve` files for other uses.
+/// Raises the process's limit of open files to the allowed maximum. Returns the number of connections that
+/// leave `reserve` files for other uses.
 pub fn connection_capacity(reserve: u64) -> usize {
     let limit = raise_open_files();
     let capacity = capacity(limit, reserve);

@@ -1,7 +1,9 @@
-//! Lets a connection outlast its client until the server has handled the client's last [messages](crate::EndpointAccess::Message).
+//! Lets a connection outlast its client until the server has handled the client's last
+//! [messages](crate::EndpointAccess::Message).
 //!
-//! A sender of messages waits for no response, and may exit right after its last one. hyper would then drop the request in progress at
-//! the end of the input, and all pipelined requests at the first response that it cannot write.
+//! A sender of messages waits for no response, and may exit right after its last one. hyper would then drop
+//! the request in progress at the end of the input, and all pipelined requests at the first response that it
+//! cannot write.
 
 use std::{
     io,
@@ -44,7 +46,8 @@ impl Drop for MessageGuard {
     }
 }
 
-/// A stream that reports no failure while a message is handled, and discards responses to messages that it cannot write.
+/// A stream that reports no failure while a message is handled, and discards responses to messages that it
+/// cannot write.
 pub(crate) struct MessageStream<S> {
     pub(crate) stream: S,
     pub(crate) newest: Arc<NewestRequest>,

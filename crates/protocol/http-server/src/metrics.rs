@@ -7,7 +7,8 @@ use crate::grpc::{LEADER, NO_LEADER};
 
 /// Gauge: number of open connections.
 pub const CONNECTIONS: &str = "mesarch_http_connections";
-/// Counter: connections that were rejected because the connection limit was reached or no file descriptor was left.
+/// Counter: connections that were rejected because the connection limit was reached or no file descriptor was
+/// left.
 pub const CONNECTIONS_REFUSED: &str = "mesarch_http_connections_refused_total";
 /// Counter, by `reason`: requests that were rejected before their handler ran.
 pub const REQUESTS_REFUSED: &str = "mesarch_http_requests_refused_total";

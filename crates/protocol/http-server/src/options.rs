@@ -36,11 +36,13 @@ pub struct PortOptions {
     /// Maximum number of requests of one user or agent that wait for their responses, 1 to 1000000
     #[arg(long, default_value_t = 4096, value_name = "N")]
     pub concurrent_requests_max: u64,
-    /// Further DNS names that clients use for this machine, such as that of a load balancer, separated by commas. They are added
-    /// to its certificate. Without security, requests for other names with a dot are refused: they could come from a web page
+    /// Further DNS names that clients use for this machine, such as that of a load balancer, separated by
+    /// commas. They are added to its certificate. Without security, requests for other names with a dot are
+    /// refused: they could come from a web page
     #[arg(long = "allowed-host", value_delimiter = ',', value_parser = host_name, value_name = "NAMES", help_heading = WEB_PAGES)]
     pub allowed_hosts: Vec<String>,
-    /// Serve JSONP, which some dashboards need. Every web page that an operator opens can then read the state and the sandboxes
+    /// Serve JSONP, which some dashboards need. Every web page that an operator opens can then read the state
+    /// and the sandboxes
     #[arg(long, help_heading = WEB_PAGES)]
     pub allow_jsonp: bool,
     /// Accepts requests without TLS. They still need credentials.
@@ -80,7 +82,8 @@ impl Default for PortOptions {
 }
 
 impl PortOptions {
-    /// Returns true if the client may send a credential: its connection is encrypted, or the operator does not require that.
+    /// Returns true if the client may send a credential: its connection is encrypted, or the operator does
+    /// not require that.
     pub fn accepts_credential_of(&self, client: &Client, mode: SecurityMode) -> bool {
         mode != SecurityMode::Required || client.peer.is_encrypted || self.plain_http
     }
@@ -106,8 +109,9 @@ impl PortOptions {
         })
     }
 
-    /// Returns the limits for connections and request heads. `capacity` is the number of connections that the limit of
-    /// open files allows. Reserved connections never get a longer timeout for the first request than other connections.
+    /// Returns the limits for connections and request heads. `capacity` is the number of connections that the
+    /// limit of open files allows. Reserved connections never get a longer timeout for the first request than
+    /// other connections.
     pub fn limits(&self, capacity: usize) -> Limits {
         let usual = Limits::of(capacity.min(size(self.connections_max)));
         let first_wait = Duration::from_millis(self.first_request_timeout_ms);

@@ -15,8 +15,8 @@ pub const REQUEST_ID_BYTES_MAX: usize = 128;
 pub struct RequestId(HeaderValue);
 
 impl RequestId {
-    /// Returns the client's id if it is valid: 1 to [`REQUEST_ID_BYTES_MAX`] letters, digits and `-_.:/+=@`. Otherwise
-    /// returns a new id.
+    /// Returns the client's id if it is valid: 1 to [`REQUEST_ID_BYTES_MAX`] letters, digits and `-_.:/+=@`.
+    /// Otherwise returns a new id.
     pub fn of(headers: &HeaderMap) -> Self {
         match headers.get(&REQUEST_ID).filter(|given| is_safe_to_log(given.as_bytes())) {
             Some(given) => Self(given.clone()),

@@ -1,7 +1,7 @@
 //! Reads the messages of a gRPC request stream within the size, time and memory limits of request bodies.
 //!
-//! The decoder of tonic does not fit here: its buffer has no shared limit, and keeps the size of the largest message for as
-//! long as the stream is open.
+//! The decoder of tonic does not fit here: its buffer has no shared limit, and keeps the size of the largest
+//! message for as long as the stream is open.
 
 use std::{
     future::poll_fn,
@@ -32,11 +32,12 @@ impl RequestStream {
         Self { body, pending: Bytes::new() }
     }
 
-    /// Returns the next message, or `None` at the end of the stream. The time limit begins when the length of the message has
-    /// arrived. Not cancel safe: the stream must not be used after this future was dropped.
+    /// Returns the next message, or `None` at the end of the stream. The time limit begins when the length of
+    /// the message has arrived. Not cancel safe: the stream must not be used after this future was dropped.
     ///
     /// # Errors
-    /// Returns an error if the message exceeds a limit of `reader`, is compressed or incomplete, or if the connection fails.
+    /// Returns an error if the message exceeds a limit of `reader`, is compressed or incomplete, or if the
+    /// connection fails.
     pub async fn next(&mut self, reader: &BodyReader) -> Result<Option<BufferedBody>, Status> {
         let mut header = Vec::with_capacity(FRAME_BYTES);
         while header.len() < FRAME_BYTES {
@@ -68,7 +69,8 @@ impl RequestStream {
                 None => return Poll::Ready(None),
             }
         }
-        // A copy, because stored parts of a message would otherwise keep the whole read buffer of the connection.
+        // A copy, because stored parts of a message would otherwise keep the whole read buffer of the
+        // connection.
         let data = Bytes::copy_from_slice(&self.pending[..max.min(self.pending.len())]);
         self.pending = self.pending.slice(data.len()..);
         Poll::Ready(Some(Ok(data)))

@@ -50,37 +50,40 @@ use crate::{
 
 /// Maximum number of concurrent streams on an HTTP/2 connection. Many agents may share one connection.
 const STREAMS_PER_CONNECTION_MAX: u32 = 100_000;
-/// Maximum number of concurrent streams on an HTTP/2 connection if security is required. Agents then share no connections.
+/// Maximum number of concurrent streams on an HTTP/2 connection if security is required. Agents then share no
+/// connections.
 const SECURE_STREAMS_PER_CONNECTION_MAX: u32 = 1024;
-/// Flow-control window of an HTTP/2 stream: the number of bytes that a client may send before the handler reads them.
+/// Flow-control window of an HTTP/2 stream: the number of bytes that a client may send before the handler
+/// reads them.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 /// Flow-control window of an HTTP/2 connection, for all its streams together, in bytes.
 ///
-/// The window also limits small messages that are buffered: each counts as about 256 bytes, and above the limit the
-/// connection fails with all its streams. Therefore the window has a fixed size. An adaptive window would start too
-/// small.
+/// The window also limits small messages that are buffered: each counts as about 256 bytes, and above the
+/// limit the connection fails with all its streams. Therefore the window has a fixed size. An adaptive window
+/// would start too small.
 const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 /// Idle time after which an HTTP/2 connection is checked with a ping.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(20);
-/// Maximum time for the response to the ping. It is longer than the 75 s for which an agent may be paused by default, because
-/// tasks without checkpointing are lost with the connection of their agent.
+/// Maximum time for the response to the ping. It is longer than the 75 s for which an agent may be paused by
+/// default, because tasks without checkpointing are lost with the connection of their agent.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(100);
 /// Pause after a failed `accept`. The usual cause is that no file descriptors are left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum time for the graceful shutdown of an idle connection.
 const SHUTDOWN_WAIT: Duration = Duration::from_secs(1);
-/// Maximum time that sent data may stay unacknowledged, or wait for free buffer space at the client, before TCP closes
-/// the connection.
+/// Maximum time that sent data may stay unacknowledged, or wait for free buffer space at the client, before
+/// TCP closes the connection.
 const UNSENT_WAIT: Duration = Duration::from_secs(120);
-/// Idle time after which TCP sends a keep-alive probe, and the interval between two probes. The connection is closed if
-/// the peer does not answer within [`UNSENT_WAIT`].
+/// Idle time after which TCP sends a keep-alive probe, and the interval between two probes. The connection is
+/// closed if the peer does not answer within [`UNSENT_WAIT`].
 const TCP_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(60);
 /// Minimum time between two log warnings about rejected connections.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
-/// Size of the read buffer for request heads, as a multiple of the header limit. A head that exceeds a limit is read up
-/// to this size, so that the response can name the part that is too long.
+/// Size of the read buffer for request heads, as a multiple of the header limit. A head that exceeds a limit
+/// is read up to this size, so that the response can name the part that is too long.
 const HEAD_ROOM: usize = 4;
-/// Maximum number of headers of a request, as hyper has for HTTP/1. With HTTP/2, one byte can stand for a whole header.
+/// Maximum number of headers of a request, as hyper has for HTTP/1. With HTTP/2, one byte can stand for a
+/// whole header.
 const HEADERS_MAX: usize = 100;
 /// Response to a connection above the connection limit.
 const CONNECTION_LIMIT_REACHED: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nRetry-After: 1\r\nConnection: close\r\n\
@@ -103,16 +106,16 @@ pub trait ConnectionService: Clone + Send + Sync + 'static {
     /// Returns the authentication that a request for this path needs.
     fn access(&self, path: &str) -> EndpointAccess;
 
-    /// Identifies the sender of a request by the header `Authorization` or by its certificate. Not called while security
-    /// is off.
+    /// Identifies the sender of a request by the header `Authorization` or by its certificate. Not called
+    /// while security is off.
     fn authenticate(
         &self,
         client: &Client,
         authorization: Option<&[u8]>,
     ) -> impl Future<Output = Result<Arc<Caller>, AuthenticationError>> + Send;
 
-    /// Returns true if the sender of a request for an [open](EndpointAccess::Open) endpoint is an agent or executor of this
-    /// cluster. The limits for strangers do not apply to it.
+    /// Returns true if the sender of a request for an [open](EndpointAccess::Open) endpoint is an agent or
+    /// executor of this cluster. The limits for strangers do not apply to it.
     fn is_member(&self, _client: &Client, _authorization: Option<&[u8]>) -> bool {
         false
     }
@@ -125,18 +128,20 @@ pub trait ConnectionService: Clone + Send + Sync + 'static {
     /// Returns true if this server is advertised under the host name.
     fn is_own_name(&self, name: &str) -> bool;
 
-    /// Returns true if pages of other sites may link to this path. A GET request for it must not change anything.
+    /// Returns true if pages of other sites may link to this path. A GET request for it must not change
+    /// anything.
     fn is_page(&self, _path: &str) -> bool {
         false
     }
 
-    /// Returns the credential of a browser that has signed in. It replaces a missing header `Authorization` in requests for pages.
+    /// Returns the credential of a browser that has signed in. It replaces a missing header `Authorization`
+    /// in requests for pages.
     fn session(&self, _headers: &http::HeaderMap) -> Option<http::HeaderValue> {
         None
     }
 
-    /// Returns the credential that the sender of a [message](EndpointAccess::Message) has proved, either earlier on this
-    /// connection or by a secret in the path.
+    /// Returns the credential that the sender of a [message](EndpointAccess::Message) has proved, either
+    /// earlier on this connection or by a secret in the path.
     fn proved_credential(&self, _client: &Client, _path: &str, _headers: &HeaderMap) -> Option<HeaderValue> {
         None
     }
@@ -160,19 +165,21 @@ pub trait ConnectionService: Clone + Send + Sync + 'static {
         context: RequestContext,
     ) -> impl Future<Output = Response<Body>> + Send;
 
-    /// Called when a client was refused because a limit was reached or no file descriptor was left. `client` is
-    /// `None` if the connection was refused before its first request.
+    /// Called when a client was refused because a limit was reached or no file descriptor was left. `client`
+    /// is `None` if the connection was refused before its first request.
     fn client_refused(&self, _client: Option<ClientKind>) {}
 
     /// Starts a task that runs an HTTP/2 stream to its end.
     fn spawn(&self, stream: BoxFuture<'static, ()>);
 }
 
-/// Extension of a streaming response that handles the revocation of its caller's credential itself. All others end at once.
+/// Extension of a streaming response that handles the revocation of its caller's credential itself. All
+/// others end at once.
 #[derive(Clone, Copy, Debug)]
 pub struct OutlastsCredential;
 
-/// Builds an error response with a plain-text reason. The statuses 429 and 503 also get a `Retry-After` header.
+/// Builds an error response with a plain-text reason. The statuses 429 and 503 also get a `Retry-After`
+/// header.
 pub fn refusal(status: StatusCode, reason: &str) -> Response<Body> {
     let mut response = Response::new(Body::from(reason.to_owned()));
     *response.status_mut() = status;
@@ -287,8 +294,8 @@ impl ConnectionLimiter {
     }
 }
 
-/// Limits the log warnings about rejected connections, because there can be thousands. Each warning has the number of
-/// rejections since the last one.
+/// Limits the log warnings about rejected connections, because there can be thousands. Each warning has the
+/// number of rejections since the last one.
 #[derive(Debug, Default)]
 struct Warnings {
     last: Option<Instant>,
@@ -314,7 +321,8 @@ struct Port {
     unread: Arc<UnreadResponses>,
 }
 
-/// The client address of an accepted connection, and the limits that it counts against. See [`ConnectionHandler`].
+/// The client address of an accepted connection, and the limits that it counts against. See
+/// [`ConnectionHandler`].
 struct Origin {
     address: IpAddr,
     reserved: bool,
@@ -376,8 +384,8 @@ async fn connection<S: ConnectionService>(
     metrics::connection_closed();
 }
 
-/// Completes if the peer is a master whose CA is retired, so that its open requests and sessions end. The response to the
-/// call that has retired the CA is still sent.
+/// Completes if the peer is a master whose CA is retired, so that its open requests and sessions end. The
+/// response to the call that has retired the CA is still sent.
 async fn master_distrusted(admission: &Admission, peer: &Peer) {
     let identity = admission.identity.as_ref().filter(|own| own.has_certified(peer, MachineRole::Master));
     let Some(identity) = identity else { return std::future::pending().await };
@@ -433,8 +441,8 @@ async fn serve_requests<S: ConnectionService>(
         let is_message = request.version() < Version::HTTP_2
             && handler.service.access(request.uri().path()) == EndpointAccess::Message;
         let guard = newest.begin(is_message);
-        // Box the future, so that a connection with a long event stream does not keep the memory that the handler needed to
-        // build the response.
+        // Box the future, so that a connection with a long event stream does not keep the memory that the
+        // handler needed to build the response.
         handler.clone().handle(request, request_timeouts.clone()).inspect(move |_| drop(guard)).boxed()
     });
 
@@ -535,7 +543,8 @@ impl Sender {
     }
 }
 
-/// Closes the connection of a subscription that outlasts its credential. [`TrackedBody`] ends it only if the client reads.
+/// Closes the connection of a subscription that outlasts its credential. [`TrackedBody`] ends it only if the
+/// client reads.
 async fn close_if_revoked(
     revoked: CancellationToken,
     sent: CancellationToken,
@@ -670,8 +679,8 @@ impl<S: ConnectionService> ConnectionHandler<S> {
         (response, Sender::new(Some(caller), permit))
     }
 
-    /// Checks the head of a request and returns an error response if it must not be handled. The response is boxed because
-    /// most requests are accepted.
+    /// Checks the head of a request and returns an error response if it must not be handled. The response is
+    /// boxed because most requests are accepted.
     fn check_head(&self, request: &Request<Incoming>) -> Option<Box<Response<Body>>> {
         let Limits { uri_bytes_max, headers_bytes_max, .. } = self.port.limits;
         let uri = request.uri();
@@ -701,15 +710,16 @@ impl<S: ConnectionService> ConnectionHandler<S> {
 
         metrics::refused(label);
         let mut response = refusal(status, &reason);
-        // The rest of an HTTP/1 connection is not read. An HTTP/2 connection stays open, because other requests share
-        // it.
+        // The rest of an HTTP/1 connection is not read. An HTTP/2 connection stays open, because other
+        // requests share it.
         if request.version() < Version::HTTP_2 {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         Some(Box::new(response))
     }
 
-    /// A page that reaches this server under its own name has no credentials, so every name is safe if they are required.
+    /// A page that reaches this server under its own name has no credentials, so every name is safe if they
+    /// are required.
     fn is_allowed_name(&self, name: &str) -> bool {
         self.port.admission.mode == SecurityMode::Required || self.service.is_own_name(name)
     }

@@ -1,8 +1,9 @@
 //! A memory limit that the connections of strangers share.
 //!
-//! A connection pays for input before the server parses it. Nothing is refunded until the connection closes or proves an identity,
-//! because the server cannot see when its libraries free a buffer. At the limit the oldest connection is evicted, and the new input
-//! waits until that connection is gone. A busy server would otherwise parse input faster than it closes connections.
+//! A connection pays for input before the server parses it. Nothing is refunded until the connection closes
+//! or proves an identity, because the server cannot see when its libraries free a buffer. At the limit the
+//! oldest connection is evicted, and the new input waits until that connection is gone. A busy server would
+//! otherwise parse input faster than it closes connections.
 
 use std::{
     collections::BTreeMap,
@@ -97,7 +98,8 @@ pub(crate) struct Account {
 }
 
 impl Account {
-    /// Adds bytes, and evicts the oldest connections while a limit is exceeded. That can include this connection.
+    /// Adds bytes, and evicts the oldest connections while a limit is exceeded. That can include this
+    /// connection.
     pub(crate) fn charge(&self, bytes: usize) {
         let mut open = self.budget.open.lock();
         if self.is_closed() {

@@ -1,10 +1,11 @@
 //! Limits for unauthenticated connections. A *stranger* is a client that has not proved an identity yet.
 //!
-//! [`Shares`] counts only the connections with an owner: strangers have no name to count by, so they are evicted by age.
+//! [`Shares`] counts only the connections with an owner: strangers have no name to count by, so they are
+//! evicted by age.
 //!
-//! Strangers have two [budgets](Budget): one for the bytes that they send, and one for the memory that their HTTP input causes. Little
-//! traffic can use up the second one. It therefore does not include TLS handshakes, and a client with a credential is in it only
-//! until its first request is authenticated.
+//! Strangers have two [budgets](Budget): one for the bytes that they send, and one for the memory that their
+//! HTTP input causes. Little traffic can use up the second one. It therefore does not include TLS handshakes,
+//! and a client with a credential is in it only until its first request is authenticated.
 
 use std::sync::{Arc, OnceLock};
 
@@ -15,17 +16,19 @@ use tokio_util::sync::CancellationToken;
 
 use crate::stranger_budget::{Account, Budget};
 
-/// Maximum number of such connections, if half of all connections is more. The agents of a large cluster may all be in their
-/// handshakes at once.
+/// Maximum number of such connections, if half of all connections is more. The agents of a large cluster may
+/// all be in their handshakes at once.
 const CONNECTIONS_MAX: usize = 16_384;
 /// Maximum number of unfinished requests without an identity on one connection.
 const REQUESTS_MAX: usize = 16;
-/// Maximum number of bytes that all open connections without an identity have sent. The server may still hold all of them.
+/// Maximum number of bytes that all open connections without an identity have sent. The server may still hold
+/// all of them.
 const RECEIVED_BYTES_MAX: usize = 64 << 20;
 /// Maximum [cost](crate::input_cost) of the HTTP input of these connections, in bytes.
 const DECODED_BYTES_MAX: usize = 128 << 20;
 
-/// All connections without an identity. At a limit the oldest one is closed, so a client that has a credential always gets in.
+/// All connections without an identity. At a limit the oldest one is closed, so a client that has a
+/// credential always gets in.
 #[derive(Debug)]
 pub(crate) struct Strangers {
     received: Arc<Budget>,

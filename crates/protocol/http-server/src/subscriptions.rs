@@ -1,11 +1,12 @@
 //! Connections of subscribed clients. They stay open while they are idle.
 //!
-//! Clients built on libmesos hold two connections: one reads the event stream, the other one sends the calls. If either
-//! connection ends, the client considers itself disconnected: an executor may then kill its tasks, and a scheduler loses
-//! its offers. So the idle timeout does not apply to
+//! Clients built on libmesos hold two connections: one reads the event stream, the other one sends the calls.
+//! If either connection ends, the client considers itself disconnected: an executor may then kill its tasks,
+//! and a scheduler loses its offers. So the idle timeout does not apply to
 //! - the connection on which a client with an open event stream sent its last call, and
 //! - connections without any request yet, from an address with open event streams: at most
-//!   [`UNUSED_PER_STREAM_MAX`] for each stream. Before the first call nothing else tells whose connection it is.
+//!   [`UNUSED_PER_STREAM_MAX`] for each stream. Before the first call nothing else tells whose connection it
+//!   is.
 //!
 //! When the event stream ends, the timeout applies again.
 
@@ -20,16 +21,16 @@ use parking_lot::Mutex;
 
 use crate::connection_timeouts::{ConnectionTimeouts, RequestGuard, TimeoutReason};
 
-/// Connections without a request that may stay open for each event stream of the same address. libmesos needs one; the
-/// others allow for port scanners and health checks on the same host.
+/// Connections without a request that may stay open for each event stream of the same address. libmesos needs
+/// one; the others allow for port scanners and health checks on the same host.
 const UNUSED_PER_STREAM_MAX: usize = 4;
 /// Names a subscription: in the response to SUBSCRIBE, and in every later call.
 const STREAM_ID: HeaderName = HeaderName::from_static("mesos-stream-id");
 
 /// Identifies a client's subscription.
 ///
-/// By default this is the header `Mesos-Stream-Id` of the response or the request. Handlers of protocols without this
-/// header add a `SubscriptionId` to the extensions of their responses.
+/// By default this is the header `Mesos-Stream-Id` of the response or the request. Handlers of protocols
+/// without this header add a `SubscriptionId` to the extensions of their responses.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct SubscriptionId(Arc<[u8]>);
 
@@ -94,8 +95,8 @@ impl Subscriptions {
         OpenStream { subscriptions: self.clone(), client, host }
     }
 
-    /// Records the connection of a call. It stays open until the client's event stream ends or another connection
-    /// replaces it.
+    /// Records the connection of a call. It stays open until the client's event stream ends or another
+    /// connection replaces it.
     pub(crate) fn called(&self, client: &SubscriptionId, connection: &Arc<ConnectionTimeouts>) {
         let mut open = self.open.lock();
         let Some(client) = open.clients.get_mut(client) else { return };

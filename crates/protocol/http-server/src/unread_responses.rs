@@ -1,6 +1,7 @@
 //! Limits the memory of the responses that one user has not read yet.
 //!
-//! A response about the state is a copy, and stays until its client has read it. Without this limit, a user could hold thousands.
+//! A response about the state is a copy, and stays until its client has read it. Without this limit, a user
+//! could hold thousands.
 
 use std::{
     collections::HashMap,
@@ -60,7 +61,8 @@ impl AsRef<[u8]> for ChargedData {
 }
 
 impl UnreadResponses {
-    /// Counts a response for `user`. At the limit, a response of known size is replaced by a refusal, and a stream ends with an error.
+    /// Counts a response for `user`. At the limit, a response of known size is replaced by a refusal, and a
+    /// stream ends with an error.
     pub(crate) fn count(self: &Arc<Self>, user: &Arc<str>, response: Response<Body>) -> Response<Body> {
         let buffered = response.extensions().get::<BufferedBytes>().map(|buffered| buffered.0);
         match buffered.or_else(|| usize::try_from(response.body().size_hint().exact()?).ok()) {
@@ -107,7 +109,8 @@ impl UnreadResponses {
     }
 }
 
-/// A body whose data passes through a function that keeps its size, so that the response keeps its `Content-Length`.
+/// A body whose data passes through a function that keeps its size, so that the response keeps its
+/// `Content-Length`.
 struct SameSize<F> {
     body: Body,
     map: F,

@@ -18,8 +18,8 @@ use mesarch_proto::{
 
 use crate::{Message, Named};
 
-/// Decodes the body of a message into a call that is not validated yet. Returns `None` if agents do not know a message with this
-/// name.
+/// Decodes the body of a message into a call that is not validated yet. Returns `None` if agents do not know
+/// a message with this name.
 ///
 /// # Errors
 /// The body is not a valid message of its type.
@@ -60,21 +60,24 @@ fn call_of(kind: Type, framework_id: FrameworkId, executor_id: ExecutorId) -> Ca
     Call { framework_id, executor_id, r#type: Some(kind as i32), ..Call::default() }
 }
 
-/// Drivers expect the acknowledgement for the uuid of the update, and some leave the status without a uuid and a source.
+/// Drivers expect the acknowledgement for the uuid of the update, and some leave the status without a uuid
+/// and a source.
 fn update_of(StatusUpdate { status, timestamp, uuid, .. }: StatusUpdate) -> call::Update {
     let source = Some(Source::Executor as i32);
     let timestamp = status.timestamp.or(Some(timestamp));
     call::Update { status: TaskStatus { uuid, source, timestamp, ..status } }
 }
 
-/// Converts the events for one driver. It keeps the event SUBSCRIBED, because most messages repeat parts of it.
+/// Converts the events for one driver. It keeps the event SUBSCRIBED, because most messages repeat parts of
+/// it.
 #[derive(Debug, Default)]
 pub struct Encoder {
     subscribed: event::Subscribed,
 }
 
 impl Encoder {
-    /// Returns the message for an event, or `None` if drivers have none: for heartbeats, errors and task groups.
+    /// Returns the message for an event, or `None` if drivers have none: for heartbeats, errors and task
+    /// groups.
     ///
     /// `is_registered` says that the driver has received the answer to its first registration.
     pub fn encode(&mut self, event: Event, is_registered: bool) -> Option<Message> {

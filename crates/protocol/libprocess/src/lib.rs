@@ -1,5 +1,6 @@
-//! libprocess, the wire protocol of Mesos' native drivers. A message is an HTTP POST request from one process to another. It has no
-//! reply: the receiver answers with a message of its own, on a connection that it opens to the sender.
+//! libprocess, the wire protocol of Mesos' native drivers. A message is an HTTP POST request from one process
+//! to another. It has no reply: the receiver answers with a message of its own, on a connection that it opens
+//! to the sender.
 //!
 //! - [`Pid`]: the name and the address of a process
 //! - [`Envelope`]: the sender, the receiver and the type of a request that has arrived
@@ -10,7 +11,8 @@
 //!
 //! Invariants:
 //! - No input causes a panic, and decoding has the memory limit of the v1 API.
-//! - The sender of a message is only a claim. This crate trusts it with nothing; its users decide where they connect to.
+//! - The sender of a message is only a claim. This crate trusts it with nothing; its users decide where they
+//!   connect to.
 
 mod envelope;
 pub mod executor;

@@ -21,9 +21,11 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Idle time after which TCP sends a probe, so that firewalls keep the connection.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The connection to the processes at one address. It is opened when a message needs it, and closed when the link is dropped.
+/// The connection to the processes at one address. It is opened when a message needs it, and closed when the
+/// link is dropped.
 ///
-/// A link has no queue: senders wait for each other, and for the driver. Messages arrive in order and at most once.
+/// A link has no queue: senders wait for each other, and for the driver. Messages arrive in order and at most
+/// once.
 #[derive(Debug)]
 pub struct Link {
     from: Pid,
@@ -62,7 +64,8 @@ impl Link {
         self.address
     }
 
-    /// Returns a channel that changes whenever the connection fails. Messages may then be lost although they were sent.
+    /// Returns a channel that changes whenever the connection fails. Messages may then be lost although they
+    /// were sent.
     pub fn resets(&self) -> watch::Receiver<()> {
         self.resets.subscribe()
     }
@@ -77,14 +80,17 @@ impl Link {
         Ok(())
     }
 
-    /// Sends a message to `to`, which must be a process at the address of this link. Returns when the kernel has the message.
+    /// Sends a message to `to`, which must be a process at the address of this link. Returns when the kernel
+    /// has the message.
     ///
     /// # Errors
-    /// The connection fails, or the driver does not read the message within 120 s. The next call opens a new connection.
+    /// The connection fails, or the driver does not read the message within 120 s. The next call opens a new
+    /// connection.
     pub async fn send(&self, to: &Pid, message: impl Into<Message>) -> io::Result<()> {
         let request = message.into().to_request(&self.from, to.id());
         let mut slot = self.connection.lock().await;
-        // The slot stays empty during the write. If the caller gives up, no other message continues a half-written one.
+        // The slot stays empty during the write. If the caller gives up, no other message continues a
+        // half-written one.
         let mut connection = self.reuse_or_open(slot.take()).await?;
         let write = async {
             connection.writer.write_all(&request).await?;
@@ -95,8 +101,8 @@ impl Link {
         Ok(())
     }
 
-    /// Waits until the driver closes the connection. If this side closed it first, the driver's responses would cause a reset, at
-    /// which it discards the messages that it has not read.
+    /// Waits until the driver closes the connection. If this side closed it first, the driver's responses
+    /// would cause a reset, at which it discards the messages that it has not read.
     pub async fn closed(&self) {
         if let Some(connection) = self.connection.lock().await.take() {
             drop(connection.reader.await);

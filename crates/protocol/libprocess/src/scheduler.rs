@@ -88,7 +88,8 @@ pub fn call_of(kind: Type, framework: FrameworkId) -> Call {
     Call { framework_id: Some(framework), r#type: Some(kind as i32), ..Call::default() }
 }
 
-/// Converts a message that drivers sent before Mesos 0.23. Those that are written in other languages still do.
+/// Converts a message that drivers sent before Mesos 0.23. Those that are written in other languages still
+/// do.
 fn legacy_call(name: &str, body: &[u8]) -> Result<Option<Call>, DecodeError> {
     Ok(Some(match name {
         UnregisterFrameworkMessage::NAME => {
@@ -149,7 +150,8 @@ fn launch(LaunchTasksMessage { framework_id, tasks, filters, offer_ids }: Launch
     Call { accept, ..call_of(Type::Accept, framework_id) }
 }
 
-/// Returns the message that answers a subscription. `is_repeated` is true if the scheduler was subscribed at this master.
+/// Returns the message that answers a subscription. `is_repeated` is true if the scheduler was subscribed at
+/// this master.
 pub fn subscribed(framework_id: FrameworkId, master_info: v1::MasterInfo, is_repeated: bool) -> Message {
     if is_repeated {
         FrameworkReregisteredMessage { framework_id, master_info }.into()
@@ -160,13 +162,14 @@ pub fn subscribed(framework_id: FrameworkId, master_info: v1::MasterInfo, is_rep
 
 /// Returns the message for an event that `master` sends to the scheduler of `framework`.
 ///
-/// Returns `None` for SUBSCRIBED, which [`subscribed`] converts, and for the events that drivers have no callback for:
-/// heartbeats, inverse offers and the statuses of operations.
+/// Returns `None` for SUBSCRIBED, which [`subscribed`] converts, and for the events that drivers have no
+/// callback for: heartbeats, inverse offers and the statuses of operations.
 pub fn encode(event: Event, framework: &FrameworkId, master: &Pid) -> Option<Message> {
     let framework_id = framework.clone();
     Some(match event.r#type() {
         event::Type::Offers => {
-            // With the master's pid, the driver sends messages for executors to the master. Agents would not know the sender.
+            // With the master's pid, the driver sends messages for executors to the master. Agents would not
+            // know the sender.
             let offers = event.offers?.offers;
             ResourceOffersMessage { pids: vec![master.to_string(); offers.len()], offers }.into()
         }
@@ -206,8 +209,9 @@ pub fn update(status: v1::TaskStatus, framework_id: FrameworkId, master: &Pid) -
     StatusUpdateMessage { pid: update.uuid.is_some().then(|| master.to_string()), update }.into()
 }
 
-/// Reads the user and the secret from the data of the SASL mechanism PLAIN (RFC 4616). Returns `None` if the data is malformed, or
-/// if the user wants to act as another one. A final newline is no part of the secret, because frameworks send a file as it is.
+/// Reads the user and the secret from the data of the SASL mechanism PLAIN (RFC 4616). Returns `None` if the
+/// data is malformed, or if the user wants to act as another one. A final newline is no part of the secret,
+/// because frameworks send a file as it is.
 pub fn plain_credential(data: &[u8]) -> Option<(&str, &str)> {
     let mut parts = str::from_utf8(data).ok()?.splitn(3, '\0');
     let acts_as = parts.next()?;

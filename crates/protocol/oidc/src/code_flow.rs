@@ -1,7 +1,7 @@
 //! The authorization code flow with PKCE.
 //!
-//! The browser keeps the whole flow in a sealed cookie. Any master can therefore complete it, and a flow that a stranger begins
-//! takes no memory.
+//! The browser keeps the whole flow in a sealed cookie. Any master can therefore complete it, and a flow that
+//! a stranger begins takes no memory.
 
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use mesarch_security::{SealingKey, Secret, is_equal, random_bytes, sha256};
@@ -50,7 +50,8 @@ impl CodeFlow {
     /// Time in which the user must sign in at the provider.
     pub const LIFETIME: Millis = Millis::from_secs(600);
 
-    /// Begins a flow. Each issuer needs its own `redirect_uri`, so that it never receives the code of another one.
+    /// Begins a flow. Each issuer needs its own `redirect_uri`, so that it never receives the code of another
+    /// one.
     pub fn begin(issuer_name: &str, redirect_uri: String, next: &str, now: WallMillis) -> Self {
         Self {
             issuer_name: issuer_name.to_owned(),

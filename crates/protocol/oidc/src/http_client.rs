@@ -1,4 +1,5 @@
-//! Requests to a provider. `mesarch_security::Connector` does not fit: it trusts only the machines of the cluster.
+//! Requests to a provider. `mesarch_security::Connector` does not fit: it trusts only the machines of the
+//! cluster.
 
 use std::{error::Error, io, sync::Arc, time::Duration};
 

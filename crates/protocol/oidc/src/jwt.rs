@@ -1,5 +1,6 @@
-//! Checks a JWT. `jsonwebtoken` checks the signature. The claims are checked here, because the time is an argument,
-//! and because version 9 of the library takes an `exp` or `nbf` of the wrong type for a missing one (CVE-2026-25537).
+//! Checks a JWT. `jsonwebtoken` checks the signature. The claims are checked here, because the time is an
+//! argument, and because version 9 of the library takes an `exp` or `nbf` of the wrong type for a missing one
+//! (CVE-2026-25537).
 
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use jsonwebtoken::{
@@ -161,8 +162,8 @@ impl Claims {
         self.0.get("sub").and_then(Value::as_str).unwrap_or_default()
     }
 
-    /// Returns a claim, or for `a.b` the member of one. Many providers let users enter any e-mail address, so `email` exists only
-    /// if the provider has verified it.
+    /// Returns a claim, or for `a.b` the member of one. Many providers let users enter any e-mail address, so
+    /// `email` exists only if the provider has verified it.
     pub(crate) fn get(&self, name: &str) -> Option<&Value> {
         if name == "email" && !self.0.get("email_verified").is_some_and(|flag| has_value(flag, "true")) {
             return None;

@@ -1,5 +1,6 @@
-//! The client side of OpenID Connect. A provider signs a JWT about a person or a CI job, and a master exchanges that JWT for a
-//! token of the cluster. This crate obtains and checks the JWT; it knows nothing of the token.
+//! The client side of OpenID Connect. A provider signs a JWT about a person or a CI job, and a master
+//! exchanges that JWT for a token of the cluster. This crate obtains and checks the JWT; it knows nothing of
+//! the token.
 //!
 //! - [`Jwt`] and [`Claims`]: a JWT before and after its checks
 //! - [`rules`]: the rules that a JWT matches, and the name of its user
@@ -8,8 +9,10 @@
 //!
 //! # Invariants
 //!
-//! - Only [`Provider`] does I/O. Each of its requests has a deadline and a size limit, and follows no redirect.
-//! - A JWT never selects a URL or a key of its own. No number of JWTs causes more than one fetch of keys in ten seconds.
+//! - Only [`Provider`] does I/O. Each of its requests has a deadline and a size limit, and follows no
+//!   redirect.
+//! - A JWT never selects a URL or a key of its own. No number of JWTs causes more than one fetch of keys in
+//!   ten seconds.
 //! - The cluster is a public client: it has no secret of the provider, and uses PKCE.
 
 mod code_flow;

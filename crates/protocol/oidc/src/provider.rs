@@ -1,7 +1,7 @@
 //! The endpoints and keys of one issuer.
 //!
-//! Nothing runs in the background: a sign-in fetches the keys if they are old, or if none of them has signed its JWT. A provider
-//! that is down therefore delays only its own sign-ins.
+//! Nothing runs in the background: a sign-in fetches the keys if they are old, or if none of them has signed
+//! its JWT. A provider that is down therefore delays only its own sign-ins.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -266,7 +266,8 @@ impl Provider {
         }
     }
 
-    /// Starts a fetch, unless the last one is recent. It is a task, so that a client cannot cancel it for the others.
+    /// Starts a fetch, unless the last one is recent. It is a task, so that a client cannot cancel it for the
+    /// others.
     fn refresh(&self) -> Fetch {
         let mut cache = self.cache.lock();
         if let Some((_, fetch)) = cache.fetch.as_ref().filter(|(began, _)| began.elapsed() < FETCH_INTERVAL) {

@@ -15,7 +15,8 @@ const CLAIM_BYTES_MAX: usize = 256;
 /// Maximum length of the readable part of a user's name, in bytes. The whole name then fits into a principal.
 const LABEL_BYTES_MAX: usize = 80;
 
-/// Claims that strangers cannot choose. Anybody can have a branch `main` at a public issuer, and request any audience.
+/// Claims that strangers cannot choose. Anybody can have a branch `main` at a public issuer, and request any
+/// audience.
 const OWNER_CLAIMS: [&str; 17] = [
     "sub",
     "oid",
@@ -82,11 +83,13 @@ pub fn matching(issuer: &Issuer, claims: &Claims) -> BTreeSet<u64> {
 
 /// Returns the principal, such as `ann@example.org(corp-3f9a0c1b2d4e5f60)`.
 ///
-/// The hash of `iss` and `sub` makes it unique. For jobs it also covers the matching rules, because parallel jobs with different
-/// rights share a `sub`. The label keeps revisions and the audit trail readable after the user is pruned.
+/// The hash of `iss` and `sub` makes it unique. For jobs it also covers the matching rules, because parallel
+/// jobs with different rights share a `sub`. The label keeps revisions and the audit trail readable after the
+/// user is pruned.
 pub fn user_name(issuer_name: &str, issuer: &Issuer, claims: &Claims) -> String {
     let verified = claims.get("email").and_then(Value::as_str).map(str::to_owned);
-    // Entra ID verifies no address, and its `sub` is unreadable. Without the `@`, the label cannot pass for a verified one.
+    // Entra ID verifies no address, and its `sub` is unreadable. Without the `@`, the label cannot pass for a
+    // verified one.
     let unverified = claims.0.get("email").and_then(Value::as_str).map(|email| email.replace('@', "_"));
     let email = verified.or(unverified).filter(|email| !email.is_empty());
     let sanitize =

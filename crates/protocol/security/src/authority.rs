@@ -1,7 +1,8 @@
 //! The certificate authority (CA) of a cluster.
 //!
-//! A new CA gets a cross certificate from its predecessor. Machines send it after their own certificate, so a client that
-//! trusts only the predecessor continues to work, and can fetch the new CA over a verified connection.
+//! A new CA gets a cross certificate from its predecessor. Machines send it after their own certificate, so a
+//! client that trusts only the predecessor continues to work, and can fetch the new CA over a verified
+//! connection.
 
 use std::net::IpAddr;
 
@@ -59,8 +60,8 @@ impl Authority {
         self.issuer.key().serialize_pem().into()
     }
 
-    /// Issues the certificate of a CA in PEM format: the root certificate if `other` is this CA, and otherwise a cross
-    /// certificate.
+    /// Issues the certificate of a CA in PEM format: the root certificate if `other` is this CA, and
+    /// otherwise a cross certificate.
     ///
     /// # Errors
     /// Fails if the system has no random numbers.
@@ -70,8 +71,8 @@ impl Authority {
         Ok(certificate.map_err(CertificateError::of)?.pem())
     }
 
-    /// Issues a certificate in PEM format for the key of a peer. `names` are its host names and IP addresses, for clients
-    /// such as browsers. Invalid names are left out.
+    /// Issues a certificate in PEM format for the key of a peer. `names` are its host names and IP addresses,
+    /// for clients such as browsers. Invalid names are left out.
     ///
     /// # Errors
     /// Fails if the peer has no key.
@@ -107,7 +108,8 @@ impl std::fmt::Debug for Authority {
     }
 }
 
-/// The key of a native driver, which needs one because it is a server too. It gives no rights, so no CA certifies it.
+/// The key of a native driver, which needs one because it is a server too. It gives no rights, so no CA
+/// certifies it.
 #[derive(Debug)]
 pub struct DriverKey {
     /// The private key in PEM format.

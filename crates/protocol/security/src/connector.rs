@@ -29,14 +29,15 @@ use crate::{
 
 /// Default timeout for a TCP connection to one address.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time after which the next address of a name is tried too, as in RFC 8305. It includes the TLS handshake, because the
-/// kernel of a frozen server still accepts connections.
+/// Time after which the next address of a name is tried too, as in RFC 8305. It includes the TLS handshake,
+/// because the kernel of a frozen server still accepts connections.
 const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
-/// Default timeout for a TLS handshake. It is long, because thousands of agents connect at once after a master has
-/// restarted, and a retry would only add load.
+/// Default timeout for a TLS handshake. It is long, because thousands of agents connect at once after a
+/// master has restarted, and a retry would only add load.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Opens connections. Cheap to clone. Also a connector for the channels of tonic, whose URIs must begin with `http://`.
+/// Opens connections. Cheap to clone. Also a connector for the channels of tonic, whose URIs must begin with
+/// `http://`.
 #[derive(Clone, Debug)]
 pub struct Connector {
     tls: Tls,
@@ -80,7 +81,8 @@ impl Connector {
         Self::new(Tls::Client(trust.client_config(None)))
     }
 
-    /// Connects to masters with mutual TLS. If security is optional, it uses no TLS with masters that have none.
+    /// Connects to masters with mutual TLS. If security is optional, it uses no TLS with masters that have
+    /// none.
     pub fn of_machine(identity: &Identity, mode: SecurityMode) -> Self {
         let is_optional = mode != SecurityMode::Required;
         Self::new(Tls::Machine { identity: identity.clone(), pinned: None, is_optional })
@@ -134,7 +136,8 @@ impl Connector {
         Box::pin(async move { self.connect_to_any(resolve(address).await?).await })
     }
 
-    /// Like [`Connector::connect`], on a stream that already leads to the server. Uses TLS even if it is optional.
+    /// Like [`Connector::connect`], on a stream that already leads to the server. Uses TLS even if it is
+    /// optional.
     ///
     /// # Errors
     /// See [`Connector::connect`].
@@ -145,8 +148,8 @@ impl Connector {
         }
     }
 
-    /// Opens a connection that carries a connection of `user`. The server learns that name, and gives the bytes inside none of this
-    /// master's rights. Without TLS, it is a plain connection.
+    /// Opens a connection that carries a connection of `user`. The server learns that name, and gives the
+    /// bytes inside none of this master's rights. Without TLS, it is a plain connection.
     ///
     /// # Errors
     /// See [`Connector::connect`].
@@ -179,8 +182,8 @@ impl Connector {
         }
     }
 
-    /// Returns the first connection to one of these addresses. A machine that is down or frozen must not hide the other
-    /// addresses of a name.
+    /// Returns the first connection to one of these addresses. A machine that is down or frozen must not hide
+    /// the other addresses of a name.
     async fn connect_to_any(&self, remotes: Vec<SocketAddr>) -> io::Result<(Stream, Peer)> {
         let is_reachable =
             |remote: &SocketAddr| self.local.is_none_or(|local| local.is_ipv4() == remote.is_ipv4());

@@ -17,8 +17,8 @@ const PROOF_SCHEME: &str = "Mesarch-Proof";
 
 /// A secret that the masters have generated for a user: `mesarch.<user in Base64>.<256 random bits>`.
 ///
-/// A token cannot be guessed, so a fast hash protects the stored copy. It works as a Bearer token and as the password of
-/// HTTP Basic.
+/// A token cannot be guessed, so a fast hash protects the stored copy. It works as a Bearer token and as the
+/// password of HTTP Basic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UserToken {
     user: String,
@@ -100,7 +100,8 @@ pub enum Credential {
 }
 
 impl Credential {
-    /// Creates the credential for a secret. Ignores white space around a token. Returns `None` for a password without a user.
+    /// Creates the credential for a secret. Ignores white space around a token. Returns `None` for a password
+    /// without a user.
     pub fn new(user: Option<&str>, secret: &str) -> Option<Self> {
         let password = || Some(Self::Password { user: user?.to_owned(), password: secret.into() });
         UserToken::parse_copied(secret).map(Self::Token).or_else(password)
@@ -114,8 +115,8 @@ impl Credential {
         }
     }
 
-    /// The header for a master, or for the agent with this key. An agent never receives a token, because any task that
-    /// runs as root could read it there. It receives a proof that no other machine accepts.
+    /// The header for a master, or for the agent with this key. An agent never receives a token, because any
+    /// task that runs as root could read it there. It receives a proof that no other machine accepts.
     pub fn header(&self, agent: Option<Fingerprint>) -> HeaderValue {
         let text = match (self, agent) {
             (Self::Token(token), None) => format!("Bearer {}", token.text.expose()),
@@ -134,8 +135,8 @@ impl Credential {
     }
 }
 
-/// Limits the request of a master to the sandboxes of this Unix user. A master sends it to an agent in the header
-/// `Authorization`, so an agent that does not know the limit rejects the request.
+/// Limits the request of a master to the sandboxes of this Unix user. A master sends it to an agent in the
+/// header `Authorization`, so an agent that does not know the limit rejects the request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SandboxUser(pub String);
 
@@ -201,8 +202,9 @@ impl Authorization {
         }
     }
 
-    /// Returns true if the client has the token with this [hash](UserToken::hash) and [proof key](UserToken::proof_key).
-    /// `agent` is the agent that has received the header. A proof is valid only there, and never at a master.
+    /// Returns true if the client has the token with this [hash](UserToken::hash) and
+    /// [proof key](UserToken::proof_key). `agent` is the agent that has received the header. A proof is valid
+    /// only there, and never at a master.
     pub fn proves_token(&self, hash: &[u8; 32], proof_key: &[u8], agent: Option<Fingerprint>) -> bool {
         match (self, agent) {
             (Self::Secret { secret, .. }, _) => secret.has_hash(hash),

@@ -12,13 +12,15 @@ use crate::{
     verifier::driver_client_config,
 };
 
-/// Connects to drivers with a key and a certificate that have no rights in the cluster. Any client chooses where such a connection
-/// goes, so it must not use the master's own key. A driver can still require a certificate of the cluster's CA.
+/// Connects to drivers with a key and a certificate that have no rights in the cluster. Any client chooses
+/// where such a connection goes, so it must not use the master's own key. A driver can still require a
+/// certificate of the cluster's CA.
 #[derive(Clone, Debug)]
 pub struct DriverConnector(Arc<ClientConfig>);
 
 impl DriverConnector {
-    /// Creates a key, and certifies it for the master's `names`. `cross` has the cross certificates of the CA in PEM format.
+    /// Creates a key, and certifies it for the master's `names`. `cross` has the cross certificates of the CA
+    /// in PEM format.
     ///
     /// # Errors
     /// Fails if the system has no random numbers, or `cross` is damaged.
@@ -28,7 +30,8 @@ impl DriverConnector {
         Ok(Self(driver_client_config(certified(&key, chain)?)))
     }
 
-    /// Begins TLS on a connection to the driver at `address`. The driver proves no identity. The caller must set a deadline.
+    /// Begins TLS on a connection to the driver at `address`. The driver proves no identity. The caller must
+    /// set a deadline.
     ///
     /// # Errors
     /// Fails if the connection breaks or the handshake fails.

@@ -1,8 +1,9 @@
 //! Rate limit for failed logins.
 //!
-//! At the limit, even the right password is refused; otherwise the limit would not slow down guessing. Two rules keep this from
-//! locking out clients that share an address, for example behind a load balancer. A wrong password that is only repeated counts
-//! once. And an address from which the user has signed in has a much higher limit.
+//! At the limit, even the right password is refused; otherwise the limit would not slow down guessing. Two
+//! rules keep this from locking out clients that share an address, for example behind a load balancer. A
+//! wrong password that is only repeated counts once. And an address from which the user has signed in has a
+//! much higher limit.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -15,17 +16,19 @@ use parking_lot::Mutex;
 
 use crate::Fingerprint;
 
-/// The limit for most counters: the number of failures that are allowed at once, and the time until one more is allowed.
+/// The limit for most counters: the number of failures that are allowed at once, and the time until one more
+/// is allowed.
 const LIMIT: (u32, Duration) = (20, Duration::from_secs(3));
 /// The limit for an address from which the user has signed in.
 const LIMIT_AFTER_SUCCESS: (u32, Duration) = (1000, Duration::from_millis(100));
 /// Number of wrong passwords that a counter remembers.
 const WRONG_PASSWORDS_MAX: usize = 8;
-/// Maximum number of counters. At this limit, expired counters are removed, and all of them if that frees too few.
+/// Maximum number of counters. At this limit, expired counters are removed, and all of them if that frees too
+/// few.
 const COUNTERS_MAX: usize = 100_000;
 
-/// The party for which a failed login counts. A server that passes logins on shares its address with frameworks, so that address
-/// must not count.
+/// The party for which a failed login counts. A server that passes logins on shares its address with
+/// frameworks, so that address must not count.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum LoginSource {
     /// A client that connects from this address.

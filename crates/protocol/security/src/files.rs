@@ -32,7 +32,8 @@ pub(crate) fn read_optional(path: &Path) -> Result<Option<String>, FileError> {
     }
 }
 
-/// Replaces a file atomically and durably. Only the owner can read the file, and its directory if that is new.
+/// Replaces a file atomically and durably. Only the owner can read the file, and its directory if that is
+/// new.
 ///
 /// # Errors
 /// After an error, the file has its earlier content.

@@ -1,4 +1,5 @@
-//! Settings that name a file with `file://`, as the flags of Mesos may. This keeps secrets out of command lines.
+//! Settings that name a file with `file://`, as the flags of Mesos may. This keeps secrets out of command
+//! lines.
 
 /// Returns the path in `file:///PATH` or `file://localhost/PATH`.
 pub fn path_of(value: &str) -> Option<&str> {

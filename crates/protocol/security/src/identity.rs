@@ -39,8 +39,8 @@ const ROOTS_FILE: &str = "ca.pem";
 const GENERATION_PREFIX: &str = "# generation ";
 /// First byte of a TLS connection. No HTTP request begins with it.
 const HANDSHAKE_RECORD: u8 = 0x16;
-/// Application protocol (ALPN) of a connection that a master relays. Its content is the length of a user's name in two bytes, the name,
-/// and then the bytes of that user's connection.
+/// Application protocol (ALPN) of a connection that a master relays. Its content is the length of a user's
+/// name in two bytes, the name, and then the bytes of that user's connection.
 pub(crate) const RELAY_PROTOCOL: &[u8] = b"mesarch-relay";
 
 /// The TLS identity of the other side of a connection.
@@ -52,8 +52,8 @@ pub struct Peer {
     pub relayed_for: Option<Arc<str>>,
     pub(crate) key: Option<PublicKey>,
     chain: Arc<[CertificateDer<'static>]>,
-    /// For each role, the last result of [`Identity::has_certified`] and the CAs for which it holds. Each request of a connection
-    /// would otherwise verify the chain again.
+    /// For each role, the last result of [`Identity::has_certified`] and the CAs for which it holds. Each
+    /// request of a connection would otherwise verify the chain again.
     verdicts: Arc<Mutex<[Verdict; 2]>>,
 }
 
@@ -73,19 +73,22 @@ impl Peer {
         }
     }
 
-    /// Returns true if the peer's certificate is for this host name or IP address. Does not verify the certificate.
+    /// Returns true if the peer's certificate is for this host name or IP address. Does not verify the
+    /// certificate.
     pub fn has_name(&self, host: &str) -> bool {
         let name = ServerName::try_from(host.trim_matches(['[', ']']));
         self.chain.first().zip(name.ok()).is_some_and(|(leaf, name)| has_name(leaf, &name))
     }
 
-    /// The peer's key. The peer has the private key, but no CA may have certified it; see [`Identity::has_certified`].
+    /// The peer's key. The peer has the private key, but no CA may have certified it; see
+    /// [`Identity::has_certified`].
     pub fn fingerprint(&self) -> Option<Fingerprint> {
         self.key.as_ref().map(PublicKey::fingerprint)
     }
 }
 
-/// The key and the certificates of this machine. Clones share them, and new certificates apply to the next connection.
+/// The key and the certificates of this machine. Clones share them, and new certificates apply to the next
+/// connection.
 #[derive(Clone)]
 pub struct Identity(Arc<Shared>);
 
@@ -206,11 +209,12 @@ impl Identity {
         let _ = self.0.generation.subscribe().wait_for(|generation| *generation > 0).await;
     }
 
-    /// Stores new certificates and uses them. Ignores those of an older generation. Blocks until they are on disk.
+    /// Stores new certificates and uses them. Ignores those of an older generation. Blocks until they are on
+    /// disk.
     ///
     /// # Errors
-    /// Fails if the certificates are not for this key, or cannot be stored. They are used even if they cannot be stored,
-    /// so that a full disk does not cut the machine off.
+    /// Fails if the certificates are not for this key, or cannot be stored. They are used even if they cannot
+    /// be stored, so that a full disk does not cut the machine off.
     pub fn install(&self, certificates: &Certificates) -> Result<(), FileError> {
         let Certificates { generation, chain, roots } = certificates;
         let _installing = self.0.installing.lock();
@@ -254,14 +258,16 @@ impl Identity {
     /// Reads a certificate and serves it to the clients that use one of its names. Can be repeated.
     ///
     /// # Errors
-    /// Fails if a file cannot be read, or the key does not belong to the certificate. The earlier certificate then stays.
+    /// Fails if a file cannot be read, or the key does not belong to the certificate. The earlier certificate
+    /// then stays.
     pub fn serve_https(&self, files: &HttpsCertificate) -> Result<(), FileError> {
         let own = files.read()?;
         self.0.https.store(Some(Arc::new((own.cert[0].clone(), server_config(Arc::new(own), false)))));
         Ok(())
     }
 
-    /// Returns true if clients that use this host name or IP address get the certificate of [`Identity::serve_https`].
+    /// Returns true if clients that use this host name or IP address get the certificate of
+    /// [`Identity::serve_https`].
     pub fn serves_https_for(&self, host: &str) -> bool {
         ServerName::try_from(host.trim_matches(['[', ']'])).is_ok_and(|name| self.https_for(&name).is_some())
     }
@@ -298,7 +304,8 @@ impl Identity {
         }
     }
 
-    /// The settings for connections to other machines. `pinned` replaces the trusted CAs. `None` if none is trusted.
+    /// The settings for connections to other machines. `pinned` replaces the trusted CAs. `None` if none is
+    /// trusted.
     pub(crate) fn client_config(&self, pinned: Option<&Trust>) -> Option<Arc<ClientConfig>> {
         let configs = self.0.configs.load();
         match pinned {
@@ -307,12 +314,14 @@ impl Identity {
         }
     }
 
-    /// Waits for the first bytes of an accepted connection, and performs the TLS handshake if the client begins one. The
-    /// caller must set a deadline, and decide whether it accepts a connection without TLS.
+    /// Waits for the first bytes of an accepted connection, and performs the TLS handshake if the client
+    /// begins one. The caller must set a deadline, and decide whether it accepts a connection without TLS.
     ///
-    /// A client that connects to an IP address names no server, so the `local` address of the connection selects the certificate.
+    /// A client that connects to an IP address names no server, so the `local` address of the connection
+    /// selects the certificate.
     ///
-    /// If a master [relays](crate::Connector::relay) the connection, the result is the connection and the peer inside of it.
+    /// If a master [relays](crate::Connector::relay) the connection, the result is the connection and the
+    /// peer inside of it.
     ///
     /// # Errors
     /// Fails if the connection breaks or the handshake fails.
@@ -337,7 +346,8 @@ impl Identity {
         Ok((stream, Peer { relayed_for, ..peer }))
     }
 
-    /// Performs the handshake if the client begins one. The last value is true if the client has chosen [`RELAY_PROTOCOL`].
+    /// Performs the handshake if the client begins one. The last value is true if the client has chosen
+    /// [`RELAY_PROTOCOL`].
     async fn handshake(&self, stream: Stream, local: Option<IpAddr>) -> io::Result<(Stream, Peer, bool)> {
         // Later reads are larger than this buffer and bypass it.
         let mut stream = BufReader::with_capacity(1, stream);
@@ -391,7 +401,8 @@ fn server_config(own: Arc<CertifiedKey>, requests_certificate: bool) -> Arc<Serv
         .with_client_cert_verifier(clients)
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
 
-    // Clients that offer both expect the behavior of Mesos, such as the case of header names. gRPC offers only `h2`.
+    // Clients that offer both expect the behavior of Mesos, such as the case of header names. gRPC offers
+    // only `h2`.
     config.alpn_protocols =
         vec![b"http/1.1".to_vec(), b"h2".to_vec(), b"http/1.0".to_vec(), RELAY_PROTOCOL.to_vec()];
     // A resumed session would outlive a rotation of the CA.

@@ -1,6 +1,6 @@
-//! The cryptography of a cluster: its certificate authority (CA), TLS between machines, the credentials of users, and
-//! encryption at rest. This crate proves identities. The masters store them, and the ACLs of `mesarch-types` decide what
-//! each may do.
+//! The cryptography of a cluster: its certificate authority (CA), TLS between machines, the credentials of
+//! users, and encryption at rest. This crate proves identities. The masters store them, and the ACLs of
+//! `mesarch-types` decide what each may do.
 //!
 //! - [`Authority`]: the CA, which issues the certificates of masters and agents
 //! - [`Identity`]: the key and the certificates of one master or agent, and its side of TLS
@@ -62,7 +62,8 @@ pub enum SecurityMode {
     /// Rejects them.
     #[default]
     Required,
-    /// Accepts them as anonymous callers, beside those with credentials. For the migration of a running cluster.
+    /// Accepts them as anonymous callers, beside those with credentials. For the migration of a running
+    /// cluster.
     Optional,
     /// Has no TLS, ignores credentials, and allows everything.
     Off,
@@ -79,7 +80,8 @@ impl SecurityMode {
     }
 }
 
-/// Returns the warning about a master or agent that admits callers without credentials. `mode` is a [`SecurityMode::name`].
+/// Returns the warning about a master or agent that admits callers without credentials. `mode` is a
+/// [`SecurityMode::name`].
 pub fn security_warning(mode: &str) -> Option<&'static str> {
     match mode {
         "off" => Some("security is off (--insecure): anyone who can connect controls the cluster"),
@@ -100,7 +102,8 @@ pub enum MachineRole {
 }
 
 impl MachineRole {
-    /// The DNS name that every certificate of this role contains. The domain `invalid` is reserved, so no host has it.
+    /// The DNS name that every certificate of this role contains. The domain `invalid` is reserved, so no
+    /// host has it.
     pub const fn dns_name(self) -> &'static str {
         match self {
             Self::Master => "master.mesarch.invalid",

@@ -1,5 +1,5 @@
-//! Hashes of passwords, with Argon2id. Each function needs 19 MiB and tens of milliseconds, and must not run on a thread
-//! that serves requests.
+//! Hashes of passwords, with Argon2id. Each function needs 19 MiB and tens of milliseconds, and must not run
+//! on a thread that serves requests.
 
 use argon2::{Argon2, PasswordHash, PasswordHasher, PasswordVerifier, password_hash::SaltString};
 
@@ -8,8 +8,8 @@ use crate::{Secret, random_bytes};
 /// Maximum length of a password, in bytes.
 pub const PASSWORD_BYTES_MAX: usize = 1024;
 
-/// Returns the hash of a password with a random salt, in the PHC string format. Returns `None` if the password is empty
-/// or longer than [`PASSWORD_BYTES_MAX`].
+/// Returns the hash of a password with a random salt, in the PHC string format. Returns `None` if the
+/// password is empty or longer than [`PASSWORD_BYTES_MAX`].
 pub fn hash(password: &Secret) -> Option<String> {
     let password = Some(password.expose()).filter(|it| (1..=PASSWORD_BYTES_MAX).contains(&it.len()))?;
     let salt = SaltString::encode_b64(&random_bytes::<16>()).ok()?;

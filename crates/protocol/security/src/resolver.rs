@@ -1,7 +1,7 @@
 //! Resolves host names, so that a slow DNS server delays only the first connection to a host.
 //!
-//! Each use of a name starts a new lookup, so a changed address is noticed as soon as DNS reports it. If the lookup takes
-//! long or fails, the previous addresses are used.
+//! Each use of a name starts a new lookup, so a changed address is noticed as soon as DNS reports it. If the
+//! lookup takes long or fails, the previous addresses are used.
 
 use std::{
     collections::HashMap,
@@ -17,7 +17,8 @@ use tokio::{sync::watch, time::timeout};
 
 /// Maximum time to wait for the first addresses of a name.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum time to wait for newer addresses. A lookup that takes longer counts as slow, and nobody waits for the next one.
+/// Maximum time to wait for newer addresses. A lookup that takes longer counts as slow, and nobody waits for
+/// the next one.
 const SLOW_AFTER: Duration = Duration::from_millis(100);
 /// Time for which the result of a lookup is used without starting another one.
 const FRESH_FOR: Duration = Duration::from_secs(1);
@@ -108,7 +109,8 @@ impl Resolver {
         shared
     }
 
-    /// A lookup cannot be cancelled. It does not run in the blocking pool, because a runtime waits for that pool at its end.
+    /// A lookup cannot be cancelled. It does not run in the blocking pool, because a runtime waits for that
+    /// pool at its end.
     fn spawn(&self, cache: &mut Cache, address: &str, shared: watch::Sender<Name>) -> io::Result<()> {
         if cache.lookups >= LOOKUPS_MAX {
             return Err(io::Error::other(format!("{LOOKUPS_MAX} other names are waiting for DNS")));

@@ -16,9 +16,9 @@ const IV_BYTES: usize = 16;
 
 /// A key for authenticated encryption.
 ///
-/// Encryption is deterministic: equal data with an equal purpose gives equal bytes. The descriptions of executors are
-/// compared by their bytes and may contain sealed values. The initialization vector is a MAC of the data, and selects the
-/// key of the cipher, so no key is used for two different messages.
+/// Encryption is deterministic: equal data with an equal purpose gives equal bytes. The descriptions of
+/// executors are compared by their bytes and may contain sealed values. The initialization vector is a MAC of
+/// the data, and selects the key of the cipher, so no key is used for two different messages.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SealingKey([u8; 32]);
 

@@ -1,7 +1,7 @@
 //! The session of a browser.
 //!
-//! The cookie contains the user's sealed credential. Every master can therefore check it without stored sessions, it ends together
-//! with the credential, and the cluster key alone cannot create one.
+//! The cookie contains the user's sealed credential. Every master can therefore check it without stored
+//! sessions, it ends together with the credential, and the cluster key alone cannot create one.
 
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use http::HeaderValue;

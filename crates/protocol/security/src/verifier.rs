@@ -115,8 +115,9 @@ impl Trust {
 
 #[expect(deprecated, reason = "only aws-lc-rs has post-quantum key exchange, and it takes minutes to build")]
 pub(crate) fn provider() -> Arc<CryptoProvider> {
-    // With P-384 in this list, a server would prefer it to the group for which the client has sent a key. That costs a second
-    // round trip, and `ring` computes P-384 three times slower. Among these two groups, the client's order decides.
+    // With P-384 in this list, a server would prefer it to the group for which the client has sent a key.
+    // That costs a second round trip, and `ring` computes P-384 three times slower. Among these two groups,
+    // the client's order decides.
     let kx_groups = vec![ring::kx_group::X25519, ring::kx_group::SECP256R1];
     Arc::new(CryptoProvider { kx_groups, ..ring::default_provider() })
 }
@@ -180,7 +181,8 @@ impl ServerCertVerifier for Trust {
 
 /// Returns the settings of a client for the native driver of a scheduler, which proves the key `own`.
 ///
-/// Drivers of Mesos 1.11 can be limited to TLS 1.2. Their certificates are not verified, because no CA of the cluster has issued them.
+/// Drivers of Mesos 1.11 can be limited to TLS 1.2. Their certificates are not verified, because no CA of the
+/// cluster has issued them.
 pub(crate) fn driver_client_config(own: Arc<CertifiedKey>) -> Arc<ClientConfig> {
     let mut config = ClientConfig::builder_with_details(provider(), Arc::new(FixedTime))
         .with_safe_default_protocol_versions()
@@ -213,7 +215,8 @@ impl ServerCertVerifier for AnyServer {
 
 /// Accepts every client, and only checks that it has the key of its certificate, if it sends one.
 ///
-/// A machine that joins has a key but no certificate of the CA yet. [`Peer`](crate::Peer) says what a client has proved.
+/// A machine that joins has a key but no certificate of the CA yet. [`Peer`](crate::Peer) says what a client
+/// has proved.
 #[derive(Debug)]
 pub(crate) struct AnyClient;
 
@@ -232,7 +235,8 @@ impl ClientCertVerifier for AnyClient {
         intermediates: &[CertificateDer<'_>],
         _: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        /// Four cross certificates and the root. The search for a path through a long chain can take a second.
+        /// Four cross certificates and the root. The search for a path through a long chain can take a
+        /// second.
         const INTERMEDIATES_MAX: usize = 5;
         if intermediates.len() <= INTERMEDIATES_MAX {
             Ok(ClientCertVerified::assertion())

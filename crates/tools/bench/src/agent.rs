@@ -28,7 +28,8 @@ pub(crate) struct Args {
     /// Further flags for the agents, such as `--executor-program=FILE`.
     #[arg(last = true, value_name = "AGENT_FLAGS")]
     flags: Vec<String>,
-    /// Also measures `docker run` and tasks in Docker containers with this image, which must contain the program `true`.
+    /// Also measures `docker run` and tasks in Docker containers with this image, which must contain the
+    /// program `true`.
     #[arg(long, value_name = "IMAGE")]
     docker: Option<String>,
 }
@@ -60,7 +61,8 @@ fn program(id: &str) -> TaskBuilder {
     TaskBuilder::program(id, "true", &["true".to_owned()])
 }
 
-/// Launches tasks in one ACCEPT, and waits for their end. The CPU time is that of the agent, its executors and their tasks.
+/// Launches tasks in one ACCEPT, and waits for their end. The CPU time is that of the agent, its executors
+/// and their tasks.
 async fn burst(args: &Args, logs: &Logs, report: &mut Report) -> anyhow::Result<()> {
     let count = args.burst;
     let mut agent_flags = args.flags.clone();
@@ -131,7 +133,8 @@ async fn start_times(
 
 /// Runs a task to its end. Returns the time from ACCEPT to TASK_RUNNING, in ms.
 ///
-/// `offers` keeps the offers that arrive meanwhile. If they were declined, the agent would not be offered again for 5 s.
+/// `offers` keeps the offers that arrive meanwhile. If they were declined, the agent would not be offered
+/// again for 5 s.
 async fn start_time(
     scheduler: &mut Scheduler,
     task: TaskBuilder,

@@ -1,19 +1,19 @@
 //! `allocate`: measures the cost of allocation decisions in the allocator alone, without masters.
 //!
-//! - `cycle_ms`: time from the first decline of a round to the last planned offer. It includes the index updates for
-//!   the declines, and complete `IssueOffers` commands with at most 256 offers. Nothing is prepared in advance. With
-//!   `--filtered`, frameworks have filters for everything: time from the start of a tick to the end of a plan that
-//!   visits all agents and offers nothing.
+//! - `cycle_ms`: time from the first decline of a round to the last planned offer. It includes the index
+//!   updates for the declines, and complete `IssueOffers` commands with at most 256 offers. Nothing is
+//!   prepared in advance. With `--filtered`, frameworks have filters for everything: time from the start of a
+//!   tick to the end of a plan that visits all agents and offers nothing.
 //! - `task_end_ms`: time from the end of a task on a full cluster to the offer of its resources.
 //! - `peak_rss_mb`: peak memory of the process, including the offers as decoded from the log.
 //! - `take_ms`: time for recording all offers between two rounds.
 //!
-//! With `--masters`, the result is `plan_commit_ms`, measured on real masters with simulated agents: the time from the
-//! start of a leader's plan until its last offer is committed and applied. Agents and frameworks share the machine with
-//! the masters.
+//! With `--masters`, the result is `plan_commit_ms`, measured on real masters with simulated agents: the time
+//! from the start of a leader's plan until its last offer is committed and applied. Agents and frameworks
+//! share the machine with the masters.
 //!
-//! Without `--masters`, no plan goes through a log. A real leader also limits the size of its commands, and the cost of
-//! estimating the size is not included.
+//! Without `--masters`, no plan goes through a log. A real leader also limits the size of its commands, and
+//! the cost of estimating the size is not included.
 //!
 //! Start reading at `measure.rs`.
 
@@ -55,14 +55,15 @@ pub(crate) struct Args {
     /// Number of reservations with distinct labels per agent.
     #[arg(long, default_value_t = 0, value_parser = count(0, 99))]
     reservations: u64,
-    /// Number of roles with quota. Together, their guarantees and limits are half of the cluster, in equal parts.
+    /// Number of roles with quota. Together, their guarantees and limits are half of the cluster, in equal
+    /// parts.
     #[arg(long, default_value_t = 0, value_parser = count(0, 20_000))]
     quota_roles: u64,
     /// Number of levels in the role hierarchy.
     #[arg(long, default_value_t = 1, value_parser = count(1, 8))]
     depth: u64,
-    /// Measure plan_commit_ms instead, with this number of real masters: the time for `--rounds` plans to go through
-    /// the log. Each agent has its own connection.
+    /// Measure plan_commit_ms instead, with this number of real masters: the time for `--rounds` plans to go
+    /// through the log. Each agent has its own connection.
     #[arg(
         long,
         value_parser = clap::value_parser!(u32).range(1..=5),

@@ -1,8 +1,8 @@
 //! `calls`: measures scheduler calls per second over HTTP, and the leader's CPU time per call.
 //!
-//! SUPPRESS is answered when the call is in the queue. Each connection has its own framework and sends the next call
-//! after the response. ACCEPT is answered after its commit. One framework accepts its offers over several connections,
-//! each offer with the same number of tasks.
+//! SUPPRESS is answered when the call is in the queue. Each connection has its own framework and sends the
+//! next call after the response. ACCEPT is answered after its commit. One framework accepts its offers over
+//! several connections, each offer with the same number of tasks.
 
 use std::time::{Duration, Instant};
 

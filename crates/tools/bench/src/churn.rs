@@ -1,5 +1,5 @@
-//! `churn`: runs the tasks of a whole day within minutes, and measures whether the masters' memory and disk use stay
-//! constant after the first hours.
+//! `churn`: runs the tasks of a whole day within minutes, and measures whether the masters' memory and disk
+//! use stay constant after the first hours.
 
 use std::{sync::Arc, time::Instant};
 

@@ -92,7 +92,8 @@ impl Cluster {
 pub(crate) fn cpu_used(pid: u32) -> anyhow::Result<Duration> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))
         .with_context(|| format!("process {pid} has ended"))?;
-    // The fields follow the name in parentheses: field 3 is the state, fields 14 to 17 are the times in clock ticks.
+    // The fields follow the name in parentheses: field 3 is the state, fields 14 to 17 are the times in clock
+    // ticks.
     let (_, fields) = stat.rsplit_once(')').context("unreadable process status")?;
     let fields: Vec<&str> = fields.split_whitespace().collect();
     let ticks: u64 = fields

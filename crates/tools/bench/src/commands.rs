@@ -1,4 +1,5 @@
-//! `commands`: measures the commands of operators in a full cluster, and the load that `--watch` puts on the leader.
+//! `commands`: measures the commands of operators in a full cluster, and the load that `--watch` puts on the
+//! leader.
 
 use std::{
     process::Stdio,

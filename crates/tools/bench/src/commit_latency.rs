@@ -11,11 +11,12 @@ use crate::http1::{Connection, post};
 /// Interval between two commits.
 const EVERY: Duration = Duration::from_millis(10);
 
-/// A framework that requests the shutdown of an unknown executor. The call is answered after its commit and has no
-/// other effect.
+/// A framework that requests the shutdown of an unknown executor. The call is answered after its commit and
+/// has no other effect.
 pub(crate) struct Commits {
     _scheduler: Scheduler,
-    /// A persistent connection. The first request on a new connection takes longer, which would distort the results.
+    /// A persistent connection. The first request on a new connection takes longer, which would distort the
+    /// results.
     connection: Connection,
     request: Vec<u8>,
 }
@@ -35,7 +36,8 @@ impl Commits {
         Ok(Self { _scheduler: scheduler, connection: Connection::open(leader).await?, request })
     }
 
-    /// Sends commits one after another until `work` is done. Returns their times in ms, and the result of `work`.
+    /// Sends commits one after another until `work` is done. Returns their times in ms, and the result of
+    /// `work`.
     ///
     /// # Errors
     /// If a commit fails.

@@ -40,8 +40,8 @@ pub(crate) struct Args {
     runs: usize,
 }
 
-/// Measures the leader's CPU use, the declined offers per second, the CPU time per declined offer, and the log entries
-/// per second.
+/// Measures the leader's CPU use, the declined offers per second, the CPU time per declined offer, and the
+/// log entries per second.
 ///
 /// The CPU use alone is not meaningful on a busy machine, where fewer offers are made.
 pub(crate) async fn run(args: Args, logs: &Logs) -> anyhow::Result<Report> {
@@ -65,7 +65,8 @@ pub(crate) async fn run(args: Args, logs: &Logs) -> anyhow::Result<Report> {
     Ok(report)
 }
 
-/// Simulated agents with free resources, and frameworks that decline everything. Dropping the value ends them.
+/// Simulated agents with free resources, and frameworks that decline everything. Dropping the value ends
+/// them.
 pub(crate) struct IdleFrameworks {
     agents: Vec<SimAgent>,
     frameworks: JoinSet<anyhow::Result<()>>,
@@ -98,7 +99,8 @@ impl IdleFrameworks {
 }
 
 impl IdleFrameworks {
-    /// Returns an error if a framework or an agent has disconnected, because the results would no longer be comparable.
+    /// Returns an error if a framework or an agent has disconnected, because the results would no longer be
+    /// comparable.
     pub(crate) fn check(&mut self) -> anyhow::Result<()> {
         if let Some(ended) = self.frameworks.try_join_next() {
             ended?.context("a framework ended")?;

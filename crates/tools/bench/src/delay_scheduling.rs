@@ -1,36 +1,39 @@
-//! `delay-scheduling`: simulates frameworks that decline agents until one stores their input data, with the real
-//! allocator and in virtual time.
+//! `delay-scheduling`: simulates frameworks that decline agents until one stores their input data, with the
+//! real allocator and in virtual time.
 //!
-//! **Reproduced experiment.** The data-locality experiment of Hindman et al., "Mesos: A Platform for Fine-Grained
-//! Resource Sharing in the Data Center" (NSDI 2011, section 6, "Data Locality through Fine-Grained Sharing and Resource
-//! Offers"). Its technique comes from Zaharia et al., "Delay Scheduling" (EuroSys 2010). In the experiment, 16
-//! instances of Hadoop scan a file of 100 GB each on 93 nodes with 4 cores. Published results: with a static partition
-//! of 5 or 6 nodes per instance, 18 % of the tasks read from their own node. On Mesos without waiting the share is
-//! higher (the text gives no number). It is above 90 % with a wait of 1 s, and 95 % with a wait of 5 s. With 5 s, jobs
-//! are 1.7 times as fast as with partitions.
+//! **Reproduced experiment.** The data-locality experiment of Hindman et al., "Mesos: A Platform for
+//! Fine-Grained Resource Sharing in the Data Center" (NSDI 2011, section 6, "Data Locality through
+//! Fine-Grained Sharing and Resource Offers"). Its technique comes from Zaharia et al., "Delay Scheduling"
+//! (EuroSys 2010). In the experiment, 16 instances of Hadoop scan a file of 100 GB each on 93 nodes with 4
+//! cores. Published results: with a static partition of 5 or 6 nodes per instance, 18 % of the tasks read
+//! from their own node. On Mesos without waiting the share is higher (the text gives no number). It is above
+//! 90 % with a wait of 1 s, and 95 % with a wait of 5 s. With 5 s, jobs are 1.7 times as fast as with
+//! partitions.
 //!
-//! **The model** ([`Model`]). From the paper: 4 slots per node, 16 jobs that all start at the beginning, and partitions
-//! of 5 or 6 nodes. Usual values at that time: blocks of 128 MB (800 for 100 GB) with 3 replicas, here on uniformly
-//! chosen nodes, and one file per job. Own assumptions: a task takes 8 s with local data and 15.6 s over the network,
-//! uniformly distributed within ±20 %. The ratio of the two times is *derived* from the published factor 1.7: (0.18 +
-//! 0.82 r) / (0.95 + 0.05 r) = 1.7 gives r = 1.95. Therefore the job times only show that the model is consistent, and
-//! only the locality is a prediction. The allocator's interval is one second, the default. Frameworks answer offers
-//! immediately, set a filter of 1 s, and suppress offers after all their tasks have started.
+//! **The model** ([`Model`]). From the paper: 4 slots per node, 16 jobs that all start at the beginning, and
+//! partitions of 5 or 6 nodes. Usual values at that time: blocks of 128 MB (800 for 100 GB) with 3 replicas,
+//! here on uniformly chosen nodes, and one file per job. Own assumptions: a task takes 8 s with local data
+//! and 15.6 s over the network, uniformly distributed within ±20 %. The ratio of the two times is *derived*
+//! from the published factor 1.7: (0.18 + 0.82 r) / (0.95 + 0.05 r) = 1.7 gives r = 1.95. Therefore the job
+//! times only show that the model is consistent, and only the locality is a prediction. The allocator's
+//! interval is one second, the default. Frameworks answer offers immediately, set a filter of 1 s, and
+//! suppress offers after all their tasks have started.
 //!
-//! **92 nodes instead of 93.** The locality without waiting depends on this number. 16 jobs share 368 slots evenly. A
-//! free slot therefore returns to the job that had it, because this job now has the smallest share ("sticky slots").
-//! With 372 slots, four jobs always have one slot more. When one of their tasks ends, 13 jobs have the smallest share,
-//! and the job with the fewest allocations gets the slot. This mixes the slots, and alone raises the share of local
-//! tasks to two thirds or more (`--nodes 93`). The other results are the same with both numbers.
+//! **92 nodes instead of 93.** The locality without waiting depends on this number. 16 jobs share 368 slots
+//! evenly. A free slot therefore returns to the job that had it, because this job now has the smallest share
+//! ("sticky slots"). With 372 slots, four jobs always have one slot more. When one of their tasks ends, 13
+//! jobs have the smallest share, and the job with the fewest allocations gets the slot. This mixes the slots,
+//! and alone raises the share of local tasks to two thirds or more (`--nodes 93`). The other results are the
+//! same with both numbers.
 //!
-//! **Not modelled.** Disks and networks do not get slower under load, nodes do not fail, slow tasks are not run twice,
-//! and masters and frameworks need no time. Therefore the locality with waiting is better than in the published
-//! results.
+//! **Not modelled.** Disks and networks do not get slower under load, nodes do not fail, slow tasks are not
+//! run twice, and masters and frameworks need no time. Therefore the locality with waiting is better than in
+//! the published results.
 //!
-//! **Explanation of the results.** A partition of 5.75 nodes has a replica of 1 - (1 - 5.75/92)³ = 18 % of the blocks.
-//! A framework that accepts every offer mostly keeps its first slots, and their nodes run out of its blocks. A
-//! framework that declines nodes gets slots on other nodes, and only the last few blocks of a job are difficult to
-//! place.
+//! **Explanation of the results.** A partition of 5.75 nodes has a replica of 1 - (1 - 5.75/92)³ = 18 % of
+//! the blocks. A framework that accepts every offer mostly keeps its first slots, and their nodes run out of
+//! its blocks. A framework that declines nodes gets slots on other nodes, and only the last few blocks of a
+//! job are difficult to place.
 //!
 //! Results depend only on the seed. The framework is in `job.rs`, the simulated cluster in `cluster.rs`.
 
@@ -50,7 +53,8 @@ pub(crate) struct Args {
     /// Random seed for the positions of blocks and the duration of tasks. Run n uses the seed plus n.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Times that frameworks wait for a node with input data, in seconds, 0 to 3600. Each is a separate scenario.
+    /// Times that frameworks wait for a node with input data, in seconds, 0 to 3600. Each is a separate
+    /// scenario.
     #[arg(long, value_delimiter = ',', default_value = "0,1,5", value_parser = wait)]
     waits: Vec<Millis>,
     /// Number of runs, each with new files.

@@ -1,7 +1,9 @@
-//! `failover` and `reattach`: repeatedly remove the leader of a cluster with simulated agents and running tasks.
+//! `failover` and `reattach`: repeatedly remove the leader of a cluster with simulated agents and running
+//! tasks.
 //!
-//! For each loss, three times are measured: until a command that was sent after the loss succeeds, until a framework
-//! receives its next offer, and until all agents are attached to the new leader. Then the lost master returns.
+//! For each loss, three times are measured: until a command that was sent after the loss succeeds, until a
+//! framework receives its next offer, and until all agents are attached to the new leader. Then the lost
+//! master returns.
 
 mod offers;
 pub(crate) mod probe;
@@ -47,8 +49,8 @@ pub(crate) struct Args {
     /// Number of frameworks that share the tasks.
     #[arg(long, default_value_t = 10)]
     frameworks: usize,
-    /// Number of additional frameworks that constantly launch short tasks, so that agents and leader always have
-    /// unreported changes at the time of the loss.
+    /// Number of additional frameworks that constantly launch short tasks, so that agents and leader always
+    /// have unreported changes at the time of the loss.
     #[arg(long, default_value_t = 0)]
     busy: usize,
     /// Number of agents that share a connection to each master, with --insecure. Real agents have their own
@@ -67,8 +69,8 @@ enum Fault {
     Kill,
     /// SIGSTOP: the leader's connections stay open without any response, as after a host failure.
     Freeze,
-    /// Network partition: the leader keeps running, but cannot exchange packets with other masters, agents and clients.
-    /// Needs root rights for a private network.
+    /// Network partition: the leader keeps running, but cannot exchange packets with other masters, agents
+    /// and clients. Needs root rights for a private network.
     Cut,
     /// SIGTERM: the leader transfers its leadership before it ends.
     Terminate,
@@ -84,7 +86,8 @@ impl Fault {
 }
 
 impl Args {
-    /// Moves this process into a private network if the fault needs one. The process must not have other threads yet.
+    /// Moves this process into a private network if the fault needs one. The process must not have other
+    /// threads yet.
     pub(crate) fn settle_in(&self) -> anyhow::Result<()> {
         if self.fault == Fault::Cut {
             network::enter()?;
@@ -185,8 +188,8 @@ fn report(bench: &'static str, args: &Args, losses: Vec<LeaderLoss>) -> Report {
     if args.fault.is_planned() {
         report.figure("longest_gap_ms", "ms", all(|loss| loss.longest_gap_ms));
     }
-    // A master that shuts down refuses new calls, which clients then send to another master. Therefore the number of
-    // failed calls is meaningful only for a transfer.
+    // A master that shuts down refuses new calls, which clients then send to another master. Therefore the
+    // number of failed calls is meaningful only for a transfer.
     if args.fault == Fault::Transfer {
         report.figure("failed_calls", "calls", all(|loss| loss.failed_calls as f64));
     }
@@ -250,8 +253,8 @@ impl Scene {
 
     /// Returns the index of the new leader, as reported by the other masters.
     ///
-    /// This avoids reading the whole state, which would add to the leader's measured cost. The leader has already
-    /// committed an entry at this time.
+    /// This avoids reading the whole state, which would add to the leader's measured cost. The leader has
+    /// already committed an entry at this time.
     async fn leader_now(&self, others: &Operator) -> anyhow::Result<usize> {
         wait_for("the address of the new leader", async || {
             let leader = others.leader().await.ok()?;

@@ -47,7 +47,8 @@ impl Sizes {
     }
 }
 
-/// Total size of the files in a directory without subdirectories. Files that disappear meanwhile do not count.
+/// Total size of the files in a directory without subdirectories. Files that disappear meanwhile do not
+/// count.
 fn bytes_in(folder: &Path) -> io::Result<u64> {
     let bytes = fs::read_dir(folder)?.map(|file| match file?.metadata() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),

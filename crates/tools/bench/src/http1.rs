@@ -1,4 +1,5 @@
-//! A minimal HTTP/1.1 client. It shares the machine with the measured masters, so it must use little CPU time.
+//! A minimal HTTP/1.1 client. It shares the machine with the measured masters, so it must use little CPU
+//! time.
 //!
 //! Requests are prepared bytes. Of a response, the client only parses the status and the length.
 

@@ -61,7 +61,8 @@ struct Run {
     accept_to_running_ms: Vec<f64>,
 }
 
-/// Runs the benchmark, and reports launches per second, life cycles per second and the time from ACCEPT to RUNNING.
+/// Runs the benchmark, and reports launches per second, life cycles per second and the time from ACCEPT to
+/// RUNNING.
 pub(crate) async fn run(bench: &'static str, args: Args, logs: &Logs) -> anyhow::Result<Report> {
     let cluster = Cluster::start(args.masters, logs).await?;
     let mut agents = Vec::new();

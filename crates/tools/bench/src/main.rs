@@ -1,16 +1,18 @@
-//! `mesarch-bench`: benchmarks for clusters of real masters and for the allocator. Results are printed as a table or as
-//! one JSON object.
+//! `mesarch-bench`: benchmarks for clusters of real masters and for the allocator. Results are printed as a
+//! table or as one JSON object.
 //!
-//! Start reading at `report.rs`, then at the benchmark of interest, which has its own file. Except in `agent`, `worker-loss` and a part of `stacks`, the agents are
-//! simulated (`sim_agent.rs`): they use the real protocol over TCP but run no processes. In `failover` and `scale` they follow
-//! the leader as real agents do. `allocate` (without `--masters`) and `delay-scheduling` need no cluster, because they
-//! call the allocator directly.
+//! Start reading at `report.rs`, then at the benchmark of interest, which has its own file. Except in
+//! `agent`, `worker-loss` and a part of `stacks`, the agents are simulated (`sim_agent.rs`): they use the
+//! real protocol over TCP but run no processes. In `failover` and `scale` they follow the leader as real
+//! agents do. `allocate` (without `--masters`) and `delay-scheduling` need no cluster, because they call the
+//! allocator directly.
 //!
 //! Invariants:
 //!
 //! - Every result is reported with its conditions and its number of values. Rates have one value per run.
 //! - A failed or timed-out attempt is counted and sets exit status 1. It is never left out.
-//! - The benchmarks do not evaluate results. `ops/docs/reference/benchmarks.md` has results with their conditions.
+//! - The benchmarks do not evaluate results. `ops/docs/reference/benchmarks.md` has results with their
+//!   conditions.
 
 mod agent;
 mod allocate;
@@ -73,18 +75,19 @@ struct Cli {
 enum Bench {
     /// Measures task launches per second, and the time from ACCEPT to RUNNING, on simulated agents.
     Launch(launch::Args),
-    /// Same as `launch`, but reports complete task life cycles: launch, RUNNING and FINISHED, each acknowledged and
-    /// committed.
+    /// Same as `launch`, but reports complete task life cycles: launch, RUNNING and FINISHED, each
+    /// acknowledged and committed.
     Lifecycle(launch::Args),
-    /// Measures repeated losses of the leader: the time until the next commit, the next offer and the return of the
-    /// last agent.
+    /// Measures repeated losses of the leader: the time until the next commit, the next offer and the return
+    /// of the last agent.
     Failover(failover::Args),
     /// Same as `failover`, but reports the time until all agents have returned with their tasks.
     Reattach(failover::Args),
-    /// Measures power losses of a real agent: the time until the counts of a service are true, and until the replacement
-    /// serves. Needs root rights and /bin/busybox.
+    /// Measures power losses of a real agent: the time until the counts of a service are true, and until the
+    /// replacement serves. Needs root rights and /bin/busybox.
     WorkerLoss(worker_loss::Args),
-    /// Measures memory and disk use of a full cluster, and the restart of one master, a new master and all masters.
+    /// Measures memory and disk use of a full cluster, and the restart of one master, a new master and all
+    /// masters.
     Scale(scale::Args),
     /// Measures whether memory and disk use stay constant while the tasks of a whole day run within minutes.
     Churn(churn::Args),
@@ -104,7 +107,8 @@ enum Bench {
     Stacks(stacks::Args),
     /// Measures full allocation cycles and single decisions in the allocator alone.
     Allocate(allocate::Args),
-    /// Simulates delay scheduling with the real allocator: frameworks wait for agents that store their input data.
+    /// Simulates delay scheduling with the real allocator: frameworks wait for agents that store their input
+    /// data.
     DelayScheduling(delay_scheduling::Args),
 }
 

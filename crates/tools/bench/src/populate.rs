@@ -27,7 +27,8 @@ use crate::{
 
 /// Prefix for the ids of tasks that finish by themselves.
 const DONE: &str = "done-";
-/// Number of simulated agents per connection. Real agents have their own connections, but file descriptors are limited.
+/// Number of simulated agents per connection. Real agents have their own connections, but file descriptors
+/// are limited.
 pub(crate) const AGENTS_PER_CONNECTION: usize = 10;
 /// Number of registered agents between two progress messages.
 const TOLD_EVERY: usize = 500;
@@ -42,8 +43,8 @@ const AGENT_CPUS: f64 = 64.0;
 const AGENT_MEM_MB: f64 = 262_144.0;
 const TASK_CPUS: f64 = 0.001;
 const TASK_MEM_MB: f64 = 1.0;
-/// Maximum number of tasks without a first update. With more tasks, the leader would receive messages of agents too
-/// late, and mark agents unreachable.
+/// Maximum number of tasks without a first update. With more tasks, the leader would receive messages of
+/// agents too late, and mark agents unreachable.
 const UNDER_WAY_MAX: usize = 10_000;
 /// Reasons for which a task may never have been sent to its agent.
 const NOT_SENT: [Reason; 2] = [Reason::InvalidOffers, Reason::AgentDisconnected];
@@ -64,8 +65,8 @@ pub(crate) struct Shape {
     /// Number of finished tasks in the masters' history.
     #[arg(long, default_value_t = 0)]
     pub(crate) completed: usize,
-    /// Number of frameworks that share the tasks. At least one per 1,000 finished tasks is used, the masters' limit per
-    /// framework.
+    /// Number of frameworks that share the tasks. At least one per 1,000 finished tasks is used, the masters'
+    /// limit per framework.
     #[arg(long, default_value_t = 10)]
     pub(crate) frameworks: usize,
 }
@@ -99,8 +100,8 @@ pub(crate) struct PopulatedCluster {
 impl PopulatedCluster {
     /// Kills the oldest running tasks at this rate.
     ///
-    /// No tasks replace them. A framework that requested offers again would get the whole cluster, which would change
-    /// the measurement.
+    /// No tasks replace them. A framework that requested offers again would get the whole cluster, which
+    /// would change the measurement.
     ///
     /// # Errors
     /// If a task cannot be killed. When no tasks are left, the function continues without effect.
@@ -183,8 +184,8 @@ pub(crate) async fn fill(cluster: &Cluster, shape: Shape) -> anyhow::Result<Popu
     Ok(PopulatedCluster { _agents: agents, _frameworks: frameworks, took: began.elapsed(), progress })
 }
 
-/// Launches the tasks of `shape` on existing agents. The returned frameworks stay subscribed; one that ends returns an
-/// error.
+/// Launches the tasks of `shape` on existing agents. The returned frameworks stay subscribed; one that ends
+/// returns an error.
 ///
 /// # Errors
 /// Same as [`fill`].
@@ -392,8 +393,8 @@ impl Share {
             TaskState::TaskFinished => {
                 progress.finished.fetch_add(1, Ordering::Relaxed);
             }
-            // The offer was rescinded, or the agent was disconnected for a moment. Launch another task with the next
-            // offer.
+            // The offer was rescinded, or the agent was disconnected for a moment. Launch another task with
+            // the next offer.
             TaskState::TaskDropped if NOT_SENT.contains(&status.reason()) => {
                 let had_all = self.running + self.done == 0;
                 *(if is_done { &mut self.done } else { &mut self.running }) += 1;
@@ -410,8 +411,8 @@ impl Share {
         Ok(())
     }
 
-    /// Launches tasks on as many offers as needed, and suppresses offers after the last task. The returned future sends
-    /// the calls.
+    /// Launches tasks on as many offers as needed, and suppresses offers after the last task. The returned
+    /// future sends the calls.
     fn take_all(
         &mut self,
         calls: Calls,
@@ -472,15 +473,15 @@ fn number(id: &str) -> usize {
     id.rsplit('-').next().and_then(|number| number.parse().ok()).unwrap_or_default()
 }
 
-/// Number of tasks that fit into an offer. An offer may contain only a part of its agent, such as the resources of
-/// ended tasks.
+/// Number of tasks that fit into an offer. An offer may contain only a part of its agent, such as the
+/// resources of ended tasks.
 fn room(offer: &Offer) -> usize {
     let amount = |name: &str| -> f64 {
         let all = offer.resources.iter().filter(|resource| resource.name == name);
         all.filter_map(|resource| resource.scalar).map(|scalar| scalar.value).sum()
     };
-    // Amounts are multiples of a thousandth, which a double represents only approximately. The added half corrects
-    // this.
+    // Amounts are multiples of a thousandth, which a double represents only approximately. The added half
+    // corrects this.
     let fitting = (amount("cpus") / TASK_CPUS).min(amount("mem") / TASK_MEM_MB) + 0.5;
     fitting as usize
 }

@@ -1,5 +1,5 @@
-//! `scale`: measures a full cluster: memory and disk use, commits during a snapshot, and the restart of a follower, a
-//! new master and all masters.
+//! `scale`: measures a full cluster: memory and disk use, commits during a snapshot, and the restart of a
+//! follower, a new master and all masters.
 
 use std::{
     process::Stdio,
@@ -141,7 +141,8 @@ impl Scene {
         Ok(())
     }
 
-    /// Kills and restarts a follower. Returns the seconds from its restart until it has applied the leader's entries.
+    /// Kills and restarts a follower. Returns the seconds from its restart until it has applied the leader's
+    /// entries.
     async fn follower_again(&mut self) -> anyhow::Result<f64> {
         let follower = self.followers().next().context("no follower")?;
         self.cluster.masters[follower].kill()?;
@@ -149,8 +150,8 @@ impl Scene {
         self.catches_up(follower).await
     }
 
-    /// Adds a new master with an empty disk. Returns the seconds from the request until it has applied the leader's
-    /// entries.
+    /// Adds a new master with an empty disk. Returns the seconds from the request until it has applied the
+    /// leader's entries.
     async fn new_master(&mut self) -> anyhow::Result<f64> {
         if security::is_enabled() {
             // A master with a token adds itself.
@@ -183,7 +184,8 @@ impl Scene {
         bail!("{} has not caught up after {} s", self.cluster.masters[master].name, MASTER_WITHIN.as_secs())
     }
 
-    /// Kills and restarts all masters. Returns the seconds until a command succeeds, and until all agents are attached.
+    /// Kills and restarts all masters. Returns the seconds until a command succeeds, and until all agents are
+    /// attached.
     async fn all_again(&mut self) -> anyhow::Result<(f64, f64)> {
         let term = self.fleet.term();
         for master in &mut self.cluster.masters {

@@ -15,7 +15,8 @@ use tokio::sync::Semaphore;
 const JOINS_MAX: usize = 64;
 
 static IS_ENABLED: AtomicBool = AtomicBool::new(true);
-/// The administrator's access to the newest cluster, and a token for its agents. Benchmarks use one cluster at a time.
+/// The administrator's access to the newest cluster, and a token for its agents. Benchmarks use one cluster
+/// at a time.
 static CLUSTER: RwLock<Option<(Access, JoinToken)>> = RwLock::new(None);
 
 /// Turns security off for all later clusters.

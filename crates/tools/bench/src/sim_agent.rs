@@ -1,7 +1,8 @@
-//! Simulated agents. They use the real protocol over TCP, but run no processes. A task is RUNNING as soon as it
-//! arrives, and FINISHED as soon as its RUNNING update is acknowledged.
+//! Simulated agents. They use the real protocol over TCP, but run no processes. A task is RUNNING as soon as
+//! it arrives, and FINISHED as soon as its RUNNING update is acknowledged.
 //!
-//! A [`SimAgent`] stays connected to one master. The agents of a [`Fleet`] follow the leader, as real agents do.
+//! A [`SimAgent`] stays connected to one master. The agents of a [`Fleet`] follow the leader, as real agents
+//! do.
 
 mod fleet;
 mod isolated_fd_thread;
@@ -77,17 +78,20 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
 const TOGETHER_MAX: usize = 256;
 /// Maximum time for the leader to attach an agent. Thousands of agents may attach at once.
 const ATTACH_DEADLINE: Duration = Duration::from_secs(30);
-/// Interval at which unacknowledged updates are repeated, because an overloaded master may have dropped them. A real
-/// agent first repeats after 10 s. The interval here is longer, because tens of thousands of agents run on one machine.
+/// Interval at which unacknowledged updates are repeated, because an overloaded master may have dropped them.
+/// A real agent first repeats after 10 s. The interval here is longer, because tens of thousands of agents
+/// run on one machine.
 const TELL_AGAIN_EVERY: Duration = Duration::from_secs(30);
 
 impl SimAgent {
-    /// Registers at the leader (`host:port` for clients) and serves until the link ends or the value is dropped.
+    /// Registers at the leader (`host:port` for clients) and serves until the link ends or the value is
+    /// dropped.
     pub(crate) async fn start(leader: &str, spec: Spec) -> anyhow::Result<Self> {
         Self::start_on(leader.to_owned(), connect(leader).await?, spec).await
     }
 
-    /// Same as [`Self::start`], on a connection that several agents share. With security, each agent needs its own.
+    /// Same as [`Self::start`], on a connection that several agents share. With security, each agent needs
+    /// its own.
     pub(crate) async fn start_on(leader: String, mut channel: Channel, spec: Spec) -> anyhow::Result<Self> {
         let mut tasks = Tasks::new(spec, Arc::default());
         if let Some(token) = crate::security::agent_token() {
@@ -128,8 +132,8 @@ pub(crate) async fn connect(leader: &str) -> anyhow::Result<Channel> {
         .with_context(|| format!("no connection to the leader at {leader}"))
 }
 
-/// Opens a link and handles its messages until it ends, which is always an error. Calls `attached` with the leader's
-/// term after the leader has attached the agent.
+/// Opens a link and handles its messages until it ends, which is always an error. Calls `attached` with the
+/// leader's term after the leader has attached the agent.
 async fn serve(channel: Channel, tasks: &mut Tasks, attached: impl Fn(u64)) -> anyhow::Result<Infallible> {
     let (out, messages) = mpsc::channel(OUT_MAX);
     out.send(say(tasks.hello())).await?;
@@ -159,8 +163,8 @@ async fn serve(channel: Channel, tasks: &mut Tasks, attached: impl Fn(u64)) -> a
                 }
             }
             room -= 1;
-            // Messages that have already arrived are answered together. Real agents do the same, because they store
-            // them together.
+            // Messages that have already arrived are answered together. Real agents do the same, because they
+            // store them together.
             let at_hand = if room > 0 { inbound.message().now_or_never() } else { None };
             next = at_hand.transpose()?.flatten();
         }

@@ -57,7 +57,8 @@ pub(crate) struct Args {
 
 /// Maximum time for each step.
 const DEADLINE: Duration = Duration::from_secs(120);
-/// The delay of all restarts. It is the least `backoff_max`, so crashing instances cause the greatest possible load.
+/// The delay of all restarts. It is the least `backoff_max`, so crashing instances cause the greatest
+/// possible load.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// Pause before a measurement.
 const CALM: Duration = Duration::from_secs(1);
@@ -121,7 +122,8 @@ fn definition(command: &str, replicas: u32) -> Change {
     })
 }
 
-/// Returns the times from one crash of a program to its next start, without the restart delay, in ms. The program reads the clock.
+/// Returns the times from one crash of a program to its next start, without the restart delay, in ms. The
+/// program reads the clock.
 async fn restarts(count: u32, logs: &Logs) -> anyhow::Result<Vec<f64>> {
     let cluster = security::start_cluster(MASTERS, 1, logs.settings()).await?;
     let file = cluster.dir().join("starts");

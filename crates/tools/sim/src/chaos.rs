@@ -40,8 +40,8 @@ impl World {
         }
     }
 
-    /// Simulates an operator who takes an agent out of service or back. In the phase without faults, agents only return
-    /// to service.
+    /// Simulates an operator who takes an agent out of service or back. In the phase without faults, agents
+    /// only return to service.
     pub(crate) fn operate(&mut self) {
         self.soon(500, 4000, Event::Operate);
         let agents = self.master.state.agents();
@@ -75,7 +75,8 @@ impl World {
         }
     }
 
-    /// Breaks the agent's connection, either immediately or after a delay during which messages pile up in it.
+    /// Breaks the agent's connection, either immediately or after a delay during which messages pile up in
+    /// it.
     fn break_link(&mut self, agent: usize) {
         let Some(conn) = self.hosts[agent].conn else {
             return;

@@ -1,7 +1,8 @@
 //! Simulates replicas of one log that compare the digests of their states.
 //!
-//! One replica may be damaged. Messages are late, duplicated or lost, and replicas restart from snapshots. The
-//! unchanged `mesarch_consensus_core::digest_comparison` decides which replica stops: the damaged one must stop, and no other one may.
+//! One replica may be damaged. Messages are late, duplicated or lost, and replicas restart from snapshots.
+//! The unchanged `mesarch_consensus_core::digest_comparison` decides which replica stops: the damaged one
+//! must stop, and no other one may.
 
 use std::collections::BTreeSet;
 
@@ -91,8 +92,8 @@ impl<'a> Play<'a> {
         Ok(())
     }
 
-    /// Checks that the damaged replica has stopped, if it took a digest after the damage and a majority took one at the
-    /// same entry.
+    /// Checks that the damaged replica has stopped, if it took a digest after the damage and a majority took
+    /// one at the same entry.
     fn check_stopped(&self) -> Result<(), Violation> {
         let Some((who, position)) = self.damage else {
             return Ok(());
@@ -191,7 +192,8 @@ impl<'a> Play<'a> {
         replica.saved = (replica.state.clone(), replica.next);
     }
 
-    /// Restarts the replica, which loses its memory. Sometimes it installs the snapshot of another, undamaged replica.
+    /// Restarts the replica, which loses its memory. Sometimes it installs the snapshot of another, undamaged
+    /// replica.
     fn begin_again(&mut self, who: usize) {
         let sound = |from: &usize| self.damage.is_none_or(|(damaged, _)| damaged != *from);
         let from = Some(self.rng.index(self.replicas.len())).filter(sound).unwrap_or(who);

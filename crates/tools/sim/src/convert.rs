@@ -1,5 +1,5 @@
-//! Converts the messages between the cores, as the real masters and agents do with protobuf. Opaque messages are plain
-//! text here, except those of stacks.
+//! Converts the messages between the cores, as the real masters and agents do with protobuf. Opaque messages
+//! are plain text here, except those of stacks.
 
 use std::sync::Arc;
 
@@ -29,8 +29,8 @@ pub(crate) fn resources(text: &str) -> Resources {
     parse_resources(text, &Role::any()).expect("texts are made here")
 }
 
-/// Creates a task with its opaque message, which contains the task id, the resources, the executor's message and the
-/// launch number (`life`) chosen by the scheduler.
+/// Creates a task with its opaque message, which contains the task id, the resources, the executor's message
+/// and the launch number (`life`) chosen by the scheduler.
 pub(crate) fn task_spec(task: &TaskId, used: &str, executor: Option<ExecutorSpec>, life: u64) -> TaskSpec {
     let own =
         executor.as_ref().map_or("", |executor| std::str::from_utf8(&executor.info).unwrap_or_default());
@@ -204,7 +204,8 @@ pub(crate) fn report(message: agent::ToMaster) -> Option<FromAgent> {
     }
 }
 
-/// Converts a message to an agent, with its body read from the newest state; `None` if its subject no longer exists.
+/// Converts a message to an agent, with its body read from the newest state; `None` if its subject no longer
+/// exists.
 pub(crate) fn message(state: &State, message: ToAgent) -> Option<MasterMessage> {
     Some(match message {
         ToAgent::Attached { agent, .. } => MasterMessage::Attached(agent),

@@ -32,7 +32,8 @@ impl Host {
 }
 
 impl World {
-    /// Lets a starting instance read and write its data. Without a volume, it has an empty folder that ends with it.
+    /// Lets a starting instance read and write its data. Without a volume, it has an empty folder that ends
+    /// with it.
     pub(crate) fn use_data(&mut self, agent: usize, task: &TaskId, volume: Option<&VolumeId>) {
         let mut found = Content::new();
         let mut writers = Vec::new();

@@ -1,7 +1,9 @@
-//! Simulates masters that get sick. The unchanged `mesarch_consensus_core::handover::HandoverRule` decides who leads.
+//! Simulates masters that get sick. The unchanged `mesarch_consensus_core::handover::HandoverRule` decides
+//! who leads.
 //!
-//! A sickness hits the leader, a minority or all masters, and the masters see each other's vitals late. While a majority is
-//! healthy, a healthy master must lead within five seconds and stay. If all are sick, the leadership must not circle.
+//! A sickness hits the leader, a minority or all masters, and the masters see each other's vitals late. While
+//! a majority is healthy, a healthy master must lead within five seconds and stay. If all are sick, the
+//! leadership must not circle.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -25,7 +27,8 @@ enum Sickness {
     DiskHangs,
     /// Each sync takes this long, and the leader's work waits for it.
     SlowDisk(Duration),
-    /// One sync in each [`PAUSE_EVERY`] takes this long, at another time on each master. No work waits for it.
+    /// One sync in each [`PAUSE_EVERY`] takes this long, at another time on each master. No work waits for
+    /// it.
     DiskPauses(Duration),
     /// The master commits nothing while it leads, and looks healthy otherwise.
     CannotCommit,

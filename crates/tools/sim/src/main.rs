@@ -1,6 +1,7 @@
 //! Runs simulations of many seeds in parallel, one per processor: `mesarch-sim --seeds N`.
 //!
-//! If an invariant is violated, the exit status is 1, and standard error shows the seed and the end of its trace.
+//! If an invariant is violated, the exit status is 1, and standard error shows the seed and the end of its
+//! trace.
 #![expect(
     clippy::disallowed_types,
     clippy::disallowed_methods,
@@ -24,8 +25,8 @@ use std::{
 use clap::{Parser, value_parser};
 use mesarch_sim::{Options, Report, Returns, run};
 
-/// Simulates a cluster in virtual time, with faults that are generated from a seed. The same seed with the same options
-/// gives the same trace.
+/// Simulates a cluster in virtual time, with faults that are generated from a seed. The same seed with the
+/// same options gives the same trace.
 #[derive(Parser)]
 #[command(name = "mesarch-sim")]
 struct Arguments {
@@ -56,8 +57,8 @@ struct Arguments {
     /// Also simulate stacks, and a user who deploys and scales them.
     #[arg(long)]
     stacks: bool,
-    /// Check the whole state only after some commands, and compare replicas only for some seeds, to run more seeds in
-    /// the same time.
+    /// Check the whole state only after some commands, and compare replicas only for some seeds, to run more
+    /// seeds in the same time.
     #[arg(long)]
     quick: bool,
     /// Print the full trace of failed seeds, or of the seed given with --seed, instead of its last lines.
@@ -165,7 +166,8 @@ fn play(arguments: &Arguments, mut hear: impl FnMut(u64, Option<Report>)) {
     });
 }
 
-/// Prints the result if it is a failure or if a single seed was requested. Returns true if no invariant was violated.
+/// Prints the result if it is a failure or if a single seed was requested. Returns true if no invariant was
+/// violated.
 fn is_good(arguments: &Arguments, seed: u64, report: Option<&Report>) -> bool {
     let Some(report) = report else {
         eprintln!("seed {seed} FAILED: panicked, see above");

@@ -1,8 +1,8 @@
 //! The simulated masters: one replicated log, the resulting state, and the current leader.
 //!
-//! A dying leader loses everything in its memory. Of its open proposals, a random number of the first ones get into the
-//! log, and their proposers do not learn the result. Sometimes the leader receives entries late, so that the published
-//! state is ahead of them.
+//! A dying leader loses everything in its memory. Of its open proposals, a random number of the first ones
+//! get into the log, and their proposers do not learn the result. Sometimes the leader receives entries late,
+//! so that the published state is ahead of them.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -229,8 +229,8 @@ impl World {
         self.carry_out(outputs);
     }
 
-    /// The leader's configuration. With odd seeds, agents are marked unreachable after a short time, so that many of
-    /// them return later.
+    /// The leader's configuration. With odd seeds, agents are marked unreachable after a short time, so that
+    /// many of them return later.
     fn config(&self) -> Config {
         let impatient = !self.options.seed.is_multiple_of(2);
         let config = Config { agent_removal_limit_percent: 100, ..Config::default() };
@@ -337,8 +337,9 @@ impl World {
 
     /// Closes a connection for new messages.
     ///
-    /// Its remaining messages are lost, or arrive when a newer connection may exist, as from the buffers of a slow
-    /// reader. This is the only way for a message to arrive late or twice, because each connection keeps the order.
+    /// Its remaining messages are lost, or arrive when a newer connection may exist, as from the buffers of a
+    /// slow reader. This is the only way for a message to arrive late or twice, because each connection keeps
+    /// the order.
     pub(crate) fn tear(&mut self, conn: ConnId, agent: usize) {
         if !self.calm && !self.master.torn.contains_key(&conn) && self.rng.chance(80) {
             let late_by = Millis(self.rng.between(1, 20_000));
@@ -467,8 +468,8 @@ impl World {
 
     // Schedulers.
 
-    /// Opens the stream before the leader handles the subscription, because the same entry contains effects for the
-    /// stream.
+    /// Opens the stream before the leader handles the subscription, because the same entry contains effects
+    /// for the stream.
     fn subscribed(&mut self, scheduler: usize, outcome: &Outcome) {
         match outcome {
             Outcome::Subscribed { framework, stream, resumed, .. } => {
@@ -569,8 +570,8 @@ impl World {
         }
     }
 
-    /// Reports delivered events to the leader, but only if they arrived. Events lost with a broken stream require
-    /// reconciliation, which is not simulated.
+    /// Reports delivered events to the leader, but only if they arrived. Events lost with a broken stream
+    /// require reconciliation, which is not simulated.
     pub(crate) fn written(&mut self, input: Input) {
         let Input::Delivered { framework, epoch, .. } = &input else {
             return;

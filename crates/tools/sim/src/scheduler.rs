@@ -1,4 +1,5 @@
-//! Simulated schedulers. They launch tasks, decline offers, acknowledge updates, lose their streams and repeat calls.
+//! Simulated schedulers. They launch tasks, decline offers, acknowledge updates, lose their streams and
+//! repeat calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,8 +37,8 @@ pub(crate) struct Scheduler {
     pub(crate) offers_seen: u64,
     /// True if the scheduler answers no offers, also after the faults have ended.
     pub(crate) is_silent: bool,
-    /// For each task: true if the scheduler has received its final state. The key includes the framework, because a
-    /// removed framework starts again with a new id.
+    /// For each task: true if the scheduler has received its final state. The key includes the framework,
+    /// because a removed framework starts again with a new id.
     pub(crate) told: BTreeMap<(FrameworkId, TaskId), bool>,
     named: u64,
     /// Ids of ended tasks, which can be reused.
@@ -75,7 +76,8 @@ impl World {
         if self.schedulers[number].stream.is_some() {
             return;
         }
-        // Each subscription closes the previous stream, which causes another attempt. With a timer for each, they would multiply.
+        // Each subscription closes the previous stream, which causes another attempt. With a timer for each,
+        // they would multiply.
         let retry_at = Millis(self.now.0 + self.rng.between(1500, 4000));
         if self.schedulers[number].retry_at <= self.now {
             self.schedulers[number].retry_at = retry_at;
@@ -132,8 +134,8 @@ impl World {
         let scheduler = &mut self.schedulers[number];
         match news {
             News::Subscribed { framework, stream, resumed } => {
-                // If there are two subscriptions, the newer one is valid and the scheduler closes the stream of the
-                // older one.
+                // If there are two subscriptions, the newer one is valid and the scheduler closes the stream
+                // of the older one.
                 let newest = scheduler.stream.as_ref().map(|(newest, _)| *newest);
                 if newest.is_some_and(|newest| newest > epoch) {
                     return self.soon(1, 100, Event::StreamGone { framework, epoch });
@@ -240,8 +242,8 @@ impl World {
         self.soon(1, 60, Event::Call { scheduler: number, call });
     }
 
-    /// Creates operations that add or remove reservations and volumes of the offered resources. Some of them are
-    /// invalid.
+    /// Creates operations that add or remove reservations and volumes of the offered resources. Some of them
+    /// are invalid.
     fn new_operations(&mut self, number: usize, offer: &OfferId) -> Vec<Operation> {
         let role = role_of(number);
         let offered = self.master.state.offer(offer).map(|offer| offer.resources.without_allocation());
@@ -276,13 +278,14 @@ impl World {
         operations.collect()
     }
 
-    /// Returns true if the framework uses checkpointing. With two of three seeds, some frameworks do not, so their
-    /// tasks end when a link breaks or their agent restarts.
+    /// Returns true if the framework uses checkpointing. With two of three seeds, some frameworks do not, so
+    /// their tasks end when a link breaks or their agent restarts.
     fn checkpoints(&self, number: usize) -> bool {
         self.options.seed.is_multiple_of(3) || number.is_multiple_of(2)
     }
 
-    /// Returns true if the frameworks have `PARTITION_AWARE`. With one of five seeds, they get TASK_LOST for unreachable tasks.
+    /// Returns true if the frameworks have `PARTITION_AWARE`. With one of five seeds, they get TASK_LOST for
+    /// unreachable tasks.
     fn is_partition_aware(&self) -> bool {
         self.options.seed % 5 != 1
     }

@@ -1,7 +1,7 @@
 //! Stacks: a user who changes them, and the leader's loop around the unchanged `decide`.
 //!
-//! As in the real master, a stack decides only after a `Change::Stack` or at its wake time, and has one step in flight. A missing
-//! wake-up therefore shows as a service that does not converge.
+//! As in the real master, a stack decides only after a `Change::Stack` or at its wake time, and has one step
+//! in flight. A missing wake-up therefore shows as a service that does not converge.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -162,7 +162,8 @@ fn revision(services: &[pb::Service]) -> Revision {
 impl World {
     // The user.
 
-    /// Makes one change. After the faults, the user acts once more, and only if the stack cannot converge by itself.
+    /// Makes one change. After the faults, the user acts once more, and only if the stack cannot converge by
+    /// itself.
     pub(crate) fn use_stacks(&mut self) {
         let repair_at = Millis(self.options.chaos_ms + REPAIR_AFTER_MS);
         if !self.calm {

@@ -23,7 +23,8 @@ pub struct Settings {
     pub agent_flags: Vec<String>,
     /// Hosts of all masters, then of all agents. If empty, all nodes run on loopback.
     pub hosts: Vec<Host>,
-    /// The program that masters and agents run at first, for example an older version. `None` means [`binary`].
+    /// The program that masters and agents run at first, for example an older version. `None` means
+    /// [`binary`].
     pub program: Option<PathBuf>,
     /// Additional flags for single nodes, by node name, such as `master-2`.
     pub node_flags: Vec<(String, String)>,
@@ -33,21 +34,23 @@ pub struct Settings {
     pub master_dirs: Vec<PathBuf>,
     /// Work directories of the agents. If empty, they are created in the cluster's folder.
     pub agent_dirs: Vec<PathBuf>,
-    /// Folder for the log files. They are kept when the cluster is dropped. `None` means the cluster's folder, which is
-    /// removed.
+    /// Folder for the log files. They are kept when the cluster is dropped. `None` means the cluster's
+    /// folder, which is removed.
     pub log_dir: Option<PathBuf>,
-    /// Sends the output of the first masters and agents through pipes that a test can block, see [`Node::log_pipe`].
+    /// Sends the output of the first masters and agents through pipes that a test can block, see
+    /// [`Node::log_pipe`].
     pub piped_logs: bool,
 }
 
 /// The election timeouts of a test cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Timers {
-    /// A leader is replaced after 7 to 8 s of silence, so that a busy machine causes no election. A killed leader is still
-    /// replaced at once.
+    /// A leader is replaced after 7 to 8 s of silence, so that a busy machine causes no election. A killed
+    /// leader is still replaced at once.
     #[default]
     Patient,
-    /// The defaults of the product, for benchmarks and for tests of timing. Such a test must tolerate unplanned elections.
+    /// The defaults of the product, for benchmarks and for tests of timing. Such a test must tolerate
+    /// unplanned elections.
     Production,
 }
 
@@ -75,11 +78,12 @@ pub struct Host {
     pub enter: Vec<String>,
 }
 
-/// A running cluster. When it is dropped, all its processes end, including tasks, and its folder is removed. If the
-/// test panics, the logs are printed first.
+/// A running cluster. When it is dropped, all its processes end, including tasks, and its folder is removed.
+/// If the test panics, the logs are printed first.
 #[derive(Debug)]
 pub struct Cluster {
-    /// The masters, in the order of their node ids. The ids start at 1. The order changes when a master is replaced.
+    /// The masters, in the order of their node ids. The ids start at 1. The order changes when a master is
+    /// replaced.
     pub masters: Vec<Node>,
     /// The agents.
     pub agents: Vec<Node>,
@@ -136,8 +140,8 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Starts another master with the next node id and the additional `flags`. Returns its index. The master joins the
-    /// cluster only when it is added as a member.
+    /// Starts another master with the next node id and the additional `flags`. Returns its index. The master
+    /// joins the cluster only when it is added as a member.
     pub fn add_master(&mut self, flags: &[String]) -> Result<usize> {
         let addresses = free_addresses(2)?;
         let config = self.next_master_config(addresses[0], addresses[1]);
@@ -159,16 +163,16 @@ impl Cluster {
         Ok(self.masters.len() - 1)
     }
 
-    /// Replaces master `index`, which must have ended, by a new master with the next node id and an empty disk. The new
-    /// master has the same addresses, flags and environment, and the additional `flags`. Without a token in them, it
-    /// joins the cluster only when it is added as a member.
+    /// Replaces master `index`, which must have ended, by a new master with the next node id and an empty
+    /// disk. The new master has the same addresses, flags and environment, and the additional `flags`.
+    /// Without a token in them, it joins the cluster only when it is added as a member.
     pub fn replace_master(&mut self, index: usize, flags: &[String]) -> Result<()> {
         let config = self.successor(index)?;
         self.start_successor(index, config, flags)
     }
 
-    /// Replaces master `index`, which must have ended, by a master that continues from a backup as the only member of
-    /// its cluster. All other masters must have ended, too. The new master has the next node id.
+    /// Replaces master `index`, which must have ended, by a master that continues from a backup as the only
+    /// member of its cluster. All other masters must have ended, too. The new master has the next node id.
     pub fn restore_master(&mut self, index: usize, backup: &Path) -> Result<()> {
         self.restore_master_with(index, backup, &[])
     }
@@ -212,8 +216,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts an agent with a copy of another agent's work directory, like a cloned machine. The copy uses another port
-    /// on the same host. `name` is the name of its folder and log file.
+    /// Starts an agent with a copy of another agent's work directory, like a cloned machine. The copy uses
+    /// another port on the same host. `name` is the name of its folder and log file.
     pub fn copy_agent(&self, index: usize, name: &str) -> Result<Node> {
         let work_dir = self.dir.path().join(name);
         let output = Command::new("cp").arg("-r").args([&self.work_dir(index), &work_dir]).output();
@@ -227,8 +231,8 @@ impl Cluster {
         Ok(copy)
     }
 
-    /// Prepares an agent that does not belong to `agents`, on another port of the host of agent `index`. `name` is the
-    /// name of its folder and log file.
+    /// Prepares an agent that does not belong to `agents`, on another port of the host of agent `index`.
+    /// `name` is the name of its folder and log file.
     pub fn spare_agent(&self, index: usize, name: &str) -> Result<Node> {
         let host = self.settings.hosts.get(self.masters.len() + index);
         let address = match host {
@@ -247,8 +251,8 @@ impl Cluster {
         ))
     }
 
-    /// Prepares masters that do not belong to `masters` and are started one after the other. The first one has the node
-    /// id `first`. They run on `host`, or on loopback.
+    /// Prepares masters that do not belong to `masters` and are started one after the other. The first one
+    /// has the node id `first`. They run on `host`, or on loopback.
     pub fn spares(&self, first: usize, host: Option<Host>) -> Result<Spares> {
         let addresses = match &host {
             Some(host) => default_addresses(1, std::slice::from_ref(host)),
@@ -394,8 +398,8 @@ impl Cluster {
         secure::admin_config(&first.unwrap_or_else(|| self.dir().join(master_name(1))))
     }
 
-    /// Returns the index of the current leader as reported by the masters. After a crash, the masters may still report
-    /// the old leader.
+    /// Returns the index of the current leader as reported by the masters. After a crash, the masters may
+    /// still report the old leader.
     pub async fn leader(&self) -> Option<usize> {
         let address = self.operator().leader().await.ok()?;
         self.masters.iter().position(|master| master.advertised == address)
@@ -503,8 +507,8 @@ impl Spares {
         self.next
     }
 
-    /// Starts the next master with an empty disk. The previous one must have ended. Without a token in `flags`, the
-    /// master joins the cluster only when it is added as a member.
+    /// Starts the next master with an empty disk. The previous one must have ended. Without a token in
+    /// `flags`, the master joins the cluster only when it is added as a member.
     pub fn start(&mut self, flags: &[String]) -> Result<SpareMaster> {
         let number = self.next;
         self.next += 1;
@@ -547,7 +551,8 @@ fn addresses_of(nodes: &[Node]) -> Vec<String> {
     nodes.iter().map(|node| node.advertised.clone()).collect()
 }
 
-/// Returns the work directory of the agent at `index`, in the cluster's folder `dir` unless the settings choose another.
+/// Returns the work directory of the agent at `index`, in the cluster's folder `dir` unless the settings
+/// choose another.
 fn work_dir(dir: &Path, settings: &Settings, index: usize) -> PathBuf {
     let chosen = settings.agent_dirs.get(index).cloned();
     chosen.unwrap_or_else(|| dir.join(format!("agent-{}", index + 1)))
@@ -589,8 +594,8 @@ impl NodeTemplate<'_> {
         node
     }
 
-    /// Creates an agent with this name and work directory without starting it. `masters` are the client addresses of its
-    /// masters.
+    /// Creates an agent with this name and work directory without starting it. `masters` are the client
+    /// addresses of its masters.
     fn agent(
         &self,
         name: String,
@@ -614,7 +619,8 @@ impl NodeTemplate<'_> {
         arguments.extend(self.settings.agent_flags.iter().cloned());
 
         let mut node = self.node(name, address, arguments, host);
-        // Tests read the sandboxes of ended tasks, also on a machine with little free disk space. A test's flag overrides this.
+        // Tests read the sandboxes of ended tasks, also on a machine with little free disk space. A test's
+        // flag overrides this.
         node.add_environment([("MESARCH_AGENT_GC_DISK_HEADROOM".to_owned(), "0".to_owned())]);
         node
     }
@@ -645,8 +651,8 @@ impl NodeTemplate<'_> {
     }
 }
 
-/// Returns the path of the `mesarch` binary. It is in the folder of the running program, or in the parent folder if the
-/// running program is a test.
+/// Returns the path of the `mesarch` binary. It is in the folder of the running program, or in the parent
+/// folder if the running program is a test.
 pub fn binary() -> Result<PathBuf> {
     let running = std::env::current_exe().context("cannot determine the path of this program")?;
     let mut candidates = running.ancestors().skip(1).take(2).map(|folder| folder.join("mesarch"));

@@ -16,7 +16,8 @@ pub struct FaultyHost {
 }
 
 impl FaultyHost {
-    /// Compiles the library in `folder`, which must contain nothing else. At first, the host behaves normally.
+    /// Compiles the library in `folder`, which must contain nothing else. At first, the host behaves
+    /// normally.
     ///
     /// # Errors
     /// Fails if there is no C compiler or the files cannot be written.
@@ -33,16 +34,16 @@ impl FaultyHost {
         [("LD_PRELOAD".to_owned(), path(&self.library)), ("ODD_MACHINE".to_owned(), path(&self.state))]
     }
 
-    /// Delays every sync by `sync_ms` milliseconds and sets the wall clock `ahead_s` seconds ahead. Applies at once,
-    /// also to running processes.
+    /// Delays every sync by `sync_ms` milliseconds and sets the wall clock `ahead_s` seconds ahead. Applies
+    /// at once, also to running processes.
     pub fn set(&self, sync_ms: i64, ahead_s: i64) -> Result<()> {
         use std::os::unix::fs::FileExt;
         let file = fs::OpenOptions::new().write(true).open(&self.state)?;
         Ok(file.write_all_at(&[sync_ms.to_ne_bytes(), ahead_s.to_ne_bytes()].concat(), 0)?)
     }
 
-    /// Sets the monotonic clock back by `ms` milliseconds, as if the host had been suspended. All processes must be
-    /// paused during this call.
+    /// Sets the monotonic clock back by `ms` milliseconds, as if the host had been suspended. All processes
+    /// must be paused during this call.
     pub fn set_suspended(&self, ms: i64) -> Result<()> {
         use std::os::unix::fs::FileExt;
         let file = fs::OpenOptions::new().write(true).open(&self.state)?;

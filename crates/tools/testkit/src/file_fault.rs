@@ -1,4 +1,5 @@
-//! Injects a kill or an I/O error at the n-th file operation of a process, with a library that is loaded by `LD_PRELOAD`.
+//! Injects a kill or an I/O error at the n-th file operation of a process, with a library that is loaded by
+//! `LD_PRELOAD`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -34,8 +35,8 @@ impl FileFaults {
         Ok(Self { library: compile(folder, "file_fault", SOURCE)?, report: folder.join("report") })
     }
 
-    /// Forgets the last fault, and returns the environment variables of a process that gets `fault` at operation `number`.
-    /// Operations are counted from 1, and only on paths that begin with `prefix`.
+    /// Forgets the last fault, and returns the environment variables of a process that gets `fault` at
+    /// operation `number`. Operations are counted from 1, and only on paths that begin with `prefix`.
     pub fn arm(&self, fault: FileFault, prefix: &Path, number: usize) -> Result<Vec<(String, String)>> {
         fs::write(&self.report, "")?;
         let variables = [

@@ -8,8 +8,8 @@
 //! - [`lab`]: private networks and Docker Engines, for tests that run as root
 //!
 //! Invariants:
-//! - All processes of a [`Cluster`] end when it is dropped, even if the test panics. After a panic, the logs are
-//!   printed.
+//! - All processes of a [`Cluster`] end when it is dropped, even if the test panics. After a panic, the logs
+//!   are printed.
 //! - No traffic leaves the machine.
 //! - The crate ends only processes that it has started.
 

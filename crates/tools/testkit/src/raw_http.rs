@@ -52,7 +52,8 @@ impl RawHttp {
         self.stream.flush().await.context("cannot write")
     }
 
-    /// Sends a complete request and reads the head of the response. `headers` are header lines without line ends.
+    /// Sends a complete request and reads the head of the response. `headers` are header lines without line
+    /// ends.
     pub async fn request(&mut self, method: &str, path: &str, headers: &[&str], body: &[u8]) -> Result<Head> {
         let mut head =
             format!("{method} {path} HTTP/1.1\r\nHost: test\r\nContent-Length: {}\r\n", body.len());
@@ -83,7 +84,8 @@ impl RawHttp {
         self.read_exactly(length).await
     }
 
-    /// Reads the next chunk of a chunked body. Returns `None` at the end. Each record of an event stream is one chunk.
+    /// Reads the next chunk of a chunked body. Returns `None` at the end. Each record of an event stream is
+    /// one chunk.
     pub async fn read_chunk(&mut self) -> Result<Option<Vec<u8>>> {
         let line =
             String::from_utf8(self.read_until(b"\r\n").await?).context("the chunk's length is not text")?;

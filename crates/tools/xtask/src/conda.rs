@@ -8,8 +8,8 @@ use anyhow::{Context, Result, ensure};
 
 use crate::steps::{finish, root, say};
 
-/// Returns the path of the program `name` from exactly this version of a package. Installs the package below `target/tools` if
-/// it is missing.
+/// Returns the path of the program `name` from exactly this version of a package. Installs the package below
+/// `target/tools` if it is missing.
 pub(crate) fn program(name: &str, package: &str, version: &str) -> Result<PathBuf> {
     let folder = root()?.join(format!("target/tools/{package}-{version}"));
     let program = folder.join("bin").join(name);

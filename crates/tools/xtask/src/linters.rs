@@ -1,7 +1,7 @@
 //! Checks and formats shell scripts, Python scripts and workflows.
 //!
-//! The settings are in `.shellcheckrc`, `.editorconfig` and `.ruff.toml`. The versions are exact, because a new version can have
-//! new findings or another format.
+//! The settings are in `.shellcheckrc`, `.editorconfig` and `.ruff.toml`. The versions are exact, because a
+//! new version can have new findings or another format.
 
 use std::fs::File;
 use std::io::Read;

@@ -1,11 +1,11 @@
 //! Commands for developers and the CI, started with `cargo xtask`.
 //!
-//! The CI runs `verify`, which runs the lints and all tests except the long ones. `fix` formats the code, and `dist` builds the
-//! packages. The other commands run more random test cases, an upgrade test, or tests of the tests themselves. Each variant of
-//! `Command` describes one command.
+//! The CI runs `verify`, which runs the lints and all tests except the long ones. `fix` formats the code, and
+//! `dist` builds the packages. The other commands run more random test cases, an upgrade test, or tests of
+//! the tests themselves. Each variant of `Command` describes one command.
 //!
-//! `verify` writes only to `target/`, so it checks the source tree as it is. It needs root, and installs the Debian
-//! packages that the tests need.
+//! `verify` writes only to `target/`, so it checks the source tree as it is. It needs root, and installs the
+//! Debian packages that the tests need.
 
 mod conda;
 mod linters;
@@ -33,19 +33,21 @@ struct Arguments {
 enum Command {
     /// Runs the lints and all tests except the long ones.
     ///
-    /// Needs root on Debian, and micromamba. Names and installs the missing Debian packages first. The summary shows the
-    /// result and the time of each step. Never changes a source file.
+    /// Needs root on Debian, and micromamba. Names and installs the missing Debian packages first. The
+    /// summary shows the result and the time of each step. Never changes a source file.
     Verify {
         /// Run these parts of the long tests instead. Most parts build the release programs first.
         #[arg(long, value_name = "PART", num_args = 1..)]
         full: Vec<verify::Part>,
-        /// Duration of the load in the part `soak`. In a much shorter run, the histories are still filling, so it fails.
+        /// Duration of the load in the part `soak`. In a much shorter run, the histories are still filling,
+        /// so it fails.
         #[arg(long, value_name = "N", default_value_t = 120, requires = "full")]
         soak_minutes: u32,
     },
     /// Runs the tests of `verify`, without its lints. Needs root, like `verify`.
     Test {
-        /// Run only the slow tests and system tests with one of these texts in their name, for example `docker`.
+        /// Run only the slow tests and system tests with one of these texts in their name, for example
+        /// `docker`.
         #[arg(value_name = "TEXT")]
         filters: Vec<String>,
     },
@@ -57,9 +59,9 @@ enum Command {
     Dist,
     /// Tests parsers and servers with random input.
     ///
-    /// Parses random resource strings, scenarios and requests. Input that causes a failure is saved in `target/fuzz`.
-    /// With `--minutes`, the parsers get half of the time. Random bytes for the sockets of a master and of an agent get
-    /// a quarter each.
+    /// Parses random resource strings, scenarios and requests. Input that causes a failure is saved in
+    /// `target/fuzz`. With `--minutes`, the parsers get half of the time. Random bytes for the sockets of a
+    /// master and of an agent get a quarter each.
     Fuzz {
         /// Duration in seconds, for parsers only.
         #[arg(long, default_value_t = 60)]
@@ -86,7 +88,8 @@ enum Command {
     /// Simulates a cluster in virtual time, with random faults. Accepts the options of `mesarch-sim`.
     #[command(disable_help_flag = true)]
     Sim {
-        /// Options of `mesarch-sim`, for example `--seeds 1000` or `--seed N --trace`. `--help` lists all options.
+        /// Options of `mesarch-sim`, for example `--seeds 1000` or `--seed N --trace`. `--help` lists all
+        /// options.
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "OPTIONS")]
         options: Vec<String>,
     },
@@ -103,8 +106,8 @@ enum Command {
     },
     /// Checks that the chaos suite detects known bugs.
     ///
-    /// Enables one known bug after the other and runs the chaos suite until it detects the bug. Prints a Markdown
-    /// table.
+    /// Enables one known bug after the other and runs the chaos suite until it detects the bug. Prints a
+    /// Markdown table.
     SelfTest {
         /// Test only this bug, named as in `mesarch-jepsen --fault`.
         #[arg(long, value_name = "NAME")]
@@ -115,8 +118,9 @@ enum Command {
     },
     /// Checks that tests notice every change to a decision about permissions or data.
     ///
-    /// Covers the functions that check an identity or a permission, delete data, or start a writer on data. Installs
-    /// `cargo-mutants` in `target/tools` first. Changes and builds only a copy of the sources in `target/mutants`.
+    /// Covers the functions that check an identity or a permission, delete data, or start a writer on data.
+    /// Installs `cargo-mutants` in `target/tools` first. Changes and builds only a copy of the sources in
+    /// `target/mutants`.
     Mutants {
         /// Crates to check, for example `security`. By default, all crates with such decisions.
         #[arg(value_name = "CRATE")]
@@ -124,8 +128,9 @@ enum Command {
     },
     /// Upgrades a cluster under load from an older version.
     ///
-    /// Builds the older version first. During the upgrade, one master and one agent return to the older version for a
-    /// while. Then a cluster with Docker and PostgreSQL is upgraded under the load of the soak test, which needs root.
+    /// Builds the older version first. During the upgrade, one master and one agent return to the older
+    /// version for a while. Then a cluster with Docker and PostgreSQL is upgraded under the load of the soak
+    /// test, which needs root.
     UpgradeTest {
         /// Commit or tag of the older version. The default is the release build of this checkout.
         #[arg(long)]

@@ -1,4 +1,5 @@
-//! Runs ignored tests with nextest. The profiles in `tests/nextest.toml` select the tests, and limit their time.
+//! Runs ignored tests with nextest. The profiles in `tests/nextest.toml` select the tests, and limit their
+//! time.
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -12,7 +13,8 @@ use crate::steps::{hide_package_variables, root};
 /// The version for machines without nextest.
 const VERSION: &str = "0.9.132";
 
-/// Creates the command that builds and runs the ignored tests of a profile of nextest. Options of `cargo test` can follow.
+/// Creates the command that builds and runs the ignored tests of a profile of nextest. Options of
+/// `cargo test` can follow.
 pub(crate) fn command(nextest_profile: &str, build: Profile) -> Result<Command> {
     let mut nextest = Command::new(program()?);
     nextest.current_dir(root()?).stdin(Stdio::null());

@@ -8,7 +8,8 @@ use anyhow::{Result, ensure};
 
 use crate::steps::say;
 
-/// Debian packages, each after a shell command that succeeds if the machine has the package, or its content from elsewhere.
+/// Debian packages, each after a shell command that succeeds if the machine has the package, or its content
+/// from elsewhere.
 const PACKAGES: [(&str, &str); 16] = [
     ("command -v haproxy", "haproxy"),
     ("command -v nginx", "nginx-light"),
@@ -55,7 +56,8 @@ pub(crate) fn install() -> Result<()> {
     let names = missing.join(" ");
     say(&format!("Installing with apt-get: {names}"))?;
     let install = [&["install", "--yes", "--no-install-recommends"], &missing[..]].concat();
-    // The package lists of a new machine may be missing or out of date. A source that fails need not be one of ours.
+    // The package lists of a new machine may be missing or out of date. A source that fails need not be one
+    // of ours.
     apt_get(&["update"]);
     ensure!(apt_get(&install), "apt-get cannot install {names}");
     Ok(())

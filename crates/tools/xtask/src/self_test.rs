@@ -1,4 +1,5 @@
-//! The command `self-test`: enables known bugs one after the other, and checks that the chaos suite detects each.
+//! The command `self-test`: enables known bugs one after the other, and checks that the chaos suite detects
+//! each.
 
 use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
@@ -9,7 +10,8 @@ use anyhow::{Context, Result, bail, ensure};
 use crate::packages;
 use crate::steps::{cargo, root, say};
 
-/// Target folder for the program with the known bugs. It is separate, so that no other build can be confused with it.
+/// Target folder for the program with the known bugs. It is separate, so that no other build can be confused
+/// with it.
 pub(crate) const TARGET: &str = "target/faults";
 /// Default for the maximum number of seeds per bug.
 pub(crate) const SEEDS: u64 = 5;
@@ -101,7 +103,8 @@ pub(crate) fn self_test(only: Option<&str>, seeds: u64) -> Result<ExitCode> {
     let mut good = true;
     for bug in bugs {
         let hunt = hunt(bug, seeds)?;
-        // The control run without a bug must be clean. It shows that the bugs cause the anomalies of the other runs.
+        // The control run without a bug must be clean. It shows that the bugs cause the anomalies of the
+        // other runs.
         let is_good = hunt.caught.is_some() != bug.fault.is_empty();
         good &= is_good;
         rows.push(row(bug, &hunt));

@@ -50,8 +50,8 @@ pub(crate) fn fuzz(seconds: u64, seed: Option<u64>) -> Result<ExitCode> {
     finish(cargo)
 }
 
-/// Tests parsers with random input for half of the time, and a master and an agent with random bytes for a quarter
-/// each.
+/// Tests parsers with random input for half of the time, and a master and an agent with random bytes for a
+/// quarter each.
 ///
 /// Runs all three tests even if one fails.
 pub(crate) fn fuzz_all(minutes: u64, seed: Option<u64>) -> Result<ExitCode> {
@@ -103,7 +103,8 @@ const PROPERTY_SEED: &str = "PROPTEST_RNG_SEED";
 
 /// Runs the tests of these packages, with this number of cases per property.
 ///
-/// By default, the random seed comes from the clock. After a failure, the command that repeats the run is printed.
+/// By default, the random seed comes from the clock. After a failure, the command that repeats the run is
+/// printed.
 pub(crate) fn laws(cases: u32, packages: &[String], seed: Option<u64>) -> Result<ExitCode> {
     let seed = seed.map_or_else(seed_from_clock, Ok)?;
     say(&format!("laws: random seed {seed}"))?;
@@ -144,7 +145,8 @@ pub(crate) fn cargo(arguments: &[&str]) -> Result<Command> {
     Ok(cargo)
 }
 
-/// `cargo xtask` sets these variables. The build script of `ring` watches them, so cargo would build all its users again.
+/// `cargo xtask` sets these variables. The build script of `ring` watches them, so cargo would build all its
+/// users again.
 pub(crate) fn hide_package_variables(command: &mut Command) {
     for (name, _) in std::env::vars_os() {
         if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {

@@ -1,4 +1,5 @@
-//! The command `upgrade-test`: builds an older version, and upgrades a cluster from it to this version under load.
+//! The command `upgrade-test`: builds an older version, and upgrades a cluster from it to this version under
+//! load.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
@@ -16,8 +17,8 @@ const FROM: &str = "MESARCH_UPGRADE_FROM";
 
 /// Builds the older version, and runs the upgrade tests with it.
 ///
-/// `from` is a commit, or `None` for this checkout. It is built for release, and this version for debugging, so that only this
-/// version has the next feature level.
+/// `from` is a commit, or `None` for this checkout. It is built for release, and this version for debugging,
+/// so that only this version has the next feature level.
 pub(crate) fn upgrade_test(from: Option<&str>) -> Result<ExitCode> {
     packages::install()?;
     let program = match from {
@@ -69,8 +70,8 @@ fn build(commit: &str, program: &Path) -> Result<()> {
         "upgrade-test: building {commit} in {}; a full build takes several minutes",
         target.display()
     ))?;
-    // The older version may need another toolchain. The `cargo` in the PATH belongs to rustup, which reads the
-    // toolchain file of the current folder, unless `RUSTUP_TOOLCHAIN` is set.
+    // The older version may need another toolchain. The `cargo` in the PATH belongs to rustup, which reads
+    // the toolchain file of the current folder, unless `RUSTUP_TOOLCHAIN` is set.
     let mut cargo = Command::new("cargo");
     cargo.args(["build", "--release", "--package", "mesarch"]).stdin(Stdio::null());
     cargo.current_dir(&source).env("CARGO_TARGET_DIR", &target).env_remove("RUSTUP_TOOLCHAIN");

@@ -1,4 +1,5 @@
-//! The command `verify`: runs checks one after the other, and prints a summary. `CONTRIBUTING.md` describes the tiers of tests.
+//! The command `verify`: runs checks one after the other, and prints a summary. `CONTRIBUTING.md` describes
+//! the tiers of tests.
 
 use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
@@ -10,8 +11,8 @@ use crate::profile::Profile;
 use crate::steps::{self, cargo, finish, say, seed_from_clock};
 use crate::{linters, mutants, nextest, packages, self_test, upgrade};
 
-/// Duration of the parser tests with random input in `verify`, in seconds. Their seed is fixed, because random failures would
-/// hide the effect of a change.
+/// Duration of the parser tests with random input in `verify`, in seconds. Their seed is fixed, because
+/// random failures would hide the effect of a change.
 const FUZZ_SECONDS: &str = "15";
 /// Duration of all tests with random input in the part `fuzz`, in minutes.
 const FUZZ_MINUTES_FULL: u64 = 20;
@@ -33,7 +34,8 @@ pub(crate) enum Part {
     Installation,
     /// All other long tests of real processes: proxies, slow networks, faults at the start, screenshots
     Scenarios,
-    /// Hours of load and faults, in which the use of each resource must reach a plateau; writes target/soak/report.html
+    /// Hours of load and faults, in which the use of each resource must reach a plateau; writes
+    /// target/soak/report.html
     Soak,
     /// The long tests of single crates, such as Raft with slow disks
     Crates,
@@ -96,7 +98,8 @@ impl Run {
         })
     }
 
-    /// Runs the long tests of a part against the release programs. `targets` selects the test binaries to build.
+    /// Runs the long tests of a part against the release programs. `targets` selects the test binaries to
+    /// build.
     fn long_tests(&mut self, name: &'static str, targets: &[&str]) -> Result<()> {
         if self.prepare_release()? {
             self.ignored_tests(name, Profile::Release, targets)?;

@@ -1,4 +1,5 @@
-//! Events. The state has no common event log, so they are derived from the times and short histories in it, and from the audit trail.
+//! Events. The state has no common event log, so they are derived from the times and short histories in it,
+//! and from the audit trail.
 
 use mesarch_proto::cluster::{Event, Events, EventsRequest, Kind};
 use mesarch_state::model::{AgentEventKind, AuditRecord, Connection, TermStart};
@@ -56,7 +57,8 @@ fn condition_names(conditions: AgentConditions) -> String {
     if names.is_empty() { "none".to_owned() } else { names.join(", ") }
 }
 
-/// Returns true if the object of a record has this word. Objects have forms such as `ID (NAME)` and `ONE, OTHER`.
+/// Returns true if the object of a record has this word. Objects have forms such as `ID (NAME)` and
+/// `ONE, OTHER`.
 fn names(record: &AuditRecord, word: &str) -> bool {
     record.object.split([' ', ',', '(', ')']).any(|found| found == word)
 }

@@ -1,4 +1,5 @@
-//! Prepares the allocator's reasons for people: the cause that a user can change comes first, with names and times of day.
+//! Prepares the allocator's reasons for people: the cause that a user can change comes first, with names and
+//! times of day.
 
 use mesarch_allocator::{Reason, Why};
 use mesarch_state::{State, Viewer};
@@ -9,11 +10,12 @@ use crate::{
     view::wall_time,
 };
 
-/// Share of a quota limit from which the limit is named as a cause, because the rest may be too small for a task.
+/// Share of a quota limit from which the limit is named as a cause, because the rest may be too small for a
+/// task.
 const NEARLY_USED: f64 = 0.8;
 
-/// Sorts reasons, and adds the quota limit where it is behind another reason: a role at its limit of CPUs is offered only
-/// memory, and its framework declines that.
+/// Sorts reasons, and adds the quota limit where it is behind another reason: a role at its limit of CPUs is
+/// offered only memory, and its framework declines that.
 pub fn ranked(state: &State, mut reasons: Vec<Why>) -> Vec<Why> {
     let follows_from_limit = |why: &&Why| {
         matches!(why.reason, Reason::Refused { .. } | Reason::JustDeclined { .. } | Reason::TooSmall)

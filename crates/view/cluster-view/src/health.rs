@@ -6,8 +6,8 @@ use mesarch_proto::cluster::{Master, master::State};
 use mesarch_types::ConditionsByAgent;
 use serde::{Deserialize, Serialize};
 
-/// The health of the masters and of the allocation. Followers get it from the leader. Without an answer, they report what
-/// their own heartbeats show.
+/// The health of the masters and of the allocation. Followers get it from the leader. Without an answer, they
+/// report what their own heartbeats show.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Health {
     /// The time of the request, in milliseconds since 1970.
@@ -53,7 +53,8 @@ pub struct ForwarderFault {
 /// The facts that only the leader's allocator has. The lists may be incomplete in a large cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct AllocationHealth {
-    /// Ids and roles of the frameworks that want offers, hold nothing, and have got nothing for ten allocation intervals.
+    /// Ids and roles of the frameworks that want offers, hold nothing, and have got nothing for ten
+    /// allocation intervals.
     pub starving: BTreeSet<(String, String)>,
     /// Ids of the frameworks that have let an offer expire, and have answered none since.
     pub hoarding: BTreeSet<String>,
@@ -85,7 +86,8 @@ pub struct Member {
     pub client: String,
     /// True if the master counts for the quorum.
     pub is_voter: bool,
-    /// True if the master answers the leader and has nearly the whole log. `None` if the leader has not answered.
+    /// True if the master answers the leader and has nearly the whole log. `None` if the leader has not
+    /// answered.
     pub is_healthy: Option<bool>,
     /// Time at which `is_healthy` last changed, in milliseconds since 1970.
     pub health_changed_ms: Option<u64>,
@@ -108,7 +110,8 @@ pub struct MemberVitals {
     pub lacks_resources: bool,
     /// True if most agents reach another master, but not this one.
     pub is_cut_off: bool,
-    /// Number of agents that reach another master, but not this one. In a large cluster, only a sample is counted.
+    /// Number of agents that reach another master, but not this one. In a large cluster, only a sample is
+    /// counted.
     pub missing_agents: u32,
     /// True if the master runs at other addresses than those in the membership.
     pub is_misplaced: bool,
@@ -135,14 +138,15 @@ impl Health {
         self.members.iter().find(|member| member.node == node)
     }
 
-    /// Returns true if the member runs, but the leader does not reach it. Without a leader, any other master counts.
+    /// Returns true if the member runs, but the leader does not reach it. Without a leader, any other master
+    /// counts.
     pub(crate) fn is_blocked(&self, member: &Member) -> bool {
         let mut paths = self.blocked_paths.iter();
         paths.any(|path| path.to == member.node && self.leader.is_none_or(|leader| leader == path.from))
     }
 
-    /// Returns the state of a member. Only a master that the leader knows to be up to date is a follower, so that a rolling
-    /// restart can wait for it.
+    /// Returns the state of a member. Only a master that the leader knows to be up to date is a follower, so
+    /// that a rolling restart can wait for it.
     pub fn state_of(&self, member: &Member) -> State {
         match member.is_healthy {
             _ if self.leader == Some(member.node) => State::Leader,

@@ -1,10 +1,11 @@
-//! The model of a cluster for operators. The web UI, the metrics and the API that the command line uses all read this model,
-//! so they cannot disagree about the state of an object or about what is wrong.
+//! The model of a cluster for operators. The web UI, the metrics and the API that the command line uses all
+//! read this model, so they cannot disagree about the state of an object or about what is wrong.
 //!
 //! - [`View`]: the part of one state that a user may see, as rows with one state each
 //! - [`Health`]: the facts that the replicated state lacks, such as the health of the masters
 //! - [`View::problems`]: everything that needs attention, with cause and remedy
-//! - [`View::summary`], [`View::list`], [`View::get`] and [`View::events`]: the answers of `proto/mesarch/cluster.proto`
+//! - [`View::summary`], [`View::list`], [`View::get`] and [`View::events`]: the answers of
+//!   `proto/mesarch/cluster.proto`
 //! - [`explanation`]: the reasons for missing offers, for people
 //!
 //! # Invariants

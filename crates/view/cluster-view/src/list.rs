@@ -1,7 +1,7 @@
 //! Filters and pages.
 //!
-//! A page continues after the sort key of the previous one. Objects that appear or disappear between two pages therefore do not
-//! shift the others, and the next page can come from another master.
+//! A page continues after the sort key of the previous one. Objects that appear or disappear between two
+//! pages therefore do not shift the others, and the next page can come from another master.
 
 use std::{borrow::Cow, str::FromStr};
 

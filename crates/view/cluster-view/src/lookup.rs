@@ -127,8 +127,8 @@ impl View {
         )
     }
 
-    /// Finds an agent by its id, short id, address, or host name with or without its domain. Only an id means an agent that was
-    /// replaced.
+    /// Finds an agent by its id, short id, address, or host name with or without its domain. Only an id means
+    /// an agent that was replaced.
     pub fn find_agent(&self, name: &str) -> Result<&AgentRow, QueryError> {
         let mut found = self.agents_named(name);
         if found.len() > 1 {
@@ -149,8 +149,8 @@ impl View {
         first_matches(&self.frameworks, &[&|row| is_named(row) && row.is_present(), &is_named])
     }
 
-    /// Finds a framework by its id, short id or name. A name means an ended framework only if no other one has it,
-    /// and of several ended ones of the same principal the last.
+    /// Finds a framework by its id, short id or name. A name means an ended framework only if no other one
+    /// has it, and of several ended ones of the same principal the last.
     pub fn find_framework(&self, name: &str) -> Result<&FrameworkRow, QueryError> {
         let mut found = self.frameworks_named(name);
         if let Some(last) = found.iter().copied().max_by_key(|row| row.since)
@@ -164,9 +164,9 @@ impl View {
         self.only(Kind::Framework, name, &found, label)
     }
 
-    /// Returns the tasks with this id or name, or else with this prefix of their id. Oldest first. An id hides equal names only
-    /// in its own framework, so that no framework can take over the name of another one's task. A running service hides ended
-    /// tasks with its name.
+    /// Returns the tasks with this id or name, or else with this prefix of their id. Oldest first. An id
+    /// hides equal names only in its own framework, so that no framework can take over the name of another
+    /// one's task. A running service hides ended tasks with its name.
     fn tasks_named(&self, request: &NameRequest) -> Result<Vec<&TaskRow>, QueryError> {
         let name = &*request.name;
         if let Some(instances) = self.instances_named(name).filter(|_| request.framework.is_none()) {
@@ -195,7 +195,8 @@ impl View {
         let with_id: BTreeSet<usize> =
             found.iter().filter(|row| row.id() == name).map(|row| row.framework).collect();
         found.retain(|row| row.id() == name || !with_id.contains(&row.framework));
-        // The text may also be a short id from a table, which the name of another framework's task must not hide.
+        // The text may also be a short id from a table, which the name of another framework's task must not
+        // hide.
         if with_id.is_empty() && name.len() >= TASK_ID_BYTES {
             let with_name: BTreeSet<usize> = found.iter().map(|row| row.framework).collect();
             let is_short_id = |row: &&TaskRow| row.id_hash == hash && row.id().starts_with(name);
@@ -205,15 +206,16 @@ impl View {
         Ok(found)
     }
 
-    /// Returns the tasks that `STACK/SERVICE` or `STACK/SERVICE.SLOT` means; `None` for another name, or without such a stack.
+    /// Returns the tasks that `STACK/SERVICE` or `STACK/SERVICE.SLOT` means; `None` for another name, or
+    /// without such a stack.
     pub(crate) fn instances_named(&self, name: &str) -> Option<Vec<&TaskRow>> {
         let (stack, rest) = name.split_once('/')?;
         let (service, slot) = split_slot(rest);
         Some(self.instances(self.find_stack(stack).ok()?, Some(service), slot))
     }
 
-    /// If the name is that of one service, chooses among its instances: a ready one of the lowest slot, else a live one, else
-    /// the newest.
+    /// If the name is that of one service, chooses among its instances: a ready one of the lowest slot, else
+    /// a live one, else the newest.
     fn choose_instance<'a>(&self, name: &str, found: &[&'a TaskRow]) -> Option<&'a TaskRow> {
         let first = found.first()?;
         let stack = self.state.stack_of(&first.task.framework).filter(|stack| !stack.is_run)?;
@@ -230,8 +232,8 @@ impl View {
         found.iter().copied().max_by_key(rank).filter(|_| is_named && is_one_stack)
     }
 
-    /// Returns the beginnings of ids that a text means. The name of a service means only its instances: `web` must not find
-    /// the tasks of a stack `webshop`.
+    /// Returns the beginnings of ids that a text means. The name of a service means only its instances: `web`
+    /// must not find the tasks of a stack `webshop`.
     fn id_prefixes(&self, text: &str) -> Vec<String> {
         let mut prefixes = Vec::new();
         for row in self.stacks().iter().filter(|row| !row.stack.is_run) {
@@ -264,7 +266,8 @@ impl View {
         Ok(names.first().copied())
     }
 
-    /// Returns true for an instance whose agent does not answer, if its slot has another one whose agent does.
+    /// Returns true for an instance whose agent does not answer, if its slot has another one whose agent
+    /// does.
     fn is_replaced(&self, row: &TaskRow) -> bool {
         let Some(stack) = self.state.stack_of(&row.task.framework) else { return false };
         let Some((service, instance)) = stack.instance(&row.task.spec.id) else { return false };
@@ -272,8 +275,9 @@ impl View {
         !instance.is_reachable && others.any(|other| other.slot == instance.slot && other.is_reachable)
     }
 
-    /// Ids and names are used again, so they mean the live task, or else the newest one. A prefix must be unique, and so
-    /// must a text that is an id in one framework and a name in another, or an id that another principal also uses.
+    /// Ids and names are used again, so they mean the live task, or else the newest one. A prefix must be
+    /// unique, and so must a text that is an id in one framework and a name in another, or an id that another
+    /// principal also uses.
     fn find_task(&self, request: &NameRequest) -> Result<&TaskRow, QueryError> {
         let name = &*request.name;
         let mut found = self.tasks_named(request)?;
@@ -407,7 +411,8 @@ impl View {
         Ok(Names { source: None, names: found.into_iter().collect() })
     }
 
-    /// Returns for each row the shortest prefix of its id that no other task has as id or name, but at least [`TASK_ID_BYTES`].
+    /// Returns for each row the shortest prefix of its id that no other task has as id or name, but at least
+    /// [`TASK_ID_BYTES`].
     pub(crate) fn short_task_ids<'a>(&self, rows: &[&'a TaskRow]) -> Vec<&'a str> {
         let hashes: HashSet<u32, FixedState> = rows.iter().map(|row| row.id_hash).collect();
         let ids = self.tasks.iter().filter(|row| hashes.contains(&row.id_hash)).map(TaskRow::id);
@@ -416,7 +421,8 @@ impl View {
     }
 }
 
-/// `all` includes `ids`. Each id of `all` is compared only with its neighbours in `ids`, so that `all` need not be sorted.
+/// `all` includes `ids`. Each id of `all` is compared only with its neighbours in `ids`, so that `all` need
+/// not be sorted.
 fn unique_prefixes<'a, 'b>(ids: &[&'a str], all: impl Iterator<Item = &'b str>) -> Vec<&'a str> {
     let mut sorted: Vec<&str> = ids.iter().copied().filter(|id| id.len() > TASK_ID_BYTES).collect();
     sorted.sort_unstable();

@@ -9,8 +9,8 @@ use strum::VariantArray;
 
 use crate::{AgentRow, FrameworkRow, FrameworkState, TaskRow, View, format::shortened, reports};
 
-/// Maximum number of the labels, and of the ranges of ports, of a task, and of the volumes of an agent. Users choose how many
-/// there are.
+/// Maximum number of the labels, and of the ranges of ports, of a task, and of the volumes of an agent. Users
+/// choose how many there are.
 const ITEMS_MAX: usize = 100;
 
 pub(crate) fn seconds(at: WallMillis) -> f64 {
@@ -195,7 +195,8 @@ impl View {
         }
     }
 
-    /// Returns the roles that have frameworks, resources, reservations, a weight or a quota, and their parents, by name.
+    /// Returns the roles that have frameworks, resources, reservations, a weight or a quota, and their
+    /// parents, by name.
     pub(crate) fn role_messages(&self) -> BTreeMap<String, cluster::Role> {
         let mut roles = BTreeMap::<Role, cluster::Role>::new();
         for framework in self.state.frameworks() {

@@ -1,4 +1,5 @@
-//! Finds everything that needs the attention of an operator. The command line, the web UI and the alerts show this list.
+//! Finds everything that needs the attention of an operator. The command line, the web UI and the alerts show
+//! this list.
 
 use std::{
     cmp::Reverse,
@@ -193,8 +194,9 @@ impl View {
 
     /// Finds the agents whose newest tasks have all failed.
     ///
-    /// A program that fails everywhere says nothing about its agent. The executors of different programs must therefore have failed
-    /// to start, or the framework must have success on another agent. In a stack, only an instance with the same template counts as that success.
+    /// A program that fails everywhere says nothing about its agent. The executors of different programs must
+    /// therefore have failed to start, or the framework must have success on another agent. In a stack, only
+    /// an instance with the same template counts as that success.
     fn failing_agents(&self) -> impl Iterator<Item = Problem> {
         let is_suspect =
             |agent: &&AgentRow| agent.state == AgentState::Active && agent.failures >= FAILURES_IN_A_ROW;

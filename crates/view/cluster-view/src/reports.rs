@@ -62,8 +62,8 @@ pub fn message(report: &Report) -> Cow<'_, str> {
     }
 }
 
-/// Returns the status with the task's present state. The agent sends it only after the framework has acknowledged the
-/// earlier ones.
+/// Returns the status with the task's present state. The agent sends it only after the framework has
+/// acknowledged the earlier ones.
 pub fn present_status(task: &Task) -> Option<&Report> {
     task.statuses.last().map(|last| &**last).filter(|last| last.state == task.state)
 }

@@ -88,8 +88,8 @@ impl Totals {
 }
 
 impl View {
-    /// Returns the positions of frameworks and the reasons for which their tasks have failed since a time, with the numbers of
-    /// these tasks. The most frequent one is first.
+    /// Returns the positions of frameworks and the reasons for which their tasks have failed since a time,
+    /// with the numbers of these tasks. The most frequent one is first.
     pub(crate) fn failure_reasons(&self, since: u64) -> Vec<(usize, String, usize)> {
         let mut counts = BTreeMap::new();
         for TaskRow { task, framework, .. } in

@@ -1,7 +1,8 @@
 //! The part of one state that a user may see, as rows with one state each.
 //!
-//! Reading 100,000 task records takes tens of milliseconds, because they are spread over the memory. A row therefore has copies
-//! of the few values that lists and searches compare, and a new view takes the rows of unchanged tasks from an earlier one.
+//! Reading 100,000 task records takes tens of milliseconds, because they are spread over the memory. A row
+//! therefore has copies of the few values that lists and searches compare, and a new view takes the rows of
+//! unchanged tasks from an earlier one.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -147,7 +148,8 @@ pub(crate) fn prefix_hash(text: &str) -> u32 {
     FixedState::default().hash_one(&text.as_bytes()[..text.len().min(TASK_ID_BYTES)]) as u32
 }
 
-/// The task rows of an earlier view. That view keeps its records alive, so an equal address means an equal record.
+/// The task rows of an earlier view. That view keeps its records alive, so an equal address means an equal
+/// record.
 #[derive(Default)]
 struct EarlierRows<'a> {
     by_record: HashMap<*const Task, &'a TaskRow, FixedState>,
@@ -202,7 +204,8 @@ impl TaskRow {
         if self.state.is_terminal() { self.times.map(|(_, last)| last) } else { None }
     }
 
-    /// Returns the time of the failure, if the task has ended since `since`, and neither by success nor on request.
+    /// Returns the time of the failure, if the task has ended since `since`, and neither by success nor on
+    /// request.
     pub fn failed_since(&self, since: u64) -> Option<WallMillis> {
         use TaskState::{Dropped, Error, Failed, Gone, Lost};
 
@@ -235,7 +238,8 @@ fn id_prefix(state: &State) -> String {
 /// Marks the whole id of a framework that has chosen an id in the form of a short one.
 const WHOLE_ID_MARK: char = '=';
 
-/// Returns true if a text has the form of an assigned id without the cluster's prefix, such as `1-0007` or `1-S7`.
+/// Returns true if a text has the form of an assigned id without the cluster's prefix, such as `1-0007` or
+/// `1-S7`.
 fn is_short_id(text: &str) -> bool {
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     text.split_once('-')
@@ -250,7 +254,8 @@ fn is_short_stack_id(text: &str) -> bool {
     text.len() == SHORT_STACK_ID_BYTES && text.strip_prefix("stack-").is_some_and(is_hex)
 }
 
-/// Returns true for the framework of a stack, also if the stack was removed, or is newer than a restored backup.
+/// Returns true for the framework of a stack, also if the stack was removed, or is newer than a restored
+/// backup.
 pub(crate) fn has_stack_principal(framework: &Framework) -> bool {
     framework.spec.principal.as_ref().is_some_and(|principal| principal.starts_with(PRINCIPAL_PREFIX))
 }
@@ -263,8 +268,8 @@ fn short_stack_id(framework: &Framework) -> Option<&str> {
     framework.id.as_str().get(..SHORT_STACK_ID_BYTES).filter(|id| is_short_stack_id(id))
 }
 
-/// Returns the id that a name in a path stands for. The result does not depend on the ids that frameworks choose, so that no
-/// framework can take over the address of another one.
+/// Returns the id that a name in a path stands for. The result does not depend on the ids that frameworks
+/// choose, so that no framework can take over the address of another one.
 fn full_id(state: &State, prefix: &str, name: &str) -> String {
     match name.strip_prefix(WHOLE_ID_MARK) {
         Some(whole) => whole.to_owned(),
@@ -291,7 +296,8 @@ pub(crate) fn wall_time(state: &State, at: Millis) -> WallMillis {
 }
 
 impl View {
-    /// Builds the view of a user with these permissions. Any `earlier` view makes this faster, and does not change the result.
+    /// Builds the view of a user with these permissions. Any `earlier` view makes this faster, and does not
+    /// change the result.
     pub fn new(
         published: &Published,
         permissions: &Arc<Permissions>,
@@ -444,7 +450,8 @@ impl View {
         }
     }
 
-    /// Returns true if the load of agents includes hidden work. Members of teams need it to understand why they wait.
+    /// Returns true if the load of agents includes hidden work. Members of teams need it to understand why
+    /// they wait.
     pub fn shows_hidden_load(&self) -> bool {
         self.is_restricted && !self.permissions.rights().teams.is_empty()
     }
@@ -594,7 +601,8 @@ impl View {
         wall_time(&self.state, at)
     }
 
-    /// Returns the short id of an agent, framework or offer: its id, without the cluster's prefix if possible.
+    /// Returns the short id of an agent, framework or offer: its id, without the cluster's prefix if
+    /// possible.
     pub fn short<'a>(&'a self, id: &'a (impl AsRef<str> + ?Sized)) -> &'a str {
         let id = id.as_ref();
         let of_framework = || self.framework(id)?.short_id.as_deref();

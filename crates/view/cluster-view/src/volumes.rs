@@ -10,7 +10,8 @@ use mesarch_types::{
 
 use crate::View;
 
-/// Returns true if the caller may see the volumes of a role. These outlast their stacks, so no Unix user takes part in the decision.
+/// Returns true if the caller may see the volumes of a role. These outlast their stacks, so no Unix user
+/// takes part in the decision.
 pub fn sees_volumes(permissions: &Permissions, role: &Role) -> bool {
     let may_view = |action| permissions.allows_in(action, None, [role.as_str()]);
     permissions.allows(Action::ManageStack, Some(role.as_str()))

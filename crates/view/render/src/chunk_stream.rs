@@ -1,6 +1,7 @@
 //! A response as a linked list of chunks, written once and read by any number of readers at their own speed.
 //!
-//! A chunk is freed when the last reader has passed it. When all readers are gone, the writer gets an error and stops.
+//! A chunk is freed when the last reader has passed it. When all readers are gone, the writer gets an error
+//! and stops.
 
 use std::sync::{
     Arc, OnceLock,
@@ -17,8 +18,8 @@ const GIVEN_UP: usize = usize::MAX;
 #[derive(Debug, Default)]
 struct Chunk {
     piece: Bytes,
-    /// True for the last chunk. Stored in the chunk itself, so that a reader of the last chunk knows at once that the
-    /// response is complete.
+    /// True for the last chunk. Stored in the chunk itself, so that a reader of the last chunk knows at once
+    /// that the response is complete.
     is_last: bool,
     next: OnceLock<Arc<Chunk>>,
 }
@@ -130,7 +131,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Appends the last chunk, which may be empty. Readers see the chunk and the end of the response at the same time.
+    /// Appends the last chunk, which may be empty. Readers see the chunk and the end of the response at the
+    /// same time.
     pub(crate) fn end(mut self, piece: Bytes) {
         self.append(piece, true);
         self.is_whole = true;

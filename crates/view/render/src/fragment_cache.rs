@@ -1,11 +1,11 @@
 //! Cache of serialized fragments for unchanged entities.
 //!
-//! Most of a long response is identical to the previous one. The state shares its objects through `Arc` and replaces
-//! them instead of changing them. The cache holds references to the objects, so an object at the same address is the
-//! same object.
+//! Most of a long response is identical to the previous one. The state shares its objects through `Arc` and
+//! replaces them instead of changing them. The cache holds references to the objects, so an object at the
+//! same address is the same object.
 //!
-//! Lists are cached in groups of items. Whether an item starts a new group depends only on its address. If an item is
-//! added, removed or replaced, only its own group changes.
+//! Lists are cached in groups of items. Whether an item starts a new group depends only on its address. If an
+//! item is added, removed or replaced, only its own group changes.
 
 use std::{
     any::Any,
@@ -24,15 +24,15 @@ use crate::{
     response_writer::{EncodedFragment, ResponseWriter},
 };
 
-/// Minimum number of items in a group. The rest at the end of a list may be shorter. It is not cached, because every
-/// fragment has an overhead.
+/// Minimum number of items in a group. The rest at the end of a list may be shorter. It is not cached,
+/// because every fragment has an overhead.
 const GROUP_MIN: usize = 16;
 /// Average number of further items until a new group starts, after the group has reached its minimum size.
 const GROUP_USUAL: usize = 64;
 /// Maximum number of items in a group.
 const GROUP_MAX: usize = 8 * GROUP_USUAL;
-/// Time after which an unused list is removed from the cache. Metrics collectors usually send a request at least once
-/// per minute.
+/// Time after which an unused list is removed from the cache. Metrics collectors usually send a request at
+/// least once per minute.
 const KEPT_FOR: Duration = Duration::from_secs(90);
 
 /// An item of a cached list. Its JSON must depend only on the item itself.
@@ -216,7 +216,8 @@ fn address<T>(entity: &Arc<T>) -> usize {
     Arc::as_ptr(entity).addr()
 }
 
-/// Returns true if the item starts a new group. The result looks random but is always the same for the same item.
+/// Returns true if the item starts a new group. The result looks random but is always the same for the same
+/// item.
 fn begins<T>(entity: &Arc<T>) -> bool {
     let mixed = (address(entity) as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
     mixed.is_multiple_of(GROUP_USUAL as u64)

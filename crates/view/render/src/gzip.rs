@@ -1,8 +1,8 @@
 //! Gzip streams that contain precompressed fragments.
 //!
-//! A fragment is compressed once and used in many responses. This works because a fragment ends at a byte boundary and
-//! contains no references to earlier data, and neither does the data between fragments. The result is a single,
-//! standard gzip stream.
+//! A fragment is compressed once and used in many responses. This works because a fragment ends at a byte
+//! boundary and contains no references to earlier data, and neither does the data between fragments. The
+//! result is a single, standard gzip stream.
 
 use std::io;
 

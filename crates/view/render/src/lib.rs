@@ -1,7 +1,8 @@
 //! Writes the responses of the masters from published state.
 //!
-//! Responses can be as large as the cluster, so they are written on separate threads, in chunks, and once for all clients
-//! that ask for the same. This crate reads [`mesarch_state::Published`] states and cannot reach anything that changes them.
+//! Responses can be as large as the cluster, so they are written on separate threads, in chunks, and once for
+//! all clients that ask for the same. This crate reads [`mesarch_state::Published`] states and cannot reach
+//! anything that changes them.
 //!
 //! - [`RenderPool`]: writes and shares large responses; start reading here
 //! - [`v0`] and [`v1`]: the contents of the responses, as JSON of the older API and as messages of the v1 API

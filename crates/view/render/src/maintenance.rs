@@ -25,8 +25,8 @@ pub fn present_schedule(state: &State) -> Schedule {
     Schedule { windows: windows.collect() }
 }
 
-/// Returns the machines that are draining or down, in the order of the schedule, with the responses of frameworks to
-/// their inverse offers.
+/// Returns the machines that are draining or down, in the order of the schedule, with the responses of
+/// frameworks to their inverse offers.
 pub fn cluster_status(state: &State) -> ClusterStatus {
     let modes: BTreeMap<_, _> = state.machines().map(|(id, machine)| (id, machine.mode)).collect();
     let scheduled = state.schedule().iter().flat_map(|window| &window.machines);

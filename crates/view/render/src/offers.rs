@@ -12,8 +12,8 @@ use prost::Message;
 /// Resource that is hidden from frameworks, because the agent's network isolation assigns these ports itself.
 const EPHEMERAL_PORTS: &str = "ephemeral_ports";
 
-/// The fields of an `AgentInfo` that offers repeat. Other fields are not decoded, because thousands of offers are built
-/// at once.
+/// The fields of an `AgentInfo` that offers repeat. Other fields are not decoded, because thousands of offers
+/// are built at once.
 #[derive(Clone, PartialEq, Message)]
 struct OfferedAgent {
     #[prost(message, repeated, tag = "5")]
@@ -22,7 +22,8 @@ struct OfferedAgent {
     domain: Option<v1::DomainInfo>,
 }
 
-/// Converts an outstanding offer for its framework. Returns `None` if the offer or its agent no longer exists.
+/// Converts an outstanding offer for its framework. Returns `None` if the offer or its agent no longer
+/// exists.
 pub fn of_state(state: &State, offer: &Offer) -> Option<v1::Offer> {
     let framework = state.framework(&offer.framework)?;
     let multi_role = framework.spec.capabilities.has(FrameworkCapability::MultiRole);
@@ -34,8 +35,8 @@ pub fn of_state_for_operators(state: &State, offer: &Offer) -> Option<v1::Offer>
     Some(build(offer, state.agent(&offer.agent)?, ResourceForm::New, true))
 }
 
-/// Converts an outstanding inverse offer for its framework. Returns `None` if it no longer exists. The message lists no
-/// resources, because it applies to all resources of the framework on the agent.
+/// Converts an outstanding inverse offer for its framework. Returns `None` if it no longer exists. The
+/// message lists no resources, because it applies to all resources of the framework on the agent.
 pub fn inverse_of_state(state: &State, framework: &FrameworkId, agent: &AgentId) -> Option<v1::InverseOffer> {
     let offer = state.inverse_offer(framework, agent)?;
     let agent = state.agent(agent)?;

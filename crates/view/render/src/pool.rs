@@ -1,9 +1,9 @@
 //! Writes long responses from snapshots of the state, on separate threads with low priority.
 //!
-//! Identical requests share one response: several readers then receive the same chunks. If the state changes while a
-//! response is written, new identical requests wait for one more response. It starts when the current one ends and uses
-//! the latest state. Each kind of response is therefore written by at most one thread at a time, regardless of the number
-//! of clients.
+//! Identical requests share one response: several readers then receive the same chunks. If the state changes
+//! while a response is written, new identical requests wait for one more response. It starts when the current
+//! one ends and uses the latest state. Each kind of response is therefore written by at most one thread at a
+//! time, regardless of the number of clients.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -152,8 +152,8 @@ impl Rendered {
 
     /// Returns the chunks after the first one, or `None` if the response has only one chunk.
     ///
-    /// The stream ends with an error if writing fails. The connection must then break, so that the client cannot mistake
-    /// the response for a complete one.
+    /// The stream ends with an error if writing fails. The connection must then break, so that the client
+    /// cannot mistake the response for a complete one.
     pub fn rest(self) -> Option<impl Stream<Item = io::Result<Bytes>> + Send + 'static> {
         self.rest.map(|reader| {
             stream::unfold(reader, |mut reader| async move {
@@ -225,8 +225,8 @@ impl std::fmt::Debug for RenderPool {
 }
 
 impl RenderPool {
-    /// Starts the render threads and a task that removes expired fragments from the cache. They stop some time after
-    /// the pool is dropped. Each thread first calls `begin`, for example to lower its priority.
+    /// Starts the render threads and a task that removes expired fragments from the cache. They stop some
+    /// time after the pool is dropped. Each thread first calls `begin`, for example to lower its priority.
     ///
     /// # Errors
     /// Returns an error if a thread cannot be started.
@@ -262,8 +262,8 @@ impl RenderPool {
         (self.source.read)()
     }
 
-    /// Returns the response for `key` from the current state or a newer one. `leader` is the leader that the response
-    /// names.
+    /// Returns the response for `key` from the current state or a newer one. `leader` is the leader that the
+    /// response names.
     ///
     /// # Errors
     /// Returns an error if rendering did not start in time or failed.
@@ -310,8 +310,8 @@ impl RenderPool {
         Ok((reader, rendering))
     }
 
-    /// Joins an existing response that is new enough. The caller holds the lock, so a response that has not started yet
-    /// will use a state at least as new as the current one.
+    /// Joins an existing response that is new enough. The caller holds the lock, so a response that has not
+    /// started yet will use a state at least as new as the current one.
     fn join(
         &self,
         in_flight: &HashMap<CacheKey, InFlightRenders>,
@@ -399,8 +399,8 @@ impl Worker {
         let source = source.clone();
         let joined = rendering.clone();
         let before_chunk = move || {
-            // No new request can join a response from an old state. Drop the start, so that chunks are freed after all
-            // readers have received them.
+            // No new request can join a response from an old state. Drop the start, so that chunks are freed
+            // after all readers have received them.
             if source.published.borrow().index != version.index {
                 drop(joined.start.lock().take());
             }
@@ -425,8 +425,8 @@ impl Worker {
         writer.end()
     }
 
-    /// Moves a job to the end of the queue, so that other jobs get their turn. Returns the job if the queue is full or
-    /// closed.
+    /// Moves a job to the end of the queue, so that other jobs get their turn. Returns the job if the queue
+    /// is full or closed.
     fn requeue(&self, job: Job) -> Option<Job> {
         let Some(jobs) = self.jobs.upgrade() else { return Some(job) };
         jobs.try_send(job).err().map(|error| match error {

@@ -1,16 +1,17 @@
 //! Prefetches tasks into the CPU cache before they are written.
 //!
-//! A large response reads hundreds of thousands of tasks from scattered memory. Each task consists of several objects
-//! that point to each other, so the processor would wait for each of them in turn. This module reads the same object of
-//! several tasks in one pass, so that the cache misses overlap. This halves the time of such a response.
+//! A large response reads hundreds of thousands of tasks from scattered memory. Each task consists of several
+//! objects that point to each other, so the processor would wait for each of them in turn. This module reads
+//! the same object of several tasks in one pass, so that the cache misses overlap. This halves the time of
+//! such a response.
 
 use std::{hint::black_box, sync::Arc};
 
 use mesarch_state::model::Task;
 use mesarch_types::Resource;
 
-/// Number of tasks that are prefetched together. Enough to keep the memory busy, and few enough to stay in the cache
-/// until they are written.
+/// Number of tasks that are prefetched together. Enough to keep the memory busy, and few enough to stay in
+/// the cache until they are written.
 pub(crate) const TOGETHER: usize = 32;
 
 /// Returns an iterator over the same items, whose tasks are prefetched.
@@ -31,8 +32,8 @@ pub(crate) fn ahead<'a, T>(
     })
 }
 
-/// Prefetches everything that is written of the tasks. Each pass reads one object per task, so that no read within a
-/// pass depends on another one.
+/// Prefetches everything that is written of the tasks. Each pass reads one object per task, so that no read
+/// within a pass depends on another one.
 pub(crate) fn fetch<'a>(group: impl Iterator<Item = &'a Task> + Clone) {
     let tasks = || group.clone();
     let reports = || tasks().flat_map(|task| &task.statuses);

@@ -50,7 +50,8 @@ impl ResponseWriter {
         Self { buffer, encoder: None, wants_gzip, is_compressed, writer, passed, fragments }
     }
 
-    /// Takes the contents of `bytes`, for renderers with their own buffer. Returns false if the renderer should stop.
+    /// Takes the contents of `bytes`, for renderers with their own buffer. Returns false if the renderer
+    /// should stop.
     pub(crate) fn take(&mut self, bytes: &mut Vec<u8>) -> bool {
         if self.buffer.is_empty() {
             std::mem::swap(&mut self.buffer, bytes);
@@ -79,7 +80,8 @@ impl ResponseWriter {
         })
     }
 
-    /// Writes a fragment without copying its text. A response that contains fragments is long enough to be compressed.
+    /// Writes a fragment without copying its text. A response that contains fragments is long enough to be
+    /// compressed.
     pub(crate) fn put(&mut self, part: &EncodedFragment) -> io::Result<()> {
         self.spill()?;
         match (part, &mut self.encoder) {
@@ -107,7 +109,8 @@ impl ResponseWriter {
             return self.push_compressed();
         }
         let piece = if self.buffer.len() < self.buffer.capacity() / 2 {
-            // Copy short chunks, so that a chunk that waits for a slow reader uses no more memory than necessary.
+            // Copy short chunks, so that a chunk that waits for a slow reader uses no more memory than
+            // necessary.
             let piece = Bytes::copy_from_slice(&self.buffer);
             self.buffer.clear();
             piece

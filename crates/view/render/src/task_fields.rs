@@ -44,7 +44,8 @@ impl<'a> TaskInfoRef<'a> {
         fields
     }
 
-    /// Returns the encoded `mesos.v1.ExecutorID`. Command tasks have none, because the agent provides their executor.
+    /// Returns the encoded `mesos.v1.ExecutorID`. Command tasks have none, because the agent provides their
+    /// executor.
     pub(crate) fn executor_id(&self) -> Option<&'a [u8]> {
         inner(self.executor?, 1)
     }
@@ -86,8 +87,8 @@ impl<'a> TaskStatusRef<'a> {
         fields
     }
 
-    /// Returns the time of the status update, in seconds. Uses the time at which the report was stored if the agent
-    /// sent none.
+    /// Returns the time of the status update, in seconds. Uses the time at which the report was stored if the
+    /// agent sent none.
     pub(crate) fn made(&self, report: &Report) -> f64 {
         self.timestamp.unwrap_or_else(|| seconds(report.at))
     }

@@ -185,7 +185,8 @@ impl PageContext {
         format::time(at, self.now, TimeForm::Since)
     }
 
-    /// Writes the link to a confirmation. Without the permission, the link is grey and leads to the explanation.
+    /// Writes the link to a confirmation. Without the permission, the link is grey and leads to the
+    /// explanation.
     pub(crate) fn button(&self, action: &Action, label: &str, class: &str) -> Markup {
         let is_denied = action.check_permission(self).is_err();
         html! {
@@ -207,7 +208,8 @@ impl PageContext {
         }
     }
 
-    /// Writes an empty list with its next step. `title` would be wrong if the ACLs hide some of the `objects`.
+    /// Writes an empty list with its next step. `title` would be wrong if the ACLs hide some of the
+    /// `objects`.
     pub(crate) fn empty_list(&self, objects: &str, title: &str, next_step: Markup) -> Markup {
         let restricted = format!("No {objects} are visible to you");
         empty(if self.view.is_restricted { &restricted } else { title }, next_step)
@@ -229,7 +231,8 @@ impl PageContext {
         }
     }
 
-    /// Returns the URL of a task. The URL of an ended task names its launch, because its id can be used again.
+    /// Returns the URL of a task. The URL of an ended task names its launch, because its id can be used
+    /// again.
     pub(crate) fn task_url(&self, task: &Task) -> String {
         let launch = if task.state.is_terminal() { task.launch.to_string() } else { String::new() };
         with_parameters(&self.view.task_path(task), [("launch", &*launch)])
@@ -242,7 +245,8 @@ impl PageContext {
         }
     }
 
-    /// Writes the open offers of an agent or a framework. `other` writes the first column, which has the heading `label`.
+    /// Writes the open offers of an agent or a framework. `other` writes the first column, which has the
+    /// heading `label`.
     pub(crate) fn offers(&self, offers: &[&Offer], label: &str, other: impl Fn(&Offer) -> Markup) -> Markup {
         if offers.is_empty() {
             return section(

@@ -75,8 +75,8 @@ impl PageContext {
         self.staleness_ms > Some(STALE_AFTER_MS)
     }
 
-    /// Returns an entity tag for a page that depends only on this context and on `more`. The tag changes every minute,
-    /// because pages show ages.
+    /// Returns an entity tag for a page that depends only on this context and on `more`. The tag changes
+    /// every minute, because pages show ages.
     pub fn entity_tag(&self, more: impl Hash) -> String {
         let mut hasher = DefaultHasher::new();
         let masters = &*self.masters;

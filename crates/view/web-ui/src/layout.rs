@@ -59,8 +59,9 @@ pub(crate) fn home_link(cluster: &str) -> Markup {
     }
 }
 
-/// Replaces the characters that would reverse the text after a name, such as the numbers in a confirmation. Attributes keep
-/// them, because forms send their values back. All other angle brackets in `html` are escaped.
+/// Replaces the characters that would reverse the text after a name, such as the numbers in a confirmation.
+/// Attributes keep them, because forms send their values back. All other angle brackets in `html` are
+/// escaped.
 fn without_direction_controls(html: &str) -> String {
     let mut is_in_tag = false;
     let replace = |letter| {

@@ -93,7 +93,8 @@ impl List<'_> {
         sort.strip_prefix('-').map_or((sort, false), |column| (column, true))
     }
 
-    /// Returns the requested page. Sorts only its rows. `order` must be ascending and must not rank two rows equally.
+    /// Returns the requested page. Sorts only its rows. `order` must be ascending and must not rank two rows
+    /// equally.
     pub(crate) fn sorted_page<T>(&self, mut rows: Vec<T>, order: impl Fn(&T, &T) -> Ordering) -> ListPage<T> {
         let first = self.first_row(rows.len());
         let total = rows.len();
@@ -115,7 +116,8 @@ impl List<'_> {
         ListPage { rows: rows.into_iter().skip(first).take(PAGE_ROWS).collect(), first, total }
     }
 
-    /// Returns the start of the page with the row `at`, or of the page `page`. Numbers after the end mean the last page.
+    /// Returns the start of the page with the row `at`, or of the page `page`. Numbers after the end mean the
+    /// last page.
     fn first_row(&self, total: usize) -> usize {
         let of_row = self.parameters.number("at").map(|row| row / PAGE_ROWS as u64);
         let page = of_row.or(self.parameters.number("page").map(|page| page.saturating_sub(1))).unwrap_or(0);

@@ -1,5 +1,5 @@
-//! The paths of the web UI. Other paths than `/` begin with `/ui/`, because the Mesos API uses `/tasks`, `/roles` and
-//! others.
+//! The paths of the web UI. Other paths than `/` begin with `/ui/`, because the Mesos API uses `/tasks`,
+//! `/roles` and others.
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
@@ -152,8 +152,8 @@ pub fn is_public_path(path: &str) -> bool {
         )
 }
 
-/// Returns the URL of `target`, a path of this server, relative to the page at the path `page`. Such a URL also works if a proxy
-/// serves the web UI below a prefix.
+/// Returns the URL of `target`, a path of this server, relative to the page at the path `page`. Such a URL
+/// also works if a proxy serves the web UI below a prefix.
 pub fn relative_url(page: &str, target: &str) -> String {
     let root = match page.matches('/').count() {
         0 | 1 => "./".to_owned(),
@@ -162,8 +162,8 @@ pub fn relative_url(page: &str, target: &str) -> String {
     root + target.trim_start_matches('/')
 }
 
-/// Makes all links to this server in the HTML of the page at the path `page` relative. Texts cannot look like a link, because their
-/// quotes are escaped.
+/// Makes all links to this server in the HTML of the page at the path `page` relative. Texts cannot look like
+/// a link, because their quotes are escaped.
 pub fn with_relative_links(page: &str, html: &str) -> String {
     let root = relative_url(page, "/");
     let mut parts = html.split("=\"/");

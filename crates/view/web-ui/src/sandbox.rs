@@ -1,4 +1,5 @@
-//! The files and the measurements of tasks. The master reads them from the agent, because a browser often cannot reach agents.
+//! The files and the measurements of tasks. The master reads them from the agent, because a browser often
+//! cannot reach agents.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -38,7 +39,8 @@ pub struct TaskSandbox {
     pub(crate) task: Task,
     /// `None` if the agent was removed.
     agent: Option<Arc<AgentSpec>>,
-    /// The Unix user of the task's executor, which is the object of the ACLs `access_sandboxes` and `view_containers`.
+    /// The Unix user of the task's executor, which is the object of the ACLs `access_sandboxes` and
+    /// `view_containers`.
     pub user: String,
 }
 
@@ -170,7 +172,8 @@ impl View {
 }
 
 impl TaskSandbox {
-    /// Finds a task that the user may see. Without the parameter `launch`, this is the newest task with the id.
+    /// Finds a task that the user may see. Without the parameter `launch`, this is the newest task with the
+    /// id.
     ///
     /// # Errors
     /// Returns the same error for a missing task and for a hidden one.

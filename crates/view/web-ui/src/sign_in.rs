@@ -16,7 +16,8 @@ const TARGET_BYTES_MAX: usize = 2000;
 pub struct IssuerLink<'a> {
     /// Name of the issuer.
     pub name: &'a str,
-    /// The address of the web UI to which the issuer sends browsers back. The flow must begin there, because of its cookie.
+    /// The address of the web UI to which the issuer sends browsers back. The flow must begin there, because
+    /// of its cookie.
     pub ui_url: Option<&'a str>,
 }
 
@@ -51,7 +52,8 @@ impl SignIn<'_> {
         format!("{}/{issuer}/callback", Self::PATH)
     }
 
-    /// The URL of [`Route::BeginCodeFlow`]. It is a link, because the content security policy lets no form lead to the provider.
+    /// The URL of [`Route::BeginCodeFlow`]. It is a link, because the content security policy lets no form
+    /// lead to the provider.
     fn url_of(&self, issuer: &IssuerLink<'_>) -> String {
         let base = issuer.ui_url.unwrap_or_default();
         format!("{base}{}/{}?next={}", Self::PATH, issuer.name, encode(Self::target(self.next)))

@@ -1,8 +1,9 @@
-//! The end of rights: every kind of session, stream and cached answer against every way to lose the right to it.
+//! The end of rights: every kind of session, stream and cached answer against every way to lose the right to
+//! it.
 //!
-//! The rows are in `uses`, and the columns are the variants of [`Loss`]. All cells are open at once in one cluster, because
-//! agents and relays need ten seconds to end theirs. Some columns lose nothing, so that a cell cannot pass by a timeout.
-//! `machines` has the rotation of the CA, which concerns all keys at once.
+//! The rows are in `uses`, and the columns are the variants of [`Loss`]. All cells are open at once in one
+//! cluster, because agents and relays need ten seconds to end theirs. Some columns lose nothing, so that a
+//! cell cannot pass by a timeout. `machines` has the rotation of the CA, which concerns all keys at once.
 
 mod uses;
 
@@ -148,7 +149,8 @@ impl Table {
         self.open(loss, &holder, &[Use::OF_OPERATORS, Use::ONLY_OF_USERS].concat()).await
     }
 
-    /// Opens the column of a token that expires, and returns the time of the expiry. A busy machine needs a longer lifetime.
+    /// Opens the column of a token that expires, and returns the time of the expiry. A busy machine needs a
+    /// longer lifetime.
     async fn open_expiring(&mut self) -> Result<Instant> {
         let mut failures = Vec::new();
         for seconds in [5, 20, 60] {

@@ -381,7 +381,8 @@ async fn grpc_events(site: &Site, holder: &Holder) -> Result<End> {
     Ok(end_of_stream(events))
 }
 
-/// Lets the leader check a key, as an agent does for its callers. Only a valid agent learns that the key is unknown.
+/// Lets the leader check a key, as an agent does for its callers. Only a valid agent learns that the key is
+/// unknown.
 async fn check_credentials(site: &Site, holder: &Holder) -> Result<End> {
     let mut client = MachinesClient::new(holder.dial(site).await?);
     let mut check = async move || {

@@ -6,8 +6,9 @@ use mesarch_types::{
     resource::Ranges,
 };
 
-/// Converts attributes from the v1 API and keeps their order. Ignores attributes whose value is missing, not finite or
-/// a set: Mesos does not allow sets here, and constraints cannot compare attributes without a value.
+/// Converts attributes from the v1 API and keeps their order. Ignores attributes whose value is missing, not
+/// finite or a set: Mesos does not allow sets here, and constraints cannot compare attributes without a
+/// value.
 pub fn attributes_from_v1(list: &[v1::Attribute]) -> Vec<Attribute> {
     list.iter().filter_map(from_v1).collect()
 }

@@ -1,9 +1,9 @@
 //! Conversion between Mesos messages and our own types: resources, attributes, tasks, and the offer rules of
 //! frameworks.
 //!
-//! Reservations can be read in two formats: the old one (`role` with `reservation`) and the new one (`reservations`).
-//! Our own types have only the new format. [`ResourceForm`] selects the format for writing, depending on what the
-//! client supports.
+//! Reservations can be read in two formats: the old one (`role` with `reservation`) and the new one
+//! (`reservations`). Our own types have only the new format. [`ResourceForm`] selects the format for writing,
+//! depending on what the client supports.
 
 mod attribute;
 mod ids;

@@ -20,15 +20,16 @@ use mesarch_types::{
 
 /// Maximum number of roles for which a framework may have rules.
 const ROLES_MAX: usize = 1000;
-/// Maximum number of offer constraints of a framework, for all its roles together. The leader compares each constraint
-/// with every agent.
+/// Maximum number of offer constraints of a framework, for all its roles together. The leader compares each
+/// constraint with every agent.
 const CONSTRAINTS_MAX: usize = 2000;
-/// Maximum size of all patterns in the offer constraints of a framework, for all its roles together, in bytes.
+/// Maximum size of all patterns in the offer constraints of a framework, for all its roles together, in
+/// bytes.
 const PATTERNS_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of alternative minimum offer sizes per role.
 const ALTERNATIVES_MAX: usize = 100;
-/// Maximum number of amounts in the minimum offer sizes of a framework, for all its roles together. The leader compares
-/// them with the free resources of every agent.
+/// Maximum number of amounts in the minimum offer sizes of a framework, for all its roles together. The
+/// leader compares them with the free resources of every agent.
 const AMOUNTS_MAX: usize = 5000;
 
 /// Reasons why a framework's offer rules are invalid. The text names the field and the limit.
@@ -79,7 +80,8 @@ pub enum ConstraintProblem {
     Pattern(PatternError),
 }
 
-/// Converts the offer constraints of a framework, by role. Fails if a pattern does not compile or a limit is exceeded.
+/// Converts the offer constraints of a framework, by role. Fails if a pattern does not compile or a limit is
+/// exceeded.
 pub fn constraints_from_v1(message: &OfferConstraints) -> Result<BTreeMap<Role, Constraints>, InvalidRules> {
     let field = "offer_constraints";
     let roles = &message.role_constraints;

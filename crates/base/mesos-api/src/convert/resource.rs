@@ -20,10 +20,11 @@ use crate::protobuf_writer::Encoder;
 pub enum ResourceForm {
     /// Only `reservations`, for clients with the capability RESERVATION_REFINEMENT.
     New,
-    /// Only `role` and `reservation`, for other clients. This format cannot express refined reservations, so such
-    /// resources are omitted.
+    /// Only `role` and `reservation`, for other clients. This format cannot express refined reservations, so
+    /// such resources are omitted.
     Old,
-    /// Both formats if the old one can express the reservation, otherwise the new one. For endpoints that tools read.
+    /// Both formats if the old one can express the reservation, otherwise the new one. For endpoints that
+    /// tools read.
     Both,
 }
 
@@ -163,8 +164,9 @@ pub fn resource_to_v1(resource: &Resource, form: ResourceForm) -> Option<v1::Res
     if is_expressible { Some(out) } else { None }
 }
 
-/// Encodes the result of [`resource_to_v1`] as the field `number`. Writes nothing if `form` cannot express the
-/// resource. Unreserved scalar resources, the most common case, are encoded directly without building a message.
+/// Encodes the result of [`resource_to_v1`] as the field `number`. Writes nothing if `form` cannot express
+/// the resource. Unreserved scalar resources, the most common case, are encoded directly without building a
+/// message.
 pub fn encode_resource(number: u32, resource: &Resource, form: ResourceForm, out: &mut Encoder<'_>) {
     let is_plain = resource.reservations.is_empty()
         && resource.disk.is_none()

@@ -187,8 +187,8 @@ fn check_new(
     Ok(())
 }
 
-/// Checks that the old fields, if present, describe the same reservation as the new ones. This is possible only for a
-/// single reservation.
+/// Checks that the old fields, if present, describe the same reservation as the new ones. This is possible
+/// only for a single reservation.
 fn check_both(
     resource: &v1::Resource,
     old_role: &str,

@@ -1,4 +1,5 @@
-//! Builds `mesos.v1.Task` messages, which masters and agents return to operators. Also reads the options of volumes.
+//! Builds `mesos.v1.Task` messages, which masters and agents return to operators. Also reads the options of
+//! volumes.
 
 use bytes::Bytes;
 use mesarch_proto::mesos::v1::{

@@ -56,8 +56,8 @@ pub const PIECES: [&str; 44] = [
     "ü",
 ];
 
-/// Parses the text as each part of a request. Messages that can be decoded must stay the same after encoding and
-/// decoding.
+/// Parses the text as each part of a request. Messages that can be decoded must stay the same after encoding
+/// and decoding.
 pub fn read_all(text: &str) {
     let bytes: Vec<u8> = text.chars().map(|one| one as u32 as u8).collect();
     for input in [bytes.as_slice(), text.as_bytes()] {

@@ -1,5 +1,5 @@
-//! Random and changed requests must be decoded or rejected, without a panic. `cargo xtask fuzz` runs the same checks
-//! for a longer time.
+//! Random and changed requests must be decoded or rejected, without a panic. `cargo xtask fuzz` runs the same
+//! checks for a longer time.
 
 use std::{fs, path::Path};
 

@@ -1,5 +1,5 @@
-//! Decodes requests and responses that were recorded from Mesos 1.11.0, and compares the result after encoding them
-//! again.
+//! Decodes requests and responses that were recorded from Mesos 1.11.0, and compares the result after
+//! encoding them again.
 
 use std::fs;
 use std::path::Path;
@@ -37,7 +37,8 @@ fn body(message: &str) -> Vec<u8> {
     }
 }
 
-/// Splits a chunked body into its chunks. Ignores an incomplete last chunk, because recordings can end at any byte.
+/// Splits a chunked body into its chunks. Ignores an incomplete last chunk, because recordings can end at any
+/// byte.
 fn chunks(mut body: &[u8]) -> Vec<Vec<u8>> {
     let mut chunks = Vec::new();
     while let Some(end) = body.iter().position(|&byte| byte == b'\n') {
@@ -68,8 +69,8 @@ fn records(body: &[u8]) -> Vec<Vec<u8>> {
     records
 }
 
-/// Decodes a JSON message and encodes it again. The result must have the same keys and values. Repeats the test with
-/// protobuf.
+/// Decodes a JSON message and encodes it again. The result must have the same keys and values. Repeats the
+/// test with protobuf.
 #[track_caller]
 fn comes_back<T: ApiMessage + PartialEq>(text: &[u8]) -> T {
     let message: T = json::decode(text).expect("recorded from Mesos");

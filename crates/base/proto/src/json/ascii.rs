@@ -6,8 +6,8 @@ use serde_json::ser::Formatter;
 
 /// Writes compact JSON. Writes each non-ASCII character as `\uXXXX`, with a surrogate pair if necessary.
 ///
-/// Some clients count characters when they split an event stream into records, although record lengths are in bytes.
-/// For ASCII text, both are equal.
+/// Some clients count characters when they split an event stream into records, although record lengths are in
+/// bytes. For ASCII text, both are equal.
 pub(super) struct AsciiFormatter;
 
 impl Formatter for AsciiFormatter {

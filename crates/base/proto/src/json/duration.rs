@@ -9,8 +9,8 @@ const SECOND: i64 = 1_000_000_000;
 
 impl Message for prost_types::Duration {
     const ROOT: &'static str = "duration";
-    /// `nanoseconds` is the form of `DurationInfo`. Responses contain the same durations in that form, and people copy
-    /// them. All fields are added up, so that no field cancels another one.
+    /// `nanoseconds` is the form of `DurationInfo`. Responses contain the same durations in that form, and
+    /// people copy them. All fields are added up, so that no field cancels another one.
     const FIELDS: &'static [&'static str] = &["seconds", "nanos", "nanoseconds"];
     const REQUIRED: u64 = 0;
 

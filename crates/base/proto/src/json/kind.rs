@@ -13,8 +13,8 @@ use super::{Enum, Message, read_message};
 
 /// Reads the values of one proto type. `None` means that the field is treated as missing.
 ///
-/// By default, all reading functions return an error. Each type implements only the functions for the JSON values that
-/// it accepts.
+/// By default, all reading functions return an error. Each type implements only the functions for the JSON
+/// values that it accepts.
 pub(crate) trait Kind {
     /// Rust type of the value in prost's messages.
     type Value;

@@ -3,20 +3,21 @@
 //! # Writing
 //!
 //! - Field names are those of the `.proto` files. Enum values are written as names, bytes as standard base64.
-//! - 64-bit integers are written as numbers. Doubles are written as the shortest decimal number that reads back equal,
-//!   with a fraction (`15.0`).
-//! - NaN and infinity do not exist in JSON. They are written as the strings `"NaN"`, `"Infinity"` and `"-Infinity"`.
-//! - Unset optional fields and empty lists are omitted, with two exceptions. A field with an explicit default in the
-//!   `.proto` file is written with this default, unless the field is deprecated. Lists in responses to operator reads
-//!   are always written.
+//! - 64-bit integers are written as numbers. Doubles are written as the shortest decimal number that reads
+//!   back equal, with a fraction (`15.0`).
+//! - NaN and infinity do not exist in JSON. They are written as the strings `"NaN"`, `"Infinity"` and
+//!   `"-Infinity"`.
+//! - Unset optional fields and empty lists are omitted, with two exceptions. A field with an explicit default
+//!   in the `.proto` file is written with this default, unless the field is deprecated. Lists in responses to
+//!   operator reads are always written.
 //! - Enum numbers without a name are omitted, as in Mesos.
 //!
 //! # Reading
 //!
 //! - Unknown keys are ignored. If a key occurs several times, the last value is used.
 //! - `null` means unset, for messages, scalars and lists, and also inside lists.
-//! - Numbers and booleans may be strings. Doubles may be integers. Integers may be floating-point numbers without a
-//!   fraction.
+//! - Numbers and booleans may be strings. Doubles may be integers. Integers may be floating-point numbers
+//!   without a fraction.
 //! - Infinities can be read, but NaN cannot.
 //! - An unknown enum name leaves an optional field unset.
 //! - A single value for a repeated field is a list with one element. A list for a singular field is an error.
@@ -25,10 +26,12 @@
 //!
 //! # Implementation
 //!
-//! The build script generates an implementation of `Message` for each message; this module contains the common code.
+//! The build script generates an implementation of `Message` for each message; this module contains the
+//! common code.
 //!
-//! Reading: `kind` has a type for each proto type, and `visit` passes values from serde to it. `read` has a function for
-//! each field label. This code is compiled only for messages that are read from JSON, in the crate that reads them.
+//! Reading: `kind` has a type for each proto type, and `visit` passes values from serde to it. `read` has a
+//! function for each field label. This code is compiled only for messages that are read from JSON, in the
+//! crate that reads them.
 //!
 //! Writing: `transcode` converts the protobuf encoding of a message, with a table for each message.
 
@@ -56,11 +59,12 @@ pub trait Json: Sized {
     /// The error text starts with `.` and the path of a field, or describes an error of the whole text.
     fn from_json(text: &[u8]) -> Result<Self, serde_json::Error>;
 
-    /// Appends the message to `out` as a single line of ASCII characters. Other characters are written as `\uXXXX`.
+    /// Appends the message to `out` as a single line of ASCII characters. Other characters are written as
+    /// `\uXXXX`.
     fn write_json(&self, out: &mut Vec<u8>);
 
-    /// Appends an encoded protobuf message as JSON, in the same form as [`write_json`](Self::write_json). The message
-    /// is decoded only if its bytes are not in the form that prost writes.
+    /// Appends an encoded protobuf message as JSON, in the same form as [`write_json`](Self::write_json). The
+    /// message is decoded only if its bytes are not in the form that prost writes.
     ///
     /// # Errors
     /// Fails if `encoded` is not a valid message. Then `out` is unchanged.
@@ -122,8 +126,8 @@ pub(crate) fn below<E: serde::de::Error>(name: &str, error: &E) -> E {
     at(format_args!(".{name}"), error)
 }
 
-/// Adds a step to the beginning of an error's path. Messages of serde start with a letter, so the first byte shows
-/// whether the text already starts with a path.
+/// Adds a step to the beginning of an error's path. Messages of serde start with a letter, so the first byte
+/// shows whether the text already starts with a path.
 pub(crate) fn at<E: serde::de::Error>(step: fmt::Arguments<'_>, error: &E) -> E {
     let text = error.to_string();
     let separator = if text.starts_with(['.', '[']) { "" } else { ": " };

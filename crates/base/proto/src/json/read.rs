@@ -1,5 +1,5 @@
-//! Functions that read the next value of a JSON object into a field, one for each field label. They return true if the
-//! field is set afterwards.
+//! Functions that read the next value of a JSON object into a field, one for each field label. They return
+//! true if the field is set afterwards.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -29,7 +29,8 @@ fn quoted(out: &mut Vec<u8>, text: &str, formatter: impl Formatter) {
     }
 }
 
-/// Returns true if the text needs no escaping. The loop has no early exit, so that the compiler can vectorize it.
+/// Returns true if the text needs no escaping. The loop has no early exit, so that the compiler can vectorize
+/// it.
 #[inline]
 fn is_plain(text: &[u8]) -> bool {
     let special = |byte: u8| !(0x20..0x80).contains(&byte) || byte == b'"' || byte == b'\\';
@@ -51,7 +52,8 @@ pub fn integer<N: Serialize + Into<i128> + Copy>(out: &mut Vec<u8>, number: N) {
 /// Writes an amount given in thousandths, in the same form as the corresponding double.
 #[inline]
 pub fn thousandths(out: &mut Vec<u8>, amount: i64) {
-    /// Up to this amount, each amount has its own double, and the shortest text of the double equals the amount.
+    /// Up to this amount, each amount has its own double, and the shortest text of the double equals the
+    /// amount.
     const EXACT_MAX: i64 = 1_000_000_000_000_000;
     if !(0..=EXACT_MAX).contains(&amount) {
         return double(out, amount as f64 / 1000.0);

@@ -1,5 +1,5 @@
-//! Compares the compiled descriptors with a list of all messages and enums of Mesos 1.11. Neither may have additional
-//! entries.
+//! Compares the compiled descriptors with a list of all messages and enums of Mesos 1.11. Neither may have
+//! additional entries.
 
 use std::collections::BTreeSet;
 

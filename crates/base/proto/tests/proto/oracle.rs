@@ -1,5 +1,5 @@
-//! Compares our JSON mapping and our check for required fields with prost-reflect, on random messages. prost-reflect
-//! implements both by reflection.
+//! Compares our JSON mapping and our check for required fields with prost-reflect, on random messages.
+//! prost-reflect implements both by reflection.
 
 use std::sync::LazyLock;
 
@@ -177,8 +177,8 @@ proptest! {
         let _ = v1::scheduler::Call::from_json(&bytes);
     }
 
-    /// For any bytes: if they can be decoded, both ways of writing JSON give the same result. Otherwise nothing is
-    /// written.
+    /// For any bytes: if they can be decoded, both ways of writing JSON give the same result. Otherwise
+    /// nothing is written.
     #[test]
     fn encoded_and_decoded_messages_give_the_same_json(
         seed in proptest::collection::vec(any::<u8>(), 0..400),

@@ -1,5 +1,5 @@
-//! Generates random messages from a descriptor and a sequence of bytes. Fewer bytes give a smaller message, so that
-//! proptest can shrink failures.
+//! Generates random messages from a descriptor and a sequence of bytes. Fewer bytes give a smaller message,
+//! so that proptest can shrink failures.
 
 use prost::bytes::Bytes;
 use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MapKey, MessageDescriptor, Value};

@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, mem, sync::Arc};
 
 use super::{BoundedRegex, re2::CompiledPattern};
 
-/// Approximate maximum size of a cache in bytes. This is enough for about 48,000 patterns. Further patterns are compiled
-/// at each use, which takes about 50 µs.
+/// Approximate maximum size of a cache in bytes. This is enough for about 48,000 patterns. Further patterns
+/// are compiled at each use, which takes about 50 µs.
 pub const COMPILED_BYTES_MAX: usize = 256 << 20;
 /// Size of an entry in bytes, without its text and the size that the regex engine reports. Measured.
 const ENTRY_BYTES: usize = 4096;
@@ -17,9 +17,9 @@ type Compiled = Option<Arc<CompiledPattern>>;
 
 /// Cache of compiled patterns. Equal patterns are compiled once, at their first use.
 ///
-/// A full cache drops only the patterns that were not used for some time, and accepts no new ones while there are none.
-/// The allocator uses all patterns in turn. If new patterns replaced the least recently used ones, each pattern would be
-/// dropped shortly before its next use.
+/// A full cache drops only the patterns that were not used for some time, and accepts no new ones while there
+/// are none. The allocator uses all patterns in turn. If new patterns replaced the least recently used ones,
+/// each pattern would be dropped shortly before its next use.
 #[derive(Debug)]
 pub struct PatternCache {
     bytes_max: usize,

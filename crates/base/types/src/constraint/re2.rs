@@ -11,8 +11,8 @@ use crate::cbor;
 
 /// Maximum length of a pattern in bytes.
 pub const PATTERN_BYTES_MAX: usize = 1024;
-/// Maximum size of a compiled pattern in steps. Steps are counted similar to RE2's program size: one for each byte,
-/// byte range or branch.
+/// Maximum size of a compiled pattern in steps. Steps are counted similar to RE2's program size: one for each
+/// byte, byte range or branch.
 pub const PATTERN_STEPS_MAX: usize = 100;
 /// Maximum nesting depth of groups and repetitions.
 const NESTING_MAX: u32 = 50;
@@ -34,8 +34,8 @@ pub enum PatternError {
 
 /// Source text of a pattern. A pattern must match a whole text.
 ///
-/// The replicated state stores only source texts. Whether a text compiles may depend on the version of the regex
-/// engine, and reading log entries and snapshots must not depend on it.
+/// The replicated state stores only source texts. Whether a text compiles may depend on the version of the
+/// regex engine, and reading log entries and snapshots must not depend on it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize)]
 #[cbor(transparent)]
 pub struct BoundedRegex(#[cbor(n(0), with = "cbor")] Arc<str>);
@@ -60,8 +60,9 @@ impl BoundedRegex {
 
 /// A compiled pattern.
 ///
-/// The syntax is RE2's: `\d`, `\w` and `\s` match only ASCII, `\Q…\E` quotes text, and a bracket inside a class is
-/// literal. Extensions of the regex engine (verbose mode, set operations in classes) are rejected or taken literally.
+/// The syntax is RE2's: `\d`, `\w` and `\s` match only ASCII, `\Q…\E` quotes text, and a bracket inside a
+/// class is literal. Extensions of the regex engine (verbose mode, set operations in classes) are rejected or
+/// taken literally.
 #[derive(Debug)]
 pub struct CompiledPattern(Regex);
 
@@ -83,7 +84,8 @@ impl CompiledPattern {
         }
         // Parses the combined pattern again, because verbose mode could turn the added suffix into a comment.
         let whole = parse(&format!(r"\A(?:{ours})\z"))?;
-        // The DFA engines are faster on long texts but need up to a hundred times the memory. The texts here are short.
+        // The DFA engines are faster on long texts but need up to a hundred times the memory. The texts here
+        // are short.
         let lean = Regex::config().dfa(false).hybrid(false).onepass(false);
         let regex = Regex::builder().configure(lean).build_from_hir(&whole);
         regex.map(Self).map_err(|error| syntax(last_line(&error.to_string())))
@@ -100,8 +102,8 @@ impl CompiledPattern {
     }
 }
 
-/// Returns the last line of an error report. The engine's report shows the pattern with a marker below it, but our
-/// errors have a single line.
+/// Returns the last line of an error report. The engine's report shows the pattern with a marker below it,
+/// but our errors have a single line.
 fn last_line(report: &str) -> String {
     let line = report.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or(report);
     line.trim().trim_start_matches("error: ").to_owned()
@@ -151,7 +153,8 @@ fn translate(text: &str) -> String {
     out
 }
 
-/// Handles the start of a character class: an optional negation, and a closing bracket that is a literal there.
+/// Handles the start of a character class: an optional negation, and a closing bracket that is a literal
+/// there.
 fn open_class<'a>(mut rest: &'a str, out: &mut String) -> &'a str {
     if let Some(after) = rest.strip_prefix('^') {
         out.push('^');

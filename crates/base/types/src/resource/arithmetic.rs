@@ -1,5 +1,5 @@
-//! Sums, differences and comparisons of [`Resources`]. Both operands have the same order, so each operation is a single
-//! merge pass.
+//! Sums, differences and comparisons of [`Resources`]. Both operands have the same order, so each operation
+//! is a single merge pass.
 
 use std::{
     cmp::Ordering,
@@ -96,8 +96,8 @@ fn take_first<'a>(entries: &mut &'a [Entry]) -> Option<&'a Entry> {
 }
 
 impl Resources {
-    /// Returns true if `self` includes all of `other`. For example, `cpus:4` contains `cpus:3`, but `cpus(eng):4` does
-    /// not.
+    /// Returns true if `self` includes all of `other`. For example, `cpus:4` contains `cpus:3`, but
+    /// `cpus(eng):4` does not.
     pub fn contains(&self, other: &Self) -> bool {
         self.ptr_eq(other)
             || merge_pass(&self.0, &other.0).all(|item| match item {
@@ -107,8 +107,8 @@ impl Resources {
             })
     }
 
-    /// Adds two collections; `None` if an amount overflows or a name would have values of two kinds. As in Mesos, the
-    /// sum of ranges or sets is their union.
+    /// Adds two collections; `None` if an amount overflows or a name would have values of two kinds. As in
+    /// Mesos, the sum of ranges or sets is their union.
     pub fn checked_add(&self, other: &Self) -> Option<Self> {
         if let Some(sum) = self.sum_if_either_is_empty(other) {
             return Some(sum);
@@ -128,8 +128,8 @@ impl Resources {
         Some(Self::from_canonical(sum))
     }
 
-    /// Adds two collections. Amounts are capped at [`Scalar::MAX`], and one name may have values of several kinds. Use
-    /// this only for display and comparison; accounting uses [`Resources::checked_add`].
+    /// Adds two collections. Amounts are capped at [`Scalar::MAX`], and one name may have values of several
+    /// kinds. Use this only for display and comparison; accounting uses [`Resources::checked_add`].
     pub fn saturating_add(&self, other: &Self) -> Self {
         if let Some(sum) = self.sum_if_either_is_empty(other) {
             return sum;
@@ -171,8 +171,8 @@ impl Resources {
         if self.contains(other) { Some(self.saturating_sub(other)) } else { None }
     }
 
-    /// Resources that remain available when a holder takes `part`. Shared resources stay available, and one copy of
-    /// them is enough for any number of holders. `None` if `part` is not included.
+    /// Resources that remain available when a holder takes `part`. Shared resources stay available, and one
+    /// copy of them is enough for any number of holders. `None` if `part` is not included.
     pub fn checked_take(&self, part: &Self) -> Option<Self> {
         let shared = part.shared();
         if shared.is_empty() {
@@ -215,8 +215,8 @@ impl Resources {
         Self::from_canonical(rest.collect())
     }
 
-    /// Cuts the scalars of `self`, in canonical order, to the amounts in `target`. Drops ranges, sets, and scalars that
-    /// `target` does not name. Indivisible resources are kept whole or dropped.
+    /// Cuts the scalars of `self`, in canonical order, to the amounts in `target`. Drops ranges, sets, and
+    /// scalars that `target` does not name. Indivisible resources are kept whole or dropped.
     pub fn shrink_to(&self, target: &Quantities) -> Self {
         self.shrink(target, false)
     }
@@ -253,7 +253,8 @@ impl Resources {
 }
 
 impl Entry {
-    /// Cuts a scalar entry to what fits in `room`. Returns the cut entry and its amount; `None` if nothing fits.
+    /// Cuts a scalar entry to what fits in `room`. Returns the cut entry and its amount; `None` if nothing
+    /// fits.
     fn cut_to(&self, room: Scalar) -> Option<(Self, Scalar)> {
         let amount = self.resource.value.as_scalar()?;
         let mut cut = self.clone();

@@ -12,7 +12,8 @@ use crate::Role;
 /// A requested conversion. The replicated state and the allocator apply the same value.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
 pub enum Conversion {
-    /// Adds a dynamic reservation as the innermost level of each resource. The resources are given in their new form.
+    /// Adds a dynamic reservation as the innermost level of each resource. The resources are given in their
+    /// new form.
     #[n(0)]
     Reserve(#[n(0)] Resources),
     /// Removes the innermost reservation of each resource, which must be dynamic.
@@ -105,8 +106,8 @@ pub enum ConversionError {
 }
 
 impl Conversion {
-    /// The consumed resources and the resulting ones. They have an allocated role only if the operation's resources
-    /// have one.
+    /// The consumed resources and the resulting ones. They have an allocated role only if the operation's
+    /// resources have one.
     pub fn sides(&self) -> Result<(Resources, Resources), ConversionError> {
         Ok(match self {
             Self::Reserve(resources) => (map(resources, without_reservation)?, resources.clone()),
@@ -216,7 +217,8 @@ fn without_reservation(resource: &Resource) -> Result<Resource, ConversionError>
     }
 }
 
-/// Returns both sides of [`Conversion::Rereserve`]. Common outer reservations stay. All others must be dynamic.
+/// Returns both sides of [`Conversion::Rereserve`]. Common outer reservations stay. All others must be
+/// dynamic.
 fn rereserve(source: &Resources, target: &Resources) -> Result<(Resources, Resources), ConversionError> {
     if map(source, without_any_reservation)? != map(target, without_any_reservation)? {
         return Err(ConversionError::OtherResources { target: target.clone(), found: source.clone() });
@@ -318,8 +320,8 @@ impl Disk {
     }
 }
 
-/// Returns one length-delimited field from the canonical encoding of a message. Returns nothing if the encoding is not
-/// canonical.
+/// Returns one length-delimited field from the canonical encoding of a message. Returns nothing if the
+/// encoding is not canonical.
 fn keep_field(message: &Bytes, wanted: u64) -> Bytes {
     let mut rest = &message[..];
     let mut encoded = Vec::new();

@@ -1,4 +1,5 @@
-//! Amounts by name, without reservations and other properties. Used for shares, quotas and minimum offer sizes.
+//! Amounts by name, without reservations and other properties. Used for shares, quotas and minimum offer
+//! sizes.
 
 use std::{fmt, str::FromStr, sync::Arc};
 
@@ -129,8 +130,8 @@ impl From<&Resources> for Quantities {
 impl FromStr for Quantities {
     type Err = ResourceTextError;
 
-    /// Parses text such as `cpus:2;mem:1024`. Only scalars without roles or other properties are allowed. Zero amounts
-    /// are kept.
+    /// Parses text such as `cpus:2;mem:1024`. Only scalars without roles or other properties are allowed.
+    /// Zero amounts are kept.
     fn from_str(text: &str) -> Result<Self, ResourceTextError> {
         let list = parse_list(text, &Role::any())?;
         if let Some(other) = list.iter().find(|resource| !is_plain_scalar(resource)) {

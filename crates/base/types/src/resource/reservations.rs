@@ -11,8 +11,8 @@ use std::{
 use super::Reservation;
 use crate::cbor::cbor_lists;
 
-/// A stack of reservations, outermost first. Cheap to clone, because resources are split and merged often. An empty
-/// stack needs no allocation.
+/// A stack of reservations, outermost first. Cheap to clone, because resources are split and merged often. An
+/// empty stack needs no allocation.
 #[derive(Clone, Default, Eq)]
 pub struct Reservations(Option<Arc<[Reservation]>>);
 

@@ -5,8 +5,8 @@ use std::{fmt, iter::repeat_n, sync::Arc};
 use super::{Quantities, Resource, ResourceError, Value};
 use crate::{Role, cbor::cbor_lists};
 
-/// A collection of resources: merged where possible, sorted, without empty values. Cheap to clone. Two collections are
-/// equal if they have the same content.
+/// A collection of resources: merged where possible, sorted, without empty values. Cheap to clone. Two
+/// collections are equal if they have the same content.
 ///
 /// Indivisible resources (volumes, whole disks) and shared resources are counted in copies and never merged.
 #[derive(Clone, Default, Eq)]
@@ -14,8 +14,8 @@ pub struct Resources(pub(super) Arc<[Entry]>);
 
 impl PartialEq for Resources {
     fn eq(&self, other: &Self) -> bool {
-        // Checks the addresses first. A slice comparison would compare each entry even if both sides are the same
-        // allocation.
+        // Checks the addresses first. A slice comparison would compare each entry even if both sides are the
+        // same allocation.
         self.ptr_eq(other) || self.0 == other.0
     }
 }
@@ -63,8 +63,8 @@ impl Resources {
         self.0.iter().flat_map(|entry| repeat_n(&entry.resource, entry.copies as usize))
     }
 
-    /// The distinct resources in canonical order, with their number of copies. The number is 1 except for indivisible
-    /// and shared resources.
+    /// The distinct resources in canonical order, with their number of copies. The number is 1 except for
+    /// indivisible and shared resources.
     pub fn iter_counted(&self) -> impl ExactSizeIterator<Item = (&Resource, u32)> {
         self.0.iter().map(|entry| (&entry.resource, entry.copies))
     }
@@ -91,8 +91,8 @@ impl Resources {
         self.filter(|resource| resource.reserved_role() == Some(role))
     }
 
-    /// Resources that may be offered to a framework in `role`: unreserved ones, and those reserved for `role` or one of
-    /// its ancestors.
+    /// Resources that may be offered to a framework in `role`: unreserved ones, and those reserved for `role`
+    /// or one of its ancestors.
     pub fn allocatable_to(&self, role: &Role) -> Self {
         self.filter(|resource| resource.is_allocatable_to(role))
     }
@@ -147,7 +147,8 @@ impl Resources {
             Entry { resource, copies: entry.copies }
         });
 
-        // If all entries had the same allocated role, the change keeps their order and makes no two of them equal.
+        // If all entries had the same allocated role, the change keeps their order and makes no two of them
+        // equal.
         let mut old_roles = self.0.iter().map(|entry| &entry.resource.allocated_to);
         let first = old_roles.next();
         if old_roles.all(|old_role| Some(old_role) == first) {
@@ -157,8 +158,8 @@ impl Resources {
         }
     }
 
-    /// The amount of `name` that counts for the minimum size of an offer. As in Mesos, each number of a range and each item of a
-    /// set counts as one. A shared resource counts once.
+    /// The amount of `name` that counts for the minimum size of an offer. As in Mesos, each number of a range
+    /// and each item of a set counts as one. A shared resource counts once.
     pub fn size_of(&self, name: &str) -> super::Scalar {
         let of_items = |count: u64| {
             i64::try_from(count).unwrap_or(i64::MAX).saturating_mul(super::Scalar::from_units(1).0)
@@ -174,8 +175,8 @@ impl Resources {
         super::Scalar(sizes.fold(0, i64::saturating_add))
     }
 
-    /// Replaces each persistent volume by the same volume in `known`. As in Mesos, a task may describe a volume with another path
-    /// in the container, mode or principal.
+    /// Replaces each persistent volume by the same volume in `known`. As in Mesos, a task may describe a
+    /// volume with another path in the container, mode or principal.
     pub fn with_volumes_of(&self, known: &Self) -> Self {
         fn id(resource: &Resource) -> Option<(&str, Option<&Role>)> {
             Some((resource.disk.as_ref()?.persistence_id.as_deref()?, resource.reserved_role()))
@@ -213,7 +214,8 @@ impl Resources {
         Quantities::from_sorted(scalars)
     }
 
-    /// Returns true if both are the same allocation. This is a cheap test that detects most equal collections.
+    /// Returns true if both are the same allocation. This is a cheap test that detects most equal
+    /// collections.
     pub fn ptr_eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
@@ -262,8 +264,8 @@ pub(super) fn kind_conflict(entries: &[Entry]) -> Option<Arc<str>> {
     conflict.map(|pair| pair[0].resource.name.clone())
 }
 
-/// Formats as in flags, for example `cpus:4;mem(eng):1024`. The format of [`Resource`] tells which resources can be
-/// parsed again.
+/// Formats as in flags, for example `cpus:4;mem(eng):1024`. The format of [`Resource`] tells which resources
+/// can be parsed again.
 impl fmt::Display for Resources {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (position, resource) in self.iter().enumerate() {

@@ -73,8 +73,8 @@ impl Scalar {
         Self(if rest < 0 { 0 } else { rest })
     }
 
-    /// Converts a `double` of the API and rounds it to three decimals, half away from zero. `None` if the value is not
-    /// finite or out of range.
+    /// Converts a `double` of the API and rounds it to three decimals, half away from zero. `None` if the
+    /// value is not finite or out of range.
     #[expect(
         clippy::float_arithmetic,
         reason = "the one place where a double from the wire becomes an integer"

@@ -1,4 +1,5 @@
-//! Parser for resources in the format of Mesos' flags: `cpus(eng):4;mem:1024;ports:[31000-32000];gpus{REV}:1`.
+//! Parser for resources in the format of Mesos' flags:
+//! `cpus(eng):4;mem:1024;ports:[31000-32000];gpus{REV}:1`.
 
 use std::sync::Arc;
 
@@ -75,12 +76,13 @@ pub enum ResourceTextError {
     Resources(#[from] ResourceError),
 }
 
-/// Parses resources in the format of Mesos' flags. Resources without a role are statically reserved for `default_role`.
-/// With the default role `*` they are unreserved.
+/// Parses resources in the format of Mesos' flags. Resources without a role are statically reserved for
+/// `default_role`. With the default role `*` they are unreserved.
 ///
-/// `name(role)` is a static reservation and `name(role,principal)` a dynamic one, whose principal may be empty. Further
-/// groups in parentheses are refinements. `{REV}` marks revocable resources. Spaces are ignored. Resources are
-/// separated by semicolons or line breaks. Amounts of `mem` and `disk` are in MB, unless they have a unit.
+/// `name(role)` is a static reservation and `name(role,principal)` a dynamic one, whose principal may be
+/// empty. Further groups in parentheses are refinements. `{REV}` marks revocable resources. Spaces are
+/// ignored. Resources are separated by semicolons or line breaks. Amounts of `mem` and `disk` are in MB,
+/// unless they have a unit.
 pub fn parse_resources(text: &str, default_role: &Role) -> Result<Resources, ResourceTextError> {
     Ok(Resources::new(parse_list(text, default_role)?)?)
 }

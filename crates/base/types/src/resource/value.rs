@@ -67,7 +67,8 @@ impl Value {
         }
     }
 
-    /// Adds two values; the sum of ranges or sets is their union. `None` if the kinds differ or an amount overflows.
+    /// Adds two values; the sum of ranges or sets is their union. `None` if the kinds differ or an amount
+    /// overflows.
     pub fn checked_add(&self, other: &Self) -> Option<Self> {
         match (self, other) {
             (Self::Scalar(mine), Self::Scalar(theirs)) => mine.checked_add(*theirs).map(Self::Scalar),

@@ -1,5 +1,5 @@
-//! Fuzz tests for parsers: for any text they return a value or an error. Set `PROPTEST_CASES=100000` for more cases, or
-//! run `cargo xtask fuzz` for a random search without a time limit.
+//! Fuzz tests for parsers: for any text they return a value or an error. Set `PROPTEST_CASES=100000` for more
+//! cases, or run `cargo xtask fuzz` for a random search without a time limit.
 #![expect(clippy::disallowed_methods, reason = "tests read their files")]
 
 use std::{fs, path::Path};

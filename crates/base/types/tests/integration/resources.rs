@@ -63,7 +63,8 @@ fn numbers(ranges: &Ranges) -> BTreeSet<u64> {
     ranges.iter().flat_map(|Range { begin, end }| begin..=end).collect()
 }
 
-/// Removes the numbers and names from `part` that `whole` already contains, so that their sum contains nothing twice.
+/// Removes the numbers and names from `part` that `whole` already contains, so that their sum contains
+/// nothing twice.
 fn disjoint(whole: &Resources, part: &Resources) -> Resources {
     part.saturating_sub(&whole.non_scalars().saturating_add(&Resources::default()))
 }

@@ -262,7 +262,8 @@ fn a_reused_id_in_the_same_executor_has_its_own_updates() {
     let run = driver.run_of("E");
     driver.input(Input::ExecutorSubscribed { run: run.clone(), resume: Resume::default() });
     driver.update(&run, "a", 1, TaskState::Finished);
-    // The masters have committed the acknowledgement of the terminal update, but it has not reached the agent yet.
+    // The masters have committed the acknowledgement of the terminal update, but it has not reached the agent
+    // yet.
     driver.master(custom_task("a", 20));
     expect(&driver.update(&run, "a", 1, TaskState::Finished), &["E<ack a 1"]);
     expect(

@@ -119,8 +119,8 @@ fn an_agent_with_too_many_unconfirmed_exits_sends_an_inventory() {
     assert_eq!(driver.master_in(1, MasterMessage::Attached("S0".into())).len(), EXITS_MAX);
 }
 
-/// If the list is longer than a leader accepts, the leader asks for the inventory. One additional element is enough for
-/// this.
+/// If the list is longer than a leader accepts, the leader asks for the inventory. One additional element is
+/// enough for this.
 #[test]
 fn the_list_of_forgotten_tasks_holds_one_more_than_a_leader_accepts() {
     let repeated = |tasks: usize| {

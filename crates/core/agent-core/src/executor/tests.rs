@@ -61,8 +61,8 @@ fn a_second_task_joins_the_custom_executor() {
     );
 }
 
-/// A custom executor keeps running after its last task has ended, even if its stream reconnects. The agent ends only an
-/// executor that never received a task.
+/// A custom executor keeps running after its last task has ended, even if its stream reconnects. The agent
+/// ends only an executor that never received a task.
 #[test]
 fn a_custom_executor_is_killed_only_if_it_never_got_a_task() {
     let kill =
@@ -143,7 +143,8 @@ fn a_removed_framework_ends_without_updates_and_is_confirmed() {
     expect(&driver.master(MasterMessage::ShutdownFramework(framework())), &["forgot F"]);
 }
 
-/// A kill that arrives before its launch leaves a task record, although the agent does not know the framework.
+/// A kill that arrives before its launch leaves a task record, although the agent does not know the
+/// framework.
 #[test]
 fn a_removed_framework_with_only_a_kill_leaves_no_state() {
     let mut driver = Driver::attached();

@@ -1,5 +1,5 @@
-//! Tests the guarantees of the policies: the properties of DRF, the balanced growth of shares, and random choices that
-//! follow weights and seeds.
+//! Tests the guarantees of the policies: the properties of DRF, the balanced growth of shares, and random
+//! choices that follow weights and seeds.
 
 use std::collections::BTreeMap;
 
@@ -79,8 +79,8 @@ fn role(place: usize) -> Role {
 proptest! {
     #![proptest_config(world::cases(64))]
 
-    /// Sharing incentive: each of n frameworks gets at least as much as from 1/n of the cluster, up to the size of
-    /// tasks.
+    /// Sharing incentive: each of n frameworks gets at least as much as from 1/n of the cluster, up to the
+    /// size of tasks.
     #[test]
     fn sharing_is_never_worse_than_an_equal_split(demands in vec((1..5i64, 1..5i64), 2..6)) {
         let game = Game::play(&demands);
@@ -91,7 +91,8 @@ proptest! {
         }
     }
 
-    /// Envy-freeness: no framework could run more tasks with the resources of another one, up to the size of tasks.
+    /// Envy-freeness: no framework could run more tasks with the resources of another one, up to the size of
+    /// tasks.
     #[test]
     fn no_framework_prefers_the_allocation_of_another(demands in vec((1..5i64, 1..5i64), 2..6)) {
         let game = Game::play(&demands);

@@ -124,7 +124,8 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// The allocator and the facts that the replicated state would contain, which are enough to rebuild the index.
+/// The allocator and the facts that the replicated state would contain, which are enough to rebuild the
+/// index.
 struct Model {
     allocator: Allocator,
     facts: Facts,
@@ -397,8 +398,8 @@ impl Model {
         assert_eq!(self.allocator.stats().mismatches, 0);
     }
 
-    /// Checks that the incrementally updated index plans the same offers as a rebuilt one, regardless of the order of
-    /// inputs.
+    /// Checks that the incrementally updated index plans the same offers as a rebuilt one, regardless of the
+    /// order of inputs.
     fn check_rebuilt(mut self) {
         let mut indexes = [self.rebuilt(false), self.rebuilt(true)];
         self.allocator.end_interval();
@@ -427,8 +428,8 @@ impl Model {
         }
     }
 
-    /// Plans only when the allocator requests it, up to a tick, and checks that the reference would make no further
-    /// offers.
+    /// Plans only when the allocator requests it, up to a tick, and checks that the reference would make no
+    /// further offers.
     fn check_nothing_is_missed(&mut self) {
         let tick = Millis((self.facts.now.0 / 1000 + 2) * 1000);
         let mut plans_made = 0;
@@ -454,7 +455,8 @@ fn pick(bits: u8) -> BTreeSet<Role> {
     chosen.map(|(_, role)| Role::from(*role)).collect()
 }
 
-/// Adds properties to a framework, one for each bit: GPUs and revocable resources, a constraint, its own minimum offer.
+/// Adds properties to a framework, one for each bit: GPUs and revocable resources, a constraint, its own
+/// minimum offer.
 fn specialised(mut view: FrameworkView, special: u8) -> FrameworkView {
     if special & 1 != 0 {
         let more = [FrameworkCapability::GpuResources, FrameworkCapability::RevocableResources];

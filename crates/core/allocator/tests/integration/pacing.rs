@@ -1,5 +1,5 @@
-//! Tests when offers are repeated, when the allocator requests its next call, and the explanations that it gives
-//! meanwhile.
+//! Tests when offers are repeated, when the allocator requests its next call, and the explanations that it
+//! gives meanwhile.
 
 use mesarch_allocator::{Allocator, Config, GiveBack};
 use mesarch_types::{
@@ -335,7 +335,8 @@ fn changed_frameworks_are_remembered_for_busy_agents() {
     }
 }
 
-/// With a new tick for each idle framework, the busy one would never be first: it holds resources, they do not.
+/// With a new tick for each idle framework, the busy one would never be first: it holds resources, they do
+/// not.
 #[test]
 fn idle_frameworks_that_decline_do_not_starve_a_busy_one() {
     let mut world = World::default();

@@ -1,4 +1,5 @@
-//! Tests the scenario reader with arbitrary texts. It must return a runnable scenario, or an error with line and field.
+//! Tests the scenario reader with arbitrary texts. It must return a runnable scenario, or an error with line
+//! and field.
 #![expect(clippy::disallowed_methods, reason = "tests read their files")]
 
 use std::{fs, path::Path};

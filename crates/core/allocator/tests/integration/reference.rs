@@ -214,7 +214,8 @@ impl Run<'_> {
         !chunk.is_empty() && is_allocatable(chunk, least) && !refused
     }
 
-    /// Reduces the countable resources to the limit of the client's role and the headroom for unmet guarantees.
+    /// Reduces the countable resources to the limit of the client's role and the headroom for unmet
+    /// guarantees.
     fn bounded(&self, role: &Role, countable: &Resources, already: &Quantities) -> Resources {
         let (required, free) = self.facts.headroom(&self.held);
         let mut target = Quantities::default();

@@ -139,7 +139,8 @@ fn a_master_on_probation_succeeds_only_a_leader_with_a_local_trouble() {
     assert_eq!(decision(blocked(3000), &[tried, tried]), HandOver(Trouble::Slow, NodeId(2)));
 }
 
-/// Returns the probations in seconds after handovers with these term ages, and these pauses after each probation.
+/// Returns the probations in seconds after handovers with these term ages, and these pauses after each
+/// probation.
 fn probations<const N: usize>(term_ages_and_pauses: [(u64, u64); N]) -> [u64; N] {
     let others = [(NodeId(2), well()), (NodeId(3), well())];
     let mut rule = HandoverRule::default();

@@ -167,7 +167,8 @@ fn a_resubscription_changes_which_task_states_a_framework_gets() {
 
 #[test]
 fn a_launch_right_before_an_attachment_is_sent_once() {
-    // The reservation also changes the agent. The leader therefore checks the agent, and finds it already attached.
+    // The reservation also changes the agent. The leader therefore checks the agent, and finds it already
+    // attached.
     let reserve = Operation {
         before: 0,
         id: None,
@@ -283,7 +284,8 @@ fn pending_messages_follow_the_attachment() {
         resources: resources("cpus:1"),
         executor: None,
     };
-    // The framework is back and launches a task on an agent that has not returned, so the launch cannot be sent yet.
+    // The framework is back and launches a task on an agent that has not returned, so the launch cannot be
+    // sent yet.
     scene.cluster.subscribe(mesarch_state::command::Subscribe {
         framework: Some(framework.clone()),
         stream: "another".into(),
@@ -500,8 +502,8 @@ fn expected_agents_are_detached_after_the_timeout() {
     assert!(is_active(&scene, &scene.agent));
 }
 
-/// Tens of thousands of agents need longer than the timeout for a single one. Detaching the last ones would rescind
-/// their offers, and kill tasks of frameworks that do not checkpoint.
+/// Tens of thousands of agents need longer than the timeout for a single one. Detaching the last ones would
+/// rescind their offers, and kill tasks of frameworks that do not checkpoint.
 #[test]
 fn returning_agents_extend_the_timeout_for_the_others() {
     let mut scene = Scene::new();

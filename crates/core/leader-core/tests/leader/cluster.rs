@@ -264,7 +264,8 @@ pub(crate) fn agent_spec(hostname: &str, total: &str) -> AgentSpec {
     }
 }
 
-/// The first subscription of a framework with one role and checkpointing. `failover_secs` is its failover timeout.
+/// The first subscription of a framework with one role and checkpointing. `failover_secs` is its failover
+/// timeout.
 pub(crate) fn subscription(name: &str, failover_secs: u64) -> Subscribe {
     let capabilities = [FrameworkCapability::MultiRole, FrameworkCapability::PartitionAware];
     Subscribe {

@@ -203,8 +203,8 @@ fn effects_for_absent_frameworks_wait_for_their_return() {
     assert_ne!(epoch, Epoch::default());
 }
 
-/// Runs a scenario with two leaders. Returns what is left of a disconnected agent, a disconnected framework and a
-/// connected framework.
+/// Runs a scenario with two leaders. Returns what is left of a disconnected agent, a disconnected framework
+/// and a connected framework.
 fn story(jump: impl Fn(&mut Cluster)) -> Vec<(bool, bool, bool)> {
     let agent_reregister_timeout = Millis(REREGISTER);
     let mut cluster = Cluster::new(Config { agent_reregister_timeout, ..Config::default() });

@@ -222,8 +222,8 @@ fn a_hoarding_framework_comes_last_on_all_agents_until_it_answers() {
     }
 }
 
-/// Returns the time in which a worker launches ten tasks, one from each offer. `before` silent frameworks subscribe before
-/// the worker, and `after` subscribe while it has its first offer.
+/// Returns the time in which a worker launches ten tasks, one from each offer. `before` silent frameworks
+/// subscribe before the worker, and `after` subscribe while it has its first offer.
 fn time_for_ten_tasks(before: usize, after: usize, role: fn(usize) -> String) -> u64 {
     let mut cluster = cluster();
     let began = cluster.now.0;
@@ -283,7 +283,8 @@ fn a_timer_that_revives_offers_gives_silent_frameworks_no_extra_time() {
     }
 }
 
-/// Creates a cluster with a worker that has an offer and a task, and therefore a larger share than a new framework.
+/// Creates a cluster with a worker that has an offer and a task, and therefore a larger share than a new
+/// framework.
 fn cluster_with_worker() -> (Cluster, FrameworkId) {
     let mut cluster = cluster();
     let worker = subscribe(&mut cluster, "worker");

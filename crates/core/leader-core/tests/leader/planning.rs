@@ -98,7 +98,8 @@ fn only_one_plan_is_in_flight() {
     assert_eq!((cluster.queue.len(), plans(&cluster).len()), (1, 1), "the plan is in flight");
     let flying = in_flight(&cluster).expect("the plan is in flight");
     assert_eq!(flying.offers, 1);
-    // Another agent registers. Neither this nor the passing time triggers another plan before the first one is applied.
+    // Another agent registers. Neither this nor the passing time triggers another plan before the first one
+    // is applied.
     let waiting = cluster.queue.pop_front().expect("the plan");
     for secs in 1..60 {
         cluster.now = Millis(secs * SECOND);

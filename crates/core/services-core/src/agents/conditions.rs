@@ -35,7 +35,8 @@ pub(crate) fn is_unfit(view: &ServiceView<'_>, agent: &AgentId, template: &Templ
     is_faulty || lacks_user_namespace(view, agent, template)
 }
 
-/// Returns true for a global slot whose agent cannot start an instance now. A rollout leaves it out, and its instance is replaced later.
+/// Returns true for a global slot whose agent cannot start an instance now. A rollout leaves it out, and its
+/// instance is replaced later.
 pub(crate) fn is_deferred(view: &ServiceView<'_>, slot: &Slot) -> bool {
     let agent = slot.agent.as_ref().and_then(|agent| view.context.state.agent(agent));
     agent.is_some_and(|agent| !agent.accepts_tasks() || is_unfit(view, &agent.id, &view.spec.template))
@@ -45,7 +46,8 @@ pub(crate) fn lacks_user_namespace(view: &ServiceView<'_>, agent: &AgentId, temp
     template.needs_user_namespace && !of_agent(view, agent).contains(AgentCondition::RemapsUsers)
 }
 
-/// Returns true if an instance of this template reaches no other machine from an agent. It still serves through the forwarder.
+/// Returns true if an instance of this template reaches no other machine from an agent. It still serves
+/// through the forwarder.
 pub(crate) fn lacks_packet_rules(view: &ServiceView<'_>, agent: &AgentId, template: &Template) -> bool {
     of_agent(view, agent).contains(AgentCondition::PacketRulesMissing)
         && matches!(docker_network(template), Some(Network::Bridge | Network::User))
@@ -53,7 +55,8 @@ pub(crate) fn lacks_packet_rules(view: &ServiceView<'_>, agent: &AgentId, templa
 
 /// Returns true if an instance has not started yet, and waits for an engine that does not answer.
 ///
-/// A full disk strands nothing. The start itself may have filled it, and then deletes old images or fails with the true cause.
+/// A full disk strands nothing. The start itself may have filled it, and then deletes old images or fails
+/// with the true cause.
 pub(crate) fn is_stranded(view: &ServiceView<'_>, instance: &Instance) -> bool {
     if instance.has_run {
         return false;

@@ -1,7 +1,8 @@
 //! Finds the agents that can take an instance.
 //!
-//! The filters apply in this order: data, availability, constraints, conditions, and the limit per agent. The first one that leaves no
-//! agent gives the slot its [`WaitReason`]. Resources, ports and quota are last, in `placement/supply.rs`.
+//! The filters apply in this order: data, availability, constraints, conditions, and the limit per agent. The
+//! first one that leaves no agent gives the slot its [`WaitReason`]. Resources, ports and quota are last, in
+//! `placement/supply.rs`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -116,8 +117,8 @@ fn agents_with_data<'p>(
     Ok(allowed)
 }
 
-/// If a slot has a new volume, the definitions that must run on one agent with it: they share local data with it, directly or through
-/// each other.
+/// If a slot has a new volume, the definitions that must run on one agent with it: they share local data with
+/// it, directly or through each other.
 fn companions<'a>(view: &ServiceView<'a>, target: Target<'a>, planned: &Planned) -> Vec<&'a ServiceSpec> {
     let stack = view.context.stack;
     let mut volumes = local_volumes(view, target.spec, planned);
@@ -248,8 +249,9 @@ pub(crate) fn free_positions(
     (limit as usize).saturating_sub(others + own)
 }
 
-/// Returns true if only the limit per agent keeps the successor of an instance from starting beside it, and no other agent has its
-/// size and its fixed ports. A lack of free resources never forces an instance to stop first.
+/// Returns true if only the limit per agent keeps the successor of an instance from starting beside it, and
+/// no other agent has its size and its fixed ports. A lack of free resources never forces an instance to stop
+/// first.
 pub(crate) fn lacks_spare_agent<'a>(view: &ServiceView<'a>, target: Target<'a>, old: &Instance) -> bool {
     let is_spare =
         |agent: &&Agent| free_positions(view, target, &agent.id, false) > 0 && could_fit(view, target, agent);
@@ -257,7 +259,8 @@ pub(crate) fn lacks_spare_agent<'a>(view: &ServiceView<'a>, target: Target<'a>, 
         && !eligible(view, target, &Planned::new()).is_ok_and(|agents| agents.iter().any(is_spare))
 }
 
-/// Returns true if the next instance of an empty slot can start in its place, or if only that agent has its data.
+/// Returns true if the next instance of an empty slot can start in its place, or if only that agent has its
+/// data.
 pub(crate) fn may_keep_place(view: &ServiceView<'_>, target: Target<'_>, place: &Place) -> bool {
     let state = view.context.state;
     let volumes = data::slot_volumes(view, target);

@@ -48,7 +48,8 @@ pub(crate) fn free_quota(state: &State, role: &Role) -> Quantities {
     free
 }
 
-/// Returns true if an agent is large enough for the next instance of a slot, and nothing else has its fixed ports.
+/// Returns true if an agent is large enough for the next instance of a slot, and nothing else has its fixed
+/// ports.
 pub(crate) fn could_fit(view: &ServiceView<'_>, target: Target<'_>, agent: &Agent) -> bool {
     let stack = view.context.stack;
     let vacant =
@@ -84,7 +85,8 @@ fn is_offered(agent: &Agent, port: u16) -> bool {
     find_port(&agent.spec.total, Some(port), 0).is_some()
 }
 
-/// The quota that a task with these resources uses. Reservations count against the quota with or without a task.
+/// The quota that a task with these resources uses. Reservations count against the quota with or without a
+/// task.
 pub(crate) fn quota_of(resources: &Resources) -> Quantities {
     resources.filter(Resource::counts_in_quota).quantities()
 }
@@ -95,7 +97,8 @@ pub(crate) fn usable(resources: &Resources, role: &Role) -> Resources {
         .filter(|resource| resource.is_allocatable_to(role) && !resource.revocable && resource.disk.is_none())
 }
 
-/// Chooses the resources of one instance. Held ones come first, and then reserved ones, because they count against the quota anyway.
+/// Chooses the resources of one instance. Held ones come first, and then reserved ones, because they count
+/// against the quota anyway.
 pub(crate) fn allocate(
     seed: u64,
     agent: &Agent,
@@ -137,7 +140,8 @@ pub(crate) fn allocate(
     Ok(Allocation { lacking: resources.saturating_sub(&held.resources), resources, ports })
 }
 
-/// Finds the `wanted` port, or else one in the upper half of the free ones. Low ports stay free for the services that name them.
+/// Finds the `wanted` port, or else one in the upper half of the free ones. Low ports stay free for the
+/// services that name them.
 pub(crate) fn find_port(pool: &Resources, wanted: Option<u16>, seed: u64) -> Option<(u16, Resources)> {
     let invalid = Ranges::new([(0, 0), (u64::from(u16::MAX) + 1, u64::MAX)])?;
     pool.iter().filter(|resource| &*resource.name == "ports").find_map(|resource| {

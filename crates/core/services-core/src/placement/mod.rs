@@ -1,8 +1,9 @@
 //! Chooses the agents of new instances.
 //!
-//! An instance that fits into the place of its slot starts there without an offer. For anything more, the scheduler may use only what
-//! the allocator offers, like any framework. But it sees all agents, so it picks the best one first, and asks for offers of only that
-//! host. If the offer does not come in time, any suitable one is taken.
+//! An instance that fits into the place of its slot starts there without an offer. For anything more, the
+//! scheduler may use only what the allocator offers, like any framework. But it sees all agents, so it picks
+//! the best one first, and asks for offers of only that host. If the offer does not come in time, any
+//! suitable one is taken.
 
 mod score;
 pub(crate) mod supply;
@@ -30,7 +31,8 @@ use crate::{
     pull, task, unknown,
 };
 
-/// Maximum number of a service's slots for which one step chooses an agent: its launches, and those of the next step.
+/// Maximum number of a service's slots for which one step chooses an agent: its launches, and those of the
+/// next step.
 const CHOICES_MAX: usize = 2 * LAUNCHES_MAX;
 /// Time for which a slot waits for an offer of its best agent.
 const BEST_AGENT_WAIT: Millis = Millis::from_secs(2);
@@ -63,7 +65,8 @@ struct Chosen<'a> {
     added: BTreeMap<&'a AgentId, usize>,
     /// The eligible agents of slots without data, by revision.
     eligible: BTreeMap<u32, Result<Vec<&'a Agent>, WaitReason>>,
-    /// The reason why all further slots of a revision wait, if they are [interchangeable](is_interchangeable).
+    /// The reason why all further slots of a revision wait, if they are
+    /// [interchangeable](is_interchangeable).
     blocked: BTreeMap<u32, WaitReason>,
     /// The revisions whose first instance is about to report the digest of its image.
     resolving: Vec<u32>,
@@ -141,7 +144,8 @@ fn check_turn(view: &ServiceView<'_>, target: Target<'_>, chosen: &Chosen<'_>) -
     }
 }
 
-/// Launches the instance. If a predecessor must stop first, takes the place of the instance and retires that predecessor.
+/// Launches the instance. If a predecessor must stop first, takes the place of the instance and retires that
+/// predecessor.
 fn carry_out(
     view: &ServiceView<'_>,
     request: Request<'_>,
@@ -266,8 +270,8 @@ fn check_other_writers(view: &ServiceView<'_>, request: Request<'_>) -> Result<(
     Ok(())
 }
 
-/// Sorts the agents by their scores, and returns the first on which the instance fits. Fails with the reason that is nearest to a
-/// start.
+/// Sorts the agents by their scores, and returns the first on which the instance fits. Fails with the reason
+/// that is nearest to a start.
 fn best_fit<'a>(
     view: &ServiceView<'a>,
     request: Request<'a>,
@@ -298,7 +302,8 @@ fn least_lacking(view: &ServiceView<'_>, request: Request<'_>, agents: &[&Agent]
     own.fold(needed.clone(), |least, own| least.min(&needed.saturating_sub(&own)))
 }
 
-/// Takes the resources of an instance from the first agent on which the slot's place and the offers are enough.
+/// Takes the resources of an instance from the first agent on which the slot's place and the offers are
+/// enough.
 fn take_offered<'a>(
     view: &ServiceView<'a>,
     request: Request<'a>,
@@ -351,7 +356,8 @@ fn is_own(view: &ServiceView<'_>, request: Request<'_>, agent: &Agent) -> bool {
         || context.state.vacant_resources(context.stack, view.name, request.target.id, agent).is_some()
 }
 
-/// The resources that a slot has on an agent for its next instance. A slot that `moves` takes other dynamic ports.
+/// The resources that a slot has on an agent for its next instance. A slot that `moves` takes other dynamic
+/// ports.
 fn held(view: &ServiceView<'_>, request: Request<'_>, agent: &Agent, moves: bool) -> Held {
     if !is_own(view, request, agent) {
         return Held::default();

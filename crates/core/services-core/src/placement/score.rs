@@ -19,7 +19,8 @@ const FAILURES_IN_PLACE: u32 = 3;
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Score {
     has_drawback: bool,
-    /// True for the agent of a slot that should leave it, and for all other agents of a slot that should stay.
+    /// True for the agent of a slot that should leave it, and for all other agents of a slot that should
+    /// stay.
     is_avoided: bool,
     /// Agents that cannot run the service are the emptiest ones, so every second move goes anywhere.
     shuffled: Option<u64>,

@@ -53,7 +53,8 @@ pub(crate) struct Supply<'a> {
     wanted: Vec<(AgentId, Resources)>,
     hosts: BTreeSet<&'a Arc<str>>,
     sizes: Vec<Quantities>,
-    /// Hash of the slots that wait and of their agents. If it changes, an offer that was declined may be useful.
+    /// Hash of the slots that wait and of their agents. If it changes, an offer that was declined may be
+    /// useful.
     key: u64,
 }
 
@@ -150,7 +151,8 @@ impl<'a> Supply<'a> {
         *free = free.saturating_sub(resources);
     }
 
-    /// Asks for offers of these agents for a slot. A slot without room declines them, and so must ask again when it has some.
+    /// Asks for offers of these agents for a slot. A slot without room declines them, and so must ask again
+    /// when it has some.
     pub(super) fn ask(
         &mut self,
         service: &str,
@@ -174,7 +176,8 @@ impl<'a> Supply<'a> {
         }
     }
 
-    /// Declines the offers that the step does not use, and asks for the missing ones. Returns the resources that slots expect.
+    /// Declines the offers that the step does not use, and asks for the missing ones. Returns the resources
+    /// that slots expect.
     pub(crate) fn answer_offers(self, step: &mut StepStack) -> Vec<(AgentId, Resources)> {
         let framework = &self.stack.framework;
         step.inverse_offers =

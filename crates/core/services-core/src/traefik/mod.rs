@@ -1,9 +1,10 @@
 //! Turns the labels `traefik.*` of services into the document for Traefik's HTTP provider.
 //!
-//! Traefik rejects a whole document for one key that it does not know, or one value of the wrong type. A single stack could thus
-//! stop the updates of all. Labels are therefore checked against `keys.txt`. One invalid label leaves out all objects of its
-//! service, because it may have been the one that protects a route. In that file, `*` is a name,
-//! `[]` an index, and braces hold alternatives. The middleware `chain` is left out: Traefik expands nested ones without a limit.
+//! Traefik rejects a whole document for one key that it does not know, or one value of the wrong type. A
+//! single stack could thus stop the updates of all. Labels are therefore checked against `keys.txt`. One
+//! invalid label leaves out all objects of its service, because it may have been the one that protects a
+//! route. In that file, `*` is a name, `[]` an index, and braces hold alternatives. The middleware `chain` is
+//! left out: Traefik expands nested ones without a limit.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -107,7 +108,8 @@ fn value(kind: &str, text: &str) -> Result<Option<Value>, &'static str> {
     let items = || text.split(',').map(str::trim).filter(|item| !item.is_empty());
     let switch = || text.to_ascii_lowercase().parse::<bool>().map_err(|_| "true or false");
 
-    // Traefik reads the document as YAML, which forbids some characters. One of these symbols marks its own lists.
+    // Traefik reads the document as YAML, which forbids some characters. One of these symbols marks its own
+    // lists.
     if text.len() > VALUE_BYTES_MAX
         || text.contains(|letter: char| {
             letter.is_control() || "║\u{2028}\u{2029}\u{feff}\u{fffe}\u{ffff}".contains(letter)

@@ -26,9 +26,9 @@ pub(crate) fn time(text: &str) -> WallMillis {
     WallMillis(chrono::DateTime::parse_from_rfc3339(text).unwrap().timestamp_millis() as u64)
 }
 
-/// A service with a check. `crash` fails at once, `hang` never gets ready, `sick` is unhealthy, `exit` succeeds, and `mute`
-/// reports nothing. Other programs run until they are killed. Unhealthy instances are replaced without a delay. Even a single
-/// instance starts first.
+/// A service with a check. `crash` fails at once, `hang` never gets ready, `sick` is unhealthy, `exit`
+/// succeeds, and `mute` reports nothing. Other programs run until they are killed. Unhealthy instances are
+/// replaced without a delay. Even a single instance starts first.
 pub(crate) fn service(name: &str, program: &str, replicas: u32) -> pb::Service {
     let task = json!({
         "name": "", "task_id": {"value": ""}, "agent_id": {"value": ""}, "command": {"value": program},

@@ -530,7 +530,8 @@ fn scaling_down_to_one_says_that_the_remaining_instance_keeps_no_data() {
     assert!(cluster.stack().events.iter().any(|event| event.message.contains("began as one of several")));
 }
 
-/// Restores a backup. One agent becomes unreachable without an answer, and the others report what they run in `present`.
+/// Restores a backup. One agent becomes unreachable without an answer, and the others report what they run in
+/// `present`.
 fn restore_without(lost: usize, backup: Cluster, present: &Cluster) -> Cluster {
     let mut cluster = restore_without_agents(backup, present);
     for agent in present.agents.iter().filter(|agent| **agent != present.agents[lost]) {
@@ -699,8 +700,8 @@ fn rule_19_data_in_use_is_located_although_an_agent_is_disconnected() {
     assert_eq!(cluster.host_of("db"), 0);
 }
 
-/// Deploys a stack, restores an older backup without the agent that has the data, and creates the stack under a new framework id.
-/// Returns the cluster after the agent is back, and the one before the restore.
+/// Deploys a stack, restores an older backup without the agent that has the data, and creates the stack under
+/// a new framework id. Returns the cluster after the agent is back, and the one before the restore.
 fn deployed_again_while_away(finding: Finding, role: &str) -> [Cluster; 2] {
     let services = [with_path("RW", "/srv/db", db("v1"))];
     let mut present = Cluster::new(3);

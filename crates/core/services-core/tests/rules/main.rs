@@ -1,5 +1,5 @@
-//! The rules of `ops/docs/reference/stack-rules.md`, on the real state machine. [`cluster::Cluster`] checks those that must always hold after
-//! each step of every test.
+//! The rules of `ops/docs/reference/stack-rules.md`, on the real state machine. [`cluster::Cluster`] checks
+//! those that must always hold after each step of every test.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 

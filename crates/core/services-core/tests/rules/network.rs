@@ -65,8 +65,8 @@ struct Router {
 }
 
 impl Router {
-    /// Sends the changes to the affected agents, and checks that no other one misses any. Returns the number of instances in
-    /// each message.
+    /// Sends the changes to the affected agents, and checks that no other one misses any. Returns the number
+    /// of instances in each message.
     fn refresh(&mut self, cluster: &Cluster) -> Vec<usize> {
         let (mut affected, mut sent) = (Affected::default(), Vec::new());
         for name in [SHOP, "blog"] {

@@ -32,7 +32,8 @@ fn set_quota(cluster: &mut Cluster, limit: &str) {
     cluster.apply(Command::SetQuota(SetQuota { quotas: vec![quota], force: true, there: None }));
 }
 
-/// Returns the least number of instances that the stack has in the next two minutes, at the end of any second.
+/// Returns the least number of instances that the stack has in the next two minutes, at the end of any
+/// second.
 fn least_instances(cluster: &mut Cluster) -> usize {
     let after_a_second = |_| {
         cluster.run(1);

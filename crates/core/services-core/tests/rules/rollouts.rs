@@ -424,7 +424,8 @@ fn always_pulling(program: &str) -> [pb::Service; 1] {
     [web]
 }
 
-/// Starts the instance of `mute` with a digest. Returns whether its image was pinned, and whether it had to be pulled.
+/// Starts the instance of `mute` with a digest. Returns whether its image was pinned, and whether it had to
+/// be pulled.
 fn start_with_digest(cluster: &mut Cluster) -> (bool, bool) {
     cluster.run(5);
     let task = cluster.tasks("web").into_iter().find(|task| program(task) == "mute").unwrap();

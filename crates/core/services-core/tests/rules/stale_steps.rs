@@ -107,7 +107,8 @@ fn a_retirement_is_refused_if_another_instance_has_failed() {
     assert_refused(&cluster, step, "too few instances would stay ready");
 }
 
-/// The scheduler retires an outdated instance at once if it is not ready. It can become ready before the step applies.
+/// The scheduler retires an outdated instance at once if it is not ready. It can become ready before the step
+/// applies.
 #[test]
 fn a_retirement_is_refused_if_only_another_slot_has_a_successor() {
     let mut cluster = Cluster::with(&[global(web("v1"))]);

@@ -1,12 +1,13 @@
 //! Implements ACCEPT. Task groups are in `group.rs`, other operations in `operation.rs`.
 //!
-//! An ACCEPT never reports a live task as ended. The ACCEPT may repeat an earlier one that was committed, so the
-//! framework receives the known state of the task, whatever else is wrong with the request. Mesos does this only if the
-//! offers are invalid. If they are valid, it answers TASK_ERROR ("Task has duplicate ID"), which a framework must
-//! understand as the end of the running task.
+//! An ACCEPT never reports a live task as ended. The ACCEPT may repeat an earlier one that was committed, so
+//! the framework receives the known state of the task, whatever else is wrong with the request. Mesos does
+//! this only if the offers are invalid. If they are valid, it answers TASK_ERROR ("Task has duplicate ID"),
+//! which a framework must understand as the end of the running task.
 //!
-//! A framework may use the id of a task again after it has received the end, and before it has acknowledged that. An ACCEPT
-//! with valid offers is then a new request, and gets TASK_ERROR. The known end would mean that the new task had run.
+//! A framework may use the id of a task again after it has received the end, and before it has acknowledged
+//! that. An ACCEPT with valid offers is then a new request, and gets TASK_ERROR. The known end would mean
+//! that the new task had run.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -72,7 +73,8 @@ impl ApplyContext<'_> {
         Ok(Outcome::Accepted(results))
     }
 
-    /// Applies launches and operations in the framework's order. Each one sees the results of those before it.
+    /// Applies launches and operations in the framework's order. Each one sees the results of those before
+    /// it.
     fn carry_out(
         &mut self,
         offered: &mut OfferedResources,
@@ -107,7 +109,8 @@ impl ApplyContext<'_> {
         results
     }
 
-    /// Checks that the offers are outstanding, distinct, made to this framework, and of one agent and one role.
+    /// Checks that the offers are outstanding, distinct, made to this framework, and of one agent and one
+    /// role.
     fn check_offers(&self, framework: &FrameworkId, offers: &[OfferId]) -> Result<(), String> {
         let mut seen = BTreeSet::new();
         let mut origin = None;
@@ -160,7 +163,8 @@ impl ApplyContext<'_> {
         results
     }
 
-    /// Returns true if there is a task with this id that has not ended according to the last status for its framework.
+    /// Returns true if there is a task with this id that has not ended according to the last status for its
+    /// framework.
     ///
     /// For a framework without `PARTITION_AWARE`, a task on an unreachable agent has ended as TASK_LOST.
     pub(super) fn is_live(&self, framework: &FrameworkId, task: &TaskId) -> bool {
@@ -168,8 +172,8 @@ impl ApplyContext<'_> {
         !self.state_for_framework(framework, state).is_terminal()
     }
 
-    /// Sends the framework the known state of its task, like a reconciliation. Returns `false` if there is no known task
-    /// with this id.
+    /// Sends the framework the known state of its task, like a reconciliation. Returns `false` if there is no
+    /// known task with this id.
     pub(super) fn send_known_state(&mut self, framework: &FrameworkId, task: &TaskId) -> bool {
         let Some((state, agent, unreachable)) = self.state.known_state(framework, task) else {
             return false;
@@ -183,7 +187,8 @@ impl ApplyContext<'_> {
         true
     }
 
-    /// Removes the offers and returns the sum of their resources. `None` if there are none, or one is unknown.
+    /// Removes the offers and returns the sum of their resources. `None` if there are none, or one is
+    /// unknown.
     pub(super) fn consume_offers(&mut self, offers: &[OfferId]) -> Option<OfferedResources> {
         let mut offered: Option<OfferedResources> = None;
         for id in offers {
@@ -278,7 +283,8 @@ impl ApplyContext<'_> {
         Ok(launch)
     }
 
-    /// Rejects further tasks of a team whose tasks take too much memory on the masters. Quota does not limit that.
+    /// Rejects further tasks of a team whose tasks take too much memory on the masters. Quota does not limit
+    /// that.
     pub(super) fn check_team_share(&self, offered: &OfferedResources) -> Result<(), Rejection> {
         let team = offered.role.top_level();
         let max = crate::model::TASK_BYTES_PER_TEAM_MAX;
@@ -291,7 +297,8 @@ impl ApplyContext<'_> {
         Err(Rejection::new(LaunchRefusal::Resources, message))
     }
 
-    /// Assigns a launch to its executor: updates the newest launch of an existing executor, or adds a new one.
+    /// Assigns a launch to its executor: updates the newest launch of an existing executor, or adds a new
+    /// one.
     pub(super) fn assign_to_executor(
         &mut self,
         agent: &AgentId,
@@ -334,8 +341,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Updates the newest launch of an executor. If the agent reports the exit of the executor's current run before it
-    /// has received this launch, the executor then stays in the state.
+    /// Updates the newest launch of an executor. If the agent reports the exit of the executor's current run
+    /// before it has received this launch, the executor then stays in the state.
     fn record_executor_launch(&mut self, key: &ExecutorKey, launch: LaunchId) {
         if let Some(executor) = self.executor_mut(key) {
             executor.launch = executor.launch.max(launch);
@@ -378,12 +385,14 @@ impl ApplyContext<'_> {
 
         let shared = task.spec.resources.shared().without_allocation();
         self.add_task(task, false);
-        // The offered copy of a shared volume is released with the rest of the offers. The task needs a copy of its own.
+        // The offered copy of a shared volume is released with the rest of the offers. The task needs a copy
+        // of its own.
         self.taken(agent, holder, &shared);
     }
 }
 
-/// Charges a task for the `known` volumes, however it describes them. The agent gets the task's own description.
+/// Charges a task for the `known` volumes, however it describes them. The agent gets the task's own
+/// description.
 pub(super) fn with_volumes_of(mut task: TaskSpec, known: &Resources) -> TaskSpec {
     task.resources = task.resources.with_volumes_of(known);
     if let Some(executor) = &mut task.executor {
@@ -392,7 +401,8 @@ pub(super) fn with_volumes_of(mut task: TaskSpec, known: &Resources) -> TaskSpec
     task
 }
 
-/// Returns the resources that remain after the tasks and their new executor, or a rejection if there are too few.
+/// Returns the resources that remain after the tasks and their new executor, or a rejection if there are too
+/// few.
 pub(super) fn remaining_after<'a>(
     offered: &OfferedResources,
     tasks: impl IntoIterator<Item = &'a TaskSpec>,

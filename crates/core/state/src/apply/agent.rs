@@ -17,14 +17,16 @@ use crate::{
 enum DisconnectOutcome {
     /// The task continues, and the agent reports it again when it attaches.
     Stays,
-    /// The task ends, because its framework does not use checkpointing and the agent was connected to this leader.
+    /// The task ends, because its framework does not use checkpointing and the agent was connected to this
+    /// leader.
     Lost,
     /// The task was never sent, because no leader of this term had a link to the agent.
     Dropped,
 }
 
 impl ApplyContext<'_> {
-    /// Withdraws the agent's offers, and ends the tasks and executors that cannot survive the end of its link.
+    /// Withdraws the agent's offers, and ends the tasks and executors that cannot survive the end of its
+    /// link.
     pub(crate) fn detach_agent(&mut self, c: &DetachAgent) -> Result<Outcome, CommandRejection> {
         let known = self.state.agents.get(&c.agent).ok_or(CommandRejection::UnknownAgent)?;
         if known.link != c.link {
@@ -118,8 +120,9 @@ impl ApplyContext<'_> {
 
     /// Ends the tasks that cannot survive the disconnection. Returns true if there were any.
     ///
-    /// If the agent was `expected`, it did not connect to a new leader in time. The agent did not cause this, so its tasks
-    /// survive without checkpointing. Only launches of this term end, because they were never sent.
+    /// If the agent was `expected`, it did not connect to a new leader in time. The agent did not cause this,
+    /// so its tasks survive without checkpointing. Only launches of this term end, because they were never
+    /// sent.
     fn end_tasks_of_detached(&mut self, agent: &AgentId, expected: bool) -> bool {
         let mut has_ended_any = false;
         for key in self.task_ids_on(agent) {
@@ -178,7 +181,8 @@ impl ApplyContext<'_> {
     }
 
     fn forgot_update(&mut self, agent: &AgentId, key: TaskKey, launch: LaunchId, uuid: UpdateUuid) {
-        // Check before modifying, because a modification copies the record and agents often repeat a confirmation.
+        // Check before modifying, because a modification copies the record and agents often repeat a
+        // confirmation.
         let is_pending = |task: &Task| {
             task.ack_owed && (&task.agent, task.launch, task.acknowledged) == (agent, launch, Some(uuid))
         };

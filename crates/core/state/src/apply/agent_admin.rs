@@ -1,9 +1,9 @@
 //! Drain, deactivation and removal of agents by operators.
 //!
-//! A drain only requires that the agent can kill tasks. It stores a kill request in each of the agent's tasks, with a
-//! grace period that the operator limits. New tasks cannot start, because the agent gets no offers. A new leader
-//! therefore continues a drain like any other pending kill, and an agent that was disconnected receives the kills when
-//! it attaches again.
+//! A drain only requires that the agent can kill tasks. It stores a kill request in each of the agent's
+//! tasks, with a grace period that the operator limits. New tasks cannot start, because the agent gets no
+//! offers. A new leader therefore continues a drain like any other pending kill, and an agent that was
+//! disconnected receives the kills when it attaches again.
 //!
 //! The instances of stacks get no kill. Their scheduler moves them, and kills the rest at the deadline.
 
@@ -28,8 +28,8 @@ use crate::{
     outcome::{OperatorError, Outcome},
 };
 
-/// Maximum number of gone agents that are remembered, as in Mesos' registry. The oldest one is forgotten first, and its
-/// id would then be accepted again.
+/// Maximum number of gone agents that are remembered, as in Mesos' registry. The oldest one is forgotten
+/// first, and its id would then be accepted again.
 pub(crate) const GONE_AGENTS_MAX: usize = 100_000;
 
 /// Default time for which the instances of stacks may stay on a draining agent.
@@ -38,8 +38,9 @@ const DRAIN_DEADLINE: Millis = Millis::from_secs(600);
 const GONE: &str = "Agent has been marked gone";
 
 impl ApplyContext<'_> {
-    /// Starts a drain. All tasks of the agent are killed, now or when the agent attaches again. Unlike in Mesos, its machine
-    /// may be in the maintenance schedule: only a drain stops the instances that cannot move.
+    /// Starts a drain. All tasks of the agent are killed, now or when the agent attaches again. Unlike in
+    /// Mesos, its machine may be in the maintenance schedule: only a drain stops the instances that cannot
+    /// move.
     pub(crate) fn drain_agent(&mut self, c: &DrainAgent) -> Result<Outcome, OperatorError> {
         self.any_agent(&c.agent)?;
 
@@ -63,8 +64,8 @@ impl ApplyContext<'_> {
         Ok(Outcome::Changed { rescinded })
     }
 
-    /// Rejected while a drain waits for tasks to end, because they have already received a kill. A drain that only waits for
-    /// frameworks or for the instances of stacks can be taken back.
+    /// Rejected while a drain waits for tasks to end, because they have already received a kill. A drain that
+    /// only waits for frameworks or for the instances of stacks can be taken back.
     pub(crate) fn reactivate_agent(&mut self, c: &ReactivateAgent) -> Result<Outcome, OperatorError> {
         let known = self.any_agent(&c.agent)?;
         if !known.administration.deactivated {
@@ -100,8 +101,8 @@ impl ApplyContext<'_> {
         self.state.remembered_agent(id).ok_or_else(|| OperatorError::UnknownAgent(id.clone()))
     }
 
-    /// Stores a drain or deactivation. Plans in progress become invalid, because the agent gets a new version. Returns
-    /// the number of withdrawn offers.
+    /// Stores a drain or deactivation. Plans in progress become invalid, because the agent gets a new
+    /// version. Returns the number of withdrawn offers.
     pub(super) fn administer(&mut self, id: &AgentId, administration: Administration) -> u32 {
         if let Some(away) = self.state.unreachable.get_mut(id) {
             Arc::make_mut(&mut Arc::make_mut(away).agent).administration = administration;
@@ -129,8 +130,8 @@ impl ApplyContext<'_> {
         if administration.deactivated { u32::try_from(offers).unwrap_or(u32::MAX) } else { 0 }
     }
 
-    /// Requests a kill for all of the agent's tasks for which `wanted` returns true, with the grace period of the
-    /// agent's drain.
+    /// Requests a kill for all of the agent's tasks for which `wanted` returns true, with the grace period of
+    /// the agent's drain.
     pub(crate) fn kill_all(&mut self, id: &AgentId, wanted: impl Fn(Option<&Kill>) -> bool) {
         let Some(drain) = self.state.agents.get(id).and_then(|agent| agent.administration.drain) else {
             return;
@@ -171,7 +172,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Adds the drain as the reason to a status update from a drained agent. Only the masters know this reason.
+    /// Adds the drain as the reason to a status update from a drained agent. Only the masters know this
+    /// reason.
     pub(crate) fn as_drained(&self, agent: &AgentId, mut update: StatusUpdate) -> StatusUpdate {
         let Some(drain) = self.state.agents.get(agent).and_then(|known| known.administration.drain) else {
             return update;
@@ -196,8 +198,8 @@ impl ApplyContext<'_> {
         if drain.mark_gone && aware { TaskState::GoneByOperator } else { TaskState::Killed }
     }
 
-    /// Finishes the drains of agents that have no more tasks. Runs after each command and not within it, because the
-    /// command that removed the last task may still modify the agent.
+    /// Finishes the drains of agents that have no more tasks. Runs after each command and not within it,
+    /// because the command that removed the last task may still modify the agent.
     pub(crate) fn settle_drains(&mut self) {
         for id in std::mem::take(&mut self.emptied) {
             let Some(agent) = self.state.agents.get(&id) else {
@@ -223,7 +225,8 @@ impl ApplyContext<'_> {
     /// Removes an agent permanently, and reports its tasks as gone.
     fn mark_gone(&mut self, id: &AgentId) {
         let was_present = self.state.agents.contains_key(id);
-        // The frameworks of an unreachable agent already know that it was lost. Its tasks are stored in its record.
+        // The frameworks of an unreachable agent already know that it was lost. Its tasks are stored in its
+        // record.
         for ((framework, task_id), task) in self.reinstate_agent(id) {
             let conclusion = self.gone_by_operator(&framework);
             let state = self.state_for_framework(&framework, conclusion.state);
@@ -250,8 +253,9 @@ impl ApplyContext<'_> {
         self.bound_gone();
     }
 
-    /// Removes an agent that unregisters, or whose machine goes down for maintenance. Its tasks end as TASK_LOST. The agent then counts as
-    /// unreachable until it returns, which keeps its reservations and volumes.
+    /// Removes an agent that unregisters, or whose machine goes down for maintenance. Its tasks end as
+    /// TASK_LOST. The agent then counts as unreachable until it returns, which keeps its reservations and
+    /// volumes.
     pub(crate) fn remove_agent(&mut self, id: &AgentId, message: &str) {
         for key in self.task_ids_on(id) {
             let lost = GeneratedStatus::new(TaskState::Lost, Reason::AgentRemoved, message);
@@ -268,9 +272,9 @@ impl ApplyContext<'_> {
         GeneratedStatus::new(TaskState::GoneByOperator, reason, GONE)
     }
 
-    /// Ends a task of an agent that is removed. If the task has already ended, its framework receives the known final
-    /// state instead of `conclusion`. That also applies if the final update is still waiting for the acknowledgement of
-    /// an earlier one.
+    /// Ends a task of an agent that is removed. If the task has already ended, its framework receives the
+    /// known final state instead of `conclusion`. That also applies if the final update is still waiting for
+    /// the acknowledgement of an earlier one.
     fn end_with_agent(&mut self, key: &TaskKey, conclusion: GeneratedStatus) {
         let Some(task) = self.state.tasks.get(key) else { return };
         if !task.state.is_terminal() {
@@ -285,8 +289,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Removes an agent that has no tasks, together with its offers, executors, vacancies, nonce and key. Frameworks are notified
-    /// about pending operations.
+    /// Removes an agent that has no tasks, together with its offers, executors, vacancies, nonce and key.
+    /// Frameworks are notified about pending operations.
     fn remove_empty_agent(&mut self, id: &AgentId) {
         self.notify_operations_on(id, OperationState::GoneByOperator, GONE);
         self.forget_operations_on(id);
@@ -320,8 +324,8 @@ impl ApplyContext<'_> {
     }
 }
 
-/// Returns the kill policy for a task: the requested one or else the task's own, with a grace period of at most
-/// `max_ns`. `None` means that the task's own policy applies.
+/// Returns the kill policy for a task: the requested one or else the task's own, with a grace period of at
+/// most `max_ns`. `None` means that the task's own policy applies.
 fn bounded_policy(requested: Option<Bytes>, task: &Bytes, max_ns: Option<u64>) -> Option<Bytes> {
     let Some(max) = max_ns else { return requested };
     let max = i64::try_from(max).unwrap_or(i64::MAX);

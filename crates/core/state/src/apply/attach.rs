@@ -19,13 +19,13 @@ use crate::{
 /// Tasks that an unreachable agent had when it became unreachable.
 pub(crate) type Returned = OrdMap<TaskKey, Arc<Task>>;
 
-/// Time after a restore in which an agent with an unknown id may replace tasks on other agents by newer launches. Any new agent
-/// can invent such an id.
+/// Time after a restore in which an agent with an unknown id may replace tasks on other agents by newer
+/// launches. Any new agent can invent such an id.
 const UNKNOWN_AGENTS_TRUSTED: Millis = Millis::from_secs(600);
 
 impl ApplyContext<'_> {
-    /// Assigns an id to a new agent. An agent that repeats the request, because it did not receive the answer, gets the
-    /// same id. An agent without an id runs nothing, so its inventory is empty.
+    /// Assigns an id to a new agent. An agent that repeats the request, because it did not receive the
+    /// answer, gets the same id. An agent without an id runs nothing, so its inventory is empty.
     pub(crate) fn register_agent(&mut self, c: RegisterAgent) -> Outcome {
         if self.state.is_down(&c.spec.hostname) {
             return Outcome::Refused(CommandRejection::MachineDown);
@@ -49,7 +49,8 @@ impl ApplyContext<'_> {
         }
 
         let may_know_more = self.may_know_newer_launches(&c.agent);
-        // With security, an agent's report of work that the masters have not sent counts only after a restore.
+        // With security, an agent's report of work that the masters have not sent counts only after a
+        // restore.
         let is_new_since_backup =
             self.state.meta.restored_at.is_some() && self.state.remembered_agent(&c.agent).is_none();
         let is_trusted = self.state.security.authority.is_none() || may_know_more || is_new_since_backup;
@@ -115,8 +116,9 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Stores the nonce of an agent that registered after the backup from which the state was restored. If the machine is in the
-    /// backup under an earlier id, the nonce moves. One key can therefore act as only one agent, and `gone` revokes it.
+    /// Stores the nonce of an agent that registered after the backup from which the state was restored. If
+    /// the machine is in the backup under an earlier id, the nonce moves. One key can therefore act as only
+    /// one agent, and `gone` revokes it.
     fn store_nonce(&mut self, id: &AgentId, nonce: [u8; 16]) {
         let earlier = self.state.nonces.get(&nonce).cloned();
         if earlier.as_ref() == Some(id) {
@@ -135,8 +137,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Checks whether the agent may attach, and adds it to the agent table if necessary. Changes nothing if the
-    /// attachment is rejected.
+    /// Checks whether the agent may attach, and adds it to the agent table if necessary. Changes nothing if
+    /// the attachment is rejected.
     fn admit(&mut self, c: &AttachAgent) -> Result<Returned, CommandRejection> {
         if self.state.gone.contains_key(&c.agent) {
             return Err(CommandRejection::AgentGone);
@@ -150,9 +152,9 @@ impl ApplyContext<'_> {
 
         if let Some(known) = self.state.agents.get(&c.agent) {
             check_link(known, c.link)?;
-            // An inventory is needed in two cases. After a restore, the masters do not know what the agent ran under
-            // the old incarnation. And tasks that were ended together with the agent's last link may still run,
-            // whatever its digest was compared with.
+            // An inventory is needed in two cases. After a restore, the masters do not know what the agent
+            // ran under the old incarnation. And tasks that were ended together with the agent's last link
+            // may still run, whatever its digest was compared with.
             let needs_inventory = known.incarnation != self.state.meta.incarnation || known.owes_inventory;
             if needs_inventory && c.inventory.is_none() {
                 return Err(CommandRejection::InventoryNeeded);
@@ -175,8 +177,8 @@ impl ApplyContext<'_> {
         Ok(Returned::new())
     }
 
-    /// Returns true if the agent no longer reports the resources that its reservations and volumes are based on.
-    /// Accepting the agent would drop them, although nobody requested that.
+    /// Returns true if the agent no longer reports the resources that its reservations and volumes are based
+    /// on. Accepting the agent would drop them, although nobody requested that.
     fn has_shrunk(&self, c: &AttachAgent) -> bool {
         let (Some(known), Some(spec)) = (self.state.remembered_agent(&c.agent), &c.spec) else {
             return false;

@@ -1,7 +1,8 @@
-//! Conversions of an agent's free or offered resources by operators. Those of frameworks are in `operation.rs`.
+//! Conversions of an agent's free or offered resources by operators. Those of frameworks are in
+//! `operation.rs`.
 //!
-//! The resources that an agent reports are never changed. Reservations and volumes are stored beside them. They apply
-//! again whenever the agent returns with at least the resources that they are based on.
+//! The resources that an agent reports are never changed. Reservations and volumes are stored beside them.
+//! They apply again whenever the agent returns with at least the resources that they are based on.
 
 use std::sync::Arc;
 
@@ -125,7 +126,8 @@ fn overlaps(one: &Resources, other: &Resources) -> bool {
 }
 
 impl Agent {
-    /// Checks that no task uses the consumed shared volumes, because these stay available while tasks use them.
+    /// Checks that no task uses the consumed shared volumes, because these stay available while tasks use
+    /// them.
     pub(super) fn check_unused(&self, consumed: &Resources) -> Result<(), ConversionError> {
         let shared = consumed.shared();
         if !shared.is_empty() && self.ledger.used().values().any(|used| overlaps(&shared, used)) {

@@ -1,8 +1,9 @@
 //! Subscription, update and disconnection of frameworks, and suppressing and reviving their offers.
 //!
-//! The newest subscription of a framework wins. A scheduler that tries to resume a stream that another scheduler has replaced
-//! gets the error that the framework failed over. A scheduler that repeats a SUBSCRIBE because it got no answer names the stream
-//! that it requested, so that the repetition creates no second framework.
+//! The newest subscription of a framework wins. A scheduler that tries to resume a stream that another
+//! scheduler has replaced gets the error that the framework failed over. A scheduler that repeats a SUBSCRIBE
+//! because it got no answer names the stream that it requested, so that the repetition creates no second
+//! framework.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -28,8 +29,8 @@ use crate::{
 };
 
 impl State {
-    /// Finds the framework of a scheduler that requests the same stream again, because it did not receive the answer to
-    /// its first subscription.
+    /// Finds the framework of a scheduler that requests the same stream again, because it did not receive the
+    /// answer to its first subscription.
     pub fn framework_of_stream(&self, stream: &StreamId) -> Option<&Framework> {
         self.frameworks.values().map(|known| &**known).find(|known| known.last_stream() == Some(stream))
     }
@@ -78,7 +79,8 @@ impl ApplyContext<'_> {
         Ok(Outcome::Subscribed { framework: id, stream: self.epoch(), id: stream, resumed })
     }
 
-    /// Checks that the frameworks of a user stay within the limits if the one with this id gets the description `spec`.
+    /// Checks that the frameworks of a user stay within the limits if the one with this id gets the
+    /// description `spec`.
     fn check_share(&self, id: Option<&FrameworkId>, spec: &FrameworkSpec) -> Result<(), CommandRejection> {
         if !spec.principal.as_ref().is_some_and(|principal| self.state.security.is_limited(principal)) {
             return Ok(());
@@ -129,9 +131,9 @@ impl ApplyContext<'_> {
         self.state.frameworks.insert(id, Arc::new(framework));
     }
 
-    /// Subscribes a known framework again. The newest subscription wins. Unless it resumes the current stream, it
-    /// starts without offers and filters. A scheduler that tries to resume a stream that another scheduler has replaced
-    /// since then is told that it has failed over.
+    /// Subscribes a known framework again. The newest subscription wins. Unless it resumes the current
+    /// stream, it starts without offers and filters. A scheduler that tries to resume a stream that another
+    /// scheduler has replaced since then is told that it has failed over.
     fn subscribe_again(
         &mut self,
         known: &Framework,
@@ -144,7 +146,8 @@ impl ApplyContext<'_> {
             return Err(CommandRejection::FailedOver);
         }
 
-        // A native driver drops offers while it is not subscribed, and some of its frameworks refuse an offer id that they know.
+        // A native driver drops offers while it is not subscribed, and some of its frameworks refuse an offer
+        // id that they know.
         let current = current.filter(|current| is_own(current) && current.driver().is_none());
         let resumed = current.is_some();
         if let Connection::Connected { stream, epoch } = &known.connection {
@@ -261,8 +264,8 @@ impl ApplyContext<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Withdraws the offers of a framework. It stays connected, so its failover timeout does not start and it can still tear
-    /// itself down.
+    /// Withdraws the offers of a framework. It stays connected, so its failover timeout does not start and it
+    /// can still tear itself down.
     pub(crate) fn deactivate_framework(
         &mut self,
         c: DeactivateFramework,
@@ -331,11 +334,11 @@ impl ApplyContext<'_> {
 }
 
 impl State {
-    /// Marks all frameworks as disconnected and forgets their streams, so that any scheduler may subscribe with a
-    /// framework's id. Drops undelivered events.
+    /// Marks all frameworks as disconnected and forgets their streams, so that any scheduler may subscribe
+    /// with a framework's id. Drops undelivered events.
     ///
-    /// Only for a state from which a cluster is restored: schedulers may have got other streams since the backup, and
-    /// events may name tasks that were started again.
+    /// Only for a state from which a cluster is restored: schedulers may have got other streams since the
+    /// backup, and events may name tasks that were started again.
     pub fn forget_streams(&mut self) {
         let known: Vec<FrameworkId> = self.frameworks.keys().cloned().collect();
         let now = self.meta.now;

@@ -1,5 +1,5 @@
-//! Decodes `FrameworkInfo` messages: for frameworks that only an agent remembers, and to keep the fields that cannot
-//! change.
+//! Decodes `FrameworkInfo` messages: for frameworks that only an agent remembers, and to keep the fields that
+//! cannot change.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -40,8 +40,8 @@ impl ApplyContext<'_> {
         self.change(Change::Framework(id.clone()));
     }
 
-    /// Returns the role that a task or executor uses: the allocated role of its resources, or else the first role of
-    /// its framework.
+    /// Returns the role that a task or executor uses: the allocated role of its resources, or else the first
+    /// role of its framework.
     pub(crate) fn role_of(&self, key: &FrameworkId, resources: &mesarch_types::resource::Resources) -> Role {
         let allocated = resources.iter().find_map(|resource| resource.allocated_to.clone());
         let first = || self.state.frameworks.get(key).and_then(|known| known.spec.roles.first().cloned());
@@ -55,8 +55,8 @@ impl ApplyContext<'_> {
     }
 }
 
-/// Returns true if `info` cannot be an earlier `FrameworkInfo` of the framework with `spec`. A framework can get a principal
-/// later, but cannot change its principal or its user.
+/// Returns true if `info` cannot be an earlier `FrameworkInfo` of the framework with `spec`. A framework can
+/// get a principal later, but cannot change its principal or its user.
 pub(super) fn has_other_owner(spec: &FrameworkSpec, info: &Bytes) -> bool {
     let earlier = FrameworkInfo::decode(info.clone()).unwrap_or_default();
     match (&spec.principal, &earlier.principal) {

@@ -21,9 +21,11 @@ use crate::{
 
 /// Maximum number of removed frameworks whose ids are remembered. The oldest one is forgotten first.
 pub(crate) const REMOVED_FRAMEWORKS_MAX: usize = 100_000;
-/// Maximum number of removed frameworks of one principal whose tasks are kept. Mesos has this limit for all together.
+/// Maximum number of removed frameworks of one principal whose tasks are kept. Mesos has this limit for all
+/// together.
 pub(crate) const REMOVED_RECORDS_PER_PRINCIPAL_MAX: usize = 50;
-/// Maximum number of removed frameworks whose tasks are kept. The principal with the most loses its oldest one.
+/// Maximum number of removed frameworks whose tasks are kept. The principal with the most loses its oldest
+/// one.
 pub(crate) const REMOVED_RECORDS_MAX: usize = 250;
 
 impl ApplyContext<'_> {
@@ -35,8 +37,8 @@ impl ApplyContext<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Removes a framework whose failover timeout has expired. This includes frameworks that have not resumed their
-    /// stream since the term began. For these, the command contains the epoch of the subscription.
+    /// Removes a framework whose failover timeout has expired. This includes frameworks that have not resumed
+    /// their stream since the term began. For these, the command contains the epoch of the subscription.
     pub(crate) fn expire_failover(&mut self, c: &ExpireFailover) -> Result<Outcome, CommandRejection> {
         let ended = match self.state.known_framework(&c.framework)?.connection {
             Connection::Disconnected { epoch, .. } | Connection::Expected { epoch, .. } => {
@@ -52,7 +54,8 @@ impl ApplyContext<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Removes the frameworks of a principal that have no tasks. The others stay until their failover timeout ends.
+    /// Removes the frameworks of a principal that have no tasks. The others stay until their failover timeout
+    /// ends.
     pub(super) fn remove_idle_frameworks_of(&mut self, principal: &str) {
         let is_idle = |known: &&Framework| known.tasks.is_empty() && known.unreachable.is_empty();
         let own = self.state.frameworks().filter(|known| known.spec.principal.as_deref() == Some(principal));
@@ -138,7 +141,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Tells an agent to shut down everything of the framework. The message is repeated until the agent confirms it.
+    /// Tells an agent to shut down everything of the framework. The message is repeated until the agent
+    /// confirms it.
     pub(crate) fn order_shutdown(&mut self, agent: &AgentId, framework: &FrameworkId) {
         let Some(known) = self.agent_mut(agent) else {
             return;

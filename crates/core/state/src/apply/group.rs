@@ -19,8 +19,8 @@ use crate::{
 impl ApplyContext<'_> {
     /// Launches consecutive tasks of an ACCEPT as a group. `first` is the index of the first one.
     ///
-    /// If one task is invalid, the framework receives the error for each task of the group. A task that is already live
-    /// is answered with its known state, like outside of groups.
+    /// If one task is invalid, the framework receives the error for each task of the group. A task that is
+    /// already live is answered with its known state, like outside of groups.
     pub(super) fn launch_group(
         &mut self,
         offered: &mut OfferedResources,
@@ -115,8 +115,8 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Records that the agent has reported the task for the first time, or never will. The group is forgotten after its
-    /// last task.
+    /// Records that the agent has reported the task for the first time, or never will. The group is forgotten
+    /// after its last task.
     pub(super) fn leave_group(&mut self, task: &Task) {
         let Some((launch, left)) = self.state.group_of(task).map(|group| (group.launch, group.unreported))
         else {
@@ -147,7 +147,8 @@ fn valid_spec(launch: &Launch) -> Result<TaskSpec, Rejection> {
     }
 }
 
-/// Returns the launch position of the first task. The position of the last task must also be within the limit.
+/// Returns the launch position of the first task. The position of the last task must also be within the
+/// limit.
 fn first_position(first: usize, tasks: usize) -> Result<u32, Rejection> {
     let fits = u32::try_from(first.saturating_add(tasks)).is_ok_and(|end| end <= LAUNCHES_PER_COMMAND_MAX);
     if fits && let Ok(first) = u32::try_from(first) {

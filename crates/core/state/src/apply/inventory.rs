@@ -1,10 +1,10 @@
 //! Comparison of an agent's inventory with the state.
 //!
-//! If the agent and the masters know different launches of a task id, the newer launch wins, even if it has ended. The
-//! framework has used the id again and must not receive updates about the older launch.
+//! If the agent and the masters know different launches of a task id, the newer launch wins, even if it has
+//! ended. The framework has used the id again and must not receive updates about the older launch.
 //!
-//! A launch in the history never returns. Its framework has received the end, and would count another one as a second
-//! failure. If the launch still runs, it is killed, and its updates are dismissed.
+//! A launch in the history never returns. Its framework has received the end, and would count another one as
+//! a second failure. If the launch still runs, it is killed, and its updates are dismissed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,8 +28,8 @@ use crate::{
 
 /// Wait status of an executor whose exit nobody observed.
 const UNKNOWN_STATUS: i32 = -1;
-/// Size of the descriptions of an agent's executors up to which a returning executor keeps the one that the agent reports, in bytes.
-/// Further ones get that of the history, which lacks `data`.
+/// Size of the descriptions of an agent's executors up to which a returning executor keeps the one that the
+/// agent reports, in bytes. Further ones get that of the history, which lacks `data`.
 pub(super) const REPORTED_EXECUTOR_BYTES_MAX: usize = 4 << 20;
 
 /// Newest launch in the history by task id.
@@ -78,8 +78,9 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Removes the tasks from an inventory that claim to replace a task on another agent, and kills them. Only after a restore
-    /// can an agent know a newer launch than the masters. At other times, it could take over any task with this claim.
+    /// Removes the tasks from an inventory that claim to replace a task on another agent, and kills them.
+    /// Only after a restore can an agent know a newer launch than the masters. At other times, it could take
+    /// over any task with this claim.
     pub(crate) fn reject_tasks_of_others(&mut self, agent: &AgentId, inventory: &mut Inventory) {
         let rejected = inventory.tasks.extract_if(.., |item| {
             let key = key_of(item);
@@ -92,9 +93,10 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Removes the tasks and executors from an inventory that the masters have not started on this agent, and ends them. They would
-    /// count against the quota of any role that the agent names. A task that returns keeps the description that the masters sent,
-    /// and an executor its resources: an agent may shorten a large inventory.
+    /// Removes the tasks and executors from an inventory that the masters have not started on this agent, and
+    /// ends them. They would count against the quota of any role that the agent names. A task that returns
+    /// keeps the description that the masters sent, and an executor its resources: an agent may shorten a
+    /// large inventory.
     pub(crate) fn reject_invented_work(
         &mut self,
         agent: &AgentId,
@@ -162,10 +164,12 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Removes the frameworks from an inventory whose id now has another owner, and shuts them down on this agent. After a
-    /// restore, any user can subscribe with an id that is newer than the backup. This user must not get running executors.
+    /// Removes the frameworks from an inventory whose id now has another owner, and shuts them down on this
+    /// agent. After a restore, any user can subscribe with an id that is newer than the backup. This user
+    /// must not get running executors.
     ///
-    /// Also removes the earlier framework of a stack that was deployed again, under a new id, before this agent returned.
+    /// Also removes the earlier framework of a stack that was deployed again, under a new id, before this
+    /// agent returned.
     pub(crate) fn reject_claimed_frameworks(&mut self, agent: &AgentId, inventory: &mut Inventory) {
         let mut claimed = BTreeSet::new();
         for (id, info) in &inventory.frameworks {
@@ -185,8 +189,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Ends tasks that the agent reported earlier but does not list now; they are lost. Tasks that the agent never
-    /// reported are sent again. Ended tasks only wait for their framework.
+    /// Ends tasks that the agent reported earlier but does not list now; they are lost. Tasks that the agent
+    /// never reported are sent again. Ended tasks only wait for their framework.
     fn conclude_missing(&mut self, agent: &AgentId, listed: &[InventoryTask]) {
         let listed: BTreeSet<(TaskKey, LaunchId)> =
             listed.iter().map(|item| (key_of(item), item.launch)).collect();
@@ -231,8 +235,8 @@ impl ApplyContext<'_> {
         let stays_lost = returned
             .get(&key)
             .is_some_and(|task| task.launch == item.launch && self.stays_lost(task, item.state));
-        // The leader sends a pending group again, and adds the secrets that its tasks name. No task of such a group may
-        // therefore have a description that an agent has written.
+        // The leader sends a pending group again, and adds the secrets that its tasks name. No task of such a
+        // group may therefore have a description that an agent has written.
         let is_in_pending_group = self.state.group_of_launch(framework, task_id, item.launch).is_some();
         if has_ended || is_replaced || stays_lost || is_in_pending_group {
             return self.kill_rejected_launch(agent, &key, &item);
@@ -251,8 +255,9 @@ impl ApplyContext<'_> {
         self.adopt_task(agent, item, before);
     }
 
-    /// Returns true if a task of an unreachable agent was reported as TASK_LOST, and that report remains true. As in Mesos, a
-    /// task that still runs returns. Without checkpointing, it may only seem to run after a restart of its agent.
+    /// Returns true if a task of an unreachable agent was reported as TASK_LOST, and that report remains
+    /// true. As in Mesos, a task that still runs returns. Without checkpointing, it may only seem to run
+    /// after a restart of its agent.
     fn stays_lost(&self, task: &Task, state: TaskState) -> bool {
         task.is_reported_as_ended() && !(has_started_and_runs(state) && self.is_checkpointing(&task.key()))
     }
@@ -283,8 +288,8 @@ impl ApplyContext<'_> {
         past
     }
 
-    /// Returns the newest launch of a task id that has not ended: in the task table, on an unreachable agent, or among
-    /// the returned tasks.
+    /// Returns the newest launch of a task id that has not ended: in the task table, on an unreachable agent,
+    /// or among the returned tasks.
     fn newest_live_launch(&self, key: &TaskKey, returned: &Returned) -> Option<LaunchId> {
         let live = self.state.tasks.get(key).map(|task| task.launch);
         let away = self.state.unreachable_task(key).map(|task| task.launch);
@@ -299,8 +304,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Moves older launches of the task to the history, without a status update. An agent can know a later launch than
-    /// the masters if these were restored from a backup.
+    /// Moves older launches of the task to the history, without a status update. An agent can know a later
+    /// launch than the masters if these were restored from a backup.
     pub(super) fn end_older_launches(&mut self, key: &TaskKey) {
         let (framework, task_id) = key;
         if let Some(task) = self.end_task(key, &not_found()) {
@@ -330,9 +335,9 @@ impl ApplyContext<'_> {
                 task.ack_owed = false;
                 return None;
             }
-            // The acknowledgements can differ for two reasons. Either the agent has not yet received the newest one, or
-            // the agent has one that was lost in a restore of the masters. Updates are acknowledged in order, so this one
-            // covers the update that was pending in the backup.
+            // The acknowledgements can differ for two reasons. Either the agent has not yet received the
+            // newest one, or the agent has one that was lost in a restore of the masters. Updates are
+            // acknowledged in order, so this one covers the update that was pending in the backup.
             if task.ack_owed {
                 return None;
             }
@@ -347,7 +352,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Adds a task that only the agent knows, and notifies its framework if the task runs. The agent reports an end itself.
+    /// Adds a task that only the agent knows, and notifies its framework if the task runs. The agent reports
+    /// an end itself.
     fn adopt_task(&mut self, agent: &AgentId, item: InventoryTask, before: Option<Arc<Task>>) {
         let state = item.state;
         let status = GeneratedStatus::new(state, Reason::AgentReregistered, "Agent reregistered");
@@ -401,8 +407,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Removes executors that are not listed, and adds new ones. Exits that the agent reported before this inventory
-    /// belong to earlier runs. They do not affect the listed executors.
+    /// Removes executors that are not listed, and adds new ones. Exits that the agent reported before this
+    /// inventory belong to earlier runs. They do not affect the listed executors.
     fn take_executors(
         &mut self,
         agent: &AgentId,
@@ -431,8 +437,9 @@ impl ApplyContext<'_> {
         self.confirm_executors(agent, newest);
     }
 
-    /// Updates the newest launch of each executor on the agent. The agent has received every launch up to `newest`.
-    /// Later launches of the executor's tasks are still on their way. Launches of removed tasks no longer count.
+    /// Updates the newest launch of each executor on the agent. The agent has received every launch up to
+    /// `newest`. Later launches of the executor's tasks are still on their way. Launches of removed tasks no
+    /// longer count.
     fn confirm_executors(&mut self, agent: &AgentId, newest: LaunchId) {
         let mut launches = Vec::new();
         for executor in self.state.executors_on(agent) {
@@ -449,7 +456,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Removes executors that are not listed. An executor that waits for its first task is not listed yet, and stays.
+    /// Removes executors that are not listed. An executor that waits for its first task is not listed yet,
+    /// and stays.
     fn remove_missing_executors(&mut self, agent: &AgentId, listed: &[InventoryExecutor]) {
         let listed: BTreeSet<_> = listed.iter().map(|item| (&item.framework, &item.spec.id)).collect();
         let gone = self.state.executors_on(agent).filter(|executor| {

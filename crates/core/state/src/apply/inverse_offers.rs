@@ -79,8 +79,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Withdraws the inverse offers for an agent and deletes earlier answers. For agents that are removed or have a new
-    /// planned outage.
+    /// Withdraws the inverse offers for an agent and deletes earlier answers. For agents that are removed or
+    /// have a new planned outage.
     pub(crate) fn forget_inverse_offers_of_agent(&mut self, agent: &AgentId) {
         self.withdraw_inverse_offers_of_agent(agent);
         self.forget_answers(|(_, other)| other == agent);

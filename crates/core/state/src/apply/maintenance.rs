@@ -38,7 +38,8 @@ impl ApplyContext<'_> {
         Ok(Outcome::Changed { rescinded })
     }
 
-    /// Removes the agents of the machines. No agent may attach from these machines until their maintenance ends.
+    /// Removes the agents of the machines. No agent may attach from these machines until their maintenance
+    /// ends.
     pub(crate) fn start_maintenance(&mut self, c: &Machines) -> Result<Outcome, OperatorError> {
         self.check_mode(&c.machines, MachineMode::Draining, OperatorError::NotScheduled)?;
 
@@ -89,8 +90,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Updates the planned outage of all agents. Agents whose outage changed are offered again with the new one.
-    /// Returns the number of withdrawn offers.
+    /// Updates the planned outage of all agents. Agents whose outage changed are offered again with the new
+    /// one. Returns the number of withdrawn offers.
     pub(super) fn follow_schedule(&mut self) -> u32 {
         let changed: Vec<(AgentId, Option<Unavailability>)> = self
             .state

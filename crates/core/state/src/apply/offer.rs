@@ -19,11 +19,11 @@ use crate::{
 };
 
 impl ApplyContext<'_> {
-    /// Checks each planned offer against the current state. An offer that no longer fits is rejected as a whole and not
-    /// reduced.
+    /// Checks each planned offer against the current state. An offer that no longer fits is rejected as a
+    /// whole and not reduced.
     ///
-    /// A plan from before a change of the policy stays valid, because steady changes would otherwise stop all offers. Only
-    /// the new whitelist and the new guarantees apply to it.
+    /// A plan from before a change of the policy stays valid, because steady changes would otherwise stop all
+    /// offers. Only the new whitelist and the new guarantees apply to it.
     pub(crate) fn issue_offers(&mut self, c: IssueOffers) -> Outcome {
         let is_outdated = c.policy != self.state.meta.policy_version;
         let lacking = if is_outdated { self.lacking_after(&c.items) } else { Quantities::default() };
@@ -78,8 +78,9 @@ impl ApplyContext<'_> {
         Ok(id)
     }
 
-    /// Checks a planned offer. Returns the item with the ids and the role of the state, so that all offers share these
-    /// allocations and compare quickly. `wanted` contains the item's resources without an allocated role.
+    /// Checks a planned offer. Returns the item with the ids and the role of the state, so that all offers
+    /// share these allocations and compare quickly. `wanted` contains the item's resources without an
+    /// allocated role.
     fn check_offer(&self, item: OfferItem, wanted: &Resources) -> Result<OfferItem, OfferRefusal> {
         let framework = self.state.frameworks.get(&item.framework).ok_or(OfferRefusal::FrameworkChanged)?;
         let role = framework.spec.roles.get(&item.role).ok_or(OfferRefusal::FrameworkChanged)?;
@@ -121,7 +122,8 @@ impl ApplyContext<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Reports an answer to an offer that no longer exists. It tells the leader that the framework is slow, not silent.
+    /// Reports an answer to an offer that no longer exists. It tells the leader that the framework is slow,
+    /// not silent.
     pub(super) fn note_late_answer(&mut self, framework: &FrameworkId, offers: &[OfferId]) {
         if offers.iter().any(|id| !self.state.offers.contains_key(id)) {
             self.change(Change::AnsweredLate(framework.clone()));

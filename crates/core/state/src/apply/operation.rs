@@ -1,12 +1,13 @@
 //! Operations of frameworks on their offered resources, and the storage of the results by agents.
 //!
-//! An operation takes effect with its ACCEPT: later launches and operations of the same ACCEPT can use the result. The
-//! operation *finishes* when the agent has stored the result.
+//! An operation takes effect with its ACCEPT: later launches and operations of the same ACCEPT can use the
+//! result. The operation *finishes* when the agent has stored the result.
 //!
-//! The Raft log is the source of truth for an agent's resources. The agent stores a copy with the log position as its
-//! version, and the leader sends newer versions. In two cases the masters can know less than the agent: after a restore
-//! from a backup, and if they have forgotten an agent that was away. They then adopt the agent's copy, like its running
-//! tasks. A committed entry once contained these resources, and the data in volumes cannot be restored otherwise.
+//! The Raft log is the source of truth for an agent's resources. The agent stores a copy with the log
+//! position as its version, and the leader sends newer versions. In two cases the masters can know less than
+//! the agent: after a restore from a backup, and if they have forgotten an agent that was away. They then
+//! adopt the agent's copy, like its running tasks. A committed entry once contained these resources, and the
+//! data in volumes cannot be restored otherwise.
 
 use std::sync::Arc;
 
@@ -32,13 +33,14 @@ use crate::{
 };
 
 impl ApplyContext<'_> {
-    /// Applies one operation to the remaining offered resources. A rejected operation changes nothing. The framework is
-    /// notified if the operation has an id.
+    /// Applies one operation to the remaining offered resources. A rejected operation changes nothing. The
+    /// framework is notified if the operation has an id.
     pub(super) fn operate(&mut self, offered: &mut OfferedResources, operation: command::Operation) {
         let command::Operation { id, uuid, info, mut validated, .. } = operation;
         let known = id.as_ref().and_then(|id| self.state.operation(&offered.framework, id));
         if known.is_some_and(|known| known.finished) {
-            // The offers are valid, so this is a new request. The end of the earlier operation must not answer it.
+            // The offers are valid, so this is a new request. The end of the earlier operation must not
+            // answer it.
             validated = Err("Operation has duplicate ID".into());
         } else if let Some(id) = &id
             && known.is_some()
@@ -171,7 +173,8 @@ impl ApplyContext<'_> {
         ResourceVersion { incarnation: self.state.meta.incarnation, epoch: self.epoch() }
     }
 
-    /// Sets the version of an agent's converted resources to the current log position, and sends them to the agent.
+    /// Sets the version of an agent's converted resources to the current log position, and sends them to the
+    /// agent.
     pub(super) fn version_resources_of(&mut self, id: &AgentId) {
         let version = self.resource_version();
         let Some(agent) = self.state.agent_record_mut(id) else { return };
@@ -192,8 +195,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Compares the version that an attaching agent has stored with the state. The documentation of this module
-    /// explains which side wins.
+    /// Compares the version that an attaching agent has stored with the state. The documentation of this
+    /// module explains which side wins.
     pub(super) fn settle_resources(
         &mut self,
         id: &AgentId,
@@ -205,8 +208,8 @@ impl ApplyContext<'_> {
         }
 
         let Some(agent) = self.agent_mut(id) else { return };
-        // The agent may have lost changes that it once confirmed, and a version from another history of the cluster
-        // does not count. In both cases the agent receives its resources again.
+        // The agent may have lost changes that it once confirmed, and a version from another history of the
+        // cluster does not count. In both cases the agent receives its resources again.
         agent.stored = agent.stored.min(stored);
         self.note_stored(id, stored);
     }

@@ -49,7 +49,8 @@ impl ApplyContext<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Replaces the whitelist. As in Mesos, existing offers stay valid even if their host is no longer listed.
+    /// Replaces the whitelist. As in Mesos, existing offers stay valid even if their host is no longer
+    /// listed.
     pub(crate) fn set_whitelist(&mut self, c: SetWhitelist) -> Outcome {
         self.state.allocation_settings.whitelist = c.hosts.map(|hosts| hosts.into_iter().collect());
         self.policy_changed();

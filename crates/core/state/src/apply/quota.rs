@@ -12,8 +12,8 @@ use crate::{
 };
 
 impl ApplyContext<'_> {
-    /// Sets all of the quotas or none. Withdraws offers that exceed the new limits, and then further offers until the
-    /// new guarantees can be satisfied. The newest offers are withdrawn first.
+    /// Sets all of the quotas or none. Withdraws offers that exceed the new limits, and then further offers
+    /// until the new guarantees can be satisfied. The newest offers are withdrawn first.
     pub(crate) fn set_quota(&mut self, c: SetQuota) -> Result<Outcome, CommandRejection> {
         if let Some(denial) = c.there.and_then(|must_exist| self.violated_precondition(&c.quotas, must_exist))
         {
@@ -59,7 +59,8 @@ impl ApplyContext<'_> {
         Some(if must_exist { OperatorError::HasNoQuota(role) } else { OperatorError::HasQuota(role) })
     }
 
-    /// Finds a service that may use more memory than it reserves. A first limit for memory ends that at its next restart.
+    /// Finds a service that may use more memory than it reserves. A first limit for memory ends that at its
+    /// next restart.
     fn lowered_service_limit(&self, quota: &Quota) -> Option<OperatorError> {
         let limits_memory = |quota: &Quota| quota.limits().get_exact("mem").is_some();
         let role = quota.role();
@@ -84,7 +85,8 @@ impl ApplyContext<'_> {
         None
     }
 
-    /// Checks that the limits cover the present use, and that the cluster can satisfy the sum of all guarantees.
+    /// Checks that the limits cover the present use, and that the cluster can satisfy the sum of all
+    /// guarantees.
     fn check_quotas(&self, new: &[Quota]) -> Result<(), OperatorError> {
         let in_use = self.state.consumption(HoldingScope::Used);
         for quota in new {
@@ -100,7 +102,8 @@ impl ApplyContext<'_> {
             .map_err(|error| OperatorError::Quota { role: guaranteed.role().clone(), error })
     }
 
-    /// Withdraws offers of roles that exceed their limits, until the roles are within them or have no more offers.
+    /// Withdraws offers of roles that exceed their limits, until the roles are within them or have no more
+    /// offers.
     fn enforce_limits(&mut self, new: &[Quota]) -> u32 {
         let roles: BTreeSet<&Role> = new.iter().map(Quota::role).collect();
         let own = |role: &Role| roles.contains(&Role::from(role.top_level()));
@@ -128,8 +131,8 @@ impl ApplyContext<'_> {
         quota.limits().iter().any(|(kind, limit)| !amounts.get(kind).is_zero() && consumed.get(kind) > limit)
     }
 
-    /// Withdraws offers until the free resources cover all unsatisfied guarantees. Offers to roles that have a
-    /// guarantee for the same resources stay.
+    /// Withdraws offers until the free resources cover all unsatisfied guarantees. Offers to roles that have
+    /// a guarantee for the same resources stay.
     fn free_guarantees(&mut self, new: &[Quota]) -> u32 {
         let kinds = new.iter().flat_map(|quota| quota.guarantees().iter().map(|(kind, _)| kind.clone()));
         let kinds: BTreeSet<_> = kinds.collect();
@@ -160,7 +163,8 @@ impl ApplyContext<'_> {
         rescinded
     }
 
-    /// Returns true if an offer has resources that are `lacking`, and its role has no guarantee for any of its resources.
+    /// Returns true if an offer has resources that are `lacking`, and its role has no guarantee for any of
+    /// its resources.
     pub(super) fn blocks_guarantee(&self, role: &Role, offered: &Resources, lacking: &Quantities) -> bool {
         let amounts = counted(&offered.without_allocation());
         amounts.iter().any(|(kind, _)| !lacking.get(kind).is_zero()) && !self.has_guarantee(role, &amounts)

@@ -1,18 +1,19 @@
 //! Removal of outdated requests from a restored state.
 //!
-//! A backup may contain drains, deactivations and maintenance that operators have ended since then. Continuing them
-//! would kill tasks that run now, so a restore drops them. Operators must repeat the requests that they still need.
-//! Gone agents, kills and teardowns stay, because they cannot be revoked.
+//! A backup may contain drains, deactivations and maintenance that operators have ended since then.
+//! Continuing them would kill tasks that run now, so a restore drops them. Operators must repeat the requests
+//! that they still need. Gone agents, kills and teardowns stay, because they cannot be revoked.
 //!
-//! Frameworks use the ids of tasks and executors again. What a backup still had to tell or to request about such an id
-//! could therefore concern a successor that runs now, possibly on another agent:
+//! Frameworks use the ids of tasks and executors again. What a backup still had to tell or to request about
+//! such an id could therefore concern a successor that runs now, possibly on another agent:
 //!
 //! - Launches that the agent had not reported are not sent again.
 //! - Undelivered events are dropped. Unacknowledged updates are sent only after the agent has repeated them.
 //! - The first inventory of an agent replaces what the backup says about its tasks and executors.
 //!
-//! A framework can use an id again before the agent of the earlier task attaches. Its ACCEPT then launches nothing, and
-//! the answer is the state in the backup. If the inventory shows that the task has ended, the framework is notified.
+//! A framework can use an id again before the agent of the earlier task attaches. Its ACCEPT then launches
+//! nothing, and the answer is the state in the backup. If the inventory shows that the task has ended, the
+//! framework is notified.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -40,8 +41,8 @@ pub struct DroppedRequests {
 }
 
 impl State {
-    /// Retires the node ids of `members` and of all masters that were admitted, and forgets their keys. Only for a state from
-    /// which a cluster is restored.
+    /// Retires the node ids of `members` and of all masters that were admitted, and forgets their keys. Only
+    /// for a state from which a cluster is restored.
     pub fn retire_node_ids(&mut self, members: impl IntoIterator<Item = u64>) {
         let admitted: Vec<u64> = self.security.node_ids.keys().copied().collect();
         Arc::make_mut(&mut self.security).master_keys.clear();
@@ -50,8 +51,9 @@ impl State {
         }
     }
 
-    /// Drops drains, deactivations and the maintenance schedule, and returns what was dropped. Also drops join
-    /// tokens, pauses stacks, and marks pending launches as sent. Only for a state from which a cluster is restored.
+    /// Drops drains, deactivations and the maintenance schedule, and returns what was dropped. Also drops
+    /// join tokens, pauses stacks, and marks pending launches as sent. Only for a state from which a cluster
+    /// is restored.
     pub fn drop_outdated_requests(&mut self) -> DroppedRequests {
         self.answered_from_backup = OrdSet::new();
         self.pause_stacks();
@@ -85,11 +87,12 @@ impl State {
 }
 
 impl ApplyContext<'_> {
-    /// Removes the tasks and executors of a backup that have ended since then, according to the agent's first inventory
-    /// after the restore. Executors that still run are added again with their present description.
+    /// Removes the tasks and executors of a backup that have ended since then, according to the agent's first
+    /// inventory after the restore. Executors that still run are added again with their present description.
     ///
-    /// An agent lists each task that it has received until the framework has acknowledged the end. The frameworks
-    /// therefore know about the missing ones and are not notified, unless an ACCEPT was answered with such a task.
+    /// An agent lists each task that it has received until the framework has acknowledged the end. The
+    /// frameworks therefore know about the missing ones and are not notified, unless an ACCEPT was answered
+    /// with such a task.
     pub(super) fn forget_ended_after_backup(
         &mut self,
         agent: &AgentId,
@@ -128,8 +131,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Records that an ACCEPT was answered with the state of this task, if that state comes from a backup and the agent
-    /// has not attached since.
+    /// Records that an ACCEPT was answered with the state of this task, if that state comes from a backup and
+    /// the agent has not attached since.
     pub(super) fn note_answer_from_backup(&mut self, key: &TaskKey, agent: &AgentId) {
         let state = &mut *self.state;
         let is_unheard = state.remembered_agent(agent).is_some_and(|agent| state.is_unheard(agent));
@@ -144,8 +147,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Notifies the framework that the task does not exist, if an ACCEPT was answered with its state in the backup. Not
-    /// necessary if the agent runs a later launch with the same id.
+    /// Notifies the framework that the task does not exist, if an ACCEPT was answered with its state in the
+    /// backup. Not necessary if the agent runs a later launch with the same id.
     fn correct_answer(&mut self, task: &Task, runs_again: bool) {
         let was_answered = self.state.answered_from_backup.remove(&task.launch).is_some();
         if was_answered && !runs_again {

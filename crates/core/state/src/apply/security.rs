@@ -1,7 +1,8 @@
 //! The CA, users, ACLs, join tokens and secrets.
 //!
-//! Rights follow names, and much of what has the name of a user or team is on the disks of agents, which may be unreachable. A
-//! removal can therefore not delete it all. Instead, a name is used again only on an explicit request.
+//! Rights follow names, and much of what has the name of a user or team is on the disks of agents, which may
+//! be unreachable. A removal can therefore not delete it all. Instead, a name is used again only on an
+//! explicit request.
 
 use std::sync::Arc;
 
@@ -23,7 +24,8 @@ use crate::{
     outcome::{Outcome, SecurityError},
 };
 
-/// Time after a restore in which an agent joins with its certificate alone. Whoever has the key of the CA can issue one.
+/// Time after a restore in which an agent joins with its certificate alone. Whoever has the key of the CA can
+/// issue one.
 const CERTIFIED_JOIN_WITHIN: Millis = Millis::from_secs(3600);
 
 impl ApplyContext<'_> {
@@ -332,7 +334,8 @@ impl Security {
         check_count("teams", self.teams.len(), TEAMS_MAX)
     }
 
-    /// Checks the limits that apply to the secret with this name: those of its team, or else that of the administrators.
+    /// Checks the limits that apply to the secret with this name: those of its team, or else that of the
+    /// administrators.
     fn check_secrets(&self, name: &str) -> Result<(), SecurityError> {
         let Some(team) = self.team_of_secret(name) else {
             let others = self.secrets.keys().filter(|name| self.team_of_secret(name).is_none());
@@ -396,7 +399,8 @@ impl Security {
             return Err(SecurityError::TokenExpired);
         }
 
-        // The table of keys recognizes an agent that repeats its request. A revoked agent must not count as such.
+        // The table of keys recognizes an agent that repeats its request. A revoked agent must not count as
+        // such.
         if !is_master || token.last_key != Some(key) {
             token.uses_left = token.uses_left.checked_sub(1).ok_or(SecurityError::TokenUsed)?;
         }

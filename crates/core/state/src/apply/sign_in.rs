@@ -1,6 +1,7 @@
 //! Issuers, their rules, and the users who sign in through them.
 //!
-//! Such a user exists only while it has a token, and its rights follow from the rules that its last JWT has matched.
+//! Such a user exists only while it has a token, and its rights follow from the rules that its last JWT has
+//! matched.
 
 use std::sync::Arc;
 
@@ -97,7 +98,8 @@ impl Security {
             user.sign_outs = earlier.sign_outs;
         }
 
-        // The name changes with the e-mail address. A subject is one person, but parallel jobs with different rules share one.
+        // The name changes with the e-mail address. A subject is one person, but parallel jobs with different
+        // rules share one.
         let is_person = self.issuers.get(&sign_in.issuer).is_some_and(|issuer| issuer.client.is_some());
         self.remove_signed_in(|other| {
             other.issuer == sign_in.issuer

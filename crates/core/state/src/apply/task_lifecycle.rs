@@ -14,8 +14,8 @@ use crate::{
     model::{Holder, OutboxItem, Report, Task, TaskKey, TaskNotification, Undelivered, ledger::LedgerKind},
 };
 
-/// Maximum length of a message that the masters write, in bytes. A message can name all resources of a task group, and
-/// every task of the group gets the message.
+/// Maximum length of a message that the masters write, in bytes. A message can name all resources of a task
+/// group, and every task of the group gets the message.
 const MESSAGE_BYTES_MAX: usize = 4096;
 
 /// A task status that the masters generate.
@@ -48,8 +48,8 @@ pub(super) fn shortened(message: Arc<str>) -> Arc<str> {
 }
 
 impl ApplyContext<'_> {
-    /// Adds a task to the task table, the indexes and the agent's ledger. If `announced` is true, also records
-    /// `Change::Taken` for its resources.
+    /// Adds a task to the task table, the indexes and the agent's ledger. If `announced` is true, also
+    /// records `Change::Taken` for its resources.
     pub(crate) fn add_task(&mut self, task: Task, announced: bool) {
         let task = self.state.with_common_parts(task);
         let key = task.key();
@@ -123,8 +123,8 @@ impl ApplyContext<'_> {
         Some(task)
     }
 
-    /// Records the newest state that the agent knows. A terminal state frees the resources at once and is never
-    /// overwritten. Returns true if the state changed.
+    /// Records the newest state that the agent knows. A terminal state frees the resources at once and is
+    /// never overwritten. Returns true if the state changed.
     pub(crate) fn advance_task(&mut self, key: &TaskKey, newest: TaskState) -> bool {
         let Some(task) = self.state.tasks.get(key) else {
             return false;
@@ -208,7 +208,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Adds an ended task to its framework's history. The history of each framework and of all together is limited.
+    /// Adds an ended task to its framework's history. The history of each framework and of all together is
+    /// limited.
     pub(crate) fn add_to_history(&mut self, task: Arc<Task>) {
         self.end_instance(&task);
         let mut task = without_any_data(task);
@@ -262,7 +263,8 @@ impl ApplyContext<'_> {
         self.send_status(framework, task, agent, conclusion);
     }
 
-    /// Sends a framework a status that the masters generate, translated to the states that the framework supports.
+    /// Sends a framework a status that the masters generate, translated to the states that the framework
+    /// supports.
     pub(crate) fn send_status(
         &mut self,
         framework: &FrameworkId,
@@ -283,8 +285,8 @@ impl ApplyContext<'_> {
         self.post(framework, OutboxItem::Update(notification));
     }
 
-    /// Translates a state for a framework. Only frameworks with `PARTITION_AWARE` receive the detailed states for lost
-    /// tasks.
+    /// Translates a state for a framework. Only frameworks with `PARTITION_AWARE` receive the detailed states
+    /// for lost tasks.
     pub(crate) fn state_for_framework(&self, framework: &FrameworkId, state: TaskState) -> TaskState {
         match self.state.frameworks.get(framework) {
             Some(known) if known.is_partition_aware() => state,

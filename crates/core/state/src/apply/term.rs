@@ -12,8 +12,8 @@ use crate::{
 };
 
 impl ApplyContext<'_> {
-    /// Starts a term. Agents and frameworks that were connected to the previous leader count as expected; none of them
-    /// is disconnected.
+    /// Starts a term. Agents and frameworks that were connected to the previous leader count as expected;
+    /// none of them is disconnected.
     pub(crate) fn begin_term(&mut self, c: BeginTerm) -> Result<Outcome, CommandRejection> {
         let at = self.at;
         let meta = &mut self.state.meta;

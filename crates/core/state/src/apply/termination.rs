@@ -58,11 +58,12 @@ impl ApplyContext<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Frees the executor's resources and notifies its framework. The agent reports the ends of its tasks separately.
+    /// Frees the executor's resources and notifies its framework. The agent reports the ends of its tasks
+    /// separately.
     ///
-    /// If the agent had not received the executor's newest launch when the process exited, this launch starts the
-    /// executor again. The executor then stays in the state and its resources stay in use. The framework receives only
-    /// the updates of the tasks that ended with the earlier run.
+    /// If the agent had not received the executor's newest launch when the process exited, this launch starts
+    /// the executor again. The executor then stays in the state and its resources stay in use. The framework
+    /// receives only the updates of the tasks that ended with the earlier run.
     pub(crate) fn executor_exited(&mut self, c: ExecutorExited) -> Result<Outcome, CommandRejection> {
         let executor = self.state.executors.get(&c.executor).ok_or(CommandRejection::UnknownExecutor)?;
         if c.newest.is_some_and(|newest| newest < executor.launch) {

@@ -19,12 +19,13 @@ use crate::{
     outcome::Outcome,
 };
 
-/// Maximum number of unreachable agents that are remembered, as in Mesos' registry. The oldest one is forgotten first.
+/// Maximum number of unreachable agents that are remembered, as in Mesos' registry. The oldest one is
+/// forgotten first.
 pub(crate) const UNREACHABLE_AGENTS_MAX: usize = 100_000;
 
 impl ApplyContext<'_> {
-    /// Marks agents unreachable. Each one is checked independently: unknown agents and those with a newer link are not
-    /// changed.
+    /// Marks agents unreachable. Each one is checked independently: unknown agents and those with a newer
+    /// link are not changed.
     pub(crate) fn mark_unreachable(&mut self, c: MarkUnreachable) -> Outcome {
         for (agent, link) in c.agents {
             if self.state.agents.get(&agent).is_some_and(|known| known.link <= link) {
@@ -81,12 +82,14 @@ impl ApplyContext<'_> {
         self.bound_unreachable();
     }
 
-    /// Removes a task from the task table. If its end is recorded, the framework receives the final state again and the
-    /// task moves to the history. Otherwise the task is kept as unreachable in its agent's record.
+    /// Removes a task from the task table. If its end is recorded, the framework receives the final state
+    /// again and the task moves to the history. Otherwise the task is kept as unreachable in its agent's
+    /// record.
     fn give_up_task(&mut self, key: &TaskKey) -> Option<Arc<Task>> {
         let (framework_id, task_id) = key;
         let task = self.state.tasks.get(key)?;
-        // A known end is reported even if its update was still waiting for the acknowledgement of an earlier one.
+        // A known end is reported even if its update was still waiting for the acknowledgement of an earlier
+        // one.
         let known =
             if task.state.is_terminal() { Some(task.state) } else { task.forwarded().map(|last| last.state) };
         let agent = task.agent.clone();
@@ -114,8 +117,8 @@ impl ApplyContext<'_> {
         Some(without_any_data(task))
     }
 
-    /// Ends a task whose agent was unreachable, and moves it to the history. A framework that has received TASK_LOST for it is
-    /// not notified again.
+    /// Ends a task whose agent was unreachable, and moves it to the history. A framework that has received
+    /// TASK_LOST for it is not notified again.
     pub(super) fn conclude_unreachable(&mut self, mut task: Arc<Task>, conclusion: GeneratedStatus) {
         let is_reported = task.is_reported_as_ended();
         let state = self.state_for_framework(&task.framework, conclusion.state);

@@ -1,7 +1,7 @@
 //! Status updates and their acknowledgements.
 //!
-//! Each task has at most one update in progress. The update is recorded here and sent to the framework until the
-//! framework acknowledges it. The acknowledgement is sent to the agent until the agent confirms it.
+//! Each task has at most one update in progress. The update is recorded here and sent to the framework until
+//! the framework acknowledges it. The acknowledgement is sent to the agent until the agent confirms it.
 
 use std::sync::Arc;
 
@@ -17,15 +17,16 @@ use crate::{
     outcome::{AckRefusal, Outcome, UpdateRefusal},
 };
 
-/// Maximum total size of the statuses that a framework has not acknowledged, in bytes. Further large statuses wait at
-/// their agents, which repeat them.
+/// Maximum total size of the statuses that a framework has not acknowledged, in bytes. Further large statuses
+/// wait at their agents, which repeat them.
 pub(super) const UNACKNOWLEDGED_BYTES_MAX: usize = 64 << 20;
 /// Maximum size of a status that never waits, in bytes.
 pub(super) const SMALL_STATUS_BYTES: usize = 16 * 1024;
 
 impl State {
-    /// Returns true if a status is large and its framework has too many unacknowledged ones, or its team holds twice its share.
-    /// Launches stop at the share itself, so descriptions alone never keep a task from ending.
+    /// Returns true if a status is large and its framework has too many unacknowledged ones, or its team
+    /// holds twice its share. Launches stop at the share itself, so descriptions alone never keep a task from
+    /// ending.
     pub fn must_wait(&self, update: &StatusUpdate) -> bool {
         let bytes = update.status.len();
         if bytes <= SMALL_STATUS_BYTES {
@@ -128,9 +129,9 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Handles an update of a task or launch that is not in the task table. No framework waits for the update, so the
-    /// agent may forget it. If the task still runs, it is killed. Both messages may be lost, because the agent repeats
-    /// its update.
+    /// Handles an update of a task or launch that is not in the task table. No framework waits for the
+    /// update, so the agent may forget it. If the task still runs, it is killed. Both messages may be lost,
+    /// because the agent repeats its update.
     fn dismiss_update(&mut self, agent: &AgentId, update: &StatusUpdate) -> UpdateRefusal {
         self.acknowledge_to(agent, update);
 
@@ -200,8 +201,8 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Keeps the acknowledgement of an ended task until the agent confirms it. Until then, the task also stays in the
-    /// agent's set hash.
+    /// Keeps the acknowledgement of an ended task until the agent confirms it. Until then, the task also
+    /// stays in the agent's set hash.
     fn keep_acknowledgement(&mut self, task: &Task) {
         let Some(uuid) = task.acknowledged else { return };
         let Some(agent) = self.agent_mut(&task.agent) else {

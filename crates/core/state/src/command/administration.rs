@@ -98,7 +98,8 @@ pub struct InverseOfferItem {
     pub agent_version: Epoch,
 }
 
-/// See [`Command::AnswerInverseOffers`](super::Command::AnswerInverseOffers). Unknown inverse offers are ignored.
+/// See [`Command::AnswerInverseOffers`](super::Command::AnswerInverseOffers). Unknown inverse offers are
+/// ignored.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
 pub struct AnswerInverseOffers {
     /// The framework that answers.

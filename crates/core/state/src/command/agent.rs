@@ -30,8 +30,8 @@ pub struct AgentSpec {
     /// Total resources of the agent.
     #[n(3)]
     pub total: Resources,
-    /// Attributes in the operator's order, for offer constraints. Numbers are rounded to three decimals when the command
-    /// is encoded; `info` contains the exact ones.
+    /// Attributes in the operator's order, for offer constraints. Numbers are rounded to three decimals when
+    /// the command is encoded; `info` contains the exact ones.
     #[cbor(n(4), with = "cbor")]
     pub attributes: Arc<[Attribute]>,
     /// Capabilities of the agent.
@@ -40,7 +40,8 @@ pub struct AgentSpec {
     /// Version of the agent software, for display.
     #[cbor(n(6), with = "cbor")]
     pub version: Arc<str>,
-    /// IP address of the agent's own HTTP API. `None` if the agent has named none, or if only its host name is known to lead to it.
+    /// IP address of the agent's own HTTP API. `None` if the agent has named none, or if only its host name
+    /// is known to lead to it.
     #[cbor(n(7), with = "cbor", skip_if = "cbor::is_default")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ip: Option<Arc<str>>,
@@ -54,14 +55,15 @@ pub struct AgentSpec {
 }
 
 impl AgentSpec {
-    /// The host of the agent's API for programs: the IP address if it is known, because the host name need not resolve.
+    /// The host of the agent's API for programs: the IP address if it is known, because the host name need
+    /// not resolve.
     pub fn host(&self) -> &str {
         self.ip.as_deref().unwrap_or(&self.hostname)
     }
 }
 
-/// One connection of an agent to a leader. Links are ordered: a link of a later term, or a later one of the same term,
-/// is newer.
+/// One connection of an agent to a leader. Links are ordered: a link of a later term, or a later one of the
+/// same term, is newer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize)]
 pub struct Link {
     /// Term of the leader that accepted the link.
@@ -75,8 +77,8 @@ pub struct Link {
 /// See [`Command::RegisterAgent`](super::Command::RegisterAgent).
 #[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
 pub struct RegisterAgent {
-    /// Random bytes that the agent generates and stores before its first request. The same nonce always gets the same
-    /// agent id.
+    /// Random bytes that the agent generates and stores before its first request. The same nonce always gets
+    /// the same agent id.
     #[cbor(n(0), with = "cbor")]
     pub nonce: [u8; 16],
     /// Description of the agent.
@@ -103,12 +105,12 @@ pub struct AttachAgent {
     /// unreachable.
     #[n(3)]
     pub inventory: Option<Inventory>,
-    /// Version of the converted resources that the agent has stored. The default value means that the agent has stored
-    /// none, or that its software version does not store them.
+    /// Version of the converted resources that the agent has stored. The default value means that the agent
+    /// has stored none, or that its software version does not store them.
     #[n(4)]
     pub stored: ResourceVersion,
-    /// The agent's [nonce](RegisterAgent::nonce). The command is rejected if the state has another one, and an agent without
-    /// one gets this one.
+    /// The agent's [nonce](RegisterAgent::nonce). The command is rejected if the state has another one, and
+    /// an agent without one gets this one.
     #[cbor(n(5), with = "cbor", skip_if = "cbor::is_default")]
     #[serde(skip)]
     pub nonce: Option<[u8; 16]>,
@@ -123,15 +125,16 @@ pub struct Inventory {
     /// Running executors.
     #[n(1)]
     pub executors: Vec<InventoryExecutor>,
-    /// Frameworks with their `FrameworkInfo`, as stored by the agent. Masters that lost a framework after a restore
-    /// recover it from here.
+    /// Frameworks with their `FrameworkInfo`, as stored by the agent. Masters that lost a framework after a
+    /// restore recover it from here.
     #[cbor(n(2), with = "cbor")]
     #[serde(serialize_with = "json::frameworks")]
     pub frameworks: Vec<(FrameworkId, Bytes)>,
     /// The newest launch that the agent has received. A launch up to this one that is not listed has ended.
     #[n(3)]
     pub newest: LaunchId,
-    /// Converted resources, as stored by the agent. Masters that lost them after a restore recover them from here.
+    /// Converted resources, as stored by the agent. Masters that lost them after a restore recover them from
+    /// here.
     #[n(4)]
     pub resources: Option<StoredResources>,
 }

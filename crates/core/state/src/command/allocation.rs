@@ -1,5 +1,5 @@
-//! Operator commands for quotas, weights, priorities, reservations and the allocation policy, and the offer rules of
-//! frameworks.
+//! Operator commands for quotas, weights, priorities, reservations and the allocation policy, and the offer
+//! rules of frameworks.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,19 +29,21 @@ pub struct SetQuota {
     /// Skips the checks that limits cover the present use and that the cluster can cover all guarantees.
     #[n(1)]
     pub force: bool,
-    /// Precondition: with `true` each of the roles must already have a quota, with `false` none of them may have one.
+    /// Precondition: with `true` each of the roles must already have a quota, with `false` none of them may
+    /// have one.
     #[n(2)]
     pub there: Option<bool>,
 }
 
-/// See [`Command::SetPriorities`](super::Command::SetPriorities). Other roles and frameworks keep their priorities.
-/// Zero removes a priority.
+/// See [`Command::SetPriorities`](super::Command::SetPriorities). Other roles and frameworks keep their
+/// priorities. Zero removes a priority.
 #[derive(Clone, Debug, Default, PartialEq, Encode, Decode, Serialize)]
 pub struct SetPriorities {
     /// Priorities of roles among their siblings.
     #[n(0)]
     pub roles: Vec<(Role, Priority)>,
-    /// Priorities of frameworks within each of their roles. The command is rejected if a framework is unknown.
+    /// Priorities of frameworks within each of their roles. The command is rejected if a framework is
+    /// unknown.
     #[n(1)]
     pub frameworks: Vec<(FrameworkId, Priority)>,
 }
@@ -79,8 +81,8 @@ pub struct OfferRules {
     /// Constraints on the agents to be offered. A role without an entry accepts any agent.
     #[n(0)]
     pub constraints: BTreeMap<Role, Constraints>,
-    /// Minimum offer sizes. A role without an entry uses the default of the cluster. An empty list accepts offers of
-    /// any size.
+    /// Minimum offer sizes. A role without an entry uses the default of the cluster. An empty list accepts
+    /// offers of any size.
     #[n(1)]
     pub min_allocatable: BTreeMap<Role, Vec<Quantities>>,
 }

@@ -18,7 +18,8 @@ pub struct IssueOffers {
 }
 
 impl IssueOffers {
-    /// Lets consecutive offers with equal resources share one allocation. Offers are often for identical machines.
+    /// Lets consecutive offers with equal resources share one allocation. Offers are often for identical
+    /// machines.
     pub(super) fn share_resources(&mut self) {
         let mut last = Resources::default();
         for item in &mut self.items {
@@ -76,8 +77,8 @@ pub struct AcceptOffers {
 /// Duration for which the framework does not want the same resources again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
 pub struct Refuse {
-    /// Duration of the filter. With zero there is no filter, but the next offer still waits for the allocation
-    /// interval.
+    /// Duration of the filter. With zero there is no filter, but the next offer still waits for the
+    /// allocation interval.
     #[n(0)]
     pub duration: Millis,
 }

@@ -15,8 +15,8 @@ use super::json::message;
 /// Operation of an ACCEPT other than a launch.
 #[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
 pub struct Operation {
-    /// Index of the launch before which the operation is applied. Operations with an index beyond the last launch are
-    /// applied at the end.
+    /// Index of the launch before which the operation is applied. Operations with an index beyond the last
+    /// launch are applied at the end.
     #[n(0)]
     pub before: u32,
     /// Id chosen by the framework. Present if the framework wants status updates about the operation.

@@ -77,8 +77,8 @@ pub enum SecurityChange {
     /// Admits a machine. The leader has checked the secret of the token.
     #[n(8)]
     Join {
-        /// Id of the token. `None` for an agent that joined after the backup from which the cluster was restored, and has
-        /// shown its certificate.
+        /// Id of the token. `None` for an agent that joined after the backup from which the cluster was
+        /// restored, and has shown its certificate.
         #[n(0)]
         token: Option<String>,
         /// The machine's key.
@@ -110,8 +110,8 @@ pub enum SecurityChange {
     /// Forbids a node id for all masters that are not voters yet. Precedes the removal of a member.
     #[n(11)]
     RetireNodeId(#[n(0)] u64),
-    /// Adds a team. No effect if it exists, unless it has another Unix user than the requested one. Rejected if a removed team
-    /// had its name or its Unix user.
+    /// Adds a team. No effect if it exists, unless it has another Unix user than the requested one. Rejected
+    /// if a removed team had its name or its Unix user.
     #[n(12)]
     AddTeam {
         /// Name of the team.
@@ -121,7 +121,8 @@ pub enum SecurityChange {
         #[n(1)]
         unix_user: Option<String>,
     },
-    /// Removes a team with its secrets and the rules that grant it, and takes it from its members. Rejected while a framework or a reservation has its role.
+    /// Removes a team with its secrets and the rules that grant it, and takes it from its members. Rejected
+    /// while a framework or a reservation has its role.
     #[n(13)]
     RemoveTeam(#[n(0)] String),
     /// Adds a user to a team, or removes the user from it.
@@ -221,8 +222,8 @@ pub enum AuditSubject {
     /// A command other than [`Command::Audited`]. Recorded unless it is rejected.
     #[n(0)]
     Command(#[cbor(n(0), decode_with = "unaudited")] Box<Command>),
-    /// Like [`AuditSubject::Command`], but without effect if the audit trail already has this change with the same principal
-    /// and request id. For commands that would take effect twice.
+    /// Like [`AuditSubject::Command`], but without effect if the audit trail already has this change with the
+    /// same principal and request id. For commands that would take effect twice.
     #[n(2)]
     Once(#[cbor(n(0), decode_with = "unaudited")] Box<Command>),
     /// Something that has happened outside of the state, such as a change of the masters.

@@ -22,7 +22,8 @@ pub struct ChangeStack {
     /// Its framework. The proposer chooses the id for a new stack, because secrets are sealed with it.
     #[n(1)]
     pub framework: FrameworkId,
-    /// The newest revision when the change was authorized; 0 for a new stack. With another one, the change is denied.
+    /// The newest revision when the change was authorized; 0 for a new stack. With another one, the change is
+    /// denied.
     #[n(2)]
     pub base: u32,
     /// A repetition with the same key has no effect. May be empty.
@@ -128,7 +129,8 @@ pub struct StepStack {
     /// The results of asking the agents for volumes.
     #[n(8)]
     pub volumes: Vec<(VolumeId, SurveyResult)>,
-    /// New instances. They take what their places lack from the offers of their agents, and use up all of these.
+    /// New instances. They take what their places lack from the offers of their agents, and use up all of
+    /// these.
     #[n(4)]
     pub launches: Vec<InstanceLaunch>,
     /// Changes of places without a launch. They use offers in the same way.
@@ -258,8 +260,8 @@ pub struct InstanceLaunch {
     /// The ports among them, in the order of the template.
     #[n(5)]
     pub ports: Vec<u16>,
-    /// Encoding of a `mesos.v1.TaskInfo` that is merged into the template. The log thus has a template's files only once, however
-    /// often its instances fail.
+    /// Encoding of a `mesos.v1.TaskInfo` that is merged into the template. The log thus has a template's
+    /// files only once, however often its instances fail.
     #[serde(serialize_with = "json::message::<TaskInfo, _>")]
     #[cbor(n(6), with = "cbor")]
     pub overlay: Bytes,

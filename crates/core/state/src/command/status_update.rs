@@ -34,8 +34,8 @@ pub struct StatusUpdate {
     /// Launch of the task that the update is about.
     #[n(2)]
     pub launch: LaunchId,
-    /// Canonical encoding of the complete `mesos.v1.TaskStatus`, including its uuid. Empty if the status must wait at
-    /// the agent (see [`State::must_wait`](crate::State::must_wait)). Only `latest` is then recorded.
+    /// Canonical encoding of the complete `mesos.v1.TaskStatus`, including its uuid. Empty if the status must
+    /// wait at the agent (see [`State::must_wait`](crate::State::must_wait)). Only `latest` is then recorded.
     #[cbor(n(3), with = "cbor")]
     #[serde(serialize_with = "json::message::<TaskStatus, _>")]
     pub status: Bytes,
@@ -87,8 +87,8 @@ pub struct AgentForgot {
     /// The agent that confirms.
     #[n(0)]
     pub agent: AgentId,
-    /// Acknowledgements that the agent has stored. After the acknowledgement of a terminal update, the agent has
-    /// forgotten the task.
+    /// Acknowledgements that the agent has stored. After the acknowledgement of a terminal update, the agent
+    /// has forgotten the task.
     #[n(1)]
     pub acknowledged: Vec<(FrameworkId, TaskId, LaunchId, UpdateUuid)>,
     /// Removed frameworks that no longer run anything on the agent.
@@ -101,7 +101,8 @@ const STATE: u32 = 2;
 const REASON: u32 = 10;
 
 impl StatusUpdate {
-    /// Converts the states for a framework without the capability PARTITION_AWARE, which knows only the older ones.
+    /// Converts the states for a framework without the capability PARTITION_AWARE, which knows only the older
+    /// ones.
     pub fn for_partition_unaware(mut self) -> Self {
         self.latest = self.latest.for_partition_unaware();
         if self.state != self.state.for_partition_unaware() {

@@ -13,11 +13,12 @@ use super::json;
 /// Launch of one task by an ACCEPT.
 #[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
 pub struct Launch {
-    /// Agent that the framework names for the task (`TaskInfo.agent_id`). Status updates that reject the task name this
-    /// agent. `None` stands for the agent of the offers.
+    /// Agent that the framework names for the task (`TaskInfo.agent_id`). Status updates that reject the task
+    /// name this agent. `None` stands for the agent of the offers.
     #[n(0)]
     pub agent: Option<AgentId>,
-    /// For a task of a group: index of the group's first task in the ACCEPT. The launches of a group are consecutive.
+    /// For a task of a group: index of the group's first task in the ACCEPT. The launches of a group are
+    /// consecutive.
     #[n(1)]
     pub group: Option<u32>,
     /// The validated task.
@@ -77,7 +78,8 @@ pub struct TaskSpec {
     /// Resources of the task without those of its executor, allocated to the role.
     #[n(2)]
     pub resources: Resources,
-    /// Executor of the task. `None` selects the agent's built-in command executor, whose resources are not accounted.
+    /// Executor of the task. `None` selects the agent's built-in command executor, whose resources are not
+    /// accounted.
     #[n(3)]
     pub executor: Option<ExecutorSpec>,
 }
@@ -150,9 +152,9 @@ pub struct ExecutorExited {
     /// The executor that exited.
     #[n(0)]
     pub executor: ExecutorKey,
-    /// The newest launch that the agent had received when the executor exited. Launches reach an agent in order, so a
-    /// newer launch starts the executor again. In that case the executor stays in the state. If it is
-    /// `None`, the exit always counts.
+    /// The newest launch that the agent had received when the executor exited. Launches reach an agent in
+    /// order, so a newer launch starts the executor again. In that case the executor stays in the state. If
+    /// it is `None`, the exit always counts.
     #[n(1)]
     pub newest: Option<LaunchId>,
     /// Wait status of the executor's process; −1 if unknown.

@@ -23,8 +23,8 @@ pub struct Agent {
     /// Id of the agent.
     #[n(0)]
     pub id: AgentId,
-    /// Random bytes that the agent generated before it requested an id. `None` if the masters adopted the agent with
-    /// its existing id after a restore, and could not store its nonce.
+    /// Random bytes that the agent generated before it requested an id. `None` if the masters adopted the
+    /// agent with its existing id after a restore, and could not store its nonce.
     #[cbor(n(1), with = "cbor")]
     pub nonce: Option<[u8; 16]>,
     /// Description that the agent sent.
@@ -33,8 +33,8 @@ pub struct Agent {
     /// Log position of the last change that affects planned offers: description, resources or activation.
     #[n(3)]
     pub version: Epoch,
-    /// Reservations and volumes on the agent's own resources; `None` if there are none. They apply only while the agent
-    /// reports the resources that they are based on.
+    /// Reservations and volumes on the agent's own resources; `None` if there are none. They apply only while
+    /// the agent reports the resources that they are based on.
     #[cbor(n(4), with = "cbor")]
     pub converted: Option<Arc<Converted>>,
     /// Log position of the last change of `converted`. The default value means that there was none.
@@ -43,19 +43,19 @@ pub struct Agent {
     /// The newest version of `converted` that the agent has stored.
     #[n(6)]
     pub stored: ResourceVersion,
-    /// Destroyed volumes whose data the agent may not have deleted yet. Until the agent has stored all changes, no
-    /// volume of the same name can be created.
+    /// Destroyed volumes whose data the agent may not have deleted yet. Until the agent has stored all
+    /// changes, no volume of the same name can be created.
     #[n(7)]
     pub leaving: Resources,
     /// The agent's last link. A `DetachAgent` with an older link is rejected.
     #[n(10)]
     pub link: Link,
-    /// Last recorded attachment. Use [`State::attachment`](crate::State::attachment), which takes the current term into
-    /// account.
+    /// Last recorded attachment. Use [`State::attachment`](crate::State::attachment), which takes the current
+    /// term into account.
     #[n(11)]
     pub(crate) attachment: Attachment,
-    /// Cluster incarnation in which the agent last attached. If it is older than the current one, the masters do not
-    /// know what the agent runs.
+    /// Cluster incarnation in which the agent last attached. If it is older than the current one, the masters
+    /// do not know what the agent runs.
     #[n(12)]
     pub incarnation: u64,
     /// Time of the registration, for display.
@@ -64,12 +64,12 @@ pub struct Agent {
     /// Time of the last reattachment, for display.
     #[n(14)]
     pub reregistered: Option<WallMillis>,
-    /// Sum of the hashes of all tasks with an acknowledged update, including those in `forgetting`. The leader compares
-    /// it with the agent's own sum.
+    /// Sum of the hashes of all tasks with an acknowledged update, including those in `forgetting`. The
+    /// leader compares it with the agent's own sum.
     #[cbor(skip)]
     pub set_hash: SetHash,
-    /// Number of tasks that the agent has reported but that have no acknowledged update. The agent must list each of
-    /// them when it attaches.
+    /// Number of tasks that the agent has reported but that have no acknowledged update. The agent must list
+    /// each of them when it attaches.
     #[cbor(skip)]
     pub unsettled: u32,
     /// Accounting of the agent's resources: used, offered and available.
@@ -90,20 +90,20 @@ pub struct Agent {
     /// The slots of stacks that hold more resources on the agent than their tasks use.
     #[cbor(skip)]
     pub(crate) vacancies: BTreeSet<SlotKey>,
-    /// Ended tasks whose last acknowledgement the agent has not confirmed. The leader repeats these acknowledgements
-    /// until the agent confirms them.
+    /// Ended tasks whose last acknowledgement the agent has not confirmed. The leader repeats these
+    /// acknowledgements until the agent confirms them.
     #[cbor(n(15), with = "cbor::list")]
     pub forgetting: OrdMap<ForgettingKey, UpdateUuid>,
-    /// Removed frameworks that may still run something on the agent. The leader repeats the shutdown until the agent
-    /// confirms it.
+    /// Removed frameworks that may still run something on the agent. The leader repeats the shutdown until
+    /// the agent confirms it.
     #[cbor(n(16), with = "cbor::list")]
     pub pending_shutdowns: OrdSet<FrameworkId>,
-    /// True if tasks or executors that may still run were ended together with the agent's last link. The agent must
-    /// then send an inventory, because its digest may date from before the link ended.
+    /// True if tasks or executors that may still run were ended together with the agent's last link. The
+    /// agent must then send an inventory, because its digest may date from before the link ended.
     #[n(17)]
     pub owes_inventory: bool,
-    /// Drain and deactivation by operators. Part of the state, because they must survive a failover and a reconnection
-    /// of the agent.
+    /// Drain and deactivation by operators. Part of the state, because they must survive a failover and a
+    /// reconnection of the agent.
     #[n(18)]
     pub administration: Administration,
     /// Planned outage of the agent's machine, copied from the maintenance schedule.
@@ -151,15 +151,15 @@ pub enum AgentEventKind {
     Conditions(#[n(0)] u32),
 }
 
-/// The first stage of an agent's loss, after a few seconds. The agent gets no offers, and stacks count its instances as unreachable.
-/// Frameworks keep their tasks until the agent is marked unreachable.
+/// The first stage of an agent's loss, after a few seconds. The agent gets no offers, and stacks count its
+/// instances as unreachable. Frameworks keep their tasks until the agent is marked unreachable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
 pub struct Silence {
     /// Cluster time of the last sign of life.
     #[n(0)]
     pub since: Millis,
-    /// True if the agent's tasks probably still run: it has announced a restart, most agents are silent too, or the leader has refused
-    /// connections. Stacks then replace nothing until the agent is unreachable.
+    /// True if the agent's tasks probably still run: it has announced a restart, most agents are silent too,
+    /// or the leader has refused connections. Stacks then replace nothing until the agent is unreachable.
     #[n(1)]
     pub is_excused: bool,
 }
@@ -263,8 +263,8 @@ pub enum Attachment {
         #[n(0)]
         since: Epoch,
     },
-    /// The agent was attached when the term began and has not yet connected to the new leader. Its resources may be
-    /// offered.
+    /// The agent was attached when the term began and has not yet connected to the new leader. Its resources
+    /// may be offered.
     #[n(1)]
     Expected,
     /// The agent has no link.
@@ -318,12 +318,14 @@ impl Agent {
         self.tasks.is_empty() && self.operations.is_empty()
     }
 
-    /// Returns true if the resources in `spec` still contain everything that reservations and volumes are based on.
+    /// Returns true if the resources in `spec` still contain everything that reservations and volumes are
+    /// based on.
     pub(crate) fn can_bring(&self, spec: &AgentSpec) -> bool {
         self.converted.as_ref().is_none_or(|converted| converted.of(&spec.total).is_some())
     }
 
-    /// Returns true if the agent stores its converted resources, creates volumes and reports when that is done.
+    /// Returns true if the agent stores its converted resources, creates volumes and reports when that is
+    /// done.
     pub fn stores_resources(&self) -> bool {
         self.spec.capabilities.has(AgentCapability::AgentOperationFeedback)
     }
@@ -378,10 +380,12 @@ pub struct UnreachableAgent {
     /// Cluster time at which the agent became unreachable.
     #[n(2)]
     pub since: Millis,
-    /// Wall-clock time at which the agent became unreachable, for display and for `unreachable_time` in status updates.
+    /// Wall-clock time at which the agent became unreachable, for display and for `unreachable_time` in
+    /// status updates.
     #[n(3)]
     pub wall: WallMillis,
-    /// The agent's tasks at that time, in state TASK_UNREACHABLE. Frameworks without `PARTITION_AWARE` see TASK_LOST.
+    /// The agent's tasks at that time, in state TASK_UNREACHABLE. Frameworks without `PARTITION_AWARE` see
+    /// TASK_LOST.
     #[cbor(n(4), with = "cbor")]
     pub tasks: OrdMap<TaskKey, Arc<Task>>,
     /// True if the agent has unregistered, so that nobody expects it back.

@@ -6,11 +6,13 @@ use serde::Serialize;
 
 /// Number of records in the audit trail. The oldest one is dropped first.
 pub const AUDIT_RECORDS_MAX: usize = 10_000;
-/// Number of records of all users who are not administrators. The rest of the trail is reserved for administrators.
+/// Number of records of all users who are not administrators. The rest of the trail is reserved for
+/// administrators.
 pub const AUDIT_RECORDS_OF_USERS_MAX: usize = 5_000;
 /// Number of records of one such user. A further one replaces that user's oldest record.
 pub const AUDIT_RECORDS_PER_USER_MAX: usize = 500;
-/// The action of a command that a user has started in a container. An agent reports it, so these records have shares of their own.
+/// The action of a command that a user has started in a container. An agent reports it, so these records have
+/// shares of their own.
 pub const EXEC_ACTION: &str = "exec";
 /// Maximum number of records of [`EXEC_ACTION`]: for one user on one agent, for one agent, and in total.
 pub const EXEC_RECORDS_MAX: [usize; 3] = [50, 500, 2_000];

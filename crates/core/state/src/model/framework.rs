@@ -12,20 +12,23 @@ use minicbor::{Decode, Encode};
 use super::Task;
 use crate::command::{FrameworkSpec, OutboxPosition};
 
-/// Maximum number of items in the outbox of a disconnected framework. A full outbox drops the oldest RESCIND or FAILURE, or
-/// the oldest update if it contains neither. Frameworks recover from either loss by reconciliation. Items that were added
-/// before the framework disconnected stay above this limit until newer ones replace them.
+/// Maximum number of items in the outbox of a disconnected framework. A full outbox drops the oldest RESCIND
+/// or FAILURE, or the oldest update if it contains neither. Frameworks recover from either loss by
+/// reconciliation. Items that were added before the framework disconnected stay above this limit until newer
+/// ones replace them.
 pub const OUTBOX_MAX: usize = 10_000;
-/// Maximum number of items in the outbox of any framework. A connected framework reaches this limit only if it stops reading:
-/// the queue of its stream holds about as many events.
+/// Maximum number of items in the outbox of any framework. A connected framework reaches this limit only if
+/// it stops reading: the queue of its stream holds about as many events.
 pub const OUTBOX_ACTIVE_MAX: usize = 250_000;
 /// Maximum number of frameworks of a user who is not an administrator.
 pub const FRAMEWORKS_PER_USER_MAX: usize = 1000;
 /// Maximum size of the descriptions and offer constraints of these frameworks, in bytes.
 pub const FRAMEWORK_BYTES_PER_USER_MAX: usize = 4 << 20;
-/// Maximum number of items in the outboxes of these frameworks. At the limit, those with more than a few cannot launch tasks.
+/// Maximum number of items in the outboxes of these frameworks. At the limit, those with more than a few
+/// cannot launch tasks.
 pub const OUTBOX_PER_USER_MAX: usize = 100_000;
-/// Maximum size of the tasks of a team that run or wait for an acknowledgement, in bytes. Each counts as its descriptions, its statuses and 1 KiB.
+/// Maximum size of the tasks of a team that run or wait for an acknowledgement, in bytes. Each counts as its
+/// descriptions, its statuses and 1 KiB.
 pub const TASK_BYTES_PER_TEAM_MAX: usize = 256 << 20;
 /// Maximum number of ended tasks that are kept per framework, as in Mesos. The oldest one is dropped first.
 pub const COMPLETED_TASKS_MAX: usize = 1000;
@@ -96,7 +99,8 @@ pub enum Connection {
         #[n(1)]
         epoch: Epoch,
     },
-    /// The framework had a stream when the term began and may resume it. Until then, events wait in the outbox.
+    /// The framework had a stream when the term began and may resume it. Until then, events wait in the
+    /// outbox.
     #[n(1)]
     Expected {
         /// Id of the stream.
@@ -115,12 +119,13 @@ pub enum Connection {
         /// Cluster time at which the stream ended. The failover timeout starts here.
         #[n(1)]
         at: Millis,
-        /// Id of the stream that ended. Part of the state, because a scheduler that resumes an older stream is not the
-        /// newest instance. `None` for a removed framework.
+        /// Id of the stream that ended. Part of the state, because a scheduler that resumes an older stream
+        /// is not the newest instance. `None` for a removed framework.
         #[n(2)]
         last: Option<StreamId>,
     },
-    /// The framework belongs to a stack. Its scheduler reads the state, so it has no stream and no outbox, and never expires.
+    /// The framework belongs to a stack. Its scheduler reads the state, so it has no stream and no outbox,
+    /// and never expires.
     #[n(3)]
     BuiltIn,
 }
@@ -131,7 +136,8 @@ impl Framework {
         matches!(self.connection, Connection::Connected { .. })
     }
 
-    /// Returns true if the framework is connected, built in, or expected to resume its stream, and is not deactivated.
+    /// Returns true if the framework is connected, built in, or expected to resume its stream, and is not
+    /// deactivated.
     pub fn is_active(&self) -> bool {
         !self.is_deactivated && !matches!(self.connection, Connection::Disconnected { .. })
     }
@@ -216,13 +222,15 @@ pub enum OutboxItem {
 }
 
 impl OutboxItem {
-    /// Returns true for RESCIND and FAILURE, which a full outbox drops first because frameworks need them least.
+    /// Returns true for RESCIND and FAILURE, which a full outbox drops first because frameworks need them
+    /// least.
     pub(crate) fn is_minor(&self) -> bool {
         matches!(self, Self::Rescind(_) | Self::RescindInverse(_) | Self::Failure { .. })
     }
 }
 
-/// Status of an operation that the masters generated. Contains all data for a `mesos.v1.OperationStatus` without uuid.
+/// Status of an operation that the masters generated. Contains all data for a `mesos.v1.OperationStatus`
+/// without uuid.
 #[derive(Clone, Debug, PartialEq, Encode, Decode)]
 pub struct OperationNotification {
     /// Operation id, as chosen by the framework.

@@ -8,13 +8,13 @@ use mesarch_types::{FrameworkId, Role, resource::Resources};
 /// A framework in one of its roles, as holder of resources.
 pub type Holder = (FrameworkId, Role);
 
-/// Accounting of one agent's resources. Resources are stored without an allocated role, because the holder contains the
-/// role.
+/// Accounting of one agent's resources. Resources are stored without an allocated role, because the holder
+/// contains the role.
 ///
-/// As long as the holdings fit, `available = total − used − offered` holds exactly. Shared resources always stay
-/// available, and each holder has a copy. If tasks and executors hold more than the agent has, the agent is
-/// *overcommitted*. This happens when its resources shrink, or when it returns with tasks that the masters did not
-/// know. Nothing is then available, and the ledger is rebuilt whenever a holding is released.
+/// As long as the holdings fit, `available = total − used − offered` holds exactly. Shared resources always
+/// stay available, and each holder has a copy. If tasks and executors hold more than the agent has, the agent
+/// is *overcommitted*. This happens when its resources shrink, or when it returns with tasks that the masters
+/// did not know. Nothing is then available, and the ledger is rebuilt whenever a holding is released.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Ledger {
     pub(crate) used: BTreeMap<Holder, Resources>,
@@ -81,8 +81,8 @@ impl Ledger {
     #[must_use]
     pub(crate) fn hold(&mut self, side: LedgerKind, holder: Holder, resources: &Resources) -> bool {
         if self.overcommitted {
-            // An overcommitted agent stays overcommitted when a holding is added. Without this shortcut, an agent that
-            // returns with thousands of tasks would have its ledger rebuilt for each of them.
+            // An overcommitted agent stays overcommitted when a holding is added. Without this shortcut, an
+            // agent that returns with thousands of tasks would have its ledger rebuilt for each of them.
             add(self.book(side), holder, resources);
             return true;
         }

@@ -11,8 +11,9 @@ use crate::command::Window;
 
 /// A machine, named by host name, IP address or both.
 ///
-/// The host name selects the agents on the machine, because the masters know agents by the host name that they
-/// announce. A machine without a host name matches agents that announce its IP address as their host name.
+/// The host name selects the agents on the machine, because the masters know agents by the host name that
+/// they announce. A machine without a host name matches agents that announce its IP address as their host
+/// name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize)]
 pub struct MachineId {
     /// Host name in lower case; empty if the machine is named by its address only.
@@ -56,8 +57,8 @@ pub enum MachineMode {
     Down,
 }
 
-/// An outstanding request to a framework to leave an agent. An inverse offer takes no resources away and makes no
-/// promise.
+/// An outstanding request to a framework to leave an agent. An inverse offer takes no resources away and
+/// makes no promise.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct InverseOffer {
     /// Id of the inverse offer.
@@ -91,12 +92,12 @@ pub(crate) struct Maintenance {
     /// Machines of all windows. Part of the state, because the windows do not tell which machines are down.
     #[cbor(n(1), with = "cbor::list")]
     pub(crate) machines: OrdMap<MachineId, Machine>,
-    /// Outstanding inverse offers, at most one for each framework and agent. Part of the state, like offers: the next
-    /// leader sends the same ones again, and answers to earlier ones stay valid.
+    /// Outstanding inverse offers, at most one for each framework and agent. Part of the state, like offers:
+    /// the next leader sends the same ones again, and answers to earlier ones stay valid.
     #[cbor(skip)]
     pub(crate) inverse_offers: OrdMap<InverseOfferKey, InverseOffer>,
-    /// The last answers. The duration for which a framework wants no further inverse offer is known only to the leader.
-    /// A new leader may therefore send one inverse offer too many.
+    /// The last answers. The duration for which a framework wants no further inverse offer is known only to
+    /// the leader. A new leader may therefore send one inverse offer too many.
     #[cbor(skip)]
     pub(crate) answers: OrdMap<InverseOfferKey, InverseAnswer>,
 }
@@ -107,8 +108,8 @@ impl Maintenance {
         self.machines_of(hostname).next()
     }
 
-    /// All scheduled machines that may run agents with this host name. There can be two, because the masters do not
-    /// know the IP addresses of agents.
+    /// All scheduled machines that may run agents with this host name. There can be two, because the masters
+    /// do not know the IP addresses of agents.
     pub(crate) fn machines_of(&self, hostname: &str) -> impl Iterator<Item = &Machine> {
         let hostname: Arc<str> = hostname.to_lowercase().into();
         let nowhere: Arc<str> = Arc::from("");

@@ -8,7 +8,8 @@ use super::OperationKey;
 
 /// Maximum number of unacknowledged operations of one framework. Further operations are rejected.
 pub const OPERATIONS_MAX: usize = 1000;
-/// Maximum size of the unacknowledged operations of a user who is no administrator, in bytes. Each counts as 1 KiB more.
+/// Maximum size of the unacknowledged operations of a user who is no administrator, in bytes. Each counts as
+/// 1 KiB more.
 pub const OPERATION_BYTES_PER_USER_MAX: usize = 16 << 20;
 
 /// An applied operation on an agent's resources. The operation finishes when the agent has stored the result.

@@ -1,6 +1,7 @@
 //! The CA, users, ACLs, join tokens, secrets and the keys of agents.
 //!
-//! The state contains no secret in plain text. It stores hashes, and data that the masters have sealed with the cluster key.
+//! The state contains no secret in plain text. It stores hashes, and data that the masters have sealed with
+//! the cluster key.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -81,7 +82,8 @@ pub struct Security {
     /// Names of removed users, oldest first. Frameworks, reservations and ACL rules can still have them.
     #[cbor(n(8), with = "cbor", skip_if = "cbor::is_default")]
     pub removed_users: Vector<Arc<str>>,
-    /// Removed teams, oldest first. Ended tasks, sandboxes, volumes and ACL rules can still have their roles and Unix users.
+    /// Removed teams, oldest first. Ended tasks, sandboxes, volumes and ACL rules can still have their roles
+    /// and Unix users.
     #[cbor(n(9), with = "cbor", skip_if = "cbor::is_default")]
     pub removed_teams: Vector<Arc<Team>>,
     /// Issuers of OpenID Connect by name.
@@ -198,7 +200,8 @@ pub struct Credential {
 }
 
 impl Credential {
-    /// Returns the name of the credential among those of its user: `password`, or 12 digits of the hash of a token.
+    /// Returns the name of the credential among those of its user: `password`, or 12 digits of the hash of a
+    /// token.
     pub fn id(&self) -> String {
         match &self.verifier {
             Verifier::Token { hash, .. } => hash[..6].iter().map(|byte| format!("{byte:02x}")).collect(),
@@ -322,8 +325,8 @@ impl Security {
         self.acls.as_deref().unwrap_or(&Acls::default()).permissions_with(Some(name), self.rights_of(user))
     }
 
-    /// Returns true if the principal is a user, but no administrator. Limits apply only to these. The user of an issuer also counts
-    /// between two sign-ins.
+    /// Returns true if the principal is a user, but no administrator. Limits apply only to these. The user of
+    /// an issuer also counts between two sign-ins.
     pub(crate) fn is_limited(&self, principal: &str) -> bool {
         self.users.get(principal).map_or_else(|| is_user_of_issuer(principal), |user| !user.is_admin)
     }

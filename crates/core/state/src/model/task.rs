@@ -16,8 +16,8 @@ use crate::{
     machine::State,
 };
 
-/// Maximum number of statuses that are kept per task. Consecutive statuses with the same state count once. The oldest
-/// one is dropped first.
+/// Maximum number of statuses that are kept per task. Consecutive statuses with the same state count once.
+/// The oldest one is dropped first.
 pub const STATUSES_PER_TASK_MAX: usize = 16;
 
 /// A task that a framework launched.
@@ -38,8 +38,8 @@ pub struct Task {
     /// Role of the offer that the task uses.
     #[n(4)]
     pub role: Role,
-    /// Newest state that the agent knows. May be newer than the last state sent to the framework. In a terminal state
-    /// the task's resources are free.
+    /// Newest state that the agent knows. May be newer than the last state sent to the framework. In a
+    /// terminal state the task's resources are free.
     #[n(5)]
     pub state: TaskState,
     /// The last status of each run of equal states, oldest first; at most [`STATUSES_PER_TASK_MAX`].
@@ -48,12 +48,12 @@ pub struct Task {
     /// True if the last of `statuses` is an update from an agent that the framework has not acknowledged.
     #[n(7)]
     pub unacknowledged: bool,
-    /// True if the agent has reported this launch. Otherwise the leader sends the launch again whenever the agent
-    /// attaches.
+    /// True if the agent has reported this launch. Otherwise the leader sends the launch again whenever the
+    /// agent attaches.
     #[n(8)]
     pub reported: bool,
-    /// The last update that the framework acknowledged. If the agent repeats it, the leader acknowledges it again
-    /// instead of forwarding it.
+    /// The last update that the framework acknowledged. If the agent repeats it, the leader acknowledges it
+    /// again instead of forwarding it.
     #[n(9)]
     pub acknowledged: Option<UpdateUuid>,
     /// True if the agent has not yet confirmed that it stored the last acknowledgement.
@@ -64,8 +64,8 @@ pub struct Task {
     pub kill: Option<Kill>,
 }
 
-/// Tasks that were launched together and are sent to their agent as a unit. A group is kept until the agent has
-/// reported each of its tasks that is in the task table.
+/// Tasks that were launched together and are sent to their agent as a unit. A group is kept until the agent
+/// has reported each of its tasks that is in the task table.
 #[derive(Clone, Debug, PartialEq, Encode, Decode)]
 pub struct TaskGroup {
     /// Owner of the group.
@@ -112,8 +112,8 @@ impl State {
         group.launches().filter_map(known)
     }
 
-    /// Returns the task with shared allocations for its ids, and for its role and resources if they equal those of the
-    /// previous task in the table. This saves memory, because most of a million tasks are alike.
+    /// Returns the task with shared allocations for its ids, and for its role and resources if they equal
+    /// those of the previous task in the table. This saves memory, because most of a million tasks are alike.
     pub(crate) fn with_common_parts(&self, mut task: Task) -> Task {
         if let Some((id, _)) = self.frameworks.get_key_value(&task.framework) {
             task.framework = id.clone();
@@ -132,8 +132,8 @@ impl State {
         task
     }
 
-    /// Tells which `data` of a task in the table is not yet delivered. A group is delivered as a unit until the agent
-    /// has reported all of it.
+    /// Tells which `data` of a task in the table is not yet delivered. A group is delivered as a unit until
+    /// the agent has reported all of it.
     pub(crate) fn undelivered(&self, task: &Task) -> Undelivered {
         Undelivered { status: task.unacknowledged, launch: !task.reported || self.group_of(task).is_some() }
     }
@@ -181,8 +181,8 @@ pub struct Report {
     /// Id of an update from an agent; `None` if the masters generated the status.
     #[n(4)]
     pub uuid: Option<UpdateUuid>,
-    /// Canonical encoding of `mesos.v1.TaskStatus` for an update from an agent; empty if the masters generated the
-    /// status.
+    /// Canonical encoding of `mesos.v1.TaskStatus` for an update from an agent; empty if the masters
+    /// generated the status.
     #[cbor(n(5), with = "cbor")]
     pub status: Bytes,
     /// Time at which the status was recorded, for display.
@@ -201,7 +201,8 @@ impl Task {
         self.statuses.last()
     }
 
-    /// Returns true if the last status is terminal. That includes TASK_LOST for a task on an unreachable agent.
+    /// Returns true if the last status is terminal. That includes TASK_LOST for a task on an unreachable
+    /// agent.
     pub(crate) fn is_reported_as_ended(&self) -> bool {
         self.forwarded().is_some_and(|last| last.state.is_terminal())
     }
@@ -227,15 +228,16 @@ impl Task {
         self.acknowledged.map(|uuid| task_hash(&self.framework, &self.spec.id, self.launch, Some(uuid)))
     }
 
-    /// Returns true if the agent has reported the task but no update is acknowledged. The agent must list such tasks
-    /// when it attaches.
+    /// Returns true if the agent has reported the task but no update is acknowledged. The agent must list
+    /// such tasks when it attaches.
     pub fn is_unsettled(&self) -> bool {
         self.reported && self.acknowledged.is_none()
     }
 
     /// Returns the task without `data` that has already been delivered; `None` if there is no such data.
     ///
-    /// Frameworks and executors store up to several megabytes in this field. Mesos masters do not keep it either.
+    /// Frameworks and executors store up to several megabytes in this field. Mesos masters do not keep it
+    /// either.
     pub(crate) fn without_data(self: &Arc<Self>, undelivered: Undelivered) -> Option<Arc<Self>> {
         let mut task = Arc::clone(self);
         let delivered = self.statuses.len().saturating_sub(usize::from(undelivered.status));
@@ -296,12 +298,12 @@ pub struct Executor {
     /// Role of the offer that the executor uses.
     #[n(2)]
     pub role: Role,
-    /// The newest launch that uses this executor. If the process exits before the agent has received this launch, the
-    /// launch starts the executor again, and the executor stays in the state.
+    /// The newest launch that uses this executor. If the process exits before the agent has received this
+    /// launch, the launch starts the executor again, and the executor stays in the state.
     #[n(3)]
     pub launch: LaunchId,
-    /// True if the framework requested a shutdown. The leader repeats the request whenever the agent attaches, until
-    /// the executor ends.
+    /// True if the framework requested a shutdown. The leader repeats the request whenever the agent
+    /// attaches, until the executor ends.
     #[n(4)]
     pub shutdown_requested: bool,
     /// The executor's tasks in the task table.

@@ -1,5 +1,5 @@
-//! Shortens ended tasks and old statuses. The state keeps up to 1,000 ended tasks of each framework and several statuses
-//! of each task, so these must be much smaller than a task or a status may be.
+//! Shortens ended tasks and old statuses. The state keeps up to 1,000 ended tasks of each framework and
+//! several statuses of each task, so these must be much smaller than a task or a status may be.
 
 use std::sync::Arc;
 

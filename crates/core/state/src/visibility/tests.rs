@@ -24,7 +24,8 @@ fn command(user: &str) -> Option<CommandInfo> {
     Some(CommandInfo { user: Some(user.to_owned()), ..CommandInfo::default() })
 }
 
-/// Returns a cluster with a framework of the Unix user `user`. Its tasks are named after the users as which they run.
+/// Returns a cluster with a framework of the Unix user `user`. Its tasks are named after the users as which
+/// they run.
 fn world() -> World {
     let mut world = World::new();
     let agent = world.agent(1);

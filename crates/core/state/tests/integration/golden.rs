@@ -1,6 +1,6 @@
-//! Replays recorded logs and compares the resulting states with recorded digests. A change in how a command works fails
-//! this test and requires a new feature level. `cargo run -p mesarch-state --example golden_log` writes the
-//! files of the current level.
+//! Replays recorded logs and compares the resulting states with recorded digests. A change in how a command
+//! works fails this test and requires a new feature level. `cargo run -p mesarch-state --example golden_log`
+//! writes the files of the current level.
 
 use bytes::{Buf, Bytes};
 use mesarch_state::{Command, FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, State, snapshot};

@@ -186,8 +186,8 @@ fn bytes(state: &State) -> Vec<u8> {
     bytes
 }
 
-/// Name of each kind of command. Has no wildcard arm, so that a new variant does not compile without a name here.
-/// [`KINDS`] must contain the name, too.
+/// Name of each kind of command. Has no wildcard arm, so that a new variant does not compile without a name
+/// here. [`KINDS`] must contain the name, too.
 fn kind(command: &Command) -> &'static str {
     match command {
         Command::BeginTerm(_) => "BeginTerm",
@@ -424,8 +424,8 @@ const TURNS: [&str; 31] = [
     "the schedule withdraws an offer",
 ];
 
-/// Checks that the random commands cover all cases. Otherwise a property could hold only because the commands that
-/// violate it never occur.
+/// Checks that the random commands cover all cases. Otherwise a property could hold only because the commands
+/// that violate it never occur.
 #[test]
 fn random_commands_cover_all_kinds_and_branches() {
     let mut runner = proptest::test_runner::TestRunner::deterministic();

@@ -60,7 +60,8 @@ pub enum StartError {
         /// Number of the executors.
         executors: usize,
     },
-    /// The path of this program is unknown, and [`executor_program`](crate::Options::executor_program) is not set.
+    /// The path of this program is unknown, and [`executor_program`](crate::Options::executor_program) is not
+    /// set.
     #[error("cannot determine the path of this program; set executor_program")]
     Program(#[source] io::Error),
 }
@@ -68,7 +69,8 @@ pub enum StartError {
 /// Reason why a running agent has ended. Executors of checkpointing frameworks continue to run.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// The checkpoint cannot be written. The agent stops, because it cannot guarantee anything that it does not store.
+    /// The checkpoint cannot be written. The agent stops, because it cannot guarantee anything that it does
+    /// not store.
     #[error("cannot write the checkpoint")]
     Checkpoint(#[source] CheckpointError),
     /// The masters at the configured addresses belong to another cluster than the work directory.

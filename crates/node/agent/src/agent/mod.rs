@@ -155,8 +155,8 @@ impl Agent {
         self
     }
 
-    /// Address of the API: the advertised address, or the bound one. If port 0 was requested, it contains the port that
-    /// the kernel chose.
+    /// Address of the API: the advertised address, or the bound one. If port 0 was requested, it contains the
+    /// port that the kernel chose.
     pub fn address(&self) -> SocketAddr {
         self.identity.address
     }
@@ -166,7 +166,8 @@ impl Agent {
         self.retire.clone()
     }
 
-    /// Runs until `shutdown` completes or an error ends the agent. Executors continue to run after `shutdown`.
+    /// Runs until `shutdown` completes or an error ends the agent. Executors continue to run after
+    /// `shutdown`.
     ///
     /// # Errors
     /// See [`RunError`]. A failed checkpoint and masters of another cluster are permanent errors.
@@ -177,8 +178,8 @@ impl Agent {
         self.run_until(shutdown.boxed())
     }
 
-    /// Separate function so that this large future is compiled in this crate, and not again in every program that runs
-    /// an agent.
+    /// Separate function so that this large future is compiled in this crate, and not again in every program
+    /// that runs an agent.
     #[inline(never)]
     fn run_until(self, shutdown: BoxFuture<'static, ()>) -> BoxFuture<'static, Result<(), RunError>> {
         self.serve_until(shutdown).boxed()
@@ -451,8 +452,8 @@ impl LoopEnd {
     }
 }
 
-/// Returns an error if the agent now offers fewer resources than its reservations and volumes need. Otherwise these
-/// would disappear silently.
+/// Returns an error if the agent now offers fewer resources than its reservations and volumes need. Otherwise
+/// these would disappear silently.
 fn check_total(identity: &AgentIdentity, records: &[Record]) -> Result<(), StartError> {
     let stored = records.iter().rev().find_map(|record| match record {
         Record::Resources(facts) => Some(facts),
@@ -503,8 +504,8 @@ fn groups(work_dir: &Path) -> Option<RunGroups> {
     groups.ok()
 }
 
-/// Returns false and logs a warning if this process cannot run tasks as other users. Also warns if these users cannot reach
-/// their sandboxes.
+/// Returns false and logs a warning if this process cannot run tasks as other users. Also warns if these
+/// users cannot reach their sandboxes.
 fn can_switch_user(work_dir: &Path) -> bool {
     if !users::can_switch() {
         tracing::warn!(

@@ -77,7 +77,8 @@ pub(super) fn containers(
     }
 }
 
-/// Returns true if it is a problem that the agent keeps no packet rules. Without root or security, it isolates no team anyway.
+/// Returns true if it is a problem that the agent keeps no packet rules. Without root or security, it
+/// isolates no team anyway.
 pub(super) fn expects_packet_rules(options: &Options) -> bool {
     !options.no_packet_rules && options.security != SecurityMode::Off && rustix::process::geteuid().is_root()
 }

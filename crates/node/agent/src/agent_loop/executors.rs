@@ -119,16 +119,16 @@ impl AgentLoop {
         match self.event(run, event) {
             Ok(event) => self.deliver(run, event),
             Err(error) => {
-                // This should not happen, because the bytes were decoded when they arrived. Without the event the
-                // executor would wait forever, so its stream is closed.
+                // This should not happen, because the bytes were decoded when they arrived. Without the event
+                // the executor would wait forever, so its stream is closed.
                 tracing::error!(executor = %run.executor, %error, "cannot create an event for an executor; closing its stream");
                 self.streams.close(run);
             }
         }
     }
 
-    /// Sets the limits of all runs whose tasks have changed, before the new tasks start. This happens once per batch, because the
-    /// limits depend on all tasks of the run, and there can be thousands.
+    /// Sets the limits of all runs whose tasks have changed, before the new tasks start. This happens once
+    /// per batch, because the limits depend on all tasks of the run, and there can be thousands.
     pub(super) fn set_limits(&mut self, pending: &[PendingOutput]) {
         for PendingOutput { output, .. } in pending {
             if let Output::ToExecutor(run, ExecutorEvent::Launch(_) | ExecutorEvent::LaunchGroup(_)) = output
@@ -144,8 +144,8 @@ impl AgentLoop {
         }
     }
 
-    /// The common limits of a run's executor and tasks. `None` if no task is left: then the old limits stay, because an
-    /// executor without resources of its own would have none.
+    /// The common limits of a run's executor and tasks. `None` if no task is left: then the old limits stay,
+    /// because an executor without resources of its own would have none.
     pub(super) fn limits(&self, run: &Run) -> Option<Limits> {
         let durable = self.core.durable();
         let executor = durable.runs.get(&run.key()).filter(|facts| !facts.spec.command);
@@ -160,7 +160,8 @@ impl AgentLoop {
         Some(Limits::new(&executor_resources, &tasks))
     }
 
-    /// Replaces the secrets in the variables of an executor by their values, which the agent has stored with its tasks.
+    /// Replaces the secrets in the variables of an executor by their values, which the agent has stored with
+    /// its tasks.
     pub(super) fn reveal_secrets(&self, start: &mut mesarch_agent_core::StartExecutor) {
         if start.executor.command {
             return;
@@ -174,7 +175,8 @@ impl AgentLoop {
         }
     }
 
-    /// Sends an event to an executor. If it is a launch, its tasks get their GPUs, and their directories are prepared first.
+    /// Sends an event to an executor. If it is a launch, its tasks get their GPUs, and their directories are
+    /// prepared first.
     fn deliver(&mut self, run: &Run, mut event: Event) {
         let Some(stream) = self.streams.number(run) else { return };
         if let Some(kill) = &event.kill
@@ -204,7 +206,8 @@ impl AgentLoop {
         });
     }
 
-    /// Sends a launch whose directories are ready. Otherwise its tasks fail, because they must not start without their volumes.
+    /// Sends a launch whose directories are ready. Otherwise its tasks fail, because they must not start
+    /// without their volumes.
     pub(super) fn directories_ready(&mut self, launch: u64, result: io::Result<()>) {
         let Some(launch) = self.waiting_launches.remove(launch) else { return };
         match result {
@@ -291,7 +294,8 @@ impl AgentLoop {
         })
     }
 
-    /// Creates the directories of tasks, links their volumes, and records their GPUs. `None` if there is nothing to do.
+    /// Creates the directories of tasks, links their volumes, and records their GPUs. `None` if there is
+    /// nothing to do.
     ///
     /// This happens in the background, because the file system of a volume may not answer.
     fn directories(
@@ -341,8 +345,8 @@ impl AgentLoop {
         Some(prepare.boxed())
     }
 
-    /// Directories of the volumes of all live tasks that were launched before these, or have started. Another owner would lock
-    /// them out.
+    /// Directories of the volumes of all live tasks that were launched before these, or have started. Another
+    /// owner would lock them out.
     fn volumes_in_use(&self, run: &Run, tasks: &[TaskInfo]) -> Vec<PathBuf> {
         let durable = self.core.durable();
         let is_new = |key: &&TaskKey| tasks.iter().any(|task| task.task_id.value == key.task.as_str());

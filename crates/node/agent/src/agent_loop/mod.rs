@@ -1,8 +1,8 @@
 //! The agent's main loop. Only this module performs the outputs of the core, in their order.
 //!
-//! The loop takes requests in batches. The core processes each request, the records of the whole batch are written with
-//! one sync, and then the outputs are performed in order. The next batch collects while the disk works, so the number
-//! of syncs depends on the speed of the disk and not on the load.
+//! The loop takes requests in batches. The core processes each request, the records of the whole batch are
+//! written with one sync, and then the outputs are performed in order. The next batch collects while the disk
+//! works, so the number of syncs depends on the speed of the disk and not on the load.
 
 mod executors;
 mod storage;
@@ -51,7 +51,8 @@ pub(crate) enum Retirement {
     #[default]
     NotRequested,
     WaitsForLeader,
-    /// The tasks are ending. The agent keeps a new link open without using it, because it would register again.
+    /// The tasks are ending. The agent keeps a new link open without using it, because it would register
+    /// again.
     Started {
         _unused_link: Option<(mpsc::Sender<FromAgent>, tokio::sync::oneshot::Sender<()>)>,
     },
@@ -100,8 +101,8 @@ pub(crate) struct AgentLoop {
 
 /// An output of the core, with the link or event stream for which it was created.
 ///
-/// A message is never sent on a later link or stream, because those start with their own first message. The core treats
-/// a message that was not sent before the link closed as lost, and repeats it if needed.
+/// A message is never sent on a later link or stream, because those start with their own first message. The
+/// core treats a message that was not sent before the link closed as lost, and repeats it if needed.
 #[derive(Debug)]
 pub(crate) struct PendingOutput {
     output: Output,
@@ -143,7 +144,8 @@ pub(crate) enum LoopEnd {
 }
 
 impl AgentLoop {
-    /// Processes requests until an error occurs. Cancelling this future between two requests breaks no guarantee.
+    /// Processes requests until an error occurs. Cancelling this future between two requests breaks no
+    /// guarantee.
     pub(crate) async fn run(mut self) -> Result<std::convert::Infallible, LoopEnd> {
         // An alert on a missing counter would not notice the first failure.
         ::metrics::counter!(metrics::LAUNCH_FAILURES).increment(0);
@@ -211,8 +213,8 @@ impl AgentLoop {
         }
     }
 
-    /// Searches for the executors of a previous agent process. Those that have ended are reported to the core. Must be called
-    /// before [`AgentLoop::run`].
+    /// Searches for the executors of a previous agent process. Those that have ended are reported to the
+    /// core. Must be called before [`AgentLoop::run`].
     pub(crate) fn adopt(&self) {
         self.publish_live_tasks();
         self.containerizer.resume_removals();
@@ -352,7 +354,8 @@ impl AgentLoop {
         matches!(self.retirement, Retirement::Started { .. })
     }
 
-    /// Tells the leader that the tasks continue, and waits until it has closed the link. The caller limits the time.
+    /// Tells the leader that the tasks continue, and waits until it has closed the link. The caller limits
+    /// the time.
     async fn announce_restart(&mut self) {
         if !self.core.attached() {
             return;
@@ -376,8 +379,8 @@ impl AgentLoop {
         self.step(Input::Shutdown(Shutdown { reason: "retired".into(), is_gone: false }));
     }
 
-    /// Counts the end of a task. Logs a container that could not be started, because the cause may be this machine and affect
-    /// all tasks.
+    /// Counts the end of a task. Logs a container that could not be started, because the cause may be this
+    /// machine and affect all tasks.
     fn note_outcome(&mut self, record: &Record) {
         let Record::Update(key, update) = record else { return };
         if update.state.is_terminal() {
@@ -442,8 +445,8 @@ impl AgentLoop {
         link_codec::add_message(messages, self.encoder.message(message));
     }
 
-    /// Sends messages to the leader. If the queue is full, the agent closes the link and repeats everything on the next
-    /// one.
+    /// Sends messages to the leader. If the queue is full, the agent closes the link and repeats everything
+    /// on the next one.
     fn send(&mut self, messages: Vec<from_agent::Kind>) {
         if self.has_retired() {
             return;

@@ -26,8 +26,9 @@ const PENDING_MAX: usize = 65_536;
 type WriteResult = Result<(), CheckpointError>;
 
 impl AgentLoop {
-    /// Stores the records of `pending`. If the disk is full, the agent continues in the space that the checkpoint has reserved.
-    /// Without such space, it waits until a kill, the deletion of old sandboxes or an operator has freed some.
+    /// Stores the records of `pending`. If the disk is full, the agent continues in the space that the
+    /// checkpoint has reserved. Without such space, it waits until a kill, the deletion of old sandboxes or
+    /// an operator has freed some.
     pub(super) async fn store(
         &mut self,
         records: Vec<Record>,
@@ -40,7 +41,8 @@ impl AgentLoop {
 
         let snapshot = if checkpoint.wants_compaction() { Some(self.core.snapshot()) } else { None };
         let (mut checkpoint, mut written) = write(checkpoint, move |checkpoint| {
-            // The snapshot includes these records. If it cannot be written for lack of space or files, the old log may still accept them.
+            // The snapshot includes these records. If it cannot be written for lack of space or files, the
+            // old log may still accept them.
             if let Some(snapshot) = snapshot {
                 let compacted = checkpoint.compact(&snapshot);
                 if shortage(&compacted).is_none() {
@@ -117,8 +119,8 @@ impl AgentLoop {
         }
     }
 
-    /// Kills executors before the earlier records are stored, because one of their tasks may have filled the disk. Executors with
-    /// other tasks continue.
+    /// Kills executors before the earlier records are stored, because one of their tasks may have filled the
+    /// disk. Executors with other tasks continue.
     fn kill_early(&self, pending: &[PendingOutput]) {
         for PendingOutput { output, .. } in pending {
             let (run, killed) = match output {

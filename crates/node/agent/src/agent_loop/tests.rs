@@ -280,8 +280,8 @@ async fn a_new_stream_gets_no_events_of_an_older_one() {
     let mut first = driven.subscribe();
     driven.runner.flush().await.unwrap();
     assert_eq!(events(&mut first), [event::Type::Subscribed, event::Type::Launch]);
-    // The launch belongs to the first stream. A second stream opens in the same batch, and its executor does not know
-    // the task.
+    // The launch belongs to the first stream. A second stream opens in the same batch, and its executor does
+    // not know the task.
     driven.launch(1, "t2", None);
     let mut second = driven.subscribe();
     driven.runner.flush().await.unwrap();
@@ -289,7 +289,8 @@ async fn a_new_stream_gets_no_events_of_an_older_one() {
     assert_eq!(events(&mut first), []);
 }
 
-/// Built-in executors start the containers of their tasks themselves, for example with a broken Docker daemon.
+/// Built-in executors start the containers of their tasks themselves, for example with a broken Docker
+/// daemon.
 #[tokio::test]
 async fn a_container_that_an_executor_could_not_start_counts_as_a_launch_failure() {
     let mut driven = Driven::new();

@@ -1,6 +1,7 @@
 //! Launches that wait until the directories of their tasks are ready.
 //!
-//! Only the launch itself waits. Other events for the same executor are sent meanwhile, because the wait can be long.
+//! Only the launch itself waits. Other events for the same executor are sent meanwhile, because the wait can
+//! be long.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +29,8 @@ pub(super) struct WaitingLaunch {
 }
 
 impl WaitingLaunches {
-    /// Adds a launch. Returns its number, and a token that is cancelled when the launch does not wait any more.
+    /// Adds a launch. Returns its number, and a token that is cancelled when the launch does not wait any
+    /// more.
     pub(super) fn add(&mut self, run: &Run, stream: u64, event: Event) -> (u64, CancellationToken) {
         let removed = CancellationToken::new();
         let launch =
@@ -51,8 +53,8 @@ impl WaitingLaunches {
         self.remove(*number)
     }
 
-    /// Removes all launches for a stream that has ended. After the next SUBSCRIBE, the executor gets everything that it does not
-    /// know.
+    /// Removes all launches for a stream that has ended. After the next SUBSCRIBE, the executor gets
+    /// everything that it does not know.
     pub(super) fn remove_stream(&mut self, run: &Run, stream: u64) {
         self.by_number.retain(|_, launch| !launch.is_for(run, stream));
     }

@@ -1,5 +1,5 @@
-//! Creation and wiping of persistent volumes in the background. A volume whose file system does not answer delays only
-//! tasks that use a volume in the same place.
+//! Creation and wiping of persistent volumes in the background. A volume whose file system does not answer
+//! delays only tasks that use a volume in the same place.
 
 use std::{fs::File, io, path::PathBuf, sync::Arc, time::Duration};
 
@@ -49,11 +49,13 @@ impl AgentLoop {
         }
     }
 
-    /// Wipes volumes in the background. If a volume is a whole file system, all its files must be deleted, which may take long.
+    /// Wipes volumes in the background. If a volume is a whole file system, all its files must be deleted,
+    /// which may take long.
     fn wipe(&self, gone: Resources) {
         let work_dir = self.facts.work_dir.clone();
         let requests = self.request_sender.clone();
-        // The job may outlive this agent. Until the job or the process ends, no other agent may use the work directory.
+        // The job may outlive this agent. Until the job or the process ends, no other agent may use the work
+        // directory.
         let lock = self.checkpoint.as_ref().map(Checkpoint::lock);
         self.tasks.spawn("wiping of volumes", async move {
             while let Err(error) = wipe(work_dir.clone(), gone.clone(), lock.clone()).await {

@@ -27,8 +27,8 @@ use crate::{
 
 /// Time for which a verified credential and its permissions are used without asking again.
 const CACHE_FOR: Duration = Duration::from_secs(10);
-/// Time after which the open requests of a caller end if no master confirms its credential. A master without a quorum trusts
-/// its users as long.
+/// Time after which the open requests of a caller end if no master confirms its credential. A master without
+/// a quorum trusts its users as long.
 const UNCONFIRMED_MAX: Duration = Duration::from_secs(60);
 /// Maximum number of cached credentials. At this limit, all are forgotten.
 const CACHED_MAX: usize = 1000;
@@ -45,7 +45,8 @@ pub(crate) struct Authenticator {
     masters: WatchedMasters,
     /// Callers by the hash of the request that has identified them.
     cache: Mutex<HashMap<[u8; 32], Arc<Caller>>>,
-    /// Counts only passwords. Tokens cannot be guessed, and a task must not lock out the other clients on its machine.
+    /// Counts only passwords. Tokens cannot be guessed, and a task must not lock out the other clients on its
+    /// machine.
     failures: FailedLogins,
     tasks: Tasks,
 }
@@ -57,12 +58,14 @@ fn only_sandboxes_of(SandboxUser(user): SandboxUser) -> Permissions {
     Acls { permissive: false, lists }.permissions_of(None)
 }
 
-/// Returns the permissions that apply after this reply. A master that is cut off may have missed the removal of the caller.
+/// Returns the permissions that apply after this reply. A master that is cut off may have missed the removal
+/// of the caller.
 fn limit_to_reply(permissions: Permissions, reply: &AuthenticateReply) -> Arc<Permissions> {
     Arc::new(if reply.is_cut_off { permissions.only_diagnosis() } else { permissions })
 }
 
-/// Returns the caller for the key of a member. `header` is empty, or names the Unix user whose sandboxes the master reads.
+/// Returns the caller for the key of a member. `header` is empty, or names the Unix user whose sandboxes the
+/// master reads.
 fn master_caller(header: &[u8], reply: &AuthenticateReply) -> Arc<Caller> {
     let user = SandboxUser::parse(header);
     let is_admin = user.is_none();
@@ -70,8 +73,8 @@ fn master_caller(header: &[u8], reply: &AuthenticateReply) -> Arc<Caller> {
     Arc::new(Caller { is_admin, ..Caller::new(CallerKind::Master, limit_to_reply(permissions, reply)) })
 }
 
-/// Returns true if requests that began with the permissions `before` must end after this answer of the masters. `unconfirmed`
-/// is the time since a master has last accepted the credential.
+/// Returns true if requests that began with the permissions `before` must end after this answer of the
+/// masters. `unconfirmed` is the time since a master has last accepted the credential.
 fn has_lost_rights(
     before: &Permissions,
     answer: &Result<Arc<Caller>, AuthenticationError>,
@@ -208,8 +211,8 @@ impl Authenticator {
         self.tasks.spawn("check of a credential", self.clone().recheck(request, Arc::downgrade(caller)));
     }
 
-    /// Removes a credential from the cache when its time is over. Then checks it again and again while a request uses it, so
-    /// that sessions end with the rights of their caller.
+    /// Removes a credential from the cache when its time is over. Then checks it again and again while a
+    /// request uses it, so that sessions end with the rights of their caller.
     async fn recheck(self: Arc<Self>, request: AuthenticateRequest, caller: Weak<Caller>) {
         let mut confirmed = Instant::now();
         tokio::time::sleep(CACHE_FOR).await;
@@ -242,7 +245,8 @@ impl Authenticator {
         masters.into_iter().filter_map(|master| master.channel).map(MachinesClient::new).collect()
     }
 
-    /// Sends a record for the audit trail to the leader. Does not wait, so that a cluster without a leader can be diagnosed.
+    /// Sends a record for the audit trail to the leader. Does not wait, so that a cluster without a leader
+    /// can be diagnosed.
     pub(crate) fn record(&self, record: RecordRequest) {
         if self.identity.is_none() {
             return;

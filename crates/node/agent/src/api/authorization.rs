@@ -96,7 +96,8 @@ impl HandlerContext {
         Ok(runs.map(|known| executor_owner(&known.framework, &known.spec.info)).collect())
     }
 
-    /// Checks the start of a command in `parent`. `actions` are the lists for the parent's user and for the command's user.
+    /// Checks the start of a command in `parent`. `actions` are the lists for the parent's user and for the
+    /// command's user.
     pub(crate) fn check_launch(
         &self,
         actions: [Action; 2],
@@ -137,7 +138,8 @@ impl HandlerContext {
     }
 }
 
-/// Returns the owner of a sandbox with this user id, if the id is that of a team. `teams` are the caller's. Blocking.
+/// Returns the owner of a sandbox with this user id, if the id is that of a team. `teams` are the caller's.
+/// Blocking.
 fn team_with_id(teams: Vec<Team>, id: u32) -> Option<Owner> {
     let has_id = |team: &Team| users::find(&team.unix_user).is_ok_and(|user| user.uid.as_raw() == id);
     if let Some(team) = teams.into_iter().find(has_id) {
@@ -170,7 +172,8 @@ fn named_user(command: Option<CommandInfo>) -> Option<String> {
     command?.user.filter(|user| !user.is_empty())
 }
 
-/// `user` and `resources` are those of a task or executor. The framework's user and roles count if these name none.
+/// `user` and `resources` are those of a task or executor. The framework's user and roles count if these name
+/// none.
 fn owner(framework: &FrameworkSpec, user: Option<String>, resources: &[v1::Resource]) -> Owner {
     let info = FrameworkInfo::decode(framework.info.clone()).unwrap_or_default();
     Owner {

@@ -98,8 +98,8 @@ fn container(
 
 /// Resource usage and limits of a container.
 ///
-/// The limits are the resources that the executor and its tasks have requested, like in Mesos without an isolator. The
-/// kernel may enforce other ones; see [`mesarch_containers::cgroup`].
+/// The limits are the resources that the executor and its tasks have requested, like in Mesos without an
+/// isolator. The kernel may enforce other ones; see [`mesarch_containers::cgroup`].
 fn statistics(
     usage: &Usage,
     snapshot: &AgentSnapshot,

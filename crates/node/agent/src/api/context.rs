@@ -22,14 +22,14 @@ use crate::{
 /// Renders the page `/metrics`.
 pub type RenderMetrics = Arc<dyn Fn() -> String + Send + Sync>;
 
-/// Maximum number of responses that are rendered at the same time, and the maximum time that a request waits for its
-/// turn.
+/// Maximum number of responses that are rendered at the same time, and the maximum time that a request waits
+/// for its turn.
 const READS_MAX: usize = 2;
 const READ_WITHIN: Duration = Duration::from_secs(5);
 /// Maximum time for the main loop to answer a reader.
 const SNAPSHOT_WITHIN: Duration = Duration::from_secs(15);
-/// Maximum number of files and directories that are read at the same time. They have their own limit, because a disk that does
-/// not answer blocks its readers for good.
+/// Maximum number of files and directories that are read at the same time. They have their own limit, because
+/// a disk that does not answer blocks its readers for good.
 const FILE_READS_MAX: usize = 8;
 /// Maximum number of concurrent downloads, in total and of one user.
 const DOWNLOADS_MAX: usize = 64;
@@ -55,7 +55,8 @@ impl Downloads {
     }
 }
 
-/// Context of a request handler. All fields except `caller`, `origin` and `bodies` are the same for all requests.
+/// Context of a request handler. All fields except `caller`, `origin` and `bodies` are the same for all
+/// requests.
 #[derive(Clone)]
 pub(crate) struct HandlerContext {
     pub(crate) caller: Arc<Caller>,
@@ -117,8 +118,8 @@ impl HandlerContext {
         Self { caller: request.caller, origin, bodies: request.bodies, ..self.clone() }
     }
 
-    /// Renders a result from the part of a snapshot that the caller may see. The main loop only takes the snapshot, and a separate
-    /// thread renders it, so readers do not delay tasks.
+    /// Renders a result from the part of a snapshot that the caller may see. The main loop only takes the
+    /// snapshot, and a separate thread renders it, so readers do not delay tasks.
     pub(crate) async fn rendered<T: Send + 'static>(
         &self,
         view: View,
@@ -134,7 +135,8 @@ impl HandlerContext {
         run_blocking(permit, render).await
     }
 
-    /// Takes a snapshot of the agent. Fails if the agent is shutting down, or if its main loop does not answer in time.
+    /// Takes a snapshot of the agent. Fails if the agent is shutting down, or if its main loop does not
+    /// answer in time.
     pub(crate) async fn snapshot(&self) -> Result<Box<AgentSnapshot>, ApiError> {
         let (reply, answer) = oneshot::channel();
         let snapshot = async {

@@ -10,8 +10,8 @@ use tokio::sync::oneshot;
 use super::context::HandlerContext;
 use crate::model::requests::{CallRefusal, EventStream, Request};
 
-/// The body of SUBSCRIBE may be larger than that of other calls by this factor, because it repeats all unacknowledged updates.
-/// Decoded calls can be many times larger than their bodies, so the factor is small.
+/// The body of SUBSCRIBE may be larger than that of other calls by this factor, because it repeats all
+/// unacknowledged updates. Decoded calls can be many times larger than their bodies, so the factor is small.
 const SUBSCRIBE_FACTOR: usize = 4;
 
 /// Reason for rejecting a call.

@@ -1,4 +1,5 @@
-//! Operations for operators and executors. They check permissions, and return typed results that `transport` translates.
+//! Operations for operators and executors. They check permissions, and return typed results that `transport`
+//! translates.
 
 pub(crate) mod authenticator;
 pub(crate) mod authorization;

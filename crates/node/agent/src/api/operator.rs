@@ -27,7 +27,8 @@ use crate::model::snapshot::AgentSnapshot;
 pub(crate) const NEEDS_RECORDIO: &str =
     "Expecting 'Content-Type' of application/recordio for ATTACH_CONTAINER_INPUT";
 
-/// A response that grows with the number of tasks: its type, its field, and the function that writes the field.
+/// A response that grows with the number of tasks: its type, its field, and the function that writes the
+/// field.
 struct LargeResponse {
     kind: AnswerType,
     field: Field,

@@ -1,4 +1,5 @@
-//! Decides what a caller may do with the containers of this agent. `authorization` finds the facts for these decisions.
+//! Decides what a caller may do with the containers of this agent. `authorization` finds the facts for these
+//! decisions.
 
 use mesarch_http_server::{Caller, CallerKind};
 use mesarch_proto::mesos::v1::{
@@ -65,7 +66,8 @@ pub(crate) enum Requirement {
     Container(Action, v1::ContainerId),
 }
 
-/// Returns the permission that a valid call needs. Rejects executors, except for calls about nested containers.
+/// Returns the permission that a valid call needs. Rejects executors, except for calls about nested
+/// containers.
 pub(crate) fn requirement(caller: &Caller, call: &Call, kind: Type) -> Result<Requirement, Forbidden> {
     let container = |action, id: Option<&v1::ContainerId>| {
         Requirement::Container(action, id.cloned().unwrap_or_default())
@@ -129,7 +131,8 @@ pub(crate) fn check_not_executor(caller: &Caller) -> Result<(), Forbidden> {
     }
 }
 
-/// Returns true if the caller is the executor in the container `root`, and therefore needs no ACL for `action`.
+/// Returns true if the caller is the executor in the container `root`, and therefore needs no ACL for
+/// `action`.
 pub(crate) fn is_own_container(caller: &Caller, action: Action, root: &str) -> Result<bool, Forbidden> {
     let CallerKind::Executor(own) = &caller.kind else { return Ok(false) };
     // The session may belong to an operator and run as another user.
@@ -157,8 +160,8 @@ pub(crate) fn check_owners(caller: &Caller, action: Action, owners: &[Owner]) ->
     Ok(())
 }
 
-/// Checks the start of a command, and returns the user as which it runs. The actions are the lists for the users of the
-/// target, and for the user of the command.
+/// Checks the start of a command, and returns the user as which it runs. The actions are the lists for the
+/// users of the target, and for the user of the command.
 pub(crate) fn check_launch<'a>(
     caller: &Caller,
     [under_parent, as_user]: [Action; 2],
@@ -190,7 +193,8 @@ pub(crate) fn check_attach(
     check_privileges(caller, session.is_privileged)
 }
 
-/// The user of a task says nothing about a privileged container: a command in it may be root, and has its mounts and devices.
+/// The user of a task says nothing about a privileged container: a command in it may be root, and has its
+/// mounts and devices.
 fn check_privileges(caller: &Caller, is_privileged: bool) -> Result<(), Forbidden> {
     if is_privileged && !caller.permissions.allows(Action::RunPrivileged, None) {
         return Err(Forbidden::Privileged);

@@ -1,10 +1,12 @@
 //! Probes the Docker Engine, its disk and its packet rules.
 //!
-//! Many machines have no engine, and many engines add no rules that this agent can see. So only a part that has worked before can be
-//! missing. Files in the work directory remember that across restarts, because an engine may also fail to start after a reboot.
+//! Many machines have no engine, and many engines add no rules that this agent can see. So only a part that
+//! has worked before can be missing. Files in the work directory remember that across restarts, because an
+//! engine may also fail to start after a reboot.
 //!
-//! The agent repairs nothing of the engine: a restart ends all its containers, and a copy of its rules could open what a firewall has
-//! closed. The agent's [own rules](super::packet_rules) count as missing only while it cannot install them.
+//! The agent repairs nothing of the engine: a restart ends all its containers, and a copy of its rules could
+//! open what a firewall has closed. The agent's [own rules](super::packet_rules) count as missing only while
+//! it cannot install them.
 
 use std::{
     path::{Path, PathBuf},
@@ -31,7 +33,8 @@ use crate::{model::conditions::SharedConditions, work_dir::disk_space::disk_shor
 const PROBE_WITHIN: Duration = Duration::from_secs(5);
 /// Pause between two probes of the engine.
 const ENGINE_PAUSE: Duration = Duration::from_secs(1);
-/// Interval at which the probe of a working engine includes `containerd` and the disk. That request starts several programs.
+/// Interval at which the probe of a working engine includes `containerd` and the disk. That request starts
+/// several programs.
 const THOROUGH_INTERVAL: Duration = Duration::from_secs(10);
 /// Pause between two probes of the packet rules.
 const RULES_PAUSE: Duration = Duration::from_secs(3);
@@ -50,7 +53,8 @@ pub(crate) struct EngineProbes {
     disk_lock: Arc<Mutex<()>>,
 }
 
-/// Accepts a result only if two probes in a row have it. One slow answer on a busy machine thus changes nothing.
+/// Accepts a result only if two probes in a row have it. One slow answer on a busy machine thus changes
+/// nothing.
 #[derive(Default)]
 struct Debounce<T> {
     last: Option<T>,

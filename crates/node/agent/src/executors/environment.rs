@@ -49,7 +49,8 @@ pub(crate) fn variables(
         // Built-in executors pass this variable on to their tasks, so it has no secret.
         set("MESOS_SLAVE_PID", common.pid.clone());
     } else {
-        // Without `--native-executors`, the secret lets the agent tell the right framework that the flag is missing.
+        // Without `--native-executors`, the secret lets the agent tell the right framework that the flag is
+        // missing.
         set(
             "MESOS_SLAVE_PID",
             format!("{}@{}", common.tokens.process_id(&start.run.container), common.address),
@@ -68,7 +69,8 @@ pub(crate) fn variables(
         format_exact(start.executor.shutdown_grace.0, UnitStyle::Mesos),
     );
 
-    // Set only for checkpointing frameworks, because a widely used client treats every value as true, even "0".
+    // Set only for checkpointing frameworks, because a widely used client treats every value as true, even
+    // "0".
     if start.checkpoint {
         set("MESOS_CHECKPOINT", "1".to_owned());
         set("MESOS_RECOVERY_TIMEOUT", format_exact(common.recovery_timeout.0, UnitStyle::Mesos));

@@ -9,8 +9,8 @@ use mesarch_containers::{
 
 use crate::work_dir::{run_record::RunRecord, sandbox::is_elsewhere};
 
-/// The earlier addresses at which running executors search for this agent, one for each executor. They could not reconnect.
-/// `address` is the advertised address, and `listening` the bound one.
+/// The earlier addresses at which running executors search for this agent, one for each executor. They could
+/// not reconnect. `address` is the advertised address, and `listening` the bound one.
 pub(crate) fn unreachable(work_dir: &Path, address: SocketAddr, listening: SocketAddr) -> Vec<SocketAddr> {
     let runs = fs::read_dir(runs_meta(work_dir)).into_iter().flatten().flatten();
     let known = runs.filter_map(|run| known_address(work_dir, &run.path()));

@@ -1,11 +1,13 @@
 //! Bearer tokens that authenticate executors to their agent.
 //!
-//! A token contains the container id of one run and its HMAC. Tokens therefore need no storage, stay valid when the
-//! agent restarts, and are useless after their run has ended. Without security, the key is the agent's nonce. Backups of the
-//! masters contain the nonce, so an agent with security has a key that only it knows.
+//! A token contains the container id of one run and its HMAC. Tokens therefore need no storage, stay valid
+//! when the agent restarts, and are useless after their run has ended. Without security, the key is the
+//! agent's nonce. Backups of the masters contain the nonce, so an agent with security has a key that only it
+//! knows.
 //!
-//! Mesos' old executor driver sends no token, but posts its messages to the process id in `MESOS_SLAVE_PID`. That id therefore contains a
-//! second secret. It is not the token, which also starts containers, because drivers may write the id to their output.
+//! Mesos' old executor driver sends no token, but posts its messages to the process id in `MESOS_SLAVE_PID`.
+//! That id therefore contains a second secret. It is not the token, which also starts containers, because
+//! drivers may write the id to their output.
 
 use std::{
     collections::BTreeSet,
@@ -57,7 +59,8 @@ impl ExecutorTokens {
         Self { nonce, own: None, mode }
     }
 
-    /// Uses the agent's own key if the agent has ever run with security. Creates the key at the first such start.
+    /// Uses the agent's own key if the agent has ever run with security. Creates the key at the first such
+    /// start.
     pub(crate) fn with_own_key(self, work_dir: &Path) -> Result<Self, FileError> {
         let path = work_dir.join(SECURITY_FOLDER).join(KEY_FILE);
         let text = match fs::read_to_string(&path) {
@@ -112,8 +115,8 @@ impl ExecutorTokens {
         Some(container)
     }
 
-    /// Returns the container of the executor that has sent this value of the header `Authorization`. Returns `None` if there is
-    /// no header, and tokens are optional.
+    /// Returns the container of the executor that has sent this value of the header `Authorization`. Returns
+    /// `None` if there is no header, and tokens are optional.
     pub(crate) fn authenticate(
         &self,
         authorization: Option<&[u8]>,

@@ -1,6 +1,6 @@
-//! Starts the forwarder when there are routes, passes them on, and collects its faults. The forwarder outlives the agent, like an
-//! executor, and exits by itself when its table is empty. The agent kills a forwarder that hangs. An agent that starts
-//! replaces a forwarder with another program than its own.
+//! Starts the forwarder when there are routes, passes them on, and collects its faults. The forwarder
+//! outlives the agent, like an executor, and exits by itself when its table is empty. The agent kills a
+//! forwarder that hangs. An agent that starts replaces a forwarder with another program than its own.
 
 use std::{
     collections::BTreeSet,
@@ -94,7 +94,8 @@ impl Supervisor {
         }
     }
 
-    /// Returns the forwarder of an earlier agent process, if it runs another program than this agent would start.
+    /// Returns the forwarder of an earlier agent process, if it runs another program than this agent would
+    /// start.
     async fn find_outdated(&self, process: Option<&ProcessId>) -> Option<ProcessId> {
         let process = process.filter(|process| matches!(process.read_state(), Ok(ProcessState::Runs)))?;
         let running = PathBuf::from(format!("/proc/{}/exe", process.pid));
@@ -116,7 +117,8 @@ impl Supervisor {
         }
     }
 
-    /// Connects to the running forwarder, or starts one when it is needed and sets `process`. A new one replaces the `outdated` one.
+    /// Connects to the running forwarder, or starts one when it is needed and sets `process`. A new one
+    /// replaces the `outdated` one.
     async fn connect(
         &mut self,
         process: &mut Option<ProcessId>,
@@ -281,8 +283,8 @@ fn fault_texts(faults: &Faults) -> Vec<String> {
     faults.general.iter().chain(faults.ports.values()).chain(faults.peers.values()).cloned().collect()
 }
 
-/// Waits for `count` ticks that end in time. A late tick means that the agent was frozen, or that the machine is too busy to run
-/// either process. A kill would then end connections, and repair nothing.
+/// Waits for `count` ticks that end in time. A late tick means that the agent was frozen, or that the machine
+/// is too busy to run either process. A kill would then end connections, and repair nothing.
 async fn punctual_ticks(count: u32, tick: Duration) {
     let mut punctual = 0;
     while punctual < count {

@@ -1,7 +1,8 @@
 //! Gives each task GPUs of its own.
 //!
-//! The GPUs of an agent have the numbers below its resource `gpus`. A task finds its numbers in environment variables, and a
-//! Docker container gets only these devices. A file for each task records them, because tasks outlive the agent process.
+//! The GPUs of an agent have the numbers below its resource `gpus`. A task finds its numbers in environment
+//! variables, and a Docker container gets only these devices. A file for each task records them, because
+//! tasks outlive the agent process.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -45,8 +46,8 @@ impl Gpus {
         Self { count: gpu_count(resources) as usize, assigned }
     }
 
-    /// Assigns GPUs to new tasks of a run, and describes them in their environments. Returns the files to write before the
-    /// tasks start.
+    /// Assigns GPUs to new tasks of a run, and describes them in their environments. Returns the files to
+    /// write before the tasks start.
     pub(crate) fn assign(
         &mut self,
         container: &ContainerId,
@@ -97,7 +98,8 @@ pub(crate) fn record(work_dir: &Path, files: &[GpuFile]) -> io::Result<()> {
     Ok(())
 }
 
-/// Describes the recorded GPUs of a running task in its environment, for commands that run next to the task. Blocking.
+/// Describes the recorded GPUs of a running task in its environment, for commands that run next to the task.
+/// Blocking.
 pub(crate) fn describe_recorded(work_dir: &Path, container: &ContainerId, task: &mut TaskInfo) {
     if gpu_count(&task.resources) > 0.0
         && let Ok(numbers) = fs::read_to_string(runs_meta(work_dir).join(file_of(container, task)))

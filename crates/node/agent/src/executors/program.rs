@@ -8,7 +8,8 @@ use std::{
     process::Command,
 };
 
-/// Paths of the small program, relative to the folder of the agent's program: after a build, and after an installation.
+/// Paths of the small program, relative to the folder of the agent's program: after a build, and after an
+/// installation.
 const CANDIDATES: [&str; 2] = ["mesarch-executor", "../libexec/mesarch-executor"];
 
 /// The program for executors.
@@ -16,13 +17,15 @@ const CANDIDATES: [&str; 2] = ["mesarch-executor", "../libexec/mesarch-executor"
 pub(crate) struct ExecutorProgram {
     /// The path that descriptions of executors show.
     pub(crate) shown: PathBuf,
-    /// The path to start. Unless it is configured, it names the same file after an upgrade has replaced the program.
+    /// The path to start. Unless it is configured, it names the same file after an upgrade has replaced the
+    /// program.
     pub(crate) path: PathBuf,
     _file: Option<File>,
 }
 
 impl ExecutorProgram {
-    /// Returns the configured program, or else the small program of this version, or else the agent's own program. Blocking.
+    /// Returns the configured program, or else the small program of this version, or else the agent's own
+    /// program. Blocking.
     pub(crate) fn find(configured: Option<&Path>) -> io::Result<Self> {
         if let Some(path) = configured {
             return Ok(Self { shown: path.to_owned(), path: path.to_owned(), _file: None });
@@ -51,8 +54,8 @@ impl ExecutorProgram {
     }
 }
 
-/// Returns true if two files have the same content. Different builds can have the same version, and a package that is installed
-/// again has new files. Blocking.
+/// Returns true if two files have the same content. Different builds can have the same version, and a package
+/// that is installed again has new files. Blocking.
 pub(crate) fn is_same_program(first: &Path, second: &Path) -> io::Result<bool> {
     let mut first = BufReader::new(File::open(first)?);
     let mut second = BufReader::new(File::open(second)?);

@@ -1,5 +1,5 @@
-//! Measures what the tasks of this agent use, for its metrics, and ends runs that use more disk space than their tasks have
-//! requested.
+//! Measures what the tasks of this agent use, for its metrics, and ends runs that use more disk space than
+//! their tasks have requested.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -28,8 +28,8 @@ impl DiskUse {
         self.0.lock().clone()
     }
 
-    /// Measures all runs again and again, until the task is aborted. If `enforce` is set, runs that use more than they may
-    /// are killed.
+    /// Measures all runs again and again, until the task is aborted. If `enforce` is set, runs that use more
+    /// than they may are killed.
     pub(crate) async fn measure(self, interval: Duration, enforce: bool, requests: mpsc::Sender<Request>) {
         loop {
             tokio::time::sleep(interval).await;

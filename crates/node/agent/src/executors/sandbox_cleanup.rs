@@ -1,8 +1,9 @@
 //! Deletes the sandboxes of ended executors: after some time, and earlier if the disk fills up.
 //!
-//! The rule is that of Mesos. The maximum age is `delay × (1 − headroom − used part of the disk)`. On an empty disk, a
-//! sandbox is therefore kept a little shorter than `delay`; on a disk that is full except for the headroom, all of them are
-//! deleted at once. If that does not free the headroom, cached files and unused images are deleted, too.
+//! The rule is that of Mesos. The maximum age is `delay × (1 − headroom − used part of the disk)`. On an
+//! empty disk, a sandbox is therefore kept a little shorter than `delay`; on a disk that is full except for
+//! the headroom, all of them are deleted at once. If that does not free the headroom, cached files and unused
+//! images are deleted, too.
 
 use std::{
     fs, io,
@@ -36,7 +37,8 @@ struct Sandbox {
     changed: SystemTime,
 }
 
-/// Deletes old sandboxes until the task is aborted. The first time is now, because the agent may have stopped on a full disk.
+/// Deletes old sandboxes until the task is aborted. The first time is now, because the agent may have stopped
+/// on a full disk.
 pub(crate) async fn clean_up(
     work_dir: PathBuf,
     settings: CleanupSettings,
@@ -56,7 +58,8 @@ pub(crate) async fn clean_up(
     }
 }
 
-/// Deletes old images until the task is aborted. This is a task of its own, because a container engine can hang.
+/// Deletes old images until the task is aborted. This is a task of its own, because a container engine can
+/// hang.
 pub(crate) async fn clean_up_images(settings: CleanupSettings, runs: Containerizer) {
     loop {
         if let Err(error) = collect_images(runs.settings(), settings.headroom).await {
@@ -100,8 +103,8 @@ fn clean_once(work_dir: &Path, settings: &CleanupSettings, runs: &Containerizer)
     free_caches(work_dir, settings.headroom, runs)
 }
 
-/// Deletes what tasks can download again, as long as the headroom is not free. An agent with a full disk gets no tasks, so
-/// nothing else would replace these files.
+/// Deletes what tasks can download again, as long as the headroom is not free. An agent with a full disk gets
+/// no tasks, so nothing else would replace these files.
 fn free_caches(work_dir: &Path, headroom: f64, runs: &Containerizer) -> io::Result<()> {
     let is_full = || io::Result::Ok(used_part(&statvfs(work_dir)?, work_dir) >= 1.0 - headroom);
     if is_full()? {
@@ -118,7 +121,8 @@ fn free_caches(work_dir: &Path, headroom: f64, runs: &Containerizer) -> io::Resu
     }
 }
 
-/// The used part of the blocks or of the inodes, whichever is larger. A disk on which no task can start counts as full.
+/// The used part of the blocks or of the inodes, whichever is larger. A disk on which no task can start
+/// counts as full.
 fn used_part(disk: &StatVfs, work_dir: &Path) -> f64 {
     // Some file systems have no fixed number of blocks or inodes.
     let part = |free: u64, all: u64| all.saturating_sub(free) as f64 / all.max(1) as f64;
@@ -133,7 +137,8 @@ fn age_max(settings: &CleanupSettings, used: f64) -> Duration {
     settings.delay.mul_f64((1.0 - settings.headroom - used).clamp(0.0, 1.0))
 }
 
-/// All sandboxes in `slaves/AGENT/frameworks/FRAMEWORK/executors/EXECUTOR/runs`, including those of earlier agent ids.
+/// All sandboxes in `slaves/AGENT/frameworks/FRAMEWORK/executors/EXECUTOR/runs`, including those of earlier
+/// agent ids.
 fn sandboxes(work_dir: &Path) -> Vec<Sandbox> {
     let mut level = vec![work_dir.join("slaves")];
     for below in ["frameworks", "executors", "runs"] {

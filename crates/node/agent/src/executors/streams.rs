@@ -15,10 +15,11 @@ use crate::{
     model::requests::{EventStream, Request, admit_message},
 };
 
-/// Maximum memory of unread events per run, in bytes. At the limit, the agent closes the stream, and the client must
-/// subscribe again. The limit is high enough for all tasks that wait for an executor.
+/// Maximum memory of unread events per run, in bytes. At the limit, the agent closes the stream, and the
+/// client must subscribe again. The limit is high enough for all tasks that wait for an executor.
 const STREAM_BYTES_MAX: usize = 256 << 20;
-/// The part of [`STREAM_BYTES_MAX`] that scheduler messages may use. At this limit further messages are dropped.
+/// The part of [`STREAM_BYTES_MAX`] that scheduler messages may use. At this limit further messages are
+/// dropped.
 pub(crate) const STREAM_MESSAGES_BYTES_MAX: usize = 32 << 20;
 /// Interval between heartbeats to an executor, as in Mesos. The first one is sent after one interval.
 const HEARTBEAT: Duration = Duration::from_secs(30 * 60);
@@ -28,7 +29,8 @@ const HEARTBEAT: Duration = Duration::from_secs(30 * 60);
 pub(crate) struct Streams {
     open: BTreeMap<ExecutorKey, Stream>,
     opened: u64,
-    /// The limits of each run. A closed stream keeps its events until its client reads them, so all streams of a run share the limits.
+    /// The limits of each run. A closed stream keeps its events until its client reads them, so all streams
+    /// of a run share the limits.
     budgets: BTreeMap<ContainerId, Budgets>,
     requests: mpsc::Sender<Request>,
     tasks: Tasks,
@@ -113,8 +115,8 @@ impl Streams {
         self.open.get(&run.key()).is_some_and(|stream| stream.number == number)
     }
 
-    /// Removes a stream whose client has disconnected, or that the agent has closed. Returns false if the executor has
-    /// a newer stream.
+    /// Removes a stream whose client has disconnected, or that the agent has closed. Returns false if the
+    /// executor has a newer stream.
     pub(crate) fn closed(&mut self, run: &Run, number: u64) -> bool {
         let has_newer = self.open.get(&run.key()).is_some_and(|stream| stream.number > number);
         if has_newer {

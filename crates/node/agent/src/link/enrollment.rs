@@ -22,7 +22,8 @@ use tonic::{Status, transport::Channel};
 
 use super::master_watch::MasterStatus;
 
-/// First and longest pause before a renewal of the certificate. It is random, because all agents renew at the same time.
+/// First and longest pause before a renewal of the certificate. It is random, because all agents renew at the
+/// same time.
 const RENEW_PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 /// Timeout for a renewal.
 const RENEW_WITHIN: Duration = Duration::from_secs(30);
@@ -31,8 +32,8 @@ const MASTERS_FILE: &str = "masters";
 /// File in [`SECURITY_FOLDER`] with the addresses of the join token. One of them may be a load balancer.
 const TOKEN_MASTERS_FILE: &str = "token-masters";
 
-/// Returns the last masters that the agent of this work directory has known, and those of its token. Empty if it has not joined a
-/// cluster.
+/// Returns the last masters that the agent of this work directory has known, and those of its token. Empty if
+/// it has not joined a cluster.
 pub fn stored_masters(work_dir: &Path) -> Vec<String> {
     let mut masters = read_masters(work_dir, MASTERS_FILE);
     let mut seen = BTreeSet::new();
@@ -65,8 +66,9 @@ impl Enrollment {
         Connector::of_machine(&self.identity, self.mode)
     }
 
-    /// Waits until the agent has its first certificate. Returns false at once if it has one, or has no token. Also returns
-    /// false if the certificate lacks a name, which the leader can check only at an agent with a certificate.
+    /// Waits until the agent has its first certificate. Returns false at once if it has one, or has no token.
+    /// Also returns false if the certificate lacks a name, which the leader can check only at an agent with a
+    /// certificate.
     pub(crate) async fn join(&self, masters: &[String]) -> Result<bool, JoinRefused> {
         let Some(token) = &self.token else { return Ok(false) };
         if self.identity.generation() != 0 {
@@ -86,7 +88,8 @@ impl Enrollment {
         read_masters(&self.work_dir, TOKEN_MASTERS_FILE).into_iter().chain(present).collect()
     }
 
-    /// Returns true if the certificate shows that the host name leads to this agent, but not its IP address, as behind NAT.
+    /// Returns true if the certificate shows that the host name leads to this agent, but not its IP address,
+    /// as behind NAT.
     pub(crate) fn is_only_known_by_name(&self) -> bool {
         let own = self.identity.as_peer();
         let name = self.names.first();
@@ -99,7 +102,8 @@ impl Enrollment {
         self.names.iter().map(String::as_str).filter(|name| !own.has_name(name)).collect()
     }
 
-    /// Asks the leader for a new certificate. The token counts only if the leader does not know this agent's key.
+    /// Asks the leader for a new certificate. The token counts only if the leader does not know this agent's
+    /// key.
     pub(crate) async fn renew(&self, leader: Channel) -> Result<(), Status> {
         let request = join::with_token(self.request(), self.token.as_ref());
         let reply = tokio::time::timeout(RENEW_WITHIN, MachinesClient::new(leader).join(request)).await;
@@ -159,8 +163,8 @@ pub(super) async fn keep_masters(enrollment: Enrollment, mut members: watch::Rec
     }
 }
 
-/// Renews the certificate unless it `is_fresh`, and whenever the leader reports a newer CA. Returns if the agent needs a new link
-/// to report whether only its name leads to it.
+/// Renews the certificate unless it `is_fresh`, and whenever the leader reports a newer CA. Returns if the
+/// agent needs a new link to report whether only its name leads to it.
 pub(super) async fn keep_certificate(
     enrollment: Option<&Enrollment>,
     leader: &Channel,

@@ -34,7 +34,8 @@ const COMMAND_EXECUTOR_EXTRA_MS: u64 = 2_000;
 /// Resources that Mesos counts for its command executor.
 const COMMAND_EXECUTOR_CPUS: f64 = 0.1;
 const COMMAND_EXECUTOR_MEM_MB: f64 = 32.0;
-/// Number of files that the agent must still be able to open; below, it refuses launches. Executors could not reach it otherwise.
+/// Number of files that the agent must still be able to open; below, it refuses launches. Executors could not
+/// reach it otherwise.
 const FREE_FILES_MIN: u64 = 64;
 
 /// Interval of the messages about a disk that does not answer.
@@ -52,8 +53,8 @@ pub(crate) struct LaunchValidator {
 }
 
 impl LaunchValidator {
-    /// Converts one launch. `newest` is the framework of the previous launch on the link, and `unavailable` the reason why nothing
-    /// can start at the moment.
+    /// Converts one launch. `newest` is the framework of the previous launch on the link, and `unavailable`
+    /// the reason why nothing can start at the moment.
     pub(crate) fn prepare(
         &self,
         launch: link::RunTask,
@@ -101,8 +102,8 @@ impl LaunchValidator {
         Ok(RunTaskGroup { tasks: tasks.collect::<Result<_, _>>()?, size })
     }
 
-    /// Probes [`AgentCondition::WorkDiskFull`], and returns the reason why nothing can start now. Does not return while the disk does
-    /// not answer, so that the agent becomes silent for the leader.
+    /// Probes [`AgentCondition::WorkDiskFull`], and returns the reason why nothing can start now. Does not
+    /// return while the disk does not answer, so that the agent becomes silent for the leader.
     pub(crate) async fn shortage(&self) -> Option<Arc<str>> {
         let work_dir = self.work_dir.clone();
         let mut found = tokio::task::spawn_blocking(move || shortage(&work_dir));
@@ -190,8 +191,8 @@ fn framework_spec(id: &FrameworkId, info: Bytes) -> Result<FrameworkSpec, Invali
     Ok(FrameworkSpec { id: id.clone(), checkpoint: info.checkpoint(), info: info.encode_to_vec().into() })
 }
 
-/// Resources counted for the built-in executor in addition to its task, in the task's role. They are not taken from an
-/// offer.
+/// Resources counted for the built-in executor in addition to its task, in the task's role. They are not
+/// taken from an offer.
 fn command_executor_resources(task: &TaskInfo) -> Vec<v1::Resource> {
     let allocation = task.resources.iter().find_map(|resource| resource.allocation_info.clone());
     let scalar = |(name, value): (&str, f64)| v1::Resource {
@@ -204,7 +205,8 @@ fn command_executor_resources(task: &TaskInfo) -> Vec<v1::Resource> {
     [("cpus", COMMAND_EXECUTOR_CPUS), ("mem", COMMAND_EXECUTOR_MEM_MB)].map(scalar).to_vec()
 }
 
-/// The resources of a task and its executor that exist only because of an operation: dynamic reservations and volumes.
+/// The resources of a task and its executor that exist only because of an operation: dynamic reservations and
+/// volumes.
 fn converted(task: &TaskInfo) -> Result<Resources, InvalidField> {
     let executor_resources =
         task.executor.as_ref().map(|executor| executor.resources.as_slice()).unwrap_or_default();
@@ -216,7 +218,8 @@ fn converted(task: &TaskInfo) -> Result<Resources, InvalidField> {
     Ok(all.filter(|resource| resource.is_persistent() || dynamic(resource)))
 }
 
-/// Reason why this agent cannot run a task, if any. A task must not start without a feature that its framework expects.
+/// Reason why this agent cannot run a task, if any. A task must not start without a feature that its
+/// framework expects.
 fn refusal(task: &TaskInfo) -> Option<String> {
     mesarch_containers::refusal(task).or_else(|| refusal_of_features(task))
 }

@@ -1,4 +1,5 @@
-//! Opens links to the leader, one after the other. The agent has at most one link, always to the newest leader.
+//! Opens links to the leader, one after the other. The agent has at most one link, always to the newest
+//! leader.
 
 use std::{sync::Arc, time::Duration};
 
@@ -29,11 +30,12 @@ use crate::{
 
 /// Maximum time from opening the stream to the leader's first message.
 ///
-/// The limit is long because broken connections are detected earlier, after [`PROBE_AFTER`](super::master_watch::PROBE_AFTER). It applies to a leader
-/// that is alive but does not answer.
+/// The limit is long because broken connections are detected earlier, after
+/// [`PROBE_AFTER`](super::master_watch::PROBE_AFTER). It applies to a leader that is alive but does not
+/// answer.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Upper bound of the first-message timeout, which doubles after each failure. The backoff avoids overloading a leader
-/// to which many agents connect at once.
+/// Upper bound of the first-message timeout, which doubles after each failure. The backoff avoids overloading
+/// a leader to which many agents connect at once.
 const FIRST_MESSAGE_TIMEOUT_MAX: Duration = Duration::from_secs(80);
 
 /// Connects to the current leader, and to each new leader, until it is dropped.
@@ -85,9 +87,9 @@ impl LeaderConnector {
 
     /// Opens links, one after the other, to the leader with the highest term.
     ///
-    /// Returns if another process runs as this agent. Also returns if no leader has accepted the agent, all masters
-    /// answer, and for some time only masters of another cluster have led. The delay is needed because an address may
-    /// temporarily point to a wrong master, and the agent's own masters may come back.
+    /// Returns if another process runs as this agent. Also returns if no leader has accepted the agent, all
+    /// masters answer, and for some time only masters of another cluster have led. The delay is needed
+    /// because an address may temporarily point to a wrong master, and the agent's own masters may come back.
     pub(crate) async fn run(mut self, mut routes: RouteWatch) -> Refusal {
         let enrollment = self.finder.enrollment.clone();
         // The names in the certificate may have changed since the last start.
@@ -188,7 +190,8 @@ impl LeaderConnector {
         self.finder.watched()
     }
 
-    /// Logs each reason once, and a warning if the next link ends for the same reason: the agent may never be able to attach.
+    /// Logs each reason once, and a warning if the next link ends for the same reason: the agent may never be
+    /// able to attach.
     fn log_end(&mut self, link: u64, term: u64, end: &LinkEnd) {
         let text = end.to_string();
         let count = if text == self.last_end { self.last_end_count + 1 } else { 1 };
@@ -216,8 +219,8 @@ impl LeaderConnector {
     }
 }
 
-/// Timeout for the first message of the next link. `last` is the previous timeout, and `end` is the reason why the link
-/// ended; `None` means that a newer leader was found.
+/// Timeout for the first message of the next link. `last` is the previous timeout, and `end` is the reason
+/// why the link ended; `None` means that a newer leader was found.
 fn first_message_timeout(last: Duration, end: Option<&LinkEnd>) -> Duration {
     match end {
         Some(LinkEnd::NoAnswer) => doubled(last, FIRST_MESSAGE_TIMEOUT_MAX),

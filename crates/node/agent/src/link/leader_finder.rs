@@ -25,8 +25,8 @@ use crate::background_tasks::Tasks;
 const WARN_AFTER: Duration = Duration::from_secs(5);
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
-/// An agent that no leader has accepted exits after this time with only leaders of another cluster. The time is longer
-/// than an election of its own masters takes.
+/// An agent that no leader has accepted exits after this time with only leaders of another cluster. The time
+/// is longer than an election of its own masters takes.
 const LOST_FOR: Duration = Duration::from_secs(5);
 
 /// Masters and their clusters.
@@ -55,7 +55,8 @@ impl Leader {
         Some(Self { term, master, channel, connection, status: status.clone() })
     }
 
-    /// Completes when the watch has given up this connection. If nothing arrives in time, the connection is probed.
+    /// Completes when the watch has given up this connection. If nothing arrives in time, the connection is
+    /// probed.
     pub(super) async fn lost(&self) {
         let mut status = self.status.clone();
         let mut lost = std::pin::pin!(status.wait_for(|current| current.connection != self.connection));
@@ -86,8 +87,8 @@ pub(super) struct LeaderFinder {
     pub(super) attached: Arc<AtomicBool>,
     /// The time since which only masters of another cluster lead.
     lost_since: Option<Instant>,
-    /// Masters that refused this agent as one of another cluster, with the cluster that they belonged to. They are used only
-    /// if no other master leads. A master that joins another cluster counts as a new one.
+    /// Masters that refused this agent as one of another cluster, with the cluster that they belonged to.
+    /// They are used only if no other master leads. A master that joins another cluster counts as a new one.
     pub(super) foreign: Foreign,
 }
 
@@ -115,8 +116,8 @@ impl LeaderFinder {
         }
     }
 
-    /// Updates the set of watched masters: the configured ones and the members that the master with the highest term
-    /// reports.
+    /// Updates the set of watched masters: the configured ones and the members that the master with the
+    /// highest term reports.
     ///
     /// If no master reports any members, the set stays as it is.
     fn update_watched_masters(&mut self) {
@@ -133,8 +134,8 @@ impl LeaderFinder {
         self.watched.send_replace(self.statuses.clone());
     }
 
-    /// The leader with the highest term. Masters of another cluster are considered only if no other master leads. The
-    /// leader's own address is preferred to that of a load balancer.
+    /// The leader with the highest term. Masters of another cluster are considered only if no other master
+    /// leads. The leader's own address is preferred to that of a load balancer.
     pub(super) fn best(&self) -> Option<Leader> {
         let leading = self.statuses.iter().filter_map(Leader::of);
         let is_member =
@@ -144,8 +145,8 @@ impl LeaderFinder {
         })
     }
 
-    /// Returns true if no leader has accepted this agent, all configured masters answer, and for some time only masters
-    /// of another cluster have led.
+    /// Returns true if no leader has accepted this agent, all configured masters answer, and for some time
+    /// only masters of another cluster have led.
     pub(super) fn is_lost_for_long(&mut self) -> bool {
         let is_lost = !self.attached.load(Ordering::Relaxed)
             && self.statuses.iter().all(|status| {
@@ -196,7 +197,8 @@ impl LeaderFinder {
 
 /// The members reported by the master with the highest term.
 ///
-/// Masters of clusters that refused this agent are ignored, because terms of different clusters cannot be compared.
+/// Masters of clusters that refused this agent are ignored, because terms of different clusters cannot be
+/// compared.
 fn newest_members(all: &[MasterStatus], foreign: &Foreign) -> Option<Arc<[String]>> {
     let refused = all.iter().filter(|status| is_foreign(foreign, status));
     let refused: BTreeSet<_> =

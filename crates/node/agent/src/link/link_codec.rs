@@ -29,8 +29,9 @@ use crate::{
     model::task_status::StatusBuilder,
 };
 
-/// Converts a message of the leader. `newest` is the framework of the newest launch on the link, and `unavailable` the reason
-/// why nothing can start at the moment. Returns `None` for `Ping` and `VolumeRequest`, which the link itself answers.
+/// Converts a message of the leader. `newest` is the framework of the newest launch on the link, and
+/// `unavailable` the reason why nothing can start at the moment. Returns `None` for `Ping` and
+/// `VolumeRequest`, which the link itself answers.
 pub(crate) fn master_message(
     kind: to_agent::Kind,
     validator: &launch_validation::LaunchValidator,
@@ -223,8 +224,9 @@ fn inventory_to(inventory: Inventory) -> link::Inventory {
     }
 }
 
-/// Appends `next` to the outgoing messages. Updates are merged into one message, and so are `Forgot` messages, even if
-/// one message of the other kind lies between. The leader accepts these two kinds in any order.
+/// Appends `next` to the outgoing messages. Updates are merged into one message, and so are `Forgot`
+/// messages, even if one message of the other kind lies between. The leader accepts these two kinds in any
+/// order.
 pub fn add_message(messages: &mut Vec<from_agent::Kind>, mut next: from_agent::Kind) {
     use from_agent::Kind;
     for last in messages.iter_mut().rev().take(2) {
@@ -264,9 +266,9 @@ fn status_bytes(updates: &link::Updates) -> usize {
 
 /// Maximum number of updates or forgotten items in one message.
 const MERGED_MAX: usize = 256;
-/// Maximum size of the statuses in one message, in bytes. A longer status is sent alone. The size of an executor's
-/// status is limited when it arrives (`mesarch_mesos_api::executor::PAYLOAD_BYTES_MAX`), far below the masters' limit for a
-/// message.
+/// Maximum size of the statuses in one message, in bytes. A longer status is sent alone. The size of an
+/// executor's status is limited when it arrives (`mesarch_mesos_api::executor::PAYLOAD_BYTES_MAX`), far below
+/// the masters' limit for a message.
 const MERGED_BYTES_MAX: usize = 256 * 1024;
 
 #[cfg(test)]

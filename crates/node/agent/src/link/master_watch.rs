@@ -2,11 +2,12 @@
 //!
 //! When a master becomes the leader, the agent opens its link on the existing connection.
 //!
-//! After a network partition, an old connection may stay silent for as long as the partition lasted: TCP retransmits
-//! lost data after pauses that double, and newer data waits behind it. A caller that misses an answer can therefore
-//! [probe](MasterStatus::probe) the connection.
+//! After a network partition, an old connection may stay silent for as long as the partition lasted: TCP
+//! retransmits lost data after pauses that double, and newer data waits behind it. A caller that misses an
+//! answer can therefore [probe](MasterStatus::probe) the connection.
 //!
-//! The agent also checks in at every master. A leader that most agents do not reach learns this from the others, and hands over.
+//! The agent also checks in at every master. A leader that most agents do not reach learns this from the
+//! others, and hands over.
 //!
 //! This module is public because simulated agents use it to find their leader too.
 
@@ -45,25 +46,26 @@ use crate::metrics::{MASTER_FAILURES, MASTER_ROUND_TRIP};
 
 /// First and longest pause between attempts to reach a master that is down.
 ///
-/// The pauses are long because tens of thousands of agents may try at once, and the other masters suffice meanwhile.
-/// When the others report that the master leads again, the agent tries at once.
+/// The pauses are long because tens of thousands of agents may try at once, and the other masters suffice
+/// meanwhile. When the others report that the master leads again, the agent tries at once.
 const RECONNECT_PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 /// See [`CheckInRequest::padding`].
 const CHECK_IN_PADDING: [u8; 2048] = [0; 2048];
-/// Time without expected news until a connection is probed. Each wait causes only one probe, because thousands of
-/// agents may wait for the same busy leader.
+/// Time without expected news until a connection is probed. Each wait causes only one probe, because
+/// thousands of agents may wait for the same busy leader.
 pub(crate) const PROBE_AFTER: Duration = Duration::from_secs(1);
 /// Timeout for the answer to a [probe](MasterStatus::probe).
 ///
-/// The first answer on a new connection has no such limit. After a restart of a master, tens of thousands of agents may
-/// connect at once, and a retry would only add load.
+/// The first answer on a new connection has no such limit. After a restart of a master, tens of thousands of
+/// agents may connect at once, and a retry would only add load.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval of HTTP/2 keep-alive pings. A connected master that does not answer them counts as unreachable.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for a keep-alive answer.
 ///
-/// The timeout is long, because an agent that gets no CPU time processes the answer late and would close a working
-/// link. It does not delay a failover: if the leader's host dies, the other masters report the next leader.
+/// The timeout is long, because an agent that gets no CPU time processes the answer late and would close a
+/// working link. It does not delay a failover: if the leader's host dies, the other masters report the next
+/// leader.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Pause after a check-in that failed. A master that has just started may not know the agent's key yet.
@@ -98,8 +100,8 @@ pub struct MasterStatus {
     /// Number of the connection. Each new connection has another number.
     pub(crate) connection: u64,
     probe_requested: Arc<Notify>,
-    /// The newest term that this master reported, or for which a reconnect was triggered because other masters named
-    /// this one as the leader.
+    /// The newest term that this master reported, or for which a reconnect was triggered because other
+    /// masters named this one as the leader.
     handled_term: Arc<AtomicU64>,
 }
 
@@ -116,24 +118,26 @@ impl MasterStatus {
 
     /// Probes the connection, or reconnects at once if the master is unreachable.
     ///
-    /// If a connection that worked before does not answer the probe in time, it is closed. A connection that has never
-    /// delivered an answer is closed only when keep-alive fails. One to a follower behind a load balancer is closed at once.
+    /// If a connection that worked before does not answer the probe in time, it is closed. A connection that
+    /// has never delivered an answer is closed only when keep-alive fails. One to a follower behind a load
+    /// balancer is closed at once.
     pub fn probe(&self) {
         self.probe_requested.notify_one();
     }
 
     /// Handles a report of other masters that this one leads in `term`.
     ///
-    /// If this master is unreachable, the agent reconnects at once, but only once per term. Terms that this master has
-    /// reported itself do not count: other masters may repeat them before they notice that it has died.
+    /// If this master is unreachable, the agent reconnects at once, but only once per term. Terms that this
+    /// master has reported itself do not count: other masters may repeat them before they notice that it has
+    /// died.
     fn handle_indirect_report(&self, term: u64) {
         if !self.answers() && self.handled_term.fetch_max(term, Relaxed) < term {
             self.probe();
         }
     }
 
-    /// Returns true if the address belongs to no member, and leads to a follower. Behind a load balancer, only a new connection
-    /// reaches the next leader.
+    /// Returns true if the address belongs to no member, and leads to a follower. Behind a load balancer,
+    /// only a new connection reaches the next leader.
     fn may_lead_elsewhere(&self) -> bool {
         let is_follower = self.answers() && self.leads.is_none();
         is_follower && !self.members.is_empty() && !self.is_member()
@@ -169,8 +173,8 @@ impl fmt::Display for MasterStatus {
     }
 }
 
-/// Waits until one of the masters reports a change. Meanwhile, [probes](MasterStatus::probe) masters whose report is
-/// missing.
+/// Waits until one of the masters reports a change. Meanwhile, [probes](MasterStatus::probe) masters whose
+/// report is missing.
 pub async fn news(statuses: &mut [watch::Receiver<MasterStatus>]) {
     let all: Vec<_> = statuses.iter().map(|status| status.borrow().clone()).collect();
     let (term, leader) = newest_report(&all);
@@ -217,9 +221,10 @@ fn newest_report(all: &[MasterStatus]) -> (u64, Arc<str>) {
 
 /// Masters whose report is missing.
 ///
-/// If a master leads in the newest `term`, none is missing. Otherwise, these are all unreachable masters, and `leader`
-/// if it has not reported that term itself. A leader knows its own term, so its report must be delayed on the way.
-/// If the agent does not reach the leader directly, the addresses of load balancers are missing too.
+/// If a master leads in the newest `term`, none is missing. Otherwise, these are all unreachable masters, and
+/// `leader` if it has not reported that term itself. A leader knows its own term, so its report must be
+/// delayed on the way. If the agent does not reach the leader directly, the addresses of load balancers are
+/// missing too.
 fn missed(mut all: Vec<MasterStatus>, term: u64, leader: &Arc<str>) -> Vec<MasterStatus> {
     if all.iter().any(|status| status.leads.as_ref().is_some_and(|(leads, _)| *leads >= term)) {
         return Vec::new();
@@ -359,8 +364,8 @@ async fn check_in(channel: Channel) -> Infallible {
     }
 }
 
-/// Subscribes to leader changes. The master sends the current state at once and every later change. There is no timeout
-/// here; keep-alive detects a dead connection.
+/// Subscribes to leader changes. The master sends the current state at once and every later change. There is
+/// no timeout here; keep-alive detects a dead connection.
 async fn watch_leader(
     client: &mut AgentLinkClient<Channel>,
 ) -> Result<(Streaming<LeaderChange>, LeaderChange), Box<dyn Error + Send + Sync>> {

@@ -1,5 +1,5 @@
-//! The connection to the masters: enrollment, choice of the leader, the link and its codec, and the routes of the
-//! forwarder.
+//! The connection to the masters: enrollment, choice of the leader, the link and its codec, and the routes of
+//! the forwarder.
 
 pub(crate) mod enrollment;
 pub(crate) mod launch_validation;

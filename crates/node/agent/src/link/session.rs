@@ -1,4 +1,5 @@
-//! Serves one link: answers the leader's pings and requests about volumes, and passes its other messages to the main loop.
+//! Serves one link: answers the leader's pings and requests about volumes, and passes its other messages to
+//! the main loop.
 
 use std::{
     sync::{
@@ -35,7 +36,8 @@ use crate::{
 
 /// Interval at which the answer to a ping checks whether a slow batch has ended.
 const PROGRESS_POLL: Duration = Duration::from_millis(100);
-/// Maximum number of unsent messages. If a leader reads too slowly and the queue is full, the agent closes the link.
+/// Maximum number of unsent messages. If a leader reads too slowly and the queue is full, the agent closes
+/// the link.
 const OUTGOING_MAX: usize = 4096;
 /// Maximum silence of the leader if it has not announced another value.
 const SILENCE_MAX: Duration = Duration::from_secs(75);
@@ -265,8 +267,8 @@ fn announced_silence(attached: &Attached) -> Option<Duration> {
     Some(Duration::from_millis(attached.silence_ms_max.into()))
 }
 
-/// Returns a warning if the clock of this machine differs much from the leader's. Timestamps of tasks and logs are then
-/// misleading, and certificates may seem to be invalid.
+/// Returns a warning if the clock of this machine differs much from the leader's. Timestamps of tasks and
+/// logs are then misleading, and certificates may seem to be invalid.
 fn clock_warning(here: u64, leader: u64) -> Option<String> {
     let seconds = here.abs_diff(leader) / 1000;
     if leader == 0 || seconds < CLOCK_DIFFERENCE_SECONDS {

@@ -1,10 +1,10 @@
 //! Shortens the descriptions in inventories that are too large for the masters.
 //!
-//! Masters store an inventory in one log entry, whose size is limited. They need the descriptions only for tasks,
-//! executors and frameworks that they do not know, and these are few unless the cluster was restored from a backup. A
-//! large inventory is therefore sent without the `data` of tasks. If it is still too large, only the fields that masters
-//! need to count resources and to control tasks are kept, and finally only the names. An agent must always be able to
-//! attach.
+//! Masters store an inventory in one log entry, whose size is limited. They need the descriptions only for
+//! tasks, executors and frameworks that they do not know, and these are few unless the cluster was restored
+//! from a backup. A large inventory is therefore sent without the `data` of tasks. If it is still too large,
+//! only the fields that masters need to count resources and to control tasks are kept, and finally only the
+//! names. An agent must always be able to attach.
 
 use bytes::Bytes;
 use mesarch_agent_core::Inventory;
@@ -17,8 +17,8 @@ use prost::Message;
 
 use crate::link::wire::resources_to;
 
-/// Maximum size of the descriptions in an unshortened inventory, in bytes. Masters accept 20 MiB in the encoding of
-/// their log, which needs up to three times as much space.
+/// Maximum size of the descriptions in an unshortened inventory, in bytes. Masters accept 20 MiB in the
+/// encoding of their log, which needs up to three times as much space.
 const INVENTORY_BYTES_MAX: usize = 6 << 20;
 
 /// Descriptions up to this size in bytes are never shortened.

@@ -1,4 +1,5 @@
-//! Answers the leader's requests about the data and the images of stacks. Each runs in its own task, because a disk or Docker may not answer.
+//! Answers the leader's requests about the data and the images of stacks. Each runs in its own task, because
+//! a disk or Docker may not answer.
 
 use std::{collections::BTreeSet, io, time::Duration};
 
@@ -23,7 +24,8 @@ use crate::model::{requests::Request, snapshot::AgentSnapshot};
 
 /// Maximum number of unanswered requests. Further ones fail at once.
 const RUNNING_MAX: usize = 64;
-/// Maximum number of unanswered pulls. Further ones succeed at once, and leave the pull to the start of the task.
+/// Maximum number of unanswered pulls. Further ones succeed at once, and leave the pull to the start of the
+/// task.
 const PULLS_MAX: usize = 64;
 /// Maximum times for the actions. Then the reply is an error.
 const INSPECT_WITHIN: Duration = Duration::from_millis(1500);
@@ -146,7 +148,8 @@ async fn answer(
     Ok(infos)
 }
 
-/// Refuses the changes of a former leader. The core may know a newer leader than the one that has attached this link.
+/// Refuses the changes of a former leader. The core may know a newer leader than the one that has attached
+/// this link.
 fn check_fence(action: Action, fence: Option<FencingToken>, highest: Option<FencingToken>) -> io::Result<()> {
     let is_newest = fence.zip(highest).is_some_and(|(own, highest)| own.admits_after(&highest));
     if matches!(action, Action::Accept | Action::Delete) && !is_newest {

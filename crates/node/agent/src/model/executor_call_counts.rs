@@ -1,7 +1,7 @@
 //! Counters for calls of executors.
 
-/// Calls of executors since the start of the agent, in the categories of Mesos' metrics. The history counts accepted
-/// updates.
+/// Calls of executors since the start of the agent, in the categories of Mesos' metrics. The history counts
+/// accepted updates.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Calls {
     pub(crate) messages: u64,

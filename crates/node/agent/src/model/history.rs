@@ -1,7 +1,7 @@
 //! Recently ended tasks and executors, for the operator API only. The history is bounded and kept in memory.
 //!
-//! The core forgets a task when its last update is acknowledged. This module processes the same records and keeps the
-//! most recent ones. After a restart, the history contains what the checkpoint still holds.
+//! The core forgets a task when its last update is acknowledged. This module processes the same records and
+//! keeps the most recent ones. After a restart, the history contains what the checkpoint still holds.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -89,7 +89,8 @@ impl History {
         self.runs.values().chain(&self.ended)
     }
 
-    /// Removes the executors and tasks that a reader may not see. Only for a copy, because the sizes are not updated.
+    /// Removes the executors and tasks that a reader may not see. Only for a copy, because the sizes are not
+    /// updated.
     pub(crate) fn retain(
         &mut self,
         keeps_executor: impl Fn(&FrameworkSpec, &ExecutorSpec) -> bool,
@@ -198,8 +199,8 @@ impl History {
     }
 
     fn begin_run(&mut self, run: &Run, spec: &ExecutorSpec) {
-        // The record of the framework always precedes this one. Without the framework's description, the run cannot be
-        // shown.
+        // The record of the framework always precedes this one. Without the framework's description, the run
+        // cannot be shown.
         if let Some(framework) = self.frameworks.get(&run.framework).cloned() {
             self.runs
                 .insert(run.key(), CompletedExecutor { run: run.clone(), spec: spec.clone(), framework });

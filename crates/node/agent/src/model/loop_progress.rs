@@ -1,7 +1,7 @@
 //! Detects that the main loop is stuck, for example because the disk of the work directory does not answer.
 //!
-//! Other tasks of the agent continue then. They must not tell anybody that the agent is healthy, or masters would offer its
-//! resources, and launches would wait without end.
+//! Other tasks of the agent continue then. They must not tell anybody that the agent is healthy, or masters
+//! would offer its resources, and launches would wait without end.
 
 use std::{
     sync::Arc,
@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 
 /// Maximum time for one batch of requests. A slow disk needs a few seconds.
 const BATCH_WITHIN: Duration = Duration::from_secs(10);
-/// Time for one batch after which answers to pings wait for its end. The agent then becomes unresponsive within
-/// 15 s after the batch began, and unreachable if this lasts (75 s by default).
+/// Time for one batch after which answers to pings wait for its end. The agent then becomes unresponsive
+/// within 15 s after the batch began, and unreachable if this lasts (75 s by default).
 const PINGS_ANSWERED_FOR: Duration = Duration::from_secs(3);
 
 /// The time since which the main loop processes a batch. `None` while it waits for requests. Cheap to clone.

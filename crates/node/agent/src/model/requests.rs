@@ -15,11 +15,12 @@ use crate::{metrics, model::snapshot::AgentSnapshot};
 /// Maximum number of queued requests. Further senders wait for a free slot.
 pub(crate) const REQUESTS_MAX: usize = 1024;
 
-/// Maximum memory of the messages between executors and schedulers that wait on a link, in bytes per direction. At this
-/// limit further messages are dropped.
+/// Maximum memory of the messages between executors and schedulers that wait on a link, in bytes per
+/// direction. At this limit further messages are dropped.
 pub(crate) const LINK_MESSAGES_BYTES_MAX: usize = 64 << 20;
 
-/// Counts a message between an executor and a scheduler against `budget`. Returns `None` if the message must be dropped.
+/// Counts a message between an executor and a scheduler against `budget`. Returns `None` if the message must
+/// be dropped.
 pub(crate) fn admit_message(budget: &ByteBudget, message: Bytes) -> Option<Bytes> {
     let admitted = budget.charge(message);
     if admitted.is_none() {
@@ -33,7 +34,8 @@ pub(crate) fn admit_message(budget: &ByteBudget, message: Bytes) -> Option<Bytes
 pub(crate) enum Request {
     /// An input for the core.
     Input(Input),
-    /// The operator wants the agent to unregister, end its tasks and exit. A second request ends the wait for a leader.
+    /// The operator wants the agent to unregister, end its tasks and exit. A second request ends the wait for
+    /// a leader.
     Retire,
     /// The agent should tell the leader that it restarts, and exit. Its tasks continue.
     Stop,

@@ -1,8 +1,8 @@
 //! The values of the secrets of tasks, and the logins for their images.
 //!
-//! The leader sends them with the launch. The agent seals them and appends them to the stored `TaskInfo`, as fields that
-//! Mesos does not have. They thus reach the checkpoint together with their task, and disappear wherever the `TaskInfo` is
-//! decoded and written again.
+//! The leader sends them with the launch. The agent seals them and appends them to the stored `TaskInfo`, as
+//! fields that Mesos does not have. They thus reach the checkpoint together with their task, and disappear
+//! wherever the `TaskInfo` is decoded and written again.
 
 use bytes::Bytes;
 use mesarch_mesos_api::{
@@ -38,7 +38,8 @@ impl TaskSecrets {
         Self(SealingKey::derive(&nonce))
     }
 
-    /// Returns `info`, the encoding of `task`, with the values of its secrets. Fails with the reason if a value is missing.
+    /// Returns `info`, the encoding of `task`, with the values of its secrets. Fails with the reason if a
+    /// value is missing.
     pub(crate) fn attach(
         &self,
         info: &Bytes,
@@ -60,8 +61,8 @@ impl TaskSecrets {
         })
     }
 
-    /// Decodes a stored task. Its variables of type SECRET become plain variables, and its files get plain values.
-    /// It also gets the login for its image.
+    /// Decodes a stored task. Its variables of type SECRET become plain variables, and its files get plain
+    /// values. It also gets the login for its image.
     pub(crate) fn reveal(&self, info: &Bytes) -> Result<TaskInfo, prost::DecodeError> {
         let mut task = TaskInfo::decode(info.clone())?;
         let SealedValues { values, registry_login } = SealedValues::decode(info.clone())?;

@@ -20,8 +20,8 @@ use crate::{
     },
 };
 
-/// A snapshot of the agent's state, which is rendered outside the main loop. Descriptions and statuses are the largest
-/// part; they are shared and not copied.
+/// A snapshot of the agent's state, which is rendered outside the main loop. Descriptions and statuses are
+/// the largest part; they are shared and not copied.
 #[derive(Debug)]
 pub(crate) struct AgentSnapshot {
     pub(crate) core: Agent,

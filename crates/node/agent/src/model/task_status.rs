@@ -14,7 +14,8 @@ use mesarch_proto::mesos::v1::{
 use mesarch_types::{Reason, TaskKey, TaskState, WallMillis};
 use prost::Message;
 
-/// Maximum number of levels in a reported container id. Responses nest it further, and protobuf parsers accept only 100 levels.
+/// Maximum number of levels in a reported container id. Responses nest it further, and protobuf parsers
+/// accept only 100 levels.
 const CONTAINER_LEVELS_MAX: usize = 32;
 
 /// Agent data that every status contains.
@@ -104,7 +105,8 @@ impl StatusBuilder {
     }
 }
 
-/// Returns the message of an update about a container that could not be started; `None` for all other updates.
+/// Returns the message of an update about a container that could not be started; `None` for all other
+/// updates.
 pub(crate) fn launch_failure(update: &Update) -> Option<String> {
     if !matches!(update.state, TaskState::Failed | TaskState::Dropped) {
         return None;

@@ -1,4 +1,5 @@
-//! Connects the agent's HTTP API to the server in `mesarch_http_server`. Streams run as background tasks of the agent.
+//! Connects the agent's HTTP API to the server in `mesarch_http_server`. Streams run as background tasks of
+//! the agent.
 
 use std::sync::Arc;
 
@@ -26,14 +27,15 @@ use super::{
 };
 use crate::api::context::HandlerContext;
 
-/// File descriptors reserved for links, checkpoints and executor output. Processes with less than twice as many reserve
-/// half.
+/// File descriptors reserved for links, checkpoints and executor output. Processes with less than twice as
+/// many reserve half.
 const DESCRIPTORS_KEPT: usize = 256;
 
-/// Serves requests until `stop` is cancelled. Open requests then get a moment to finish. `names` are the host names of the agent.
+/// Serves requests until `stop` is cancelled. Open requests then get a moment to finish. `names` are the host
+/// names of the agent.
 ///
-/// Idle connections are closed after a timeout, except those of subscribed executors. Each executor may keep two
-/// connections.
+/// Idle connections are closed after a timeout, except those of subscribed executors. Each executor may keep
+/// two connections.
 pub(crate) async fn serve(
     listener: TcpListener,
     context: HandlerContext,
@@ -95,7 +97,8 @@ impl ConnectionService for AgentPort {
     }
 
     fn executor(&self, authorization: Option<&[u8]>) -> Option<ContainerId> {
-        // Tokens stay valid, so a user could collect a share for each run that has ended. All such runs have one share.
+        // Tokens stay valid, so a user could collect a share for each run that has ended. All such runs have
+        // one share.
         let container = self.context.tokens.verify(authorization?)?;
         Some(if self.context.sessions.is_running(&container) { container } else { "ended".into() })
     }

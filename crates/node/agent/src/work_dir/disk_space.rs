@@ -5,7 +5,8 @@ use std::path::Path;
 use rustix::fs::StatVfs;
 
 const MB: u64 = 1 << 20;
-/// Free disk space, in megabytes, below which the agent refuses launches. An executor cannot start without files.
+/// Free disk space, in megabytes, below which the agent refuses launches. An executor cannot start without
+/// files.
 const FREE_DISK_MB_MIN: u64 = 16;
 /// Minimum number of files that must still fit on the disk of the work directory for a launch.
 const FREE_INODES_MIN: u64 = 100;

@@ -1,13 +1,14 @@
 //! Threads for disks that may not answer.
 //!
-//! The kernel keeps the open files of a process until its last thread has ended. A thread that waits for a disk does not end, not
-//! even after SIGKILL. If it shared the files of the agent, the next agent process could neither lock the work directory nor
-//! listen on the same address. Data disks are therefore only accessed by threads that do not have these files.
+//! The kernel keeps the open files of a process until its last thread has ended. A thread that waits for a
+//! disk does not end, not even after SIGKILL. If it shared the files of the agent, the next agent process
+//! could neither lock the work directory nor listen on the same address. Data disks are therefore only
+//! accessed by threads that do not have these files.
 //!
-//! The lock still ensures that a single agent works in the directory: it is released when the process has been killed, and then
-//! no thread of the process executes any more code. The kernel completes at most the call in which the thread waits. If this call
-//! moves or deletes a part of a destroyed volume, the next agent does the same again before it uses the place, and has to wait for
-//! the same disk.
+//! The lock still ensures that a single agent works in the directory: it is released when the process has
+//! been killed, and then no thread of the process executes any more code. The kernel completes at most the
+//! call in which the thread waits. If this call moves or deletes a part of a destroyed volume, the next agent
+//! does the same again before it uses the place, and has to wait for the same disk.
 
 use std::{fs, io, os::fd::RawFd, panic::resume_unwind, thread};
 
@@ -16,9 +17,11 @@ use nix::{
     unistd::close,
 };
 
-/// Runs blocking work in a thread without the open files of this process, except for the standard ones, and waits for the result.
+/// Runs blocking work in a thread without the open files of this process, except for the standard ones, and
+/// waits for the result.
 ///
-/// The work opens all files that it needs by path. It must not look up users, because the libraries for this keep files open.
+/// The work opens all files that it needs by path. It must not look up users, because the libraries for this
+/// keep files open.
 pub(crate) fn without_files<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     thread::scope(|scope| {
         let work = || {

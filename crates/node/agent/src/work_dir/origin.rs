@@ -18,16 +18,16 @@ const META: &str = "meta";
 
 /// Files that identify a machine.
 ///
-/// A hypervisor assigns a new product UUID to a copied virtual machine, but only root can read that UUID, and a
-/// container sees the one of its host. Two machines are therefore compared by the first identity that is known for
-/// both.
+/// A hypervisor assigns a new product UUID to a copied virtual machine, but only root can read that UUID, and
+/// a container sees the one of its host. Two machines are therefore compared by the first identity that is
+/// known for both.
 const IDENTITIES: [&str; 2] = ["/sys/class/dmi/id/product_uuid", "/etc/machine-id"];
 
-/// Contents of the files in [`IDENTITIES`], followed by the creation time of the directory [`META`]. Unknown values are
-/// empty.
+/// Contents of the files in [`IDENTITIES`], followed by the creation time of the directory [`META`]. Unknown
+/// values are empty.
 ///
-/// Each copy of a directory has its own creation time. An inode number is less reliable: a copy on another disk can
-/// have the same one, and some file systems change it when they are mounted.
+/// Each copy of a directory has its own creation time. An inode number is less reliable: a copy on another
+/// disk can have the same one, and some file systems change it when they are mounted.
 pub(crate) type Origin = [String; IDENTITIES.len() + 1];
 
 /// Identifies this machine and the work directory.
@@ -75,8 +75,8 @@ impl WorkDirOrigin {
         Self { record, recorded, current }
     }
 
-    /// Returns true if the work directory is a copy, or if another machine used it last. Returns false if this is
-    /// unknown.
+    /// Returns true if the work directory is a copy, or if another machine used it last. Returns false if
+    /// this is unknown.
     pub(crate) fn has_moved(&self) -> bool {
         let both: Vec<_> = self.recorded.iter().zip(&self.current).collect();
         let (machine, created) = both.split_at(IDENTITIES.len());

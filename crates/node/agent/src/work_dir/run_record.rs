@@ -1,4 +1,5 @@
-//! The file [`PROCESS`](mesarch_containers::files::PROCESS) of a run: the identity of its process, and the agent that has started it.
+//! The file [`PROCESS`](mesarch_containers::files::PROCESS) of a run: the identity of its process, and the
+//! agent that has started it.
 //!
 //! A framework chooses the environment of its executors, so the agent must not look there for its own data.
 

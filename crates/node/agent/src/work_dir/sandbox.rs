@@ -17,7 +17,8 @@ use nix::unistd::User;
 pub(crate) struct SandboxPaths {
     /// `<work_dir>/slaves/<agent>/frameworks/<fw>/executors/<ex>/runs/<container>`.
     pub(crate) sandbox: PathBuf,
-    /// Directory with the file [`PROCESS`](mesarch_containers::files::PROCESS). A process can belong to the run only as long as this directory exists.
+    /// Directory with the file [`PROCESS`](mesarch_containers::files::PROCESS). A process can belong to the
+    /// run only as long as this directory exists.
     pub(crate) meta: PathBuf,
 }
 
@@ -72,8 +73,8 @@ impl SandboxPaths {
     }
 }
 
-/// Returns true if `other` is another directory than `work_dir`. Returns false if `other` does not exist any more, because it
-/// may have been renamed.
+/// Returns true if `other` is another directory than `work_dir`. Returns false if `other` does not exist any
+/// more, because it may have been renamed.
 pub(crate) fn is_elsewhere(other: &Path, work_dir: &Path) -> bool {
     let folder = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
     let other = folder(other);
@@ -86,8 +87,8 @@ pub(crate) fn work_dir_of(sandbox: &Path) -> Option<&Path> {
     sandbox.ancestors().nth(DEPTH)
 }
 
-/// Directory with the identity of a run's process. The path does not contain the agent id, so a recovering agent can find
-/// it.
+/// Directory with the identity of a run's process. The path does not contain the agent id, so a recovering
+/// agent can find it.
 pub(crate) fn run_meta(work_dir: &Path, run: &Run) -> PathBuf {
     runs_meta(work_dir).join(run.container.as_str())
 }
@@ -103,8 +104,8 @@ pub(crate) fn delete_meta(meta: PathBuf) {
 
 /// Ensures that no process can belong to a run any more, unless one already does. Returns true if none does.
 ///
-/// An agent that is killed may leave a process behind that has not written its identity yet. Without the directory, that
-/// process ends.
+/// An agent that is killed may leave a process behind that has not written its identity yet. Without the
+/// directory, that process ends.
 pub(crate) fn revoke_start(meta: &Path) -> bool {
     match fs::remove_dir(meta) {
         Ok(()) => true,

@@ -1,4 +1,5 @@
-//! Keeps a copy of the routes, so that an agent that restarts while no master leads can still start a forwarder.
+//! Keeps a copy of the routes, so that an agent that restarts while no master leads can still start a
+//! forwarder.
 //!
 //! The file is a cache, and is not synced. The digests of its services tell the next leader what to correct.
 
@@ -19,7 +20,8 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// File in the work directory with the table, as the update of an empty one. It exists only while there are routes.
+/// File in the work directory with the table, as the update of an empty one. It exists only while there are
+/// routes.
 const FILE: &str = "meta/routes";
 /// The least pause between two writes.
 const PAUSE_MIN: Duration = Duration::from_millis(100);

@@ -25,8 +25,8 @@ type VolumeLock = Arc<tokio::sync::Mutex<()>>;
 pub(crate) struct VolumeAccess {
     /// Locks of the volumes that are being opened.
     ///
-    /// Work on a file system that does not answer blocks its thread for good. Each volume therefore has at most one such
-    /// thread.
+    /// Work on a file system that does not answer blocks its thread for good. Each volume therefore has at
+    /// most one such thread.
     locks: Arc<Mutex<BTreeMap<PathBuf, VolumeLock>>>,
     /// Paths of destroyed volumes whose content may still exist.
     wiping: Arc<watch::Sender<BTreeSet<PathBuf>>>,
@@ -38,7 +38,8 @@ impl VolumeAccess {
         self.wiping.send_replace(paths);
     }
 
-    /// Creates the persistent volumes among `resources` that are missing, and checks that the file systems of all answer.
+    /// Creates the persistent volumes among `resources` that are missing, and checks that the file systems of
+    /// all answer.
     ///
     /// While a destroyed volume in the same place is being wiped, the function waits without a limit.
     pub(crate) async fn open_all(&self, work_dir: &Path, resources: &[Resource]) -> io::Result<()> {

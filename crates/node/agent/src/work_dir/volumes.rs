@@ -1,7 +1,7 @@
 //! Persistent volumes on disk: creation, wiping, and links from sandboxes.
 //!
-//! Volumes outlive tasks, executors, frameworks and the agent process. They are deleted with their content when
-//! the masters say so.
+//! Volumes outlive tasks, executors, frameworks and the agent process. They are deleted with their content
+//! when the masters say so.
 
 use std::{
     collections::BTreeSet,
@@ -31,13 +31,16 @@ use rustix::{
 
 use crate::work_dir::disk_thread::without_files;
 
-/// Directory next to `roles` for wiped volumes. They get a unique name there and are deleted in the background.
+/// Directory next to `roles` for wiped volumes. They get a unique name there and are deleted in the
+/// background.
 const WIPED: &str = ".going";
 
-/// Reason why a configured disk of type MOUNT cannot be used, if any. `all` contains the disk, and `mounts` is the content of `/proc/self/mountinfo`.
+/// Reason why a configured disk of type MOUNT cannot be used, if any. `all` contains the disk, and `mounts`
+/// is the content of `/proc/self/mountinfo`.
 ///
-/// A volume on such a disk is the whole file system, and everything in it is deleted with the volume. If the disk is not mounted,
-/// this would be a directory of another file system. The disk itself is not accessed, because it may not answer.
+/// A volume on such a disk is the whole file system, and everything in it is deleted with the volume. If the
+/// disk is not mounted, this would be a directory of another file system. The disk itself is not accessed,
+/// because it may not answer.
 pub(crate) fn refusal_of_mount(
     work_dir: &Path,
     disk: &Resource,
@@ -82,8 +85,8 @@ pub(crate) fn by_disk(work_dir: &Path, volumes: &Resources) -> Vec<Resources> {
     roots.iter().map(|root| volumes.filter(|volume| root_of(volume) == *root)).collect()
 }
 
-/// Wipes volumes. Adds directories to `wiped` that the caller must pass to [`delete`], also after an error. Blocking; only
-/// wiping a whole file system takes long.
+/// Wipes volumes. Adds directories to `wiped` that the caller must pass to [`delete`], also after an error.
+/// Blocking; only wiping a whole file system takes long.
 pub(crate) fn wipe(work_dir: &Path, gone: &Resources, wiped: &mut Vec<PathBuf>) -> io::Result<()> {
     for volume in gone.iter() {
         let Some(path) = path(work_dir, volume) else { continue };
@@ -97,8 +100,8 @@ pub(crate) fn wipe(work_dir: &Path, gone: &Resources, wiped: &mut Vec<PathBuf>) 
     Ok(())
 }
 
-/// Directories of wiped volumes that a previous agent process has not deleted, under the work directory and the disks
-/// in `resources`.
+/// Directories of wiped volumes that a previous agent process has not deleted, under the work directory and
+/// the disks in `resources`.
 pub(crate) fn undeleted(work_dir: &Path, resources: &[v1::Resource]) -> Vec<PathBuf> {
     let disks = resources.iter().filter_map(|resource| resource.disk.as_ref()?.source.as_ref());
     let roots = disks.filter_map(|source| Some(work_dir.join(source.path.as_ref()?.root.as_ref()?)));
@@ -125,8 +128,8 @@ fn failed(path: &Path, source: &io::Error) -> io::Error {
 
 /// Moves a volume from `roles/<role>/<id>` below `volumes` to the directory for wiped volumes.
 ///
-/// The rename is atomic, so a crash cannot leave a part of the volume behind. The new name is unique, because an older
-/// volume with the same name may still be in deletion.
+/// The rename is atomic, so a crash cannot leave a part of the volume behind. The new name is unique, because
+/// an older volume with the same name may still be in deletion.
 fn move_away(path: &Path, volumes: &Path) -> io::Result<Option<PathBuf>> {
     if let Err(error) = path.symlink_metadata() {
         return if error.kind() == ErrorKind::NotFound { Ok(None) } else { Err(error) };
@@ -138,7 +141,8 @@ fn move_away(path: &Path, volumes: &Path) -> io::Result<Option<PathBuf>> {
         if !matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
             return Err(error);
         }
-        // Both steps need free space, and this volume may have filled the disk. After a crash, the agent wipes it again.
+        // Both steps need free space, and this volume may have filled the disk. After a crash, the agent
+        // wipes it again.
         delete_tree(path)?;
         return fs::File::open(path.parent().unwrap_or(volumes))?.sync_all().map(|()| None);
     }
@@ -149,8 +153,8 @@ fn move_away(path: &Path, volumes: &Path) -> io::Result<Option<PathBuf>> {
     Ok(Some(target))
 }
 
-/// Deletes the content of a directory. The root of a file system itself cannot be removed, so its last user loses its
-/// access to it.
+/// Deletes the content of a directory. The root of a file system itself cannot be removed, so its last user
+/// loses its access to it.
 fn empty(root: &Path) -> io::Result<()> {
     if mesarch_containers::users::can_switch() {
         mesarch_containers::users::take_back(root, 0, 0o755)?;
@@ -173,8 +177,10 @@ pub(crate) fn refusal(resources: &[v1::Resource]) -> Option<String> {
     Some(format!("not implemented: persistent volumes at '{path}', which is not inside the sandbox"))
 }
 
-/// Creates links to the volumes among `resources` in a sandbox, and gives the volumes to `owner`, except those whose
-/// directories are `in_use`. Existing links to the same volumes stay. Blocking; [`VolumeAccess::open_all`](crate::work_dir::volume_access::VolumeAccess::open_all) must have opened the volumes.
+/// Creates links to the volumes among `resources` in a sandbox, and gives the volumes to `owner`, except
+/// those whose directories are `in_use`. Existing links to the same volumes stay. Blocking;
+/// [`VolumeAccess::open_all`](crate::work_dir::volume_access::VolumeAccess::open_all) must have opened the
+/// volumes.
 pub(crate) fn link(
     work_dir: &Path,
     sandbox: &Path,
@@ -199,11 +205,12 @@ fn link_all(
         let Some((inside, volume)) = locate(work_dir, resource)? else { continue };
         // A volume of root may change its owner: it is new, or its tasks keep their access anyway.
         let keeps_owner = in_use.contains(&volume) && volume.metadata()?.uid() != 0;
-        // The link target must be absolute, because a relative work directory refers to the agent's current directory.
+        // The link target must be absolute, because a relative work directory refers to the agent's current
+        // directory.
         let volume = fs::canonicalize(volume)?;
 
-        // Other users could otherwise read it. Once it has content, its tasks decide on the permissions. Tasks outside of teams
-        // may share a volume as different users.
+        // Other users could otherwise read it. Once it has content, its tasks decide on the permissions.
+        // Tasks outside of teams may share a volume as different users.
         let is_new =
             fs::read_dir(&volume)?.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found"));
         if (is_of_team || resource.shared.is_none()) && is_new {
@@ -228,8 +235,8 @@ fn link_all(
     Ok(())
 }
 
-/// Opens the directory that contains `inside`, a path below the sandbox, and creates it if it is missing. Also returns the
-/// last part of the path.
+/// Opens the directory that contains `inside`, a path below the sandbox, and creates it if it is missing.
+/// Also returns the last part of the path.
 ///
 /// Links are not followed, because the tasks in the sandbox can create them.
 fn open_parent<'path>(sandbox: &Path, inside: &'path Path) -> io::Result<(OwnedFd, &'path Path)> {

@@ -1,5 +1,5 @@
-//! A proxy in front of a master that can block its connections. Blocked connections stay open but carry no data, as
-//! after a network partition.
+//! A proxy in front of a master that can block its connections. Blocked connections stay open but carry no
+//! data, as after a network partition.
 
 use std::net::SocketAddr;
 

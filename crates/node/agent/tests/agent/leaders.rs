@@ -156,7 +156,8 @@ async fn a_link_on_a_stuck_connection_is_replaced() {
     let _agent = Process::start(dir.path(), &[&master]).await;
     master.attach_for(500).await;
     cable.get_stuck();
-    // The agent closes the link because the leader is silent. It knows no other connection to a leader at first.
+    // The agent closes the link because the leader is silent. It knows no other connection to a leader at
+    // first.
     timeout(SOON, master.attach()).await.expect("it comes back over another connection");
 }
 
@@ -168,8 +169,8 @@ async fn a_stuck_leader_connection_is_detected_through_another_master() {
     let mut second = Master::leading(1).await;
     let cable = Cable::before(&mut second).await;
     let _agent = Process::start(dir.path(), &[&first, &second]).await;
-    // The first answer on a connection has a longer timeout. The proxy must therefore have carried data before it
-    // blocks.
+    // The first answer on a connection has a longer timeout. The proxy must therefore have carried data
+    // before it blocks.
     second.attach().await;
     first.lead(2);
     second.follow_after(&first, 2);

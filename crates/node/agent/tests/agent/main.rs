@@ -1,4 +1,5 @@
-//! Integration tests of a complete agent with real processes, HTTP and gRPC. The master is simulated by the test.
+//! Integration tests of a complete agent with real processes, HTTP and gRPC. The master is simulated by the
+//! test.
 //!
 //! The tests run the program `mesarch-executor` of the same profile, so `cargo build` must come first.
 

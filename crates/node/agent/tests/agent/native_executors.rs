@@ -1,4 +1,5 @@
-//! Executors with Mesos' old driver. The test is the driver, and writes its requests as Apache's C++ driver does.
+//! Executors with Mesos' old driver. The test is the driver, and writes its requests as Apache's C++ driver
+//! does.
 
 use std::{net::SocketAddr, path::Path, time::Duration};
 
@@ -109,7 +110,8 @@ impl Driver {
         agent.die();
         self.outgoing = None;
         self.incoming = None;
-        // The tasks of the agent's runtime end in any order, so one of them can still have asked the driver to reconnect.
+        // The tasks of the agent's runtime end in any order, so one of them can still have asked the driver
+        // to reconnect.
         while timeout(Duration::from_millis(20), self.listener.accept()).await.is_ok() {}
         agent.restart().await
     }
@@ -123,7 +125,8 @@ impl Driver {
         self.receive::<RunTaskMessage>().await.task
     }
 
-    /// Reports a state of the task `t`. Expects the acknowledgement as the next message, and the update as the master's next one.
+    /// Reports a state of the task `t`. Expects the acknowledgement as the next message, and the update as
+    /// the master's next one.
     async fn report(&mut self, master: &mut Master, state: TaskState) {
         self.send(update("E", state)).await;
         let acknowledgement: StatusUpdateAcknowledgementMessage = self.receive().await;
@@ -224,7 +227,8 @@ async fn the_last_update_of_an_old_driver_counts_although_its_executor_has_exite
     kill_session(executor);
     until(|| session(executor).is_empty().then_some(())).await;
 
-    // These messages stand for those that wait in the socket of a slow agent. The connection closes with unread responses.
+    // These messages stand for those that wait in the socket of a slow agent. The connection closes with
+    // unread responses.
     let Driver { pid, agent, outgoing, listener, incoming } = driver;
     drop((listener, incoming));
     let unknown = request(&pid, agent.id(), Message { name: "mesos.internal.Unknown", body: vec![0] });

@@ -79,7 +79,8 @@ async fn a_command_of_another_user_does_not_inherit_the_variables_of_the_task() 
     }
 }
 
-/// Returns the user id of the `curl` that connects to `server`, and whether `nobody` can read its environment.
+/// Returns the user id of the `curl` that connects to `server`, and whether `nobody` can read its
+/// environment.
 async fn inspect_curl(server: &tokio::net::TcpListener) -> (u32, bool) {
     use std::os::unix::process::CommandExt;
     let _connection = server.accept().await.unwrap();

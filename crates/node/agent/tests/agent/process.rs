@@ -1,5 +1,5 @@
-//! An agent in its own runtime, which can be stopped at any moment and then leaves the same state behind as a killed
-//! process.
+//! An agent in its own runtime, which can be stopped at any moment and then leaves the same state behind as a
+//! killed process.
 
 use std::{
     net::SocketAddr,
@@ -102,7 +102,8 @@ impl Drop for Process {
     }
 }
 
-/// The program `mesarch-executor` of the same profile. `cargo test` builds only the programs of the tested package.
+/// The program `mesarch-executor` of the same profile. `cargo test` builds only the programs of the tested
+/// package.
 pub(crate) fn executor_program() -> PathBuf {
     let test = std::env::current_exe().unwrap();
     let program = test.parent().unwrap().with_file_name("mesarch-executor");

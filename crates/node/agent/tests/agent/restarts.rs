@@ -48,9 +48,9 @@ async fn a_running_task_survives_an_agent_restart() {
     assert_eq!(lines(&dir.path().join("ran")), 1);
 }
 
-/// The agent ends after it has started a process, and before that process has written its identity. The process must not
-/// run the task a second time. The next agent process must not run it before a master has accepted it, because it could be a
-/// copy of an agent that runs the task.
+/// The agent ends after it has started a process, and before that process has written its identity. The
+/// process must not run the task a second time. The next agent process must not run it before a master has
+/// accepted it, because it could be a copy of an agent that runs the task.
 #[tokio::test]
 async fn an_executor_that_starts_too_late_for_its_agent_is_replaced() {
     let slow = |options: &mut Options| {

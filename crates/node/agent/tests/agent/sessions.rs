@@ -117,8 +117,8 @@ async fn a_command_gets_a_terminal_with_the_size_of_the_client() {
     shows(&mut session, "56 78").await;
     input.send(Input::Resize(WindowSize { rows: 12, columns: 34 })).await.unwrap();
     input.send(Input::Data(Bytes::from_static(b"go\n"))).await.unwrap();
-    // Both lines may arrive together.
-    // A shell can lose Ctrl-C while it starts a program or waits for one. `echo` and `read` are part of the shell.
+    // Both lines may arrive together. A shell can lose Ctrl-C while it starts a program or waits for one.
+    // `echo` and `read` are part of the shell.
     shows(&mut session, "12 34\r\nready").await;
     // Ctrl-C
     input.send(Input::Data(Bytes::from_static(b"\x03"))).await.unwrap();

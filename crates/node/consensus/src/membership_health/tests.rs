@@ -15,8 +15,8 @@ fn members(voters: &[u64], learners: &[u64]) -> Members {
     Members { voters: named(voters), learners: named(learners) }
 }
 
-/// Status of node 1 as leader with last log index 5,000. `others` contains the id, the matched log index and the time
-/// since the last response in ms for each other node.
+/// Status of node 1 as leader with last log index 5,000. `others` contains the id, the matched log index and
+/// the time since the last response in ms for each other node.
 fn status(members: Members, others: &[(u64, u64, u64)]) -> Status {
     let replication = others.iter().map(|(node, matched, silent_ms)| {
         let matched = Some(*matched);

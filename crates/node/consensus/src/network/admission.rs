@@ -40,7 +40,8 @@ pub(super) struct Sender {
 }
 
 impl Sender {
-    /// Fails if the sender would not be admitted any more. Streams check each message, because they outlast a removal.
+    /// Fails if the sender would not be admitted any more. Streams check each message, because they outlast a
+    /// removal.
     pub(super) fn check(&self) -> Result<(), Status> {
         match &self.keyed {
             Some((key, key_check)) => key_check.check(*key, self.node),
@@ -49,8 +50,8 @@ impl Sender {
     }
 }
 
-/// Checks senders that have a master's certificate. That alone proves little, because the disk of a removed master contains the
-/// key of the CA and the disk ids of all members.
+/// Checks senders that have a master's certificate. That alone proves little, because the disk of a removed
+/// master contains the key of the CA and the disk ids of all members.
 #[derive(Clone)]
 struct KeyCheck {
     verifier: PeerVerifier,
@@ -65,7 +66,8 @@ impl KeyCheck {
             return Err(self.verifier.refuse(&Refusal::OtherKey { node: from }));
         }
         let is_member = self.raft.metrics().borrow_watched().membership_config.get_node(&from).is_some();
-        // A node that catches up does not know its leader as a member yet. One without a leader may have missed any addition.
+        // A node that catches up does not know its leader as a member yet. One without a leader may have
+        // missed any addition.
         if is_member || !self.election.borrow().has_other_leader(from, Instant::now()) {
             return Ok(());
         }

@@ -30,8 +30,8 @@ impl InFlightAppends {
         Self { deadline, sent: Mutex::new(VecDeque::new()) }
     }
 
-    /// Records that an append with `bytes` bytes of entries was sent. Its deadline includes the time to transfer these
-    /// entries and those of all unanswered appends before it.
+    /// Records that an append with `bytes` bytes of entries was sent. Its deadline includes the time to
+    /// transfer these entries and those of all unanswered appends before it.
     pub(crate) fn sent(&self, lease_request: LeaseRequest, bytes: u64) {
         let mut sent = self.sent.lock();
         let ahead: u64 = sent.iter().map(|sent| sent.bytes).sum();
@@ -39,8 +39,8 @@ impl InFlightAppends {
         sent.push_back(Sent { lease_request, bytes, due: Instant::now() + self.deadline + transfer });
     }
 
-    /// Removes and returns the oldest unanswered append. Answers arrive in the order of the appends, so the next answer
-    /// belongs to it.
+    /// Removes and returns the oldest unanswered append. Answers arrive in the order of the appends, so the
+    /// next answer belongs to it.
     pub(crate) fn answered(&self) -> Option<LeaseRequest> {
         self.sent.lock().pop_front().map(|sent| sent.lease_request)
     }

@@ -1,5 +1,5 @@
-//! Client for the Raft service of the other masters. [`Dialer`] keeps the links to them, and creates a [`Peer`] for each
-//! user of a link.
+//! Client for the Raft service of the other masters. [`Dialer`] keeps the links to them, and creates a
+//! [`Peer`] for each user of a link.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -50,12 +50,12 @@ use crate::status::Members;
 
 /// Pause after a stream of appends has failed.
 ///
-/// openraft waits between attempts only while it polls the stream of requests, which never happens if the connection is
-/// refused. Without this pause, a leader with one dead follower would retry in a busy loop.
+/// openraft waits between attempts only while it polls the stream of requests, which never happens if the
+/// connection is refused. Without this pause, a leader with one dead follower would retry in a busy loop.
 const FAILED_STREAM_PAUSE: Duration = Duration::from_millis(50);
 
-/// Timeout for requests that are not part of the Raft protocol. It leaves time for a new connection to a distant master, and
-/// for a slow sync there.
+/// Timeout for requests that are not part of the Raft protocol. It leaves time for a new connection to a
+/// distant master, and for a slow sync there.
 const ASK_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Makes a request larger than an Ethernet packet of 1,500 bytes.
@@ -148,8 +148,8 @@ impl Dialer {
         (self.route)(&self.moves.route(node, info))
     }
 
-    /// Closes the links to other nodes and addresses than those of `members`, as soon as no call uses them. Until then, they connect to
-    /// the present address of their member.
+    /// Closes the links to other nodes and addresses than those of `members`, as soon as no call uses them.
+    /// Until then, they connect to the present address of their member.
     pub(crate) fn retain_links(&self, members: &Members) {
         let present: BTreeMap<_, _> =
             members.all().map(|(node, info)| (*node, self.dialed(*node, info))).collect();
@@ -172,7 +172,8 @@ impl Dialer {
         self.peer_on(node, info, |link| link.control)
     }
 
-    /// Sends a large request on the connection for log entries, which it opens if necessary. Returns true if the member answers.
+    /// Sends a large request on the connection for log entries, which it opens if necessary. Returns true if
+    /// the member answers.
     pub(crate) async fn probe_replication(&self, node: NodeId, info: &NodeInfo) -> bool {
         self.peer_on(node, info, |link| link.replication).ask_level(PADDING).await.is_ok()
     }
@@ -262,7 +263,8 @@ impl Peer {
         Ok(vote_reply_of(self.answer(option.hard_ttl(), client.vote(message)).await?)?)
     }
 
-    /// Sends heartbeats, and returns their answers. Keepalive pings end the stream if the peer does not respond.
+    /// Sends heartbeats, and returns their answers. Keepalive pings end the stream if the peer does not
+    /// respond.
     pub(crate) async fn heartbeats<S>(
         &self,
         heartbeats: S,
@@ -294,8 +296,8 @@ impl Peer {
         Ok(reply)
     }
 
-    /// Answers the first request locally if the peer's vote contains the answer. The returned stream has all requests,
-    /// including the first one.
+    /// Answers the first request locally if the peer's vote contains the answer. The returned stream has all
+    /// requests, including the first one.
     async fn first_of<S>(
         &self,
         requests: S,
@@ -308,7 +310,8 @@ impl Peer {
     {
         // A stream must not be polled again after its end.
         let mut requests = requests.fuse();
-        // Waiting for the first request delays the opening of the stream, so wait only if a local answer is possible.
+        // Waiting for the first request delays the opening of the stream, so wait only if a local answer is
+        // possible.
         let first = if self.voters.know(self.id) { requests.next().await } else { None };
         let answer = first.as_ref().and_then(|first| self.voters.answer(self.id, first));
         (answer, stream::iter(first).chain(requests))
@@ -369,7 +372,8 @@ impl Peer {
         Ok(MembershipStatus { member, decided })
     }
 
-    /// Asks the peer to which cluster it belongs, and at which address it serves clients. Works without a cluster.
+    /// Asks the peer to which cluster it belongs, and at which address it serves clients. Works without a
+    /// cluster.
     pub(crate) async fn cluster(&self) -> Result<(Option<ClusterId>, String), CallError> {
         let reply = self.describe().await?;
         Ok((ClusterId::try_from(&reply.cluster[..]).ok(), reply.client))
@@ -403,8 +407,8 @@ impl Peer {
         let deadline = SNAPSHOT_DEADLINE + Duration::from_secs(file.bytes() / SNAPSHOT_RATE);
         let begin = pb::SnapshotBegin { vote: Some(to_vote(&vote)), bytes: file.bytes() };
 
-        // Return an error here if the snapshot cannot be read. A later read error only ends the stream, and the
-        // receiver rejects the snapshot because it is too short.
+        // Return an error here if the snapshot cannot be read. A later read error only ends the stream, and
+        // the receiver rejects the snapshot because it is too short.
         file.read_at(0, 1).map_err(CallError::Snapshot)?;
         let begin = pb::SnapshotPart { part: Some(pb::snapshot_part::Part::Begin(begin)) };
 

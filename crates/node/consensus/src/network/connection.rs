@@ -1,8 +1,8 @@
 //! Accepted connections that break when the node stops.
 //!
-//! The graceful shutdown of the gRPC server waits until all connections are finished, but the idle connection of a
-//! crash detector never finishes. When this node stops, the other masters must see every connection break, as if the
-//! process had been killed.
+//! The graceful shutdown of the gRPC server waits until all connections are finished, but the idle connection
+//! of a crash detector never finishes. When this node stops, the other masters must see every connection
+//! break, as if the process had been killed.
 
 use std::io;
 use std::pin::Pin;
@@ -53,7 +53,8 @@ impl AsyncRead for Connection {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // Poll the shutdown even if there is data to read: only a polled future can wake an idle connection later.
+        // Poll the shutdown even if there is data to read: only a polled future can wake an idle connection
+        // later.
         if self.ended.as_mut().poll(context).is_ready() {
             self.ended = Box::pin(std::future::ready(()));
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));

@@ -114,8 +114,8 @@ pub(crate) fn append_reply_of(reply: pb::AppendReply) -> Result<AppendEntriesRes
     }
 }
 
-/// Converts an answer in a stream of appends. Each answer contains the last log id, so that the receiver need not match
-/// answers to requests.
+/// Converts an answer in a stream of appends. Each answer contains the last log id, so that the receiver need
+/// not match answers to requests.
 pub(crate) fn to_stream_reply(result: &StreamAppendResult<Types>, behind: Duration) -> pb::AppendReply {
     let (status, last, vote) = match result {
         Ok(last) => (pb::AppendStatus::Stored, last.as_ref(), None),

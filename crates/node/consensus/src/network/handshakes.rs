@@ -1,10 +1,12 @@
-//! Limits the unfinished TLS handshakes on the Raft port. A new connection never waits, so strangers cannot delay an election.
+//! Limits the unfinished TLS handshakes on the Raft port. A new connection never waits, so strangers cannot
+//! delay an election.
 
 use std::net::IpAddr;
 
 use tokio_util::sync::CancellationToken;
 
-/// Maximum number of unfinished handshakes. At the limit, the address with the most handshakes loses its oldest one.
+/// Maximum number of unfinished handshakes. At the limit, the address with the most handshakes loses its
+/// oldest one.
 pub(super) const HANDSHAKES_MAX: usize = 64;
 
 /// The unfinished handshakes, oldest first. The token of a handshake is cancelled when it ends or must end.

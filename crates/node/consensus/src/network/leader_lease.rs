@@ -1,13 +1,14 @@
-//! The leader lease: tracks which requests of this leader the other voters have answered, and thus until when a quorum
-//! has accepted this node as the leader.
+//! The leader lease: tracks which requests of this leader the other voters have answered, and thus until when
+//! a quorum has accepted this node as the leader.
 //!
-//! openraft (0.10.0-alpha.37) matches answers to appends by log id. An answer therefore also counts for each later
-//! append that ends with the same entry, for example an append that only reports the commit index. A delayed answer
-//! could confirm a leader that the other nodes have already replaced, and this leader would serve stale reads. This
-//! module matches each answer to its own request. A read must pass both checks, openraft's and this one.
+//! openraft (0.10.0-alpha.37) matches answers to appends by log id. An answer therefore also counts for each
+//! later append that ends with the same entry, for example an append that only reports the commit index. A
+//! delayed answer could confirm a leader that the other nodes have already replaced, and this leader would
+//! serve stale reads. This module matches each answer to its own request. A read must pass both checks,
+//! openraft's and this one.
 //!
-//! Each answer says for how long the voter refuses all candidates. The lease counts this time from the moment at which the
-//! request was sent, which is earlier than its arrival.
+//! Each answer says for how long the voter refuses all candidates. The lease counts this time from the moment
+//! at which the request was sent, which is earlier than its arrival.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,9 +24,9 @@ use crate::election::peers::is_quorum;
 
 /// A point in time on the two clocks that measure a lease and the age of a state.
 ///
-/// [`Instant`] stops while the machine is suspended, but the other nodes elect a new leader in this time. The boot-time
-/// clock continues. If a hypervisor pauses a machine without notifying it, both clocks may stop, and no clock of the
-/// machine can detect this.
+/// [`Instant`] stops while the machine is suspended, but the other nodes elect a new leader in this time. The
+/// boot-time clock continues. If a hypervisor pauses a machine without notifying it, both clocks may stop,
+/// and no clock of the machine can detect this.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LeaseTime {
     instant: Instant,
@@ -72,7 +73,8 @@ pub(crate) struct LeaseRequest {
     pub(crate) at: LeaseTime,
 }
 
-/// The newest request that each other node has answered without reporting a later leader. Clones share their data.
+/// The newest request that each other node has answered without reporting a later leader. Clones share their
+/// data.
 #[derive(Clone, Default)]
 pub(crate) struct QuorumLease(Arc<Inner>);
 
@@ -94,8 +96,8 @@ impl QuorumLease {
         self.0.next.load(Ordering::SeqCst)
     }
 
-    /// Records that `node` has answered `lease_request`, accepts this leader, and has promised `lease`. An answer to an
-    /// older request than the newest answered one changes nothing.
+    /// Records that `node` has answered `lease_request`, accepts this leader, and has promised `lease`. An
+    /// answer to an older request than the newest answered one changes nothing.
     pub(crate) fn grant(&self, node: u64, lease_request: LeaseRequest, lease: Duration) {
         let mut newest = self.0.newest.lock();
         let known = newest.entry(node).or_insert((lease_request, lease));
@@ -104,7 +106,8 @@ impl QuorumLease {
         }
     }
 
-    /// Returns true if a quorum of every set in `voters` still keeps its promise to this node (`me`), the leader of `term`.
+    /// Returns true if a quorum of every set in `voters` still keeps its promise to this node (`me`), the
+    /// leader of `term`.
     pub(crate) fn is_valid(&self, me: u64, term: u64, voters: &[BTreeSet<u64>]) -> bool {
         let newest = self.0.newest.lock();
         let now = LeaseTime::now();
@@ -117,8 +120,8 @@ impl QuorumLease {
         })
     }
 
-    /// Returns the newest request that a quorum of every set in `voters` has answered, with this node (`me`) as the
-    /// leader of `term`. Returns `None` if there is no such request.
+    /// Returns the newest request that a quorum of every set in `voters` has answered, with this node (`me`)
+    /// as the leader of `term`. Returns `None` if there is no such request.
     ///
     /// Two sets of voters exist during a membership change.
     pub(crate) fn of_quorum(&self, me: u64, term: u64, voters: &[BTreeSet<u64>]) -> Option<LeaseRequest> {

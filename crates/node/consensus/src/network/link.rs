@@ -1,4 +1,5 @@
-//! The connections to one member. They stay open, so that an election waits for no name lookup and no handshake.
+//! The connections to one member. They stay open, so that an election waits for no name lookup and no
+//! handshake.
 
 use std::io;
 use std::sync::Arc;
@@ -20,8 +21,8 @@ pub(super) const CONNECT_DEADLINE: Duration = Duration::from_millis(1500);
 /// The `host:port` that new connections dial.
 pub(super) type Address = Arc<Mutex<String>>;
 
-/// Two connections to a member, so that large log entries delay no heartbeat and no vote. Each opens when it is first
-/// used, and again after it broke. Clones share the connections.
+/// Two connections to a member, so that large log entries delay no heartbeat and no vote. Each opens when it
+/// is first used, and again after it broke. Clones share the connections.
 #[derive(Clone)]
 pub(crate) struct Link {
     /// Changes when the member moves, because openraft keeps its clients.
@@ -67,8 +68,8 @@ async fn addresses_of(name: &str) -> io::Result<Vec<String>> {
     Ok(found.iter().map(ToString::to_string).collect())
 }
 
-/// Calls `connect` with one address after the other, until a call succeeds. The result is a refused connection only if
-/// every address has refused.
+/// Calls `connect` with one address after the other, until a call succeeds. The result is a refused
+/// connection only if every address has refused.
 async fn connect_to_any<T, F>(addresses: Vec<String>, connect: impl Fn(String) -> F) -> io::Result<T>
 where
     F: Future<Output = io::Result<T>>,

@@ -1,13 +1,13 @@
-//! Accepts connections on a thread that has its own file descriptor table, so that other masters notice a killed
-//! process at once.
+//! Accepts connections on a thread that has its own file descriptor table, so that other masters notice a
+//! killed process at once.
 //!
-//! When a process is killed, Linux first frees its memory (20 ms and more for each gigabyte) and waits for its running
-//! disk syncs. Only then does Linux close the file descriptors that the threads share. The descriptors of a thread with
-//! its own table close as soon as this thread ends, which is immediately.
+//! When a process is killed, Linux first frees its memory (20 ms and more for each gigabyte) and waits for
+//! its running disk syncs. Only then does Linux close the file descriptors that the threads share. The
+//! descriptors of a thread with its own table close as soon as this thread ends, which is immediately.
 //!
-//! This thread therefore owns the listener and all connections that have not sent any data. Crash detectors of other
-//! masters keep such silent connections open to notice the end of this process. When a connection sends data, the
-//! thread passes it to the gRPC server.
+//! This thread therefore owns the listener and all connections that have not sent any data. Crash detectors
+//! of other masters keep such silent connections open to notice the end of this process. When a connection
+//! sends data, the thread passes it to the gRPC server.
 
 use std::fs;
 use std::io::{self, ErrorKind, IoSlice, IoSliceMut};
@@ -37,11 +37,13 @@ const PAUSE: Duration = Duration::from_millis(10);
 /// Idle time after which the kernel sends TCP keepalive probes, so that dead connections are closed.
 const KEEPALIVE: Duration = Duration::from_secs(30);
 
-/// Stream of accepted connections that have sent data. Dropping the stream closes the listener before all connections.
+/// Stream of accepted connections that have sent data. Dropping the stream closes the listener before all
+/// connections.
 pub(crate) struct AcceptedConnections {
     link: tokio::net::UnixStream,
     thread: Option<JoinHandle<()>>,
-    /// The thread's end of the link. It was opened in the shared descriptor table, so it must also be closed there.
+    /// The thread's end of the link. It was opened in the shared descriptor table, so it must also be closed
+    /// there.
     _far: Arc<UnixStream>,
 }
 
@@ -59,7 +61,8 @@ impl AcceptedConnections {
             move || run(&far)
         })?;
 
-        // This sends a copy of the listener to the thread. The original is closed at the end of this function.
+        // This sends a copy of the listener to the thread. The original is closed at the end of this
+        // function.
         send(&near, &listener)?;
         near.set_nonblocking(true)?;
         Ok(Self { link: tokio::net::UnixStream::from_std(near)?, thread: Some(thread), _far: far })
@@ -96,8 +99,8 @@ impl Drop for AcceptedConnections {
 
 /// Aborts the process if the thread panics.
 ///
-/// If the listener closed while Raft still runs, the other masters would take this process for dead and ignore its
-/// leader lease.
+/// If the listener closed while Raft still runs, the other masters would take this process for dead and
+/// ignore its leader lease.
 struct AbortOnPanic;
 
 impl Drop for AbortOnPanic {
@@ -120,13 +123,13 @@ fn run(link: &UnixStream) {
     let mut silent = Vec::new();
     while serve_once(&listener, &mut silent, link) {}
 
-    // Close the listener before the connections. A master that sees its connection break and connects again must be
-    // refused.
+    // Close the listener before the connections. A master that sees its connection break and connects again
+    // must be refused.
     drop(listener);
 }
 
-/// Gives this thread its own copy of the file descriptor table, and closes all copied descriptors except `link` and the
-/// standard streams.
+/// Gives this thread its own copy of the file descriptor table, and closes all copied descriptors except
+/// `link` and the standard streams.
 fn leave_shared_descriptors(link: &UnixStream) -> io::Result<()> {
     const OPEN: &str = "/proc/thread-self/fd";
     // Without `/proc`, the copies could not be closed, so fail before they are made.

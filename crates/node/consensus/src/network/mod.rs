@@ -6,8 +6,8 @@
 //!
 //! [`transport`] admits only peers with the certificate of a master.
 //!
-//! Every call has a timeout and every connection has keepalive pings, so a network partition never blocks a call or a
-//! stream forever. Each [`link`] to a member has two connections, which stay open.
+//! Every call has a timeout and every connection has keepalive pings, so a network partition never blocks a
+//! call or a stream forever. Each [`link`] to a member has two connections, which stay open.
 
 mod admission;
 mod append_timeouts;
@@ -37,16 +37,17 @@ use crate::proposer::ENTRY_BYTES_MAX;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum wait for the answer to a keepalive ping. The connection is closed after it.
 const KEEPALIVE_DEADLINE: Duration = Duration::from_secs(2);
-/// Timeout for the answer to an append in a stream. The time to transfer its entries, and those sent before it, at
-/// [`APPEND_RATE`] is added. A slow disk answers within this timeout. Keepalive pings detect a dead connection earlier.
+/// Timeout for the answer to an append in a stream. The time to transfer its entries, and those sent before
+/// it, at [`APPEND_RATE`] is added. A slow disk answers within this timeout. Keepalive pings detect a dead
+/// connection earlier.
 const APPEND_DEADLINE: Duration = Duration::from_secs(10);
 /// Minimum throughput that is assumed for the network and for disks, in bytes of entries per second.
 ///
-/// A slower connection still replicates small entries, but breaks while it transfers a large one: data in the socket
-/// buffers also delays the answers to keepalive pings.
+/// A slower connection still replicates small entries, but breaks while it transfers a large one: data in the
+/// socket buffers also delays the answers to keepalive pings.
 pub(crate) const APPEND_RATE: u64 = 4 << 20;
-/// Timeout for the next part of a snapshot. It is also the timeout for a whole transfer, after adding the time that the
-/// transfer takes at [`SNAPSHOT_RATE`].
+/// Timeout for the next part of a snapshot. It is also the timeout for a whole transfer, after adding the
+/// time that the transfer takes at [`SNAPSHOT_RATE`].
 const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(15);
 /// Minimum throughput that is assumed for snapshots, in bytes per second.
 const SNAPSHOT_RATE: u64 = 1 << 20;
@@ -54,8 +55,8 @@ const SNAPSHOT_RATE: u64 = 1 << 20;
 const SNAPSHOT_PART_BYTES: usize = 1 << 20;
 /// Upper bound for the metadata of all entries in one request, in bytes.
 const HEADS_BYTES: usize = 1 << 20;
-/// Maximum size of a message, in bytes. A replication request contains entries of up to [`REPLICATION_BYTES`] in total,
-/// or a single longer entry.
+/// Maximum size of a message, in bytes. A replication request contains entries of up to [`REPLICATION_BYTES`]
+/// in total, or a single longer entry.
 const MESSAGE_BYTES_MAX: usize = ENTRY_BYTES_MAX + REPLICATION_BYTES as usize + HEADS_BYTES;
 /// HTTP/2 flow control window of a stream, in bytes. The window of a connection is twice as large.
 const WINDOW_BYTES: u32 = 8 << 20;

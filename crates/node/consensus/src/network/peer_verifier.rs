@@ -1,13 +1,15 @@
 //! Verifies the header of every request and reply between masters.
 //!
-//! A message is refused before its body is read if it comes from another cluster or incarnation, or if it is meant for
-//! another node. A node is also refused if it returns with another disk than the one on which it was first seen. The
-//! votes and the log of such a node are lost, so counting it as the same voter could lose acknowledged data.
+//! A message is refused before its body is read if it comes from another cluster or incarnation, or if it is
+//! meant for another node. A node is also refused if it returns with another disk than the one on which it
+//! was first seen. The votes and the log of such a node are lost, so counting it as the same voter could lose
+//! acknowledged data.
 //!
-//! Only members may send requests. A node that has missed changes of the membership does not know all members. Every node
-//! therefore also admits senders that name its disk id, or the one that it has stored for them. Disk ids are random, and a new
-//! member receives them before it is added. It can therefore vote before it has received the entries that add the candidates.
-//! A node without a membership admits every sender, and reveals its disk id in the reply.
+//! Only members may send requests. A node that has missed changes of the membership does not know all
+//! members. Every node therefore also admits senders that name its disk id, or the one that it has stored for
+//! them. Disk ids are random, and a new member receives them before it is added. It can therefore vote before
+//! it has received the entries that add the candidates. A node without a membership admits every sender, and
+//! reveals its disk id in the reply.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -146,8 +148,8 @@ impl PeerVerifier {
         metadata
     }
 
-    /// Verifies the header of a request and returns the id of the sender. A node without a cluster joins the cluster
-    /// that the header names. `members` is empty if this node has not received a membership yet.
+    /// Verifies the header of a request and returns the id of the sender. A node without a cluster joins the
+    /// cluster that the header names. `members` is empty if this node has not received a membership yet.
     pub(crate) async fn admit(&self, metadata: &MetadataMap, members: Vec<u64>) -> Result<u64, Status> {
         let claim = read(metadata);
         let verifier = self.clone();
@@ -174,8 +176,8 @@ impl PeerVerifier {
         checked.map_err(|refusal| self.refuse(&refusal))
     }
 
-    /// Verifies the header of a request that a removed master may send, and returns the id of the sender. Stores nothing: an
-    /// invented disk id would block the master that later gets this node id.
+    /// Verifies the header of a request that a removed master may send, and returns the id of the sender.
+    /// Stores nothing: an invented disk id would block the master that later gets this node id.
     pub(crate) fn admit_former_member(&self, metadata: &MetadataMap, members: &[u64]) -> Result<u64, Status> {
         let own = self.dir.identity();
         let checked = read(metadata).and_then(|claim| {
@@ -213,8 +215,8 @@ impl PeerVerifier {
         checked.inspect_err(|refusal| self.record_refusal(refusal))
     }
 
-    /// Returns the reason why this node cannot join its cluster, if there is one. Only another data directory or node id
-    /// helps.
+    /// Returns the reason why this node cannot join its cluster, if there is one. Only another data directory
+    /// or node id helps.
     pub(crate) fn obstacle(&self) -> Option<String> {
         self.obstacle.lock().clone()
     }
@@ -231,8 +233,8 @@ impl PeerVerifier {
         self.dir.identity().peers
     }
 
-    /// Stores the disk ids that another master knows. A node with a stored disk id is refused if it uses another disk,
-    /// even if this master has never seen the node.
+    /// Stores the disk ids that another master knows. A node with a stored disk id is refused if it uses
+    /// another disk, even if this master has never seen the node.
     pub(crate) async fn learn_disks(&self, theirs: BTreeMap<u64, DiskId>) -> Result<(), Refusal> {
         let dir = self.dir.clone();
         let learned = run_blocking(move || {
@@ -445,7 +447,8 @@ mod tests {
         }
     }
 
-    /// The leader may promote the new node and crash. The others then need its vote, and have never heard from it.
+    /// The leader may promote the new node and crash. The others then need its vote, and have never heard
+    /// from it.
     #[tokio::test]
     async fn a_new_node_with_an_old_membership_admits_the_members_that_the_leader_has_named() {
         let leader = bootstrapped(1);

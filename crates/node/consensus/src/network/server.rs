@@ -41,11 +41,12 @@ use crate::state_machine::{Raft, Snapshot};
 
 /// Timeout for openraft's answer to one message. openraft answers from memory, after at most one disk sync.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(10);
-/// Maximum time for which a candidate's request waits while this node has a leader. The candidate may have noticed the
-/// leader's end or its resignation a moment earlier.
+/// Maximum time for which a candidate's request waits while this node has a leader. The candidate may have
+/// noticed the leader's end or its resignation a moment earlier.
 const VOTE_WAIT: Duration = Duration::from_millis(100);
 
-/// Maximum number of unanswered appends in a stream. The stream ends at this limit, which openraft does not reach.
+/// Maximum number of unanswered appends in a stream. The stream ends at this limit, which openraft does not
+/// reach.
 const UNANSWERED_MAX: usize = 4096;
 
 /// Answers requests until `stop`. Returns earlier only if the listener fails.
@@ -73,8 +74,8 @@ pub(crate) async fn serve(
 
 /// Returns the accepted connections, which break when the node stops.
 ///
-/// The listener closes before the connections break. A master that sees its connection break and connects again must
-/// get a refused connection, which proves that this process is gone.
+/// The listener closes before the connections break. A master that sees its connection break and connects
+/// again must get a refused connection, which proves that this process is gone.
 fn connections(
     accepting: AcceptedConnections,
     transport: Transport,
@@ -175,8 +176,8 @@ impl RaftService for Service {
                 }
             };
 
-            // End the stream if its answers are no longer read, or if there are more than `UNANSWERED_MAX` unanswered
-            // appends.
+            // End the stream if its answers are no longer read, or if there are more than `UNANSWERED_MAX`
+            // unanswered appends.
             if arrivals_sender.try_send(Arrival::of(&append, &election)).is_err() {
                 return future::ready(None);
             }
@@ -250,7 +251,8 @@ impl RaftService for Service {
         sender.check()?;
 
         let snapshot = Snapshot { meta: file.meta().clone(), snapshot: file };
-        // No timeout here: the duration of the installation depends on the size, and the sender has a timeout.
+        // No timeout here: the duration of the installation depends on the size, and the sender has a
+        // timeout.
         let answer = self.raft.install_full_snapshot(vote, snapshot).await.map_err(unavailable)?;
         Ok(Response::new(pb::SnapshotReply { vote: Some(to_vote(&answer.vote)) }))
     }
@@ -332,8 +334,9 @@ fn check_append(
     Ok(append)
 }
 
-/// Rejects a term that neither elections nor a restore can have reached. Terms are stored and never fall, so the highest
-/// possible term would end all elections for good. A node without a log has no term to compare with.
+/// Rejects a term that neither elections nor a restore can have reached. Terms are stored and never fall, so
+/// the highest possible term would end all elections for good. A node without a log has no term to compare
+/// with.
 fn check_term(raft: &Raft, verifier: &PeerVerifier, theirs: u64) -> Result<(), Status> {
     let metrics = raft.metrics();
     let (ours, has_log) = {

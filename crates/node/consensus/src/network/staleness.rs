@@ -1,7 +1,7 @@
 //! Measures the staleness of this node's state, for reads that are served without asking the leader.
 //!
-//! Each append contains the leader's commit index. The state is up to date as of the time at which the newest append
-//! arrived whose commit index is applied on this node.
+//! Each append contains the leader's commit index. The state is up to date as of the time at which the newest
+//! append arrived whose commit index is applied on this node.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,10 +30,11 @@ struct Inner {
 struct CommitHistory {
     /// Arrival time of the newest commit index that is completely applied; `None` if there is none yet.
     fresh: Option<LeaseTime>,
-    /// Commit indexes that are not applied yet, with their arrival times, oldest first. Commit indexes that arrived
-    /// within [`SAME_TIME`] share one element, with the first arrival time and the last index.
+    /// Commit indexes that are not applied yet, with their arrival times, oldest first. Commit indexes that
+    /// arrived within [`SAME_TIME`] share one element, with the first arrival time and the last index.
     open: VecDeque<(u64, LeaseTime)>,
-    /// Highest reported commit index. A lower one comes from a delayed message and says nothing about the present.
+    /// Highest reported commit index. A lower one comes from a delayed message and says nothing about the
+    /// present.
     highest: u64,
 }
 
@@ -73,8 +74,8 @@ impl StalenessTracker {
         }
     }
 
-    /// Returns the time for which this node may have missed committed entries; `None` if it has not heard from a leader
-    /// yet.
+    /// Returns the time for which this node may have missed committed entries; `None` if it has not heard
+    /// from a leader yet.
     pub(crate) fn staleness(&self) -> Option<Duration> {
         self.staleness_at(LeaseTime::now())
     }
@@ -85,8 +86,8 @@ impl StalenessTracker {
         memory.fresh.map(|fresh| now.since(fresh))
     }
 
-    /// Returns the waiting time of the oldest entry that this node knows to be committed but has not applied yet; zero
-    /// if there is no such entry.
+    /// Returns the waiting time of the oldest entry that this node knows to be committed but has not applied
+    /// yet; zero if there is no such entry.
     pub(crate) fn behind(&self) -> Duration {
         self.behind_at(LeaseTime::now())
     }

@@ -30,8 +30,8 @@ mod simulated {
     use tower::util::MapResponseLayer;
     pub(crate) use turmoil::net::{TcpListener, TcpStream};
 
-    /// Replaces the `Date` header of every response with a constant. The original header contains the time of the real
-    /// clock, and its encoded length varies, so that runs with the same seed would differ.
+    /// Replaces the `Date` header of every response with a constant. The original header contains the time of
+    /// the real clock, and its encoded length varies, so that runs with the same seed would differ.
     pub(crate) fn timeless() -> MapResponseLayer<fn(Response<Body>) -> Response<Body>> {
         MapResponseLayer::new(|mut response: Response<Body>| {
             response.headers_mut().insert(DATE, HeaderValue::from_static("never"));

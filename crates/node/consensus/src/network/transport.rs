@@ -43,8 +43,9 @@ impl fmt::Debug for Transport {
 }
 
 impl Transport {
-    /// Uses mutual TLS, and admits only peers with the certificate of a master. If security is optional, it also
-    /// communicates with masters that have no TLS. `key_of` returns the only key that may act as a node, if it is known.
+    /// Uses mutual TLS, and admits only peers with the certificate of a master. If security is optional, it
+    /// also communicates with masters that have no TLS. `key_of` returns the only key that may act as a node,
+    /// if it is known.
     pub fn new(
         identity: Identity,
         mode: SecurityMode,

@@ -1,11 +1,12 @@
-//! Remembers the last log entry of each voter, so that a new leader finds the common part of the logs without requests.
+//! Remembers the last log entry of each voter, so that a new leader finds the common part of the logs without
+//! requests.
 //!
-//! Before a new leader can commit anything, openraft (0.10.0-alpha.37) searches for the last entry that the leader
-//! shares with each follower. It uses bisection: with 13,000 entries, this takes about twelve requests, one after the
-//! other. But each granted vote already contains the last log entry of the voter. If this node has the same entry, the
-//! logs are equal up to there (Raft's log matching property). No other leader can change these entries in this term,
-//! because the voter has voted for this node. This module therefore answers openraft's requests about these entries
-//! locally.
+//! Before a new leader can commit anything, openraft (0.10.0-alpha.37) searches for the last entry that the
+//! leader shares with each follower. It uses bisection: with 13,000 entries, this takes about twelve
+//! requests, one after the other. But each granted vote already contains the last log entry of the voter. If
+//! this node has the same entry, the logs are equal up to there (Raft's log matching property). No other
+//! leader can change these entries in this term, because the voter has voted for this node. This module
+//! therefore answers openraft's requests about these entries locally.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,8 +16,8 @@ use mesarch_storage::{Log, Types};
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 
-/// For each voter, the term of its vote and its last log entry, if this node has the same entry. Clones share their
-/// data.
+/// For each voter, the term of its vote and its last log entry, if this node has the same entry. Clones share
+/// their data.
 #[derive(Clone, Default)]
 pub(crate) struct VoterLogEnds {
     /// This node's log. Without a log, no entry is remembered.
@@ -45,8 +46,8 @@ impl VoterLogEnds {
         self.ends.lock().contains_key(&node)
     }
 
-    /// Returns the last entry of `request` that `node` already had when it voted for this leader; `None` if there is no
-    /// such entry or the vote is of another term.
+    /// Returns the last entry of `request` that `node` already had when it voted for this leader; `None` if
+    /// there is no such entry or the vote is of another term.
     pub(crate) fn answer(&self, node: u64, request: &AppendEntriesRequest<Types>) -> Option<LogId> {
         let last = request.entries.last()?.log_id;
         let (term, end) = *self.ends.lock().get(&node)?;

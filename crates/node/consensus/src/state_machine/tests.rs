@@ -18,8 +18,8 @@ use crate::pending_proposals::PendingProposals;
 use crate::proposal_queue::Queue;
 use crate::proposer::QUEUE;
 
-/// A machine that counts commands. Records the threads on which possibly large values are dropped: its frozen copies,
-/// and its old state when a snapshot replaces it.
+/// A machine that counts commands. Records the threads on which possibly large values are dropped: its frozen
+/// copies, and its old state when a snapshot replaces it.
 #[derive(Default)]
 struct Counter(u64, Dropped);
 

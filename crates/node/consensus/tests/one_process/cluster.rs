@@ -1,4 +1,5 @@
-//! Elections, restarts and leadership transfers. Acknowledged commands must never be lost, whichever node stops.
+//! Elections, restarts and leadership transfers. Acknowledged commands must never be lost, whichever node
+//! stops.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -90,7 +91,8 @@ async fn a_leader_slows_down_for_slower_followers() {
     }
     let numbers: Vec<u64> = (0..600).collect();
     for number in &numbers[1..] {
-        // The leader reacts to a lag of 100 ms. On a fast machine, it would commit hundreds of entries before that.
+        // The leader reacts to a lag of 100 ms. On a fast machine, it would commit hundreds of entries before
+        // that.
         tokio::time::sleep(Duration::from_millis(1)).await;
         cluster.commit(*number).await;
     }
@@ -114,7 +116,8 @@ async fn a_crashed_leader_is_replaced_before_the_election_timeout() {
         (known.count() == 3).then_some(())
     };
     until(|| others_know(&cluster)).await;
-    // The connection to the leader is made within moments. Without it, the detector has no proof of the leader's end.
+    // The connection to the leader is made within moments. Without it, the detector has no proof of the
+    // leader's end.
     tokio::task::yield_now().await;
     cluster.halt(leader).await;
     let started = Instant::now();
@@ -123,8 +126,8 @@ async fn a_crashed_leader_is_replaced_before_the_election_timeout() {
     cluster.halt_all().await;
 }
 
-/// The first follower in the order of candidates misses an entry. It cannot win, but its vote requests must not prevent
-/// the election of another node.
+/// The first follower in the order of candidates misses an entry. It cannot win, but its vote requests must
+/// not prevent the election of another node.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_outdated_follower_does_not_prevent_an_election() {
     let mut cluster = Cluster::start_wired(3, slow_timers).await;
@@ -136,7 +139,8 @@ async fn an_outdated_follower_does_not_prevent_an_election() {
     cluster.commit(2).await;
     cluster.settled(followers[1], &[1, 2]).await;
     cluster.halt(leader).await;
-    // The proxies still accept connections for the stopped leader. The crash detector has proof only when they end too.
+    // The proxies still accept connections for the stopped leader. The crash detector has proof only when
+    // they end too.
     cluster.refuse(leader).await;
     assert_eq!(cluster.leader().await.0, followers[1]);
     cluster.commit(3).await;
@@ -232,7 +236,8 @@ async fn an_isolated_leader_reports_lost_commands() {
     for id in 1..=3 {
         cluster.connect(id, false).await;
     }
-    // Commands that were appended before the end of the lease stay in the log, so they do not count as lost yet.
+    // Commands that were appended before the end of the lease stay in the log, so they do not count as lost
+    // yet.
     let lease_over = async {
         while handle.lease_read().await.is_ok() {
             sleep(Duration::from_millis(10)).await;
@@ -315,8 +320,8 @@ async fn a_stopping_leader_resolves_all_commands() {
     }
 }
 
-/// The leader chooses the follower with the longest log that answered within the last second. Both followers are as good, so
-/// in one of the two rounds it chooses the one that has just ended.
+/// The leader chooses the follower with the longest log that answered within the last second. Both followers
+/// are as good, so in one of the two rounds it chooses the one that has just ended.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopping_leader_transfers_to_the_available_follower() {
     for gone in [1, 2] {
@@ -448,7 +453,8 @@ async fn delayable_commands_share_an_entry_and_keep_their_order() {
     for (position, ticket) in tickets.into_iter().enumerate() {
         assert_eq!(timeout(PATIENCE, ticket).await.unwrap(), Ok(position));
     }
-    // On a slow machine the batching time may end before the last command arrives, so several entries are possible.
+    // On a slow machine the batching time may end before the last command arrives, so several entries are
+    // possible.
     assert!(handle.applied_index() - before < 20, "{} entries", handle.applied_index() - before);
     let alone = handle.propose_in(PATIENT, term, command(21)).await.unwrap();
     assert_eq!(timeout(PATIENCE, alone).await.unwrap(), Ok(21), "patience ends");

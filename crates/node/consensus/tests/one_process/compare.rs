@@ -1,5 +1,5 @@
-//! Comparison of states between nodes: a node with a wrong state must stop, and all others must continue. Also tests
-//! that the leader learns the feature levels of all members.
+//! Comparison of states between nodes: a node with a wrong state must stop, and all others must continue.
+//! Also tests that the leader learns the feature levels of all members.
 
 use mesarch_consensus::{NodeId, Options};
 use tokio::time::timeout;

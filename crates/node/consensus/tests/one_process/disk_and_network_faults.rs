@@ -1,5 +1,5 @@
-//! Disk and network faults: disks that fail, hang, are full or return wrong data, and networks that lose packets or
-//! reject connections.
+//! Disk and network faults: disks that fail, hang, are full or return wrong data, and networks that lose
+//! packets or reject connections.
 //!
 //! `ops/docs/reference/fault-matrix.md` lists the guarantees that these tests check.
 
@@ -280,8 +280,8 @@ async fn an_isolated_leader_rejects_reads_and_later_follows() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn proxies_that_refuse_connections_cause_only_an_election() {
-    // The timers are too long for a quick election. Only the crash detector can cause one, because it treats a refused
-    // connection as proof that the process has ended.
+    // The timers are too long for a quick election. Only the crash detector can cause one, because it treats
+    // a refused connection as proof that the process has ended.
     let mut cluster = Cluster::start_wired(3, slow_timers).await;
     cluster.commit(1).await;
     let (old, term) = cluster.leader().await;
@@ -296,7 +296,8 @@ async fn proxies_that_refuse_connections_cause_only_an_election() {
     cluster.halt_all().await;
 }
 
-/// Tests that count elections with the timers of the product, and therefore need a machine that is not overloaded.
+/// Tests that count elections with the timers of the product, and therefore need a machine that is not
+/// overloaded.
 mod long {
     use super::*;
 

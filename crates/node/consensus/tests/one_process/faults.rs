@@ -1,7 +1,7 @@
 //! Random faults while a writer proposes commands: stopped nodes, partitions and leadership transfers.
 //!
-//! No acknowledged command may be lost, none may be applied twice, commands that were reported as not committed must
-//! not appear, and all nodes must agree.
+//! No acknowledged command may be lost, none may be applied twice, commands that were reported as not
+//! committed must not appear, and all nodes must agree.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,8 @@ use crate::support::{Cluster, PATIENCE, command, production_timers, small_log};
 
 type Handles = Arc<Mutex<BTreeMap<u64, Handle<usize>>>>;
 
-/// Number of faults after which the test waits for a successful write. On a busy machine, faults could otherwise prevent all writes.
+/// Number of faults after which the test waits for a successful write. On a busy machine, faults could
+/// otherwise prevent all writes.
 const FAULTS_IN_A_ROW: usize = 3;
 
 /// The outcomes that the writer received.

@@ -8,12 +8,12 @@ use tokio::time::timeout;
 
 use crate::support::{Cluster, PATIENCE, command, long_command, plain, small_log};
 
-/// Runs these tests one at a time. Each of them fills the disk's queue, so concurrent tests would only slow each other
-/// down.
+/// Runs these tests one at a time. Each of them fills the disk's queue, so concurrent tests would only slow
+/// each other down.
 static ONE_AT_A_TIME: Mutex<()> = Mutex::const_new(());
 
-/// Lengths around the maximum of a shared entry, around the size of a replication request, and up to the maximum
-/// length.
+/// Lengths around the maximum of a shared entry, around the size of a replication request, and up to the
+/// maximum length.
 const LENGTHS: [usize; 8] = [
     PACKED_BYTES_MAX - 4096,
     PACKED_BYTES_MAX,
@@ -25,7 +25,8 @@ const LENGTHS: [usize; 8] = [
     COMMAND_BYTES_MAX,
 ];
 
-/// Proposes short and long commands alternately without waiting for the outcomes. Returns the numbers in their order.
+/// Proposes short and long commands alternately without waiting for the outcomes. Returns the numbers in
+/// their order.
 async fn commit_in_turns(cluster: &Cluster, first: u64, lengths: &[usize]) -> Vec<u64> {
     let (leader, term) = cluster.leader().await;
     let handle = cluster.handle(leader).clone();
@@ -93,8 +94,8 @@ async fn a_command_above_the_size_limit_is_rejected() {
 /// At this bandwidth, the longest entry takes 1.5 times the longest election timeout.
 const SLOW_BYTES_PER_SECOND: u64 = 8 << 20;
 
-/// Timeouts that are long enough for three logs on one disk to sync the longest entry. A follower acknowledges a
-/// heartbeat only after the entries before it are on its disk.
+/// Timeouts that are long enough for three logs on one disk to sync the longest entry. A follower
+/// acknowledges a heartbeat only after the entries before it are on its disk.
 fn shared_disk(options: &mut Options) {
     let ms = Duration::from_millis;
     options.timing = Timing { heartbeat: ms(200), election_min: ms(1_000), election_max: ms(2_000) };

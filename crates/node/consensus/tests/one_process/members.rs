@@ -10,8 +10,8 @@ use crate::support::{Cluster, PATIENCE, plain, until};
 
 /// Feature level of the nodes in these tests.
 const LEVEL: u32 = 1;
-/// Time until a node without a leader has asked the others if it was removed. It asks after three seconds, and checks
-/// once a second.
+/// Time until a node without a leader has asked the others if it was removed. It asks after three seconds,
+/// and checks once a second.
 const ASKS_WITHIN: Duration = Duration::from_secs(5);
 
 /// Starts node `id` and adds it as a learner. Returns the leader's answer.

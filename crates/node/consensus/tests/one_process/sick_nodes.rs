@@ -1,4 +1,5 @@
-//! Nodes that run but are slow, distant or half cut off. With default settings, the others must keep committing.
+//! Nodes that run but are slow, distant or half cut off. With default settings, the others must keep
+//! committing.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -256,7 +257,8 @@ async fn a_follower_that_loses_large_packets_is_known_until_they_arrive_again() 
     cluster.halt_all().await;
 }
 
-/// Tests that count elections with the timers of the product, and therefore need a machine that is not overloaded.
+/// Tests that count elections with the timers of the product, and therefore need a machine that is not
+/// overloaded.
 mod long {
     use super::*;
 

@@ -31,7 +31,8 @@ fn stranger(cluster: &Cluster, to: u64) -> pb::Header {
     pb::Header { cluster, incarnation, from: 99, to, disk, ..pb::Header::default() }
 }
 
-/// Starts a cluster. Also returns the header of a new member for each node, which has not received this membership yet.
+/// Starts a cluster. Also returns the header of a new member for each node, which has not received this
+/// membership yet.
 async fn start(count: u64) -> (Cluster, BTreeMap<u64, pb::Header>) {
     let mut cluster = Cluster::plan(count, plain).await;
     let disk = |id| DataDir::open(&cluster.options(id).data_dir, NodeId(id)).unwrap().identity().disk;

@@ -17,8 +17,8 @@ const FAULTS: usize = 8;
 /// Duration of a fault, and of the pause after it, in ms.
 const LASTS_MS: std::ops::Range<u64> = 50..3000;
 const CALM_MS: std::ops::Range<u64> = 10..3000;
-/// Maximum time until a cluster without faults completes an operation. An election by timeout takes up to three times
-/// the lease, and longer after a split vote.
+/// Maximum time until a cluster without faults completes an operation. An election by timeout takes up to
+/// three times the lease, and longer after a split vote.
 const SERVES_WITHIN: Duration = Duration::from_secs(10);
 /// Maximum time until all nodes have applied everything.
 const SETTLES_WITHIN: Duration = Duration::from_secs(10);
@@ -27,12 +27,13 @@ const LATENCY: Duration = Duration::from_millis(5);
 /// Maximum latency of a message while the network is slow.
 const SLOW: Duration = Duration::from_millis(300);
 
-/// Number of steps between two pauses in real time, and the duration of a pause. It is longer than the leader lease.
+/// Number of steps between two pauses in real time, and the duration of a pause. It is longer than the leader
+/// lease.
 const PAUSE_EVERY: u32 = 2_000;
 const PAUSE: Duration = Duration::from_millis(600);
 
-/// Runs a simulation with three nodes for an even seed, or five for an odd one. With `pauses`, the process sometimes
-/// sleeps in real time.
+/// Runs a simulation with three nodes for an even seed, or five for an odd one. With `pauses`, the process
+/// sometimes sleeps in real time.
 ///
 /// # Errors
 /// A guarantee was broken, or a node ended by itself.
@@ -90,8 +91,8 @@ impl Scene<'_> {
         self.run(SETTLES_WITHIN)
     }
 
-    /// Divides the nodes into two sides. The first side is a minority, and contains the leader in at least half of the
-    /// cases, because faults of the leader have the largest effect.
+    /// Divides the nodes into two sides. The first side is a minority, and contains the leader in at least
+    /// half of the cases, because faults of the leader have the largest effect.
     fn split(&mut self) -> (Vec<String>, Vec<String>) {
         let mut nodes: Vec<String> = (1..=self.members).map(name).collect();
         nodes.shuffle(&mut self.random);

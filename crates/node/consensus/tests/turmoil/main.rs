@@ -1,14 +1,16 @@
-//! Simulation of consensus clusters: real Raft, gRPC and crash detector in a simulated network and virtual time.
+//! Simulation of consensus clusters: real Raft, gRPC and crash detector in a simulated network and virtual
+//! time.
 //!
-//! Each seed determines a sequence of crashes, partitions and late messages, and always produces the same run. There is
-//! one exception: `h2` remembers reset streams for a second of real time. If the process stops for that long, a few seeds
-//! (for example 8) produce another run.
+//! Each seed determines a sequence of crashes, partitions and late messages, and always produces the same
+//! run. There is one exception: `h2` remembers reset streams for a second of real time. If the process stops
+//! for that long, a few seeds (for example 8) produce another run.
 //!
-//! `cargo xtask turmoil` builds and runs the simulation. `MESARCH_TURMOIL_SEEDS` selects the seeds, for example `7` or
-//! `1..100`. `RUST_LOG=openraft=debug` shows the nodes' logs.
+//! `cargo xtask turmoil` builds and runs the simulation. `MESARCH_TURMOIL_SEEDS` selects the seeds, for
+//! example `7` or `1..100`. `RUST_LOG=openraft=debug` shows the nodes' logs.
 //!
-//! Each seed runs in its own process. When a node crashes, tokio drops its tasks in the order of their ids, and ids are
-//! never reused within a process. Several seeds in one process would therefore influence each other.
+//! Each seed runs in its own process. When a node crashes, tokio drops its tasks in the order of their ids,
+//! and ids are never reused within a process. Several seeds in one process would therefore influence each
+//! other.
 
 #![allow(clippy::unwrap_used, reason = "in a test a panic is the report")]
 #![allow(clippy::print_stdout, reason = "this program reports its results itself, without a test harness")]
@@ -28,8 +30,8 @@ use tracing_subscriber::EnvFilter;
 
 /// Number of seeds by default.
 const SEEDS: u64 = 20;
-/// Additional seeds that have found a bug: a replaced leader read its own old state, because Raft took an old answer
-/// for a new one (`src/network/grants.rs`).
+/// Additional seeds that have found a bug: a replaced leader read its own old state, because Raft took an old
+/// answer for a new one (`src/network/grants.rs`).
 const FOUND: [u64; 2] = [24, 43];
 /// Argument with which this program runs a single seed.
 const STORY: &str = "--story";

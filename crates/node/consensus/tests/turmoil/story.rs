@@ -90,8 +90,8 @@ impl Story {
         self.known().done.len()
     }
 
-    /// Checks a linearizable read. `history` is its result, and `before` the number of acknowledged writes when the
-    /// read began.
+    /// Checks a linearizable read. `history` is its result, and `before` the number of acknowledged writes
+    /// when the read began.
     pub(crate) fn read(&self, node: u64, before: usize, history: &[u64]) {
         self.known().reads += 1;
         let known = self.known();

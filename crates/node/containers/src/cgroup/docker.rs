@@ -1,8 +1,9 @@
 //! The part of Docker containers in the CPU time of the machine.
 //!
-//! A Docker Engine usually creates the groups of all its containers in one group, which then gets as much CPU time as a single
-//! core. The groups of tasks are therefore in those of their runs. This is not possible if the engine lets systemd create the
-//! groups. Then the containers have a slice of their own, and [`RunGroups::balance`] sets its part of the CPU time.
+//! A Docker Engine usually creates the groups of all its containers in one group, which then gets as much CPU
+//! time as a single core. The groups of tasks are therefore in those of their runs. This is not possible if
+//! the engine lets systemd create the groups. Then the containers have a slice of their own, and
+//! [`RunGroups::balance`] sets its part of the CPU time.
 
 use std::{fs, io, os::unix::fs::MetadataExt, path::PathBuf};
 
@@ -10,12 +11,13 @@ use super::{Cgroup, Limits, ROOT, RunGroups, TASKS};
 
 /// Slice for the groups of Docker containers, if the Docker Engine lets systemd create them.
 pub(crate) const DOCKER_SLICE: &str = "mesarch.slice";
-/// Number of the control group namespace in which the machine has started. Only there, all groups are visible.
+/// Number of the control group namespace in which the machine has started. Only there, all groups are
+/// visible.
 const FIRST_NAMESPACE: u64 = 0xEFFF_FFFB;
 
 impl RunGroups {
-    /// Divides the CPU time between the slice of Docker containers and all other runs, in proportion to what their tasks have
-    /// requested. Does nothing if there is no slice.
+    /// Divides the CPU time between the slice of Docker containers and all other runs, in proportion to what
+    /// their tasks have requested. Does nothing if there is no slice.
     pub fn balance(&self) -> io::Result<()> {
         let cpus = std::thread::available_parallelism()?.get();
         self.root.parent().map_or(Ok(()), |top| balance(&self.root, &top.child(DOCKER_SLICE), cpus as f64))
@@ -46,14 +48,15 @@ fn balance(runs: &Cgroup, slice: &Cgroup, cpus: f64) -> io::Result<()> {
 }
 
 impl Cgroup {
-    /// Path of this run's group for a Docker Engine on this machine. `None` if this process does not see all groups, because the
-    /// path is another one outside.
+    /// Path of this run's group for a Docker Engine on this machine. `None` if this process does not see all
+    /// groups, because the path is another one outside.
     pub(crate) fn docker_path(&self) -> Option<String> {
         let name = self.0.first()?.file_name()?.to_str()?;
         sees_all_groups().then(|| format!("/{ROOT}/{name}"))
     }
 
-    /// The groups of this run in all hierarchies. A Docker Engine creates them for its container, and does not remove them.
+    /// The groups of this run in all hierarchies. A Docker Engine creates them for its container, and does
+    /// not remove them.
     pub fn in_all_hierarchies(&self) -> Self {
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
         let root = |line: &str| match line.split(' ').collect::<Vec<_>>()[..] {
@@ -65,8 +68,8 @@ impl Cgroup {
         Self(self.0.iter().cloned().chain(others).collect())
     }
 
-    /// Sets the part of the CPU time of a container in the slice. `shares` is the setting for Docker, which translates it in
-    /// another way than this agent.
+    /// Sets the part of the CPU time of a container in the slice. `shares` is the setting for Docker, which
+    /// translates it in another way than this agent.
     pub(crate) fn set_docker_shares(&self, shares: i64) -> io::Result<()> {
         self.share_cpus(&Limits { cpus: Some(shares as f64 / super::SHARES_PER_CPU), ..Limits::default() })
     }

@@ -8,13 +8,14 @@ use std::{
 
 use super::{CGROUP, Cgroup, Limits, TASKS, about};
 
-/// Child of a run's group for the programs that fetch files. The limits of the tasks do not apply to it, because unpacking a
-/// small archive can need more memory than the task.
+/// Child of a run's group for the programs that fetch files. The limits of the tasks do not apply to it,
+/// because unpacking a small archive can need more memory than the task.
 const FETCHING: &str = "fetching";
 /// Maximum memory for these programs, in megabytes.
 const MEMORY_MB: f64 = 1024.0;
 
-/// The group in which this process was before it began to fetch files. The process can return to it without privileges.
+/// The group in which this process was before it began to fetch files. The process can return to it without
+/// privileges.
 #[derive(Debug, Default)]
 pub(crate) struct PreviousGroup(Vec<File>);
 
@@ -25,7 +26,8 @@ impl PreviousGroup {
     }
 }
 
-/// Moves this process from the group of a task into the one for fetching files. Without control groups, this does nothing.
+/// Moves this process from the group of a task into the one for fetching files. Without control groups, this
+/// does nothing.
 pub(crate) fn begin_fetching() -> io::Result<PreviousGroup> {
     let own = env::var_os(CGROUP).map(|group| Cgroup::from_variable(&group));
     let Some((own, fetching)) = own.and_then(|own| Some((own.clone(), own.fetching()?))) else {
@@ -42,7 +44,8 @@ pub(crate) fn begin_fetching() -> io::Result<PreviousGroup> {
 }
 
 impl Cgroup {
-    /// The group for fetching the files of a task whose processes are in this group. `None` if this is not the group of a task.
+    /// The group for fetching the files of a task whose processes are in this group. `None` if this is not
+    /// the group of a task.
     fn fetching(&self) -> Option<Self> {
         let run = |tasks: &std::path::Path| Some(tasks.parent()?.join(FETCHING));
         let dirs = self.0.iter().map(|dir| run(dir.ancestors().find(|dir| dir.ends_with(TASKS))?));

@@ -11,11 +11,13 @@ use tokio::time::sleep;
 
 use super::{Cgroup, SESSIONS, entry, with_children, write};
 
-/// Interval between checks. The versions of the kernel's interface have different notifications, and both count.
+/// Interval between checks. The versions of the kernel's interface have different notifications, and both
+/// count.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Detects that the kernel kills processes of a group because of its memory limit. The kernel also kills processes if the
-/// whole machine has no memory left; these do not count. Neither do processes that were killed before the watch began.
+/// Detects that the kernel kills processes of a group because of its memory limit. The kernel also kills
+/// processes if the whole machine has no memory left; these do not count. Neither do processes that were
+/// killed before the watch began.
 #[derive(Debug)]
 pub struct MemoryWatch {
     group: Cgroup,
@@ -27,7 +29,8 @@ pub struct MemoryWatch {
     event: Option<OwnedFd>,
 }
 
-/// Waits until the kernel has killed a process because of the memory limit. Without a watch, this never happens.
+/// Waits until the kernel has killed a process because of the memory limit. Without a watch, this never
+/// happens.
 pub async fn memory_exceeded(watch: Option<&MemoryWatch>) {
     let Some(watch) = watch else { return std::future::pending().await };
     while watch.exceeded_mb().is_none() {
@@ -36,8 +39,8 @@ pub async fn memory_exceeded(watch: Option<&MemoryWatch>) {
 }
 
 impl MemoryWatch {
-    /// The memory limit and the highest memory use, in megabytes, if processes were killed because of the limit. The limit
-    /// is that of the group or of its parent.
+    /// The memory limit and the highest memory use, in megabytes, if processes were killed because of the
+    /// limit. The limit is that of the group or of its parent.
     pub fn exceeded_mb(&self) -> Option<(u64, u64)> {
         if self.group.oom_kills() <= self.kills || !self.was_at_limit() {
             return None;
@@ -48,8 +51,8 @@ impl MemoryWatch {
             .find(|(limit, used)| used + 1 >= *limit)
     }
 
-    /// Returns true if the limit has left processes without memory. If the kernel does not report this, the highest memory use
-    /// must suffice.
+    /// Returns true if the limit has left processes without memory. If the kernel does not report this, the
+    /// highest memory use must suffice.
     fn was_at_limit(&self) -> bool {
         match &self.event {
             Some(event) => poll(&mut [PollFd::new(event, PollFlags::IN)], Some(&Timespec::default()))
@@ -70,8 +73,8 @@ impl Cgroup {
         }
     }
 
-    /// Number of processes that the kernel has killed because of missing memory, in this group and its children. Commands
-    /// that operators run next to the task do not count.
+    /// Number of processes that the kernel has killed because of missing memory, in this group and its
+    /// children. Commands that operators run next to the task do not count.
     pub(super) fn oom_kills(&self) -> u64 {
         // Both files count only the processes of the group itself.
         let files = ["memory.oom_control", "memory.events.local"];
@@ -84,15 +87,15 @@ impl Cgroup {
         texts.filter_map(|text| entry(&text, "oom_kill")).sum()
     }
 
-    /// In version 2 of the kernel's interface, the number of times that the limit of the group or its parent has left
-    /// processes without memory.
+    /// In version 2 of the kernel's interface, the number of times that the limit of the group or its parent
+    /// has left processes without memory.
     fn times_at_limit(&self) -> Option<u64> {
         let texts = self.with_parent().filter_map(|group| group.read(&["memory.events.local"]));
         texts.filter_map(|text| entry(&text, "oom")).reduce(|sum, times| sum + times)
     }
 
-    /// In version 1, a descriptor that becomes readable when the limit of the group or of one above it leaves processes
-    /// without memory.
+    /// In version 1, a descriptor that becomes readable when the limit of the group or of one above it leaves
+    /// processes without memory.
     fn limit_event(&self) -> io::Result<OwnedFd> {
         let mut controls = self.0.iter().map(|dir| (dir, dir.join("memory.oom_control")));
         let (dir, control) = controls.find(|(_, file)| file.exists()).ok_or(io::ErrorKind::NotFound)?;

@@ -93,7 +93,8 @@ impl Runtime for CommandRuntime {
     }
 }
 
-/// Records the process whose volumes further commands must see. Tasks of a group name it in their status updates instead.
+/// Records the process whose volumes further commands must see. Tasks of a group name it in their status
+/// updates instead.
 fn record_process(container: &Container, pid: i32) {
     let has_volumes =
         container.info_with_read_only_volumes().ok().flatten().is_some_and(|info| !info.volumes.is_empty());

@@ -13,7 +13,8 @@ use crate::Container;
 /// Maximum length of the readable part of a volume's name, in characters.
 const READABLE_CHARS_MAX: usize = 96;
 
-/// The container paths of a task's anonymous volumes, parents first. `mounted` has the paths of its other mounts.
+/// The container paths of a task's anonymous volumes, parents first. `mounted` has the paths of its other
+/// mounts.
 pub(crate) fn paths(container: &Container, of_image: &[String], mounted: &[String]) -> Vec<String> {
     let covered: BTreeSet<String> = mounted.iter().map(|path| normalize(path)).collect();
     let all = of_image.iter().map(|path| normalize(path)).chain(declared(container));

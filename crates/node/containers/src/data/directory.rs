@@ -1,4 +1,5 @@
-//! Volumes without Docker. Each has a directory of the agent, whose subdirectory `content` the containers mount.
+//! Volumes without Docker. Each has a directory of the agent, whose subdirectory `content` the containers
+//! mount.
 
 use std::{
     fs::{self, File},
@@ -36,7 +37,8 @@ pub(crate) fn create(directory: &Path) -> io::Result<()> {
     fs::create_dir_all(content(directory))
 }
 
-/// The initialization of an empty volume from an image, as in Docker. The launcher does it, because only it sees the image's files.
+/// The initialization of an empty volume from an image, as in Docker. The launcher does it, because only it
+/// sees the image's files.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct VolumeInit {
     /// The directory of the volume.
@@ -48,7 +50,8 @@ pub(crate) struct VolumeInit {
 }
 
 impl VolumeInit {
-    /// Gives the volume the files, owner and mode of the directory in the image at `root`, unless the volume has entries. Blocking.
+    /// Gives the volume the files, owner and mode of the directory in the image at `root`, unless the volume
+    /// has entries. Blocking.
     pub(crate) fn run(&self, root: &Path) -> io::Result<()> {
         let lock = File::open(&self.directory)?;
         lock.lock()?;
@@ -65,7 +68,8 @@ impl VolumeInit {
             }
             original => original?,
         };
-        // An interrupted copy must not look like data. The volume itself is not replaced, because other containers may mount it.
+        // An interrupted copy must not look like data. The volume itself is not replaced, because other
+        // containers may mount it.
         let copy = self.directory.join("copy");
         delete_tree(&copy)?;
         copy_tree(&fs::read_link(format!("/proc/self/fd/{}", original.as_raw_fd()))?, &copy)?;

@@ -25,7 +25,8 @@ use crate::{Container, Settings, users};
 
 /// Maximum number of anonymous volumes that a slot keeps. A task with more does not start.
 const ANONYMOUS_VOLUMES_MAX: usize = 64;
-/// Maximum length of an id or a path in a refusal, in bytes. The masters shorten longer messages, whose end names the way out.
+/// Maximum length of an id or a path in a refusal, in bytes. The masters shorten longer messages, whose end
+/// names the way out.
 const SHOWN_BYTES_MAX: usize = 80;
 
 /// The label that names a volume.
@@ -48,8 +49,9 @@ struct DataMount {
     was_used: bool,
 }
 
-/// Checks the volumes of a task, creates the missing ones, and marks them. `store` has the named volumes of the task's runtime.
-/// `anonymous` are the container paths of its anonymous volumes, and `of_image` all VOLUMEs of its image. Cancel-safe.
+/// Checks the volumes of a task, creates the missing ones, and marks them. `store` has the named volumes of
+/// the task's runtime. `anonymous` are the container paths of its anonymous volumes, and `of_image` all
+/// VOLUMEs of its image. Cancel-safe.
 ///
 /// # Errors
 /// Returns an error with the way out if data is missing.
@@ -156,8 +158,8 @@ fn mounted_host_path(volume: &Volume) -> Option<&String> {
     volume.host_path.as_ref().or_else(|| Some(&volume.source.as_ref()?.host_path.as_ref()?.path))
 }
 
-/// Fails if the task mounts a path of a shared file system that is not mounted. This holds for all tasks, because a directory that
-/// Docker creates below the mount point would make it look mounted.
+/// Fails if the task mounts a path of a shared file system that is not mounted. This holds for all tasks,
+/// because a directory that Docker creates below the mount point would make it look mounted.
 async fn check_shared_roots(container: &Container) -> io::Result<()> {
     for volume in task_volumes(container) {
         let Some(path) = mounted_host_path(volume) else { continue };
@@ -198,7 +200,8 @@ impl Layout {
         Self { users, held }
     }
 
-    /// Fails if a source with files no longer holds its VOLUME. The caller has found a new, empty volume that may take its role.
+    /// Fails if a source with files no longer holds its VOLUME. The caller has found a new, empty volume that
+    /// may take its role.
     async fn check(&self, volumes: &AgentVolumes, stack: &str) -> io::Result<()> {
         for (id, held) in &self.held {
             let mark = volumes.marks.get(id).await?;
@@ -287,8 +290,8 @@ async fn check_other_agents(
     Ok(())
 }
 
-/// Returns true if Docker has the volume with another driver or other options than the task declares. Docker would ignore the
-/// declared ones.
+/// Returns true if Docker has the volume with another driver or other options than the task declares. Docker
+/// would ignore the declared ones.
 fn has_other_options(mount: &DataMount, content: &Content) -> bool {
     let Some(actual) = &content.options else { return false };
     let declared = mount.declared.driver_options.iter().flat_map(|options| &options.parameter);

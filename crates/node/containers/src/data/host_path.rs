@@ -10,7 +10,8 @@ use std::{
 use super::source::LOST_AND_FOUND;
 use crate::{Settings, files::delete_tree};
 
-/// Directories without which the machine does not work. A stack may mount them, but they are never deleted as its data.
+/// Directories without which the machine does not work. A stack may mount them, but they are never deleted as
+/// its data.
 const VITAL_PATHS: [&str; 10] =
     ["/bin", "/boot", "/etc", "/home", "/lib", "/root", "/sbin", "/usr", "/var/lib/docker", "/var/log"];
 
@@ -44,7 +45,8 @@ pub(super) fn create(path: &Path, owner: Option<(u32, u32)>) -> io::Result<()> {
     }
 }
 
-/// The reason why the agent must not delete an existing path, if any. `others` are the paths of all other volumes. Blocking.
+/// The reason why the agent must not delete an existing path, if any. `others` are the paths of all other
+/// volumes. Blocking.
 pub(super) fn deletion_refusal(
     settings: &Settings,
     path: &Path,

@@ -1,7 +1,8 @@
 //! The marks: durable records of the volumes that instances have used on this agent.
 //!
-//! Each volume has a directory in `data/marks`. Tasks hold a shared lock on it, and a deletion holds the exclusive one. The lock on
-//! `data/marks` itself orders the changes of the marks, which several executors make.
+//! Each volume has a directory in `data/marks`. Tasks hold a shared lock on it, and a deletion holds the
+//! exclusive one. The lock on `data/marks` itself orders the changes of the marks, which several executors
+//! make.
 
 use std::{
     fs::{self, File, TryLockError},
@@ -34,7 +35,8 @@ pub(super) struct Mark {
 /// A container path at which a source has held a VOLUME.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct HeldPath {
-    /// The id of a slot, or the name of an image without its version. Either may change while the program stays the same.
+    /// The id of a slot, or the name of an image without its version. Either may change while the program
+    /// stays the same.
     pub(super) user: String,
     pub(super) path: String,
     pub(super) source: Source,

@@ -1,24 +1,28 @@
 //! Guards the data of stacks on this machine.
 //!
-//! The masters decide on which agent a volume is, but they cannot see its content. A disk that is not mounted, or a pruned volume,
-//! looks like a first use: the runtime creates an empty directory, and a database starts in it and is "ready". Only the agent can
-//! tell the two apart, and only if it remembers what it has seen.
+//! The masters decide on which agent a volume is, but they cannot see its content. A disk that is not
+//! mounted, or a pruned volume, looks like a first use: the runtime creates an empty directory, and a
+//! database starts in it and is "ready". Only the agent can tell the two apart, and only if it remembers what
+//! it has seen.
 //!
-//! The agent therefore keeps a *mark* for each volume that an instance has used here. The mark records whether the volume had files.
-//! A start fails if these files are gone, until an operator accepts the present content. Executors write the marks, because they
-//! continue while the agent is down, and because a volume must have its mark before a power failure.
+//! The agent therefore keeps a *mark* for each volume that an instance has used here. The mark records
+//! whether the volume had files. A start fails if these files are gone, until an operator accepts the present
+//! content. Executors write the marks, because they continue while the agent is down, and because a volume
+//! must have its mark before a power failure.
 //!
-//! The rule is about files, and not about the identity of a directory. An inode stays the same after `rm -rf dir/*`, and it changes when
-//! an operator restores a good copy. Only files that outlast their program count, because a clean stop removes sockets and lock files.
+//! The rule is about files, and not about the identity of a directory. An inode stays the same after
+//! `rm -rf dir/*`, and it changes when an operator restores a good copy. Only files that outlast their
+//! program count, because a clean stop removes sockets and lock files.
 //!
-//! The files of shared data are not marked, because its next user may start on an agent that has never seen it. The masters tell the
-//! agent that it was used, and it must then exist.
+//! The files of shared data are not marked, because its next user may start on an agent that has never seen
+//! it. The masters tell the agent that it was used, and it must then exist.
 //!
-//! Files that are still there can be bypassed: a new image has its VOLUME at another path, or a mount has moved. The mark of every
-//! volume therefore also records the VOLUMEs that it holds. A start fails if it loses one with files, and gets a new, empty volume.
+//! Files that are still there can be bypassed: a new image has its VOLUME at another path, or a mount has
+//! moved. The mark of every volume therefore also records the VOLUMEs that it holds. A start fails if it
+//! loses one with files, and gets a new, empty volume.
 //!
-//! One volume has several *sources* if it stands for the anonymous volumes of a slot, if a named volume binds its host path, or
-//! if its service has changed its runtime.
+//! One volume has several *sources* if it stands for the anonymous volumes of a slot, if a named volume binds
+//! its host path, or if its service has changed its runtime.
 //!
 //! | file | content |
 //! |---|---|
@@ -34,7 +38,8 @@
 //!
 //! # Invariants
 //!
-//! - Everything is below `data` in the work directory, except that a volume records its own seed. Only [`AgentVolumes::delete`] deletes anything there.
+//! - Everything is below `data` in the work directory, except that a volume records its own seed. Only
+//!   [`AgentVolumes::delete`] deletes anything there.
 //! - A refused start creates no volume and no host path.
 //! - An error of a file system or of Docker is never taken for an empty volume.
 
@@ -93,25 +98,27 @@ pub(crate) fn needs_docker(volume: &DockerVolume) -> bool {
     has_options || !matches!(volume.driver(), "" | "local")
 }
 
-/// The values of a container's labels with this key. Only the task of a command executor can be an instance of a stack.
+/// The values of a container's labels with this key. Only the task of a command executor can be an instance
+/// of a stack.
 fn labels<'a>(container: &'a Container, key: &str) -> Vec<&'a str> {
     let labels = container.task.labels.iter().filter(|_| container.kind == ContainerKind::Task);
     labels.flat_map(|all| &all.labels).filter(|label| label.key == key).map(|label| label.value()).collect()
 }
 
-/// A hash for names. It is cryptographic, because a team must not be able to reach the volume of another team.
+/// A hash for names. It is cryptographic, because a team must not be able to reach the volume of another
+/// team.
 fn hash(text: &str) -> String {
     Blake2s256::digest(text.as_bytes()).iter().take(HASH_BYTES).map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Creates a directory and its parents. Other users cannot enter them, because a volume can contain programs that make every user
-/// root.
+/// Creates a directory and its parents. Other users cannot enter them, because a volume can contain programs
+/// that make every user root.
 fn create_private_directory(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
-/// Runs blocking work on a path, after the earlier work on the same path. Repeated requests about a file system that does not
-/// answer therefore occupy only one thread. The text of an error starts with the path.
+/// Runs blocking work on a path, after the earlier work on the same path. Repeated requests about a file
+/// system that does not answer therefore occupy only one thread. The text of an error starts with the path.
 async fn blocking_at<T: Send + 'static>(
     path: &Path,
     work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,

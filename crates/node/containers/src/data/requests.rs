@@ -1,4 +1,5 @@
-//! Describes, accepts and deletes volumes for the leader. The caller sets the deadlines, and knows which volumes tasks use.
+//! Describes, accepts and deletes volumes for the leader. The caller sets the deadlines, and knows which
+//! volumes tasks use.
 
 use std::{
     collections::BTreeSet,
@@ -24,7 +25,8 @@ use crate::{
     process::boot,
 };
 
-/// Time for the looks at all volumes of a list. A volume that does not answer counts as one into which the agent cannot look.
+/// Time for the looks at all volumes of a list. A volume that does not answer counts as one into which the
+/// agent cannot look.
 const LOOK_WITHIN: Duration = Duration::from_secs(2);
 /// Time for a whole list. Sizes that are not known by then are omitted.
 const MEASURE_WITHIN: Duration = Duration::from_millis(4500);
@@ -83,7 +85,8 @@ impl AgentVolumes {
     /// Deletes a volume and its mark. `in_use` has the volumes of all tasks that have not ended.
     ///
     /// # Errors
-    /// Returns an error if the volume is in use or shared, if no instance has used it here, or if other files could be lost.
+    /// Returns an error if the volume is in use or shared, if no instance has used it here, or if other files
+    /// could be lost.
     pub async fn delete(&self, id: &VolumeId, in_use: &BTreeSet<VolumeId>) -> io::Result<()> {
         let busy = || io::Error::other("a task uses it, or it is being deleted");
         if in_use.iter().any(|used| shares_files(id, used)) {
@@ -128,7 +131,8 @@ impl AgentVolumes {
         self.marks.remove(id).await
     }
 
-    /// Deletes a host path. If that is not safe, a path without files is left as it is, so that its mark can go.
+    /// Deletes a host path. If that is not safe, a path without files is left as it is, so that its mark can
+    /// go.
     async fn delete_host_path(
         &self,
         id: &VolumeId,
@@ -153,7 +157,8 @@ impl AgentVolumes {
         .await
     }
 
-    /// The marked sources of a volume, and those that Compose or an agent with another work directory may have left.
+    /// The marked sources of a volume, and those that Compose or an agent with another work directory may
+    /// have left.
     async fn possible_sources(&self, mark: &Mark) -> io::Result<Vec<Source>> {
         let mut possible = Vec::new();
         match mark.id.kind() {

@@ -1,10 +1,12 @@
 //! Fills a new named volume with the files of a relative folder, once.
 //!
-//! The agent writes the files into a directory beside the content of the volume, which no container reaches. One `rename` then replaces
-//! the content. The kernel refuses that unless the content is empty, so no data is overwritten, and a crash leaves all files or none.
+//! The agent writes the files into a directory beside the content of the volume, which no container reaches.
+//! One `rename` then replaces the content. The kernel refuses that unless the content is empty, so no data is
+//! overwritten, and a crash leaves all files or none.
 //!
-//! A file beside the content records that the volume was filled. The content is therefore never replaced under a container that has
-//! mounted it, and a program may delete its first files. The record ends with the volume.
+//! A file beside the content records that the volume was filled. The content is therefore never replaced
+//! under a container that has mounted it, and a program may delete its first files. The record ends with the
+//! volume.
 
 use std::{
     fs::{self, File},
@@ -53,8 +55,8 @@ impl SeedOwner {
         Self { ids: (on_machine(root.0, user), on_machine(root.1, group)), is_known: number(user).is_some() }
     }
 
-    /// Folders are open to all users, because programs that start as root often change to another user. Files are not, because some
-    /// programs ignore such a configuration.
+    /// Folders are open to all users, because programs that start as root often change to another user. Files
+    /// are not, because some programs ignore such a configuration.
     fn access(self, kind: Kind) -> FileAccess {
         let (uid, gid) = users::can_switch().then_some(self.ids).unzip();
         let of_others = if self.is_known { 0 } else { 0o022 };
@@ -67,7 +69,8 @@ impl SeedOwner {
     }
 }
 
-/// Fills each volume of a task that has a seed and is new. Creates the missing ones, so it must follow [`super::prepare`]. Cancel-safe.
+/// Fills each volume of a task that has a seed and is new. Creates the missing ones, so it must follow
+/// [`super::prepare`]. Cancel-safe.
 pub(crate) async fn fill(container: &Container, store: Store, owner: SeedOwner) -> io::Result<()> {
     let volumes = AgentVolumes::new(container.run.settings.clone());
     let mut free_bytes = UNPACKED_BYTES_MAX;

@@ -81,8 +81,9 @@ impl Content {
     }
 }
 
-/// Returns true if there is a regular file below a directory. Sockets and lock files are no data, because programs delete them
-/// when they stop. Neither are empty directories, because runtimes create them for other mounts.
+/// Returns true if there is a regular file below a directory. Sockets and lock files are no data, because
+/// programs delete them when they stop. Neither are empty directories, because runtimes create them for other
+/// mounts.
 fn has_files(directory: &Path) -> io::Result<bool> {
     let mut unread = vec![directory.to_owned()];
     for _ in 0..DIRECTORIES_READ_MAX {

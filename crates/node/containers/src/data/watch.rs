@@ -12,8 +12,8 @@ use super::{
 };
 use crate::Started;
 
-/// Interval between two looks at a volume without files. The mark must be on the disk soon after the first file, because the
-/// machine can lose power.
+/// Interval between two looks at a volume without files. The mark must be on the disk soon after the first
+/// file, because the machine can lose power.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time by which the last look delays the end of a task. Then the mark stays as it is.
 const LAST_LOOK_WITHIN: Duration = Duration::from_secs(5);
@@ -42,8 +42,8 @@ impl DataWatch {
         self.locks.push(lock);
     }
 
-    /// Adds a source with its content before the start. A source that has files, or into which the agent cannot look, needs no
-    /// updates.
+    /// Adds a source with its content before the start. A source that has files, or into which the agent
+    /// cannot look, needs no updates.
     pub(super) fn add(&mut self, id: VolumeId, source: Source, content: Content) {
         let Content { path: Some(path), has_files: false, .. } = content else { return };
         self.sources.push(WatchedSource { id, source, path, had_files: false });

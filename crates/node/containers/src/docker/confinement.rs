@@ -1,15 +1,19 @@
 //! Keeps the Docker container of a team from becoming root on the machine.
 //!
-//! Docker's defaults are not enough. An image can contain a device node, which the team's tasks outside of containers could open
-//! through `/proc/PID/root`, or through a directory that the container passes over a Unix socket. So no process of the container has
-//! both the user and the group of such a task, and those tasks cannot enter its sandbox.
+//! Docker's defaults are not enough. An image can contain a device node, which the team's tasks outside of
+//! containers could open through `/proc/PID/root`, or through a directory that the container passes over a
+//! Unix socket. So no process of the container has both the user and the group of such a task, and those
+//! tasks cannot enter its sandbox.
 //!
-//! An engine with `userns-remap` gives the container a user namespace, whose ids no task outside has. The image then chooses the user.
+//! An engine with `userns-remap` gives the container a user namespace, whose ids no task outside has. The
+//! image then chooses the user.
 //!
-//! On other engines, the container has the team's user without capabilities, and another main group, which hides it in `/proc`. The image
-//! decides on the supplementary groups, because `runc` (seen with 1.1.5) looks up a numeric group id as a name in its `/etc/group`.
+//! On other engines, the container has the team's user without capabilities, and another main group, which
+//! hides it in `/proc`. The image decides on the supplementary groups, because `runc` (seen with 1.1.5) looks
+//! up a numeric group id as a name in its `/etc/group`.
 //!
-//! The masters refuse the other ways: host paths, the network of the machine, and URIs, which would be fetched outside.
+//! The masters refuse the other ways: host paths, the network of the machine, and URIs, which would be
+//! fetched outside.
 
 use std::{fs, io, path::Path, sync::Arc};
 
@@ -24,7 +28,8 @@ use crate::{
     users,
 };
 
-/// First group id of containers with the user of a team. Their range ends directly below the user ids of teams.
+/// First group id of containers with the user of a team. Their range ends directly below the user ids of
+/// teams.
 const FIRST_GROUP: u32 = 1_900_000_000;
 /// Number of these group ids: one for each user id of a team.
 const GROUPS: u32 = 100_000_000;
@@ -115,7 +120,8 @@ impl Confinement {
                 Vec::new()
             }
             Self::UserNamespace { .. } => {
-                // Here runc cannot set the domain, and the start would fail. `hostname -f` prints the same for both forms.
+                // Here runc cannot set the domain, and the start would fail. `hostname -f` prints the same
+                // for both forms.
                 let domain = request.domainname.take().filter(|domain| !domain.is_empty());
                 if let (Some(name), Some(domain)) = (&mut request.hostname, domain) {
                     *name = format!("{name}.{domain}");
@@ -161,7 +167,8 @@ fn remapped_root(engine: &SystemInfo) -> Option<(u32, u32)> {
     Some((user.parse().ok()?, group.parse().ok()?))
 }
 
-/// Applies the `cap-drop` and `cap-add` of a task to the capabilities of teams, as Docker does to its default ones.
+/// Applies the `cap-drop` and `cap-add` of a task to the capabilities of teams, as Docker does to its default
+/// ones.
 fn kept_capabilities(dropped: &[String], added: &[String]) -> Vec<String> {
     let has = |list: &[String], name: &str| list.iter().any(|item| capability_name(item) == name);
     let is_kept = |name: &str| has(added, name) || !(has(dropped, name) || has(dropped, "ALL"));
@@ -171,7 +178,8 @@ fn kept_capabilities(dropped: &[String], added: &[String]) -> Vec<String> {
 /// Gives a new sandbox to root and the group of its container. Blocking.
 ///
 /// # Errors
-/// Returns an error if another task has put anything but regular files into it. That task could keep a directory open.
+/// Returns an error if another task has put anything but regular files into it. That task could keep a
+/// directory open.
 fn close_sandbox(sandbox: &Path, group: u32) -> io::Result<()> {
     users::take_back(sandbox, group, 0o770)?;
     for entry in fs::read_dir(sandbox)? {

@@ -32,10 +32,11 @@ use crate::{
     process::{ProcessId, ProcessState, TaskProcesses, handles, send, signal_tree},
 };
 
-/// Number of further attempts to remove a container that has ended. Then the end of its task is reported anyway.
+/// Number of further attempts to remove a container that has ended. Then the end of its task is reported
+/// anyway.
 const REMOVE_TRIES: u32 = 10;
-/// Pause before a container is inspected again. It is short and does not grow: the log of a restarted daemon can rotate until the
-/// executor has connected to the output again.
+/// Pause before a container is inspected again. It is short and does not grow: the log of a restarted daemon
+/// can rotate until the executor has connected to the output again.
 const INSPECT_PAUSE: Duration = Duration::from_millis(250);
 /// Signal that asks a container to end, if its image names no other one.
 const STOP_SIGNAL: &str = "SIGTERM";
@@ -99,8 +100,8 @@ impl DockerContainer {
         Ok(inspected)
     }
 
-    /// Copies the output of a started container, and passes on signals, until the container has ended. `status_within` is the
-    /// result of [`super::end::TaskKind::status_within`].
+    /// Copies the output of a started container, and passes on signals, until the container has ended.
+    /// `status_within` is the result of [`super::end::TaskKind::status_within`].
     pub(super) async fn finish(
         &self,
         inspected: &ContainerInspectResponse,
@@ -125,8 +126,8 @@ impl DockerContainer {
         }
     }
 
-    /// Passes on signals until the daemon reports the end of the container, or until its first process has ended and the daemon
-    /// stays silent. A silent daemon alone is no end.
+    /// Passes on signals until the daemon reports the end of the container, or until its first process has
+    /// ended and the daemon stays silent. A silent daemon alone is no end.
     async fn watch(
         &self,
         inspected: &ContainerInspectResponse,
@@ -161,8 +162,8 @@ impl DockerContainer {
         }
     }
 
-    /// Sends a signal to the container. `first` is its first process, if this process may send signals to it. The daemon is then
-    /// not involved, because the grace period would pass while it hangs.
+    /// Sends a signal to the container. `first` is its first process, if this process may send signals to it.
+    /// The daemon is then not involved, because the grace period would pass while it hangs.
     async fn signal(&self, name: &str, first: Option<&ProcessId>) {
         let Some((first, signal)) = first.cloned().zip(parse_signal(name)) else {
             return self.signal_through_daemon(name).await;
@@ -263,8 +264,9 @@ where
     }
 }
 
-/// The first process of a container. `None` if it runs on another machine, or if the agent runs in a container itself and does
-/// not see it. There, the daemon's number belongs to another process, whose control group does not have the container's id.
+/// The first process of a container. `None` if it runs on another machine, or if the agent runs in a
+/// container itself and does not see it. There, the daemon's number belongs to another process, whose control
+/// group does not have the container's id.
 pub(super) fn first_process(inspected: &ContainerInspectResponse) -> Option<ProcessId> {
     // The identity is read first. If the number is reused after that, the control group does not match.
     let process = ProcessId::of(running_info(inspected).pid?).ok()?;
@@ -285,8 +287,8 @@ async fn process_ended(process: Option<&ProcessId>) {
     }
 }
 
-/// Sends a signal to the first process of a container. If that process does not handle the signal, the kernel does not deliver it,
-/// and all others get it. Blocking.
+/// Sends a signal to the first process of a container. If that process does not handle the signal, the kernel
+/// does not deliver it, and all others get it. Blocking.
 pub(super) fn signal_processes(first: &ProcessId, signal: Signal) {
     if !first.read_state().is_ok_and(|state| state == ProcessState::Runs) {
         return;

@@ -7,8 +7,8 @@ use tokio::{task::spawn_blocking, time::timeout};
 
 use super::{ANSWER_WITHIN, probe};
 
-/// Returns the free part of the blocks or of the inodes, whichever is smaller, from 0 to 1. Returns `None` if the agent cannot
-/// see the directory, as in a container of its own.
+/// Returns the free part of the blocks or of the inodes, whichever is smaller, from 0 to 1. Returns `None` if
+/// the agent cannot see the directory, as in a container of its own.
 ///
 /// # Errors
 /// Returns an error if the daemon or the disk does not answer.

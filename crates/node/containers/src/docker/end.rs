@@ -20,11 +20,11 @@ use tokio::time::timeout;
 use super::{DockerContainer, is_running};
 use crate::{Ending, container::has_variable};
 
-/// Maximum time for the daemon to report the exit status after the end of the first process. An instance of a service counts as
-/// ready meanwhile.
+/// Maximum time for the daemon to report the exit status after the end of the first process. An instance of a
+/// service counts as ready meanwhile.
 const SERVICE_STATUS_WITHIN: Duration = Duration::from_secs(5);
-/// Maximum time for the daemon to report the exit status of any other task. That status is the task's result, so the task waits
-/// for a daemon that restarts.
+/// Maximum time for the daemon to report the exit status of any other task. That status is the task's result,
+/// so the task waits for a daemon that restarts.
 const RESULT_WITHIN: Duration = Duration::from_secs(60);
 /// Timeout of the request for the cause of an exit. Without an answer, the exit status counts.
 const CAUSE_WITHIN: Duration = Duration::from_secs(5);
@@ -71,7 +71,8 @@ impl TaskKind {
 pub(super) enum ContainerEnd {
     /// The daemon has described the ended container, or does not have it any more.
     Reported(Ending),
-    /// The program has ended in these circumstances, and has no exit status of its own. The agent must remove the container.
+    /// The program has ended in these circumstances, and has no exit status of its own. The agent must remove
+    /// the container.
     Lost(&'static str),
 }
 
@@ -120,8 +121,8 @@ impl DockerContainer {
                 Err(Error::DockerResponseServerError { .. } | Error::RequestTimeoutError) => {
                     self.inspect().await
                 }
-                // A daemon that shuts down closes its socket, and then stops the containers. A program that obeys with the
-                // status 0 has not finished its work.
+                // A daemon that shuts down closes its socket, and then stops the containers. A program that
+                // obeys with the status 0 has not finished its work.
                 Err(_) if result == WaitResult::Exited => return ContainerEnd::Lost(ENGINE_STOPPED),
                 Err(_) => self.inspect().await,
             };
@@ -160,9 +161,11 @@ impl DockerContainer {
         ContainerEnd::Reported(Ending { exit: None, circumstances: Some(cause), ..ending })
     }
 
-    /// Returns true if the daemon has sent the container a signal. The state of the container does not show that, only the events.
+    /// Returns true if the daemon has sent the container a signal. The state of the container does not show
+    /// that, only the events.
     async fn was_signalled(&self) -> bool {
-        // The event can be later than the end of the container. Without `until`, the stream would wait for further events.
+        // The event can be later than the end of the container. Without `until`, the stream would wait for
+        // further events.
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let until = format!("{}.{:09}", now.as_secs(), now.subsec_nanos());
         let filters = HashMap::from([("container", vec![self.name.as_str()]), ("event", vec!["kill"])]);

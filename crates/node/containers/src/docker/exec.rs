@@ -49,7 +49,8 @@ pub(super) async fn create(
 ) -> Result<Box<dyn Exec>, ExecError> {
     let is_session = mode != ExecMode::Check;
     if is_session && !command.arguments.is_empty() {
-        // The first argument is the name of the program, as for processes. Checks have the form of the task's command.
+        // The first argument is the name of the program, as for processes. Checks have the form of the task's
+        // command.
         command.arguments.remove(0);
     }
 

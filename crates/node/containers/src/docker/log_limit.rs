@@ -1,4 +1,5 @@
-//! Limits the daemon's own log of a container. The sandbox has the output, so that log only bridges a restart of the daemon.
+//! Limits the daemon's own log of a container. The sandbox has the output, so that log only bridges a restart
+//! of the daemon.
 
 use bollard::models::HostConfigLogConfig;
 
@@ -8,7 +9,8 @@ const JSON_FILE: &str = "json-file";
 const FILE_SIZE_MAX: &str = "10m";
 const FILES_MAX: &str = "3";
 
-/// Adds a limit to the settings that a container has from its task and from the daemon. Returns `None` if they need no change.
+/// Adds a limit to the settings that a container has from its task and from the daemon. Returns `None` if
+/// they need no change.
 pub(super) fn add(mut log: HostConfigLogConfig) -> Option<HostConfigLogConfig> {
     let options = log.config.get_or_insert_default();
     if log.typ.as_deref() != Some(JSON_FILE) || options.contains_key("max-size") {

@@ -1,11 +1,12 @@
 //! Runs tasks in containers of a Docker Engine.
 //!
-//! The command executor creates the container of its task, copies the output of the container into the sandbox, and waits
-//! for its end. The container has the name `mesos-CONTAINER`, so the agent can remove it if the executor has ended.
+//! The command executor creates the container of its task, copies the output of the container into the
+//! sandbox, and waits for its end. The container has the name `mesos-CONTAINER`, so the agent can remove it
+//! if the executor has ended.
 //!
-//! The daemon can restart at any time. Containers either survive that, or they end. Therefore, each step is repeated until
-//! the daemon answers, and the state of the container decides what happens next. The executor also watches the first
-//! process of the container, so that it notices an end that no daemon reports.
+//! The daemon can restart at any time. Containers either survive that, or they end. Therefore, each step is
+//! repeated until the daemon answers, and the state of the container decides what happens next. The executor
+//! also watches the first process of the container, so that it notices an end that no daemon reports.
 
 mod confinement;
 mod container;
@@ -214,7 +215,8 @@ struct ContainerOptions {
     name: String,
     confinement: Confinement,
     sandbox: PathBuf,
-    /// Directories of persistent volumes. The sandbox contains links to them, so they have the same path in the container.
+    /// Directories of persistent volumes. The sandbox contains links to them, so they have the same path in
+    /// the container.
     volumes: Vec<PathBuf>,
     /// Those of `volumes` that the task must not change.
     read_only: Vec<PathBuf>,
@@ -223,9 +225,11 @@ struct ContainerOptions {
     missing_files: Vec<&'static str>,
     /// Unless this is empty, it replaces the nameservers of the task and of the daemon.
     nameservers: Vec<String>,
-    /// Control group of the run. It contains the one of the container, so that the run gets its part of the CPU time.
+    /// Control group of the run. It contains the one of the container, so that the run gets its part of the
+    /// CPU time.
     group: Option<Cgroup>,
-    /// Path of the file [`UNUSED`]. If it exists, the agent removes the container after the end of the executor.
+    /// Path of the file [`UNUSED`]. If it exists, the agent removes the container after the end of the
+    /// executor.
     unused: PathBuf,
     /// Path of the file [`FIRST_PROCESS`].
     first_process: PathBuf,
@@ -237,13 +241,14 @@ impl ContainerOptions {
     }
 
     fn forget_unused(&self) {
-        // If this fails, the agent removes the container after the end of the executor, which is always right.
+        // If this fails, the agent removes the container after the end of the executor, which is always
+        // right.
         let _ = fs::remove_file(&self.unused);
     }
 }
 
-/// Creates the volumes whose `host_path` is in the sandbox. The daemon would create them for root, and follow the links of a
-/// fetched archive. Blocking.
+/// Creates the volumes whose `host_path` is in the sandbox. The daemon would create them for root, and follow
+/// the links of a fetched archive. Blocking.
 fn create_sandbox_volumes(container: &Container) -> io::Result<()> {
     let Some(info) = &container.task.container else { return Ok(()) };
     // With a volume driver, a relative path is the name of a volume.
@@ -277,7 +282,8 @@ fn connect(socket: &Path) -> Result<Docker, Error> {
     Docker::connect_with_unix(&path, REQUEST_SECONDS_MAX, bollard::API_DEFAULT_VERSION)
 }
 
-/// Starts a task in a new container. If the daemon does not answer after the end of the container, the agent removes it later.
+/// Starts a task in a new container. If the daemon does not answer after the end of the container, the agent
+/// removes it later.
 async fn start(
     description: &Arc<Container>,
     options: ContainerOptions,
@@ -321,7 +327,8 @@ async fn start(
     let private_network = unless_killed(&mut signals, connected).await?;
 
     let container = DockerContainer { docker, name: options.name.clone() };
-    // The daemon continues to create the container if this request is cancelled, and even if this process ends.
+    // The daemon continues to create the container if this request is cancelled, and even if this process
+    // ends.
     options.record_unused()?;
     let created = unless_killed(&mut signals, async { Ok(container.create(request).await) }).await?;
     if matches!(created, Err(Error::DockerResponseServerError { .. })) {
@@ -372,8 +379,8 @@ async fn start(
     Ok(data_watch.attach(Started { running, wait }))
 }
 
-/// Removes a container whose start has failed. If the daemon takes too long, or at the next signal, the agent removes the container
-/// after the end of the executor.
+/// Removes a container whose start has failed. If the daemon takes too long, or at the next signal, the agent
+/// removes the container after the end of the executor.
 async fn discard(
     container: &DockerContainer,
     private_network: Option<&str>,
@@ -404,7 +411,8 @@ async fn reach(socket: &Path) -> io::Result<Docker> {
     connect(socket).map_err(unreachable)?.negotiate_version().await.map_err(unreachable)
 }
 
-/// Returns the digest in the name of an image, or else the one for its repository. `known` has items `REPOSITORY@DIGEST`.
+/// Returns the digest in the name of an image, or else the one for its repository. `known` has items
+/// `REPOSITORY@DIGEST`.
 fn digest(image: &str, known: &[String]) -> Option<String> {
     let names = [image].into_iter().chain(known.iter().map(String::as_str));
     let (_, digest) =
@@ -421,7 +429,8 @@ fn is_same_repository(one: &str, other: &str) -> bool {
     short(one) == short(other)
 }
 
-/// Parses the stop signal of an image: a number or a name, with or without `SIG`. Returns `None` for real-time signals.
+/// Parses the stop signal of an image: a number or a name, with or without `SIG`. Returns `None` for
+/// real-time signals.
 fn parse_signal(text: &str) -> Option<Signal> {
     let name = text.to_uppercase();
     let name = name.strip_prefix("SIG").unwrap_or(&name);
@@ -445,7 +454,8 @@ fn is_running(inspected: &ContainerInspectResponse) -> bool {
     inspected.state.as_ref().and_then(|state| state.running).unwrap_or(false)
 }
 
-/// The first process and the addresses of a container. On the network of the machine, it has no address of its own.
+/// The first process and the addresses of a container. On the network of the machine, it has no address of
+/// its own.
 fn running_info(inspected: &ContainerInspectResponse) -> Running {
     // An ended container has the process 0.
     let pid =

@@ -1,4 +1,5 @@
-//! Connects the container of a stack's instance with the forwarder of its agent, which is its first nameserver.
+//! Connects the container of a stack's instance with the forwarder of its agent, which is its first
+//! nameserver.
 
 use std::{io, net::IpAddr, path::PathBuf};
 
@@ -58,7 +59,8 @@ impl Member {
         })
     }
 
-    /// Waits until the names work, and returns the nameservers of the container. Without names, the list is empty.
+    /// Waits until the names work, and returns the nameservers of the container. Without names, the list is
+    /// empty.
     pub(super) async fn nameservers(&self) -> io::Result<Vec<String>> {
         if !self.needs_names {
             return Ok(Vec::new());
@@ -69,7 +71,8 @@ impl Member {
 
         let mut servers = vec![resolver.to_string()];
         servers.extend_from_slice(&self.own_nameservers);
-        // Docker's resolver asks one after the other, but musl asks all at once and could believe that a service does not exist.
+        // Docker's resolver asks one after the other, but musl asks all at once and could believe that a
+        // service does not exist.
         if self.own_nameservers.is_empty() && self.has_docker_resolver {
             servers.extend(fallback_nameservers().await);
         }
@@ -109,7 +112,8 @@ async fn daemon_nameservers() -> Option<Vec<String>> {
     serde_json::from_value(settings.get("dns")?.clone()).ok()
 }
 
-/// The nameservers of the machine that a container reaches itself. They resolve outside names while no forwarder runs.
+/// The nameservers of the machine that a container reaches itself. They resolve outside names while no
+/// forwarder runs.
 async fn fallback_nameservers() -> Vec<String> {
     for file in [RESOLV_CONF, SYSTEMD_RESOLV_CONF] {
         let mut found = nameservers(file).await;

@@ -1,10 +1,12 @@
 //! The Docker networks and the port bindings of the instances of stacks and of the containers of teams.
 //!
-//! On these networks, containers do not reach each other. They call services through the forwarder, which checks each connection,
-//! so no network for each stack is needed. Each team has its own, because the agent's packet rules recognize teams by the bridge.
+//! On these networks, containers do not reach each other. They call services through the forwarder, which
+//! checks each connection, so no network for each stack is needed. Each team has its own, because the agent's
+//! packet rules recognize teams by the bridge.
 //!
-//! Docker's resolver answers with the `hostname` of any container on a network, before it asks the forwarder. That would hide the
-//! service of this name from all stacks there. A container with a `hostname` therefore gets a private network.
+//! Docker's resolver answers with the `hostname` of any container on a network, before it asks the forwarder.
+//! That would hide the service of this name from all stacks there. A container with a `hostname` therefore
+//! gets a private network.
 
 use std::{collections::HashMap, io, net::Ipv4Addr, time::Duration};
 
@@ -37,7 +39,8 @@ const PRIVATE_LABEL: &str = "mesarch.private";
 const PRIVATE_UNUSED_FOR: &str = "10m";
 const MTU: &str = "com.docker.network.driver.mtu";
 const CONNECTS_CONTAINERS: &str = "com.docker.network.bridge.enable_icc";
-/// The range for these networks. Docker's own choice is a /16 each, which hides all other machines with such addresses from the agent.
+/// The range for these networks. Docker's own choice is a /16 each, which hides all other machines with such
+/// addresses from the agent.
 const POOL: Network = Network { address: Ipv4Addr::new(10, 227, 0, 0), mask: u32::MAX << 16 };
 /// A Linux bridge has at most 1,024 ports.
 const SHARED_PREFIX: u32 = 22;
@@ -86,7 +89,8 @@ impl Bridge<'_> {
     }
 }
 
-/// Binds the ports of a container, and replaces the default bridge if its task is isolated. Returns the name of its private network.
+/// Binds the ports of a container, and replaces the default bridge if its task is isolated. Returns the name
+/// of its private network.
 pub(super) async fn apply(
     docker: &Docker,
     request: &mut ContainerCreateBody,
@@ -139,7 +143,8 @@ fn bind_ports(host: &mut HostConfig, task: &TaskInfo, addresses: &AgentAddresses
     }
 }
 
-/// Creates a network unless it exists. While another executor creates it, the daemon neither shows it nor accepts a second one.
+/// Creates a network unless it exists. While another executor creates it, the daemon neither shows it nor
+/// accepts a second one.
 async fn ensure(docker: &Docker, bridge: &Bridge<'_>) -> Result<(), Error> {
     for _ in 1..CREATE_ATTEMPTS {
         let Err(error) = create(docker, bridge).await else { return Ok(()) };
@@ -183,7 +188,8 @@ async fn create(docker: &Docker, bridge: &Bridge<'_>) -> Result<(), Error> {
     docker.create_network(request).await.map(drop)
 }
 
-/// Chooses the addresses of a new network. `None` leaves that to the daemon, if it has configured pools or [`POOL`] is in use.
+/// Chooses the addresses of a new network. `None` leaves that to the daemon, if it has configured pools or
+/// [`POOL`] is in use.
 async fn addresses(docker: &Docker, bridge: &Bridge<'_>) -> Result<Option<Ipam>, Error> {
     let pools = docker.info().await.ok().and_then(|info| info.default_address_pools);
     if pools.is_some_and(|pools| !pools.is_empty()) {

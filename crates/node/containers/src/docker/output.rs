@@ -1,12 +1,13 @@
 //! Copies the output of a container into the files of its task.
 //!
-//! The connection for the output exists before the container starts, and the container cannot write faster than the files.
-//! If the daemon ends before the container, the next daemon continues. What the container has written before the new
-//! connection is in the log of the daemon. That log usually rotates and has lost its beginning, so the end of the copied
-//! output is searched in it. If the container ends before the next daemon has started, Docker loses the rest.
+//! The connection for the output exists before the container starts, and the container cannot write faster
+//! than the files. If the daemon ends before the container, the next daemon continues. What the container has
+//! written before the new connection is in the log of the daemon. That log usually rotates and has lost its
+//! beginning, so the end of the copied output is searched in it. If the container ends before the next daemon
+//! has started, Docker loses the rest.
 //!
-//! Docker can also follow a log. But it then skips or repeats lines of fast programs when the log rotates, and it can miss the
-//! last line.
+//! Docker can also follow a log. But it then skips or repeats lines of fast programs when the log rotates,
+//! and it can miss the last line.
 
 use std::{
     pin::{Pin, pin},
@@ -32,8 +33,8 @@ const CHUNKS_MAX: usize = 256;
 const REPEATED_WITHIN: Duration = Duration::from_millis(500);
 /// Number of copied bytes by which the end of the copied output is recognized in a log.
 const TAIL_BYTES: usize = 1024;
-/// Minimum number of bytes of a log in which that end is searched. A broken connection loses at most the daemon's buffer of 1 MB
-/// and that of the socket.
+/// Minimum number of bytes of a log in which that end is searched. A broken connection loses at most the
+/// daemon's buffer of 1 MB and that of the socket.
 const SEARCHED_BYTES: usize = 2 << 20;
 
 /// Output of a container.
@@ -46,7 +47,8 @@ impl DockerContainer {
         Ok(self.docker.attach_container(&self.name, Some(options)).await?.output)
     }
 
-    /// Copies the output of a started container. Returns when the container has ended and everything is copied.
+    /// Copies the output of a started container. Returns when the container has ended and everything is
+    /// copied.
     pub(super) async fn copy_output(&self, mut attached: Attached, [stdout, stderr]: [OutputFile; 2]) {
         let mut outputs = Outputs { stdout: Output::new(stdout), stderr: Output::new(stderr) };
         while !self.copy_attached(attached, &mut outputs).await {
@@ -84,8 +86,8 @@ impl DockerContainer {
         }
     }
 
-    /// Waits for the next daemon, and copies what is missing from its log. Returns the output that follows, unless the
-    /// container has ended.
+    /// Waits for the next daemon, and copies what is missing from its log. Returns the output that follows,
+    /// unless the container has ended.
     async fn catch_up(&self, outputs: &mut Outputs) -> Option<Attached> {
         loop {
             let is_running = is_running(&self.inspect().await?);
@@ -173,7 +175,8 @@ impl Outputs {
         result
     }
 
-    /// Copies what is missing from a log with timestamps. Returns the text of its entries since `recent_from`.
+    /// Copies what is missing from a log with timestamps. Returns the text of its entries since
+    /// `recent_from`.
     async fn copy_log(
         &mut self,
         log: impl Stream<Item = Result<LogOutput, Error>>,
@@ -214,7 +217,8 @@ impl Outputs {
         self.stderr.writer.write(format!("{text}\n").into_bytes()).await;
     }
 
-    /// Copies the beginning of a new connection without what was also in the log. `recent` is the end of the log.
+    /// Copies the beginning of a new connection without what was also in the log. `recent` is the end of the
+    /// log.
     async fn skip_repeated(&mut self, attached: &mut Attached, recent: [Vec<u8>; 2]) {
         let [known_stdout, known_stderr] = recent;
         let mut stdout = Vec::new();
@@ -291,8 +295,9 @@ impl LogPosition {
         }
     }
 
-    /// Returns the skipped text that follows `tail`, the end of the copied output. A log that has lost its beginning is shorter
-    /// than the count of copied bytes, so the count alone would also skip what the broken connection has not delivered.
+    /// Returns the skipped text that follows `tail`, the end of the copied output. A log that has lost its
+    /// beginning is shorter than the count of copied bytes, so the count alone would also skip what the
+    /// broken connection has not delivered.
     fn take_unsent(&mut self, tail: &[u8]) -> Vec<u8> {
         let skipped = std::mem::take(&mut self.skipped);
         if tail.is_empty() {
@@ -356,7 +361,8 @@ mod tests {
     async fn a_rotated_log_supplies_what_the_broken_connection_has_lost() {
         let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
         let lines: Vec<String> = (0..3000).map(|number| format!("{number}\n")).collect();
-        // The connection has delivered 2000 lines. The old daemon has logged 2500, and the log begins with line 1000.
+        // The connection has delivered 2000 lines. The old daemon has logged 2500, and the log begins with
+        // line 1000.
         for end in [2500, 3000] {
             let dir = tempfile::tempdir().unwrap();
             let mut outputs = outputs_in(dir.path());

@@ -1,5 +1,5 @@
-//! The `parameters` of a Docker container. They have the names of the flags of `docker run`, because Mesos passes them to
-//! that program. The Docker Engine itself does not know these names.
+//! The `parameters` of a Docker container. They have the names of the flags of `docker run`, because Mesos
+//! passes them to that program. The Docker Engine itself does not know these names.
 
 use std::collections::HashMap;
 

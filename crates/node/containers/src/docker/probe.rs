@@ -44,7 +44,8 @@ pub async fn ping(socket: &Path) -> Result<(), EngineUnreachable> {
     answer(async { connect(socket)?.ping().await }.await).map(drop)
 }
 
-/// Returns the settings of the engine, if it names them. For this request, the engine also needs an answer of `containerd`.
+/// Returns the settings of the engine, if it names them. For this request, the engine also needs an answer of
+/// `containerd`.
 ///
 /// # Errors
 /// Returns an error if the connection fails.

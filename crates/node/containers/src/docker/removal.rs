@@ -19,8 +19,8 @@ use crate::{Removal, RunContainers, RunEnd, Settings, process::ProcessId, users:
 /// Maximum time for the daemon to create a container although nobody waits for it any more.
 const CREATED_WITHIN: Duration = Duration::from_secs(10 * 60);
 
-/// Removes the container of a run. Waits for the daemon only if the container may be running, because the daemon may start much
-/// later than the agent, or be slow.
+/// Removes the container of a run. Waits for the daemon only if the container may be running, because the
+/// daemon may start much later than the agent, or be slow.
 pub(super) async fn remove(run: &RunContainers, end: RunEnd) -> Option<Removal> {
     if end == RunEnd::Copied {
         return None;
@@ -39,8 +39,8 @@ pub(super) async fn remove(run: &RunContainers, end: RunEnd) -> Option<Removal> 
     }
 }
 
-/// Kills the container of a run if the daemon has not removed it within a moment, and waits for its end. Never returns if this
-/// machine does not run the container.
+/// Kills the container of a run if the daemon has not removed it within a moment, and waits for its end.
+/// Never returns if this machine does not run the container.
 async fn kill_without_daemon(run: &RunContainers) {
     tokio::time::sleep(PAUSE).await;
     let file = run.meta().join(FIRST_PROCESS);
@@ -90,8 +90,9 @@ fn remove_recorded(settings: &Settings, container: String) -> Removal {
     })
 }
 
-/// Removes a container with its anonymous volumes, and ends it if it is running. If the container does not exist, waits whether
-/// the daemon is still creating it. Returns false if the daemon cannot remove the ended container.
+/// Removes a container with its anonymous volumes, and ends it if it is running. If the container does not
+/// exist, waits whether the daemon is still creating it. Returns false if the daemon cannot remove the ended
+/// container.
 async fn remove_unused(socket: &Path, name: &str) -> bool {
     let began = Instant::now();
     let mut pauses = ExponentialDelay::new(PAUSE, PAUSE_MAX);

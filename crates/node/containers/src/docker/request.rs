@@ -66,7 +66,8 @@ pub(super) fn create(task: &TaskInfo, options: &ContainerOptions) -> Result<Cont
     };
 
     let (entrypoint, arguments) = arguments(&command)?;
-    // The executor runs the checks of stacks. The daemon would run the HEALTHCHECK of the image a second time.
+    // The executor runs the checks of stacks. The daemon would run the HEALTHCHECK of the image a second
+    // time.
     let no_check = HealthConfig { test: Some(vec!["NONE".to_owned()]), ..Default::default() };
     let mut request = ContainerCreateBody {
         image: Some(docker.image.clone()),
@@ -138,21 +139,23 @@ fn mounts_and_binds(
     Ok((mounts, binds))
 }
 
-/// Returns the time zone files that a task mounts and this machine lacks. Newer systems have no `/etc/timezone`, and Docker would
-/// create a directory there, also for a team.
+/// Returns the time zone files that a task mounts and this machine lacks. Newer systems have no
+/// `/etc/timezone`, and Docker would create a directory there, also for a team.
 pub(super) fn missing_time_zone_files(task: &TaskInfo, exists: impl Fn(&str) -> bool) -> Vec<&'static str> {
     let volumes = task.container.as_ref().map(|container| container.volumes.as_slice()).unwrap_or_default();
     let is_mounted = |path: &str| volumes.iter().any(|volume| volume.host_path() == path);
     TIME_ZONE_FILES.into_iter().filter(|path| is_mounted(path) && !exists(path)).collect()
 }
 
-/// The grace period for a stop that the daemon decides on, as in a reboot. Without one, it kills the container after 10 s.
+/// The grace period for a stop that the daemon decides on, as in a reboot. Without one, it kills the
+/// container after 10 s.
 fn stop_seconds(task: &TaskInfo) -> Option<i64> {
     let nanoseconds = u64::try_from(task.kill_policy.as_ref()?.grace_period.as_ref()?.nanoseconds).ok()?;
     Some(nanoseconds.div_ceil(NANOS_PER_SECOND).min(STOP_SECONDS_MAX).cast_signed())
 }
 
-/// Keeps an image from naming another stack. A container inherits the labels of its image, and can only empty them.
+/// Keeps an image from naming another stack. A container inherits the labels of its image, and can only empty
+/// them.
 pub(super) fn blank_compose_labels<'a>(
     request: &mut ContainerCreateBody,
     image_labels: impl Iterator<Item = &'a String>,
@@ -179,7 +182,8 @@ fn mount(source: String, target: String) -> Mount {
     Mount { source: Some(source), target: Some(target), typ: Some(MountType::BIND), ..Default::default() }
 }
 
-/// Mounts a directory of the machine. Docker creates missing directories for binds, and for mounts only on request.
+/// Mounts a directory of the machine. Docker creates missing directories for binds, and for mounts only on
+/// request.
 fn mount_of_volume(source: String, target: String, is_read_only: bool) -> Result<Mount, String> {
     if !source.starts_with('/') {
         return Err(format!("container.volumes: {source:?} or {target:?} contains a colon"));
@@ -255,8 +259,8 @@ fn ports(task: &TaskInfo, container: &ContainerInfo, network: &str) -> Result<Po
     Ok((published, bindings))
 }
 
-/// The source of a volume and its path in the container. If the container has a volume driver, a relative `host_path` is the name
-/// of a volume.
+/// The source of a volume and its path in the container. If the container has a volume driver, a relative
+/// `host_path` is the name of a volume.
 fn paths(volume: &Volume, sandbox: &str, has_driver: bool) -> Result<(String, String), String> {
     let path = &volume.container_path;
     let target = if path.starts_with('/') { path.clone() } else { format!("{SANDBOX}/{path}") };

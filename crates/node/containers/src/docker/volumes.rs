@@ -20,7 +20,8 @@ use rustix::fs::{Access, access};
 use super::{connect, describe, is_missing};
 use crate::{Container, data::anonymous};
 
-/// Key of the Docker label with the [`VolumeId`]. It identifies the volumes of a slot even without the work directory.
+/// Key of the Docker label with the [`VolumeId`]. It identifies the volumes of a slot even without the work
+/// directory.
 const ID_LABEL: &str = "mesarch.data.volume";
 /// Key of the Docker label with the id of the agent, on the containers that have data of a stack.
 const AGENT_LABEL: &str = "mesarch.data.agent";
@@ -80,8 +81,8 @@ impl DockerVolumes {
         Ok(listed.volumes.into_iter().flatten().map(|volume| volume.name).collect())
     }
 
-    /// The volumes and host paths to which running instances of other agents write, each with the name of the container. An agent
-    /// that has lost its work directory leaves such containers behind.
+    /// The volumes and host paths to which running instances of other agents write, each with the name of the
+    /// container. An agent that has lost its work directory leaves such containers behind.
     pub(crate) async fn written_by_other_agents(
         &self,
         container: &Container,

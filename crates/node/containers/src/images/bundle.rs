@@ -76,8 +76,8 @@ pub(super) fn target(volume: &Volume) -> String {
     if path.starts_with('/') { path.clone() } else { format!("{SANDBOX}/{path}") }
 }
 
-/// Disables the device nodes in a mount. A volume gets the files of the image, and other processes of the same user reach them
-/// through `/proc`, without the limits of the container.
+/// Disables the device nodes in a mount. A volume gets the files of the image, and other processes of the
+/// same user reach them through `/proc`, without the limits of the container.
 pub(super) fn without_devices(mut mount: Value) -> Value {
     if let Some(options) = mount["options"].as_array_mut() {
         options.push("nodev".into());
@@ -90,8 +90,9 @@ pub(super) fn bind(source: &Path, destination: &str, read_only: bool) -> Value {
     json!({ "destination": destination, "type": "bind", "source": source, "options": ["rbind", mode] })
 }
 
-/// The program of a container with its arguments, as in Mesos. Without a value, a command uses the entry point of the image. If the
-/// image has none, the program is the first word of its own command. Empty if there is no program.
+/// The program of a container with its arguments, as in Mesos. Without a value, a command uses the entry
+/// point of the image. If the image has none, the program is the first word of its own command. Empty if
+/// there is no program.
 pub(super) fn words(command: &CommandInfo, image: Option<&ImageConfig>) -> Vec<String> {
     let value = command.value.clone();
     if command.shell() {
@@ -149,8 +150,9 @@ fn variables(image: &ImageConfig, task: &TaskInfo) -> Vec<String> {
     all
 }
 
-/// The resource limits of a container. `open_files` is the soft and the hard limit of open files, unless the container has its own.
-/// Without a value, `runc` would pass on a limit that was raised for the agent or for `runc` itself.
+/// The resource limits of a container. `open_files` is the soft and the hard limit of open files, unless the
+/// container has its own. Without a value, `runc` would pass on a limit that was raised for the agent or for
+/// `runc` itself.
 fn limits(container: &ContainerInfo, open_files: Option<(u64, u64)>) -> Vec<Value> {
     let own: Vec<_> = container.rlimit_info.iter().flat_map(named_limits).collect();
     let has_own = own.iter().any(|(name, ..)| name == OPEN_FILES);
@@ -159,8 +161,8 @@ fn limits(container: &ContainerInfo, open_files: Option<(u64, u64)>) -> Vec<Valu
     all.map(|(name, soft, hard)| json!({ "type": name, "soft": soft, "hard": hard })).collect()
 }
 
-/// The settings of a task's container. `persistent` are directories that have the same path in the container, each with true if it
-/// is read-only. `volumes` are the mounts of the other volumes.
+/// The settings of a task's container. `persistent` are directories that have the same path in the container,
+/// each with true if it is read-only. `volumes` are the mounts of the other volumes.
 pub(super) fn settings(
     image: &ImageConfig,
     task: &TaskInfo,
@@ -197,8 +199,9 @@ pub(super) fn settings(
     mounts.extend(
         persistent.iter().map(|(volume, read_only)| bind(volume, &volume.to_string_lossy(), *read_only)),
     );
-    // `runc` creates mount points as root, and a link in the image could lead it into the sandbox, which other tasks can change.
-    // Anonymous volumes and files therefore come first. A task with other volumes is privileged, and may have files in them.
+    // `runc` creates mount points as root, and a link in the image could lead it into the sandbox, which
+    // other tasks can change. Anonymous volumes and files therefore come first. A task with other volumes is
+    // privileged, and may have files in them.
     let container = task.container.clone().unwrap_or_default();
     let position = if container.volumes.iter().all(is_file) { 0 } else { mounts.len() };
     // A volume would hide those inside it that were mounted earlier.
@@ -216,7 +219,8 @@ pub(super) fn settings(
         "process": {
             "terminal": terminal.is_some(),
             "consoleSize": size.map(|size| json!({ "height": size.rows, "width": size.columns })),
-            // No supplementary groups: `runc` 1.1.5 looks up their ids as names in the image's `/etc/group`, which can give any group.
+            // No supplementary groups: `runc` 1.1.5 looks up their ids as names in the image's `/etc/group`,
+            // which can give any group.
             "user": { "uid": uid, "gid": gid },
             "noNewPrivileges": uid != 0,
             "rlimits": limits,
@@ -229,7 +233,8 @@ pub(super) fn settings(
         "hostname": container.hostname(),
         "mounts": mounts,
         "linux": {
-            // The network is that of the machine. The limits are those of the control group in which `runc` starts.
+            // The network is that of the machine. The limits are those of the control group in which `runc`
+            // starts.
             "namespaces": [{ "type": "pid" }, { "type": "ipc" }, { "type": "uts" }, { "type": "mount" }],
             // Only harmless devices, such as `/dev/null`, are exceptions.
             "resources": { "devices": [{ "allow": false, "access": "rwm" }] },
@@ -259,8 +264,8 @@ mod tests {
         assert_eq!(limits(own), [json!({ "type": "RLIMIT_NOFILE", "soft": 5, "hard": 6 })]);
     }
 
-    /// The table of Mesos. The columns are images with neither an entry point nor a command, with a command, with an entry
-    /// point, and with both.
+    /// The table of Mesos. The columns are images with neither an entry point nor a command, with a command,
+    /// with an entry point, and with both.
     #[test]
     fn commands_and_images_are_combined_as_in_mesos() {
         let list = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();

@@ -1,4 +1,5 @@
-//! Unpacks the layers of images, by the rules of the Open Container Initiative, for the overlay file system of the kernel.
+//! Unpacks the layers of images, by the rules of the Open Container Initiative, for the overlay file system
+//! of the kernel.
 
 use std::{
     ffi::OsStr,
@@ -23,7 +24,8 @@ use crate::{environment::PATH, files::delete_tree};
 const WHITEOUT: &str = ".wh.";
 /// A file in a layer that hides the content of its directory in the layers below.
 const OPAQUE: &str = ".wh..wh..opq";
-/// Beginning of the names of files that an old storage driver of Docker has left in layers. They mean nothing.
+/// Beginning of the names of files that an old storage driver of Docker has left in layers. They mean
+/// nothing.
 const LEFTOVER: &str = ".wh..wh.";
 
 /// Extracts a layer into a directory, which must be empty. The layer is complete after [`convert_whiteouts`].

@@ -1,8 +1,9 @@
 //! Runs tasks in containers with an image and without Docker (`ContainerInfo.MESOS`).
 //!
-//! `skopeo` copies the image from its registry into a store of the agent, `tar` unpacks its layers, the kernel's overlay file
-//! system joins them with a writable one, and `runc` starts the container. The launcher mounts the file system in its own
-//! mount namespace, so the mount disappears with the last process of the container.
+//! `skopeo` copies the image from its registry into a store of the agent, `tar` unpacks its layers, the
+//! kernel's overlay file system joins them with a writable one, and `runc` starts the container. The launcher
+//! mounts the file system in its own mount namespace, so the mount disappears with the last process of the
+//! container.
 //!
 //! | path in `provisioner` | content |
 //! |---|---|
@@ -145,7 +146,8 @@ impl Runtime for ImageRuntime {
             }
         };
         let runc = find(&container);
-        // A `runc` that is killed while it creates the container leaves control groups behind, so it gets the grace period.
+        // A `runc` that is killed while it creates the container leaves control groups behind, so it gets the
+        // grace period.
         let mut is_cancelled = false;
         let cancel = |process: &TaskProcess, signal| match signal {
             Signal::KILL => process.signal(signal),
@@ -221,8 +223,8 @@ impl Runtime for ImageRuntime {
     }
 }
 
-/// The paths of a task's anonymous volumes. Unlike in Docker, a VOLUME of the image inside another mount is part of this mount, as
-/// in Mesos.
+/// The paths of a task's anonymous volumes. Unlike in Docker, a VOLUME of the image inside another mount is
+/// part of this mount, as in Mesos.
 fn anonymous_paths(container: &Container, of_image: &[String]) -> Vec<String> {
     let volumes = container.task.container.iter().flat_map(|info| &info.volumes);
     let mounted: Vec<String> = volumes.map(bundle::target).chain([SANDBOX.to_owned()]).collect();
@@ -235,7 +237,8 @@ fn find(container: &Container) -> RuncContainer {
     RuncContainer::new(&container.run, container.name())
 }
 
-/// Removes a container. A failure does not change the result of its task, and the agent tries again after the run.
+/// Removes a container. A failure does not change the result of its task, and the agent tries again after the
+/// run.
 async fn remove_ended(runc: RuncContainer) {
     if let Err(error) = spawn_blocking(move || runc.remove()).await.map_err(io::Error::other).flatten() {
         tracing::warn!(%error, "cannot remove an ended container");
@@ -248,8 +251,8 @@ async fn program_started(runc: &RuncContainer) {
     }
 }
 
-/// Sends a signal to all processes of a container. `runc` would pass it on only to the first process. `terminating` gets
-/// the task that ends a shell after its programs.
+/// Sends a signal to all processes of a container. `runc` would pass it on only to the first process.
+/// `terminating` gets the task that ends a shell after its programs.
 fn deliver(runc: &RuncContainer, process: &TaskProcess, signal: Signal, terminating: &mut JoinSet<()>) {
     if let Some(shell) = runc.pid().and_then(|first| InitShell::find(&ProcessId::of(first).ok()?, signal)) {
         terminating.spawn(shell.terminate(signal));
@@ -278,8 +281,8 @@ fn store(container: &Container) -> ImageStore {
     }
 }
 
-/// Checks that the registry sends a container the image to which a Docker Engine gives this id. Downloads no layers.
-/// `is_insecure` is true if the engine accepts plain HTTP and any certificate from the registry.
+/// Checks that the registry sends a container the image to which a Docker Engine gives this id. Downloads no
+/// layers. `is_insecure` is true if the engine accepts plain HTTP and any certificate from the registry.
 pub(crate) async fn registry_has(
     container: &Container,
     name: &str,

@@ -7,7 +7,8 @@ use tokio::process::Command;
 
 use super::store::finish;
 
-/// A registry that some Mesos sites name explicitly. Only the short name lets `skopeo` complete the names of official images.
+/// A registry that some Mesos sites name explicitly. Only the short name lets `skopeo` complete the names of
+/// official images.
 const DOCKER_HUB_HOST: &str = "registry-1.docker.io";
 const DOCKER_HUB_SHORT_NAME: &str = "docker.io";
 
@@ -21,9 +22,9 @@ pub(super) struct Address {
 }
 
 impl Address {
-    /// The address of an image. If its name does not contain a registry, the image comes from `default`, which is a URL, or else
-    /// from Docker Hub. `insecure` are registries in the form `host` or `host:port`; those on this machine also count, as in
-    /// Docker.
+    /// The address of an image. If its name does not contain a registry, the image comes from `default`,
+    /// which is a URL, or else from Docker Hub. `insecure` are registries in the form `host` or `host:port`;
+    /// those on this machine also count, as in Docker.
     pub(super) fn new(image: &str, default: Option<&str>, insecure: &[String]) -> Self {
         let image = without_tag(image);
         let default = default.filter(|_| named_registry(&image).is_none());
@@ -74,7 +75,8 @@ fn is_listed(host: &str, list: &[String]) -> bool {
     list.iter().any(|listed| listed == host || listed == without_port(host))
 }
 
-/// Runs a program that copies an image from a registry into `directory`. Kills it if the registry stops sending data.
+/// Runs a program that copies an image from a registry into `directory`. Kills it if the registry stops
+/// sending data.
 pub(super) async fn finish_unless_stalled(
     program: Command,
     directory: &Path,
@@ -100,7 +102,8 @@ pub(super) async fn finish_unless_stalled(
     }
 }
 
-/// Size of the files in a directory, and their number. The program writes each file there, and moves it when it is complete.
+/// Size of the files in a directory, and their number. The program writes each file there, and moves it when
+/// it is complete.
 fn size(directory: &Path) -> (u64, usize) {
     let files =
         fs::read_dir(directory).into_iter().flatten().flatten().filter_map(|file| file.metadata().ok());

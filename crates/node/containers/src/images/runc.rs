@@ -46,7 +46,8 @@ const LOG: &str = "log";
 /// File with the settings of the container.
 const CONFIG: &str = "config.json";
 
-/// Names files by their content. The hash has a random key, so that nobody can choose two commands with the same name.
+/// Names files by their content. The hash has a random key, so that nobody can choose two commands with the
+/// same name.
 static NAMES: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
 /// Directory with the containers of a run.
@@ -72,7 +73,8 @@ impl RuncContainer {
         Self { name: format!("{}-{name}", run.id), directory, settings }
     }
 
-    /// Creates the container, with anonymous volumes at the paths `anonymous`. Returns the program that runs it. Blocking.
+    /// Creates the container, with anonymous volumes at the paths `anonymous`. Returns the program that runs
+    /// it. Blocking.
     pub(super) fn create(
         &self,
         image: &UnpackedImage,
@@ -147,8 +149,8 @@ impl RuncContainer {
         Ok(program)
     }
 
-    /// The anonymous volumes that need a mount, each with its directory. A VOLUME of the image that no slot keeps needs none,
-    /// because the writable layer also ends with the container. Blocking.
+    /// The anonymous volumes that need a mount, each with its directory. A VOLUME of the image that no slot
+    /// keeps needs none, because the writable layer also ends with the container. Blocking.
     fn anonymous_directories(
         &self,
         container: &Container,
@@ -187,7 +189,8 @@ impl RuncContainer {
 
     /// The program that runs another command in the container. Blocking.
     ///
-    /// The command is in a file, because every user of the machine can read arguments, and variables may contain secrets.
+    /// The command is in a file, because every user of the machine can read arguments, and variables may
+    /// contain secrets.
     pub(super) fn exec(
         &self,
         command: &CommandInfo,

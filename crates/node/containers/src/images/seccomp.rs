@@ -1,6 +1,7 @@
 //! The default seccomp profile: the one of Podman and Docker, from the package `containers-common`.
 //!
-//! The file contains rules for all architectures and capabilities. `runc` needs those of this machine and of the container.
+//! The file contains rules for all architectures and capabilities. `runc` needs those of this machine and of
+//! the container.
 
 use std::{fs, io};
 

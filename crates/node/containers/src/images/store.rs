@@ -41,9 +41,11 @@ use crate::{
 /// Suffix of lock files, and pause before the next attempt to get a lock.
 const LOCK: &str = "lock";
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
-/// File of an image with its digest in the registry. The copy has another digest, because `skopeo` converts the manifest.
+/// File of an image with its digest in the registry. The copy has another digest, because `skopeo` converts
+/// the manifest.
 const DIGEST: &str = "digest";
-/// File of an image with its original configuration. The conversion drops the HEALTHCHECK, which OCI does not define.
+/// File of an image with its original configuration. The conversion drops the HEALTHCHECK, which OCI does not
+/// define.
 const ORIGINAL_CONFIG: &str = "config";
 /// Directory with the stores of teams.
 const TEAMS: &str = "teams";
@@ -53,8 +55,8 @@ const TEAMS: &str = "teams";
 pub(crate) struct ImageStore {
     /// The directory `provisioner` in the agent's work directory, or the result of [`of_owner`].
     pub(crate) directory: PathBuf,
-    /// Source of the images whose name does not contain a registry: a directory with archives, or the URL of a registry. The default
-    /// is Docker Hub. A directory is the source of all images.
+    /// Source of the images whose name does not contain a registry: a directory with archives, or the URL of
+    /// a registry. The default is Docker Hub. A directory is the source of all images.
     pub(crate) registry: Option<String>,
     pub(crate) logins: Logins,
     pub(crate) downloads: DownloadSettings,
@@ -124,7 +126,8 @@ struct Blob {
 }
 
 impl Blob {
-    /// The hexadecimal digest, which is the name of the file. The value comes from the image, so it could be anything.
+    /// The hexadecimal digest, which is the name of the file. The value comes from the image, so it could be
+    /// anything.
     fn name(&self) -> io::Result<&str> {
         let digest = self.digest.strip_prefix("sha256:");
         let digest =
@@ -136,8 +139,8 @@ impl Blob {
 }
 
 impl ImageStore {
-    /// Copies an image into the store, unless it is there, and unpacks its layers. If the future is dropped, the started
-    /// programs are killed.
+    /// Copies an image into the store, unless it is there, and unpacks its layers. If the future is dropped,
+    /// the started programs are killed.
     pub(crate) async fn pull(&self, image: &Image) -> io::Result<UnpackedImage> {
         let name = name(image).ok_or_else(|| io::Error::other("only Docker images are supported"))?;
         // An image that was pulled by its tag also starts by its digest while the registry is down.
@@ -187,7 +190,8 @@ impl ImageStore {
         let mut layers = Vec::new();
         for layer in manifest.layers.iter().rev() {
             let directory = self.unpack(layer, &in_use).await?;
-            // Empty layers are often repeated, which the kernel does not allow. Only the uppermost one has an effect.
+            // Empty layers are often repeated, which the kernel does not allow. Only the uppermost one has an
+            // effect.
             if !layers.contains(&directory) {
                 layers.push(directory);
             }
@@ -291,7 +295,8 @@ impl ImageStore {
         let address = Address { is_insecure, ..Address::new(name, None, &[]) };
         let login = self.logins.find(address.registry()).await?;
         let url = address.url.as_str();
-        // The id is the hash of the configuration, or that of the manifest if containerd stores the engine's images.
+        // The id is the hash of the configuration, or that of the manifest if containerd stores the engine's
+        // images.
         for arguments in [&["--config", url][..], &[url][..]] {
             if digest_of(&self.inspect(&address, login.as_ref(), arguments, &self.directory).await?) == id {
                 return Ok(());
@@ -331,7 +336,8 @@ impl ImageStore {
         let extracted = layer::extract(&self.blob(layer)?, &fresh).await;
         let finish = move || {
             let unpacked = extracted.and_then(|()| layer::convert_whiteouts(&fresh));
-            // A layer that has failed may have filled the disk. If it cannot be deleted, the agent tries again when it needs space.
+            // A layer that has failed may have filled the disk. If it cannot be deleted, the agent tries
+            // again when it needs space.
             unpacked
                 .and_then(|()| publish(&fresh, &place))
                 .map(|()| place)
@@ -341,7 +347,8 @@ impl ImageStore {
     }
 }
 
-/// Reads the HEALTHCHECK of the image in this directory. Images of Docker's oldest format have no configuration file.
+/// Reads the HEALTHCHECK of the image in this directory. Images of Docker's oldest format have no
+/// configuration file.
 fn image_check(place: &Path) -> Option<ImageCheck> {
     let original: ConfigFile = read(&place.join(ORIGINAL_CONFIG)).ok()?;
     ImageCheck::new(&original.config?.healthcheck?, Arguments::WithProgram)
@@ -351,8 +358,8 @@ fn image_check(place: &Path) -> Option<ImageCheck> {
 struct Locks([Arc<File>; 2]);
 
 impl Locks {
-    /// Runs blocking work, and keeps the locks until it ends. The work continues if the task is killed, and must not meet the
-    /// next task that pulls the same image.
+    /// Runs blocking work, and keeps the locks until it ends. The work continues if the task is killed, and
+    /// must not meet the next task that pulls the same image.
     async fn hold_during<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
@@ -372,8 +379,8 @@ fn digest_of(content: &[u8]) -> String {
     format!("sha256:{}", digits.concat())
 }
 
-/// The directory of the store for an owner of logins. Stores share no files, because `skopeo` does not download a file that it
-/// has, and any registry can name the files of another image.
+/// The directory of the store for an owner of logins. Stores share no files, because `skopeo` does not
+/// download a file that it has, and any registry can name the files of another image.
 pub(super) fn of_owner(provisioner: &Path, owner: Option<&str>) -> PathBuf {
     owner.map_or_else(|| provisioner.to_owned(), |owner| provisioner.join(TEAMS).join(escape(owner)))
 }
@@ -410,8 +417,8 @@ fn remove_if_present(removed: io::Result<()>) -> io::Result<()> {
     removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
-/// Gives a complete directory its final name. All its files are synced first, so that a directory with this name is also
-/// complete after a power failure. Blocking.
+/// Gives a complete directory its final name. All its files are synced first, so that a directory with this
+/// name is also complete after a power failure. Blocking.
 fn publish(fresh: &Path, place: &Path) -> io::Result<()> {
     syncfs(File::open(fresh)?)?;
     fs::rename(fresh, place)
@@ -498,7 +505,8 @@ fn entries(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
-/// The message of a program: the last one if it writes lines such as `level=fatal msg="…"`, and otherwise all lines.
+/// The message of a program: the last one if it writes lines such as `level=fatal msg="…"`, and otherwise all
+/// lines.
 fn message(output: &str) -> String {
     let last = output.lines().last().and_then(|last| last.split_once("msg=\"")?.1.strip_suffix('"'));
     last.map_or_else(|| output.lines().collect::<Vec<_>>().join("; "), |last| last.replace("\\\"", "\""))

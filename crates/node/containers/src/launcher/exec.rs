@@ -43,7 +43,8 @@ pub(crate) struct LauncherExec {
 }
 
 impl LauncherExec {
-    /// Starts a launcher in the control group of a container. `program` gets the command and its user, and may block.
+    /// Starts a launcher in the control group of a container. `program` gets the command and its user, and
+    /// may block.
     pub(crate) async fn prepare(
         container: &Arc<Container>,
         mut command: CommandInfo,
@@ -114,7 +115,8 @@ impl Exec for LauncherExec {
         self.terminating.clear();
         match self.program.input {
             ProgramInput::Nothing => self.send(Signal::KILL),
-            // Fails only if the processes of the machine cannot be listed. Then the rest of the session ends with the task.
+            // Fails only if the processes of the machine cannot be listed. Then the rest of the session ends
+            // with the task.
             _ => drop(kill_run(Some(self.launch.pid), None)),
         }
         status

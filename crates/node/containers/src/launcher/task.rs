@@ -45,8 +45,8 @@ impl TaskProcess {
         Err(error)
     }
 
-    /// Creates the control group and the output files, and starts the launcher. Also returns the user side of the program's terminal,
-    /// which must stay open until the program has opened it. Blocking.
+    /// Creates the control group and the output files, and starts the launcher. Also returns the user side of
+    /// the program's terminal, which must stay open until the program has opened it. Blocking.
     fn spawn(
         container: &Container,
         program: impl FnOnce(&Container, Option<&User>) -> io::Result<Program>,
@@ -87,8 +87,8 @@ impl TaskProcess {
         self.launch.pid
     }
 
-    /// Waits until the first process has ended, and kills the others. `deliver` passes on each signal. Cancel-safe, and can be
-    /// called again.
+    /// Waits until the first process has ended, and kills the others. `deliver` passes on each signal.
+    /// Cancel-safe, and can be called again.
     pub(crate) async fn wait(
         &mut self,
         signals: &mut Signals,
@@ -121,7 +121,8 @@ impl TaskProcess {
         Ok(Ending { exit: CommandExit::of(status?), exceeded_memory_mb, circumstances: None })
     }
 
-    /// Sends a signal to all processes of the task. The sessions of operators get only SIGKILL, as in a container. Blocking.
+    /// Sends a signal to all processes of the task. The sessions of operators get only SIGKILL, as in a
+    /// container. Blocking.
     pub(crate) fn signal(&self, signal: Signal) {
         if signal != Signal::KILL && !self.sessions().is_empty() {
             for process in self.processes() {
@@ -155,7 +156,8 @@ impl TaskProcess {
     /// Waits until no process of the ended task is left and its output is complete.
     pub(crate) async fn finish(self, container: &Container) {
         container.remove_group().await;
-        // Without a control group, a daemon of the task is a child of the executor, and keeps the output open.
+        // Without a control group, a daemon of the task is a child of the executor, and keeps the output
+        // open.
         if container.kind == ContainerKind::Task && adopts_orphans() {
             kill_descendants();
         }
@@ -169,7 +171,8 @@ async fn all_ended(processes: Vec<ProcessId>) {
     }
 }
 
-/// Limits the control group of a task if the task asks for limits of its own. All tasks of an executor share the others.
+/// Limits the control group of a task if the task asks for limits of its own. All tasks of an executor share
+/// the others.
 fn limit_alone(group: &Cgroup, task: &TaskInfo) -> io::Result<()> {
     let linux = task.container.as_ref().and_then(|container| container.linux_info.as_ref());
     if linux.is_some_and(|linux| !linux.share_cgroups()) {

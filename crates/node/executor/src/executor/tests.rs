@@ -40,8 +40,8 @@ use crate::{AgentEvent, ExecutorConfig, ExecutorKind, executor::Executor};
 const DEADLINE: Duration = Duration::from_secs(20);
 /// Name of [`launcher`]. With this name as an argument, the test program runs nothing else.
 const LAUNCHER: &str = "executor::tests::launcher";
-/// Last line of a task's command. It signals that the earlier lines are done. TASK_RUNNING is not sufficient: it is
-/// reported before the shell has set its traps.
+/// Last line of a task's command. It signals that the earlier lines are done. TASK_RUNNING is not sufficient:
+/// it is reported before the shell has set its traps.
 const READY: &str = "echo > ready";
 
 /// Executors start this test program as their launcher, because it has no subcommands.
@@ -136,7 +136,8 @@ impl Script {
         timeout(DEADLINE, ready).await.expect("in time");
     }
 
-    /// Waits until all expected states are reported, and acknowledges every update. The order matters only within a task.
+    /// Waits until all expected states are reported, and acknowledges every update. The order matters only
+    /// within a task.
     async fn states(&mut self, expect: &[(&str, TaskState)]) -> Vec<TaskStatus> {
         let mut left = expect.to_vec();
         let mut told = Vec::new();
@@ -326,7 +327,8 @@ fn a_link_in_the_sandbox_does_not_choose_the_directory_of_a_volume() {
     assert_eq!(container.persistent_volumes, [dir.path().join("volumes/roles/eng/v")]);
 }
 
-/// Answers requests to a Docker Engine until the first line of one contains `silent`. Sends the first line of each request.
+/// Answers requests to a Docker Engine until the first line of one contains `silent`. Sends the first line of
+/// each request.
 fn engine(socket: &Path, silent: &'static str) -> mpsc::UnboundedReceiver<String> {
     let listener = UnixListener::bind(socket).unwrap();
     let (sender, requests) = mpsc::unbounded_channel();

@@ -20,11 +20,12 @@ use crate::{
 
 /// Name of the first administrator.
 const ADMIN: &str = "admin";
-/// Interval at which a cluster without a CA is checked. The check waits for the feature level, which has no event.
+/// Interval at which a cluster without a CA is checked. The check waits for the feature level, which has no
+/// event.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Creates the CA if this master leads a cluster without one, renews this master's certificate, and revokes callers.
-/// Returns only if this master cannot take part in its cluster.
+/// Creates the CA if this master leads a cluster without one, renews this master's certificate, and revokes
+/// callers. Returns only if this master cannot take part in its cluster.
 pub(super) async fn run(server: &ServerContext) -> Result<Infallible, SecurityError> {
     let Some(identity) = server.keys.identity.clone() else { return std::future::pending().await };
     tokio::try_join!(
@@ -76,8 +77,8 @@ fn is_cut_off(server: &ServerContext, identity: &Identity) -> bool {
     server.keys.mode == SecurityMode::Required && identity.generation() == 0 && has_peers
 }
 
-/// Returns true if this master has certificates of a CA that its state does not know yet, although it leads. This happens if
-/// the operator has copied them to a master that was restored from an older backup.
+/// Returns true if this master has certificates of a CA that its state does not know yet, although it leads.
+/// This happens if the operator has copied them to a master that was restored from an older backup.
 fn has_newer_certificate(server: &ServerContext, identity: &Identity) -> bool {
     let own = identity.generation();
     let leads = matches!(*server.leadership.borrow(), Leadership::Leading(_));
@@ -102,7 +103,8 @@ async fn certify_self(
     let identity = identity.clone();
     let is_first = identity.generation() == 0;
     if let Ok(Err(error)) = tokio::task::spawn_blocking(move || identity.install(&certificates)).await {
-        // Backups and the report of readiness need the files, and so does the next start once there are other masters.
+        // Backups and the report of readiness need the files, and so does the next start once there are other
+        // masters.
         if is_first {
             return Err(error.into());
         }
@@ -117,7 +119,8 @@ struct Initialization {
     admin: User,
 }
 
-/// Proposes the CA if this master leads. All attempts propose the same one, because an earlier one may still be committed.
+/// Proposes the CA if this master leads. All attempts propose the same one, because an earlier one may still
+/// be committed.
 async fn initialize(
     server: &ServerContext,
     proposed: &mut Option<Initialization>,
@@ -149,7 +152,8 @@ async fn initialize(
     Ok(())
 }
 
-/// Stores the administrator's token before the commit, so that no crash leaves a cluster whose token nobody has.
+/// Stores the administrator's token before the commit, so that no crash leaves a cluster whose token nobody
+/// has.
 fn prepare(server: &ServerContext) -> Result<Initialization, SecurityError> {
     let authority = server.keys.new_authority(None, &server.keys.key_file.ring(None))?;
     let token = UserToken::generate(ADMIN);

@@ -1,7 +1,8 @@
 //! Metrics about the whole cluster: resources, agents, frameworks, stacks, tasks and roles.
 //!
-//! Only the leader has them, so that sums over all masters are correct. They need a pass over all agents and tasks, so the
-//! leader renders them in the background, and a scrape only copies the text. `mesarch_telemetry::names` describes them.
+//! Only the leader has them, so that sums over all masters are correct. They need a pass over all agents and
+//! tasks, so the leader renders them in the background, and a scrape only copies the text.
+//! `mesarch_telemetry::names` describes them.
 
 use std::{
     collections::BTreeMap,
@@ -78,7 +79,8 @@ fn render(view: &View, health: &Health) -> String {
     })
 }
 
-/// The exporter takes a backslash before a quote or another backslash for an escape, so two names could get the same label.
+/// The exporter takes a backslash before a quote or another backslash for an escape, so two names could get
+/// the same label.
 fn label(name: &str) -> String {
     name[..name.floor_char_boundary(NAME_BYTES_MAX)].replace('\\', "\\\\")
 }
@@ -128,7 +130,8 @@ fn record_frameworks(view: &View) {
     }
 }
 
-/// `STACKS_MAX` limits the number of series. With a lower limit, the stacks of one team could hide the alerts of another.
+/// `STACKS_MAX` limits the number of series. With a lower limit, the stacks of one team could hide the alerts
+/// of another.
 fn record_stacks(view: &View) {
     let stacks = || view.stacks().iter().filter(|row| !row.stack.is_run);
     for state in StackState::VARIANTS {

@@ -1,8 +1,8 @@
 //! Raises the cluster's feature level when every member supports a higher one.
 //!
-//! While the cluster is below the highest level of this master, the leader asks all members for their highest level at
-//! a regular interval. The level stays unchanged if a member does not respond. After
-//! the level has risen, a member with an older version stops with an error that names both levels.
+//! While the cluster is below the highest level of this master, the leader asks all members for their highest
+//! level at a regular interval. The level stays unchanged if a member does not respond. After the level has
+//! risen, a member with an older version stops with an error that names both levels.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -16,8 +16,8 @@ use crate::{context::ServerContext, leader::LeaderHandle};
 /// Interval between two rounds of requests to the members.
 const ASK_EVERY: Duration = Duration::from_secs(5);
 
-/// Raises the feature level if that is possible. Returns the pause before the next pass. `logged` has the members' levels in the
-/// last log message.
+/// Raises the feature level if that is possible. Returns the pause before the next pass. `logged` has the
+/// members' levels in the last log message.
 pub(super) async fn raise(
     server: &ServerContext,
     leader: &LeaderHandle,
@@ -46,7 +46,8 @@ pub(super) async fn raise(
     ASK_EVERY
 }
 
-/// Proposes the new level. If the proposal is lost, the next round proposes it again; `apply` rejects duplicates.
+/// Proposes the new level. If the proposal is lost, the next round proposes it again; `apply` rejects
+/// duplicates.
 async fn set(leader: &LeaderHandle, level: u32) {
     let proposed = match leader.propose_own(&Command::SetLevel(SetLevel { level })).await {
         Ok(proposed) => proposed,

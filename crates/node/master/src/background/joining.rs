@@ -75,7 +75,8 @@ enum JoinFailure {
     NotYet(Vec<String>),
 }
 
-/// Asks each of the other `masters` until the leader has decided. Adds the leaders that they name to the list.
+/// Asks each of the other `masters` until the leader has decided. Adds the leaders that they name to the
+/// list.
 async fn ask_masters(
     server: &ServerContext,
     connector: &Connector,

@@ -1,5 +1,5 @@
-//! Stores the keys of the masters that have not joined with a token: the first one of a cluster, a restored one, and those of a
-//! cluster that has run without security.
+//! Stores the keys of the masters that have not joined with a token: the first one of a cluster, a restored
+//! one, and those of a cluster that has run without security.
 
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// Maximum time for the TLS handshake with a member.
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(3);
 
-/// Binds each member without a key to the key that it proves at its address. Returns the pause before the next pass.
+/// Binds each member without a key to the key that it proves at its address. Returns the pause before the
+/// next pass.
 pub(super) async fn bind(server: &ServerContext, leader: &LeaderHandle) -> Duration {
     let Some(identity) = &server.keys.identity else { return PAUSE };
     let members = server.consensus.membership();

@@ -1,14 +1,16 @@
 //! Work that runs beside the requests, and may use everything that a request may.
 //!
-//! Every master keeps its [`certificates`] up to date. The leader also runs periodic jobs, which share one driver:
+//! Every master keeps its [`certificates`] up to date. The leader also runs periodic jobs, which share one
+//! driver:
 //!
-//! - A job is one pass over the state, and returns the pause before its next pass. It keeps no list of work, so a lost proposal
-//!   or a change of the leader needs no repair: the next pass finds the same work again.
+//! - A job is one pass over the state, and returns the pause before its next pass. It keeps no list of work,
+//!   so a lost proposal or a change of the leader needs no repair: the next pass finds the same work again.
 //! - All jobs start with a term and end with it, wherever they wait. A job that panics stops the master.
-//! - The driver records the end and the duration of each job's last pass, so that a stuck job is visible in the metrics.
+//! - The driver records the end and the duration of each job's last pass, so that a stuck job is visible in
+//!   the metrics.
 //!
-//! Offers and timeouts are not jobs. They need the order of the log, and belong to [`mesarch_leader_core`]. The
-//! schedulers of [`stacks`] and the [`routes`] follow changes, and have drivers of their own.
+//! Offers and timeouts are not jobs. They need the order of the log, and belong to [`mesarch_leader_core`].
+//! The schedulers of [`stacks`] and the [`routes`] follow changes, and have drivers of their own.
 
 mod certificates;
 mod cluster_metrics;

@@ -12,7 +12,8 @@ use crate::{
 
 /// Interval between two checks. Tasks are refused at once; only streams and offers last this long.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Every this many checks also look at the roles of tasks that their framework has given up. That costs time for each task.
+/// Every this many checks also look at the roles of tasks that their framework has given up. That costs time
+/// for each task.
 const CHECKS_PER_SCAN: u64 = 10;
 
 /// Never returns.

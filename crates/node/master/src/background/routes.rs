@@ -17,7 +17,8 @@ const PAUSE_PER_AGENT: Duration = Duration::from_micros(100);
 const TIME_SHARE_DIVISOR: u32 = 10;
 /// The longest pause. It is far below the default `shutdown_delay`.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// Interval between two passes while no stack changes. An agent without instances may still have open connections when it is gone.
+/// Interval between two passes while no stack changes. An agent without instances may still have open
+/// connections when it is gone.
 const GONE_AGENTS_POLL: Duration = Duration::from_secs(2);
 /// Time at the start of a term that belongs to the links of the agents.
 const START_DELAY: Duration = Duration::from_millis(200);

@@ -1,4 +1,5 @@
-//! Removes the expired tokens of the users of issuers, and the users who have no other. Masters refuse such tokens already.
+//! Removes the expired tokens of the users of issuers, and the users who have no other. Masters refuse such
+//! tokens already.
 
 use std::time::Duration;
 

@@ -1,11 +1,13 @@
 //! Runs the scheduler of each stack ([`mesarch_services_core`]) while this master leads.
 //!
-//! Each stack has one task, with at most one step in flight. It sleeps until the stack changes or a timer ends. No stack can harm
-//! the master or the others: decisions run on blocking threads one per team, a stack pauses in proportion to the time
-//! that it has used, its steps have a rate limit, and a panic pauses only that stack.
+//! Each stack has one task, with at most one step in flight. It sleeps until the stack changes or a timer
+//! ends. No stack can harm the master or the others: decisions run on blocking threads one per team, a stack
+//! pauses in proportion to the time that it has used, its steps have a rate limit, and a panic pauses only
+//! that stack.
 //!
-//! A decision may ask where volumes are. The task then surveys the agents beside its further decisions, so that a silent agent delays
-//! only the users of these volumes. The pulls that a decision asks for run beside it too, and their results are inputs of the next ones.
+//! A decision may ask where volumes are. The task then surveys the agents beside its further decisions, so
+//! that a silent agent delays only the users of these volumes. The pulls that a decision asks for run beside
+//! it too, and their results are inputs of the next ones.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -96,8 +98,8 @@ struct Driver {
     team_turns: UserPermits<1>,
     team_surveys: UserPermits<TEAM_SURVEYS_MAX>,
     consensus: Handle<CommandResult>,
-    /// The last cluster time at which the masters lacked disk space or memory, so that stacks got no offers and no updates.
-    /// 0 if they never did.
+    /// The last cluster time at which the masters lacked disk space or memory, so that stacks got no offers
+    /// and no updates. 0 if they never did.
     last_shortage: AtomicU64,
 }
 
@@ -257,7 +259,8 @@ impl Driver {
         published.state.stack(name).map_or("", |stack| stack.role.top_level()).to_owned()
     }
 
-    /// Publishes the questions of a decision, and starts its pulls. Returns the next thing to do, and the duration of the decision.
+    /// Publishes the questions of a decision, and starts its pulls. Returns the next thing to do, and the
+    /// duration of the decision.
     async fn decide(
         self: &Arc<Self>,
         name: &str,
@@ -303,7 +306,8 @@ impl Driver {
         (next, took)
     }
 
-    /// Commits a command, or pauses. The next decision finds the same work again. Returns the pause after the next failure.
+    /// Commits a command, or pauses. The next decision finds the same work again. Returns the pause after the
+    /// next failure.
     async fn commit(&self, stack: &str, command: &Command, pause: Duration) -> Duration {
         let result = async {
             let proposed = self.leader.propose_own(command).await.map_err(|error| error.to_string())?;
@@ -337,7 +341,8 @@ enum Next {
     Sleep(Option<Millis>),
 }
 
-/// Makes one decision. After a panic, the result pauses the stack. A decision only reads, so a panic leaves nothing broken.
+/// Makes one decision. After a panic, the result pauses the stack. A decision only reads, so a panic leaves
+/// nothing broken.
 fn next(state: &State, stack: &Stack, inputs: Inputs<'_>) -> (Next, Decision) {
     let Ok(mut decision) = std::panic::catch_unwind(AssertUnwindSafe(|| decide(state, stack, inputs))) else {
         return (after_panic(stack), Decision::default());

@@ -1,7 +1,8 @@
 //! Converts messages of the agent link between `link.proto` and our types.
 //!
-//! Agents forward content that frameworks and executors have written. If such content is invalid, only its essential
-//! fields are used, or the single item is skipped. A link ends only if the agent itself breaks the protocol.
+//! Agents forward content that frameworks and executors have written. If such content is invalid, only its
+//! essential fields are used, or the single item is skipped. A link ends only if the agent itself breaks the
+//! protocol.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -42,12 +43,12 @@ const LISTED_MAX: usize = 256;
 const AGENT_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum size of an inventory in its log encoding, in bytes. This is enough for tens of thousands of tasks.
 ///
-/// An inventory is committed in a single command, so that it takes effect as a whole. The limit leaves room for the
-/// agent's description in the same command.
+/// An inventory is committed in a single command, so that it takes effect as a whole. The limit leaves room
+/// for the agent's description in the same command.
 const INVENTORY_BYTES_MAX: usize = COMMAND_BYTES_MAX - 4 * AGENT_BYTES_MAX;
 
-/// Maximum size of a status, in bytes: that of an executor's status, and room for what its agent adds. A larger one is reduced to its
-/// essential fields, because it could break the stream of its framework.
+/// Maximum size of a status, in bytes: that of an executor's status, and room for what its agent adds. A
+/// larger one is reduced to its essential fields, because it could break the stream of its framework.
 const STATUS_BYTES_MAX: usize = mesarch_mesos_api::executor::PAYLOAD_BYTES_MAX + (64 << 10);
 
 /// Fields of `mesos.v1.TaskStatus` with ids and numbers.
@@ -108,8 +109,8 @@ pub(crate) fn to_agent(
     Some(fenced(state, term, kind))
 }
 
-/// Encodes the message that an effect demands. Returns `None` if its subject no longer exists in the state, or if the
-/// effect is not for an agent.
+/// Encodes the message that an effect demands. Returns `None` if its subject no longer exists in the state,
+/// or if the effect is not for an agent.
 fn message_of_effect(state: &State, effect: &Effect) -> Option<link::to_agent::Kind> {
     use link::to_agent::Kind;
     Some(match effect {
@@ -361,7 +362,8 @@ fn valid<T>(items: impl Iterator<Item = Result<T, InvalidMessage>>) -> Vec<T> {
     valid
 }
 
-/// Decodes a message that a framework or an executor has written. If it is invalid, decodes only the given fields.
+/// Decodes a message that a framework or an executor has written. If it is invalid, decodes only the given
+/// fields.
 fn decode_essentials<M: ApiMessage>(
     bytes: &[u8],
     what: &'static str,
@@ -434,8 +436,8 @@ pub(crate) fn executor_exited(exited: link::ExecutorExited) -> Result<FromAgent,
 
 /// Decodes an inventory: all tasks and executors of an agent.
 ///
-/// An inventory that does not fit into a command is rejected. The agent logs the reason and reconnects with the usual
-/// delay.
+/// An inventory that does not fit into a command is rejected. The agent logs the reason and reconnects with
+/// the usual delay.
 pub(crate) fn inventory(inventory: link::Inventory) -> Result<Inventory, InvalidMessage> {
     let inventory = Inventory {
         tasks: inventory.tasks.into_iter().map(inventory_task).collect::<Result<_, _>>()?,

@@ -16,22 +16,26 @@ use tonic::Status;
 
 use crate::metrics;
 
-/// Maximum number of queued messages per agent. At this limit the link is closed. The agent then attaches again, which
-/// repairs the loss.
+/// Maximum number of queued messages per agent. At this limit the link is closed. The agent then attaches
+/// again, which repairs the loss.
 pub(crate) const LINK_MESSAGES_MAX: usize = 16_384;
-/// Maximum memory of queued scheduler messages per agent, in bytes. At this limit further messages are dropped.
+/// Maximum memory of queued scheduler messages per agent, in bytes. At this limit further messages are
+/// dropped.
 const SCHEDULER_MESSAGES_BYTES_MAX: usize = 64 << 20;
-/// Maximum memory of the queued scheduler messages of all agents, in bytes. At this limit further messages are dropped.
+/// Maximum memory of the queued scheduler messages of all agents, in bytes. At this limit further messages
+/// are dropped.
 const ALL_SCHEDULER_MESSAGES_BYTES_MAX: usize = 8 * SCHEDULER_MESSAGES_BYTES_MAX;
 
-/// Maximum memory of queued resource lists per agent, in bytes. At this limit the link is closed. All other messages
-/// share their large content with the state.
+/// Maximum memory of queued resource lists per agent, in bytes. At this limit the link is closed. All other
+/// messages share their large content with the state.
 const RESOURCES_BYTES_MAX: usize = 64 << 20;
 
-/// Maximum number of remembered refusals. At this limit all are forgotten, and the next ones are logged again.
+/// Maximum number of remembered refusals. At this limit all are forgotten, and the next ones are logged
+/// again.
 const REFUSALS_MAX: usize = 1000;
 
-/// Item of an agent's gRPC stream. Boxed, because a channel allocates slots for dozens of items even if it is empty.
+/// Item of an agent's gRPC stream. Boxed, because a channel allocates slots for dozens of items even if it is
+/// empty.
 pub(crate) type Outgoing = Box<Result<ToAgent, Status>>;
 
 /// All open links of this master.
@@ -42,12 +46,13 @@ pub(crate) struct Links {
     scheduler_messages: ByteBudget,
     /// Serial number of the newest link.
     last: AtomicU64,
-    /// Agents that were refused, with the reasons. Agents try again, so only the first refusal is logged as a warning.
+    /// Agents that were refused, with the reasons. Agents try again, so only the first refusal is logged as a
+    /// warning.
     refusals: Mutex<HashSet<(String, String)>>,
 }
 
-/// Memory limits for the queues of one agent. A closed link keeps its queue until the agent reads it, so all links of the agent
-/// share the limits.
+/// Memory limits for the queues of one agent. A closed link keeps its queue until the agent reads it, so all
+/// links of the agent share the limits.
 #[derive(Clone, Debug)]
 pub(crate) struct QueueBudgets {
     scheduler_messages: ByteBudget,
@@ -75,8 +80,8 @@ struct OpenLink {
 }
 
 impl OpenLink {
-    /// Removes content that the agent already has from a message, and counts the rest against the limits. Returns
-    /// `None` if a limit is reached.
+    /// Removes content that the agent already has from a message, and counts the rest against the limits.
+    /// Returns `None` if a limit is reached.
     fn admit(&mut self, mut message: ToAgent) -> Option<ToAgent> {
         match &mut message.kind {
             Some(Kind::RunTask(run)) => self.omit_known_framework(run),
@@ -125,8 +130,8 @@ impl Default for Links {
 }
 
 impl Links {
-    /// Returns a new link id, which is greater than all earlier ones. The serial numbers continue when a term begins
-    /// again.
+    /// Returns a new link id, which is greater than all earlier ones. The serial numbers continue when a term
+    /// begins again.
     pub(crate) fn name(&self, term: u64) -> Link {
         Link { term, serial: self.last.fetch_add(1, Ordering::Relaxed) + 1 }
     }
@@ -159,8 +164,8 @@ impl Links {
 
     /// Counts the content of a scheduler's message against the limits of the link and of all links.
     ///
-    /// Returns `None` if the agent reads too slowly. The message must then be dropped: messages may be lost, and never
-    /// close a link.
+    /// Returns `None` if the agent reads too slowly. The message must then be dropped: messages may be lost,
+    /// and never close a link.
     pub(crate) fn admit_scheduler_message(&self, link: Link, data: Bytes) -> Option<Bytes> {
         let open = self.open.lock();
         let OpenLink { queue, budgets, .. } = open.get(&link)?;
@@ -186,8 +191,8 @@ impl Links {
         }
     }
 
-    /// Closes a link because the masters cannot accept a message of the agent. The agent tries again, but an operator
-    /// must probably remove the cause.
+    /// Closes a link because the masters cannot accept a message of the agent. The agent tries again, but an
+    /// operator must probably remove the cause.
     pub(crate) fn refuse(&self, link: Link, reason: &str) {
         let Some(agent) = self.open.lock().get(&link).map(|open_link| open_link.agent.clone()) else {
             return;
@@ -206,8 +211,8 @@ impl Links {
         self.end(link, Status::invalid_argument(reason));
     }
 
-    /// Closes a link for a reason that the leader's state machine gives. The gRPC status code tells the agent if it
-    /// must not reconnect unchanged.
+    /// Closes a link for a reason that the leader's state machine gives. The gRPC status code tells the agent
+    /// if it must not reconnect unchanged.
     pub(crate) fn dismiss(&self, link: Link, reason: CloseReason) {
         let text = reason.to_string();
         if matches!(

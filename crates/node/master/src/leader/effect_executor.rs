@@ -1,7 +1,8 @@
 //! Executes the outputs of the leader's state machine: sends events to frameworks and messages to agents.
 //!
-//! Every event is built from the latest state and skipped if it no longer applies. Effects may therefore arrive late or
-//! twice. This module never waits for a peer: if a queue is full, its stream or link is closed.
+//! Every event is built from the latest state and skipped if it no longer applies. Effects may therefore
+//! arrive late or twice. This module never waits for a peer: if a queue is full, its stream or link is
+//! closed.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -30,8 +31,8 @@ use crate::{
 /// Maximum number of tasks in the queue of the effects task. Further tasks wait in the leader task.
 pub(crate) const EFFECT_TASKS_MAX: usize = 4096;
 
-/// Maximum size of the offers in one event, in bytes of protobuf. Clients limit the size of an event: the default of
-/// gRPC is 4 MiB, and JSON is several times larger than protobuf.
+/// Maximum size of the offers in one event, in bytes of protobuf. Clients limit the size of an event: the
+/// default of gRPC is 4 MiB, and JSON is several times larger than protobuf.
 const BATCH_BYTES_MAX: usize = 512 * 1024;
 
 /// A task for the [`EffectExecutor`].
@@ -77,8 +78,8 @@ impl EffectExecutor {
         }
     }
 
-    /// Opens a stream. If its subscription has already ended, for example by a TEARDOWN, the stream ends at once: the
-    /// effect that closes it may have been executed before the stream was open.
+    /// Opens a stream. If its subscription has already ended, for example by a TEARDOWN, the stream ends at
+    /// once: the effect that closes it may have been executed before the stream was open.
     fn open(&self, stream: Arc<Stream>, subscribed: Event, leader: Arc<LeaderHandle>) {
         let published = self.handles.newest();
         let pending = open_work_of_framework(&published.state, &stream.framework);
@@ -147,8 +148,8 @@ impl EffectExecutor {
 
     /// Calls `send` with the framework's stream.
     ///
-    /// Does nothing if the stream does not belong to the current subscription, or if the stream was opened with a state
-    /// that already contains the entry at `index`.
+    /// Does nothing if the stream does not belong to the current subscription, or if the stream was opened
+    /// with a state that already contains the entry at `index`.
     fn with_stream(
         &self,
         state: &State,

@@ -1,7 +1,8 @@
 //! Bounded event queue between the effects task and the connection of one stream.
 //!
-//! Statuses that wait for an acknowledgement are part of the state. The queue only names them, and their events are built
-//! when the connection can send them. A scheduler can therefore subscribe with any number of pending statuses.
+//! Statuses that wait for an acknowledgement are part of the state. The queue only names them, and their
+//! events are built when the connection can send them. A scheduler can therefore subscribe with any number of
+//! pending statuses.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -19,19 +20,20 @@ use crate::{
     replica::state_machine::StateHandles,
 };
 
-/// Maximum memory of queued events, in bytes. At this limit the stream is closed. The limit is high enough for the
-/// reconciliation of several hundred thousand tasks, in which each event can take nearly 1 KiB.
+/// Maximum memory of queued events, in bytes. At this limit the stream is closed. The limit is high enough
+/// for the reconciliation of several hundred thousand tasks, in which each event can take nearly 1 KiB.
 pub(crate) const STREAM_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// Maximum memory of the queued events of all streams, in bytes. At this limit the slowest scheduler is disconnected.
+/// Maximum memory of the queued events of all streams, in bytes. At this limit the slowest scheduler is
+/// disconnected.
 pub(crate) const ALL_STREAMS_BYTES_MAX: usize = 2 * STREAM_BYTES_MAX;
-/// Memory that an event needs in addition to its content: its slot in the queue, and the overhead of `Bytes` and the
-/// memory allocator.
+/// Memory that an event needs in addition to its content: its slot in the queue, and the overhead of `Bytes`
+/// and the memory allocator.
 const EVENT_OVERHEAD: usize = size_of::<Entry>() + 48;
 /// Maximum capacity that an empty queue keeps, in events.
 const IDLE_CAPACITY_MAX: usize = 1024;
 
-/// Encoding of the events in a queue. Events are encoded when they are queued, so the memory limit applies to their
-/// final size. Only statuses are encoded when the connection can send them.
+/// Encoding of the events in a queue. Events are encoded when they are queued, so the memory limit applies to
+/// their final size. Only statuses are encoded when the connection can send them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EventEncoding {
     /// One RecordIO record per event, for HTTP.
@@ -117,8 +119,8 @@ pub(crate) enum PushResult {
     Done,
     /// The queue is closed, or its receiver was dropped.
     Ended,
-    /// The queue was full, or it was evicted because all queues together were full. It is now closed and empty. The
-    /// scheduler receives the missed events when it subscribes again.
+    /// The queue was full, or it was evicted because all queues together were full. It is now closed and
+    /// empty. The scheduler receives the missed events when it subscribes again.
     Overflowed,
 }
 

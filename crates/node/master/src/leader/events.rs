@@ -76,7 +76,8 @@ fn failure(agent: &AgentId, executor: Option<&ExecutorId>, status: Option<i32>) 
     Event { failure: Some(failure), ..of(event::Type::Failure) }
 }
 
-/// Returns the event for the status that `effect` names. Returns `None` if no framework waits for this status any more.
+/// Returns the event for the status that `effect` names. Returns `None` if no framework waits for this status
+/// any more.
 pub(crate) fn of_status(state: &State, effect: &Effect) -> Option<Event> {
     match effect {
         Effect::SendUpdate { framework, task, uuid } => {

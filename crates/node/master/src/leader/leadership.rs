@@ -6,8 +6,8 @@ use tokio::sync::watch;
 
 use crate::leader::LeaderHandle;
 
-/// The master that serves requests. Follows [`mesarch_consensus::RaftLeadership`], but this master leads only after
-/// its term has begun in the state.
+/// The master that serves requests. Follows [`mesarch_consensus::RaftLeadership`], but this master leads only
+/// after its term has begun in the state.
 #[derive(Clone, Debug)]
 pub(crate) enum Leadership {
     /// There is no leader, or this node was elected but its BeginTerm is not applied yet.
@@ -40,7 +40,8 @@ impl Leadership {
 pub(crate) async fn settled(leadership: &watch::Receiver<Leadership>, leader_wait: Duration) -> Leadership {
     let mut leadership = leadership.clone();
     let known = |leadership: &Leadership| !matches!(leadership, Leadership::Electing { .. });
-    // `wait_for` fails if the sender is dropped. The master is then shutting down, so there is no leader either.
+    // `wait_for` fails if the sender is dropped. The master is then shutting down, so there is no leader
+    // either.
     if let Ok(Ok(found)) = tokio::time::timeout(leader_wait, leadership.wait_for(known)).await {
         return found.clone();
     }

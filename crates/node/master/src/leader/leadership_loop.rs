@@ -24,8 +24,8 @@ use crate::{
     },
 };
 
-/// Delay before BeginTerm is proposed again after it could not be queued, and before a term begins again after it ended
-/// early.
+/// Delay before BeginTerm is proposed again after it could not be queued, and before a term begins again
+/// after it ended early.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// Delay after `apply` has rejected BeginTerm.
@@ -56,8 +56,9 @@ pub(crate) async fn run(deps: Deps, leadership: watch::Sender<Leadership>, stop:
             lead(&deps, &leadership, raft_state.term, &mut raft, &stop).await;
             end(&deps, &leadership, raft_state.term);
             if !stop.is_cancelled() && leads_in(&raft, raft_state.term) {
-                // Raft still sees this master as the leader. Its term ended early because BeginTerm failed, the quorum
-                // was lost, or commands were lost that clients believe to be accepted. Begin the term again.
+                // Raft still sees this master as the leader. Its term ended early because BeginTerm failed,
+                // the quorum was lost, or commands were lost that clients believe to be accepted. Begin the
+                // term again.
                 tokio::time::sleep(RETRY_PAUSE).await;
                 raft.mark_changed();
             }
@@ -134,23 +135,24 @@ async fn lead(
     metrics::term_begun(elected.elapsed());
     metrics::leading(true);
 
-    // Clients get responses from here on. Ignore earlier losses: they belong to handles whose clients already know.
+    // Clients get responses from here on. Ignore earlier losses: they belong to handles whose clients already
+    // know.
     let mut losses = deps.consensus.losses();
-    // Publish the handle before the leader's state machine has read the state. Requests can be proposed at once, and
-    // messages to the leader task wait in its queue.
+    // Publish the handle before the leader's state machine has read the state. Requests can be proposed at
+    // once, and messages to the leader task wait in its queue.
     leadership.send_replace(Leadership::Leading(leader.clone()));
     let Some(mut running_term) = Term::begin(deps, leader.clone(), inbox, first).await else { return };
 
     tokio::select! {
         () = running_term.run(&mut entries) => {}
         () = &mut over => tracing::info!(term, "this master does not lead any more"),
-        // Close all streams and links. If clients stayed connected to a leader without a quorum, the next leader would
-        // treat them as disconnected.
+        // Close all streams and links. If clients stayed connected to a leader without a quorum, the next
+        // leader would treat them as disconnected.
         () = deps.consensus.abandoned() => {
             tracing::warn!(term, "no quorum of masters responds: this master rejects requests until one does");
         }
-        // Only the frameworks know what the lost calls contained. Close all streams, so that the frameworks subscribe
-        // again and receive their open offers again.
+        // Only the frameworks know what the lost calls contained. Close all streams, so that the frameworks
+        // subscribe again and receive their open offers again.
         Ok(()) = losses.changed() => {
             tracing::warn!(term, "accepted calls were lost: closing all streams, so that clients subscribe again");
         }
@@ -189,8 +191,8 @@ async fn term_over(raft: &mut watch::Receiver<RaftLeadership>, term: u64) {
     let _ = raft.wait_for(|raft_state| !(raft_state.is_self && raft_state.term == term)).await;
 }
 
-/// Proposes BeginTerm and waits until it is applied. Returns the entry that contains it, or `None` if the term cannot
-/// begin.
+/// Proposes BeginTerm and waits until it is applied. Returns the entry that contains it, or `None` if the
+/// term cannot begin.
 async fn begin(
     deps: &Deps,
     term: u64,

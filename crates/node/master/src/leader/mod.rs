@@ -1,7 +1,8 @@
 //! The leader role of this master.
 //!
-//! `leadership_loop` follows Raft's elections, and `term` runs the leader's state machine ([`mesarch_leader_core`]) for one term.
-//! Request handlers use a [`LeaderHandle`] to propose commands and to send input to the leader task.
+//! `leadership_loop` follows Raft's elections, and `term` runs the leader's state machine
+//! ([`mesarch_leader_core`]) for one term. Request handlers use a [`LeaderHandle`] to propose commands and to
+//! send input to the leader task.
 
 pub(crate) mod agent_link_codec;
 pub(crate) mod agent_links;
@@ -54,12 +55,12 @@ use crate::{
 /// Maximum number of inputs that wait for the leader task.
 pub(crate) const INBOX_MAX: usize = 4096;
 
-/// Minimum allocation interval at which DECLINE commands may wait to be batched with other commands. This is ten times
-/// the maximum batching delay.
+/// Minimum allocation interval at which DECLINE commands may wait to be batched with other commands. This is
+/// ten times the maximum batching delay.
 const BATCHING_INTERVAL_MIN: Millis = Millis(500);
 
-/// Maximum size in bytes of a command that may use the reserved resources, except for agents and frameworks that return.
-/// Other commands of the permitted kinds are rarely larger.
+/// Maximum size in bytes of a command that may use the reserved resources, except for agents and frameworks
+/// that return. Other commands of the permitted kinds are rarely larger.
 const RESERVE_COMMAND_BYTES_MAX: usize = 256 << 10;
 
 /// Handle to the leader task for one term. Request handlers get it after BeginTerm is applied.
@@ -75,9 +76,11 @@ pub(crate) struct LeaderHandle {
     inbox: mpsc::Sender<LeaderInput>,
     consensus: Handle<CommandResult>,
     handles: StateHandles,
-    /// True if DECLINE commands may wait up to 50 ms for a batch, because the allocation interval is much longer.
+    /// True if DECLINE commands may wait up to 50 ms for a batch, because the allocation interval is much
+    /// longer.
     declines_wait: bool,
-    /// Clients that this master refuses. The leader task then postpones the removal of absent agents and frameworks.
+    /// Clients that this master refuses. The leader task then postpones the removal of absent agents and
+    /// frameworks.
     pub(crate) refused_clients: RefusedClients,
     /// The facts of the allocator that operators see. The leader task updates them once per second.
     pub(crate) allocation: ArcSwap<AllocationHealth>,
@@ -112,7 +115,8 @@ pub(crate) enum LeaderInput {
     },
 }
 
-/// A queued proposal with a fixed position in the order of commands. Resolves when the command is applied or lost.
+/// A queued proposal with a fixed position in the order of commands. Resolves when the command is applied or
+/// lost.
 pub(crate) struct PendingProposal(Ticket<CommandResult>);
 
 /// Like [`PendingProposal`], but several tasks can wait for the result.
@@ -182,10 +186,11 @@ impl LeaderHandle {
         self.inbox.closed().await;
     }
 
-    /// Adds a command of the leader itself to the proposal queue. Waits for a free slot until the queue's timeout.
+    /// Adds a command of the leader itself to the proposal queue. Waits for a free slot until the queue's
+    /// timeout.
     ///
-    /// While this node runs low on disk space, memory or file descriptors, the queue accepts only commands that are
-    /// needed to lead or that free resources.
+    /// While this node runs low on disk space, memory or file descriptors, the queue accepts only commands
+    /// that are needed to lead or that free resources.
     pub(crate) async fn propose_own(&self, command: &Command) -> Result<PendingProposal, EnqueueError> {
         self.enqueue(Encoded::from(command)).await
     }
@@ -222,8 +227,9 @@ pub(crate) struct Encoded {
 }
 
 impl Encoded {
-    /// Encodes a subscription. Its framework may name any id, so only a small one of a known framework may use the whole
-    /// reserve of disk space and memory. Frameworks could otherwise use it up, and the masters would end.
+    /// Encodes a subscription. Its framework may name any id, so only a small one of a known framework may
+    /// use the whole reserve of disk space and memory. Frameworks could otherwise use it up, and the masters
+    /// would end.
     pub(crate) fn of_subscription(
         subscribe: mesarch_state::command::Subscribe,
         state: &mesarch_state::State,
@@ -245,8 +251,8 @@ impl Encoded {
 
 impl From<&Command> for Encoded {
     fn from(command: &Command) -> Self {
-        // Nobody waits for the result. The delay is short compared to the allocation interval, after which all declined
-        // resources are offered again.
+        // Nobody waits for the result. The delay is short compared to the allocation interval, after which
+        // all declined resources are offered again.
         let can_wait = matches!(command, Command::DeclineOffers(_));
         // These can be large, and an agent or framework that cannot return loses its tasks.
         let is_reconnect = matches!(command, Command::AttachAgent(_) | Command::Subscribe(_));
@@ -263,8 +269,8 @@ impl From<&Command> for Encoded {
     }
 }
 
-/// Returns true if the client gets its response as soon as the command is queued, and would have to subscribe again to
-/// repair a lost command.
+/// Returns true if the client gets its response as soon as the command is queued, and would have to subscribe
+/// again to repair a lost command.
 ///
 /// Acknowledgements of updates do not count, because agents repeat unacknowledged updates.
 fn is_promised(command: &Command) -> bool {

@@ -1,4 +1,5 @@
-//! Operators that are subscribed to state changes. Their number is limited, and each subscriber has a bounded queue.
+//! Operators that are subscribed to state changes. Their number is limited, and each subscriber has a bounded
+//! queue.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -34,17 +35,18 @@ use crate::{
 
 /// Maximum number of subscribers. At this limit a new subscriber replaces the oldest one, as in Mesos.
 pub(crate) const SUBSCRIBERS_MAX: usize = 1000;
-/// Maximum number of streams of a principal that does not see everything. The events are written for each of them.
+/// Maximum number of streams of a principal that does not see everything. The events are written for each of
+/// them.
 const PRIVATE_STREAMS_MAX: usize = 64;
-/// Maximum number of queued records per subscriber. The limit is high because removing a large framework creates many
-/// records at once.
+/// Maximum number of queued records per subscriber. The limit is high because removing a large framework
+/// creates many records at once.
 const RECORDS_MAX: usize = 1 << 17;
-/// Maximum size of the queued records per subscriber, in bytes. The initial records, which contain the whole state, do
-/// not count. Subscribers that see everything share the other records. The others have their own copies, so the streams of one
-/// principal divide this limit.
+/// Maximum size of the queued records per subscriber, in bytes. The initial records, which contain the whole
+/// state, do not count. Subscribers that see everything share the other records. The others have their own
+/// copies, so the streams of one principal divide this limit.
 const BYTES_MAX: usize = 64 << 20;
-/// Maximum memory of the initial records that all subscribers together have not read yet, in bytes. Each subscriber has
-/// its own copy of the state. At this limit the slowest one is disconnected.
+/// Maximum memory of the initial records that all subscribers together have not read yet, in bytes. Each
+/// subscriber has its own copy of the state. At this limit the slowest one is disconnected.
 pub(crate) const STATE_COPIES_BYTES_MAX: usize = 2 << 30;
 
 /// Reason why a stream ends.
@@ -212,7 +214,8 @@ pub(crate) struct Records {
     has_begun: bool,
 }
 
-/// Creates a queue with initial records, whose memory counts in `state_copies` until the client has read the first one.
+/// Creates a queue with initial records, whose memory counts in `state_copies` until the client has read the
+/// first one.
 pub(crate) fn queue(first: impl IntoIterator<Item = Bytes>, state_copies: &QueueMemory) -> (Queue, Records) {
     let (sender, records) = mpsc::channel(RECORDS_MAX);
     let records = Arc::new(Mutex::new(records));

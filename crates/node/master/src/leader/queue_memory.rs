@@ -1,7 +1,7 @@
 //! Common memory limit for the event queues of many clients.
 //!
-//! Each queue also has a limit of its own, which is high enough for the longest legal burst. A few clients that do not
-//! read could otherwise take as much memory as all others together.
+//! Each queue also has a limit of its own, which is high enough for the longest legal burst. A few clients
+//! that do not read could otherwise take as much memory as all others together.
 
 use std::{
     collections::BTreeMap,
@@ -17,9 +17,9 @@ use tokio_util::sync::CancellationToken;
 
 /// The memory of several queues. Cheap to clone.
 ///
-/// Beyond the limit, the slowest reader with the fullest queue is evicted: the one with the highest product of unread
-/// bytes and time since the client has read something. A client that reads a long response quickly is therefore not
-/// evicted for a client that reads nothing.
+/// Beyond the limit, the slowest reader with the fullest queue is evicted: the one with the highest product
+/// of unread bytes and time since the client has read something. A client that reads a long response quickly
+/// is therefore not evicted for a client that reads nothing.
 #[derive(Clone, Debug)]
 pub(crate) struct QueueMemory(Arc<Common>);
 
@@ -37,7 +37,8 @@ struct Common {
 #[derive(Debug)]
 struct Account {
     bytes: AtomicUsize,
-    /// Time since which the reader has taken nothing although the queue was not empty, in milliseconds since `began`.
+    /// Time since which the reader has taken nothing although the queue was not empty, in milliseconds since
+    /// `began`.
     waiting_since: AtomicU64,
     evicted: CancellationToken,
 }
@@ -80,7 +81,8 @@ impl Common {
         self.began.elapsed().as_millis() as u64
     }
 
-    /// Evicts queues until the others are within the limit. A single queue is never evicted, because it has its own limit.
+    /// Evicts queues until the others are within the limit. A single queue is never evicted, because it has
+    /// its own limit.
     fn make_room(&self) {
         let queues = self.queues.lock();
         let now = self.now();

@@ -31,8 +31,8 @@ impl RefusedClients {
         if other || framework { Some(Input::ClientsRefused { only_frameworks: !other }) } else { None }
     }
 
-    /// Passes an input to the leader's state machine, after the refused clients. Every step runs the timers, and a refused
-    /// client may be the one whose time is over.
+    /// Passes an input to the leader's state machine, after the refused clients. Every step runs the timers,
+    /// and a refused client may be the one whose time is over.
     pub(super) fn step(&self, leader: &mut Leader, state: &State, now: Millis, input: Input) -> Vec<Output> {
         let mut outputs = match self.take() {
             Some(refused) => leader.step(state, now, refused),

@@ -12,16 +12,16 @@ pub(crate) struct Requirements {
     level: u32,
     /// Part of the reserved disk space and memory that the command may use.
     ///
-    /// All of it is for commands that are needed to lead, that remove something from the state, or that come from an
-    /// operator. The same holds for agents and frameworks that return: if the masters refused them, they would count as
-    /// absent and lose their tasks, and no task could be killed. Most of it is for frequent commands that the client
-    /// repeats later, such as status updates.
+    /// All of it is for commands that are needed to lead, that remove something from the state, or that come
+    /// from an operator. The same holds for agents and frameworks that return: if the masters refused them,
+    /// they would count as absent and lose their tasks, and no task could be killed. Most of it is for
+    /// frequent commands that the client repeats later, such as status updates.
     pub(crate) reserve: ReserveUse,
 }
 
 impl Requirements {
-    /// Checks the feature level of the cluster. `level` is not called for commands that every master of this version
-    /// supports.
+    /// Checks the feature level of the cluster. `level` is not called for commands that every master of this
+    /// version supports.
     pub(crate) fn check(self, level: impl FnOnce() -> u32) -> Result<(), LevelTooLow> {
         if self.level <= FEATURE_LEVEL_MIN {
             return Ok(());

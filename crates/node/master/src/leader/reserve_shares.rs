@@ -1,7 +1,7 @@
 //! Limits what one user writes to the log while the disk is almost full.
 //!
-//! Some calls may use all of the reserved disk space, because they free resources or keep tasks alive. A user who repeats such
-//! calls would fill the disk, and the masters would stop.
+//! Some calls may use all of the reserved disk space, because they free resources or keep tasks alive. A user
+//! who repeats such calls would fill the disk, and the masters would stop.
 
 use mesarch_consensus::{ReserveUse, ResourceExhausted};
 use mesarch_http_server::Caller;

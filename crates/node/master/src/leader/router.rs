@@ -15,9 +15,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use super::ChangedStacks;
 
-/// Maximum number of open streams of one agent. It needs one; the others are broken without the leader knowing.
+/// Maximum number of open streams of one agent. It needs one; the others are broken without the leader
+/// knowing.
 const STREAMS_PER_AGENT_MAX: usize = 16;
-/// Maximum number of faults of each kind that are kept for an agent, and the maximum length of a text in characters.
+/// Maximum number of faults of each kind that are kept for an agent, and the maximum length of a text in
+/// characters.
 const FAULTS_PER_AGENT_MAX: usize = 8;
 const TEXT_CHARS_MAX: usize = 200;
 /// Maximum number of faults in a report about the cluster.

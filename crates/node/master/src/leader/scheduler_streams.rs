@@ -1,6 +1,7 @@
 //! Event streams of subscribed schedulers: bounded queues between the effects task and the transports.
 //!
-//! A stream knows no connection. It lasts as long as its [`EventReceiver`], which a transport may carry over any connection.
+//! A stream knows no connection. It lasts as long as its [`EventReceiver`], which a transport may carry over
+//! any connection.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -55,11 +56,12 @@ pub(crate) struct Stream {
     pub(crate) epoch: Epoch,
     /// Id of the stream. A subscription that resumes a stream keeps its id.
     id: StreamId,
-    /// The latest queued calls of the framework. Holding the lock while queueing a call keeps the calls in order of
-    /// arrival.
+    /// The latest queued calls of the framework. Holding the lock while queueing a call keeps the calls in
+    /// order of arrival.
     pub(crate) calls: tokio::sync::Mutex<CallOrder>,
     queue: Queue,
-    /// Serializes writers. A reconciliation holds the lock from reading the state until its events are queued.
+    /// Serializes writers. A reconciliation holds the lock from reading the state until its events are
+    /// queued.
     write_lock: Mutex<()>,
     /// Time by which the receiver must have read everything. `None` while the stream is open.
     read_deadline: watch::Sender<Option<Instant>>,
@@ -76,8 +78,8 @@ pub(crate) struct CallOrder {
     pub(crate) last: LastCall,
     /// The last SUPPRESS, unless a later call could cause new offers.
     ///
-    /// An identical SUPPRESS is skipped, even if the first one is not committed yet: anything that loses the first
-    /// would also lose the second.
+    /// An identical SUPPRESS is skipped, even if the first one is not committed yet: anything that loses the
+    /// first would also lose the second.
     pub(crate) suppressed: Option<Suppressed>,
 }
 
@@ -90,8 +92,8 @@ pub(crate) struct Suppressed {
     pub(crate) roles: BTreeSet<Role>,
 }
 
-/// The last queued call of a stream. It is converted into a shared proposal only if a request waits for it, because
-/// most calls are never waited for.
+/// The last queued call of a stream. It is converted into a shared proposal only if a request waits for it,
+/// because most calls are never waited for.
 #[derive(Debug, Default)]
 pub(crate) enum LastCall {
     /// No call was queued yet.
@@ -122,7 +124,8 @@ pub(crate) struct EventReceiver {
     queue: QueueReader,
     stream: Arc<Stream>,
     leader: Arc<LeaderHandle>,
-    /// Outbox position of the event that was returned last. Reported as delivered by the next call of [`EventReceiver::next`].
+    /// Outbox position of the event that was returned last. Reported as delivered by the next call of
+    /// [`EventReceiver::next`].
     delivered: Option<OutboxPosition>,
     /// Cancelled when this receiver is dropped.
     dropped: DropGuard,
@@ -154,8 +157,8 @@ impl Stream {
         (stream, events)
     }
 
-    /// Queues an event. If the queue is full, the stream is closed. `outbox` is the position in the framework's outbox,
-    /// if the event comes from there.
+    /// Queues an event. If the queue is full, the stream is closed. `outbox` is the position in the
+    /// framework's outbox, if the event comes from there.
     pub(crate) fn push(&self, event: &Event, outbox: Option<OutboxPosition>) {
         let _write_lock = self.write_lock.lock();
         self.push_locked(event, outbox);
@@ -167,8 +170,8 @@ impl Stream {
         self.end_if_overflowed(self.queue.push_status(effect));
     }
 
-    /// Queues a message of an executor, or drops it if the queue is half full. Messages may be lost, so they never close
-    /// the stream.
+    /// Queues a message of an executor, or drops it if the queue is half full. Messages may be lost, so they
+    /// never close the stream.
     pub(crate) fn push_message(&self, message: &Event) {
         let _write_lock = self.write_lock.lock();
         if self.queue.is_half_full() {
@@ -179,9 +182,9 @@ impl Stream {
 
     /// Queues a long response in chunks.
     ///
-    /// `read` returns the next chunk from the latest state, and `None` at the end. Newer events are always queued after
-    /// the chunk: their state is published before they are pushed, and pushing waits for the lock. Between two chunks,
-    /// waiting writers get the lock. Blocks until `read` returns `None`.
+    /// `read` returns the next chunk from the latest state, and `None` at the end. Newer events are always
+    /// queued after the chunk: their state is published before they are pushed, and pushing waits for the
+    /// lock. Between two chunks, waiting writers get the lock. Blocks until `read` returns `None`.
     pub(crate) fn push_answers(&self, mut read: impl FnMut() -> Option<Vec<Event>>) {
         let mut write_lock = self.write_lock.lock();
         while let Some(chunk) = read() {
@@ -216,8 +219,8 @@ impl Stream {
             .send_modify(|deadline| *deadline = Some(deadline.map_or(at, |earlier| earlier.min(at))));
     }
 
-    /// Returns true if the effects of the entry at `index` were included when the stream opened. They must not be
-    /// executed again.
+    /// Returns true if the effects of the entry at `index` were included when the stream opened. They must
+    /// not be executed again.
     pub(crate) fn has_listed(&self, index: u64) -> bool {
         index <= self.listed.load(Ordering::Relaxed)
     }
@@ -227,8 +230,8 @@ impl Stream {
         self.listed.store(index, Ordering::Relaxed);
     }
 
-    /// The error for the scheduler if the stream with the id `newest` has replaced this one: none if it resumes this
-    /// stream.
+    /// The error for the scheduler if the stream with the id `newest` has replaced this one: none if it
+    /// resumes this stream.
     pub(crate) fn replaced_by(&self, newest: &StreamId) -> Option<&'static str> {
         if self.id == *newest { None } else { Some(FAILED_OVER) }
     }
@@ -240,8 +243,8 @@ impl Stream {
         self.read_within(END_WAIT);
     }
 
-    /// Sends heartbeats until the stream is closed or its receiver is dropped. Closes the stream if its queue is
-    /// evicted.
+    /// Sends heartbeats until the stream is closed or its receiver is dropped. Closes the stream if its queue
+    /// is evicted.
     async fn send_heartbeats(&self) {
         let first = tokio::time::Instant::now() + HEARTBEAT_INTERVAL;
         let mut ticks = tokio::time::interval_at(first, HEARTBEAT_INTERVAL);
@@ -259,8 +262,9 @@ impl Stream {
 }
 
 impl EventReceiver {
-    /// Returns a future with the result true if the stream has ended and this receiver is not dropped in time. The transport
-    /// should then close its connection. The result is false as soon as the receiver is dropped.
+    /// Returns a future with the result true if the stream has ended and this receiver is not dropped in
+    /// time. The transport should then close its connection. The result is false as soon as the receiver is
+    /// dropped.
     pub(crate) fn is_overdue(&self) -> impl Future<Output = bool> + use<> {
         let mut deadline = self.stream.read_deadline.subscribe();
         let dropped = self.dropped.token().clone();
@@ -317,8 +321,8 @@ impl SchedulerStreams {
 
     /// Opens a stream and closes the framework's older stream.
     ///
-    /// The first events are `subscribed` and a HEARTBEAT. Other tasks find the stream only after both are queued. When
-    /// the receiver is dropped, the leader task is notified.
+    /// The first events are `subscribed` and a HEARTBEAT. Other tasks find the stream only after both are
+    /// queued. When the receiver is dropped, the leader task is notified.
     pub(crate) fn open(self: &Arc<Self>, stream: Arc<Stream>, leader: Arc<LeaderHandle>, subscribed: Event) {
         let mut open = self.by_framework.lock();
         // With two concurrent subscriptions, the later one may open its stream first.
@@ -335,7 +339,8 @@ impl SchedulerStreams {
         metrics::streams_open(open.len());
         drop(open);
 
-        // Close the older stream here. The effect that closes it may arrive later and would then find the newer stream.
+        // Close the older stream here. The effect that closes it may arrive later and would then find the
+        // newer stream.
         if let Some(older) = older {
             older.close(older.replaced_by(&stream.id));
         }

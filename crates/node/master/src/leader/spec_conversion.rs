@@ -1,5 +1,5 @@
-//! Converts descriptions of agents, frameworks and tasks to the typed fields that decisions use. The whole message is
-//! stored beside them, in a normalized encoding.
+//! Converts descriptions of agents, frameworks and tasks to the typed fields that decisions use. The whole
+//! message is stored beside them, in a normalized encoding.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -17,7 +17,8 @@ use mesarch_types::{
 };
 use prost::Message;
 
-/// Maximum number of different names among the resources of an agent. Each name slows down the shares of all roles.
+/// Maximum number of different names among the resources of an agent. Each name slows down the shares of all
+/// roles.
 const RESOURCE_NAMES_MAX: usize = 100;
 
 /// Reason why a description is rejected.
@@ -117,8 +118,8 @@ pub(crate) fn millis(seconds: f64) -> Millis {
     Millis((seconds * 1000.0).max(0.0).round() as u64)
 }
 
-/// Converts a task to its stored form, which is also sent to the agent. Adds the role to every resource and the
-/// framework id to the executor.
+/// Converts a task to its stored form, which is also sent to the agent. Adds the role to every resource and
+/// the framework id to the executor.
 pub(crate) fn task_spec(
     mut info: v1::TaskInfo,
     framework: &FrameworkId,

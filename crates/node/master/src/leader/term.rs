@@ -32,10 +32,12 @@ use crate::{
 
 /// Maximum number of outputs that wait to be carried out.
 ///
-/// At this limit, the leader task accepts no new requests. If this many effects wait, it does not accept applied
-/// entries either, which blocks the log. This cannot deadlock, because the effects task never waits for a peer.
+/// At this limit, the leader task accepts no new requests. If this many effects wait, it does not accept
+/// applied entries either, which blocks the log. This cannot deadlock, because the effects task never waits
+/// for a peer.
 const BACKLOG_MAX: usize = 4096;
-/// Maximum number of inputs that are handled in a row before the loop checks its timers and all event sources again.
+/// Maximum number of inputs that are handled in a row before the loop checks its timers and all event sources
+/// again.
 const BURST_MAX: usize = 16;
 /// Interval between two updates of the leader's metrics. They also change while the leader has nothing to do.
 const METRICS_INTERVAL: Duration = Duration::from_secs(1);
@@ -51,7 +53,8 @@ pub(super) struct Term {
     handles: StateHandles,
     inbox: mpsc::Receiver<LeaderInput>,
     proposals: VecDeque<(ProposalId, Command)>,
-    /// The proposal that waits for a slot in the proposal queue. Only one waits at a time, to keep proposals in order.
+    /// The proposal that waits for a slot in the proposal queue. Only one waits at a time, to keep proposals
+    /// in order.
     proposing: Option<BoxFuture<'static, (ProposalId, Result<PendingProposal, EnqueueError>)>>,
     /// Proposals that are queued but have no result yet.
     in_flight: FuturesUnordered<BoxFuture<'static, (ProposalId, Result<CommandResult, ProposalError>)>>,
@@ -83,8 +86,8 @@ enum Event {
 impl Term {
     /// Builds the leader's state machine from the state after `first`, the entry with BeginTerm.
     ///
-    /// With tens of thousands of agents this takes several hundred milliseconds, so it runs on a blocking thread.
-    /// Returns `None` if the runtime is shutting down.
+    /// With tens of thousands of agents this takes several hundred milliseconds, so it runs on a blocking
+    /// thread. Returns `None` if the runtime is shutting down.
     pub(super) async fn begin(
         deps: &Deps,
         leader: Arc<LeaderHandle>,
@@ -134,11 +137,11 @@ impl Term {
         Some(term)
     }
 
-    /// Runs until the channel of applied entries closes, or until this process has been suspended. The future may be
-    /// dropped at any await point.
+    /// Runs until the channel of applied entries closes, or until this process has been suspended. The future
+    /// may be dropped at any await point.
     ///
-    /// Clients lose their connections to a suspended master. In a new term they are expected to return. Otherwise, they
-    /// would count as disconnected, and some of their tasks would be killed at once.
+    /// Clients lose their connections to a suspended master. In a new term they are expected to return.
+    /// Otherwise, they would count as disconnected, and some of their tasks would be killed at once.
     pub(super) async fn run(&mut self, entries: &mut mpsc::Receiver<AppliedEntry>) {
         // In a large cluster, reading the state at the start of the term can take seconds.
         self.clock.take_suspension();
@@ -166,8 +169,8 @@ impl Term {
         }
     }
 
-    /// Handles events that are already available. Under load this is the common case, and waiting for all sources and a
-    /// timer costs more than handling most events.
+    /// Handles events that are already available. Under load this is the common case, and waiting for all
+    /// sources and a timer costs more than handling most events.
     fn take_burst(&mut self, entries: &mut mpsc::Receiver<AppliedEntry>) {
         for _ in 0..BURST_MAX {
             self.propose_next();
@@ -242,14 +245,14 @@ impl Term {
             Event::Answered(id, Ok(CommandResult { index, outcome })) => {
                 self.step(Input::Answered { id, outcome, index }, None);
             }
-            // The proposal was dropped because a later entry was queued first or Raft rejected the proposal for too
-            // long. The term may continue.
+            // The proposal was dropped because a later entry was queued first or Raft rejected the proposal
+            // for too long. The term may continue.
             Event::Answered(id, Err(ProposalError::NotCommitted)) => {
                 tracing::debug!(id = id.0, "a proposal of the leader was not committed");
                 self.step(Input::Lost { id, why: ProposalFailure::QueueFull }, None);
             }
-            // The result will never be known here: this node is stopping, or it installed a snapshot that contains the
-            // entry.
+            // The result will never be known here: this node is stopping, or it installed a snapshot that
+            // contains the entry.
             Event::Answered(id, Err(error @ ProposalError::Unknown)) => {
                 tracing::debug!(id = id.0, %error, "the outcome of a proposal is unknown")
             }
@@ -370,8 +373,8 @@ impl Term {
         self.dispatch(outputs, index);
     }
 
-    /// Updates the plan metrics after a step that began at `begun`: records the duration of a finished plan and
-    /// remembers the start of a new one.
+    /// Updates the plan metrics after a step that began at `begun`: records the duration of a finished plan
+    /// and remembers the start of a new one.
     fn watch_plan(&mut self, begun: Instant) {
         let current = self.core.plan_in_flight();
         if self.plan.map(|(plan, _)| plan) == current {

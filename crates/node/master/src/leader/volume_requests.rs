@@ -1,7 +1,7 @@
 //! Requests to agents about the data and the images of stacks.
 //!
-//! They do not pass through the log or the leader task, because only the caller needs the reply. A request is sent once. An agent
-//! that misses the deadline counts as silent.
+//! They do not pass through the log or the leader task, because only the caller needs the reply. A request is
+//! sent once. An agent that misses the deadline counts as silent.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -157,7 +157,8 @@ impl<'a> VolumeClient<'a> {
         validate(reply, requested)
     }
 
-    /// Lets an agent pull the image of a task. The agent drops the request with its link, so the wait ends then too.
+    /// Lets an agent pull the image of a task. The agent drops the request with its link, so the wait ends
+    /// then too.
     pub(crate) async fn pull(self, agent: &AgentId, task: RunTask) -> Result<(), VolumeRequestError> {
         let link = self.connect(agent).await?;
         let request =
@@ -180,7 +181,8 @@ impl<'a> VolumeClient<'a> {
     }
 
     async fn exchange(self, link: Link, request: VolumeRequest) -> Result<VolumeReply, VolumeRequestError> {
-        // A counter could repeat the number of an earlier leader's request, which the agent may answer on this link.
+        // A counter could repeat the number of an earlier leader's request, which the agent may answer on
+        // this link.
         let (number, _) = uuid::Uuid::new_v4().as_u64_pair();
         let (sender, receiver) = oneshot::channel();
         let guard = PendingGuard { pending: &self.leader.volume_requests, key: (link, number) };

@@ -18,7 +18,8 @@ const NAME_CHARS_MAX: usize = 128;
 const COMMAND_CHARS_MAX: usize = 500;
 
 impl Operator<'_> {
-    /// Commits a change together with its record. Does not check the caller. Returns the number of rescinded offers.
+    /// Commits a change together with its record. Does not check the caller. Returns the number of rescinded
+    /// offers.
     pub(super) async fn record(&self, subject: AuditSubject) -> Result<u32, ApiError> {
         self.propose(&self.audited(subject)).await
     }
@@ -32,8 +33,8 @@ impl Operator<'_> {
         Command::Audited(Audited { origin, subject })
     }
 
-    /// Records something that happens outside of the state. A failure is only logged: these operations repair clusters that
-    /// may be unable to commit.
+    /// Records something that happens outside of the state. A failure is only logged: these operations repair
+    /// clusters that may be unable to commit.
     pub(super) async fn note(&self, action: &str, object: String, values: (String, String)) {
         let note =
             self.record(AuditSubject::Note { action: action.to_owned(), object: object.clone(), values });

@@ -49,8 +49,8 @@ impl Operator<'_> {
         self.commit(Command::Secure(change)).await.map(drop)
     }
 
-    /// Removes a user, a token or a secret. One that does not exist is an error, unless the audit trail has its removal under
-    /// the name `action`: the request is then a repetition, and not a typing error.
+    /// Removes a user, a token or a secret. One that does not exist is an error, unless the audit trail has
+    /// its removal under the name `action`: the request is then a repetition, and not a typing error.
     pub(super) async fn remove(&self, action: &str, change: SecurityChange) -> Result<(), ApiError> {
         let was_removed = |name: &str| {
             self.server.newest().state.audit().any(|record| record.action == action && record.object == name)
@@ -185,7 +185,8 @@ impl Operator<'_> {
         )))
     }
 
-    /// Ends the trust in the previous CA. A master that still had its certificate could never receive the new one.
+    /// Ends the trust in the previous CA. A master that still had its certificate could never receive the new
+    /// one.
     pub(crate) async fn retire_authority(&self) -> Result<(), ApiError> {
         let current = self.authority()?;
         if current.previous.is_none() {

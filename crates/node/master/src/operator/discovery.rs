@@ -1,4 +1,5 @@
-//! Lists the ready instances of stacks for programs outside of the cluster. Every master answers from its own state.
+//! Lists the ready instances of stacks for programs outside of the cluster. Every master answers from its own
+//! state.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -14,7 +15,8 @@ use serde_json::{Value, json};
 use super::ApiError;
 use crate::{context::ServerContext, replica::clock::wall_now, security::stacks::may_discover};
 
-/// Maximum age of the state. With a consumer that asks every five seconds, it stays below the default `shutdown_delay`.
+/// Maximum age of the state. With a consumer that asks every five seconds, it stays below the default
+/// `shutdown_delay`.
 const STALENESS_MAX: Duration = Duration::from_secs(3);
 
 /// The program that reads a list.
@@ -24,7 +26,8 @@ pub(crate) enum Consumer {
     Prometheus,
 }
 
-/// Returns the state, unless it may lack instances. Consumers keep their last list after an error, but not after an empty one.
+/// Returns the state, unless it may lack instances. Consumers keep their last list after an error, but not
+/// after an empty one.
 pub(crate) fn current_state(server: &ServerContext) -> Result<Arc<Published>, ApiError> {
     let is_fresh = server.consensus.staleness().is_some_and(|age| age <= STALENESS_MAX);
     let published = server.newest();

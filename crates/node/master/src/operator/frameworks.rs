@@ -50,7 +50,8 @@ fn parse_launch(text: &str) -> Result<Option<LaunchId>, Invalid> {
 /// An unknown task is an error, because its id is probably mistyped. If the caller also names its launch, the
 /// task has existed and may have been forgotten since, so it is skipped.
 fn effective_kills(state: &State, framework: &Framework, kill: KillTasks) -> Result<Vec<Command>, ApiError> {
-    /// Maximum length of the ids in one command, in bytes. A record keeps 1 KiB, with the id of the framework.
+    /// Maximum length of the ids in one command, in bytes. A record keeps 1 KiB, with the id of the
+    /// framework.
     const ID_BYTES_MAX: usize = 700;
 
     let mut groups = Vec::<Vec<_>>::new();

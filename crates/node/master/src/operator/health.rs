@@ -1,5 +1,5 @@
-//! Collects the [`Health`] of the cluster. Followers ask the leader, and cache its answer, so the load on the leader does not grow
-//! with the number of readers.
+//! Collects the [`Health`] of the cluster. Followers ask the leader, and cache its answer, so the load on the
+//! leader does not grow with the number of readers.
 
 use std::{
     collections::BTreeMap,

@@ -106,8 +106,8 @@ impl Operator<'_> {
         Err(invalid(format!("{problem}; use another one, such as --node-id {free}")).into())
     }
 
-    /// Keeps the names that lead to the caller. With any other name, an agent could collect the credentials of browsers and
-    /// `curl`, which check only the name.
+    /// Keeps the names that lead to the caller. With any other name, an agent could collect the credentials
+    /// of browsers and `curl`, which check only the name.
     async fn own_names(&self, mut names: Vec<String>, port: u32) -> Vec<String> {
         let caller = self.context.client.address.to_canonical();
         // The masters use this address for an agent that advertises a loopback address.

@@ -95,7 +95,8 @@ impl Operator<'_> {
         .await
     }
 
-    /// Replaces the schedule by a changed copy. All changes of the schedule take the lock, so none is overwritten.
+    /// Replaces the schedule by a changed copy. All changes of the schedule take the lock, so none is
+    /// overwritten.
     async fn edit_schedule(
         &self,
         edit: impl FnOnce(&mut Vec<Window>) -> Result<(), ApiError>,

@@ -1,7 +1,7 @@
 //! Changes the members of the cluster.
 //!
-//! Raft forgets a removed member. The state therefore retires its node id first, so that the master cannot add itself again,
-//! and so that a repeated removal can be told from a wrong id.
+//! Raft forgets a removed member. The state therefore retires its node id first, so that the master cannot
+//! add itself again, and so that a repeated removal can be told from a wrong id.
 
 use std::time::Duration;
 
@@ -17,8 +17,8 @@ use crate::{
     security::{authorization::require_admin, machines::check_admitted_master},
 };
 
-/// Time after which an unhealthy master cannot get the leadership, in milliseconds. A new leader does not know the health
-/// of the others at first.
+/// Time after which an unhealthy master cannot get the leadership, in milliseconds. A new leader does not
+/// know the health of the others at first.
 const UNHEALTHY_MS_MIN: u64 = 3000;
 
 /// Maximum time to wait for a new leader, so that the client can be redirected to it.
@@ -75,7 +75,8 @@ impl MemberChange {
 }
 
 impl Operator<'_> {
-    /// Checks that the caller is the voter `node` already, or was admitted as `node` with a token that is still valid.
+    /// Checks that the caller is the voter `node` already, or was admitted as `node` with a token that is
+    /// still valid.
     fn check_admitted(&self, node: NodeId) -> Result<(), ApiError> {
         let published = self.server.newest();
         let state = &published.state;
@@ -122,8 +123,8 @@ impl Operator<'_> {
         self.change_member("promote_member", node, || self.server.consensus.promote(node)).await
     }
 
-    /// Removes a member, or withdraws the admission of a master that is not one yet. If this master is removed, the next
-    /// leader completes the removal when the client repeats the request there.
+    /// Removes a member, or withdraws the admission of a master that is not one yet. If this master is
+    /// removed, the next leader completes the removal when the client repeats the request there.
     async fn remove_member(&self, node: NodeId) -> Result<(), ApiError> {
         let consensus = &self.server.consensus;
         let published = self.server.newest();
@@ -168,8 +169,9 @@ impl Operator<'_> {
 
 /// Executes a request to Raft, with retries.
 ///
-/// A change can interrupt the leadership for a moment, because a slow voter may now be needed for the majority. After that,
-/// this function retries if this master leads again. Otherwise it redirects the client to the new leader.
+/// A change can interrupt the leadership for a moment, because a slow voter may now be needed for the
+/// majority. After that, this function retries if this master leads again. Otherwise it redirects the client
+/// to the new leader.
 async fn with_retries<T, F: Future<Output = Result<T, MembershipError>>>(
     server: &ServerContext,
     attempt: impl Fn() -> F,

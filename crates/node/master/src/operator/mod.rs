@@ -1,8 +1,8 @@
 //! Operations of operators, independent of the protocol.
 //!
-//! There is one file per kind of object, and one function per operation. Nothing here knows HTTP, gRPC or status codes.
-//! All changes go through [`Operator::commit`], which authorizes them and records them in the audit trail.
-//! Reads are in `cluster.rs`, and in `reads.rs` for the endpoints of Mesos.
+//! There is one file per kind of object, and one function per operation. Nothing here knows HTTP, gRPC or
+//! status codes. All changes go through [`Operator::commit`], which authorizes them and records them in the
+//! audit trail. Reads are in `cluster.rs`, and in `reads.rs` for the endpoints of Mesos.
 
 mod agents;
 mod allocation;

@@ -56,7 +56,8 @@ impl ReadSource {
     }
 }
 
-/// Renders the part of the newest state that the caller may see. Identical concurrent reads share one response.
+/// Renders the part of the newest state that the caller may see. Identical concurrent reads share one
+/// response.
 pub(crate) async fn render(
     server: &ServerContext,
     caller: &Caller,
@@ -88,7 +89,8 @@ pub(crate) async fn render(
     let key = CacheKey { kind, gzip, term, permissions: caller.permissions.clone() };
     let rendered = async {
         let rendered = server.renderer.rendered(key, leader).await?;
-        // The size counts for the user's unread responses. Readers of everything share theirs, and get the first chunk at once.
+        // The size counts for the user's unread responses. Readers of everything share theirs, and get the
+        // first chunk at once.
         if Viewer(&caller.permissions).sees_all_details() { Ok(rendered) } else { rendered.complete().await }
     };
     rendered.await.map_err(|error| match error {

@@ -1,7 +1,8 @@
 //! Connects a client to a master or agent that it cannot reach itself.
 //!
-//! The master copies bytes and lends no rights: the client proves its identity to the server inside its own TLS connection. The
-//! master names the user of the relay, so that wrong passwords count for that user and not for the master's address.
+//! The master copies bytes and lends no rights: the client proves its identity to the server inside its own
+//! TLS connection. The master names the user of the relay, so that wrong passwords count for that user and
+//! not for the master's address.
 
 use std::{io, time::Duration};
 
@@ -34,7 +35,8 @@ pub(crate) async fn connect(
     Ok(stream)
 }
 
-/// Returns the role of the server at `address`, and the address to dial. That is never one that an agent has chosen instead.
+/// Returns the role of the server at `address`, and the address to dial. That is never one that an agent has
+/// chosen instead.
 async fn find(server: &ServerContext, address: &str) -> Result<(MachineRole, String), ApiError> {
     let members = server.consensus.membership();
     let member = members.all().find(|(_, member)| member.client == address).map(|(node, _)| node.0);
@@ -61,8 +63,8 @@ async fn find(server: &ServerContext, address: &str) -> Result<(MachineRole, Str
     if is_agent { Ok((MachineRole::Agent, address.to_owned())) } else { Err(unknown()) }
 }
 
-/// Returns a connector that requires the server to prove its role. An agent can register with any address, and must not open a way
-/// to other services that this master reaches.
+/// Returns a connector that requires the server to prove its role. An agent can register with any address,
+/// and must not open a way to other services that this master reaches.
 fn connector(server: &ServerContext) -> Connector {
     let mode = server.keys.mode;
     let connector = match &server.keys.identity {

@@ -7,8 +7,8 @@ use super::{ApiError, Operator, validation::invalid};
 use crate::scheduler::agent_resource_limits::ResourcesSize;
 
 impl Operator<'_> {
-    /// Creates, changes or removes a reservation or a volume. `field` names the request's field in errors. Returns the
-    /// number of rescinded offers.
+    /// Creates, changes or removes a reservation or a volume. `field` names the request's field in errors.
+    /// Returns the number of rescinded offers.
     pub(crate) async fn convert_resources(
         &self,
         agent: AgentId,

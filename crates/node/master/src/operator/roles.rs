@@ -21,8 +21,8 @@ impl Operator<'_> {
         self.commit(Command::SetWeights(SetWeights { weights })).await.map(drop)
     }
 
-    /// Sets quotas, all or none. With `force`, also quotas that the current use or the size of the cluster contradicts.
-    /// Returns the number of rescinded offers.
+    /// Sets quotas, all or none. With `force`, also quotas that the current use or the size of the cluster
+    /// contradicts. Returns the number of rescinded offers.
     pub(crate) async fn set_quotas(&self, quotas: Vec<Quota>, force: bool) -> Result<u32, ApiError> {
         check_count("quotas", quotas.len(), ENTRIES_MAX)?;
         check_unique("quotas", quotas.iter().map(|quota| quota.role().as_str()))?;
@@ -47,10 +47,12 @@ impl Operator<'_> {
         self.change_quota_if(SetQuota { quotas: vec![nothing], force: true, there: Some(true) }).await
     }
 
-    /// Changes a quota on the condition that the role already has one, or has none. `apply` checks the condition.
+    /// Changes a quota on the condition that the role already has one, or has none. `apply` checks the
+    /// condition.
     async fn change_quota_if(&self, mut change: SetQuota) -> Result<(), ApiError> {
         if on(Fault::QuotaAtTheEdge) {
-            // Injected bug: the leader checks the condition, and the quota can change between the check and the commit.
+            // Injected bug: the leader checks the condition, and the quota can change between the check and
+            // the commit.
             let there = change.there.take();
             let has = |quota: &Quota| Some(self.server.newest().state.quota(quota.role()).is_some());
             if let Some(quota) = change.quotas.iter().find(|quota| has(quota) != there) {

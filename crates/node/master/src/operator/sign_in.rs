@@ -43,7 +43,8 @@ const CA_BYTES_MAX: usize = 32 << 10;
 const LIFETIME_MS: RangeInclusive<u64> = 1000..=7 * 86_400_000;
 const LIFETIME_FOR_PEOPLE: Millis = Millis::from_secs(12 * 3600);
 const LIFETIME_FOR_JOBS: Millis = Millis::from_secs(3600);
-/// Maximum time until the leader has issued a token and this master knows it. The leader may have to fetch keys.
+/// Maximum time until the leader has issued a token and this master knows it. The leader may have to fetch
+/// keys.
 const FORWARDED_WITHIN: Duration = Duration::from_secs(20);
 
 impl From<SignInError> for ApiError {
@@ -59,7 +60,8 @@ impl From<SignInError> for ApiError {
     }
 }
 
-/// Exchanges a JWT for a token. Every master serves this, because a client without a token cannot use a relay to the leader.
+/// Exchanges a JWT for a token. Every master serves this, because a client without a token cannot use a relay
+/// to the leader.
 pub(crate) async fn exchange(
     server: &ServerContext,
     context: &RequestContext,
@@ -91,7 +93,8 @@ pub(crate) async fn exchange(
     }
 }
 
-/// Returns the leader's reply once this master accepts its token, because the client sends its next request at once.
+/// Returns the leader's reply once this master accepts its token, because the client sends its next request
+/// at once.
 async fn forward(server: &ServerContext, request: ExchangeRequest) -> Result<ExchangeReply, ApiError> {
     let failure = |status: tonic::Status| match status.code() {
         Code::PermissionDenied => ApiError::SignInRefused(status.message().to_owned()),

@@ -1,8 +1,8 @@
 //! Counts the agents that reach this master, so that a leader notices when they reach only the other masters.
 //!
-//! An open connection proves little: behind a firewall that drops packets, it stays open for half a minute. Agents therefore
-//! check in at every master once per second. In a large cluster, only a sample of them does so. Every master selects the same
-//! sample, by the hash of each agent's identity.
+//! An open connection proves little: behind a firewall that drops packets, it stays open for half a minute.
+//! Agents therefore check in at every master once per second. In a large cluster, only a sample of them does
+//! so. Every master selects the same sample, by the hash of each agent's identity.
 
 use std::{
     collections::HashMap,
@@ -17,11 +17,13 @@ use parking_lot::Mutex;
 const CHECK_IN_EVERY: Duration = Duration::from_secs(1);
 /// Time for which a check-in counts. One check-in may be late by more than a second.
 const VALID_FOR: Duration = Duration::from_millis(2500);
-/// Time of uninterrupted check-ins after which an agent counts as steady. A new agent has connected to all masters by then.
+/// Time of uninterrupted check-ins after which an agent counts as steady. A new agent has connected to all
+/// masters by then.
 const STEADY_AFTER: Duration = Duration::from_secs(3);
 /// The sample has between half of this number of agents and about this number.
 const SAMPLE_SIZE: usize = 128;
-/// Maximum number of counted agents. Further ones are ignored. Without security, anybody can check in under any identity.
+/// Maximum number of counted agents. Further ones are ignored. Without security, anybody can check in under
+/// any identity.
 const COUNTED_MAX: usize = 8 * SAMPLE_SIZE;
 
 /// The times of the first and the last check-in of each counted agent.
@@ -36,7 +38,8 @@ impl AgentCheckIns {
         let agent = hasher.finish();
         let one_in = agents.div_ceil(SAMPLE_SIZE).next_power_of_two() as u32;
         if !agent.is_multiple_of(one_in.into()) {
-            // The agent asks again in case the cluster shrinks. All others together ask as often as the sample.
+            // The agent asks again in case the cluster shrinks. All others together ask as often as the
+            // sample.
             return CHECK_IN_EVERY * one_in;
         }
         let mut counted = self.0.lock();

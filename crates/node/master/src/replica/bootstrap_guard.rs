@@ -1,8 +1,8 @@
 //! Prevents that a master which has lost its disk creates a second cluster.
 //!
-//! Such a master knows no other master and has no certificate, so it cannot ask anybody. But the members of its cluster keep
-//! connecting to its Raft address: the leader to replicate, the others to hold elections. A new master therefore listens for
-//! a while before it creates a cluster.
+//! Such a master knows no other master and has no certificate, so it cannot ask anybody. But the members of
+//! its cluster keep connecting to its Raft address: the leader to replicate, the others to hold elections. A
+//! new master therefore listens for a while before it creates a cluster.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -42,7 +42,8 @@ pub(crate) async fn calling_master(listener: &TcpListener, wait: Duration) -> Op
     timeout(wait, first_master).await.ok()
 }
 
-/// Tells masters from port scanners and health checks. A master that uses TLS names the role that it expects in plain text.
+/// Tells masters from port scanners and health checks. A master that uses TLS names the role that it expects
+/// in plain text.
 async fn is_master(mut stream: TcpStream) -> bool {
     let role = MachineRole::Master.dns_name().as_bytes();
     let mut greeting = Vec::with_capacity(GREETING_BYTES_MAX);

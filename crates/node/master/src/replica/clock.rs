@@ -1,10 +1,11 @@
 //! The clock that the leader uses to timestamp log entries.
 //!
-//! Cluster time continues from the state and advances with the monotonic clock. Wall-clock time is only for display. If
-//! the wall clock jumps, cluster time changes by at most [`ABSENCE_MAX`], and only at the start of a term.
+//! Cluster time continues from the state and advances with the monotonic clock. Wall-clock time is only for
+//! display. If the wall clock jumps, cluster time changes by at most [`ABSENCE_MAX`], and only at the start
+//! of a term.
 //!
-//! Cluster time stands still while the process does not run, for example because its container is paused. Clients could
-//! not reach the leader in this time, so it must not count for their timeouts.
+//! Cluster time stands still while the process does not run, for example because its container is paused.
+//! Clients could not reach the leader in this time, so it must not count for their timeouts.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -14,8 +15,8 @@ use parking_lot::Mutex;
 /// Maximum cluster time that a new term adds for the period without a leader.
 pub(crate) const ABSENCE_MAX: Millis = Millis::from_secs(10);
 
-/// Maximum interval between two readings of the clock while a leader runs. A leader reads the clock at least every
-/// second, unless a step takes longer. After a longer interval, the process was suspended.
+/// Maximum interval between two readings of the clock while a leader runs. A leader reads the clock at least
+/// every second, unless a step takes longer. After a longer interval, the process was suspended.
 const RUNNING_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
 /// Cluster time and wall-clock time of this process.
@@ -38,8 +39,8 @@ impl Anchor {
         Self { cluster, instant: Instant::now(), was_suspended: false }
     }
 
-    /// Moves the reference point to `now`, to the full millisecond. Time in which the process was suspended does not
-    /// count.
+    /// Moves the reference point to `now`, to the full millisecond. Time in which the process was suspended
+    /// does not count.
     fn advance(&mut self, now: Instant) {
         let elapsed = now.saturating_duration_since(self.instant);
         if elapsed > RUNNING_INTERVAL_MAX {
@@ -58,13 +59,14 @@ impl Clock {
         Self { anchor: Mutex::new(Anchor::new(Millis::ZERO)) }
     }
 
-    /// Sets the cluster time for a new term: the time of the state plus the estimated time since its last entry.
+    /// Sets the cluster time for a new term: the time of the state plus the estimated time since its last
+    /// entry.
     pub(crate) fn begin_term(&self, state_now: Millis, state_wall: WallMillis) {
         self.set(state_now.saturating_add(absence(state_wall, wall_now())));
     }
 
-    /// Advances the cluster time to the time of the state if the clock is behind. The log may have contained entries
-    /// that were not applied yet when the term began.
+    /// Advances the cluster time to the time of the state if the clock is behind. The log may have contained
+    /// entries that were not applied yet when the term began.
     pub(crate) fn catch_up(&self, state_now: Millis) {
         if self.now() < state_now {
             self.set(state_now);
@@ -85,8 +87,8 @@ impl Clock {
         std::mem::take(&mut anchor.was_suspended)
     }
 
-    /// Returns the instant at which cluster time reaches `at`. If that time has passed, the result is not in the
-    /// future.
+    /// Returns the instant at which cluster time reaches `at`. If that time has passed, the result is not in
+    /// the future.
     pub(crate) fn instant_of(&self, at: Millis) -> Instant {
         let anchor = *self.anchor.lock();
         let ahead = Duration::from_millis(at.saturating_sub(anchor.cluster).0);

@@ -20,7 +20,8 @@ pub(crate) struct MembershipReport {
     pub(crate) leader: Option<u64>,
     /// True while a change of the members is in progress.
     pub(crate) changing: bool,
-    /// Number of voters that may fail, so that the others still elect a leader that agents reach. `None` unless this master leads.
+    /// Number of voters that may fail, so that the others still elect a leader that agents reach. `None`
+    /// unless this master leads.
     pub(crate) failures_tolerated: Option<u32>,
     /// The members, sorted by node id.
     pub(crate) members: Vec<MemberView>,

@@ -1,5 +1,5 @@
-//! Separate threads for Raft and the log. Client requests can keep all other worker threads busy, which must not delay
-//! heartbeats and cost the master its leadership.
+//! Separate threads for Raft and the log. Client requests can keep all other worker threads busy, which must
+//! not delay heartbeats and cost the master its leadership.
 
 use std::{future::Future, io, time::Duration};
 
@@ -7,8 +7,8 @@ use tokio::runtime::{Builder, Runtime};
 
 /// Two threads are enough: Raft continues on one while the other applies entries.
 const THREADS: usize = 2;
-/// Time after which an idle blocking thread ends. Idle threads take turns, so with tokio's 10 s, the check of the disk in each second
-/// would keep up to ten of them, each with its heap.
+/// Time after which an idle blocking thread ends. Idle threads take turns, so with tokio's 10 s, the check of
+/// the disk in each second would keep up to ten of them, each with its heap.
 const THREAD_KEEP_ALIVE: Duration = Duration::from_secs(2);
 
 /// A runtime with its own threads. Dropping it stops the threads and all their tasks.

@@ -8,7 +8,8 @@ use bytes::Bytes;
 use mesarch_state::{Change, Published};
 use tokio::sync::broadcast;
 
-/// Maximum number of log entries that a subscriber can lag behind. A slower subscriber loses entries and gets an error.
+/// Maximum number of log entries that a subscriber can lag behind. A slower subscriber loses entries and gets
+/// an error.
 const MOMENTS_MAX: usize = 1024;
 
 /// One change of the replicated state.
@@ -27,8 +28,8 @@ pub(crate) struct StateDelta {
     pub(crate) after: Arc<Published>,
     /// Changes made by all commands of the entry, in order.
     pub(crate) changes: Vec<Change>,
-    /// The entry as encoded operator events, as JSON and as protobuf. Encoded once for all subscribers that see
-    /// everything.
+    /// The entry as encoded operator events, as JSON and as protobuf. Encoded once for all subscribers that
+    /// see everything.
     pub(crate) written: [OnceLock<Vec<Bytes>>; 2],
 }
 
@@ -44,7 +45,8 @@ impl Default for StateEventBroker {
 }
 
 impl StateEventBroker {
-    /// Subscribes to all changes from now on. To miss no change, subscribe first and then read the latest state.
+    /// Subscribes to all changes from now on. To miss no change, subscribe first and then read the latest
+    /// state.
     pub(crate) fn follow(&self) -> broadcast::Receiver<StateEvent> {
         self.0.subscribe()
     }

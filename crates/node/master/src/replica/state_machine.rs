@@ -1,7 +1,7 @@
 //! The replicated state machine, as used by consensus.
 //!
-//! [`MasterStateMachine`] decodes committed commands, applies them to the state and publishes the new state. If this master leads,
-//! it also sends each applied entry to the leader task.
+//! [`MasterStateMachine`] decodes committed commands, applies them to the state and publishes the new state.
+//! If this master leads, it also sends each applied entry to the leader task.
 
 use std::{
     io::{self, Read, Write},
@@ -151,8 +151,8 @@ impl MasterStateMachine {
         published
     }
 
-    /// Sends the entry to the leader task, if this master leads in `term`. Entries are dropped after the term has
-    /// ended.
+    /// Sends the entry to the leader task, if this master leads in `term`. Entries are dropped after the term
+    /// has ended.
     async fn feed(&self, term: u64, entry: AppliedEntry) {
         let Some(feed) = self.feed.load_full().filter(|feed| feed.term == term) else {
             return;

@@ -1,8 +1,8 @@
 //! Cache of [`View`]s, by permissions.
 //!
-//! The state of a large cluster changes all the time, and a view of it takes tens of milliseconds. Readers that accept a view of
-//! an older state therefore get one for a multiple of the time that it took. This limits the share of a processor that open
-//! pages and watching commands can take.
+//! The state of a large cluster changes all the time, and a view of it takes tens of milliseconds. Readers
+//! that accept a view of an older state therefore get one for a multiple of the time that it took. This
+//! limits the share of a processor that open pages and watching commands can take.
 
 use std::{
     sync::{Arc, Weak},
@@ -48,8 +48,8 @@ impl ViewCache {
         self.reuse_until.lock().unwrap_or_else(Instant::now)
     }
 
-    /// Returns a view for a user with these permissions. It has the log entry `index_min`, if this master has applied that.
-    /// Blocks while any view is built.
+    /// Returns a view for a user with these permissions. It has the log entry `index_min`, if this master has
+    /// applied that. Blocks while any view is built.
     pub(crate) fn get(
         &self,
         permissions: &Arc<Permissions>,

@@ -27,7 +27,8 @@ use crate::{
 
 /// Maximum number of tasks in one ACCEPT.
 const TASKS_MAX: usize = LAUNCHES_PER_COMMAND_MAX as usize;
-/// Maximum number of operations in one ACCEPT. Each LAUNCH counts as one operation, regardless of its number of tasks.
+/// Maximum number of operations in one ACCEPT. Each LAUNCH counts as one operation, regardless of its number
+/// of tasks.
 const OPERATIONS_MAX: usize = 1000;
 
 impl CallContext<'_> {
@@ -55,8 +56,8 @@ impl CallContext<'_> {
         self.commit_encoded(encoded).await.map(drop)
     }
 
-    /// Collects the data for validating tasks. The agent and the role of an outstanding offer never change, so the data
-    /// cannot become outdated before the commit.
+    /// Collects the data for validating tasks. The agent and the role of an outstanding offer never change,
+    /// so the data cannot become outdated before the commit.
     fn context(&self, offers: &[OfferId], operations: &[offer::Operation]) -> Context {
         let published = self.server.newest();
         let state = &published.state;
@@ -180,7 +181,8 @@ fn check_operations(operations: &[offer::Operation]) -> Result<(), CallError> {
     Ok(())
 }
 
-/// Validates all operations. Returns the launches, and the other operations with their positions between the launches.
+/// Validates all operations. Returns the launches, and the other operations with their positions between the
+/// launches.
 fn validate_all(
     list: Vec<offer::Operation>,
     context: &Context,

@@ -5,19 +5,20 @@ use mesarch_proto::mesos::v1::resource::AllocationInfo;
 use mesarch_types::{Resources, team::Rights};
 use prost::Message;
 
-/// Maximum number of distinct resources of an agent, to which each reservation with its own labels and each volume adds
-/// one. Every offer of the agent lists all of them, and every operation visits all of them.
+/// Maximum number of distinct resources of an agent, to which each reservation with its own labels and each
+/// volume adds one. Every offer of the agent lists all of them, and every operation visits all of them.
 const AGENT_RESOURCES_MAX: usize = 10_000;
 
-/// Maximum total size of an agent's resources with their labels, in bytes of protobuf. A single offer can contain all of
-/// them with the agent's attributes, which have at most 1 MiB, and gRPC clients refuse messages above 4 MiB by default.
+/// Maximum total size of an agent's resources with their labels, in bytes of protobuf. A single offer can
+/// contain all of them with the agent's attributes, which have at most 1 MiB, and gRPC clients refuse
+/// messages above 4 MiB by default.
 const AGENT_RESOURCES_BYTES_MAX: usize = 3 << 20;
 
 /// The teams of one user may have this part of both limits on each agent.
 const TEAM_SHARE: usize = 20;
 
-/// Maximum number of operations of one call, multiplied by the distinct resources of their agent. Every master needs time for
-/// this product, also after a restart.
+/// Maximum number of operations of one call, multiplied by the distinct resources of their agent. Every
+/// master needs time for this product, also after a restart.
 const VISITS_MAX: usize = 2_000_000;
 
 /// Number of distinct resources of an agent, and their size.
@@ -67,8 +68,8 @@ impl ResourcesSize {
         Ok(())
     }
 
-    /// Adds resources that an operation creates. The resources that the operation replaces still count. Returns an
-    /// error if the agent would exceed a limit.
+    /// Adds resources that an operation creates. The resources that the operation replaces still count.
+    /// Returns an error if the agent would exceed a limit.
     pub(crate) fn add(&mut self, made: &Resources) -> Result<(), String> {
         let made = Self::of(made);
         let count = self.count + made.count;
@@ -100,7 +101,8 @@ impl ResourcesSize {
     }
 }
 
-/// Size of an element of `bytes` bytes in a repeated field: the element, its length and the number of the field.
+/// Size of an element of `bytes` bytes in a repeated field: the element, its length and the number of the
+/// field.
 fn size_in_list(bytes: usize) -> usize {
     1 + prost::length_delimiter_len(bytes) + bytes
 }

@@ -42,7 +42,8 @@ pub(crate) enum InvalidFramework {
     TooLarge(usize),
 }
 
-/// Maximum size of a FrameworkInfo, in bytes of protobuf. Agents repeat the FrameworkInfos of all their tasks in one message.
+/// Maximum size of a FrameworkInfo, in bytes of protobuf. Agents repeat the FrameworkInfos of all their tasks
+/// in one message.
 const FRAMEWORK_BYTES_MAX: usize = 1 << 20;
 
 /// Maximum number of roles of a framework. The leader handles each role like a framework of its own.

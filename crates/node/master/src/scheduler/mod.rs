@@ -1,6 +1,7 @@
 //! The scheduler API, independent of the protocol.
 //!
-//! The handlers of HTTP, gRPC and libprocess decode a call, pass it to [`subscribe()`] or [`submit`], and encode the result.
+//! The handlers of HTTP, gRPC and libprocess decode a call, pass it to [`subscribe()`] or [`submit`], and
+//! encode the result.
 
 mod accept;
 pub(crate) mod agent_resource_limits;
@@ -57,11 +58,12 @@ use crate::{
 
 pub(crate) use subscribe::{StreamRequest, Subscription, subscribe};
 
-/// Maximum time for queueing a call. It includes the wait for earlier calls of the same framework and for a slot in the
-/// proposal queue.
+/// Maximum time for queueing a call. It includes the wait for earlier calls of the same framework and for a
+/// slot in the proposal queue.
 const PERMIT_WAIT: Duration = Duration::from_secs(1);
 
-/// Maximum time that a request waits for the result of its command. After this time the outcome of the call is unknown.
+/// Maximum time that a request waits for the result of its command. After this time the outcome of the call
+/// is unknown.
 const DECISION_WAIT: Duration = Duration::from_secs(30);
 
 /// Reason why a call was rejected. Unless the message says otherwise, the call had no effect.
@@ -107,8 +109,8 @@ pub(crate) enum CallError {
     /// The FrameworkInfo is invalid.
     #[error("{0}")]
     Framework(String),
-    /// The calls of one request belong to different frameworks, or are not all ACKNOWLEDGE calls. Contains the number
-    /// of the first such call.
+    /// The calls of one request belong to different frameworks, or are not all ACKNOWLEDGE calls. Contains
+    /// the number of the first such call.
     #[error(
         "a request with several calls may contain only ACKNOWLEDGE calls of one framework: call {0} is not one"
     )]
@@ -231,11 +233,11 @@ pub(crate) async fn decided(
     }
 }
 
-/// Limits the time for queueing a call to [`PERMIT_WAIT`]. After a timeout the call is not in the queue and has no
-/// effect.
+/// Limits the time for queueing a call to [`PERMIT_WAIT`]. After a timeout the call is not in the queue and
+/// has no effect.
 ///
-/// This is not an async function, because its future would contain `proposing` twice and the future of a call is moved as
-/// a whole.
+/// This is not an async function, because its future would contain `proposing` twice and the future of a call
+/// is moved as a whole.
 fn in_time<T>(
     proposing: impl Future<Output = Result<T, CallError>>,
 ) -> impl Future<Output = Result<T, CallError>> {
@@ -259,12 +261,13 @@ struct CallContext<'a> {
 
 /// Executes a well-formed call other than SUBSCRIBE.
 ///
-/// Most calls return after their command is committed. DECLINE, SUPPRESS, ACKNOWLEDGE and the answers to inverse offers
-/// return as soon as the command is queued. If such a command is lost, a new subscription or a repeated update of the
-/// agent repairs the loss. For the other calls, `queued` is cancelled at that time: later calls cannot overtake them any more.
+/// Most calls return after their command is committed. DECLINE, SUPPRESS, ACKNOWLEDGE and the answers to
+/// inverse offers return as soon as the command is queued. If such a command is lost, a new subscription or a
+/// repeated update of the agent repairs the loss. For the other calls, `queued` is cancelled at that time:
+/// later calls cannot overtake them any more.
 ///
-/// The future of a request is moved several times before it runs. To keep it small, the call and the large, less
-/// frequent branches are boxed.
+/// The future of a request is moved several times before it runs. To keep it small, the call and the large,
+/// less frequent branches are boxed.
 pub(crate) async fn submit(
     server: &ServerContext,
     leader: &LeaderHandle,
@@ -475,8 +478,9 @@ impl CallContext<'_> {
         self.enqueue(Command::DeclineOffers(command)).await
     }
 
-    /// Ignores inverse offers that are not outstanding, as Mesos does. If none is left, no command is proposed. Every
-    /// inverse offer that a framework knows was committed before, so the state of this master contains it.
+    /// Ignores inverse offers that are not outstanding, as Mesos does. If none is left, no command is
+    /// proposed. Every inverse offer that a framework knows was committed before, so the state of this master
+    /// contains it.
     async fn answer_inverse(
         &self,
         offers: Vec<mesarch_proto::mesos::v1::OfferId>,
@@ -495,8 +499,8 @@ impl CallContext<'_> {
         self.enqueue(Command::AnswerInverseOffers(command)).await
     }
 
-    /// Waits for the commit, because nothing repeats a lost REVIVE: a framework that resumes its stream keeps its
-    /// filters.
+    /// Waits for the commit, because nothing repeats a lost REVIVE: a framework that resumes its stream keeps
+    /// its filters.
     async fn revive(&self, roles: Vec<String>) -> Result<(), CallError> {
         self.commit(Command::Revive(self.roles(roles))).await.map(drop)
     }
@@ -518,8 +522,8 @@ impl CallContext<'_> {
         in_time(proposing).await.map_err(|error| explained(self.server, error))
     }
 
-    /// Converts the role names without checking them. If a role is invalid or does not belong to the framework, `apply`
-    /// ignores the whole call, as Mesos does.
+    /// Converts the role names without checking them. If a role is invalid or does not belong to the
+    /// framework, `apply` ignores the whole call, as Mesos does.
     fn roles(&self, roles: Vec<String>) -> FrameworkRoles {
         FrameworkRoles { framework: self.framework(), roles: roles.into_iter().map(Role::from).collect() }
     }
@@ -583,8 +587,8 @@ impl CallContext<'_> {
         self.server.links.send(agent.link, message);
     }
 
-    /// Waits until the local state contains all earlier calls of the framework. Returns an error unless this master
-    /// still holds the leader lease.
+    /// Waits until the local state contains all earlier calls of the framework. Returns an error unless this
+    /// master still holds the leader lease.
     async fn caught_up(&self) -> Result<(), CallError> {
         self.server.consensus.lease_read().await.map_err(|_| CallError::LeadershipLost)?;
         let last = self.stream.calls.lock().await.last.watch();

@@ -1,7 +1,7 @@
 //! Validates an operation of ACCEPT against itself, the role of the offers and the framework.
 //!
-//! `apply` checks everything that depends on existing resources, for example whether the resources are offered or a
-//! volume exists.
+//! `apply` checks everything that depends on existing resources, for example whether the resources are
+//! offered or a volume exists.
 
 use std::sync::Arc;
 
@@ -20,7 +20,8 @@ use prost::Message;
 
 use crate::{scheduler::agent_resource_limits::ResourcesSize, security::authorization::check_conversion};
 
-/// Maximum size of a new reservation or volume with its labels, in bytes of protobuf. Every offer of the agent repeats it.
+/// Maximum size of a new reservation or volume with its labels, in bytes of protobuf. Every offer of the
+/// agent repeats it.
 const NEW_RESOURCE_BYTES_MAX: usize = 16 << 10;
 
 /// The framework that requests an operation, and the offers that the operation uses.
@@ -40,8 +41,8 @@ pub(crate) struct RequesterInfo {
     pub(crate) agent_resources: ResourcesSize,
 }
 
-/// Validates an operation. The result is stored in the log in both cases. `before` is the position of the next launch
-/// after the operation.
+/// Validates an operation. The result is stored in the log in both cases. `before` is the position of the
+/// next launch after the operation.
 pub(crate) fn validate_operation(
     operation: &offer::Operation,
     before: usize,

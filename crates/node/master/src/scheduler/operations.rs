@@ -73,7 +73,8 @@ fn next_piece(
     Some(piece.map(|(operation, agent)| answer(state, framework, &operation, agent.as_ref())).collect())
 }
 
-/// Builds the status of one operation. The status has no UUID, because reconciliation updates are not acknowledged.
+/// Builds the status of one operation. The status has no UUID, because reconciliation updates are not
+/// acknowledged.
 fn answer(
     state: &State,
     framework: &FrameworkId,

@@ -24,11 +24,11 @@ pub(super) type TaskQuery = (TaskId, Option<AgentId>);
 /// A reconciliation request in progress.
 pub(super) struct Reconciliation {
     rest: IntoIter<TaskQuery>,
-    /// True if the framework asked for all its tasks. Tasks that end during the request are then skipped, because the
-    /// framework receives their last update anyway.
+    /// True if the framework asked for all its tasks. Tasks that end during the request are then skipped,
+    /// because the framework receives their last update anyway.
     known_only: bool,
-    /// True if the tasks of at least one agent are unknown, see [`State::is_unheard`]. Computed when a request first names
-    /// an unknown task. The value cannot change from false to true while a leader leads.
+    /// True if the tasks of at least one agent are unknown, see [`State::is_unheard`]. Computed when a
+    /// request first names an unknown task. The value cannot change from false to true while a leader leads.
     unheard: Option<bool>,
 }
 
@@ -58,8 +58,8 @@ impl Reconciliation {
 
     /// Returns the status of the next tasks, or `None` at the end.
     ///
-    /// The result omits a task if the masters do not know what its agent runs, see [`State::is_unheard`]. The framework
-    /// then repeats its request.
+    /// The result omits a task if the masters do not know what its agent runs, see [`State::is_unheard`]. The
+    /// framework then repeats its request.
     pub(super) fn next_piece(
         &mut self,
         state: &State,

@@ -44,14 +44,14 @@ pub(crate) enum Subscription {
     },
 }
 
-/// Optional stream parameters of a client. They extend the protocol of Mesos. Without them, the newest subscription of
-/// a framework wins.
+/// Optional stream parameters of a client. They extend the protocol of Mesos. Without them, the newest
+/// subscription of a framework wins.
 #[derive(Debug, Default)]
 pub(crate) struct StreamRequest {
     /// Id of the client's previous stream, which the client wants to resume.
     resume: Option<StreamId>,
-    /// Requested id for the new stream. A client that repeats a SUBSCRIBE because it got no response sends the same id
-    /// again, which identifies the client.
+    /// Requested id for the new stream. A client that repeats a SUBSCRIBE because it got no response sends
+    /// the same id again, which identifies the client.
     requested_id: Option<StreamId>,
     /// Cluster id that the client expects. Masters of other clusters reject the subscription.
     cluster: Option<String>,
@@ -94,8 +94,8 @@ impl StreamRequest {
 
 /// Subscribes a framework. `reader` describes the client that reads the new stream.
 ///
-/// The subscription continues if the caller is dropped. The master then notices that nobody reads the stream and closes
-/// it.
+/// The subscription continues if the caller is dropped. The master then notices that nobody reads the stream
+/// and closes it.
 pub(crate) async fn subscribe(
     server: Arc<ServerContext>,
     leader: Arc<LeaderHandle>,

@@ -11,8 +11,8 @@ use crate::{
 };
 
 impl CallContext<'_> {
-    /// Returns after the commit. `apply` checks that immutable fields are unchanged, against the FrameworkInfo at that
-    /// time.
+    /// Returns after the commit. `apply` checks that immutable fields are unchanged, against the
+    /// FrameworkInfo at that time.
     pub(super) async fn update_framework(&self, mut update: call::UpdateFramework) -> Result<(), CallError> {
         let constraints = update.offer_constraints.as_ref();
         fill_defaults(&mut update.framework_info, self.caller);

@@ -63,8 +63,8 @@ struct KnownUser {
     permissions: Arc<Permissions>,
     /// The credentials that have not expired.
     credentials: Arc<[KnownCredential]>,
-    /// MAC of the password after it was verified once. A slow hash for each request would limit a framework to 50 calls per
-    /// second.
+    /// MAC of the password after it was verified once. A slow hash for each request would limit a framework
+    /// to 50 calls per second.
     password: Option<[u8; 32]>,
 }
 
@@ -122,15 +122,16 @@ impl Authenticator {
             && peer.fingerprint().is_some_and(|key| self.is_key_of_member(key))
     }
 
-    /// Returns true for the key of this master or of another member. A certificate is not enough: whoever has the disk of a removed
-    /// master can issue one.
+    /// Returns true for the key of this master or of another member. A certificate is not enough: whoever has
+    /// the disk of a removed master can issue one.
     pub(crate) fn is_key_of_member(&self, key: Fingerprint) -> bool {
         let security = self.security.borrow().clone();
         self.keys.identity.as_ref().is_some_and(|own| own.fingerprint() == key)
             || self.members.borrow().all().any(|(node, _)| security.master_keys.get(&node.0) == Some(&key.0))
     }
 
-    /// Returns true if the peer is an agent of this cluster. After a restore, only its certificate may show that.
+    /// Returns true if the peer is an agent of this cluster. After a restore, only its certificate may show
+    /// that.
     pub(crate) fn is_agent(&self, peer: &Peer) -> bool {
         let Some((key, own)) = peer.fingerprint().zip(self.keys.identity.as_ref()) else { return false };
         let is_valid = self.security.borrow().agent_keys.get(&key.0).map(|known| known.revocation.is_none());
@@ -171,8 +172,8 @@ impl Authenticator {
         Err(self.failed(source, Some(given.user()), AuthenticationError::Invalid))
     }
 
-    /// Returns a user's caller with its present permissions, or `None` if its credential has ended. Failed logins of others do not
-    /// matter, because nothing is guessed.
+    /// Returns a user's caller with its present permissions, or `None` if its credential has ended. Failed
+    /// logins of others do not matter, because nothing is guessed.
     pub(crate) fn renew(&self, caller: &Caller) -> Option<Arc<Caller>> {
         let known = self.cache().user(caller.principal()?)?;
         let same = known.credentials.iter().find(|credential| credential.caller.revoked == caller.revoked)?;
@@ -192,7 +193,8 @@ impl Authenticator {
         Some(known.last_use.load(Ordering::Relaxed)).filter(|time| *time > 0).map(WallMillis)
     }
 
-    /// Counts a refused request. Returns false if the caller has had too many to write this one to the log and the audit trail.
+    /// Counts a refused request. Returns false if the caller has had too many to write this one to the log
+    /// and the audit trail.
     pub(crate) fn may_report_refusal(&self, caller: &Caller) -> bool {
         let anywhere = &LoginSource::Address([0; 4].into());
         let user = Some(caller.name());
@@ -204,11 +206,12 @@ impl Authenticator {
         may_report
     }
 
-    /// Counts a wrong credential. A right token is accepted regardless of this count: it cannot be guessed, and a task
-    /// must not be able to lock out a framework on its machine. `user` is `None` unless the user exists, because an unknown
-    /// name may be a mistyped password.
+    /// Counts a wrong credential. A right token is accepted regardless of this count: it cannot be guessed,
+    /// and a task must not be able to lock out a framework on its machine. `user` is `None` unless the user
+    /// exists, because an unknown name may be a mistyped password.
     ///
-    /// An agent is told that the credential is wrong even above the limit, because it then ends the sessions of the user.
+    /// An agent is told that the credential is wrong even above the limit, because it then ends the sessions
+    /// of the user.
     fn failed(
         &self,
         source: &LoginSource,
@@ -307,7 +310,8 @@ impl Authenticator {
         }
     }
 
-    /// Ends the streams of removed masters, and of users whose credentials have ended or whose permissions have changed.
+    /// Ends the streams of removed masters, and of users whose credentials have ended or whose permissions
+    /// have changed.
     pub(crate) fn refresh(&self) {
         for (_, removed) in self.cache().masters.extract_if(|key, _| !self.is_key_of_member(*key)) {
             removed.revoked.cancel();

@@ -26,7 +26,8 @@ use prost::Message;
 
 /// Maximum length of an error, in characters.
 const ERROR_CHARS_MAX: usize = 1000;
-/// Maximum size of the errors in an answer, in bytes. gRPC sends them in a header, in which a byte may take three.
+/// Maximum size of the errors in an answer, in bytes. gRPC sends them in a header, in which a byte may take
+/// three.
 const ERRORS_BYTES_MAX: usize = 5000;
 
 /// Reason why a caller may not do something.
@@ -145,8 +146,8 @@ pub(crate) fn require_admin(caller: &Caller) -> Result<(), Forbidden> {
     if caller.is_admin { Ok(()) } else { Err(Forbidden::NotAdmin) }
 }
 
-/// Returns the header `Authorization` with which a master forwards a request. Without a header, the leader would take this
-/// master's certificate as the caller, which is an administrator.
+/// Returns the header `Authorization` with which a master forwards a request. Without a header, the leader
+/// would take this master's certificate as the caller, which is an administrator.
 pub(crate) fn forwarded_credential(
     caller: &CallerKind,
     received: Option<&HeaderValue>,
@@ -157,7 +158,8 @@ pub(crate) fn forwarded_credential(
     Some(received.cloned().unwrap_or(HeaderValue::from_static("Anonymous")))
 }
 
-/// Returns the address of the client for the audit trail. Only a master may name another one, whose request it forwards.
+/// Returns the address of the client for the audit trail. Only a master may name another one, whose request
+/// it forwards.
 pub(crate) fn client_address(own: IpAddr, forwarded_for: &str, is_master: bool) -> IpAddr {
     forwarded_for.parse().ok().filter(|_| is_master).unwrap_or(own)
 }
@@ -189,8 +191,9 @@ fn roles_of_work<'a>(state: &'a State, framework: &'a Framework) -> impl Iterato
     tasks.chain(unreachable).map(|task| &task.role).chain(executors).map(Role::as_str)
 }
 
-/// Checks that the owner of a framework may still use the roles of teams in which it has work. A user who has left a team would
-/// otherwise take that work along. As in Mesos, other roles need no permission once the framework has given them up.
+/// Checks that the owner of a framework may still use the roles of teams in which it has work. A user who has
+/// left a team would otherwise take that work along. As in Mesos, other roles need no permission once the
+/// framework has given them up.
 pub(crate) fn check_work_of_teams(
     permissions: &Permissions,
     state: &State,
@@ -208,7 +211,8 @@ pub(crate) fn check_work_of_teams(
         .try_for_each(|role| permissions.check(Action::RegisterFramework, Some(role)))
 }
 
-/// Checks that the caller may end the tasks of a framework: as its principal, or as somebody who may tear it down.
+/// Checks that the caller may end the tasks of a framework: as its principal, or as somebody who may tear it
+/// down.
 pub(crate) fn check_may_stop(caller: &Caller, state: &State, framework: &Framework) -> Result<(), Forbidden> {
     check_not_revoked(caller)?;
     let run = state.stack_of(&framework.id).filter(|stack| stack.is_run);
@@ -224,7 +228,8 @@ pub(crate) fn check_may_stop(caller: &Caller, state: &State, framework: &Framewo
     Ok(permissions.check_in(Action::TeardownFramework, owner, roles_in_use(state, framework))?)
 }
 
-/// Checks that the caller may set, list and remove a secret. Members may if the tasks of their team may use it.
+/// Checks that the caller may set, list and remove a secret. Members may if the tasks of their team may use
+/// it.
 pub(crate) fn check_secret(caller: &Caller, name: &str) -> Result<(), Forbidden> {
     if caller.is_admin {
         return Ok(());
@@ -287,12 +292,14 @@ fn check_roles<'a>(
     roles.try_for_each(|role| permissions.check(action, Some(role)))
 }
 
-/// Checks the roles of a framework. One without roles could still take over tasks, so it needs a rule for all roles.
+/// Checks the roles of a framework. One without roles could still take over tasks, so it needs a rule for all
+/// roles.
 pub(crate) fn check_framework(permissions: &Permissions, spec: &FrameworkSpec) -> Result<(), Denied> {
     check_roles(permissions, Action::RegisterFramework, &spec.roles)
 }
 
-/// Checks a subscription. Every user could take over a `stored` framework without a principal, so its present roles count too.
+/// Checks a subscription. Every user could take over a `stored` framework without a principal, so its present
+/// roles count too.
 pub(crate) fn check_subscription(
     permissions: &Permissions,
     stored: Option<&FrameworkSpec>,
@@ -304,8 +311,9 @@ pub(crate) fn check_subscription(
     check_framework(permissions, requested)
 }
 
-/// Checks that a framework without a principal gets one only from a caller who has proved it. The framework's own scheduler
-/// would otherwise be locked out by anybody. An agent may have reported a framework without its description.
+/// Checks that a framework without a principal gets one only from a caller who has proved it. The framework's
+/// own scheduler would otherwise be locked out by anybody. An agent may have reported a framework without its
+/// description.
 pub(crate) fn check_first_principal(
     caller: &Caller,
     stored: &FrameworkSpec,
@@ -328,8 +336,8 @@ pub(crate) fn check_owner(caller: &Caller, spec: &FrameworkSpec) -> Result<(), I
     Ok(())
 }
 
-/// Checks a change of reservations or volumes. `offered_to` is the role of a framework's offers, with the limits of its quota;
-/// `None` for an operator.
+/// Checks a change of reservations or volumes. `offered_to` is the role of a framework's offers, with the
+/// limits of its quota; `None` for an operator.
 pub(crate) fn check_conversion(
     permissions: &Permissions,
     conversion: &Conversion,
@@ -400,7 +408,8 @@ fn creator(volume: &Resource) -> Option<String> {
     DiskInfo::decode(volume.disk.as_ref()?.info.clone()).ok()?.persistence?.principal
 }
 
-/// Checks that a user does not act under another name. The principal decides who may remove a reservation or volume.
+/// Checks that a user does not act under another name. The principal decides who may remove a reservation or
+/// volume.
 fn check_new_principals(caller: &Caller, conversion: &Conversion) -> Result<(), Forbidden> {
     let Some(own) = caller.principal().filter(|_| !caller.is_admin) else { return Ok(()) };
     let of = |reservation: &Reservation| reservation.principal.as_deref().map(str::to_owned);
@@ -422,8 +431,9 @@ fn check_new_principals(caller: &Caller, conversion: &Conversion) -> Result<(), 
     }
 }
 
-/// Checks the role of a task, every user as which it or its executor runs a command, its containers, and the secrets that it
-/// names. The role is checked again, because the caller may have lost it since the subscription.
+/// Checks the role of a task, every user as which it or its executor runs a command, its containers, and the
+/// secrets that it names. The role is checked again, because the caller may have lost it since the
+/// subscription.
 pub(crate) fn check_task(
     permissions: &Permissions,
     framework_user: &str,
@@ -432,7 +442,8 @@ pub(crate) fn check_task(
 ) -> Result<(), Forbidden> {
     let check = |action, object: &str| permissions.check_in(action, Some(object), [role.as_str()]);
     check(Action::RegisterFramework, role.as_str())?;
-    // The user of the task's command overrides the framework's. An executor without a user of its own has the framework's.
+    // The user of the task's command overrides the framework's. An executor without a user of its own has the
+    // framework's.
     let first = task.executor.as_ref().map_or(task.command.as_ref(), |executor| executor.command.as_ref());
     let default = first.and_then(|command| command.user.as_deref()).unwrap_or(framework_user);
     for user in commands(task).filter_map(|command| command.user.as_deref()).chain([default]) {
@@ -461,7 +472,8 @@ fn mounts_host_data(task: &TaskInfo) -> bool {
     paths.any(|path| path.starts_with('/') && !is_system_path(path))
 }
 
-/// Returns true if the container could pose as one of another stack. The leader adds these labels after the check.
+/// Returns true if the container could pose as one of another stack. The leader adds these labels after the
+/// check.
 fn has_compose_label(task: &TaskInfo) -> bool {
     let dockers = containers(task).filter_map(|container| container.docker.as_ref());
     let mut parameters = dockers.flat_map(|docker| &docker.parameters);

@@ -1,8 +1,8 @@
 //! The cluster key and its predecessors.
 //!
-//! The file keeps every key, so that its newest copy opens all backups and all secrets that were sealed earlier. The key in use is
-//! the one that opens the CA in the state. A replacement therefore takes effect with one log entry, and a key that was stored
-//! for a failed replacement does no harm.
+//! The file keeps every key, so that its newest copy opens all backups and all secrets that were sealed
+//! earlier. The key in use is the one that opens the CA in the state. A replacement therefore takes effect
+//! with one log entry, and a key that was stored for a failed replacement does no harm.
 
 use std::{
     path::{Path, PathBuf},

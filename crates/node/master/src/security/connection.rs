@@ -1,4 +1,5 @@
-//! Requests from this master to the leader and to agents. With security, the master's certificate identifies it.
+//! Requests from this master to the leader and to agents. With security, the master's certificate identifies
+//! it.
 
 use std::io;
 
@@ -36,7 +37,8 @@ impl Connection {
         })
     }
 
-    /// Sends a POST request, or a GET request if there is no body. Returns when the head of the response has arrived.
+    /// Sends a POST request, or a GET request if there is no body. Returns when the head of the response has
+    /// arrived.
     pub(crate) async fn send(
         &mut self,
         path: &str,

@@ -1,7 +1,7 @@
 //! Checks the JWTs of issuers, and limits what sign-ins cost.
 //!
-//! The master that receives a JWT checks it. A stranger therefore causes no request to the leader and no log entry, and uses up
-//! no limit that valid JWTs need.
+//! The master that receives a JWT checks it. A stranger therefore causes no request to the leader and no log
+//! entry, and uses up no limit that valid JWTs need.
 
 use std::{
     collections::HashMap,

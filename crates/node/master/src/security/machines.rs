@@ -1,4 +1,5 @@
-//! Decides whether a master or agent may join, and whether the key of an agent is valid. TLS has proved all keys.
+//! Decides whether a master or agent may join, and whether the key of an agent is valid. TLS has proved all
+//! keys.
 
 use mesarch_security::{Fingerprint, Secret, SecurityMode};
 use mesarch_state::{
@@ -30,8 +31,8 @@ pub(crate) fn valid_agent_key(security: &Security, key: Fingerprint) -> Option<&
     security.agent_keys.get(&key.0).filter(|known| known.revocation.is_none())
 }
 
-/// Returns the nonce of the agent that calls with this key. Only while security is not required, a caller without a known key
-/// may claim a nonce.
+/// Returns the nonce of the agent that calls with this key. Only while security is not required, a caller
+/// without a known key may claim a nonce.
 pub(crate) fn agent_of_call(
     security: &Security,
     mode: SecurityMode,
@@ -45,7 +46,8 @@ pub(crate) fn agent_of_call(
     }
 }
 
-/// Returns true if the machine is an agent that has joined with this key. It gets new certificates without a token.
+/// Returns true if the machine is an agent that has joined with this key. It gets new certificates without a
+/// token.
 pub(crate) fn has_joined(security: &Security, machine: Machine, key: Fingerprint) -> bool {
     match machine {
         Machine::Agent { nonce } => valid_agent_key(security, key).is_some_and(|known| known.nonce == nonce),
@@ -53,8 +55,9 @@ pub(crate) fn has_joined(security: &Security, machine: Machine, key: Fingerprint
     }
 }
 
-/// Checks a request to join, and returns the id of the token that admits the machine. Returns `None` for a certified agent
-/// that a restored state does not know. Applying the join also checks the role of the token, and that there was a restore.
+/// Checks a request to join, and returns the id of the token that admits the machine. Returns `None` for a
+/// certified agent that a restored state does not know. Applying the join also checks the role of the token,
+/// and that there was a restore.
 pub(crate) fn check_join(
     security: &Security,
     applicant: &Applicant,
@@ -100,8 +103,8 @@ pub(crate) fn check_admitted_master(
     Ok(())
 }
 
-/// Returns true if the holder of `key` may open a link as the agent with this nonce. `gone` is the id that the agent names, if
-/// the state lists that id as gone.
+/// Returns true if the holder of `key` may open a link as the agent with this nonce. `gone` is the id that
+/// the agent names, if the state lists that id as gone.
 pub(crate) fn may_open_link(key: &AgentKey, nonce: &[u8; 16], gone: Option<&AgentId>) -> bool {
     match &key.revocation {
         None => *nonce == key.nonce,
@@ -138,7 +141,8 @@ mod tests {
         security
     }
 
-    /// Returns a state in which `token` has admitted [`KEY`] as [`MASTER`], and another machine has used up the token `t`.
+    /// Returns a state in which `token` has admitted [`KEY`] as [`MASTER`], and another machine has used up
+    /// the token `t`.
     fn with_master(token: &str) -> Security {
         let mut security = with_token(0, Some(Fingerprint([9; 32])));
         security.node_ids.insert(2, Arc::new(NodeIdStatus::Admitted { key: KEY.0, token: token.to_owned() }));

@@ -10,11 +10,12 @@
 //!
 //! # Invariants
 //!
-//! - A master forwards a form of the web UI with the user's credential, and limits a read of a sandbox to the Unix user that it
-//!   has checked. Its own identity thus adds no rights.
-//! - The leader sends an agent only descriptions of tasks that a framework has written, never those that an agent has reported.
-//! - The state retires a node id before Raft removes its member. A master adds itself only under an id that is not retired, and
-//!   only while the token that admitted it is valid.
+//! - A master forwards a form of the web UI with the user's credential, and limits a read of a sandbox to the
+//!   Unix user that it has checked. Its own identity thus adds no rights.
+//! - The leader sends an agent only descriptions of tasks that a framework has written, never those that an
+//!   agent has reported.
+//! - The state retires a node id before Raft removes its member. A master adds itself only under an id that
+//!   is not retired, and only while the token that admitted it is valid.
 
 mod authenticator;
 pub(crate) mod authorization;
@@ -45,7 +46,8 @@ use crate::Options;
 
 /// Name of the file with the cluster key, in the folder [`SECURITY_FOLDER`].
 pub const CLUSTER_KEY_FILE: &str = "cluster.key";
-/// Name of the client configuration of the first administrator, in the folder [`SECURITY_FOLDER`] of the first leader.
+/// Name of the client configuration of the first administrator, in the folder [`SECURITY_FOLDER`] of the
+/// first leader.
 pub const ADMIN_CONFIG_FILE: &str = "admin.toml";
 
 /// Reason why this master has no identity in its cluster.
@@ -120,8 +122,8 @@ pub(crate) struct MasterKeys {
 }
 
 impl MasterKeys {
-    /// Reads or creates the keys. If the master is new and has a join token, waits until the cluster has admitted it.
-    /// `address` is its client address.
+    /// Reads or creates the keys. If the master is new and has a join token, waits until the cluster has
+    /// admitted it. `address` is its client address.
     pub(crate) async fn open(options: &Options, address: &str) -> Result<Self, SecurityError> {
         let mode = options.security;
         let dir = options.data_dir.join(SECURITY_FOLDER);
@@ -181,7 +183,8 @@ impl MasterKeys {
         )?)
     }
 
-    /// Creates the first CA, or the successor of `previous`, and seals it with the key that is in use in `ring`.
+    /// Creates the first CA, or the successor of `previous`, and seals it with the key that is in use in
+    /// `ring`.
     pub(crate) fn new_authority(
         &self,
         previous: Option<&StoredAuthority>,

@@ -1,7 +1,8 @@
 //! The secrets of tasks.
 //!
-//! A task contains only the name of a stored secret, or a value that the leader has sealed before the log saw it. The leader
-//! adds the plain values to the message that launches the task, and also the team's login for the registry of its image.
+//! A task contains only the name of a stored secret, or a value that the leader has sealed before the log saw
+//! it. The leader adds the plain values to the message that launches the task, and also the team's login for
+//! the registry of its image.
 
 use bytes::Bytes;
 use mesarch_mesos_api::{
@@ -40,7 +41,8 @@ fn inline_purpose(framework: &str) -> String {
     format!("variable of {framework}")
 }
 
-/// Checks that the secrets of a task are supported, exist and are within the limits. Their values must not be sealed yet.
+/// Checks that the secrets of a task are supported, exist and are within the limits. Their values must not be
+/// sealed yet.
 pub(crate) fn validate(task: &TaskInfo, security: &Security) -> Result<(), String> {
     if has_unsupported_secret(task) {
         return Err("Secrets are supported only in variables and in a task's volumes of type SECRET; remove those of \
@@ -87,7 +89,8 @@ fn unknown(name: &str) -> String {
     )
 }
 
-/// Seals all values of secrets in a task. `running` is the stored description of its executor, if that exists.
+/// Seals all values of secrets in a task. `running` is the stored description of its executor, if that
+/// exists.
 pub(crate) fn seal(task: &mut TaskInfo, framework: &str, ring: &KeyRing, running: Option<&Bytes>) {
     for secret in secrets_mut(task) {
         let Some(value) = &mut secret.value else { continue };
@@ -123,7 +126,8 @@ pub(crate) fn add_values(message: &mut ToAgent, security: &Security, ring: &KeyR
     }
 }
 
-/// Returns the login for the image of a task. The role selects the team, because a framework can write the mark of any team.
+/// Returns the login for the image of a task. The role selects the team, because a framework can write the
+/// mark of any team.
 fn registry_login(launch: &RunTask, security: &Security, ring: &KeyRing) -> Option<TeamLogin> {
     let team = security.teams.get(Role::from(launch.role.as_str()).top_level())?;
     let task = TaskInfo::decode(launch.info.clone()).ok()?;

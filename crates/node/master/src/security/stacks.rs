@@ -20,8 +20,8 @@ use mesarch_types::{
 
 use super::authorization::{Forbidden, check_task};
 
-/// Checks that the user `caller` may change the stacks of a role. The stack of `mesarch run --detach` has a `run_creator`, and the
-/// same permissions as the framework of an attached run.
+/// Checks that the user `caller` may change the stacks of a role. The stack of `mesarch run --detach` has a
+/// `run_creator`, and the same permissions as the framework of an attached run.
 pub(crate) fn check_may_manage(
     permissions: &Permissions,
     caller: &str,
@@ -76,8 +76,8 @@ pub(crate) fn check_stack_change(
     Ok(())
 }
 
-/// Checks that the caller may enter the instances for which it chooses the command or variables. Such a run can print secrets that
-/// the caller could not deploy.
+/// Checks that the caller may enter the instances for which it chooses the command or variables. Such a run
+/// can print secrets that the caller could not deploy.
 fn check_may_enter(
     permissions: &Permissions,
     stack: &Stack,
@@ -178,8 +178,8 @@ pub(crate) fn check_volume(permissions: &Permissions, state: &State, id: &Volume
     if is_allowed { Ok(()) } else { Err(Forbidden::VolumeOfOthers(id.to_string())) }
 }
 
-/// Checks that the caller may delete a volume of this role. It needs the permission to mount the volume, because an
-/// administrator may have deployed the stack.
+/// Checks that the caller may delete a volume of this role. It needs the permission to mount the volume,
+/// because an administrator may have deployed the stack.
 pub(crate) fn check_may_delete(
     permissions: &Permissions,
     id: &VolumeId,

@@ -186,7 +186,8 @@ fn encode_within(mut reply: Packet<'_>, bytes_max: usize) -> Option<Vec<u8>> {
     }
 }
 
-/// Answers a query that the parser rejects, usually for its type. Without an answer, resolvers would count this master as dead.
+/// Answers a query that the parser rejects, usually for its type. Without an answer, resolvers would count
+/// this master as dead.
 fn not_implemented(query: &[u8]) -> Option<Vec<u8>> {
     const IS_RESPONSE: u8 = 0x80;
     let [id_high, id_low, flags, ..] = *query else { return None };

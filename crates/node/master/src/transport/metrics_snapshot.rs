@@ -1,7 +1,7 @@
 //! The endpoint `/metrics/snapshot`: metrics with the names of Mesos, as far as they apply.
 //!
-//! Only the leader reports the current state of the cluster, so that sums over all masters are correct. Counters are in
-//! [`EventCounts`](crate::replica::event_counts::EventCounts).
+//! Only the leader reports the current state of the cluster, so that sums over all masters are correct.
+//! Counters are in [`EventCounts`](crate::replica::event_counts::EventCounts).
 
 use std::collections::BTreeMap;
 
@@ -134,8 +134,8 @@ fn amount(resources: &Resources, kind: &str, revocable: bool) -> Scalar {
         .fold(Scalar::ZERO, |sum, amount| sum.saturating_add(amount))
 }
 
-/// Counts the operations in the state. A finished operation counts until its framework has acknowledged the final
-/// status.
+/// Counts the operations in the state. A finished operation counts until its framework has acknowledged the
+/// final status.
 fn operations(state: &State, values: &mut Values) {
     let pending = state.operations().filter(|operation| !operation.finished).count();
     count(values, "operations/total", state.operations().count());
@@ -183,8 +183,8 @@ fn of_framework(state: &State, framework: &Framework, values: &mut Values) {
     }
 }
 
-/// Returns the number of framework calls since this process started. The names are those of the corresponding messages
-/// in older versions of Mesos.
+/// Returns the number of framework calls since this process started. The names are those of the corresponding
+/// messages in older versions of Mesos.
 fn calls() -> [(&'static str, u64); 12] {
     [
         ("unregister_framework", Type::Teardown),

@@ -1,5 +1,5 @@
-//! Translates calls of the v1 operator API to operations. HTTP and gRPC share this codec, and the endpoints of the v0 API
-//! are translated to the same calls.
+//! Translates calls of the v1 operator API to operations. HTTP and gRPC share this codec, and the endpoints
+//! of the v0 API are translated to the same calls.
 
 use mesarch_http_server::RequestContext;
 use mesarch_http_server::node_api::calls as node;
@@ -247,7 +247,8 @@ async fn change_resources(operator: &Operator<'_>, call: Box<Call>, kind: Type) 
         _ => return Err(ApiError::NotImplemented(format!("a call of type {}", kind.as_str_name()))),
     };
 
-    // Without an agent, a volume would belong to a resource provider outside of any agent, which does not exist here.
+    // Without an agent, a volume would belong to a resource provider outside of any agent, which does not
+    // exist here.
     let agent = agent.ok_or_else(|| invalid("agent_id: must be present"))?;
     operator.convert_resources(AgentId::from(agent.value), conversion, field).await?;
     Ok(Reply::Accepted)
@@ -337,8 +338,8 @@ fn drain(request: &call::DrainAgent) -> Result<DrainAgent, Invalid> {
     Ok(DrainAgent { agent, max_grace_ns, mark_gone: request.mark_gone(), deadline: None })
 }
 
-/// Converts a protobuf duration to nanoseconds. Returns `None` if the duration is negative or malformed. Values above
-/// `i64::MAX` nanoseconds are reduced to that.
+/// Converts a protobuf duration to nanoseconds. Returns `None` if the duration is negative or malformed.
+/// Values above `i64::MAX` nanoseconds are reduced to that.
 fn nanoseconds(seconds: i64, nanos: i32) -> Option<u64> {
     let seconds = u64::try_from(seconds).ok()?;
     let nanos = u32::try_from(nanos).ok()?;

@@ -6,8 +6,8 @@ use tonic::Code;
 
 use crate::operator::{ErrorCode, reads::ReadSource};
 
-/// Headers that describe how old a stale response is: the log index of the last entry that the response contains, and
-/// the maximum age of the data in milliseconds.
+/// Headers that describe how old a stale response is: the log index of the last entry that the response
+/// contains, and the maximum age of the data in milliseconds.
 pub(crate) const FRESHNESS: [&str; 2] = ["mesarch-applied-index", "mesarch-staleness-ms"];
 
 /// Returns the codes of an error in HTTP and in gRPC.

@@ -21,7 +21,8 @@ use crate::{
 pub(super) const REQUEST_BYTES_MAX: usize = 1100 << 10;
 /// Maximum memory for the services of a decoded request, and also for the lists in their tasks, in bytes.
 const DECODED_BYTES_MAX: usize = 4 << 20;
-/// The field numbers that lead to the services in a `ChangeRequest` and in a `PlanRequest`, and to the task in a service.
+/// The field numbers that lead to the services in a `ChangeRequest` and in a `PlanRequest`, and to the task
+/// in a service.
 const SERVICES_OF_CHANGE: &[u32] = &[3, 1];
 const SERVICES_OF_PLAN: &[u32] = &[1, 3, 1];
 const TASK: &[u32] = &[2];
@@ -48,7 +49,8 @@ pub(super) async fn plan(
     Operator::at_leader(server, context).await?.plan_stack(decode(request, SERVICES_OF_PLAN)?).await
 }
 
-/// Decodes a request unless it needs too much memory. An empty service has 2 bytes on the wire, and thousands in memory.
+/// Decodes a request unless it needs too much memory. An empty service has 2 bytes on the wire, and thousands
+/// in memory.
 fn decode<M: Message + Default>(bytes: Bytes, services: &[u32]) -> Result<M, ApiError> {
     let services = find(vec![&bytes], services)?;
     let memory: usize =
@@ -66,7 +68,8 @@ fn decode<M: Message + Default>(bytes: Bytes, services: &[u32]) -> Result<M, Api
     Ok(M::decode(bytes).map_err(|error| invalid(error.to_string()))?)
 }
 
-/// Returns all nested messages at a path of field numbers. Fails at a field that it cannot skip, because a decoder might.
+/// Returns all nested messages at a path of field numbers. Fails at a field that it cannot skip, because a
+/// decoder might.
 fn find<'a>(messages: Vec<&'a [u8]>, path: &[u32]) -> Result<Vec<&'a [u8]>, ApiError> {
     let Some((wanted, inner_path)) = path.split_first() else { return Ok(messages) };
 

@@ -29,8 +29,8 @@ pub(crate) struct FakeAgent {
     messages: mpsc::Receiver<Result<ToAgent, Status>>,
 }
 
-/// Answers the pings on a link, and returns its other messages. An agent that answered only while its test reads would count as
-/// silent in a slow test, and lose its offers.
+/// Answers the pings on a link, and returns its other messages. An agent that answered only while its test
+/// reads would count as silent in a slow test, and lose its offers.
 fn without_pings(
     mut link: Streaming<ToAgent>,
     out: &mpsc::Sender<FromAgent>,
@@ -146,8 +146,8 @@ impl FakeAgent {
         Self::greet_on(client, nonce, registration(nonce, &info())).await.expect("a link")
     }
 
-    /// Attaches the same agent to another leader. `tasks` contains its tasks with the UUID of the last acknowledged
-    /// update.
+    /// Attaches the same agent to another leader. `tasks` contains its tasks with the UUID of the last
+    /// acknowledged update.
     pub(crate) async fn attach(&self, address: SocketAddr, tasks: &[(TaskKey, UpdateUuid)]) -> Self {
         let mut digest = SetHash::default();
         for (key, uuid) in tasks {
@@ -191,7 +191,8 @@ impl FakeAgent {
         Self::greet(address, nonce, from_agent::Kind::Register(register)).await.expect("a link")
     }
 
-    /// Attaches another process with the same agent id. Returns the status of the link if the agent is rejected.
+    /// Attaches another process with the same agent id. Returns the status of the link if the agent is
+    /// rejected.
     pub(crate) fn attach_process(
         &self,
         address: SocketAddr,

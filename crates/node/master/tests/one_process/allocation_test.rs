@@ -1,5 +1,5 @@
-//! Tests for quotas, weights, priorities, policies and reservations: they are replicated, apply to every leader, and
-//! are explained.
+//! Tests for quotas, weights, priorities, policies and reservations: they are replicated, apply to every
+//! leader, and are explained.
 
 use std::net::SocketAddr;
 
@@ -246,8 +246,9 @@ async fn explaining_an_unknown_framework_fails_with_its_name() {
     assert_eq!((refused.code(), refused.message()), (Code::NotFound, "framework: there is no nobody"));
 }
 
-/// The deprecated SET_QUOTA requires a role without a quota. If the call succeeds, it was committed before the other
-/// change. If it fails, it came after the other change. The other change therefore always determines the final quota.
+/// The deprecated SET_QUOTA requires a role without a quota. If the call succeeds, it was committed before
+/// the other change. If it fails, it came after the other change. The other change therefore always
+/// determines the final quota.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_check_and_the_change_of_a_quota_are_atomic() {
     let cluster = Cluster::start(1).await;

@@ -8,8 +8,8 @@ use crate::{
     cluster::Cluster,
 };
 
-/// Method, path, whether the path also works without `/master`, and the expected status with a key or a part of the
-/// response.
+/// Method, path, whether the path also works without `/master`, and the expected status with a key or a part
+/// of the response.
 type Row = (&'static str, &'static str, bool, u16, &'static str);
 
 /// The endpoints of Mesos masters, including those that agents have too.
@@ -92,7 +92,8 @@ async fn every_endpoint_is_served_or_rejected_with_a_reason() {
     }
 }
 
-/// Returns the available and the missing endpoints of masters, according to `ops/docs/reference/compatibility.md`.
+/// Returns the available and the missing endpoints of masters, according to
+/// `ops/docs/reference/compatibility.md`.
 fn documented() -> (&'static str, &'static str) {
     let page = include_str!("../../../../../ops/docs/reference/compatibility.md");
     let (_, section) = page.split_once("\n## Endpoints of masters\n").expect("a section about masters");

@@ -1,5 +1,5 @@
-//! Tests for offer decisions: capabilities, offer filters and operator settings affect the allocator, and the `explain`
-//! call reports them.
+//! Tests for offer decisions: capabilities, offer filters and operator settings affect the allocator, and the
+//! `explain` call reports them.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -137,8 +137,8 @@ async fn a_changed_policy_applies_after_a_failover() {
 
     cluster.kill(old).await;
     let address = cluster.address(cluster.leader().await);
-    // Both frameworks have equal shares. Without the policy, their names would decide, and the first one would get the
-    // offer.
+    // Both frameworks have equal shares. Without the policy, their names would decide, and the first one
+    // would get the offer.
     let first = subscribed(address, "b").await;
     let mut urgent = subscribed(address, "z").await;
     let new = FakeAgent::register(address).await;

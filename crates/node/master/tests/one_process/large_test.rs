@@ -82,8 +82,8 @@ async fn large_accepts_survive_restarts_and_snapshots() {
     .await;
 }
 
-/// Returns a running task for an inventory. 5,000 of these tasks use more CPUs than the agent has, which must not make
-/// the accounting slower.
+/// Returns a running task for an inventory. 5,000 of these tasks use more CPUs than the agent has, which must
+/// not make the accounting slower.
 fn running(agent: &FakeAgent, framework: &str, number: u32, length: usize) -> link::InventoryTask {
     let task = format!("t{number}");
     let role = v1::resource::AllocationInfo { role: Some("eng".into()) };
@@ -118,7 +118,8 @@ fn inventory(agent: &FakeAgent, framework: &str, count: u32, length: usize) -> l
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
 async fn large_inventories_are_accepted_up_to_the_limit() {
-    // Unoptimised code applies such an entry for seconds. One of several masters would count as stalled, and hand over.
+    // Unoptimised code applies such an entry for seconds. One of several masters would count as stalled, and
+    // hand over.
     let cluster = Cluster::start(1).await;
     let leader = cluster.leader().await;
     let address = cluster.address(leader);

@@ -16,8 +16,8 @@ use crate::{
     cluster::{Cluster, soon, wait_for},
 };
 
-/// Environment variable that marks the child process with the master. A separate process is needed, because the file
-/// descriptor limit applies to a whole process.
+/// Environment variable that marks the child process with the master. A separate process is needed, because
+/// the file descriptor limit applies to a whole process.
 const ROLE: &str = "MESARCH_TEST_FEW_DESCRIPTORS";
 const TEST: &str = "limits_test::idle_connections_cannot_exhaust_the_file_descriptors";
 /// File descriptor limit of the child process. Low, but sufficient for a master and its reserve.

@@ -1,5 +1,5 @@
-//! Integration tests with masters in one process: real Raft on sled, and real HTTP and gRPC on the loopback interface.
-//! The tests simulate the agents and schedulers.
+//! Integration tests with masters in one process: real Raft on sled, and real HTTP and gRPC on the loopback
+//! interface. The tests simulate the agents and schedulers.
 
 mod administration_test;
 mod agent;

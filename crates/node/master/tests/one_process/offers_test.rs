@@ -27,8 +27,8 @@ async fn an_offer_describes_its_agent() {
     assert!(resources(&offer).iter().all(|one| one["allocation_info"]["role"] == "eng"));
 }
 
-/// Clients limit the size of an event. A client that rejects a too large event would reconnect and receive the same
-/// event again.
+/// Clients limit the size of an event. A client that rejects a too large event would reconnect and receive
+/// the same event again.
 #[tokio::test(flavor = "multi_thread")]
 async fn offers_are_split_into_events_by_size() {
     const AGENTS: usize = 10;

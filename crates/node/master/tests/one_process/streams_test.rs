@@ -143,8 +143,8 @@ async fn concurrent_duplicate_subscriptions_create_one_framework() {
         let info = framework_info(&format!("hasty-{round}"));
         let (mut one, mut other) =
             tokio::join!(open(address, &headers, &info), open(address, &headers, &info));
-        // Wait for the first event, which is sent before other requests can find the stream, or for the end of the
-        // stream.
+        // Wait for the first event, which is sent before other requests can find the stream, or for the end
+        // of the stream.
         let begun = tokio::join!(one.1.event(), other.1.event());
         let frameworks = request(address, "GET", "/frameworks", &[], b"").await.json();
         let named = |framework: &&Value| framework["name"] == info["name"];

@@ -16,8 +16,8 @@ fn record(index: u64, length: usize) -> Record {
     Record { index, bytes: encode_entry(&entry).into() }
 }
 
-/// Creates a data directory whose log has small and large entries, a truncated and rewritten end, and a purged
-/// beginning.
+/// Creates a data directory whose log has small and large entries, a truncated and rewritten end, and a
+/// purged beginning.
 fn written() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     let data = DataDir::open(dir.path(), NodeId(1)).unwrap();

@@ -1,8 +1,8 @@
 //! Ends waits inside sled after a failed write.
 //!
-//! sled writes the first record of a batch on a background thread. If this write fails, sled 0.34 stores the error but does
-//! not wake the threads that wait for the write. A flush would then never return, and the master would hang without a
-//! message. Any later flush sees the error and wakes all of them.
+//! sled writes the first record of a batch on a background thread. If this write fails, sled 0.34 stores the
+//! error but does not wake the threads that wait for the write. A flush would then never return, and the
+//! master would hang without a message. Any later flush sees the error and wakes all of them.
 
 use std::io;
 use std::sync::mpsc::{self, RecvTimeoutError};

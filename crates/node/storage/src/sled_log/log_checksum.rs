@@ -1,11 +1,11 @@
 //! Records the range of the log and a checksum of all its entries, to detect entries that sled has lost.
 //!
-//! When its file is damaged, sled can lose pages, and not only the newest ones. The remaining log may be shorter
-//! without a gap, or contain an entry that was replaced long ago. Each remaining page is valid, so only a check of the
-//! log as a whole detects the damage.
+//! When its file is damaged, sled can lose pages, and not only the newest ones. The remaining log may be
+//! shorter without a gap, or contain an entry that was replaced long ago. Each remaining page is valid, so
+//! only a check of the log as a whole detects the damage.
 //!
-//! The record is written with every sync and before entries are removed. After a crash, sled has a prefix of all
-//! operations, so the log reaches at least as far as its newest record.
+//! The record is written with every sync and before entries are removed. After a crash, sled has a prefix of
+//! all operations, so the log reaches at least as far as its newest record.
 
 use std::collections::VecDeque;
 
@@ -57,8 +57,8 @@ pub(super) struct RunningChecksums {
 }
 
 impl RunningChecksums {
-    /// Computes the checksums of `records`, which must be consecutive, and compares them with the recorded range
-    /// `recorded`. The error describes the difference.
+    /// Computes the checksums of `records`, which must be consecutive, and compares them with the recorded
+    /// range `recorded`. The error describes the difference.
     pub(super) fn of(records: &[Record], recorded: LogRange) -> Result<Self, String> {
         let mut sums = Self { first: recorded.first, before: recorded.before, sums: VecDeque::new() };
         for record in records {

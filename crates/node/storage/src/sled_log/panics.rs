@@ -1,7 +1,7 @@
 //! Converts panics of sled into errors.
 //!
-//! sled panics at some kinds of damage, for example at a reference to a page that was never written. Operators must see
-//! this as a normal corruption error.
+//! sled panics at some kinds of damage, for example at a reference to a page that was never written.
+//! Operators must see this as a normal corruption error.
 
 use std::cell::Cell;
 use std::panic::{self, AssertUnwindSafe};
@@ -15,8 +15,8 @@ thread_local! {
     static IS_CAUGHT: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs `work`, which reads possibly damaged data below `path`, and reports a panic as corruption. After a panic, the
-/// objects that `work` used must not be used again.
+/// Runs `work`, which reads possibly damaged data below `path`, and reports a panic as corruption. After a
+/// panic, the objects that `work` used must not be used again.
 ///
 /// # Errors
 /// Returns the errors of `work`, and [`DiskError::Corrupt`] with the panic message.
@@ -32,7 +32,8 @@ pub(super) fn as_damage<T>(path: &Path, work: impl FnOnce() -> Result<T, DiskErr
     })
 }
 
-/// Installs a panic hook that suppresses the output for panics caught here. All other panics go to the previous hook.
+/// Installs a panic hook that suppresses the output for panics caught here. All other panics go to the
+/// previous hook.
 fn silence() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {

@@ -1,10 +1,12 @@
 //! Keeps a copy of sled's files until sled has read them completely.
 //!
-//! When sled opens a database, it takes a failed read for the end of its log, and overwrites the rest with zeros. It reports
-//! no error. So the files are copied first, and the copy is deleted only after the whole log was loaded and checked. After a
-//! failure or a crash, the copy replaces the files. This also discards a database whose creation was interrupted.
+//! When sled opens a database, it takes a failed read for the end of its log, and overwrites the rest with
+//! zeros. It reports no error. So the files are copied first, and the copy is deleted only after the whole
+//! log was loaded and checked. After a failure or a crash, the copy replaces the files. This also discards a
+//! database whose creation was interrupted.
 //!
-//! A nearly full disk must not prevent a start. The copy is then kept in memory, where it does not survive a crash.
+//! A nearly full disk must not prevent a start. The copy is then kept in memory, where it does not survive a
+//! crash.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -26,8 +28,8 @@ const BLOBS: &str = "blobs";
 const HEADROOM_BYTES: u64 = 16 << 20;
 
 impl SledLog {
-    /// Opens or creates the database in the directory `path`, and checks the whole log. A failure leaves the log as it was.
-    /// The next call must be [`load`](crate::LogBackend::load).
+    /// Opens or creates the database in the directory `path`, and checks the whole log. A failure leaves the
+    /// log as it was. The next call must be [`load`](crate::LogBackend::load).
     pub fn recover(path: &Path) -> Result<Self, DiskError> {
         create_dir(path)?;
         let space = rustix::fs::statvfs(path).map_err(io::Error::from).map_err(cannot("inspect", path))?;
@@ -136,7 +138,8 @@ impl<'a> Backup<'a> {
         sync_dir(self.path)
     }
 
-    /// Deletes the copy. Must be durable before the log changes, because the next start would return to the copy.
+    /// Deletes the copy. Must be durable before the log changes, because the next start would return to the
+    /// copy.
     fn discard(self) -> Result<(), DiskError> {
         if self.in_memory.is_some() {
             return Ok(());
@@ -200,8 +203,8 @@ fn overwrite(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Waits up to [`LOCK_WAIT`] for the background jobs of a dropped database. A database that keeps its lock for longer was
-/// leaked, and writes nothing.
+/// Waits up to [`LOCK_WAIT`] for the background jobs of a dropped database. A database that keeps its lock
+/// for longer was leaked, and writes nothing.
 fn wait_until_closed(path: &Path) {
     let deadline = Instant::now() + LOCK_WAIT;
     let is_locked = || File::open(path.join("db")).is_ok_and(|file| file.try_lock().is_err());
@@ -243,7 +246,8 @@ mod tests {
         SledLog::open(path)
     }
 
-    /// Recovers the log. The n-th attempt has a failed read if `fails[n]` is true. Returns the number of entries.
+    /// Recovers the log. The n-th attempt has a failed read if `fails[n]` is true. Returns the number of
+    /// entries.
     fn entries(path: &Path, free_bytes: u64, fails: [bool; 2]) -> Result<usize, DiskError> {
         let mut fails = fails.into_iter();
         let open = |path: &Path| if fails.next().unwrap() { cut_and_open(path) } else { SledLog::open(path) };

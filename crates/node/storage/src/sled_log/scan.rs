@@ -9,7 +9,8 @@ use super::{SledLog, as_damage, key, split_key};
 use crate::DiskError;
 use crate::backend::{MetaKey, Record};
 
-/// Iterates over the entries of a sled log. A damaged key gives an error; the iteration continues with the next key.
+/// Iterates over the entries of a sled log. A damaged key gives an error; the iteration continues with the
+/// next key.
 pub(crate) struct Scan {
     log: SledLog,
     meta: BTreeMap<MetaKey, Bytes>,
@@ -22,8 +23,8 @@ pub(crate) struct Scan {
 }
 
 impl Scan {
-    /// Starts with the chunk that contains the entry `from`, or an earlier one. `shown` replaces the log's path in
-    /// error messages.
+    /// Starts with the chunk that contains the entry `from`, or an earlier one. `shown` replaces the log's
+    /// path in error messages.
     pub(crate) fn new(mut log: SledLog, shown: &Path, from: u64) -> Result<Self, DiskError> {
         log.path = shown.to_path_buf();
         let (meta, first) = log.guarded(|log| Ok((log.load_meta()?, begin(log, from)?)))?;
@@ -58,8 +59,8 @@ impl Scan {
     }
 }
 
-/// Returns the first index of the chunk that contains `from`, or 0 if there is none. Skips parts whose first part is
-/// missing.
+/// Returns the first index of the chunk that contains `from`, or 0 if there is none. Skips parts whose first
+/// part is missing.
 fn begin(log: &SledLog, from: u64) -> Result<u64, DiskError> {
     for pair in log.log.range(..=key(from, u32::MAX)).rev() {
         let (found, _) = pair.map_err(|error| log.error("read", error))?;

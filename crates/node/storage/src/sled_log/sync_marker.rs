@@ -1,12 +1,12 @@
 //! Stores the number of the newest sync in a separate file, to detect acknowledged data that sled has lost.
 //!
 //! When sled finds a damaged record in its file, it treats the record as the torn end of the file and ignores
-//! everything after it. The result is a log that is shorter than acknowledged, or that lacks a vote. Therefore every
-//! sync has a number. The number is stored in sled before the sync, and in this file after the sync. If sled has a
-//! lower number than this file, sled has lost data.
+//! everything after it. The result is a log that is shorter than acknowledged, or that lacks a vote.
+//! Therefore every sync has a number. The number is stored in sled before the sync, and in this file after
+//! the sync. If sled has a lower number than this file, sled has lost data.
 //!
-//! This file is not synced, so it costs almost nothing. It survives a crash of the process. After a crash of the host,
-//! its number may be some seconds old. The check is then weaker, but never reports a false error.
+//! This file is not synced, so it costs almost nothing. It survives a crash of the process. After a crash of
+//! the host, its number may be some seconds old. The check is then weaker, but never reports a false error.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -29,8 +29,8 @@ pub(super) struct SyncMarker {
 }
 
 impl SyncMarker {
-    /// Opens the file in sled's directory and compares its number with `in_sled`, the number that sled has stored.
-    /// Returns [`DiskError::Corrupt`] if sled has lost data.
+    /// Opens the file in sled's directory and compares its number with `in_sled`, the number that sled has
+    /// stored. Returns [`DiskError::Corrupt`] if sled has lost data.
     pub(super) fn open(folder: &Path, in_sled: u64) -> Result<Self, DiskError> {
         let path = folder.join(NAME);
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
@@ -47,7 +47,8 @@ impl SyncMarker {
         Ok(Self { file, path, newest: in_sled, confirms_log })
     }
 
-    /// Returns false if the file was out of date when it was opened, and so cannot show that the log is complete.
+    /// Returns false if the file was out of date when it was opened, and so cannot show that the log is
+    /// complete.
     pub(super) fn confirms_log(&self) -> bool {
         self.confirms_log
     }

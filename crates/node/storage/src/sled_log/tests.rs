@@ -207,7 +207,8 @@ fn large_entries_with_missing_or_wrong_parts_are_corrupt() {
                 Some(value) => log.log.insert(key(0, part), value).unwrap(),
                 None => log.log.remove(key(0, part)).unwrap(),
             };
-            // Without its first part, an entry leaves only orphaned parts. The next entry then reveals the gap.
+            // Without its first part, an entry leaves only orphaned parts. The next entry then reveals the
+            // gap.
             let found = log.load().map(|loaded| loaded.records[0].index);
             assert!(!matches!(found, Ok(0)), "part {part}");
             log.log.insert(key(0, part), stored.clone()).unwrap();

@@ -1,4 +1,5 @@
-//! Flipped bits in sled's files must be detected, wherever they are, and an incomplete last write must be removed.
+//! Flipped bits in sled's files must be detected, wherever they are, and an incomplete last write must be
+//! removed.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::fs;
@@ -90,8 +91,8 @@ fn an_incomplete_last_write_loses_no_synced_entries() {
     assert!(lost > 10, "{lost} of the writes were incomplete");
 }
 
-/// If the page tree of a log has grown between two syncs, sled can find references to pages that were never written,
-/// and panics.
+/// If the page tree of a log has grown between two syncs, sled can find references to pages that were never
+/// written, and panics.
 #[test]
 #[ignore = "slow"]
 fn panics_on_damaged_files_become_errors() {

@@ -1,5 +1,5 @@
-//! Reads data directories that released versions have written. Fails if a file format changes, or an openraft type that
-//! is stored.
+//! Reads data directories that released versions have written. Fails if a file format changes, or an openraft
+//! type that is stored.
 //!
 //! `cargo run -p mesarch-storage --example golden_dir` writes the files in the current formats.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]

@@ -1,5 +1,5 @@
-//! Compares the log in sled with the log in memory: after any sequence of operations and reopenings, both must have the
-//! same content.
+//! Compares the log in sled with the log in memory: after any sequence of operations and reopenings, both
+//! must have the same content.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use bytes::Bytes;
@@ -67,8 +67,8 @@ fn apply(log: &mut dyn LogBackend, step: &Step, records: &[Record], at: u64) {
     }
 }
 
-/// Tests entry sizes around each limit: a sled chunk and its parts, sled's limit for inline values, a group of the
-/// storage thread, a segment of sled's file, and the largest entry that a master writes.
+/// Tests entry sizes around each limit: a sled chunk and its parts, sled's limit for inline values, a group
+/// of the storage thread, a segment of sled's file, and the largest entry that a master writes.
 #[test]
 #[ignore = "slow"]
 fn entries_of_all_boundary_sizes_are_restored() {

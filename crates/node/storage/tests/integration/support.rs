@@ -19,8 +19,8 @@ pub(crate) const STATE: &[u8] = b"the state after entry 3";
 pub(crate) const DAMAGE: DivergenceMarker = DivergenceMarker { agreed: Some(3), differs: 6, again: true };
 pub(crate) const REMOVAL: RemovalMarker = RemovalMarker { decided: 9 };
 
-/// Path of an archive with all files of a data directory, by their relative paths. Format: postcard, compressed with
-/// zstd.
+/// Path of an archive with all files of a data directory, by their relative paths. Format: postcard,
+/// compressed with zstd.
 pub(crate) fn archive(version: u32) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("tests/golden/sled-{version}.zst"))
 }

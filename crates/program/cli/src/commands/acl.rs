@@ -44,7 +44,8 @@ pub struct Arguments {
 enum Action {
     /// Prints all ACLs as JSON
     Get,
-    /// Replaces all ACLs and shows what changes. Skips what Mesos skips. Asks before it allows more than the file seems to mean
+    /// Replaces all ACLs and shows what changes. Skips what Mesos skips. Asks before it allows more than the
+    /// file seems to mean
     Set {
         /// JSON file; - for standard input
         file: PathBuf,

@@ -18,7 +18,8 @@ Examples:
 
 The cluster keeps the newest 10,000 changes. The leader also writes each one to its log.";
 
-/// Maximum width of a value in the table, in characters. It leaves room for a command after the id of an instance.
+/// Maximum width of a value in the table, in characters. It leaves room for a command after the id of an
+/// instance.
 const CELL_CHARS_MAX: usize = 80;
 
 /// Shows who has changed what in the cluster, oldest first

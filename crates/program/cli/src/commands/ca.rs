@@ -48,7 +48,8 @@ enum Action {
     Show,
     /// Replaces the CA and all certificates, and removes all join tokens. Repeat it if it was interrupted
     Rotate {
-        /// Also replace the key that seals the CA and the secrets. Later backups need the new file cluster.key
+        /// Also replace the key that seals the CA and the secrets. Later backups need the new file
+        /// cluster.key
         #[arg(long)]
         replace_cluster_key: bool,
     },

@@ -1,6 +1,7 @@
 //! `mesarch completion`: completes commands, flags and the names of live objects in shells.
 //!
-//! The script for the shell starts this program with `MESARCH_COMPLETE` set and with the words of the command line.
+//! The script for the shell starts this program with `MESARCH_COMPLETE` set and with the words of the command
+//! line.
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -54,7 +55,8 @@ pub fn answer_if_requested(command: fn() -> clap::Command) {
     CompleteEnv::with_factory(command).var(VARIABLE).complete();
 }
 
-/// The value of a flag on the command line that is being completed. Bash splits `--flag=value` and `host:port` into words.
+/// The value of a flag on the command line that is being completed. Bash splits `--flag=value` and
+/// `host:port` into words.
 fn flag_value(flag: &str) -> Option<String> {
     let words: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
     let line = words.join(" ").replace(" = ", "=").replace(" : ", ":");

@@ -89,7 +89,8 @@ pub struct GoneArguments {
     confirmation: Confirmation,
 }
 
-/// Finds the agent and runs `action` with it. If `action` removes the agent, `removal` is its name in the audit trail.
+/// Finds the agent and runs `action` with it. If `action` removes the agent, `removal` is its name in the
+/// audit trail.
 fn with_agent(
     selection: &AgentArguments,
     removal: Option<&str>,
@@ -139,7 +140,8 @@ async fn is_in_audit_trail(selection: &AgentArguments, action: &str) -> bool {
     records.iter().any(|record| record.action == action && names_agent(&record.object, &selection.agent))
 }
 
-/// Returns true if `text` is the id, the short id or the host name in `object`, which has the form `ID (HOST)`.
+/// Returns true if `text` is the id, the short id or the host name in `object`, which has the form
+/// `ID (HOST)`.
 fn names_agent(object: &str, text: &str) -> bool {
     let Some((id, host)) = object.strip_suffix(')').and_then(|rest| rest.split_once(" (")) else {
         return false;

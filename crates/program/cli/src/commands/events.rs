@@ -28,7 +28,8 @@ administrators see the changes by operators.";
 
 /// Minimum pause between two requests.
 const PAUSE: Duration = Duration::from_millis(200);
-/// Each request repeats this time before the newest known event, in seconds. The clocks of two leaders can differ.
+/// Each request repeats this time before the newest known event, in seconds. The clocks of two leaders can
+/// differ.
 const OVERLAP_SECONDS: f64 = 10.0;
 
 /// Lists what has happened, and what operators have changed

@@ -49,7 +49,8 @@ usage was wrong.";
 pub(super) const SHELL: &str = "/bin/sh";
 /// Maximum number of bytes that are read from the standard input at once.
 const INPUT_BYTES: usize = 16 * 1024;
-/// Maximum time for which the exit status of an ended command is requested, and the pause between two attempts.
+/// Maximum time for which the exit status of an ended command is requested, and the pause between two
+/// attempts.
 const STATUS_WITHIN: Duration = Duration::from_secs(120);
 const STATUS_PAUSE: Duration = Duration::from_secs(1);
 
@@ -125,8 +126,8 @@ pub(super) struct RemoteCommand {
 }
 
 impl RemoteCommand {
-    /// Runs the command, and returns its exit status. The command gets SIGTERM when `terminate` completes. If the future is
-    /// dropped, the agent kills the command.
+    /// Runs the command, and returns its exit status. The command gets SIGTERM when `terminate` completes. If
+    /// the future is dropped, the agent kills the command.
     pub(super) async fn run(self, terminate: impl Future<Output = ()>) -> Result<u8> {
         let Self { access, agent, container, words, has_input, has_terminal } = self;
         let size = if has_terminal { Some(terminal_size()?) } else { None };
@@ -170,7 +171,8 @@ impl RemoteCommand {
     }
 }
 
-/// Returns the raw wait status of a command whose output has ended. The agent needs a master to check the credential.
+/// Returns the raw wait status of a command whose output has ended. The agent needs a master to check the
+/// credential.
 async fn exit_status(session: &Session) -> Result<i32> {
     let deadline = Instant::now() + STATUS_WITHIN;
     let mut has_reported = false;
@@ -265,7 +267,8 @@ fn container(task: &Task) -> Result<ContainerId> {
 
 pub(super) fn command(words: Vec<String>, has_terminal: bool) -> CommandInfo {
     let words = if words.is_empty() { vec![SHELL.to_owned()] } else { words };
-    // Programs need the type of the terminal to control it. The whole path of a sandbox would fill several lines of bash's prompt.
+    // Programs need the type of the terminal to control it. The whole path of a sandbox would fill several
+    // lines of bash's prompt.
     let variables = [("TERM", std::env::var("TERM").ok()), ("PROMPT_DIRTRIM", Some("1".to_owned()))];
     let variables = variables.into_iter().filter(|(_, value)| value.is_some());
     let variables =
@@ -280,8 +283,8 @@ pub(super) fn command(words: Vec<String>, has_terminal: bool) -> CommandInfo {
     }
 }
 
-/// Copies the standard input to the command. Blocking: reading from a terminal cannot be cancelled, so this needs a thread
-/// that ends with this process.
+/// Copies the standard input to the command. Blocking: reading from a terminal cannot be cancelled, so this
+/// needs a thread that ends with this process.
 fn copy_input(inputs: &mpsc::Sender<Input>) {
     let mut stdin = io::stdin().lock();
     let mut buffer = vec![0; INPUT_BYTES];

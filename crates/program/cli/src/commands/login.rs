@@ -144,8 +144,8 @@ async fn device_flow(issuer: Issuer) -> Result<String> {
     Ok(provider.finish_device_flow(&issuer.audience, &code).await?.expose().to_owned())
 }
 
-/// Asks one master after the other, because each request for a token creates one. Any master answers, so one address of a load
-/// balancer is enough.
+/// Asks one master after the other, because each request for a token creates one. Any master answers, so one
+/// address of a load balancer is enough.
 async fn ask<T>(
     masters: &Masters,
     call: impl AsyncFn(SignInClient<GrpcChannel>) -> Result<Response<T>, Status>,

@@ -170,7 +170,8 @@ async fn copy(arguments: &Arguments) -> Result<ExitCode> {
     Ok(if complete.contains(&false) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-/// Returns true also for an ambiguous or unknown `STACK/SERVICE`, so that the user gets the error about the service.
+/// Returns true also for an ambiguous or unknown `STACK/SERVICE`, so that the user gets the error about the
+/// service.
 async fn means_service(operator: &Operator, name: &str) -> bool {
     name.contains('/') || lookup::service(operator, name).await.err().is_none_or(|error| error.is::<Usage>())
 }
@@ -193,8 +194,8 @@ async fn select(operator: &Operator, arguments: &Arguments, found: Objects) -> R
     Ok(tasks)
 }
 
-/// Keeps the live tasks, and the ended ones of the same runs or else of the newest run. Ended tasks of other frameworks are
-/// predecessors of the live ones.
+/// Keeps the live tasks, and the ended ones of the same runs or else of the newest run. Ended tasks of other
+/// frameworks are predecessors of the live ones.
 async fn current(operator: &Operator, tasks: Vec<Task>) -> Vec<Task> {
     let (live, ended): (Vec<&Task>, Vec<&Task>) = tasks.iter().partition(|task| !has_ended(task));
     let newest = if live.is_empty() { ended.last() } else { None };

@@ -190,7 +190,8 @@ fn scheduled(schedule: &Schedule, hosts: &Hosts) -> Result<Vec<MachineId>> {
     Ok(hosts.hosts.iter().flat_map(|host| entries(schedule, host)).collect())
 }
 
-/// Like [`scheduled`], but only reports other hosts: an earlier run of the command may have removed them from the schedule.
+/// Like [`scheduled`], but only reports other hosts: an earlier run of the command may have removed them from
+/// the schedule.
 fn still_scheduled(schedule: &Schedule, hosts: &Hosts) -> Vec<MachineId> {
     for host in hosts.hosts.iter().filter(|host| entries(schedule, host).next().is_none()) {
         eprint(&format!("{host:?} is not in the schedule"));

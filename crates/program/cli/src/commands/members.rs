@@ -58,8 +58,8 @@ enum Action {
         #[arg(long, short, default_value = "table")]
         output: Output,
     },
-    /// Adds a running master as a learner, which receives the log but does not vote; returns when it has caught up.
-    /// Removes the member whose Raft address the new master has taken over
+    /// Adds a running master as a learner, which receives the log but does not vote; returns when it has
+    /// caught up. Removes the member whose Raft address the new master has taken over
     Add {
         /// The new master, as number=host:raftport/clientport
         #[arg(id = "new", value_name = "MASTER")]
@@ -68,7 +68,8 @@ enum Action {
         #[arg(long, default_value_t = Span::from_ms(600_000), value_name = "TIME")]
         timeout: Span,
     },
-    /// Changes the addresses of a master that has moved with its disk. If a majority has moved, see `mesarch master --moved-masters`
+    /// Changes the addresses of a master that has moved with its disk. If a majority has moved, see
+    /// `mesarch master --moved-masters`
     Update {
         /// The master, as number=host:raftport/clientport
         #[arg(id = "moved", value_name = "MASTER")]

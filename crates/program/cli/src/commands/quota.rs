@@ -50,7 +50,8 @@ enum Action {
         /// Maximum resources that the role may use
         #[arg(long, value_name = "AMOUNTS")]
         limit: Option<String>,
-        /// Set the quota even if the role uses more than the limit, or the cluster has less than the guarantee
+        /// Set the quota even if the role uses more than the limit, or the cluster has less than the
+        /// guarantee
         #[arg(long)]
         force: bool,
     },
@@ -93,7 +94,8 @@ async fn execute(arguments: &Arguments) -> Result<()> {
     }
 }
 
-/// Warns about amounts of resources that no agent has as a number, such as `cpu` or `ports`. They have no effect.
+/// Warns about amounts of resources that no agent has as a number, such as `cpu` or `ports`. They have no
+/// effect.
 pub(super) async fn warn_of_unknown(target: &Target, limits: &[mesarch_proto::admin::Quantity]) {
     let agents = super::maintenance::all_agents(target).await.unwrap_or_default();
     if agents.is_empty() {

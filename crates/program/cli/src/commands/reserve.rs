@@ -36,7 +36,8 @@ pub struct Arguments {
     agent: String,
     /// Resources with their reservation
     resources: String,
-    /// Makes the command safe to repeat: it changes nothing if the same command with this id has taken effect [default: a new id]
+    /// Makes the command safe to repeat: it changes nothing if the same command with this id has taken effect
+    /// [default: a new id]
     #[arg(long, value_name = "ID", value_parser = request_id)]
     request_id: Option<String>,
     #[command(flatten)]
@@ -59,8 +60,8 @@ pub(crate) enum Direction {
     Unreserve,
 }
 
-/// Returns true for a reservation with a principal, which may be empty. Without a principal, the text describes a
-/// static reservation of the agent.
+/// Returns true for a reservation with a principal, which may be empty. Without a principal, the text
+/// describes a static reservation of the agent.
 fn is_reserved_by_operator(resource: &Resource) -> bool {
     resource.reservations.last().is_some_and(|top| top.kind == ReservationKind::Dynamic)
 }

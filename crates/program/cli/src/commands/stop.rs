@@ -204,8 +204,9 @@ fn is_own_detached_run(operator: &Operator, stack: &Stack) -> bool {
     stack.is_run && is_caller(operator, Some(author(stack)).filter(|author| !author.is_empty()))
 }
 
-/// Returns the caller's unfinished run with this name that has no live task. Such a run waits for offers or for the reader of
-/// its output, or the caller may not see its tasks. `tasks` and `detached` are those that the name can mean.
+/// Returns the caller's unfinished run with this name that has no live task. Such a run waits for offers or
+/// for the reader of its output, or the caller may not see its tasks. `tasks` and `detached` are those that
+/// the name can mean.
 async fn waiting_run(
     operator: &Operator,
     name: &str,
@@ -244,7 +245,8 @@ fn removal_command(run: &Framework) -> String {
     }
 }
 
-/// Returns the tasks that a name means: several only if they or their service have this name, and they belong to one framework.
+/// Returns the tasks that a name means: several only if they or their service have this name, and they belong
+/// to one framework.
 async fn select(
     operator: &Operator,
     name: &str,

@@ -49,10 +49,12 @@ enum Action {
         /// Account on the agents as which its tasks run [default: a number that needs no account]
         #[arg(long, value_name = "NAME")]
         unix_user: Option<String>,
-        /// Lets members publish ports, and set labels for Traefik; --publish=false takes that back for later deploys
+        /// Lets members publish ports, and set labels for Traefik; --publish=false takes that back for later
+        /// deploys
         #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true, value_name = "BOOL")]
         publish: Option<bool>,
-        /// Allow the name or the Unix user of a removed team, whose volumes, ended tasks and sandboxes the new one gets
+        /// Allow the name or the Unix user of a removed team, whose volumes, ended tasks and sandboxes the
+        /// new one gets
         #[arg(long)]
         inherit: bool,
         #[command(flatten)]

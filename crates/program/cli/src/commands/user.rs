@@ -62,7 +62,8 @@ enum Action {
         /// Let the user see the whole cluster, but no sandboxes and no variables of tasks
         #[arg(long, group = "access")]
         read_only: bool,
-        /// Let the user read only metrics and the lists of machines and instances, as Prometheus and Traefik need
+        /// Let the user read only metrics and the lists of machines and instances, as Prometheus and Traefik
+        /// need
         #[arg(long, group = "access")]
         metrics_only: bool,
         /// Allow the name of a removed user, whose frameworks, reservations and ACL rules the new one gets
@@ -71,7 +72,8 @@ enum Action {
         #[command(flatten)]
         token: NewToken,
     },
-    /// Replaces all tokens of a user by a new one and prints it. Frameworks that use an old one are disconnected
+    /// Replaces all tokens of a user by a new one and prints it. Frameworks that use an old one are
+    /// disconnected
     Reset {
         /// The user's principal
         name: String,
@@ -81,7 +83,8 @@ enum Action {
     /// Adds, lists and removes single tokens of a user
     #[command(subcommand)]
     Token(TokenAction),
-    /// Removes a user and its frameworks without tasks. The others are disconnected, and removed after their failover timeout
+    /// Removes a user and its frameworks without tasks. The others are disconnected, and removed after their
+    /// failover timeout
     #[command(alias = "rm")]
     Remove {
         /// The user's principal
@@ -264,8 +267,8 @@ async fn list_tokens(target: &Target, user: Name, output: Output) -> Result<()> 
     print(&listing(output, &["id", "created", "expires", "last_use"], rows)?)
 }
 
-/// Returns the lines of a configuration file that need no token. They are read first, because a reset can end the
-/// credential of this command.
+/// Returns the lines of a configuration file that need no token. They are read first, because a reset can end
+/// the credential of this command.
 pub(super) async fn config_head(target: &Target, is_wanted: bool) -> Result<Option<String>> {
     if !is_wanted {
         return Ok(None);

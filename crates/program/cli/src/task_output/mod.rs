@@ -128,7 +128,8 @@ fn failure(agent: &str, status: &Status) -> anyhow::Error {
 #[error("{0}")]
 struct NoAnswer(String);
 
-/// Remembers the agents that have not answered, so that each costs one timeout and not one for each of its tasks.
+/// Remembers the agents that have not answered, so that each costs one timeout and not one for each of its
+/// tasks.
 #[derive(Default)]
 pub(crate) struct SilentAgents(Mutex<BTreeSet<String>>);
 
@@ -158,7 +159,8 @@ pub(crate) struct Start {
     pub(crate) tail: Option<u64>,
     /// Time in seconds since 1970.
     pub(crate) since: Option<u64>,
-    /// Time at which the task started. It dates output that has neither an index nor a known time of modification.
+    /// Time at which the task started. It dates output that has neither an index nor a known time of
+    /// modification.
     pub(crate) task_started: u64,
 }
 
@@ -236,8 +238,8 @@ impl Copier {
         Ok(self.known_end)
     }
 
-    /// Returns the time of output without an index, all of which was written in one second. The task's statuses are only
-    /// a fallback, because each change of its health replaces the one of its start.
+    /// Returns the time of output without an index, all of which was written in one second. The task's
+    /// statuses are only a fallback, because each change of its health replaces the one of its start.
     async fn unindexed_time(&self) -> u64 {
         self.reader.modified().await.unwrap_or(self.start.task_started)
     }
@@ -261,8 +263,8 @@ impl Copier {
         }
     }
 
-    /// Copies the output until `has_ended` is true and everything is copied. Waits for an agent that does not answer.
-    /// Returns false if a part was deleted before it could be copied.
+    /// Copies the output until `has_ended` is true and everything is copied. Waits for an agent that does not
+    /// answer. Returns false if a part was deleted before it could be copied.
     pub(crate) async fn follow(mut self, mut has_ended: watch::Receiver<bool>) -> Result<bool> {
         let mut pause = PAUSE_MIN;
         let mut failing_since = None;
@@ -355,7 +357,8 @@ impl Copier {
     }
 }
 
-/// Splits a chunk into the parts that were written in one second each. Bytes before the first entry have the time `second`.
+/// Splits a chunk into the parts that were written in one second each. Bytes before the first entry have the
+/// time `second`.
 fn split_by_second<'a>(chunk: &'a Chunk, entries: &[Entry], mut second: u64) -> Vec<(u64, &'a [u8])> {
     let mut parts = Vec::new();
     let mut start = 0;

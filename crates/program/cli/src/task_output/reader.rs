@@ -17,7 +17,8 @@ const PART_BYTES: u64 = 64 * 1024;
 const PARTS_AT_ONCE: usize = 8;
 /// Number of entries of an index that are read at once.
 const ENTRIES_AT_ONCE: u64 = 1024;
-/// Timeout for one response. Keep-alive detects a dead connection earlier, and gives up on links below about 25 KB/s.
+/// Timeout for one response. Keep-alive detects a dead connection earlier, and gives up on links below about
+/// 25 KB/s.
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 
 /// A part of a file.
@@ -131,8 +132,8 @@ impl Reader {
         Ok(0)
     }
 
-    /// The position of the first byte that was written in `second` or later, or `end` if there is none; 0 if that byte
-    /// may have been rotated away. `None` if the output has no index.
+    /// The position of the first byte that was written in `second` or later, or `end` if there is none; 0 if
+    /// that byte may have been rotated away. `None` if the output has no index.
     pub(super) async fn since(&self, second: u64, end: u64) -> Result<Option<u64>, Status> {
         let mut has_index = false;
         for name in [self.older(), self.name.to_owned()] {
@@ -157,7 +158,8 @@ impl Reader {
         Ok(has_index.then_some(end))
     }
 
-    /// Returns the entries that date the bytes of a chunk, and possibly some before and after them. Empty without an index.
+    /// Returns the entries that date the bytes of a chunk, and possibly some before and after them. Empty
+    /// without an index.
     pub(super) async fn entries_of(&self, chunk: &Chunk) -> Result<Vec<Entry>, Status> {
         // The file may have been rotated since the chunk was read.
         for index in [self.name.to_owned(), self.older()].map(|name| output_index::name_of(&name)) {
@@ -243,7 +245,8 @@ impl Reader {
         }
     }
 
-    /// Returns the time of the current file's last change in seconds since 1970, if the agent can list the sandbox.
+    /// Returns the time of the current file's last change in seconds since 1970, if the agent can list the
+    /// sandbox.
     pub(super) async fn modified(&self) -> Option<u64> {
         let list_files = Some(call::ListFiles { path: self.directory.clone() });
         let call = Call { r#type: Some(call::Type::ListFiles as i32), list_files, ..Call::default() };

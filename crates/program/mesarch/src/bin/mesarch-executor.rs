@@ -1,4 +1,5 @@
-//! The built-in executors and the launcher without the rest of `mesarch`. This small program starts faster and needs less memory.
+//! The built-in executors and the launcher without the rest of `mesarch`. This small program starts faster
+//! and needs less memory.
 
 use std::process::ExitCode;
 

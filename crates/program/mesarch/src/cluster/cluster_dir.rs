@@ -1,7 +1,8 @@
 //! Directory of a local cluster, with a lock and a record of the cluster's addresses.
 //!
-//! The addresses of masters are part of the replicated membership, and an agent must return under its old address. The
-//! record stores all addresses, so that a later start in the same directory continues the same cluster.
+//! The addresses of masters are part of the replicated membership, and an agent must return under its old
+//! address. The record stores all addresses, so that a later start in the same directory continues the same
+//! cluster.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
@@ -42,7 +43,8 @@ pub(super) struct ClusterDir {
 }
 
 impl ClusterDir {
-    /// Creates the directory of a new cluster, or opens the directory of an existing cluster that matches `plan`.
+    /// Creates the directory of a new cluster, or opens the directory of an existing cluster that matches
+    /// `plan`.
     pub(super) fn open(plan: &Plan) -> Result<(Self, Ports)> {
         let dir = plan.dir.as_path();
         if dir.is_file() {

@@ -1,6 +1,7 @@
 //! A local cluster of real master and agent processes.
 //!
-//! `mesarch dev` and `mesarch demo` use it. The processes run this same binary and end with their parent process.
+//! `mesarch dev` and `mesarch demo` use it. The processes run this same binary and end with their parent
+//! process.
 
 mod cluster_dir;
 mod ports;
@@ -67,8 +68,8 @@ pub(crate) struct Ready {
     pub(crate) config: Option<PathBuf>,
 }
 
-/// Returns the flags with which several agents share this machine: each gets a name, and a part of the default ports for tasks.
-/// Browsers and curl resolve all names below `localhost` to the loopback address.
+/// Returns the flags with which several agents share this machine: each gets a name, and a part of the
+/// default ports for tasks. Browsers and curl resolve all names below `localhost` to the loopback address.
 fn sharing_flags(index: usize, agents: usize) -> Vec<String> {
     if agents == 1 {
         return Vec::new();
@@ -174,8 +175,8 @@ impl Cluster {
         Operator::new(self.master_addresses()).with_access(self.access.clone())
     }
 
-    /// Waits until every master names the same leader and every agent is attached to that leader. Fails if a process
-    /// ends.
+    /// Waits until every master names the same leader and every agent is attached to that leader. Fails if a
+    /// process ends.
     pub(crate) async fn ready(&mut self) -> Result<Ready> {
         let masters = self.master_addresses();
         let agents = addresses(&self.agents);
@@ -193,8 +194,8 @@ impl Cluster {
         })
     }
 
-    /// Waits until all running masters name the same leader and `agents` are attached to that leader. Returns the
-    /// leader's address. Fails if a process ends.
+    /// Waits until all running masters name the same leader and `agents` are attached to that leader. Returns
+    /// the leader's address. Fails if a process ends.
     pub(crate) async fn leader(&mut self, agents: &[String]) -> Result<String> {
         let running = self.masters.iter().filter(|master| master.pid().is_some());
         let running: Vec<String> = running.map(|master| master.address.to_string()).collect();

@@ -1,7 +1,7 @@
 //! Port assignment of a local cluster.
 //!
-//! The addresses of masters are part of the replicated membership. They must be known before the first process starts
-//! and stay the same after a restart, so the kernel cannot choose a port at bind time.
+//! The addresses of masters are part of the replicated membership. They must be known before the first
+//! process starts and stay the same after a restart, so the kernel cannot choose a port at bind time.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -45,8 +45,8 @@ impl Ports {
 
 /// Chooses the ports of a new cluster.
 ///
-/// With a first port P, master i uses P+10i and P+10i+2, and agent j uses P+1000+j. Without it, any free ports are
-/// used.
+/// With a first port P, master i uses P+10i and P+10i+2, and agent j uses P+1000+j. Without it, any free
+/// ports are used.
 pub(crate) fn choose(masters: u16, agents: u16, base: Option<u16>) -> Result<Ports> {
     match base {
         Some(base) => from_base(masters, agents, base),

@@ -32,11 +32,12 @@ ops/docs/how-to/moving-from-mesos.md translates the flags of Mesos.";
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Arguments {
-    /// File with further flags; see `mesarch config --help`. Variables such as MESARCH_AGENT_LISTEN also set flags
+    /// File with further flags; see `mesarch config --help`. Variables such as MESARCH_AGENT_LISTEN also set
+    /// flags
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Addresses of the masters, separated by commas; the default port is 5050 [default: those in the token of --join, and
-    /// those that the agent has known before]
+    /// Addresses of the masters, separated by commas; the default port is 5050
+    /// [default: those in the token of --join, and those that the agent has known before]
     #[arg(long, value_name = "ADDRESSES")]
     master: Option<String>,
     #[command(flatten)]
@@ -64,7 +65,8 @@ pub(crate) fn run(arguments: Arguments, log: Option<&str>) -> Result<ExitCode> {
     runtime.shutdown_background();
 
     if parent.is_some_and(|parent| !is_parent(parent)) {
-        // The parent process of this local cluster was killed, so nothing will restart this agent. Kill its tasks.
+        // The parent process of this local cluster was killed, so nothing will restart this agent. Kill its
+        // tasks.
         orphans::kill_orphans(&work_dir);
     }
     ended

@@ -1,4 +1,5 @@
-//! Shared code of `snapshot restore` and `recover`: creates the data directory of a new cluster with one master.
+//! Shared code of `snapshot restore` and `recover`: creates the data directory of a new cluster with one
+//! master.
 
 use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -25,11 +26,12 @@ pub(super) struct Target {
     /// Data directory to create; it must be missing or empty
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// The first master of the new cluster and its addresses, as number=host:raftport/clientport; use a number that
-    /// this cluster has never used
+    /// The first master of the new cluster and its addresses, as number=host:raftport/clientport; use a
+    /// number that this cluster has never used
     #[arg(long, value_name = "MASTER")]
     member: String,
-    /// Incarnation of the new cluster; it must be higher than all earlier ones [default: milliseconds since 1970]
+    /// Incarnation of the new cluster; it must be higher than all earlier ones
+    /// [default: milliseconds since 1970]
     #[arg(long, value_name = "N")]
     incarnation: Option<u64>,
 }
@@ -128,7 +130,8 @@ fn print_dropped(dropped: &DroppedRequests, master: &str, is_secure: bool) {
     ));
 }
 
-/// Returns a description and an operator API call for each dropped request, in the order in which they must be sent.
+/// Returns a description and an operator API call for each dropped request, in the order in which they must
+/// be sent.
 fn repeat_commands(dropped: &DroppedRequests) -> Vec<(String, Value)> {
     let agents = dropped.agents.iter().map(|(id, hostname, administration)| {
         let agent = json!({ "value": id.as_str() });
@@ -180,8 +183,8 @@ fn window_json(window: &Window) -> Value {
 
 /// Chooses an incarnation above all earlier ones.
 ///
-/// The default is the current time: if two restores of one backup had the same incarnation, agents would accept both
-/// clusters.
+/// The default is the current time: if two restores of one backup had the same incarnation, agents would
+/// accept both clusters.
 fn incarnation(requested: Option<u64>, previous: u64) -> Result<u64> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
     match requested {

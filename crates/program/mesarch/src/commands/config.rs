@@ -39,7 +39,8 @@ pub(crate) struct Arguments {
 
 #[derive(clap::Subcommand)]
 enum Action {
-    /// Checks the tables of all hosts, and prints the settings of one machine. Does not read master.env and agent.env of the units
+    /// Checks the tables of all hosts, and prints the settings of one machine. Does not read master.env and
+    /// agent.env of the units
     #[command(after_help = EXAMPLES)]
     Check {
         /// The file for --config

@@ -38,20 +38,23 @@ const POLLS_PER_COUNT: u32 = 10;
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Arguments {
-    /// Number of masters; use an odd number, since one more master does not tolerate more failures [default: 3]
+    /// Number of masters; use an odd number, since one more master does not tolerate more failures
+    /// [default: 3]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=9))]
     masters: Option<u16>,
-    /// Number of agents. Several ones have the host names agent-1.localhost, agent-2.localhost, … [default: 1]
+    /// Number of agents. Several ones have the host names agent-1.localhost, agent-2.localhost, …
+    /// [default: 1]
     #[arg(long, value_name = "M", value_parser = clap::value_parser!(u16).range(0..=500))]
     agents: Option<u16>,
-    /// Directory for data and logs: missing, empty, or from an earlier `dev`, whose cluster is then started again with
-    /// the same masters, agents and ports [default: a temporary directory]
+    /// Directory for data and logs: missing, empty, or from an earlier `dev`, whose cluster is then started
+    /// again with the same masters, agents and ports [default: a temporary directory]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
     /// First port P: master i uses P+10i and P+10i+2, agent j uses P+1000+j [default: free ports]
     #[arg(long, value_name = "P")]
     base_port: Option<u16>,
-    /// Use TLS, credentials and ACLs, as in production. Commands on this machine find the credentials by themselves
+    /// Use TLS, credentials and ACLs, as in production. Commands on this machine find the credentials by
+    /// themselves
     #[arg(long)]
     secure: bool,
 }
@@ -171,8 +174,8 @@ impl Registration {
     }
 }
 
-/// Removes the entries that contain one of these masters. They belong to clusters that no longer run, and tools would find
-/// the same cluster twice.
+/// Removes the entries that contain one of these masters. They belong to clusters that no longer run, and
+/// tools would find the same cluster twice.
 fn remove_entries_with(runtime: &Path, masters: &[String]) {
     for dir in std::fs::read_dir(runtime).into_iter().flatten().flatten().map(|entry| entry.path()) {
         let text = std::fs::read(dir.join(DEV_FILE)).unwrap_or_default();
@@ -187,8 +190,8 @@ fn remove_entries_with(runtime: &Path, masters: &[String]) {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        // A leftover entry is harmless: tools ignore it unless its masters answer, and a new cluster with the same
-        // addresses removes it. The parent directory can only be removed when it is empty.
+        // A leftover entry is harmless: tools ignore it unless its masters answer, and a new cluster with the
+        // same addresses removes it. The parent directory can only be removed when it is empty.
         let _ = std::fs::remove_dir_all(&self.dir);
         if let Some(parent) = self.dir.parent() {
             let _ = std::fs::remove_dir(parent);

@@ -30,7 +30,8 @@ ops/docs/how-to/moving-from-mesos.md translates the flags of Mesos.";
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Arguments {
-    /// File with further flags; see `mesarch config --help`. Variables such as MESARCH_MASTER_LISTEN also set flags
+    /// File with further flags; see `mesarch config --help`. Variables such as MESARCH_MASTER_LISTEN also set
+    /// flags
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     #[command(flatten)]
@@ -106,8 +107,8 @@ pub(super) fn checked_options(Arguments { options, security, .. }: Arguments) ->
     Ok(options)
 }
 
-/// Returns a warning if the number of first masters is even. Four masters need a majority of three, so they tolerate
-/// one failure, as three masters do.
+/// Returns a warning if the number of first masters is even. Four masters need a majority of three, so they
+/// tolerate one failure, as three masters do.
 fn warning_of_even(masters: usize) -> Option<String> {
     let is_even = masters > 0 && masters.is_multiple_of(2);
     if !is_even {

@@ -22,8 +22,8 @@ use tokio::runtime::Runtime;
 
 /// Default log level of short commands, if neither a flag nor the environment sets one.
 const QUIET: &str = "warn";
-/// Time after which an idle blocking thread ends. Idle threads take turns, so with tokio's 10 s, a few jobs per second would keep all
-/// threads of a past peak, each with its heap.
+/// Time after which an idle blocking thread ends. Idle threads take turns, so with tokio's 10 s, a few jobs
+/// per second would keep all threads of a past peak, each with its heap.
 const THREAD_KEEP_ALIVE: Duration = Duration::from_secs(2);
 
 fn service_runtime() -> anyhow::Result<Runtime> {
@@ -82,7 +82,8 @@ fn is_parent(parent: i32) -> bool {
     getppid().map(Pid::as_raw_nonzero).map(std::num::NonZeroI32::get) == Some(parent)
 }
 
-/// Keeps SIGHUP from ending this process. The server of the client port listens for it too, and reads its certificate again.
+/// Keeps SIGHUP from ending this process. The server of the client port listens for it too, and reads its
+/// certificate again.
 pub(crate) fn survive_hangups() -> anyhow::Result<tokio::task::JoinHandle<()>> {
     let mut hangups = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup())?;
     Ok(tokio::spawn(async move {

@@ -27,11 +27,12 @@ pub(crate) struct Arguments {
     /// Data directory of the stopped master, or a copy; it is not changed
     #[arg(long, value_name = "DIR")]
     from: PathBuf,
-    /// Only print the last entry of this master. Of several remaining masters, use the one with the highest last term,
-    /// and then the highest last entry
+    /// Only print the last entry of this master. Of several remaining masters, use the one with the highest
+    /// last term, and then the highest last entry
     #[arg(long, conflicts_with_all = ["data_dir", "member", "incarnation", "i_accept_losing_what_only_others_had"])]
     look: bool,
-    /// Index of the last entry to apply, for example to stop before damaged data [default: the last entry of the log]
+    /// Index of the last entry to apply, for example to stop before damaged data
+    /// [default: the last entry of the log]
     #[arg(long, value_name = "INDEX")]
     to: Option<u64>,
     #[command(flatten)]
@@ -39,8 +40,8 @@ pub(crate) struct Arguments {
     /// Accept the loss of acknowledged changes that this master had not received from the lost masters
     #[arg(long)]
     i_accept_losing_what_only_others_had: bool,
-    /// Accept data of a master that was found damaged or was removed from the cluster; its data may be wrong or out of
-    /// date
+    /// Accept data of a master that was found damaged or was removed from the cluster; its data may be wrong
+    /// or out of date
     #[arg(long)]
     i_accept_a_damaged_or_removed_master: bool,
 }
@@ -79,8 +80,8 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Reports damage or removal of a master whose state after entry `last` is to be used. Returns an error unless
-/// accepted.
+/// Reports damage or removal of a master whose state after entry `last` is to be used. Returns an error
+/// unless accepted.
 fn check_markers(dir: &OfflineDataDir, last: u64, is_accepted: bool) -> Result<()> {
     let damage = dir.damage()?.filter(|damage| damage.may_be_in(last));
     let removal = dir.removal()?;

@@ -1,7 +1,8 @@
-//! Generates the reference pages from the definitions of flags, metrics and APIs, and tests that they are current.
+//! Generates the reference pages from the definitions of flags, metrics and APIs, and tests that they are
+//! current.
 //!
-//! `cargo xtask reference` runs this test with [`UPDATE_VARIABLE`], which rewrites the pages. The generator is a test, because
-//! only this crate knows all commands, and the shipped program does not need it.
+//! `cargo xtask reference` runs this test with [`UPDATE_VARIABLE`], which rewrites the pages. The generator
+//! is a test, because only this crate knows all commands, and the shipped program does not need it.
 
 mod api;
 mod commands;
@@ -26,7 +27,8 @@ fn table<const N: usize>(head: [&str; N], rows: impl IntoIterator<Item = [String
     format!("| {} |\n{}|\n{rows}\n", head.join(" | "), "|---".repeat(N))
 }
 
-/// Joins the lines of a help text, and escapes the characters that Markdown would interpret outside of backquotes.
+/// Joins the lines of a help text, and escapes the characters that Markdown would interpret outside of
+/// backquotes.
 fn prose(text: &str) -> String {
     let mut escaped = String::new();
     let mut is_code = false;

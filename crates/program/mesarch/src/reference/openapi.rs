@@ -1,6 +1,7 @@
 //! The OpenAPI document for the JSON form of `mesarch.cluster`.
 //!
-//! The schemas follow from the messages. The paths are listed here, and `tests/e2e/docs/reference.rs` compares both with a master.
+//! The schemas follow from the messages. The paths are listed here, and `tests/e2e/docs/reference.rs`
+//! compares both with a master.
 
 use prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value, json};
@@ -161,7 +162,8 @@ impl Components<'_> {
         field.expect(name)
     }
 
-    /// Returns a query parameter for each field in a list that is separated by spaces. A required one ends with `!`.
+    /// Returns a query parameter for each field in a list that is separated by spaces. A required one ends
+    /// with `!`.
     fn parameters(&mut self, fields: &str) -> Vec<Value> {
         let parameter = |name: &str| {
             let field = self.field(name.trim_end_matches('!'));

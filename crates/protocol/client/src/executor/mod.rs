@@ -1,7 +1,8 @@
 //! Client for the executor API: connects an executor to its agent.
 //!
-//! Start reading at [`Executor`]. A background task (`session.rs`) keeps the subscription and all unacknowledged
-//! updates. After a restart of the agent, it subscribes again and repeats them, so no update is lost.
+//! Start reading at [`Executor`]. A background task (`session.rs`) keeps the subscription and all
+//! unacknowledged updates. After a restart of the agent, it subscribes again and repeats them, so no update
+//! is lost.
 
 mod environment;
 mod session;
@@ -26,8 +27,8 @@ use session::{Session, Sockets};
 
 /// Maximum number of queued updates and messages. If the queue is full, [`Calls::update`] waits.
 pub const CALLS_QUEUED_MAX: usize = 1024;
-/// Maximum number of queued events. Their total size is limited to 64 MiB. If the queue is full, the event stream is not
-/// read until [`Executor::next`] takes an event.
+/// Maximum number of queued events. Their total size is limited to 64 MiB. If the queue is full, the event
+/// stream is not read until [`Executor::next`] takes an event.
 pub const EVENTS_QUEUED_MAX: usize = 1024;
 
 /// An event from the agent, or from the SDK about the event stream.
@@ -105,14 +106,15 @@ impl Drop for Executor {
 }
 
 impl Executor {
-    /// Starts to subscribe in the background. The first event is [`Event::Subscribed`]. Must be called within a tokio
-    /// runtime.
+    /// Starts to subscribe in the background. The first event is [`Event::Subscribed`]. Must be called within
+    /// a tokio runtime.
     pub fn start(environment: Environment, content_type: ContentType) -> Self {
         Self::spawn(environment, content_type, Sockets::default())
     }
 
-    /// Like [`Executor::start`], but the first subscription uses a socket of the agent. Only built-in executors get one.
-    /// Further subscriptions use the socket at the path `later`, or HTTP until that socket exists.
+    /// Like [`Executor::start`], but the first subscription uses a socket of the agent. Only built-in
+    /// executors get one. Further subscriptions use the socket at the path `later`, or HTTP until that socket
+    /// exists.
     ///
     /// # Errors
     /// Returns an error if the socket cannot be registered with the runtime.
@@ -142,7 +144,8 @@ impl Executor {
         self.calls.clone()
     }
 
-    /// Returns the next event, or an error if the subscription has ended. Cancel-safe until it returns an error.
+    /// Returns the next event, or an error if the subscription has ended. Cancel-safe until it returns an
+    /// error.
     pub async fn next(&mut self) -> Result<Event, Ended> {
         if let Some((event, _)) = self.events.recv().await {
             return Ok(event);
@@ -171,8 +174,8 @@ enum Queued {
 impl Calls {
     /// Sends a status update, and repeats it until the agent has stored it.
     ///
-    /// Returns the uuid of the update, which [`Event::Acknowledged`] contains later. The agent receives updates in the
-    /// order of these calls.
+    /// Returns the uuid of the update, which [`Event::Acknowledged`] contains later. The agent receives
+    /// updates in the order of these calls.
     pub async fn update(&self, status: TaskStatus) -> Result<Bytes, Ended> {
         let (status, uuid) = complete(status);
         self.send(Queued::Update(Box::new(status))).await?;

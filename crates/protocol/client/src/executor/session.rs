@@ -31,8 +31,8 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(15);
 const ANSWER_BYTES_MAX: usize = 64 * 1024;
 /// Size of the buffer for reading events from a socket, in bytes.
 const READ_BYTES: usize = 8 * 1024;
-/// Maximum size of the updates in a SUBSCRIBE, in bytes. The others are sent one by one. Agents accept up to 8 MiB per
-/// call.
+/// Maximum size of the updates in a SUBSCRIBE, in bytes. The others are sent one by one. Agents accept up to
+/// 8 MiB per call.
 const SUBSCRIBE_UPDATES_BYTES_MAX: usize = 4 << 20;
 
 pub(super) struct Session {
@@ -216,8 +216,8 @@ impl Session {
             if was_subscribed {
                 lost_at = Instant::now();
                 was_ever_subscribed = true;
-                // Reset the backoff only after a stable stream. A stream that broke at once may contain an unreadable
-                // event, and would break again.
+                // Reset the backoff only after a stable stream. A stream that broke at once may contain an
+                // unreadable event, and would break again.
                 if opened.elapsed() > backoff::LONGEST {
                     backoff.reset();
                 }
@@ -265,9 +265,9 @@ impl Session {
             StatusCode::OK => {
                 Ok(Transport::Http { _stream: connection, events: response.into_body(), calls: None })
             }
-            // The agent answers only after it has recovered its state. If it does not know the executor then, the
-            // executor has no tasks there any more, and nobody would receive its updates. A rejected token means that the agent
-            // has another work directory now, or has started the executor again.
+            // The agent answers only after it has recovered its state. If it does not know the executor then,
+            // the executor has no tasks there any more, and nobody would receive its updates. A rejected
+            // token means that the agent has another work directory now, or has started the executor again.
             StatusCode::BAD_REQUEST | StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
                 Err(StreamError::Ended(Ended::Refused(read_reason(response).await)))
             }
@@ -286,8 +286,8 @@ impl Session {
         let subscribe_deadline = Instant::now() + self.answer_within;
         loop {
             tokio::select! {
-                // There is no timeout after SUBSCRIBED. An idle agent may send nothing for half an hour. A dead agent
-                // closes its connections, because it runs on the same machine.
+                // There is no timeout after SUBSCRIBED. An idle agent may send nothing for half an hour. A
+                // dead agent closes its connections, because it runs on the same machine.
                 () = sleep_until(subscribe_deadline), if !*is_subscribed => {
                     let waited = self.answer_within.as_millis();
                     return StreamError::Lost(format!("the agent did not say SUBSCRIBED within {waited} ms"));
@@ -404,8 +404,8 @@ impl Session {
     }
 
     async fn send(&mut self, call: Call, transport: &mut Transport) -> Result<(), StreamError> {
-        // The agent may be paused or wait for its disk. A dead agent closes its connections, and giving up ends all tasks of a
-        // framework without checkpointing.
+        // The agent may be paused or wait for its disk. A dead agent closes its connections, and giving up
+        // ends all tasks of a framework without checkpointing.
         let within = self.environment.recovery_max.max(self.answer_within);
         let calls = match transport {
             Transport::Http { calls, .. } => calls,

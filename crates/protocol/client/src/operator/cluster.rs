@@ -28,7 +28,8 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 type Client = ClusterClient<GrpcChannel>;
 
 impl Operator {
-    /// Lets reads return the last known state of another master if no leader answers. The `source` of an answer has its age.
+    /// Lets reads return the last known state of another master if no leader answers. The `source` of an
+    /// answer has its age.
     pub fn accepting_stale(self) -> Self {
         Self { accepts_stale: true, ..self }
     }
@@ -171,7 +172,8 @@ impl Operator {
         self.ask_leader(Delivery::Repeatable, call).await
     }
 
-    /// Returns the copies of a stack's volumes; with an empty name, those of all stacks. The leader asks all agents.
+    /// Returns the copies of a stack's volumes; with an empty name, those of all stacks. The leader asks all
+    /// agents.
     pub async fn list_volumes(&self, stack: &str) -> Result<VolumeCopies, OperatorError> {
         let request = ListVolumesRequest { stack: stack.to_owned() };
         let call = async |channel| {

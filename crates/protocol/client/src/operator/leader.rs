@@ -26,7 +26,8 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 /// Says whether a request may reach two leaders.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Delivery {
-    /// The request is idempotent. If another master becomes the leader before the response, the request goes there.
+    /// The request is idempotent. If another master becomes the leader before the response, the request goes
+    /// there.
     Repeatable,
     /// The request is sent again only after a response that says that it had no effect.
     AtMostOnce,
@@ -144,7 +145,8 @@ impl Operator {
     /// Sends a request to the leader. `call` gets a connection, and may be called several times.
     ///
     /// # Errors
-    /// Only after [`OperatorError::OutcomeUnknown`], or a refusal with that code, may a change have been made.
+    /// Only after [`OperatorError::OutcomeUnknown`], or a refusal with that code, may a change have been
+    /// made.
     pub async fn ask_leader<T>(
         &self,
         delivery: Delivery,
@@ -187,8 +189,8 @@ impl Operator {
         }
     }
 
-    /// Waits until the masters name another leader. Fails if `leader` is silent and is not replaced, as after the loss of the
-    /// quorum.
+    /// Waits until the masters name another leader. Fails if `leader` is silent and is not replaced, as after
+    /// the loss of the quorum.
     pub async fn successor(&self, leader: &str) -> Result<String, OperatorError> {
         let silence = async {
             loop {
@@ -207,8 +209,8 @@ impl Operator {
         }
     }
 
-    /// Waits until the masters name another leader, and `leader` has had time for its last answers. A change of the members may
-    /// itself replace the leader.
+    /// Waits until the masters name another leader, and `leader` has had time for its last answers. A change
+    /// of the members may itself replace the leader.
     async fn replaced(&self, leader: &str) {
         self.next_leader(leader).await;
         sleep(SILENT_AFTER).await;

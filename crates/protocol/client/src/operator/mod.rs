@@ -31,8 +31,8 @@ const ANSWER_BYTES_MAX: usize = 1 << 30;
 /// Timeout for the head of a response, and again for its body.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 
-/// Timeout for the name of the leader, without the time for DNS. It covers four round trips, and half a second for which a
-/// master without a leader holds the request.
+/// Timeout for the name of the leader, without the time for DNS. It covers four round trips, and half a
+/// second for which a master without a leader holds the request.
 const LEADER_NAMED_WITHIN: Duration = Duration::from_secs(3);
 /// Time after the first name of a leader for which the other masters can outvote it.
 const OTHERS_WITHIN: Duration = Duration::from_millis(500);
@@ -48,7 +48,8 @@ pub struct Reply {
     pub redirect: Option<String>,
     /// The members that a master lists in its response to `/redirect`, as `host:port`.
     pub masters: Vec<String>,
-    /// The cluster and its incarnation, according to a master's response to `/redirect`. A restore changes this text.
+    /// The cluster and its incarnation, according to a master's response to `/redirect`. A restore changes
+    /// this text.
     pub cluster: Option<String>,
     /// The response body.
     pub body: Bytes,
@@ -103,8 +104,8 @@ impl Operator {
         self
     }
 
-    /// The leader's address according to most masters. A sick master may still name a former leader. Asks all masters at
-    /// once, and does not wait for the rest after a majority agrees.
+    /// The leader's address according to most masters. A sick master may still name a former leader. Asks all
+    /// masters at once, and does not wait for the rest after a majority agrees.
     pub async fn leader(&self) -> Result<String, OperatorError> {
         let give_up = Instant::now() + self.leader_timeout;
         let mut backoff = Backoff::new();
@@ -127,8 +128,8 @@ impl Operator {
         }
     }
 
-    /// Asks the learned masters only if the configured ones name no leader. The configured address may lead to a restored cluster
-    /// by now, while the old masters still run.
+    /// Asks the learned masters only if the configured ones name no leader. The configured address may lead
+    /// to a restored cluster by now, while the old masters still run.
     async fn ask_for_leader(&self) -> Result<NamedLeader, Vec<String>> {
         let (configured, learned) = self.masters.split_at(self.configured.min(self.masters.len()));
         match self.ask_among(configured).await {
@@ -170,8 +171,8 @@ impl Operator {
         }
     }
 
-    /// Sends GET `path` to the leader. Every status except 200 is an error. If another master becomes the leader before
-    /// the answer, the request goes there.
+    /// Sends GET `path` to the leader. Every status except 200 is an error. If another master becomes the
+    /// leader before the answer, the request goes there.
     pub async fn get(&self, path: &str) -> Result<Bytes, OperatorError> {
         let mut leader = self.leader().await?;
         let reply = loop {
@@ -301,7 +302,8 @@ pub async fn call(address: &str, call: &Value) -> Result<Reply, OperatorError> {
     Access::default().call(MachineRole::Master, address, call).await
 }
 
-/// Separate function so that the HTTP client is compiled in this crate, and not again in every program that uses it.
+/// Separate function so that the HTTP client is compiled in this crate, and not again in every program that
+/// uses it.
 #[inline(never)]
 fn boxed<'a>(
     server: (&'a Access, MachineRole),
@@ -345,7 +347,8 @@ mod tests {
 
     use super::*;
 
-    /// Starts a node that gives every request the same answer. With an empty answer, it accepts connections and hangs.
+    /// Starts a node that gives every request the same answer. With an empty answer, it accepts connections
+    /// and hangs.
     async fn node(answer: &'static str) -> String {
         slow_node(answer, Duration::ZERO).await
     }

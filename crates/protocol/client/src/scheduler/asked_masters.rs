@@ -1,7 +1,7 @@
 //! Keeps a search for the leader from sending two SUBSCRIBE calls to one master under two of its names.
 //!
-//! The configuration and the cluster may name a master differently, and the search asks the next name while a slow commit
-//! delays the answer. The second SUBSCRIBE would end the stream of the first one.
+//! The configuration and the cluster may name a master differently, and the search asks the next name while a
+//! slow commit delays the answer. The second SUBSCRIBE would end the stream of the first one.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
@@ -22,7 +22,8 @@ pub(super) enum MasterIdentity {
 pub(super) struct AskedMasters(Arc<Mutex<Vec<Weak<MasterIdentity>>>>);
 
 impl AskedMasters {
-    /// Adds a master until the returned guard is dropped. Returns `None` if the set already contains the master.
+    /// Adds a master until the returned guard is dropped. Returns `None` if the set already contains the
+    /// master.
     pub(super) fn insert(&self, master: MasterIdentity) -> Option<Arc<MasterIdentity>> {
         let mut asked = self.0.lock();
         asked.retain(|other| other.strong_count() > 0);

@@ -1,8 +1,8 @@
 //! Calls of a subscribed framework.
 //!
-//! A call waits for a leader and is sent on a separate connection. It is repeated only if that is safe: the call cannot
-//! have reached the master, the master confirmed that it had no effect, or executing it twice has the same effect as
-//! once.
+//! A call waits for a leader and is sent on a separate connection. It is repeated only if that is safe: the
+//! call cannot have reached the master, the master confirmed that it had no effect, or executing it twice has
+//! the same effect as once.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +32,8 @@ use crate::v1::{
 
 /// Maximum number of acknowledgements in one request. Masters accept no more.
 const ACKNOWLEDGED_TOGETHER_MAX: usize = 256;
-/// Maximum number of concurrent requests to a master that does not accept several acknowledgements in one request.
+/// Maximum number of concurrent requests to a master that does not accept several acknowledgements in one
+/// request.
 const ACKNOWLEDGEMENTS_AT_ONCE: usize = 16;
 /// Maximum number of idle connections. It is sufficient for a burst of acknowledgements.
 const IDLE_MAX: usize = ACKNOWLEDGEMENTS_AT_ONCE;
@@ -42,10 +43,11 @@ const MESSAGE_CONTENT_TYPE: &str = "message-content-type";
 const FULL: &str = "mesarch-full";
 /// Upper bound for the `Retry-After` of a master.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(5);
-/// Time after a new subscription for which the former leader can still answer a call that must not be repeated.
+/// Time after a new subscription for which the former leader can still answer a call that must not be
+/// repeated.
 const LAST_ANSWER_WITHIN: Duration = Duration::from_secs(1);
-/// Maximum size of a successful response, in bytes. Most have no body; the one to UPDATE_FRAMEWORK may have a short
-/// one.
+/// Maximum size of a successful response, in bytes. Most have no body; the one to UPDATE_FRAMEWORK may have a
+/// short one.
 const ANSWER_BYTES_MAX: usize = 64 * 1024;
 
 /// Sends calls to the leader. Cheap to clone.
@@ -126,8 +128,8 @@ impl Calls {
         self.accept(offers, [operation], None).await
     }
 
-    /// Launches a task group on offers of one agent: all tasks run together in one executor, or none is started. Unused
-    /// resources are declined without a filter.
+    /// Launches a task group on offers of one agent: all tasks run together in one executor, or none is
+    /// started. Unused resources are declined without a filter.
     ///
     /// # Errors
     /// See [`Calls::launch`].
@@ -193,8 +195,8 @@ impl Calls {
         self.call(Call { kill: Some(kill), ..of_type(call::Type::Kill) }).await
     }
 
-    /// Acknowledges an update, so that the master stops repeating it and sends the task's next update. Does nothing for
-    /// updates without a uuid, which need no acknowledgement.
+    /// Acknowledges an update, so that the master stops repeating it and sends the task's next update. Does
+    /// nothing for updates without a uuid, which need no acknowledgement.
     pub async fn acknowledge(&self, status: &TaskStatus) -> Result<(), CallError> {
         match acknowledgement(status) {
             Some(call) => self.call(call).await,
@@ -204,8 +206,9 @@ impl Calls {
 
     /// Acknowledges up to 256 updates in one request, which is much cheaper than single requests.
     ///
-    /// If the master rejects the request, each update is acknowledged in its own request. The reason can be an older
-    /// master or a single invalid acknowledgement. The result is then the first error of these requests.
+    /// If the master rejects the request, each update is acknowledged in its own request. The reason can be
+    /// an older master or a single invalid acknowledgement. The result is then the first error of these
+    /// requests.
     pub async fn acknowledge_together(&self, updates: &[TaskStatus]) -> Result<(), CallError> {
         let calls: Vec<Call> = updates.iter().filter_map(acknowledgement).collect();
         match &calls[..] {
@@ -222,8 +225,8 @@ impl Calls {
         answers.into_iter().collect()
     }
 
-    /// Acknowledges an operation status, so that the master stops repeating it. Does nothing for a status without a
-    /// uuid, which needs no acknowledgement.
+    /// Acknowledges an operation status, so that the master stops repeating it. Does nothing for a status
+    /// without a uuid, which needs no acknowledgement.
     pub async fn acknowledge_operation(&self, status: &OperationStatus) -> Result<(), CallError> {
         let (Some(uuid), Some(operation)) = (&status.uuid, &status.operation_id) else {
             return Ok(());
@@ -238,8 +241,8 @@ impl Calls {
         self.call(Call { acknowledge_operation_status: Some(acknowledge), ..kind }).await
     }
 
-    /// Requests the current state of these tasks, or of all tasks if the list is empty. The answers are updates without
-    /// a uuid.
+    /// Requests the current state of these tasks, or of all tasks if the list is empty. The answers are
+    /// updates without a uuid.
     pub async fn reconcile(
         &self,
         tasks: impl IntoIterator<Item = (TaskId, Option<AgentId>)>,
@@ -249,8 +252,8 @@ impl Calls {
         self.call(Call { reconcile: Some(reconcile), ..of_type(call::Type::Reconcile) }).await
     }
 
-    /// Removes the offer filters and the suppression of these roles, or of all roles if the list is empty, and requests
-    /// offers.
+    /// Removes the offer filters and the suppression of these roles, or of all roles if the list is empty,
+    /// and requests offers.
     pub async fn revive(&self, roles: &[String]) -> Result<(), CallError> {
         let revive = call::Revive { roles: roles.to_vec() };
         self.call(Call { revive: Some(revive), ..of_type(call::Type::Revive) }).await
@@ -262,8 +265,8 @@ impl Calls {
         self.call(Call { suppress: Some(suppress), ..of_type(call::Type::Suppress) }).await
     }
 
-    /// Replaces the framework's description, its suppressed roles and its offer constraints. The framework id is filled
-    /// in. The master rejects changes of user, principal and `checkpoint`.
+    /// Replaces the framework's description, its suppressed roles and its offer constraints. The framework id
+    /// is filled in. The master rejects changes of user, principal and `checkpoint`.
     pub async fn update_framework(
         &self,
         framework_info: FrameworkInfo,
@@ -275,13 +278,15 @@ impl Calls {
         self.call(Call { update_framework: Some(update), ..of_type(call::Type::UpdateFramework) }).await
     }
 
-    /// Shuts down an executor and its tasks. [`Event::Failure`](super::Event::Failure) reports when it has ended.
+    /// Shuts down an executor and its tasks. [`Event::Failure`](super::Event::Failure) reports when it has
+    /// ended.
     pub async fn shutdown(&self, executor: &ExecutorId, agent: &AgentId) -> Result<(), CallError> {
         let shutdown = call::Shutdown { executor_id: executor.clone(), agent_id: agent.clone() };
         self.call(Call { shutdown: Some(shutdown), ..of_type(call::Type::Shutdown) }).await
     }
 
-    /// Sends a message to an executor. It is delivered at most once, so it is not repeated after a connection error.
+    /// Sends a message to an executor. It is delivered at most once, so it is not repeated after a connection
+    /// error.
     pub async fn message(
         &self,
         executor: &ExecutorId,
@@ -302,8 +307,8 @@ impl Calls {
         self.send(vec![call]).await
     }
 
-    /// Sends one call, or several calls that may share a request. This is a separate function so that it is compiled in
-    /// this crate, and not again in every program that uses it.
+    /// Sends one call, or several calls that may share a request. This is a separate function so that it is
+    /// compiled in this crate, and not again in every program that uses it.
     #[inline(never)]
     fn send(&self, calls: Vec<Call>) -> BoxFuture<'_, Result<(), CallError>> {
         self.send_in_time(calls).boxed()
@@ -314,8 +319,8 @@ impl Calls {
         let again = calls.iter().all(|call| may_be_repeated(call.r#type()));
         let mut backoff = Backoff::new();
         let mut last = CallError::Unavailable { last: "no leader was found".to_owned() };
-        // If an earlier attempt may have had an effect, the failure of a later attempt does not prove that the call had
-        // none.
+        // If an earlier attempt may have had an effect, the failure of a later attempt does not prove that
+        // the call had none.
         let mut unknown = None;
         loop {
             let up = match timeout_at(deadline, self.subscription()).await {
@@ -327,7 +332,8 @@ impl Calls {
             }
             let tried = tokio::select! {
                 tried = self.try_once(&up, &calls, deadline) => tried,
-                // A leader that was lost may never answer, so the attempt ends when another subscription exists.
+                // A leader that was lost may never answer, so the attempt ends when another subscription
+                // exists.
                 () = async {
                     self.replaced(&up).await;
                     if !again {
@@ -338,8 +344,8 @@ impl Calls {
                 }
             };
             let tried = match tried {
-                // A SUBSCRIBE that was created before this call may still be in flight and would undo the change. The
-                // call is therefore repeated if the subscription has changed.
+                // A SUBSCRIBE that was created before this call may still be in flight and would undo the
+                // change. The call is therefore repeated if the subscription has changed.
                 AttemptResult::Done if self.shared.terms.apply(&calls) && !self.stands(&up) => {
                     AttemptResult::Unknown(format!(
                         "{}: the stream ended before the response arrived",
@@ -373,8 +379,8 @@ impl Calls {
         }
     }
 
-    /// Returns true if `up` is still the current subscription. A rejection that refers to an older subscription is
-    /// meaningless.
+    /// Returns true if `up` is still the current subscription. A rejection that refers to an older
+    /// subscription is meaningless.
     fn stands(&self, up: &ActiveSubscription) -> bool {
         matches!(&*self.shared.phase.borrow(), Phase::Up(now) if now.serial == up.serial)
     }
@@ -463,7 +469,8 @@ impl Calls {
             StatusCode::TEMPORARY_REDIRECT | StatusCode::FORBIDDEN | StatusCode::TOO_MANY_REQUESTS => {
                 AttemptResult::NotDone { why: reason, pause, out_of }
             }
-            // With `Retry-After`, the leader confirms that the call had no effect. Without it, the outcome is unknown.
+            // With `Retry-After`, the leader confirms that the call had no effect. Without it, the outcome is
+            // unknown.
             StatusCode::SERVICE_UNAVAILABLE if pause.is_some() => {
                 AttemptResult::NotDone { why: reason, pause, out_of }
             }
@@ -499,8 +506,8 @@ impl Calls {
 
 /// Sends queued acknowledgements until the queue closes.
 ///
-/// Acknowledgements that arrive during a request are sent together in the next one. Failed ones are not repeated,
-/// because the agents repeat their updates.
+/// Acknowledgements that arrive during a request are sent together in the next one. Failed ones are not
+/// repeated, because the agents repeat their updates.
 pub(super) async fn acknowledge_all(calls: Calls, mut queue: mpsc::Receiver<TaskStatus>) {
     let mut updates = Vec::new();
     while queue.recv_many(&mut updates, ACKNOWLEDGED_TOGETHER_MAX).await > 0 {
@@ -521,8 +528,8 @@ fn acknowledgement(status: &TaskStatus) -> Option<Call> {
     Some(Call { acknowledge: Some(acknowledge), ..of_type(call::Type::Acknowledge) })
 }
 
-/// Returns true if executing the call twice has the same effect as once. A second ACCEPT could launch a task again that
-/// has ended meanwhile, and a second MESSAGE would be delivered again.
+/// Returns true if executing the call twice has the same effect as once. A second ACCEPT could launch a task
+/// again that has ended meanwhile, and a second MESSAGE would be delivered again.
 fn may_be_repeated(kind: call::Type) -> bool {
     use call::Type;
     match kind {

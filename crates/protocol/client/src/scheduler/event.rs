@@ -14,8 +14,8 @@ pub enum Event {
     Subscribed {
         /// The framework's id.
         framework: FrameworkId,
-        /// True if the previous stream continues. Otherwise all earlier offers are invalid, and the framework should
-        /// reconcile its tasks.
+        /// True if the previous stream continues. Otherwise all earlier offers are invalid, and the framework
+        /// should reconcile its tasks.
         resumed: bool,
         /// The leader.
         master: Option<MasterInfo>,

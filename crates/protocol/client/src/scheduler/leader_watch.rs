@@ -1,5 +1,6 @@
-//! Watches the followers for leader changes. This detects a leader that is sick or whose machine has failed, because such
-//! a leader closes no connection. All followers are watched, because a sick one reports nothing new.
+//! Watches the followers for leader changes. This detects a leader that is sick or whose machine has failed,
+//! because such a leader closes no connection. All followers are watched, because a sick one reports nothing
+//! new.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
@@ -44,7 +45,8 @@ impl Report {
         !self.cluster.is_empty() && own.get().is_some_and(|own| *own != self.cluster)
     }
 
-    /// Returns true if this report has a later term, adds the leader of the same term, or has a new list of members.
+    /// Returns true if this report has a later term, adds the leader of the same term, or has a new list of
+    /// members.
     fn says_more_than(&self, known: &Self) -> bool {
         let is_same_term = self.term == known.term;
         let adds_leader = is_same_term && known.leader.is_empty() && !self.leader.is_empty();
@@ -55,8 +57,8 @@ impl Report {
 
     /// Returns the new leader if the session must change to it.
     ///
-    /// `names` are the addresses of the current leader, and `handled_term` is the last term that was handled. Each term
-    /// is handled once, and only when its leader is known, because a term starts without a leader.
+    /// `names` are the addresses of the current leader, and `handled_term` is the last term that was handled.
+    /// Each term is handled once, and only when its leader is known, because a term starts without a leader.
     pub(super) fn new_leader(&self, names: &[String], handled_term: &mut u64) -> Option<&str> {
         if self.leader.is_empty() || self.term <= *handled_term {
             return None;
@@ -128,8 +130,8 @@ async fn watch_while_known(
         match follow(access, &master, cluster, reports, &mut backoff).await {
             Ok(Some(term)) => drop(reports.subscribe().wait_for(|newest| newest.term != term).await),
             Ok(None) => {}
-            // Masters of Apache Mesos do not have this service and do not name their cluster. Heartbeats must suffice then. If
-            // the cluster is known, only this address serves something else.
+            // Masters of Apache Mesos do not have this service and do not name their cluster. Heartbeats must
+            // suffice then. If the cluster is known, only this address serves something else.
             Err(error) if error.code() == tonic::Code::Unimplemented => {
                 while cluster.get().is_none() {
                     sleep(PAUSE_MAX).await;
@@ -148,7 +150,8 @@ pub(super) fn known(given: &[String], report: &Report) -> Vec<String> {
     given.iter().chain(others).cloned().collect()
 }
 
-/// Forwards the reports of `master` until the watch breaks or the master leads itself. Returns the term in which it leads.
+/// Forwards the reports of `master` until the watch breaks or the master leads itself. Returns the term in
+/// which it leads.
 async fn follow(
     access: &Access,
     master: &str,
@@ -167,8 +170,8 @@ async fn follow(
     let mut client = AgentLinkClient::new(channel);
     let asked = timeout(ANSWER_WITHIN, client.watch_leader(WatchLeaderRequest {}));
     let mut changes = asked.await.map_err(late)??.into_inner();
-    // The master sends the current state at once, and then every change. Later messages have no timeout; keep-alive
-    // detects a dead connection.
+    // The master sends the current state at once, and then every change. Later messages have no timeout;
+    // keep-alive detects a dead connection.
     let mut next = timeout(ANSWER_WITHIN, changes.message()).await.map_err(late)??;
     while let Some(change) = next {
         let leads_in = change.here.then_some(change.term);

@@ -1,11 +1,11 @@
 //! Client for the scheduler API: connects a framework to the leading master.
 //!
-//! Start reading at [`Scheduler`], which returns events in the order of the stream, and [`Calls`], which sends
-//! everything else. A background task (`session.rs`) keeps the subscription. When the event stream breaks, it resumes
-//! the stream at the next leader with the same stream id, so earlier offers stay valid.
+//! Start reading at [`Scheduler`], which returns events in the order of the stream, and [`Calls`], which
+//! sends everything else. A background task (`session.rs`) keeps the subscription. When the event stream
+//! breaks, it resumes the stream at the next leader with the same stream id, so earlier offers stay valid.
 //!
-//! The SDK stays with the cluster that accepted the first subscription and ignores masters of other clusters. To move a
-//! framework to another cluster, restart it.
+//! The SDK stays with the cluster that accepted the first subscription and ignores masters of other clusters.
+//! To move a framework to another cluster, restart it.
 
 mod asked_masters;
 mod calls;
@@ -33,8 +33,8 @@ pub use event::Event;
 use session::{Phase, Session};
 use subscription_state::SubscriptionState;
 
-/// Maximum number of queued events. Their total size is limited to 64 MiB. If the queue is full, the event stream is not
-/// read until [`Scheduler::next`] takes an event, and eventually the master closes it.
+/// Maximum number of queued events. Their total size is limited to 64 MiB. If the queue is full, the event
+/// stream is not read until [`Scheduler::next`] takes an event, and eventually the master closes it.
 pub const EVENTS_QUEUED_MAX: usize = 1024;
 /// Maximum number of queued acknowledgements. If the queue is full, [`Scheduler::next`] waits.
 const ACKNOWLEDGEMENTS_QUEUED_MAX: usize = 4096;
@@ -65,8 +65,8 @@ pub struct Options {
 }
 
 impl Options {
-    /// Creates options with Protobuf, automatic acknowledgement, and a timeout of 30 s for the first subscription and
-    /// for each call.
+    /// Creates options with Protobuf, automatic acknowledgement, and a timeout of 30 s for the first
+    /// subscription and for each call.
     pub fn new(masters: Vec<String>, framework: FrameworkInfo) -> Self {
         Self {
             masters,
@@ -83,7 +83,8 @@ impl Options {
     }
 }
 
-/// A subscribed framework. Dropping it closes the stream. The framework can then reconnect within its failover timeout.
+/// A subscribed framework. Dropping it closes the stream. The framework can then reconnect within its
+/// failover timeout.
 #[derive(Debug)]
 pub struct Scheduler {
     /// The configured addresses, for errors.
@@ -114,8 +115,8 @@ impl Scheduler {
         Ok(scheduler)
     }
 
-    /// Starts to subscribe the framework in the background. Use [`Scheduler::connect`] unless you want to tell your
-    /// users why it takes long.
+    /// Starts to subscribe the framework in the background. Use [`Scheduler::connect`] unless you want to
+    /// tell your users why it takes long.
     pub fn start(options: Options) -> Self {
         // One additional slot is for the event that reports a broken stream.
         let (event_sender, events) = mpsc::channel(EVENTS_QUEUED_MAX + 1);
@@ -180,8 +181,9 @@ impl Scheduler {
 
     /// Returns the next event in the order of the stream, or an error if the subscription has ended for good.
     ///
-    /// Each call acknowledges the update that the previous call returned, unless [`Options::acknowledge`] is off. If
-    /// the stream breaks, the next event is [`Event::Disconnected`], and the SDK resumes the stream. Cancel-safe.
+    /// Each call acknowledges the update that the previous call returned, unless [`Options::acknowledge`] is
+    /// off. If the stream breaks, the next event is [`Event::Disconnected`], and the SDK resumes the stream.
+    /// Cancel-safe.
     pub async fn next(&mut self) -> Result<Event, Ended> {
         self.acknowledge_last().await;
 

@@ -1,5 +1,5 @@
-//! Background task that keeps a framework's subscription: finds the leader, reads events, and resumes the stream after
-//! every interruption.
+//! Background task that keeps a framework's subscription: finds the leader, reads events, and resumes the
+//! stream after every interruption.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -41,10 +41,11 @@ const RESUME: &str = "mesarch-resume";
 const REQUESTED_ID: &str = "mesarch-stream-id";
 /// Header with the framework's cluster. A master of another cluster rejects the subscription.
 const CLUSTER: &str = "mesarch-cluster";
-/// First timeout for the response to SUBSCRIBE. It is needed because a suspended master accepts connections but never
-/// answers. It covers a commit on slow disks, and does not delay the requests to other masters.
+/// First timeout for the response to SUBSCRIBE. It is needed because a suspended master accepts connections
+/// but never answers. It covers a commit on slow disks, and does not delay the requests to other masters.
 const ANSWER_TIMEOUT_FIRST: Duration = Duration::from_secs(8);
-/// Upper bound of this timeout, which doubles after each failure, so that an overloaded leader gets enough time.
+/// Upper bound of this timeout, which doubles after each failure, so that an overloaded leader gets enough
+/// time.
 const ANSWER_TIMEOUT_MAX: Duration = Duration::from_secs(32);
 /// Heartbeat interval until SUBSCRIBED contains another value.
 const HEARTBEAT_DEFAULT: Duration = Duration::from_secs(15);
@@ -107,22 +108,23 @@ pub(super) struct Session {
     budget: EventBudget,
     /// Reserved slot in the event queue for [`Event::Disconnected`].
     ///
-    /// Sending this event must never wait for the framework: the framework may be waiting for a call, and the call
-    /// waits for the next leader.
+    /// Sending this event must never wait for the framework: the framework may be waiting for a call, and the
+    /// call waits for the next leader.
     disconnect_permit: Option<mpsc::OwnedPermit<QueuedEvent<Event>>>,
     phase: watch::Sender<Phase>,
     subscription_state: SubscriptionState,
     serial: u64,
     /// Id of the stream to resume.
     last_stream: Option<Arc<str>>,
-    /// Requested id for the next stream. All attempts use the same id. If the response to an attempt was lost, the
-    /// master recognises the next attempt by this id, and does not treat it as another instance of the framework.
+    /// Requested id for the next stream. All attempts use the same id. If the response to an attempt was
+    /// lost, the master recognises the next attempt by this id, and does not treat it as another instance of
+    /// the framework.
     requested_id: String,
     answer_max: Duration,
     asked_masters: AskedMasters,
     watch: LeaderWatch,
-    /// The newest term whose report has ended a stream. Each report may end only one stream, because the leader may
-    /// advertise another address than the one used here.
+    /// The newest term whose report has ended a stream. Each report may end only one stream, because the
+    /// leader may advertise another address than the one used here.
     handled_term: u64,
     /// Addresses of the current leader.
     names: Vec<String>,
@@ -194,8 +196,8 @@ impl Session {
                 requests.clear();
             }
 
-            // Reset the backoff only after a stable stream. A stream that broke at once may contain an unreadable
-            // event, and would break again.
+            // Reset the backoff only after a stable stream. A stream that broke at once may contain an
+            // unreadable event, and would break again.
             if opened.elapsed() > backoff::LONGEST {
                 backoff.reset();
             } else {
@@ -208,13 +210,14 @@ impl Session {
         self.phase.send_replace(Phase::Ended(ended));
     }
 
-    /// Asks the masters until one accepts the subscription. If a master is slow, the next one is asked as well, so that a
-    /// hung machine does not delay the search. Requests that are still unanswered at the end remain in `requests`.
+    /// Asks the masters until one accepts the subscription. If a master is slow, the next one is asked as
+    /// well, so that a hung machine does not delay the search. Requests that are still unanswered at the end
+    /// remain in `requests`.
     ///
     /// # Errors
-    /// Returns an error if all masters reject the first subscription. Later subscriptions are retried forever: a master
-    /// that knows the framework ends it with an ERROR event, so a rejection must come from another service at that
-    /// address.
+    /// Returns an error if all masters reject the first subscription. Later subscriptions are retried
+    /// forever: a master that knows the framework ends it with an ERROR event, so a rejection must come from
+    /// another service at that address.
     async fn find_leader(
         &mut self,
         lost_leader: Option<&str>,
@@ -229,7 +232,8 @@ impl Session {
         }
 
         let mut redirects = 0;
-        // State of this round: the last rejection, and whether any master may still accept the subscription later.
+        // State of this round: the last rejection, and whether any master may still accept the subscription
+        // later.
         let mut refusal = None;
         let mut may_accept = false;
         // The addresses of the requests without an answer.
@@ -360,8 +364,8 @@ impl Session {
     async fn read_stream(&mut self, mut stream: Stream) -> StreamError {
         let mut decoder = recordio::Decoder::new(recordio::EVENT_BYTES_MAX);
         let mut silence_max = self.silence_max(HEARTBEAT_DEFAULT);
-        // The addresses of this leader are unknown until SUBSCRIBED. Reports are ignored until then, because a report
-        // about this leader must not end its own stream.
+        // The addresses of this leader are unknown until SUBSCRIBED. Reports are ignored until then, because
+        // a report about this leader must not end its own stream.
         self.names.clear();
 
         loop {
@@ -459,8 +463,8 @@ impl Session {
         Ok(())
     }
 
-    /// Waits for room in the event queue. The stream is not read meanwhile, so only a report can show that the leader is
-    /// lost.
+    /// Waits for room in the event queue. The stream is not read meanwhile, so only a report can show that
+    /// the leader is lost.
     async fn reserve_room(&mut self, bytes: usize) -> Result<QueueReservation, StreamError> {
         let events = self.events.clone();
         let budget = self.budget.clone();
@@ -526,8 +530,8 @@ impl Session {
 
 /// Returns the stream of a request that the last search has left unanswered.
 ///
-/// Without TLS, a slow leader may get two requests at two of its addresses. The second one then ends the stream of the first
-/// one. A new search would only repeat this.
+/// Without TLS, a slow leader may get two requests at two of its addresses. The second one then ends the
+/// stream of the first one. A new search would only repeat this.
 async fn later_stream(requests: &mut Requests) -> Option<Stream> {
     let stream = async {
         loop {
@@ -611,7 +615,8 @@ fn names(asked: &str, info: Option<&v1::MasterInfo>) -> Vec<String> {
     names
 }
 
-/// The cluster in a master's id, which has the form `<cluster>-M<number>`. Apache Mesos masters have other ids.
+/// The cluster in a master's id, which has the form `<cluster>-M<number>`. Apache Mesos masters have other
+/// ids.
 fn cluster_of(master: &str) -> Option<&str> {
     let (cluster, _) = master.rsplit_once("-M")?;
     if Uuid::parse_str(cluster).is_ok() { Some(cluster) } else { None }

@@ -1,5 +1,5 @@
-//! Content of the next SUBSCRIBE. A SUBSCRIBE replaces all settings of the framework, so the SDK must remember the
-//! changes that calls have made.
+//! Content of the next SUBSCRIBE. A SUBSCRIBE replaces all settings of the framework, so the SDK must
+//! remember the changes that calls have made.
 
 use std::sync::Arc;
 
@@ -41,7 +41,8 @@ impl SubscriptionState {
     }
 }
 
-/// Applies the change that the master has made for `call`. Returns true if calls of this kind change the settings.
+/// Applies the change that the master has made for `call`. Returns true if calls of this kind change the
+/// settings.
 fn change(terms: &mut Subscribe, call: &Call) -> bool {
     match call.r#type() {
         Type::Suppress => {
@@ -68,8 +69,8 @@ fn change(terms: &mut Subscribe, call: &Call) -> bool {
 
 /// The roles to which a SUPPRESS or REVIVE applies. An empty list means all roles.
 ///
-/// If a call contains a role that the framework does not have, the master accepts the call but ignores it. A SUBSCRIBE
-/// with such a role would end the subscription.
+/// If a call contains a role that the framework does not have, the master accepts the call but ignores it. A
+/// SUBSCRIBE with such a role would end the subscription.
 fn meant(framework: &FrameworkInfo, named: Vec<String>) -> Vec<String> {
     let multi_role = Some(capability::Type::MultiRole as i32);
     let all = if framework.capabilities.iter().any(|one| one.r#type == multi_role) {

@@ -339,8 +339,8 @@ async fn a_master_address_that_serves_something_else_is_skipped() {
     stream.subscribed("s1", "F1").await;
     let mut scheduler = connect.await.unwrap().unwrap();
     drop(stream);
-    // The lost master is asked last. Both masters reject the subscription once, but a framework that was subscribed
-    // before retries.
+    // The lost master is asked last. Both masters reject the subscription once, but a framework that was
+    // subscribed before retries.
     other.request().await.answer("404 Not Found", "", "").await;
     master.request().await.answer("403 Forbidden", "", "").await;
     let again = loop {
@@ -427,7 +427,8 @@ async fn masters_that_hang_do_not_delay_a_subscription() {
 
 #[tokio::test]
 async fn a_missing_leader_is_reported_with_addresses_and_cause() {
-    // The socket is bound but does not listen. Connections are refused, and no other process can take the port.
+    // The socket is bound but does not listen. Connections are refused, and no other process can take the
+    // port.
     let closed = tokio::net::TcpSocket::new_v4().unwrap();
     closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let address = closed.local_addr().unwrap().to_string();
@@ -483,7 +484,8 @@ async fn start_teller() -> (String, tokio::sync::watch::Sender<link::LeaderChang
     (address, sender)
 }
 
-/// Subscribes to `leader`, next to a second master that reports the leader. The returned sender changes the report.
+/// Subscribes to `leader`, next to a second master that reports the leader. The returned sender changes the
+/// report.
 async fn subscribed_beside_a_teller(
     leader: &mut FakeMaster,
 ) -> (Scheduler, FakeRequest, tokio::sync::watch::Sender<link::LeaderChange>) {

@@ -22,7 +22,8 @@ const ESCAPES: [(char, &str); 9] = [
     ('\\', "\\"),
 ];
 
-/// Reads the field `env_file` of a service. The files can refer to earlier ones, and to the service's `environment`.
+/// Reads the field `env_file` of a service. The files can refer to earlier ones, and to the service's
+/// `environment`.
 pub(crate) fn read_field(field: &Field, environment: &BTreeMap<String, Option<Expanded>>) -> Variables {
     let mut variables = Variables::new();
     for item in field.items() {
@@ -53,8 +54,8 @@ pub(crate) fn read_field(field: &Field, environment: &BTreeMap<String, Option<Ex
     variables
 }
 
-/// Adds the lines `NAME=VALUE`, `NAME: VALUE` and `NAME` to `variables`, and reports invalid lines. Values refer to the variables of
-/// `reader`, or else to `outer`, or else to `variables`.
+/// Adds the lines `NAME=VALUE`, `NAME: VALUE` and `NAME` to `variables`, and reports invalid lines. Values
+/// refer to the variables of `reader`, or else to `outer`, or else to `variables`.
 pub(super) fn parse(reader: &Reader, file: &Path, text: &str, outer: &Variables, variables: &mut Variables) {
     let mut lines = text.lines().zip(1..);
     while let Some((line, number)) = lines.next() {
@@ -110,7 +111,8 @@ fn inherited(reader: &Reader, outer: &Variables, name: &str) -> Result<Option<St
     Ok(value.cloned())
 }
 
-/// Removes quotes, escapes and the comment, and doubles literal dollar signs. A quoted value may continue in `next_lines`.
+/// Removes quotes, escapes and the comment, and doubles literal dollar signs. A quoted value may continue in
+/// `next_lines`.
 fn unquote<'a>(value: &'a str, mut next_lines: impl Iterator<Item = &'a str>) -> Result<String, String> {
     let value = value.trim_start();
     let mut letters = value.chars();

@@ -1,6 +1,8 @@
-//! The Compose Specification's rules for merging a later file into an earlier one, and a service into the one that it extends.
+//! The Compose Specification's rules for merging a later file into an earlier one, and a service into the one
+//! that it extends.
 //!
-//! Mappings are merged by key, lists are appended, and other values are replaced. [`rule`] has the exceptions.
+//! Mappings are merged by key, lists are appended, and other values are replaced. [`rule`] has the
+//! exceptions.
 
 use std::collections::BTreeMap;
 
@@ -50,7 +52,8 @@ fn rule(path: &[&str]) -> Rule {
     }
 }
 
-/// Merges the values at `path`. `base` must have no tags. The result keeps those of `later`, which also apply to earlier files.
+/// Merges the values at `path`. `base` must have no tags. The result keeps those of `later`, which also apply
+/// to earlier files.
 pub(super) fn merge(reader: &Reader, path: &[&str], base: &Node, later: &Node) -> Node {
     if later.tag != Tag::Merge || reader.charge(cost(base) + cost(later)).is_err() {
         return later.clone();

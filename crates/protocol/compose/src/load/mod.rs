@@ -1,5 +1,5 @@
-//! Loads a project as Docker Compose does, and yields one document. The readers of fields see no variables, tags, `include`,
-//! `extends` or `profiles`.
+//! Loads a project as Docker Compose does, and yields one document. The readers of fields see no variables,
+//! tags, `include`, `extends` or `profiles`.
 //!
 //! | stage | file |
 //! |---|---|
@@ -9,7 +9,8 @@
 //! | merge it into the earlier files | `merge.rs` |
 //! | drop the services of inactive profiles | `profiles.rs` |
 //!
-//! Each value keeps its [`Origin`]. An error therefore names the file that has the value, and a relative path needs no rewriting.
+//! Each value keeps its [`Origin`]. An error therefore names the file that has the value, and a relative path
+//! needs no rewriting.
 
 pub(crate) mod env_file;
 mod merge;

@@ -1,7 +1,7 @@
 //! Finds the Compose files, the variables and the name of a project.
 //!
-//! The deployer chooses the folder whose files the stack may take: that of the first file. `.env` has the same author as the Compose
-//! files, so its `COMPOSE_FILE` cannot choose another folder.
+//! The deployer chooses the folder whose files the stack may take: that of the first file. `.env` has the
+//! same author as the Compose files, so its `COMPOSE_FILE` cannot choose another folder.
 
 use std::path::{Path, PathBuf};
 
@@ -22,7 +22,8 @@ const OVERRIDE_FILES: [&str; 4] = [
 ];
 const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
 
-/// The choices of the command line. The variables `COMPOSE_…` and Docker Compose's defaults apply to those that are empty.
+/// The choices of the command line. The variables `COMPOSE_…` and Docker Compose's defaults apply to those
+/// that are empty.
 #[derive(Debug, Default)]
 pub struct Project {
     /// The folder in which the search for Compose files begins; empty for the current directory.
@@ -154,7 +155,8 @@ fn first_of(reader: &Reader, folder: &Path, names: [&str; 4]) -> Option<PathBuf>
     Some(first)
 }
 
-/// Compose and Swarm read no override beside a named file. Its user may expect the opposite, because `docker compose` needs no name.
+/// Compose and Swarm read no override beside a named file. Its user may expect the opposite, because
+/// `docker compose` needs no name.
 fn warn_about_unused_override(reader: &Reader, files: &[PathBuf]) {
     let [file] = files else { return };
     let has_default_name = DEFAULT_FILES.iter().any(|name| file.ends_with(name));
@@ -166,7 +168,8 @@ fn warn_about_unused_override(reader: &Reader, files: &[PathBuf]) {
     }
 }
 
-/// Chooses the name of the stack, and sets `COMPOSE_PROJECT_NAME`. The variables of `documents` are not substituted yet.
+/// Chooses the name of the stack, and sets `COMPOSE_PROJECT_NAME`. The variables of `documents` are not
+/// substituted yet.
 pub(super) fn name(reader: &mut Reader, project: &Project, documents: &[Node]) -> Option<String> {
     let of_file = documents.iter().rev().find_map(|document| document.get("name"));
     let (file, line) = match of_file {

@@ -115,7 +115,8 @@ impl App<'_, '_> {
         }
     }
 
-    /// Defines those of Marathon's variables that a line uses. Renaming them would break lines that quote or assign them.
+    /// Defines those of Marathon's variables that a line uses. Renaming them would break lines that quote or
+    /// assign them.
     pub(super) fn shell_line(&mut self, field: &Field) -> Option<String> {
         let line = field.text()?;
         check_addresses(field);

@@ -1,4 +1,5 @@
-//! Typed access to Marathon's JSON. A conversion returns `None` for an absent field, and after it has reported an invalid one.
+//! Typed access to Marathon's JSON. A conversion returns `None` for an absent field, and after it has
+//! reported an invalid one.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;

@@ -1,7 +1,8 @@
-//! Converts Marathon's apps and groups to a Compose file. `ops/docs/how-to/moving-from-mesos.md` lists the fields.
+//! Converts Marathon's apps and groups to a Compose file. `ops/docs/how-to/moving-from-mesos.md` lists the
+//! fields.
 //!
-//! As in the Compose reader, an object reports every key that no code has taken. The Compose reader checks the result, so
-//! its rules and limits are not repeated here.
+//! As in the Compose reader, an object reports every key that no code has taken. The Compose reader checks
+//! the result, so its rules and limits are not repeated here.
 
 mod app;
 mod container;
@@ -80,7 +81,8 @@ pub fn convert(json: &str) -> Result<Conversion, Vec<String>> {
     Ok(Conversion { compose, notes })
 }
 
-/// Returns the errors of the Compose reader. It opens no file, because the text has a name and no relative paths.
+/// Returns the errors of the Compose reader. It opens no file, because the text has a name and no relative
+/// paths.
 fn refusals(compose: &str) -> Vec<String> {
     let reader = Reader::default();
     let errors = match crate::load::parse(&reader, compose, Default::default()) {

@@ -6,9 +6,11 @@ use super::{Row, Rule};
 use crate::{ComposeFile, Deployer, dependencies, network, ports, resources, service};
 
 const PAGE: &str = include_str!("../../../../../ops/docs/reference/compose.md");
-/// Lines `PATH: VALUE => PARAMETER => PART OF DOCKER'S REQUEST`. The crate `containers` checks the second step.
+/// Lines `PATH: VALUE => PARAMETER => PART OF DOCKER'S REQUEST`. The crate `containers` checks the second
+/// step.
 const DOCKER_CASES: &str = include_str!("../../tests/docker_fields.txt");
-/// Lines `PATH: VALUE => PART OF THE DEFINITION`. After ` in `, a line may have the fields of the service, with `@` for this one.
+/// Lines `PATH: VALUE => PART OF THE DEFINITION`. After ` in `, a line may have the fields of the service,
+/// with `@` for this one.
 const CASES: &str = "
     image: other => image: other
     command: serve x => value: serve, arguments: [x]
@@ -158,7 +160,8 @@ fn outcome(fields: &str) -> String {
     text.replace("Some(", "").replace([')', '"'], "")
 }
 
-/// Returns the fields of a service, with `@` in the place of the field at this path, and the key of that field.
+/// Returns the fields of a service, with `@` in the place of the field at this path, and the key of that
+/// field.
 fn template(path: &str) -> (String, &str) {
     let mut keys = path.rsplit('.');
     let key = keys.next().unwrap();

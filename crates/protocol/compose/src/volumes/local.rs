@@ -27,7 +27,8 @@ use crate::stack::SERVICES_MAX;
 
 /// Size above which a single file is compressed.
 const PLAIN_BYTES_MAX: usize = 64 << 10;
-/// Endings of names that users mean as files. Many folders have a dot too, such as `conf.d` and `example.org`.
+/// Endings of names that users mean as files. Many folders have a dot too, such as `conf.d` and
+/// `example.org`.
 const FILE_ENDINGS: &str = ".cfg .cnf .conf .crt .env .hcl .ini .js .json .key .log .pem .php .properties .py .sh .sql .sqlite \
                             .sqlite3 .toml .txt .xml .yaml .yml Caddyfile";
 pub(super) const BRING_DATA: &str = "put programs into the image; copy data to one agent and write its absolute path there, so that the service runs there";
@@ -230,10 +231,12 @@ fn normalized(path: &Path) -> PathBuf {
     normal
 }
 
-/// Names the volume of `./db/data` as `STACK_.db.data`. Existing data is found by this name, so the form must never change.
+/// Names the volume of `./db/data` as `STACK_.db.data`. Existing data is found by this name, so the form must
+/// never change.
 ///
-/// The first dot separates it from the declared volume `db.data`. Any other dot of the path, and each byte that a name cannot have,
-/// becomes two dots and two hexadecimal digits. Different paths therefore have different names.
+/// The first dot separates it from the declared volume `db.data`. Any other dot of the path, and each byte
+/// that a name cannot have, becomes two dots and two hexadecimal digits. Different paths therefore have
+/// different names.
 fn volume_name(stack: &str, key: &Path) -> String {
     let escape = |byte: u8| match byte {
         b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' => char::from(byte).to_string(),

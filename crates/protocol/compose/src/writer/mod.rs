@@ -1,7 +1,8 @@
 //! Writes a definition as a Compose file, from which the reader gets the same definition.
 //!
-//! The API accepts more than Compose can express. Each function therefore takes what it has written out of its message, and
-//! [`Draft::rest`] lists all that remains in `x-mesarch.untranslated`. The reader refuses that field.
+//! The API accepts more than Compose can express. Each function therefore takes what it has written out of
+//! its message, and [`Draft::rest`] lists all that remains in `x-mesarch.untranslated`. The reader refuses
+//! that field.
 
 mod container;
 mod mounts;
@@ -35,7 +36,8 @@ struct Draft<'a> {
 
 /// Writes the services and the user of a definition.
 ///
-/// No value of a secret is written. Each becomes a required variable, whose message is the name in the secret's `reference`.
+/// No value of a secret is written. Each becomes a required variable, whose message is the name in the
+/// secret's `reference`.
 pub fn write(name: &str, definition: Definition) -> String {
     let mut shared = Shared { file: json!({ "name": name }), placeholders: BTreeSet::new() };
     shared.file["x-mesarch"]["user"] = yaml::literal(non_empty(definition.user));

@@ -79,7 +79,8 @@ fn item(kind: &str, source: &str, target: &str, is_read_only: bool, labels: &mut
 }
 
 impl Draft<'_> {
-    /// Takes the labels that describe the mounts. `external` has the names of the volumes that must exist already.
+    /// Takes the labels that describe the mounts. `external` has the names of the volumes that must exist
+    /// already.
     pub(super) fn mounts(&mut self, mut volumes: Vec<Volume>, labels: &mut Vec<Label>, external: &[String]) {
         let seeds = take_seeds(&mut volumes, labels);
         for mut volume in volumes {
@@ -118,7 +119,8 @@ impl Draft<'_> {
         }
     }
 
-    /// Returns the key of the declaration. It differs from the name if services have different options for one volume.
+    /// Returns the key of the declaration. It differs from the name if services have different options for
+    /// one volume.
     fn declare_volume(&mut self, volume: DockerVolume, external: &[String]) -> String {
         let DockerVolume { name, driver, driver_options } = volume;
         let options = driver_options.unwrap_or_default().parameter.into_iter();
@@ -136,8 +138,8 @@ impl Draft<'_> {
         key
     }
 
-    /// A revision does not say whether a file was a config, a secret or a relative path. The variable of a copied folder or
-    /// of a large file stands for its path.
+    /// A revision does not say whether a file was a config, a secret or a relative path. The variable of a
+    /// copied folder or of a large file stands for its path.
     fn file(&mut self, target: &str, secret: &Secret, labels: &mut Vec<Label>) {
         let (name, value) = self.placeholder(target, secret);
         let key = name.to_ascii_lowercase();

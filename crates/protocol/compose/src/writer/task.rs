@@ -57,7 +57,8 @@ impl Draft<'_> {
         self.rest("task", &task);
     }
 
-    /// `entrypoint` is the program in Docker's parameter. The first `entrypoint_words` of the command belong to it too.
+    /// `entrypoint` is the program in Docker's parameter. The first `entrypoint_words` of the command belong
+    /// to it too.
     fn command(
         &mut self,
         mut command: CommandInfo,

@@ -1,4 +1,5 @@
-//! Writes a Compose file in block style. YAML writers for serde would need a type for each mapping to order its keys.
+//! Writes a Compose file in block style. YAML writers for serde would need a type for each mapping to order
+//! its keys.
 
 use serde_json::Value;
 

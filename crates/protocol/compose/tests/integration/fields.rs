@@ -1,4 +1,5 @@
-//! Reads the fields whose meaning depends on other fields or services. `src/table/tests.rs` has a case for each single field.
+//! Reads the fields whose meaning depends on other fields or services. `src/table/tests.rs` has a case for
+//! each single field.
 
 #![allow(clippy::unwrap_used)]
 

@@ -6,7 +6,8 @@ use mesarch_compose::{ComposeFile, Deployer};
 use mesarch_proto::mesos::v1::{TaskInfo, volume::source::DockerVolume};
 use mesarch_types::data::ANONYMOUS_VOLUME_LABEL;
 
-/// Reads `c.yml` in a folder with further files, and with the empty folder `empty`. The errors have no folder.
+/// Reads `c.yml` in a folder with further files, and with the empty folder `empty`. The errors have no
+/// folder.
 fn read_with(text: &str, files: &[(&str, &str)]) -> Result<ComposeFile, Vec<String>> {
     let temporary = tempfile::tempdir().unwrap();
     let folder = temporary.path().join("My_Shop");

@@ -19,8 +19,8 @@ use crate::{
 const REALM: EndpointAccess = EndpointAccess::Realm("test");
 const LARGE_BYTES: usize = 1000;
 
-/// A server whose credentials are the texts `admin`, `user` and `executor`. A request without one counts as a member if
-/// `admits_all` is set, as on an agent that does not require the tokens of executors.
+/// A server whose credentials are the texts `admin`, `user` and `executor`. A request without one counts as a
+/// member if `admits_all` is set, as on an agent that does not require the tokens of executors.
 #[derive(Clone)]
 struct Service {
     bodies: BodyReader,

@@ -1,7 +1,7 @@
 //! Calls of the v1 operator API about the node itself.
 //!
-//! The APIs of masters and agents have separate messages for these calls, with equal names and numbers. An encoded
-//! response of a master is therefore also a response of an agent.
+//! The APIs of masters and agents have separate messages for these calls, with equal names and numbers. An
+//! encoded response of a master is therefore also a response of an agent.
 
 use std::time::Duration;
 

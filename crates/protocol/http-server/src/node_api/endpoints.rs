@@ -40,7 +40,8 @@ pub fn empty(status: StatusCode) -> Response<Body> {
     response
 }
 
-/// Answers `/version`: the implemented version of the Mesos API, which clients compare, and the version of Mesarch.
+/// Answers `/version`: the implemented version of the Mesos API, which clients compare, and the version of
+/// Mesarch.
 pub fn version(query: &Query) -> Response<Body> {
     #[derive(Serialize)]
     struct Version {

@@ -13,7 +13,8 @@ pub fn path(value: &str) -> Result<PathBuf, Infallible> {
     Ok(path_of(value).unwrap_or(value).into())
 }
 
-/// Parses the URL of a registry, or a path, which may have the form `file:///PATH`. `HOST:PORT` and domain names get `https://`.
+/// Parses the URL of a registry, or a path, which may have the form `file:///PATH`. `HOST:PORT` and domain
+/// names get `https://`.
 pub fn url_or_path(value: &str) -> Result<String, Infallible> {
     let is_host = !value.contains('/') && value.contains(['.', ':']);
     Ok(if is_host { format!("https://{value}") } else { path_of(value).unwrap_or(value).to_owned() })
@@ -39,7 +40,8 @@ pub fn allocator(value: &str) -> Result<String, Infallible> {
     Ok(if ["hierarchical", "HierarchicalDRF"].contains(&value) { "drf" } else { value }.to_owned())
 }
 
-/// Parses a size, such as `512MB` or `2G`, and returns it in MB. The unit is required. Rounds down, but not to 0.
+/// Parses a size, such as `512MB` or `2G`, and returns it in MB. The unit is required. Rounds down, but not
+/// to 0.
 pub fn megabytes(value: &str) -> Result<u64, String> {
     match size::parse_bytes_with_unit(value).map_err(|error| error.to_string())? {
         1..size::MEGABYTE => Err("a size above 0 must be at least 1M".to_owned()),

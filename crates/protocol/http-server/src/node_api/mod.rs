@@ -1,4 +1,5 @@
-//! Requests that masters and agents answer in the same way: their version, flags, metrics, log level and help.
+//! Requests that masters and agents answer in the same way: their version, flags, metrics, log level and
+//! help.
 //!
 //! - [`request_parsing`]: method, content type, body and accepted encodings of a v1 call
 //! - [`endpoints`]: endpoints of the older v0 API

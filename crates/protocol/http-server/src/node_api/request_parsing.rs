@@ -1,4 +1,5 @@
-//! Parses requests of the v1 APIs. The method, the content type and the body are checked in the order of Mesos.
+//! Parses requests of the v1 APIs. The method, the content type and the body are checked in the order of
+//! Mesos.
 
 use crate::{BodyReader, BufferedBody, refusal};
 use axum::body::Body;
@@ -28,7 +29,8 @@ pub fn method_not_allowed(allowed: &[&'static str]) -> Response<Body> {
     response
 }
 
-/// Reads the body of a POST request with at most `bytes_max` bytes. The header `encoding` contains its encoding.
+/// Reads the body of a POST request with at most `bytes_max` bytes. The header `encoding` contains its
+/// encoding.
 ///
 /// # Errors
 /// Returns the response that Mesos would send.

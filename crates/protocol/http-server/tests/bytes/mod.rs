@@ -1,8 +1,9 @@
-//! Fuzz test for the HTTP servers of masters and agents: sends recorded requests with some changed bytes over real
-//! sockets.
+//! Fuzz test for the HTTP servers of masters and agents: sends recorded requests with some changed bytes over
+//! real sockets.
 //!
-//! The server must send a valid HTTP response or close the connection in time. It must not panic, return status 500 or
-//! keep the connection open. Each request depends only on the seed and its number, so failures can be reproduced.
+//! The server must send a valid HTTP response or close the connection in time. It must not panic, return
+//! status 500 or keep the connection open. Each request depends only on the seed and its number, so failures
+//! can be reproduced.
 #![allow(unreachable_pub, reason = "two test crates share it")]
 #![allow(clippy::print_stdout, reason = "long runs report their number of requests")]
 
@@ -69,8 +70,8 @@ const PIECES: [&[u8]; 26] = [
 static PANICS: AtomicU64 = AtomicU64::new(0);
 static HOOK: Once = Once::new();
 
-/// Number of panics in server code since the first call. Server code runs on the runtime's threads, and tests run on
-/// threads with their own names.
+/// Number of panics in server code since the first call. Server code runs on the runtime's threads, and tests
+/// run on threads with their own names.
 fn panics() -> u64 {
     HOOK.call_once(|| {
         let before = std::panic::take_hook();
@@ -118,8 +119,8 @@ fn corpus() -> Vec<(String, Vec<u8>)> {
     corpus
 }
 
-/// Sends a request and returns the complete response. Also returns if the response is an endless stream, because the
-/// server may then not notice that the client has finished sending.
+/// Sends a request and returns the complete response. Also returns if the response is an endless stream,
+/// because the server may then not notice that the client has finished sending.
 async fn exchange(address: SocketAddr, request: &[u8]) -> Vec<u8> {
     let talk = async {
         let mut stream = TcpStream::connect(address).await.expect("the server listens");

@@ -18,8 +18,8 @@ const PLAN_DEADLINE: Duration = Duration::from_secs(30);
 /// Number of plans that are ignored while the cluster settles.
 const WARM_UP: usize = 5;
 
-/// Measures `plans` plans. The frameworks set no filter longer than one allocation interval, so each plan offers nearly
-/// all resources.
+/// Measures `plans` plans. The frameworks set no filter longer than one allocation interval, so each plan
+/// offers nearly all resources.
 pub(super) async fn run(
     masters: usize,
     agents: u64,

@@ -26,8 +26,8 @@ const REFUSE_MS: u64 = 3_600_000;
 #[derive(Debug, Default)]
 pub(super) struct Run {
     pub(super) cycle_ms: Vec<f64>,
-    /// CPU time per round. Each run gives one value, the mean over its rounds, because the system reports CPU time in
-    /// coarse steps.
+    /// CPU time per round. Each run gives one value, the mean over its rounds, because the system reports CPU
+    /// time in coarse steps.
     pub(super) cycle_cpu_ms: Vec<f64>,
     pub(super) take_ms: Vec<f64>,
     pub(super) task_end_ms: Vec<f64>,

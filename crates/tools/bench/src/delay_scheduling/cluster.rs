@@ -83,7 +83,8 @@ impl<'a, R: Rng> Cluster<'a, R> {
             let Some(next) = end.into_iter().chain(wake).min() else {
                 return if waits { Err(Stalled(self.now)) } else { Ok(self.jobs.into_values().collect()) };
             };
-            // All work for the current time is done, so the next call of the allocator is at least 1 ms later.
+            // All work for the current time is done, so the next call of the allocator is at least 1 ms
+            // later.
             self.now = next.max(self.now.saturating_add(Millis(1)));
             self.end_tasks();
         }

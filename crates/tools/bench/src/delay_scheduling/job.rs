@@ -1,5 +1,5 @@
-//! A simulated job: it scans a file without a reduce phase, and waits a limited time for nodes that store its input
-//! data.
+//! A simulated job: it scans a file without a reduce phase, and waits a limited time for nodes that store its
+//! input data.
 
 use mesarch_types::Millis;
 use rand::{Rng, seq::index};
@@ -21,8 +21,8 @@ impl File {
 
 /// Waiting state of a job, as in delay scheduling.
 ///
-/// The wait begins when the job first declines a node without input data. After the maximum wait, the job accepts any
-/// node, until it gets a node with input data again.
+/// The wait begins when the job first declines a node without input data. After the maximum wait, the job
+/// accepts any node, until it gets a node with input data again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LocalityWait {
     /// The job accepts only nodes with input data. The time is that of the first declined node, if any.

@@ -12,7 +12,8 @@ use tokio::{sync::watch, task::JoinHandle, time::timeout};
 
 /// Host name of the idle agent.
 pub(super) const IDLE: &str = "idle";
-/// Role for which the idle agent's resources are reserved. Otherwise other frameworks could hold them for a while.
+/// Role for which the idle agent's resources are reserved. Otherwise other frameworks could hold them for a
+/// while.
 pub(super) const ROLE: &str = "watcher";
 /// Filter duration for the offers of other agents, longer than the benchmark.
 const NOT_AGAIN: Duration = Duration::from_secs(24 * 3600);
@@ -86,7 +87,8 @@ async fn watch_offers(mut scheduler: Scheduler, seen: watch::Sender<Seen>) -> an
                 if offers.iter().any(is_idle) {
                     seen.send_modify(|seen| _ = seen.offer.get_or_insert(now));
                 }
-                // The call may have to wait for the next leader. Meanwhile the framework must continue to read events.
+                // The call may have to wait for the next leader. Meanwhile the framework must continue to
+                // read events.
                 tokio::spawn(give_back(calls.clone(), offers));
             }
             _ => {}

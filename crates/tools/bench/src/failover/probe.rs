@@ -23,13 +23,14 @@ use crate::http1::{Connection, post};
 
 /// Interval between two commands. A shorter interval would load the masters without better results.
 const EVERY: Duration = Duration::from_millis(2);
-/// Timeout for an answer. After it, the connection is not used any more, although the command may still succeed.
+/// Timeout for an answer. After it, the connection is not used any more, although the command may still
+/// succeed.
 const ANSWER_WITHIN: Duration = Duration::from_millis(500);
 /// Maximum number of commands in flight. At the limit, no further ones are sent.
 const IN_FLIGHT_MAX: u32 = 512;
 
-/// Number of connections to each master that are opened in advance. Masters hold commands during an election, and a TLS
-/// handshake for each command would take the processors from the election.
+/// Number of connections to each master that are opened in advance. Masters hold commands during an election,
+/// and a TLS handshake for each command would take the processors from the election.
 const CONNECTIONS: usize = 32;
 
 /// Sends commands until it is dropped.
@@ -59,7 +60,8 @@ struct Success {
 /// Results of the commands around a leader loss.
 #[derive(Debug)]
 pub(crate) struct ProbeResults {
-    /// Time from the loss to the first success of a command that was sent after it. An error if there was none in time.
+    /// Time from the loss to the first success of a command that was sent after it. An error if there was
+    /// none in time.
     pub(crate) commit: anyhow::Result<Duration>,
     /// Longest time without a successful command.
     pub(crate) longest_gap: Duration,
@@ -93,8 +95,8 @@ impl Drop for Probes {
 }
 
 impl Probes {
-    /// Continues until another master than the lost one has executed a command that was sent after the loss, or until
-    /// `within` is over. `at` is the time of the loss.
+    /// Continues until another master than the lost one has executed a command that was sent after the loss,
+    /// or until `within` is over. `at` is the time of the loss.
     pub(crate) async fn success_after(mut self, at: Instant, within: Duration) -> ProbeResults {
         let is_next = |success: &Success| success.sent > at && !success.by_lost;
         let succeeded = self.seen.wait_for(|seen| seen.successes.iter().any(is_next));
@@ -153,7 +155,8 @@ async fn send_all(targets: Vec<Arc<Target>>, places: Arc<Semaphore>, seen: Arc<w
     }
 }
 
-/// Number of the next command, shared by all probes of this process, so that no two consecutive commands are equal.
+/// Number of the next command, shared by all probes of this process, so that no two consecutive commands are
+/// equal.
 static NEXT: AtomicU64 = AtomicU64::new(0);
 
 impl Target {

@@ -1,7 +1,7 @@
 //! A fleet of simulated agents that follow the leader.
 //!
-//! Each agent watches all masters, connects to the leader with the highest term, and attaches with a digest of its
-//! tasks. Several agents may share their connections to save resources of this machine.
+//! Each agent watches all masters, connects to the leader with the highest term, and attaches with a digest
+//! of its tasks. Several agents may share their connections to save resources of this machine.
 
 use std::{
     collections::BTreeSet,
@@ -32,12 +32,12 @@ use crate::security;
 /// Delay between the starts of two agents, which avoids a load peak.
 const BEGIN_APART: Duration = Duration::from_micros(200);
 
-/// Maximum number of agents that register concurrently if they run on separate threads. An overloaded thread sends
-/// keep-alive messages too late and loses its connections, which increases the load further.
+/// Maximum number of agents that register concurrently if they run on separate threads. An overloaded thread
+/// sends keep-alive messages too late and loses its connections, which increases the load further.
 const COMING_MAX: usize = 500;
 
-/// Niceness of the agents' threads. Masters and the benchmark get more CPU time, because real agents would run on other
-/// machines.
+/// Niceness of the agents' threads. Masters and the benchmark get more CPU time, because real agents would
+/// run on other machines.
 const NICENESS: i32 = 5;
 
 /// The agents. Dropping the value ends them.
@@ -85,8 +85,8 @@ pub(super) fn give_way() {
 /// Tracks the agents that are attached to the leader with the highest term.
 struct AttachTracker {
     muster: watch::Sender<AttachCount>,
-    /// Reasons for lost links to a leader that kept running. Each reason is printed once, because it may affect
-    /// thousands of agents.
+    /// Reasons for lost links to a leader that kept running. Each reason is printed once, because it may
+    /// affect thousands of agents.
     ends: Mutex<BTreeSet<String>>,
     /// Number of inventories, for all agents and leaders.
     inventories: Arc<AtomicU64>,
@@ -106,7 +106,8 @@ impl AttachTracker {
         Self { muster: watch::Sender::new(muster), ends: Mutex::default(), inventories: Arc::default() }
     }
 
-    /// Records that an agent lost its link and returned to the same leader, which is not part of the measurement.
+    /// Records that an agent lost its link and returned to the same leader, which is not part of the
+    /// measurement.
     fn lost_meanwhile(&self, why: &anyhow::Error) {
         let why = format!("{why:#}");
         if self.ends.lock().insert(why.clone()) {
@@ -155,8 +156,8 @@ impl Fleet {
         })
     }
 
-    /// Adds agents and waits until the whole fleet is attached. `per_connection` agents share a connection to each
-    /// master.
+    /// Adds agents and waits until the whole fleet is attached. `per_connection` agents share a connection to
+    /// each master.
     ///
     /// # Errors
     /// If not all agents are attached within `within`.
@@ -224,8 +225,8 @@ impl Fleet {
 
 /// Returns a separate loopback address for each group of agents.
 ///
-/// The number of connections from one address to a master is limited. In addition, the kernel searches all existing
-/// connections for a free port, which would take most of the time.
+/// The number of connections from one address to a master is limited. In addition, the kernel searches all
+/// existing connections for a free port, which would take most of the time.
 fn own_address(crew: u32) -> IpAddr {
     let first = Ipv4Addr::new(127, 1, 0, 0);
     Ipv4Addr::from_bits(first.to_bits() + crew).into()
@@ -254,7 +255,8 @@ impl AgentGroup {
         }
     }
 
-    /// Starts agents with TLS. They cannot share connections, because a connection proves the key of one agent.
+    /// Starts agents with TLS. They cannot share connections, because a connection proves the key of one
+    /// agent.
     fn begin_with_keys(self, token: &JoinToken, running: &mut JoinSet<()>, threads: &Handle) {
         for spec in self.specs {
             let tasks = Tasks::new(spec, self.roll.inventories.clone());
@@ -347,7 +349,8 @@ impl SimAgent {
             if newest.load(Ordering::Relaxed) == term {
                 backoff.reset();
             }
-            // Connect to a leader with a newer term immediately, but wait before connecting to the same leader again.
+            // Connect to a leader with a newer term immediately, but wait before connecting to the same
+            // leader again.
             tokio::select! {
                 () = sleep(backoff.next()) => {}
                 _newer = leader_above(&mut leaders, Some(term)) => {}

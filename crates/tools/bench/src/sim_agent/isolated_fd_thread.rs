@@ -1,8 +1,10 @@
-//! Threads with their own file descriptor tables, which allow more connections than the limit of a single process.
+//! Threads with their own file descriptor tables, which allow more connections than the limit of a single
+//! process.
 //!
-//! On such a thread, a descriptor number refers to another file than in the rest of the process. Only files that were
-//! open when the thread started are shared. Tokio wakes a runtime through a file descriptor. Therefore these threads
-//! can wake the runtimes that existed before them, but no other thread can wake theirs, and they must poll for work.
+//! On such a thread, a descriptor number refers to another file than in the rest of the process. Only files
+//! that were open when the thread started are shared. Tokio wakes a runtime through a file descriptor.
+//! Therefore these threads can wake the runtimes that existed before them, but no other thread can wake
+//! theirs, and they must poll for work.
 //!
 //! The threads start before any master, because they keep all files open that are open at their start.
 
@@ -24,7 +26,8 @@ use tokio::{
 
 use super::fleet::{AgentGroup, give_way};
 
-/// One of this number of file descriptors is reserved for other uses than agent connections, here and in the masters.
+/// One of this number of file descriptors is reserved for other uses than agent connections, here and in the
+/// masters.
 const SPARE_SHARE: usize = 5;
 /// Interval at which a thread polls for new agents and for the end of the fleet.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
@@ -33,8 +36,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(10);
 pub(super) struct IsolatedFdThread(Sender<AgentGroup>);
 
 impl IsolatedFdThread {
-    /// Starts the threads that are needed for this number of connections to each master. Returns none if the process's
-    /// own limit is sufficient.
+    /// Starts the threads that are needed for this number of connections to each master. Returns none if the
+    /// process's own limit is sufficient.
     ///
     /// # Errors
     /// If the limits of this machine do not allow it.
@@ -75,7 +78,8 @@ impl IsolatedFdThread {
     }
 }
 
-/// Gives the thread its own file descriptor table, and then creates a runtime, whose files belong to the new table.
+/// Gives the thread its own file descriptor table, and then creates a runtime, whose files belong to the new
+/// table.
 fn own_runtime() -> io::Result<Runtime> {
     unshare(CloneFlags::CLONE_FILES)?;
     give_way();
@@ -94,8 +98,8 @@ async fn keep(crews: Receiver<AgentGroup>) {
     }
 }
 
-/// Number of threads that are needed for this number of connections to each master. `files` is the limit of open files
-/// per process, which also applies to each master.
+/// Number of threads that are needed for this number of connections to each master. `files` is the limit of
+/// open files per process, which also applies to each master.
 fn threads_needed(connections: usize, masters: usize, files: usize) -> anyhow::Result<usize> {
     let places = files - files / SPARE_SHARE;
     ensure!(

@@ -40,10 +40,11 @@ pub(super) struct Tasks {
     /// Serialized `mesos.v1.FrameworkInfo`, by framework id.
     frameworks: HashMap<String, Bytes>,
     newest: link::LaunchId,
-    /// Recently reported acknowledgements, oldest first. They are repeated, because the leader may not have received
-    /// them.
+    /// Recently reported acknowledgements, oldest first. They are repeated, because the leader may not have
+    /// received them.
     forgotten: VecDeque<ForgottenUpdate>,
-    /// Number of inventories that leaders requested because a digest differed, for all agents that share this counter.
+    /// Number of inventories that leaders requested because a digest differed, for all agents that share this
+    /// counter.
     inventories: Arc<AtomicU64>,
 }
 
@@ -233,8 +234,8 @@ impl Tasks {
         let mut answers = vec![Say::Forgot(link::Forgot { updates: vec![update], frameworks: Vec::new() })];
         let Some(task) = self.live.get_mut(&name(&of)) else { return answers };
         if uuid != task.newest {
-            // The acknowledgement is for an older update, because of a change of leader or a kill. The leader may not
-            // have received the newest update.
+            // The acknowledgement is for an older update, because of a change of leader or a kill. The leader
+            // may not have received the newest update.
             answers.extend(
                 task.waiting.clone().map(|update| Say::Updates(link::Updates { updates: vec![update] })),
             );

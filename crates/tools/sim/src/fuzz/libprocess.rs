@@ -1,6 +1,7 @@
 //! Checks the decoders for the messages of native drivers.
 //!
-//! The first line is the sender, and the second one the name of the message. The rest is its body, with one field per word:
+//! The first line is the sender, and the second one the name of the message. The rest is its body, with one
+//! field per word:
 //!
 //! | word | field |
 //! |---|---|

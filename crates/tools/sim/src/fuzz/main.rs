@@ -1,11 +1,13 @@
 //! Fuzzer for the parsers of resources, scenarios and requests: `mesarch-fuzz --seconds 60`.
 //!
-//! Each input is a text of the committed corpus with a few random changes. The parser must accept or reject it, and
-//! accepted texts must pass the checks that the parsers' tests also use. If an input fails, it is shortened as long as
-//! it still fails, and written to a directory together with instructions for turning it into a test.
+//! Each input is a text of the committed corpus with a few random changes. The parser must accept or reject
+//! it, and accepted texts must pass the checks that the parsers' tests also use. If an input fails, it is
+//! shortened as long as it still fails, and written to a directory together with instructions for turning it
+//! into a test.
 //!
-//! Each input depends only on the seed and its number, not on timing. The mutations are written by hand, because
-//! coverage-guided fuzzers need a nightly compiler, and other fuzzing libraries would add a dependency for a few lines.
+//! Each input depends only on the seed and its number, not on timing. The mutations are written by hand,
+//! because coverage-guided fuzzers need a nightly compiler, and other fuzzing libraries would add a
+//! dependency for a few lines.
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "it is a command-line tool")]
 #![expect(
     clippy::disallowed_types,

@@ -16,7 +16,8 @@ pub(crate) struct Target {
     pub(crate) name: &'static str,
     /// File name for inputs that fail.
     pub(crate) file: &'static str,
-    /// Corpus directories, relative to the workspace. Each file is one text; in `.txt` files, each line is also a text.
+    /// Corpus directories, relative to the workspace. Each file is one text; in `.txt` files, each line is
+    /// also a text.
     pub(crate) corpus: &'static [&'static str],
     /// Directory in which the parser's test replays an input.
     pub(crate) home: &'static str,

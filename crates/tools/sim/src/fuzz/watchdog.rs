@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 
 use crate::targets::{Target, report_failure};
 
-/// Maximum time for one input. An input normally takes milliseconds. It can take minutes on a busy machine, because
-/// this program runs with low priority.
+/// Maximum time for one input. An input normally takes milliseconds. It can take minutes on a busy machine,
+/// because this program runs with low priority.
 const TEXT_MAX: Duration = Duration::from_secs(180);
 /// Polling interval.
 const LOOK_EVERY: Duration = Duration::from_secs(1);

@@ -1,7 +1,8 @@
-//! Invariants of data: an instance starts on what its predecessors wrote, and the data of a slot has one writer at a time.
+//! Invariants of data: an instance starts on what its predecessors wrote, and the data of a slot has one
+//! writer at a time.
 //!
-//! The checks read the content of volumes and the running processes. The masters learn of an image's VOLUME only from
-//! TASK_RUNNING, so its data counts only if they had recorded that update before the next launch.
+//! The checks read the content of volumes and the running processes. The masters learn of an image's VOLUME
+//! only from TASK_RUNNING, so its data counts only if they had recorded that update before the next launch.
 
 use std::collections::BTreeMap;
 
@@ -54,7 +55,8 @@ impl Writes {
         }
     }
 
-    /// Checks an instance that has found this content. `writers` are all running instances that mount the same folder.
+    /// Checks an instance that has found this content. `writers` are all running instances that mount the
+    /// same folder.
     pub(crate) fn started(
         &mut self,
         task: &TaskId,
@@ -68,7 +70,8 @@ impl Writes {
         let started = self.started.entry(service.to_owned()).or_default();
         let expected = self.recorded_at_launch.remove(task).unwrap_or_else(|| started.clone());
         started.insert(task.clone());
-        // Two instances with an image may both start before the masters know of its VOLUME. The data of either one is right.
+        // Two instances with an image may both start before the masters know of its VOLUME. The data of
+        // either one is right.
         require(
             expected.is_empty() || !expected.is_disjoint(found),
             "an instance starts on the data of its predecessors",

@@ -1,13 +1,15 @@
-//! Invariant: the masters accept or generate one terminal update for each launch, and generate no update after it.
+//! Invariant: the masters accept or generate one terminal update for each launch, and generate no update
+//! after it.
 //!
-//! The check reads what each command adds for a framework. The delivery of one such update may be repeated. Answers to ACCEPT do
-//! not count, because they concern a launch that was refused, or repeat a known state as reconciliation does. There are two
-//! exceptions:
+//! The check reads what each command adds for a framework. The delivery of one such update may be repeated.
+//! Answers to ACCEPT do not count, because they concern a launch that was refused, or repeat a known state as
+//! reconciliation does. There are two exceptions:
 //!
-//! - If an agent is removed before the framework has acknowledged its terminal update, the masters report the end once more.
-//!   They do not know whether the update has arrived.
-//! - A framework without `PARTITION_AWARE` gets TASK_LOST for an unreachable task. If the framework checkpoints and the task
-//!   returns, the masters report that it runs, as in Mesos. Only then can it end again.
+//! - If an agent is removed before the framework has acknowledged its terminal update, the masters report the
+//!   end once more. They do not know whether the update has arrived.
+//! - A framework without `PARTITION_AWARE` gets TASK_LOST for an unreachable task. If the framework
+//!   checkpoints and the task returns, the masters report that it runs, as in Mesos. Only then can it end
+//!   again.
 
 use std::collections::BTreeMap;
 

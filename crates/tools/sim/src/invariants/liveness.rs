@@ -24,7 +24,8 @@ pub(crate) fn check(world: &World) -> Result<(), Violation> {
     world.schedulers.iter().enumerate().try_for_each(|(number, _)| check_scheduler(world, number))
 }
 
-/// Returns true for work that also arises without faults: offers, and their withdrawal from silent schedulers.
+/// Returns true for work that also arises without faults: offers, and their withdrawal from silent
+/// schedulers.
 fn never_ends(world: &World, effect: &Effect) -> bool {
     let Effect::SendOutbox { framework, position } = effect else {
         return matches!(effect, Effect::SendOffer { .. });

@@ -1,8 +1,8 @@
-//! Invariant after each command: no framework takes the place of a slot. After the end of a slot's instance, its resources are
-//! neither used by another task nor offered.
+//! Invariant after each command: no framework takes the place of a slot. After the end of a slot's instance,
+//! its resources are neither used by another task nor offered.
 //!
-//! The check derives the places from launches and tasks, and sums up what the agent has given away. It forgets a place as soon
-//! as the slot may have given it up, until the next launch.
+//! The check derives the places from launches and tasks, and sums up what the agent has given away. It
+//! forgets a place as soon as the slot may have given it up, until the next launch.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +31,8 @@ struct Place {
     task: TaskId,
     agent: AgentId,
     resources: Quantities,
-    /// True if the masters know that the instance has run with local data. The place then outlasts any absence of the agent.
+    /// True if the masters know that the instance has run with local data. The place then outlasts any
+    /// absence of the agent.
     has_local_data: bool,
     is_retired: bool,
     is_vacant: bool,
@@ -115,7 +116,8 @@ impl Places {
 }
 
 impl Place {
-    /// Looks at the live tasks of the slot, and at the agent. Returns false if the slot may have given up this place.
+    /// Looks at the live tasks of the slot, and at the agent. Returns false if the slot may have given up
+    /// this place.
     fn follow<'a>(&mut self, state: &State, in_slot: impl Iterator<Item = &'a Task>) -> bool {
         let mut has_other = false;
         self.is_vacant = true;

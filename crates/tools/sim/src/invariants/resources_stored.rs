@@ -1,5 +1,5 @@
-//! Invariant after the faults: agents have stored the resources that are in the masters' log, and have exactly the
-//! matching volumes.
+//! Invariant after the faults: agents have stored the resources that are in the masters' log, and have
+//! exactly the matching volumes.
 
 use std::collections::BTreeSet;
 

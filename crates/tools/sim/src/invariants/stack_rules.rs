@@ -1,8 +1,9 @@
-//! Invariants of stacks: the bounds on instances and on ready instances, one run at a time and per scheduled time, and
-//! convergence after the faults.
+//! Invariants of stacks: the bounds on instances and on ready instances, one run at a time and per scheduled
+//! time, and convergence after the faults.
 //!
-//! The checks read commands, tasks and processes, and never the records from which the scheduler decides. The bounds apply when a
-//! step launches or retires an instance, because crashes and returning agents can break them at any time.
+//! The checks read commands, tasks and processes, and never the records from which the scheduler decides. The
+//! bounds apply when a step launches or retires an instance, because crashes and returning agents can break
+//! them at any time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,7 +32,8 @@ pub(crate) struct StackRules {
     pub(crate) command: String,
     /// The number of replicas that the user has asked for.
     pub(super) replicas: BTreeMap<String, usize>,
-    /// The numbers that deploys have replaced since the last scaling. A failed rollout returns to one of them.
+    /// The numbers that deploys have replaced since the last scaling. A failed rollout returns to one of
+    /// them.
     earlier_replicas: BTreeMap<String, BTreeSet<usize>>,
     /// The command of each program that has started.
     programs: BTreeMap<TaskId, String>,

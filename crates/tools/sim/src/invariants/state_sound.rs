@@ -1,5 +1,5 @@
-//! Invariant after each command: the state is consistent. Resources are conserved, indexes match and limits are
-//! respected.
+//! Invariant after each command: the state is consistent. Resources are conserved, indexes match and limits
+//! are respected.
 
 use mesarch_state::{Command, State, check as check_state};
 

@@ -1,7 +1,7 @@
 //! Invariant: a scheduler receives the updates of a task in the order in which the agent stored them.
 //!
-//! No update is skipped or arrives after a later one, but each may arrive several times. After an update of a newer
-//! launch, no update of an older launch arrives.
+//! No update is skipped or arrives after a later one, but each may arrive several times. After an update of a
+//! newer launch, no update of an older launch arrives.
 
 use std::collections::BTreeMap;
 

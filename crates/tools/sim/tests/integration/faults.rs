@@ -1,5 +1,6 @@
-//! Tests that the invariants of stacks can fail: each must detect the known bug that removes its rule. A bug stays enabled until
-//! its process ends, so the tests run the program. `cargo xtask verify --full simulator` runs them.
+//! Tests that the invariants of stacks can fail: each must detect the known bug that removes its rule. A bug
+//! stays enabled until its process ends, so the tests run the program. `cargo xtask verify --full simulator`
+//! runs them.
 
 use std::process::Command;
 

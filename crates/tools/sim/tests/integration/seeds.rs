@@ -1,5 +1,5 @@
-//! Runs a few fixed seeds and seeds that once failed, and tests that a seed determines the whole run. `cargo xtask verify --full simulator`
-//! runs new seeds.
+//! Runs a few fixed seeds and seeds that once failed, and tests that a seed determines the whole run.
+//! `cargo xtask verify --full simulator` runs new seeds.
 
 use mesarch_sim::{Options, Report, run};
 
@@ -8,8 +8,8 @@ use mesarch_sim::{Options, Report, run};
 /// - 3: an agent returned with the end of a task that was to be killed.
 /// - 25: a task whose end was known became unreachable.
 /// - 7, 1395: an agent returned with an ended launch of a task whose id had been reused.
-/// - 2049017: an agent that attached right after a launch received this launch before an older one, and an executor ran
-///   without being accounted for.
+/// - 2049017: an agent that attached right after a launch received this launch before an older one, and an
+///   executor ran without being accounted for.
 const FAILED_ONCE: &[u64] = &[3, 25, 31, 77, 7, 1395, 2049017];
 
 /// Runs a seed, with operators if the seed is odd.

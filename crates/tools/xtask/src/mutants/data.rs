@@ -1,6 +1,7 @@
 //! The decisions that delete data, or that start a writer on data.
 //!
-//! Data means volumes, snapshots and backups. Sandboxes, images and caches expire by design, so they are not listed.
+//! Data means volumes, snapshots and backups. Sandboxes, images and caches expire by design, so they are not
+//! listed.
 
 use super::Target;
 

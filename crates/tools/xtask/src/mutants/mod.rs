@@ -1,10 +1,12 @@
 //! Checks with `cargo-mutants` that tests notice every change to a decision about permissions or data.
 //!
-//! A refusal that is missing breaks no feature, so ordinary tests do not notice it. `permissions.rs` and `data.rs` list the
-//! functions that decide, and the mutants that may survive. Only fast tests without root count.
+//! A refusal that is missing breaks no feature, so ordinary tests do not notice it. `permissions.rs` and
+//! `data.rs` list the functions that decide, and the mutants that may survive. Only fast tests without root
+//! count.
 //!
-//! `cargo-mutants` would copy the sources and build all dependencies for each crate. It therefore works in a copy that lasts
-//! between runs. `target/mutants` has this copy in `sources`, its build in `build`, and the results in `reports`.
+//! `cargo-mutants` would copy the sources and build all dependencies for each crate. It therefore works in a
+//! copy that lasts between runs. `target/mutants` has this copy in `sources`, its build in `build`, and the
+//! results in `reports`.
 
 mod data;
 mod permissions;
@@ -36,7 +38,8 @@ struct Target {
     tests: &'static [&'static str],
     /// Files below `src/`, each with the names of its functions, separated by spaces.
     functions: &'static [(&'static str, &'static str)],
-    /// Mutants that may survive: the end of the name that `cargo-mutants` prints, and the reason. An entry is for one mutant.
+    /// Mutants that may survive: the end of the name that `cargo-mutants` prints, and the reason. An entry is
+    /// for one mutant.
     accepted: &'static [(&'static str, &'static str)],
 }
 
@@ -73,7 +76,8 @@ pub(crate) fn mutants(only: &[String]) -> Result<ExitCode> {
         // The child inherits the lock, because it continues to change the copy if this process is killed.
         let mut command = command(&program, target, &folder, &output);
         let status = command.stdin(lock.try_clone()?).status().context("cannot start cargo-mutants")?;
-        // The code 2 reports survivors, and 3 reports tests that hang. A test that hangs has noticed its mutant.
+        // The code 2 reports survivors, and 3 reports tests that hang. A test that hangs has noticed its
+        // mutant.
         ensure!(
             matches!(status.code(), Some(0 | 2 | 3)),
             "cargo-mutants failed in {} ({status})",
@@ -121,7 +125,8 @@ impl Report {
     }
 }
 
-/// Returns a message for each entry of a target that selects nothing. Neither cargo nor `cargo-mutants` fails in this case.
+/// Returns a message for each entry of a target that selects nothing. Neither cargo nor `cargo-mutants` fails
+/// in this case.
 fn empty_filters(target: &Target, report: &Report) -> Vec<String> {
     let mut problems = Vec::new();
     if report.caught.is_empty() {
@@ -167,8 +172,8 @@ impl Target {
         if self.name == "mesarch" { self.name.to_owned() } else { format!("mesarch-{}", self.name) }
     }
 
-    /// Returns true if the mutant is in a listed function. `cargo-mutants` deletes fields also in the other functions of a
-    /// file, because it does not apply `--re` to these mutants.
+    /// Returns true if the mutant is in a listed function. `cargo-mutants` deletes fields also in the other
+    /// functions of a file, because it does not apply `--re` to these mutants.
     fn is_decision(&self, mutant: &str) -> bool {
         !mutant.contains(": delete field ")
             || self.decisions().any(|(file, function)| is_in_function(mutant, file, function))
@@ -222,8 +227,8 @@ fn command(program: &Path, target: &Target, folder: &Path, output: &Path) -> Com
     command
 }
 
-/// Returns a regular expression for the mutants of these functions. Their names have the forms `FILE:1:2: replace TYPE::FUNCTION
-/// -> RESULT with VALUE` and `FILE:1:2: CHANGE in TYPE::FUNCTION`.
+/// Returns a regular expression for the mutants of these functions. Their names have the forms
+/// `FILE:1:2: replace TYPE::FUNCTION -> RESULT with VALUE` and `FILE:1:2: CHANGE in TYPE::FUNCTION`.
 fn pattern(path: &str, functions: &str) -> String {
     let function = format!("(.*::)?({})", functions.replace(' ', "|"));
     format!("^{path}:[0-9:]+ (replace {function} (->|with) .*|.* in {function})$")

@@ -7,7 +7,8 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-/// Makes `copy` equal to the files below `root` that git does not ignore. This also reverts the mutant of a killed run.
+/// Makes `copy` equal to the files below `root` that git does not ignore. This also reverts the mutant of a
+/// killed run.
 pub(super) fn refresh(root: &Path, copy: &Path) -> Result<()> {
     let mut git = Command::new("git");
     git.current_dir(root).args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]);

@@ -1,4 +1,5 @@
-//! Checks that `cargo run --bin mesarch` and a build of the whole workspace use the same builds of third-party crates.
+//! Checks that `cargo run --bin mesarch` and a build of the whole workspace use the same builds of
+//! third-party crates.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

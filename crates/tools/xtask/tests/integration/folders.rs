@@ -1,4 +1,5 @@
-//! Checks the structure inside large crates: modules import only downwards, and few files lie outside folders.
+//! Checks the structure inside large crates: modules import only downwards, and few files lie outside
+//! folders.
 
 use std::{
     fs,
@@ -8,7 +9,8 @@ use std::{
 /// Maximum number of files directly in `src/`.
 const LOOSE_FILES_MAX: usize = 8;
 
-/// Crates, each with its top-level modules from the lowest up, separated by spaces. A module may import only earlier ones.
+/// Crates, each with its top-level modules from the lowest up, separated by spaces. A module may import only
+/// earlier ones.
 const TABLE: &[(&str, &str)] = &[
     (
         "agent",

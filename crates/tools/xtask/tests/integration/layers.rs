@@ -21,8 +21,8 @@ const FOLDERS: &[&str] = &[
     "tests",
 ];
 
-/// The crates of the workspace from the lowest layer up, each with the crates that it may use. Names have no prefix
-/// `mesarch-`. `*` allows all crates.
+/// The crates of the workspace from the lowest layer up, each with the crates that it may use. Names have no
+/// prefix `mesarch-`. `*` allows all crates.
 ///
 /// The same rules apply to dependencies of tests, but every crate may use `testkit` in its tests.
 const TABLE: &[(&str, &[&str])] = &[

@@ -1,4 +1,5 @@
-//! Converts the rows of stacks to the messages of the API. Of a template, they show only the image, resources, ports and volumes.
+//! Converts the rows of stacks to the messages of the API. Of a template, they show only the image,
+//! resources, ports and volumes.
 
 use std::{collections::BTreeMap, fmt::Display};
 

@@ -1,4 +1,5 @@
-//! The rows of stacks, and the rules that decide whether a service needs attention. States, problems and metrics all use them.
+//! The rows of stacks, and the rules that decide whether a service needs attention. States, problems and
+//! metrics all use them.
 //!
 //! Rows are built at their first use. Texts for people are written only for the stacks in an answer.
 
@@ -37,7 +38,8 @@ pub struct StackRow {
     pub state: StackState,
     /// Services and jobs, by name.
     pub services: Vec<ServiceRow>,
-    /// False if `view_tasks` hides instances. Slots, events, images, hosts and the messages of tasks are then omitted.
+    /// False if `view_tasks` hides instances. Slots, events, images, hosts and the messages of tasks are then
+    /// omitted.
     pub shows_instances: bool,
 }
 
@@ -115,14 +117,16 @@ impl ServiceRow {
         !self.missing.is_empty() || self.lacks_agents() && !self.is_updating()
     }
 
-    /// The revision that has failed and the reason, until the next deploy. The failure of a run is not reported twice.
+    /// The revision that has failed and the reason, until the next deploy. The failure of a run is not
+    /// reported twice.
     fn failed_rollout(&self) -> Option<&(u32, String)> {
         let failure @ (revision, _) = self.record.rollout.failure.as_ref()?;
         let is_about_run = self.is_job() && self.record.revision == Some(*revision);
         (!is_about_run && !matches!(self.rollout, Rollout::Waiting | Rollout::Removing)).then_some(failure)
     }
 
-    /// The newest run that has started and ended, if it has failed. The mere start of the next run does not clear a failure.
+    /// The newest run that has started and ended, if it has failed. The mere start of the next run does not
+    /// clear a failure.
     fn failed_run(&self) -> Option<&Run> {
         let has_result =
             |run: &&Run| matches!(run.state, RunState::Succeeded | RunState::Failed | RunState::Stopped);
@@ -175,7 +179,8 @@ impl View {
         position.map(|position| &self.stacks()[position]).map_err(|_| self.not_found(Kind::Stack, name))
     }
 
-    /// Returns the live and ended tasks of a stack, of one of its services, or of one slot of that service. Oldest first.
+    /// Returns the live and ended tasks of a stack, of one of its services, or of one slot of that service.
+    /// Oldest first.
     pub fn instances(&self, row: &StackRow, service: Option<&str>, slot: Option<u32>) -> Vec<&TaskRow> {
         let is_meant = |task: &&TaskRow| {
             row.stack.parse_task_id(&task.task.spec.id).is_some_and(|(own_service, own_slot, _)| {
@@ -257,8 +262,8 @@ impl View {
         row
     }
 
-    /// Returns true if a slot lacks a ready instance, and no normal start is under way. An instance that may have the wrong copy of its
-    /// data does not count.
+    /// Returns true if a slot lacks a ready instance, and no normal start is under way. An instance that may
+    /// have the wrong copy of its data does not count.
     fn is_missing(
         &self,
         stack: &Stack,

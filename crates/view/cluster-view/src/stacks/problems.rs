@@ -50,7 +50,8 @@ impl StackRow {
 }
 
 impl View {
-    /// Returns the problems of these stacks. Each stack has at most one per code, so that no stack can hide the others.
+    /// Returns the problems of these stacks. Each stack has at most one per code, so that no stack can hide
+    /// the others.
     pub fn stack_problems(&self, rows: &[StackRow]) -> Vec<Problem> {
         let with_code =
             |code| rows.iter().filter_map(move |row| self.of_services(row, code)).take(SAME_CODE_MAX);

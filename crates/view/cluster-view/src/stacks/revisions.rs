@@ -1,4 +1,5 @@
-//! Revisions as Compose files, and their differences. The masters write the text, so that sealed values never leave them.
+//! Revisions as Compose files, and their differences. The masters write the text, so that sealed values never
+//! leave them.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,8 @@ use crate::{QueryError, View};
 /// Maximum number of lines of a file that is compared. The time of a comparison can grow with their square.
 const COMPARED_LINES_MAX: usize = 5000;
 
-/// The oldest revision that has each sealed value, by service, variable or path, and ciphertext. Equal values have equal ciphertexts.
+/// The oldest revision that has each sealed value, by service, variable or path, and ciphertext. Equal values
+/// have equal ciphertexts.
 struct Origins(BTreeMap<(String, String, Option<Vec<u8>>), u32>);
 
 /// Calls `visit` with each secret of a task, and with the name of its variable or the path of its file.
@@ -52,7 +54,8 @@ impl Origins {
         Self(origins)
     }
 
-    /// Replaces each sealed value by a reference to its origin. A comparison then shows which values have changed.
+    /// Replaces each sealed value by a reference to its origin. A comparison then shows which values have
+    /// changed.
     fn hide(&self, service: &str, task: &mut TaskInfo) {
         visit_secrets(task, |place, sealed| {
             let origin = self.0.get(&Self::key(service, place, sealed)).copied().unwrap_or_default();
@@ -88,7 +91,8 @@ impl View {
     /// Returns a revision as a Compose file, or its differences from another one.
     ///
     /// # Errors
-    /// Fails if the stack or a revision is missing, if the user may not read them, or if they are too long for a comparison.
+    /// Fails if the stack or a revision is missing, if the user may not read them, or if they are too long
+    /// for a comparison.
     pub fn revision_text(&self, request: &RevisionRequest) -> Result<RevisionText, QueryError> {
         let row = self.find_stack(&request.stack)?;
         if !self.shows_definitions(row) {

@@ -1,4 +1,5 @@
-//! A printed revision means the same as the file that was deployed. Only this crate knows both the reader and the stored form.
+//! A printed revision means the same as the file that was deployed. Only this crate knows both the reader and
+//! the stored form.
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 

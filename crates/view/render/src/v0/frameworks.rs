@@ -1,4 +1,5 @@
-//! The endpoint `/frameworks`, and the JSON of frameworks with their offers and executors for other endpoints.
+//! The endpoint `/frameworks`, and the JSON of frameworks with their offers and executors for other
+//! endpoints.
 
 use std::io;
 
@@ -216,7 +217,8 @@ fn common_fields(framework: &Framework) -> (FrameworkHead<'_>, FrameworkTail) {
     (head, tail)
 }
 
-/// Returns the failover timeout exactly as the framework has set it. The state contains it rounded to milliseconds.
+/// Returns the failover timeout exactly as the framework has set it. The state contains it rounded to
+/// milliseconds.
 fn failover_seconds(rounded: Millis, exact: Option<f64>) -> f64 {
     exact.unwrap_or(rounded.0 as f64 / 1000.0)
 }

@@ -1,7 +1,7 @@
 //! Writes JSON responses whose size grows with the cluster.
 //!
-//! The output is sent while it is written, so that a response is never in memory as a whole. Tasks are written directly
-//! as text, without intermediate values.
+//! The output is sent while it is written, so that a response is never in memory as a whole. Tasks are
+//! written directly as text, without intermediate values.
 
 use std::{io, sync::Arc};
 
@@ -136,8 +136,8 @@ impl JsonWriter<'_> {
         self.list(name, [(); 0], |(), _| Ok(()))
     }
 
-    /// Writes a list field whose items are cached between responses. `of` is the id of the object that contains the
-    /// list, or empty for the whole cluster. Returns the sum of the items' resources.
+    /// Writes a list field whose items are cached between responses. `of` is the id of the object that
+    /// contains the list, or empty for the whole cluster. Returns the sum of the items' resources.
     ///
     /// # Errors
     /// Returns the same errors as [`list`](Self::list).

@@ -1,5 +1,5 @@
-//! Responses of the unversioned (v0) endpoints of Mesos that read the state. They have the same structure as those of
-//! Mesos.
+//! Responses of the unversioned (v0) endpoints of Mesos that read the state. They have the same structure as
+//! those of Mesos.
 
 mod format;
 mod frameworks;
@@ -91,8 +91,8 @@ fn write_json(
     }
 }
 
-/// Returns the contents of `/frameworks`, `/slaves` and `/roles` for `state` as one JSON object. For states that no
-/// running master serves, such as old snapshots.
+/// Returns the contents of `/frameworks`, `/slaves` and `/roles` for `state` as one JSON object. For states
+/// that no running master serves, such as old snapshots.
 ///
 /// # Errors
 /// Returns an error if a value cannot be represented in JSON.

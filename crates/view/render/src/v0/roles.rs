@@ -29,8 +29,8 @@ struct RoleView<'a> {
     frameworks: Vec<&'a str>,
 }
 
-/// The quota of a top-level role and the resources that count against it. Without a quota, the guarantee and the limit
-/// are empty.
+/// The quota of a top-level role and the resources that count against it. Without a quota, the guarantee and
+/// the limit are empty.
 #[derive(Serialize)]
 struct QuotaView {
     role: String,
@@ -53,7 +53,8 @@ pub(super) fn list<'a>(state: &'a State, viewer: Viewer<'_>) -> RolesView<'a> {
     RolesView { roles: holdings.iter().map(|(role, held)| view(state, role, held)).collect() }
 }
 
-/// Returns all visible roles that have frameworks, resources, reservations, a weight or a quota, and their parent roles.
+/// Returns all visible roles that have frameworks, resources, reservations, a weight or a quota, and their
+/// parent roles.
 pub(crate) fn role_holdings<'a>(state: &'a State, viewer: Viewer<'_>) -> BTreeMap<Role, RoleHoldings<'a>> {
     let mut all = holdings(state);
     let mut names: BTreeSet<Role> = all.keys().cloned().collect();

@@ -119,8 +119,8 @@ impl<'a> TaskScan<'a> {
         scan
     }
 
-    /// Counts a task for its agent. Frameworks are processed one after the other, so the agent has already counted this
-    /// framework only if it is the last one in its list.
+    /// Counts a task for its agent. Frameworks are processed one after the other, so the agent has already
+    /// counted this framework only if it is the last one in its list.
     fn add(
         &mut self,
         agent: &'a AgentId,

@@ -29,8 +29,8 @@ use crate::{
 /// Default number of tasks in a response.
 const LIMIT: usize = 100;
 
-/// A task and its displayed state. The displayed state differs from the stored one if another state was reported to the
-/// framework.
+/// A task and its displayed state. The displayed state differs from the stored one if another state was
+/// reported to the framework.
 #[derive(Clone, Copy)]
 pub(super) struct TaskView<'a> {
     pub(super) task: &'a Task,
@@ -101,8 +101,8 @@ impl CachedItem for Task {
     }
 }
 
-/// Writes the resources of a task. If all are non-revocable standard scalars, which is the common case, this needs no
-/// intermediate map.
+/// Writes the resources of a task. If all are non-revocable standard scalars, which is the common case, this
+/// needs no intermediate map.
 fn resources(task: &Task, out: &mut Vec<u8>) -> io::Result<()> {
     let mut scalars = [0_i64; Amounts::ALWAYS.len()];
     for resource in task.spec.resources.iter() {

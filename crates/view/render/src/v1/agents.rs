@@ -20,8 +20,8 @@ use prost::Message;
 
 use crate::status::time;
 
-/// Writes all agents. `recovered_agents` is always empty: agents that have not reattached after a change of leader
-/// count as registered, because the log contains them.
+/// Writes all agents. `recovered_agents` is always empty: agents that have not reattached after a change of
+/// leader count as registered, because the log contains them.
 pub(super) fn write(state: &State, out: &mut MessageWriter<'_>) {
     out.list(Field("agents", 1), state.agents().map(to_message));
     out.list(Field("recovered_agents", 2), [] as [AgentInfo; 0]);

@@ -25,8 +25,8 @@ pub fn heartbeat() -> Event {
     empty_event(Type::Heartbeat)
 }
 
-/// Returns the events for the changes of one log entry. Hidden objects, and those that the entry has both added and
-/// removed, are omitted.
+/// Returns the events for the changes of one log entry. Hidden objects, and those that the entry has both
+/// added and removed, are omitted.
 pub fn fold(before: &State, after: &State, changes: &[Change], viewer: Viewer<'_>) -> Vec<Event> {
     let agents = BTreeMap::new();
     let frameworks = BTreeMap::new();
@@ -41,7 +41,8 @@ struct EventBuilder<'a> {
     before: &'a State,
     after: &'a State,
     viewer: Viewer<'a>,
-    /// Agents that the entry has changed. The value is true if the subscriber knows the agent after the events so far.
+    /// Agents that the entry has changed. The value is true if the subscriber knows the agent after the
+    /// events so far.
     agents: BTreeMap<&'a AgentId, bool>,
     frameworks: BTreeMap<&'a FrameworkId, bool>,
     events: Vec<Event>,
@@ -56,7 +57,8 @@ impl<'a> EventBuilder<'a> {
             Change::FrameworkRemoved(id) => self.framework_removed(id),
             Change::TaskAdded(framework, task) => self.task_added(framework, task),
             Change::TaskUpdated { framework, task, state } => self.task_updated(framework, task, *state),
-            // Removed tasks need no event: subscribers already know that the task has ended or is unreachable.
+            // Removed tasks need no event: subscribers already know that the task has ended or is
+            // unreachable.
             Change::TaskRemoved(..)
             | Change::TaskOutcome { .. }
             | Change::TermBegan
@@ -133,8 +135,8 @@ impl<'a> EventBuilder<'a> {
         Some(Event { framework_removed: Some(removed), ..empty_event(Type::FrameworkRemoved) })
     }
 
-    /// Reports a new task. A task that returns with its agent was never reported as removed, so only its state is
-    /// updated.
+    /// Reports a new task. A task that returns with its agent was never reported as removed, so only its
+    /// state is updated.
     fn task_added(&self, framework: &FrameworkId, id: &TaskId) -> Option<Event> {
         let task = self.find(framework, id)?;
         if self.before.unreachable_task(&(framework.clone(), id.clone())).is_some() {
@@ -177,8 +179,8 @@ impl<'a> EventBuilder<'a> {
     }
 }
 
-/// Returns the newest status with the given state. The agent may have announced the state before its status update was
-/// sent. In that case, returns the newest status.
+/// Returns the newest status with the given state. The agent may have announced the state before its status
+/// update was sent. In that case, returns the newest status.
 fn status_of(task: &Task, state: TaskState, now: WallMillis) -> v1::TaskStatus {
     let with_state = task.statuses.iter().rev().find(|report| report.state == state);
     match with_state.or(task.statuses.last()) {
@@ -190,8 +192,8 @@ fn status_of(task: &Task, state: TaskState, now: WallMillis) -> v1::TaskStatus {
     }
 }
 
-/// Returns true if both versions of a framework look the same to operators. Ignores the resources and offers of the
-/// framework, because their changes are not reported.
+/// Returns true if both versions of a framework look the same to operators. Ignores the resources and offers
+/// of the framework, because their changes are not reported.
 fn looks_the_same(one: &Framework, other: &Framework) -> bool {
     one.spec == other.spec
         && crate::has_scheduler(one) == crate::has_scheduler(other)

@@ -11,8 +11,8 @@ use mesarch_types::{Quantities, Quota, Role};
 
 use crate::v0::{RoleHoldings, role_holdings};
 
-/// Lists all roles that have frameworks, resources, reservations, a weight or a quota, and their parent roles, sorted
-/// by name.
+/// Lists all roles that have frameworks, resources, reservations, a weight or a quota, and their parent
+/// roles, sorted by name.
 pub(super) fn list(state: &State, viewer: Viewer<'_>) -> Vec<RoleMessage> {
     let holdings = role_holdings(state, viewer);
     holdings.iter().map(|(role, held)| to_message(state, role, held)).collect()
@@ -29,7 +29,8 @@ fn to_message(state: &State, role: &Role, held: &RoleHoldings<'_>) -> RoleMessag
     }
 }
 
-/// Returns the quotas in the current format, and their guarantees also in the deprecated format, for both APIs.
+/// Returns the quotas in the current format, and their guarantees also in the deprecated format, for both
+/// APIs.
 pub(crate) fn quota(state: &State) -> QuotaStatus {
     QuotaStatus { infos: state.quotas().map(info).collect(), configs: state.quotas().map(config).collect() }
 }

@@ -101,8 +101,8 @@ fn encode_status(task: &Task, report: &Report, out: &mut Encoder<'_>) {
     }
 }
 
-/// Returns a status update without the executor's `data` field, which is meant only for the framework. For reports of
-/// the masters, builds a status.
+/// Returns a status update without the executor's `data` field, which is meant only for the framework. For
+/// reports of the masters, builds a status.
 pub(super) fn status(task: &Task, report: &Report) -> TaskStatus {
     if let Some(reported) = status::of_report(report) {
         return TaskStatus { data: None, ..reported };

@@ -70,8 +70,8 @@ impl Field {
         }
     }
 
-    /// Writes `prefix` and the quoted value as a part of the command, or nothing without a value. The script repeats
-    /// this whenever the field changes.
+    /// Writes `prefix` and the quoted value as a part of the command, or nothing without a value. The script
+    /// repeats this whenever the field changes.
     pub(super) fn argument(&self, prefix: &str) -> Markup {
         let value = self.value.trim_ascii();
         html! { span data-field=(self.name) data-prefix=(prefix) { @if !value.is_empty() { (prefix) (shell_word(value)) } } }

@@ -1,5 +1,5 @@
-//! Changes by operators. `confirmation.rs` writes the page that asks, and `operation.rs` parses its form. `stack.rs` does both
-//! for the changes of stacks.
+//! Changes by operators. `confirmation.rs` writes the page that asks, and `operation.rs` parses its form.
+//! `stack.rs` does both for the changes of stacks.
 
 mod confirmation;
 mod form;
@@ -18,8 +18,8 @@ use crate::{PageContext, Problem, ProblemKind, Section, view::TaskRow};
 pub struct Action {
     /// The kind of the change.
     pub kind: ActionKind,
-    /// The agent, framework, task, role, machine or master, as named in the path. Empty if the form names the object.
-    /// For a stack, it is `STACK`, `STACK/SERVICE` or `STACK/REVISION`.
+    /// The agent, framework, task, role, machine or master, as named in the path. Empty if the form names the
+    /// object. For a stack, it is `STACK`, `STACK/SERVICE` or `STACK/REVISION`.
     pub object: String,
 }
 
@@ -147,8 +147,8 @@ impl Action {
         }
     }
 
-    /// Tells the user in advance that a permission is missing. The operation itself checks the permissions again, also
-    /// those that depend on the form.
+    /// Tells the user in advance that a permission is missing. The operation itself checks the permissions
+    /// again, also those that depend on the form.
     ///
     /// # Errors
     /// The problem names the permission.

@@ -183,8 +183,8 @@ fn reservation(text: &str) -> Result<Resources, FormError> {
     Ok(resources)
 }
 
-/// Describes the quota of a role; empty without one. The form repeats the text, so that it replaces only what the user has
-/// seen.
+/// Describes the quota of a role; empty without one. The form repeats the text, so that it replaces only what
+/// the user has seen.
 pub(super) fn quota_text(view: &View, role: &Role) -> String {
     let Some(quota) = view.state.quota(role) else { return String::new() };
     format!("the guarantee “{}” and the limit “{}”", quota.guarantees(), quota.limits())

@@ -1,4 +1,5 @@
-//! The changes of stacks. Each confirmation shows the leader's plan, and is valid only for the revision that the user has seen.
+//! The changes of stacks. Each confirmation shows the leader's plan, and is valid only for the revision that
+//! the user has seen.
 
 use maud::{Markup, html};
 use mesarch_proto::{

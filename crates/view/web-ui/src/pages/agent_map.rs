@@ -1,7 +1,7 @@
 //! The map of agents on the overview: one block for each zone, and one cell for each agent.
 //!
-//! The cells are sorted, so each color is one path of at most three rectangles. The size of the map in bytes therefore
-//! does not depend on the number of agents.
+//! The cells are sorted, so each color is one path of at most three rectangles. The size of the map in bytes
+//! therefore does not depend on the number of agents.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 

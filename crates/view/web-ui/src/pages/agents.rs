@@ -91,7 +91,8 @@ impl PageContext {
         }
     }
 
-    /// Writes agents. With a list and the position of the first row in it, the headings are links that sort the list.
+    /// Writes agents. With a list and the position of the first row in it, the headings are links that sort
+    /// the list.
     pub(super) fn agent_table(&self, rows: &[&AgentRow], list: Option<(List<'_>, usize)>) -> Markup {
         let heading = |label, class: &str, sort| match list {
             Some((list, _)) => list.heading(label, class, sort),

@@ -204,8 +204,9 @@ impl Explanation {
         self
     }
 
-    /// Returns the reason that matters most. For each role, this is the suppression or the quota limit, or else the last reason, which applies
-    /// to the agents that all other checks have left. A role that is blocked comes before the others.
+    /// Returns the reason that matters most. For each role, this is the suppression or the quota limit, or
+    /// else the last reason, which applies to the agents that all other checks have left. A role that is
+    /// blocked comes before the others.
     fn main_reason(&self) -> Option<&Exclusion> {
         let mut by_role = BTreeMap::new();
         for reason in &self.reasons {

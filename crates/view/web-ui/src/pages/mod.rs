@@ -43,7 +43,8 @@ pub enum Content {
     Stack(String),
     /// The revision of a stack with this number.
     Revision(String, u32),
-    /// The names of a stack and of its service, and the files of the [`output_sandboxes`](crate::View::output_sandboxes).
+    /// The names of a stack and of its service, and the files of the
+    /// [`output_sandboxes`](crate::View::output_sandboxes).
     ServiceOutput(String, String, Vec<(TaskSandbox, Result<SandboxContent, Problem>)>),
     /// The framework with this id, and the leader's explanation of its offers.
     Framework(String, Result<Explanation, Problem>),
@@ -51,8 +52,8 @@ pub enum Content {
     Task(Box<TaskSandbox>, Result<SandboxContent, Problem>),
     /// A part of the file that the parameter `file` names.
     File(Box<TaskSandbox>, FilePart),
-    /// The confirmation of an action. After a failed attempt, also its form and the reason. Last, the leader's plan for its
-    /// [`stack_request`](Action::stack_request).
+    /// The confirmation of an action. After a failed attempt, also its form and the reason. Last, the
+    /// leader's plan for its [`stack_request`](Action::stack_request).
     Confirmation(Action, Option<(Parameters, String)>, Option<Result<StackPlan, Problem>>),
     /// The reason why there is no page.
     Problem(Problem),

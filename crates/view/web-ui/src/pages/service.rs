@@ -23,7 +23,8 @@ fn output_path(stack: &str, service: &str) -> String {
     Section::Stacks.object_path(&format!("{stack}/{service}")) + "/output"
 }
 
-/// Writes a published TCP port as a link. `address` is the one that the file names, and `host` an agent that has the port.
+/// Writes a published TCP port as a link. `address` is the one that the file names, and `host` an agent that
+/// has the port.
 fn port_link(port: u16, address: Option<IpAddr>, host: Option<&str>) -> Markup {
     let host = match address.filter(|address| !address.is_unspecified()) {
         Some(address) if address.is_loopback() => return html! { (authority(&address.to_string(), port)) },

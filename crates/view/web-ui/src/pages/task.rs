@@ -209,7 +209,8 @@ impl PageContext {
                     @let next = task.statuses.get(position + 1);
                     li {
                         (task_status(report.state))
-                        // Each result of a health check replaces the status RUNNING, so its time is not the start.
+                        // Each result of a health check replaces the status RUNNING, so its time is not the
+                        // start.
                         span.soft {
                             @if report.state == TaskState::Running {
                                 "last report"

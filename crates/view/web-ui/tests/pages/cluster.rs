@@ -301,7 +301,8 @@ impl Browser {
         })
     }
 
-    /// Returns the URL and the HTML of every page that links lead to. Follows each set of parameter names once per path.
+    /// Returns the URL and the HTML of every page that links lead to. Follows each set of parameter names
+    /// once per path.
     pub(crate) fn crawl(&self) -> Vec<(String, Page)> {
         let mut queue = vec!["/".to_owned(), "/ui/search?q=e".to_owned()];
         let mut seen = BTreeSet::new();

@@ -1,4 +1,5 @@
-//! Tests of the states, problems and pages of stacks. They write the scheduler's steps by hand, to stop between any two.
+//! Tests of the states, problems and pages of stacks. They write the scheduler's steps by hand, to stop
+//! between any two.
 
 use std::sync::Arc;
 

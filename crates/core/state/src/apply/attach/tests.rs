@@ -13,8 +13,8 @@ use crate::{
     testing::{TOTAL, World, agent_spec, link, resources, task, task_with_executor, uuid},
 };
 
-/// Creates three tasks: `quiet` has an acknowledged update, `loud` has an unacknowledged one, and `new` was never
-/// reported.
+/// Creates three tasks: `quiet` has an acknowledged update, `loud` has an unacknowledged one, and `new` was
+/// never reported.
 fn three_tasks() -> (World, AgentId, FrameworkId) {
     let mut world = World::new();
     let agent = world.agent(1);
@@ -359,8 +359,8 @@ fn an_acknowledgement_known_only_to_the_agent_is_kept() {
     assert_eq!((known.acknowledged, known.unacknowledged), (Some(uuid(2)), false));
 }
 
-/// The first agent became unreachable, its task ended, and the framework used the task id again. The second launch has
-/// ended, too.
+/// The first agent became unreachable, its task ended, and the framework used the task id again. The second
+/// launch has ended, too.
 #[test]
 fn an_older_launch_of_a_completed_task_is_killed_silently() {
     for state in [TaskState::Running, TaskState::Failed] {

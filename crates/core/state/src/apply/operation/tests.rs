@@ -108,7 +108,8 @@ fn attach(
     }))
 }
 
-/// Applies one operation with the id `o`, which reserves the agent's disk. The agent has not stored the result yet.
+/// Applies one operation with the id `o`, which reserves the agent's disk. The agent has not stored the
+/// result yet.
 fn reserved() -> (World, AgentId, FrameworkId) {
     let (mut world, agent, framework) = world();
     let offer = world.offer(&framework, &agent, "cpus:2;disk:50");

@@ -128,7 +128,8 @@ impl ApplyContext<'_> {
                 {
                     return Err(StackError::PortTaken { service, port });
                 }
-                // The forwarders keep the port until the last old instance has ended, so a successor could not start.
+                // The forwarders keep the port until the last old instance has ended, so a successor could
+                // not start.
                 if let Some((service, port)) = spec.published.keys().find_map(|port| find(&fixed, *port)) {
                     return Err(StackError::PortOnEveryAgent { service, port });
                 }
@@ -467,7 +468,8 @@ impl State {
                 for slot in service.slots_mut() {
                     slot.attempts = u32::MAX;
                 }
-                // The changes of health since the backup are lost. Executors repeat only that a task is unhealthy.
+                // The changes of health since the backup are lost. Executors repeat only that a task is
+                // unhealthy.
                 for instance in service.instances.values_mut().map(Arc::make_mut) {
                     instance.is_healthy = Some(true);
                     instance.unhealthy_since = None;

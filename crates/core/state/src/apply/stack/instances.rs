@@ -1,5 +1,6 @@
-//! Keeps the records of instances equal to their tasks. The command that changes a task also changes the record, and acknowledges
-//! the task's update. No update is therefore lost or counted twice, whenever the leader changes.
+//! Keeps the records of instances equal to their tasks. The command that changes a task also changes the
+//! record, and acknowledges the task's update. No update is therefore lost or counted twice, whenever the
+//! leader changes.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -22,7 +23,8 @@ use crate::{
 
 /// Time for which an instance must have been ready, so that its slot's restart delay is reset.
 const BACKOFF_RESET: Millis = Millis::from_secs(600);
-/// Number of a slot's first instances that use no attempt if their program cannot be started. Their agent may be broken.
+/// Number of a slot's first instances that use no attempt if their program cannot be started. Their agent may
+/// be broken.
 const FREE_STARTS: u32 = 2;
 /// Maximum length of an agent's message in an event, in bytes.
 const MESSAGE_BYTES_MAX: usize = 500;
@@ -32,7 +34,8 @@ const IMAGE_CHECK_NOTICE: &str =
     "uses the HEALTHCHECK of its image; `healthcheck: { disable: true }` turns it off";
 
 impl ApplyContext<'_> {
-    /// Updates the instances of the tasks that the command has changed, and reports the stacks whose scheduler has work.
+    /// Updates the instances of the tasks that the command has changed, and reports the stacks whose
+    /// scheduler has work.
     pub(crate) fn follow_stacks(&mut self) {
         let state = &*self.state;
         if state.stacks.is_empty() {

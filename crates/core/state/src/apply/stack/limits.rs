@@ -45,7 +45,8 @@ impl Stack {
 }
 
 impl ApplyContext<'_> {
-    /// Drops as much of its history as a stack must lose before it is stored. Old revisions thus never block a rollback.
+    /// Drops as much of its history as a stack must lose before it is stored. Old revisions thus never block
+    /// a rollback.
     pub(super) fn fit_into_limits(&self, stack: &mut Stack) -> Result<(), StackError> {
         let mut history_length = REVISIONS_KEPT;
         loop {
@@ -106,7 +107,8 @@ impl ApplyContext<'_> {
         self.check_quarters(stack, 4, ["stacks", "bytes in all stacks"], |_| true)
     }
 
-    /// Checks that a group of stacks stays within some quarters of the cluster's limits, if `stack` belongs to it.
+    /// Checks that a group of stacks stays within some quarters of the cluster's limits, if `stack` belongs
+    /// to it.
     fn check_quarters(
         &self,
         stack: &Stack,
@@ -123,7 +125,8 @@ impl ApplyContext<'_> {
         check(bytes, sizes.iter().sum::<u64>() as usize, STACKS_BYTES_MAX / 4 * quarters)
     }
 
-    /// Makes room for a new stack. Ended runs stay only for their history, so they may use at most half of each limit.
+    /// Makes room for a new stack. Ended runs stay only for their history, so they may use at most half of
+    /// each limit.
     pub(super) fn remove_old_run_stacks(&mut self, creator: &str, role: &Role) {
         let mut ended: Vec<_> = self.state.stacks().filter(|stack| stack.is_ended_run()).cloned().collect();
         ended.sort_by_key(|stack| std::cmp::Reverse(stack.version));

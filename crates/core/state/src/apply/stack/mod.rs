@@ -1,5 +1,6 @@
-//! Stacks: changes by users (`change.rs`), steps of the scheduler (`step.rs`), and the effects of other commands on their
-//! instances (`instances.rs`), places (`places.rs`) and volumes (`volumes.rs`). This file has the operations on records that they share.
+//! Stacks: changes by users (`change.rs`), steps of the scheduler (`step.rs`), and the effects of other
+//! commands on their instances (`instances.rs`), places (`places.rs`) and volumes (`volumes.rs`). This file
+//! has the operations on records that they share.
 
 mod change;
 mod instances;

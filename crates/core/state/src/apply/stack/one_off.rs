@@ -1,7 +1,8 @@
 //! One-off commands of `mesarch service run`.
 //!
-//! Each command is the only run of a temporary job in the stack of its service. It therefore has the names, secrets and image
-//! digest of the service, and the rules of data apply to it as to any job. The scheduler removes the job after its end.
+//! Each command is the only run of a temporary job in the stack of its service. It therefore has the names,
+//! secrets and image digest of the service, and the rules of data apply to it as to any job. The scheduler
+//! removes the job after its end.
 
 use std::sync::Arc;
 

@@ -1,8 +1,8 @@
 //! Accounts for the places of slots.
 //!
-//! A task of a stack holds its resources like any other task. The rest of its slot's place is a [`Vacancy`], which the ledger counts
-//! as used too. Vacancies follow from slots and tasks, so snapshots lack them. The command that ends a task also adds the
-//! vacancy, so no offer can come between the two.
+//! A task of a stack holds its resources like any other task. The rest of its slot's place is a [`Vacancy`],
+//! which the ledger counts as used too. Vacancies follow from slots and tasks, so snapshots lack them. The
+//! command that ends a task also adds the vacancy, so no offer can come between the two.
 
 use mesarch_fault_injection::{Fault, on};
 use mesarch_types::{AgentId, Resources, TaskId};
@@ -19,7 +19,8 @@ use crate::{
 };
 
 impl State {
-    /// Computes the vacancy of a slot. A place on an unreachable agent has none, as its tasks count for nothing either.
+    /// Computes the vacancy of a slot. A place on an unreachable agent has none, as its tasks count for
+    /// nothing either.
     pub(crate) fn computed_vacancy(&self, stack: &Stack, service: &str, slot: SlotId) -> Option<Vacancy> {
         let place = stack.services.get(service)?.slots.get(&slot)?.place.as_ref()?;
         let agent = self.agent(&place.agent)?;

@@ -1,7 +1,8 @@
 //! Steps of the scheduler.
 //!
-//! Instances may have failed or returned since the scheduler read the state. The rules that protect a service are therefore checked
-//! again: the number of instances, the number that stay ready, one run per scheduled time, fixed ports, and the agents of volumes.
+//! Instances may have failed or returned since the scheduler read the state. The rules that protect a service
+//! are therefore checked again: the number of instances, the number that stay ready, one run per scheduled
+//! time, fixed ports, and the agents of volumes.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -22,7 +23,8 @@ use crate::{
     outcome::{CommandRejection, Outcome},
 };
 
-/// Filter for resources that a stack does not use. It is long, because the stack revives offers when its needs change.
+/// Filter for resources that a stack does not use. It is long, because the stack revives offers when its
+/// needs change.
 const REFUSE: Refuse = Refuse { duration: Millis::from_secs(3600) };
 /// The rejection of a step that does not fit the records.
 const UNKNOWN: CommandRejection = CommandRejection::StaleStep("it names something that does not exist");
@@ -390,8 +392,9 @@ impl ApplyContext<'_> {
 }
 
 impl Stack {
-    /// Returns true if enough instances stay ready without this one, or if the rule does not apply to it. With start-first, one of
-    /// them must be in its slot: for a global service, a surplus on another agent is no substitute.
+    /// Returns true if enough instances stay ready without this one, or if the rule does not apply to it.
+    /// With start-first, one of them must be in its slot: for a global service, a surplus on another agent is
+    /// no substitute.
     fn may_retire(&self, name: &str, instance: &Instance, reason: StopReason) -> bool {
         let Some((service, spec)) = self.services.get(name).zip(self.current_spec(name)) else { return true };
         let is_unwanted = self.is_removing_service(name)

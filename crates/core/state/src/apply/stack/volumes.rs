@@ -80,7 +80,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Gives the new volumes of a definition to an agent. Returns false if the agent does not reach all its data.
+    /// Gives the new volumes of a definition to an agent. Returns false if the agent does not reach all its
+    /// data.
     pub(super) fn plan_volumes(&mut self, stack: &Stack, spec: &ServiceSpec, agent: &AgentId) -> bool {
         if spec.is_global {
             return true;
@@ -116,8 +117,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Records that an instance runs with its volumes. A volume that has become ephemeral loses its agent, because the next instance
-    /// may write a newer copy elsewhere.
+    /// Records that an instance runs with its volumes. A volume that has become ephemeral loses its agent,
+    /// because the next instance may write a newer copy elsewhere.
     pub(super) fn record_use(&mut self, stack: &Stack, service: &str, instance: &Instance) {
         self.confirm_volumes(stack, service, instance);
 
@@ -133,7 +134,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Frees the planned volumes of an instance that could not start, unless another task on its agent uses them.
+    /// Frees the planned volumes of an instance that could not start, unless another task on its agent uses
+    /// them.
     pub(super) fn unplan_volumes(&mut self, stack: &Stack, service: &str, instance: &Instance) {
         for id in self.planned_volumes(stack, service, instance) {
             let mut tasks = self.state.agent(&instance.agent).into_iter().flat_map(|agent| &agent.tasks);
@@ -191,7 +193,8 @@ impl Stack {
         specs.flat_map(|spec| self.mounted_volumes(spec)).any(|(own, usage)| own == *id && usage.binds())
     }
 
-    /// Adds an event if the instance that remains after scaling down has anonymous volumes that it does not keep.
+    /// Adds an event if the instance that remains after scaling down has anonymous volumes that it does not
+    /// keep.
     pub(super) fn warn_of_ephemeral_survivor(&mut self, at: CommandStamp, name: &str) {
         let Some((service, spec)) = self.services.get(name).zip(self.current_spec(name)) else { return };
         let loses_data = service.instances.values().any(|instance| {

@@ -36,7 +36,8 @@ fn a_new_term_expects_all_agents_and_detaches_none() {
     assert_eq!(world.state.term(), 2);
 }
 
-/// The start of a term does not change the agents' records. A snapshot must still show these agents as expected.
+/// The start of a term does not change the agents' records. A snapshot must still show these agents as
+/// expected.
 #[test]
 fn a_snapshot_contains_which_agents_are_expected() {
     let mut world = World::new();

@@ -1,4 +1,5 @@
-//! Tests for the size of tasks and statuses: `data` is kept only until it is delivered, and the history is shortened.
+//! Tests for the size of tasks and statuses: `data` is kept only until it is delivered, and the history is
+//! shortened.
 
 use bytes::Bytes;
 use mesarch_proto::mesos::v1::{ExecutorInfo, Label, Labels, TaskInfo, TaskStatus};
@@ -20,7 +21,8 @@ struct Scene {
     framework: FrameworkId,
 }
 
-/// Tells which `data` a task still has: in its last status, in its own description, and in that of its executor.
+/// Tells which `data` a task still has: in its last status, in its own description, and in that of its
+/// executor.
 fn data_of(task: &Task) -> [bool; 3] {
     let last = task.statuses.last();
     let status = last.map(|last| TaskStatus::decode(last.status.clone()).expect("a status"));

@@ -37,7 +37,8 @@ pub struct Revision {
     /// True if the last rollout of one of its definitions has failed, also under an earlier revision.
     #[n(5)]
     pub has_failed: bool,
-    /// True if the revision returns to an earlier one. Jobs that have succeeded with its templates then do not run again.
+    /// True if the revision returns to an earlier one. Jobs that have succeeded with its templates then do
+    /// not run again.
     #[n(6)]
     pub is_rollback: bool,
 }
@@ -114,10 +115,12 @@ pub struct Template {
     /// Hash of the fields above.
     #[n(7)]
     pub fingerprint: Fingerprint,
-    /// Equal in templates that use the same digest. Otherwise any change could return to an old image that some agent still has.
+    /// Equal in templates that use the same digest. Otherwise any change could return to an old image that
+    /// some agent still has.
     #[n(8)]
     pub image_key: Fingerprint,
-    /// The services of other stacks that instances may reach, by their host name. [`Self::fingerprint`] includes them.
+    /// The services of other stacks that instances may reach, by their host name. [`Self::fingerprint`]
+    /// includes them.
     #[cbor(n(9), default, skip_if = "cbor::is_default")]
     pub links: BTreeMap<String, ServiceLink>,
     /// True for a service with an image whose data must not be lost.
@@ -129,8 +132,8 @@ pub struct Template {
     /// The external networks, which the service shares with other stacks of the same role.
     #[cbor(n(12), default, skip_if = "cbor::is_default")]
     pub networks: BTreeSet<String>,
-    /// True for a global service whose containers have nothing to call, and so get no resolver. The deploy that adds the first
-    /// service to call thus replaces them.
+    /// True for a global service whose containers have nothing to call, and so get no resolver. The deploy
+    /// that adds the first service to call thus replaces them.
     #[cbor(n(13), default, skip_if = "cbor::is_default")]
     pub lacks_names: bool,
 }
@@ -139,7 +142,8 @@ pub struct Template {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
 #[cbor(index_only)]
 pub enum VolumeUse {
-    /// A named volume or a host path that is created at its first use. The agents may report that a path is shared.
+    /// A named volume or a host path that is created at its first use. The agents may report that a path is
+    /// shared.
     #[n(0)]
     Own,
     /// A named volume that must exist already. The agents report whether it is shared.
@@ -166,7 +170,8 @@ pub struct ServiceLink {
     /// `STACK/SERVICE`.
     #[n(0)]
     pub service: String,
-    /// The role of that stack at the time of the deploy. The link does not lead to a later stack of another role.
+    /// The role of that stack at the time of the deploy. The link does not lead to a later stack of another
+    /// role.
     #[n(1)]
     pub role: Role,
 }
@@ -185,7 +190,8 @@ impl Template {
         self.image_key = hash(cbor::to_vec(&(self.image(), self.pulled_in)));
     }
 
-    /// Drops the first content of volumes. It differs between checkouts, and a running instance has its volumes already.
+    /// Drops the first content of volumes. It differs between checkouts, and a running instance has its
+    /// volumes already.
     fn without_seeds(&self) -> Self {
         let mut task = TaskInfo::decode(self.task.clone()).unwrap_or_default();
         let Some(container) = &mut task.container else { return self.clone() };
@@ -320,8 +326,8 @@ pub struct RestartPolicy {
     /// True if the exit status 0 completes a slot.
     #[n(2)]
     pub only_on_failure: bool,
-    /// Time after which an instance on an unreachable agent is replaced. `None` means at once, and never if it is the only writer of
-    /// shared data.
+    /// Time after which an instance on an unreachable agent is replaced. `None` means at once, and never if
+    /// it is the only writer of shared data.
     #[n(3)]
     pub replace_after: Option<Millis>,
     /// Time for which an instance must have been unhealthy before it is replaced.
@@ -373,14 +379,16 @@ impl ServiceSpec {
         self.update.stop_first || self.template.writes_data || self.job.is_some()
     }
 
-    /// Maximum number of instances on one agent. Without a spare agent, this limit forces the order stop-first.
+    /// Maximum number of instances on one agent. Without a spare agent, this limit forces the order
+    /// stop-first.
     pub fn limit_per_agent(&self) -> Option<u32> {
         let has_fixed_port = self.template.ports.iter().any(|port| port.host.is_some());
         if has_fixed_port { Some(1) } else { self.placement.max_replicas_per_node }
     }
 
-    /// Returns true if an instance counts for the N + P instances of its service. One that only waits for the end of its shutdown
-    /// delay does not, so that the delays of an update overlap. With a limit per agent, it may occupy the only spare agent.
+    /// Returns true if an instance counts for the N + P instances of its service. One that only waits for the
+    /// end of its shutdown delay does not, so that the delays of an update overlap. With a limit per agent,
+    /// it may occupy the only spare agent.
     pub fn counts(&self, instance: &Instance, now: Millis) -> bool {
         let is_in_delay = instance.retirement.is_some_and(|(_, kill_at)| kill_at > now);
         instance.is_reachable && (!is_in_delay || self.limit_per_agent().is_some())

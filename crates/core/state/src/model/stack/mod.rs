@@ -1,8 +1,9 @@
 //! Stacks: frameworks whose scheduler is built into the leader.
 //!
-//! Three parties change a stack. Users change its definition with `ChangeStack`. The scheduler (`mesarch-services-core`) decides
-//! with `StepStack`. Every other command records what it does to the stack's tasks, and acknowledges their updates. Only the first
-//! two raise [`Stack::version`], so a stream of updates cannot keep the scheduler's steps from applying.
+//! Three parties change a stack. Users change its definition with `ChangeStack`. The scheduler
+//! (`mesarch-services-core`) decides with `StepStack`. Every other command records what it does to the
+//! stack's tasks, and acknowledges their updates. Only the first two raise [`Stack::version`], so a stream of
+//! updates cannot keep the scheduler's steps from applying.
 
 mod definition;
 mod run_request;
@@ -44,7 +45,8 @@ pub const STACKS_BYTES_MAX: usize = 64 << 20;
 pub const REPLICAS_MAX: u32 = 1000;
 /// Maximum number of active runs of a job.
 pub const ACTIVE_RUNS_MAX: usize = 10;
-/// Beginning of the principal of a stack's framework. The name of the stack follows. No user has a name with a colon.
+/// Beginning of the principal of a stack's framework. The name of the stack follows. No user has a name with
+/// a colon.
 pub const PRINCIPAL_PREFIX: &str = "stack:";
 
 /// A stack with its definitions and records.
@@ -74,7 +76,8 @@ pub struct Stack {
     /// Services and jobs by name.
     #[cbor(n(7), with = "cbor")]
     pub services: BTreeMap<String, Arc<Service>>,
-    /// While it is set, no instance starts, and only requests of users and the deadline of a drain stop instances.
+    /// While it is set, no instance starts, and only requests of users and the deadline of a drain stop
+    /// instances.
     #[n(8)]
     pub pause: Option<Pause>,
     /// Cluster time of the end of the last pause. No deadline starts earlier.
@@ -98,7 +101,8 @@ pub struct Stack {
     /// The digest that the first instance has reported, by [`Template::image_key`]. Local images have none.
     #[n(15)]
     pub digests: BTreeMap<Fingerprint, Option<String>>,
-    /// The volumes for which the agents were asked without a clear result, each with the agents that have a copy: none or several.
+    /// The volumes for which the agents were asked without a clear result, each with the agents that have a
+    /// copy: none or several.
     #[n(16)]
     pub unlocated: BTreeMap<VolumeId, Vec<AgentId>>,
 }
@@ -208,7 +212,8 @@ impl Stack {
         self.spec(service, self.services.get(service)?.revision.unwrap_or_else(|| self.revision()))
     }
 
-    /// The definition that applies to the instances of a revision. It is the one in force if that would not replace them.
+    /// The definition that applies to the instances of a revision. It is the one in force if that would not
+    /// replace them.
     pub fn effective_spec(&self, service: &str, revision: u32) -> Option<&Arc<ServiceSpec>> {
         let current = self.current_spec(service);
         let is_replaced = |own: &&Arc<ServiceSpec>| {
@@ -338,7 +343,8 @@ impl State {
         self.stack(&self.framework(framework).filter(|framework| framework.is_built_in())?.spec.name)
     }
 
-    /// A stack's framework that runs tasks, but has no stack. Agents report it if it is newer than a restored backup.
+    /// A stack's framework that runs tasks, but has no stack. Agents report it if it is newer than a restored
+    /// backup.
     pub fn orphaned_stack(&self, name: &str) -> Option<&Framework> {
         let principal = format!("{PRINCIPAL_PREFIX}{name}");
         self.frameworks().find(|known| {
@@ -348,8 +354,8 @@ impl State {
         })
     }
 
-    /// The running tasks of a stack that have no record: they are newer than a restored backup, or their service was removed while
-    /// their agent was unreachable.
+    /// The running tasks of a stack that have no record: they are newer than a restored backup, or their
+    /// service was removed while their agent was unreachable.
     pub fn unknown_instances<'a>(&'a self, stack: &'a Stack) -> impl Iterator<Item = &'a Task> {
         let tasks = self.tasks_of(&stack.framework);
         tasks.filter(|task| !task.state.is_terminal() && stack.instance(&task.spec.id).is_none())
@@ -370,9 +376,9 @@ impl State {
         (vacancy.agent == agent.id).then_some(&vacancy.resources)
     }
 
-    /// Returns a fixed port of `template` that a slot cannot have on an agent, because the agent listens on it or the instance of
-    /// another slot has it. `stack` replaces its older form in the state. With `counts_places`, the slots that are between two
-    /// instances keep their ports too.
+    /// Returns a fixed port of `template` that a slot cannot have on an agent, because the agent listens on
+    /// it or the instance of another slot has it. `stack` replaces its older form in the state. With
+    /// `counts_places`, the slots that are between two instances keep their ports too.
     pub fn taken_port(
         &self,
         stack: &Stack,

@@ -115,12 +115,14 @@ pub struct Slot {
     /// The reason why the slot cannot proceed, and the cluster time since which it applies.
     #[n(7)]
     pub wait: Option<(WaitReason, Millis)>,
-    /// The place of the newest instance, or of the next one. `None` before the first one, and in a complete slot.
+    /// The place of the newest instance, or of the next one. `None` before the first one, and in a complete
+    /// slot.
     #[n(8)]
     pub place: Option<Place>,
 }
 
-/// The resources that a slot holds on an agent, with or without an instance. The tasks of the slot on that agent use them.
+/// The resources that a slot holds on an agent, with or without an instance. The tasks of the slot on that
+/// agent use them.
 #[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
 pub struct Place {
     /// The agent.
@@ -196,7 +198,8 @@ pub struct Instance {
     /// True if the agent has reported TASK_RUNNING.
     #[n(11)]
     pub has_run: bool,
-    /// Cluster time since which a check that somebody wrote has called the instance unhealthy. The check of ports never sets it.
+    /// Cluster time since which a check that somebody wrote has called the instance unhealthy. The check of
+    /// ports never sets it.
     #[n(12)]
     pub unhealthy_since: Option<Millis>,
 }
@@ -387,7 +390,8 @@ impl StopReason {
     }
 }
 
-/// Reason why a slot gets no new instance, or keeps an old one. It has no numbers, because each change is a log entry.
+/// Reason why a slot gets no new instance, or keeps an old one. It has no numbers, because each change is a
+/// log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode, Serialize, thiserror::Error)]
 #[cbor(index_only)]
 #[expect(missing_docs, reason = "the text says it")]

@@ -24,7 +24,8 @@ pub struct Volume {
     /// Log position of the last change of the location.
     #[n(3)]
     pub since: Epoch,
-    /// True for shared data with which an instance has run since its last assignment. No agent may create it again.
+    /// True for shared data with which an instance has run since its last assignment. No agent may create it
+    /// again.
     #[cbor(n(4), default, skip_if = "cbor::is_default")]
     pub must_exist: bool,
 }
@@ -32,7 +33,8 @@ pub struct Volume {
 /// The agents that reach the data of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
 pub enum Location {
-    /// The agent of the first user, which has not run yet. If it cannot start, the volume may go to another agent.
+    /// The agent of the first user, which has not run yet. If it cannot start, the volume may go to another
+    /// agent.
     #[n(0)]
     Planned(#[n(0)] AgentId),
     /// The agent that has the data.

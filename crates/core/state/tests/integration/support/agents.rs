@@ -62,8 +62,8 @@ impl Driver {
         let spec = (b % 16 == 5).then(|| self.spec(c));
         let inventory = (b.is_multiple_of(2)).then(|| self.inventory(&agent, c));
         let link = if b < 8 { Link { term: 1, serial: 1 } } else { self.link() };
-        // Usually the agent still has the version that it reported. Sometimes it has an older one, or a newer one than
-        // the masters ever sent.
+        // Usually the agent still has the version that it reported. Sometimes it has an older one, or a newer
+        // one than the masters ever sent.
         let known =
             self.state.agent(&agent).map(|agent| (agent.stored, agent.converted_at)).unwrap_or_default();
         let stored = match c % 8 {
@@ -104,8 +104,8 @@ impl Driver {
         inventory
     }
 
-    /// Adds a task and its executor that only the agent knows, and sometimes also their framework. This simulates
-    /// masters that were restored from a backup.
+    /// Adds a task and its executor that only the agent knows, and sometimes also their framework. This
+    /// simulates masters that were restored from a backup.
     pub(super) fn add_unheard_of(&self, inventory: &mut Inventory, choice: u8) {
         let remembered = FrameworkId::from("remembered");
         let framework = if choice.is_multiple_of(2) { remembered.clone() } else { self.framework(choice) };

@@ -34,7 +34,8 @@ pub(crate) type Choice = [u8; 4];
 pub(crate) struct Driver {
     pub(crate) state: State,
     pub(crate) at: CommandStamp,
-    /// If true, half of the commands are about stacks. An instance takes several steps, so a smaller share would reach few cases.
+    /// If true, half of the commands are about stacks. An instance takes several steps, so a smaller share
+    /// would reach few cases.
     pub(crate) has_stacks: bool,
     serial: u64,
 }

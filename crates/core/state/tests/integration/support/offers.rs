@@ -10,8 +10,8 @@ impl Driver {
             let framework = pick(self.state.frameworks(), framework)?;
             let agent = pick(self.state.agents(), agent)?;
             let role = pick(framework.spec.roles.iter().cloned(), c)?;
-            // Either all resources that are available to the role, like a real plan, or a fixed amount that may not be
-            // available.
+            // Either all resources that are available to the role, like a real plan, or a fixed amount that
+            // may not be available.
             let all = agent.available().filter(|one| one.is_allocatable_to(&role));
             let some = || resources(what[usize::from(a ^ b) % what.len()]);
             Some(OfferItem {
@@ -66,8 +66,8 @@ impl Driver {
         Command::AcceptOffers(AcceptOffers { framework, offers, launches, operations, refuse })
     }
 
-    /// Gives all tasks of a group the same executor. Sometimes leaves out the first task, which makes the group
-    /// invalid.
+    /// Gives all tasks of a group the same executor. Sometimes leaves out the first task, which makes the
+    /// group invalid.
     pub(super) fn share_executor(&self, launches: &mut [ValidatedTask], c: u8, role: &Role) {
         let with_executor = |choice| self.task(0, choice, role).executor;
         let executor = (c..=u8::MAX).chain(0..c).find_map(with_executor);
@@ -137,7 +137,8 @@ impl Driver {
         })
     }
 
-    /// Updates a framework, usually with other roles and rules. Sometimes changes a field that must not change.
+    /// Updates a framework, usually with other roles and rules. Sometimes changes a field that must not
+    /// change.
     pub(super) fn update_framework(&self, a: u8, b: u8, c: u8) -> Command {
         let framework = self.framework(a);
         let Some(known) = self.state.framework(&framework) else { return self.share(a, b, c) };

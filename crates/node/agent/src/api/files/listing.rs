@@ -38,8 +38,8 @@ pub(super) fn kind(file: &File) -> io::Result<Kind> {
     })
 }
 
-/// Lists the entries of a directory by name. `path` is the directory's path in the response. Returns `None` if there
-/// are too many entries. Blocking.
+/// Lists the entries of a directory by name. `path` is the directory's path in the response. Returns `None`
+/// if there are too many entries. Blocking.
 pub(super) fn list(folder: &File, path: &str) -> io::Result<Option<Vec<FileInfo>>> {
     let users = Names::read("/etc/passwd");
     let groups = Names::read("/etc/group");
@@ -72,7 +72,8 @@ pub(super) fn list(folder: &File, path: &str) -> io::Result<Option<Vec<FileInfo>
 
 /// Reads a part of a file. Returns the current size of the file and the data.
 ///
-/// The data is shorter than requested only at the end of the file or if it exceeds [`PART_BYTES_MAX`]. Blocking.
+/// The data is shorter than requested only at the end of the file or if it exceeds [`PART_BYTES_MAX`].
+/// Blocking.
 pub(crate) fn part(file: &File, offset: u64, length: Option<u64>) -> io::Result<(u64, Vec<u8>)> {
     let size = fstat(file.as_fd())?.st_size.try_into().unwrap_or_default();
     let wanted = length.unwrap_or(u64::MAX).min(PART_BYTES_MAX).min(size_from(size, offset));
@@ -98,8 +99,8 @@ fn size_from(size: u64, offset: u64) -> u64 {
 
 /// Converts bytes to text for a response.
 ///
-/// If the part ends within a UTF-8 character, the character is left to the next part, which starts where this text
-/// ends. Other invalid bytes are replaced.
+/// If the part ends within a UTF-8 character, the character is left to the next part, which starts where this
+/// text ends. Other invalid bytes are replaced.
 pub(crate) fn text(mut data: Vec<u8>, more_follows: bool) -> String {
     let ends_within_character =
         |error: std::str::Utf8Error| error.error_len().is_none() && error.valid_up_to() > 0;

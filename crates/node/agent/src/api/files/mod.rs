@@ -1,8 +1,8 @@
 //! Access to files in sandboxes: the endpoints `/files/*` and the calls LIST_FILES and READ_FILE.
 //!
-//! All sandboxes in the work directory can be read, including those of previous agents. A sandbox can be named by its
-//! path on disk, or as `/frameworks/F/executors/E/runs/C`, where `latest` is the newest run. The persistent volumes of
-//! running tasks and executors appear in their sandboxes. No other file can be read.
+//! All sandboxes in the work directory can be read, including those of previous agents. A sandbox can be
+//! named by its path on disk, or as `/frameworks/F/executors/E/runs/C`, where `latest` is the newest run. The
+//! persistent volumes of running tasks and executors appear in their sandboxes. No other file can be read.
 
 pub(crate) mod listing;
 mod tree;

@@ -34,8 +34,8 @@ impl SandboxPath {
         &self.rest
     }
 
-    /// Returns the id of the user who owns the sandbox. Root owns those of task groups and of teams' Docker containers; then the
-    /// owner of the output counts. Blocking.
+    /// Returns the id of the user who owns the sandbox. Root owns those of task groups and of teams' Docker
+    /// containers; then the owner of the output counts. Blocking.
     pub(crate) fn owner(self, work_dir: &Path) -> io::Result<u32> {
         let sandbox = open(work_dir, &Self { rest: PathBuf::new(), ..self })?;
         match sandbox.metadata()?.uid() {
@@ -57,8 +57,8 @@ impl SandboxPath {
 
 /// Parses a path to a sandbox or to a file in it.
 ///
-/// The path is either a path on disk, or starts with `/frameworks/F/executors/E/runs/C`, which refers to this agent's
-/// own sandboxes. Returns `None` for all other paths.
+/// The path is either a path on disk, or starts with `/frameworks/F/executors/E/runs/C`, which refers to this
+/// agent's own sandboxes. Returns `None` for all other paths.
 pub(super) fn find(work_dir: &Path, agent: Option<&AgentId>, path: &str) -> Option<SandboxPath> {
     let work_dir: Vec<&str> = plain_parts(work_dir.to_str()?)?;
     let parts = plain_parts(path)?;
@@ -93,9 +93,9 @@ fn plain_parts(path: &str) -> Option<Vec<&str>> {
 
 /// Opens a file for reading. Does not wait for a writer if the file is a pipe. Blocking.
 ///
-/// Each component is opened relative to the previous one, and the kernel ensures that the path does not leave that
-/// directory. Symbolic links within the sandbox are followed, and links to other places are refused, even if a task
-/// changes files at the same time.
+/// Each component is opened relative to the previous one, and the kernel ensures that the path does not leave
+/// that directory. Symbolic links within the sandbox are followed, and links to other places are refused,
+/// even if a task changes files at the same time.
 ///
 /// # Errors
 /// Returns the error of the system call; `EXDEV` if the path leaves the sandbox.

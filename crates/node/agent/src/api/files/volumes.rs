@@ -1,5 +1,5 @@
-//! Finds the persistent volumes of a sandbox by the resources of its tasks. The links in the sandbox prove nothing, because tasks
-//! can create links too.
+//! Finds the persistent volumes of a sandbox by the resources of its tasks. The links in the sandbox prove
+//! nothing, because tasks can create links too.
 
 use std::path::{Path, PathBuf};
 

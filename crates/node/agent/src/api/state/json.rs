@@ -39,7 +39,8 @@ pub(super) fn task_info(entry: &TaskHistoryEntry) -> TaskInfo {
     TaskInfo { container: task.container.map(mesarch_mesos_api::secrets::without_file_values), ..task }
 }
 
-/// Parses resources that were validated when they arrived. Returns no resources if they are invalid nevertheless.
+/// Parses resources that were validated when they arrived. Returns no resources if they are invalid
+/// nevertheless.
 pub(crate) fn resources(list: &[Resource]) -> Resources {
     resources_from_v1(list).unwrap_or_default()
 }

@@ -1,4 +1,5 @@
-//! The agent's state for the operator API. This file contains `/state`, and `v1.rs` the messages of the v1 API.
+//! The agent's state for the operator API. This file contains `/state`, and `v1.rs` the messages of the v1
+//! API.
 //!
 //! Fields whose value the agent does not know are left out.
 
@@ -76,7 +77,8 @@ impl AgentSnapshot {
     fn converted(&self) -> Resources {
         let total = resources(&self.identity.info.resources);
         let facts = &self.core.durable().resources;
-        // If the agent now has other resources than those that were converted, only its own resources can be shown.
+        // If the agent now has other resources than those that were converted, only its own resources can be
+        // shown.
         let converted = total.checked_sub(&facts.taken).and_then(|rest| rest.checked_add(&facts.made));
         converted.unwrap_or(total)
     }

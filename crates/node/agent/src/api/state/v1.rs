@@ -23,8 +23,8 @@ pub(crate) fn write_state(snapshot: &AgentSnapshot, out: &mut MessageWriter<'_>)
     out.message(Field("get_frameworks", 3), |lists| write_frameworks(snapshot, lists));
 }
 
-/// Writes all tasks. The list of pending tasks is always empty, because the agent knows a task only when its launch is
-/// stored. The task is then queued until its executor is ready.
+/// Writes all tasks. The list of pending tasks is always empty, because the agent knows a task only when its
+/// launch is stored. The task is then queued until its executor is ready.
 pub(crate) fn write_tasks(snapshot: &AgentSnapshot, out: &mut MessageWriter<'_>) {
     let live = || snapshot.history.live();
     let show = |(key, entry)| task(snapshot, key, entry);

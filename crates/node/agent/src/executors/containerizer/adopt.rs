@@ -78,8 +78,8 @@ impl Inner {
         self.report(&run, memory, end, input).await;
     }
 
-    /// Identifies the executor of a run by the file that it has written, or else by its control group. Without control groups,
-    /// only the environment is left, which a framework can change.
+    /// Identifies the executor of a run by the file that it has written, or else by its control group.
+    /// Without control groups, only the environment is left, which a framework can change.
     async fn identify(&self, run: &Run, record_path: &Path, tries: u32) -> Option<RunRecord> {
         match read_record(record_path, tries).await {
             Ok(Some(record)) => return Some(record),
@@ -128,8 +128,8 @@ impl Inner {
     }
 }
 
-/// Identifies the executor of a run by the file that it has written. It may just be writing the file, so this is tried several
-/// times. Returns `None` if the file is missing.
+/// Identifies the executor of a run by the file that it has written. It may just be writing the file, so this
+/// is tried several times. Returns `None` if the file is missing.
 async fn read_record(path: &Path, tries: u32) -> io::Result<Option<RunRecord>> {
     for _ in 0..tries {
         match fs::read_to_string(path) {

@@ -18,7 +18,8 @@ use crate::model::requests::Request;
 const MEMORY_FREED_WITHIN: std::time::Duration = std::time::Duration::from_secs(5);
 
 impl Inner {
-    /// Kills a team's custom executor that keeps the memory of ended tasks, for which its quota is no longer charged.
+    /// Kills a team's custom executor that keeps the memory of ended tasks, for which its quota is no longer
+    /// charged.
     pub(super) async fn enforce_memory_limit(self: std::sync::Arc<Self>, run: Run) {
         tokio::time::sleep(MEMORY_FREED_WITHIN).await;
 
@@ -39,14 +40,15 @@ impl Inner {
         killed.cancel();
     }
 
-    /// Begins to watch the memory of a custom executor and its tasks. Returns `None` for built-in executors, which control the
-    /// memory of their tasks themselves.
+    /// Begins to watch the memory of a custom executor and its tasks. Returns `None` for built-in executors,
+    /// which control the memory of their tasks themselves.
     pub(super) fn watch_memory(&self, run: &Run) -> Option<MemoryWatch> {
         let group = self.group(run).map(|group| group.child(TASKS).child(EXECUTOR));
         group.filter(Cgroup::exists).map(|group| group.watch_memory())
     }
 
-    /// Removes the control group and the containers of a run, and reports its end. `memory` is the watch of a custom executor.
+    /// Removes the control group and the containers of a run, and reports its end. `memory` is the watch of a
+    /// custom executor.
     pub(super) async fn report(&self, run: &Run, memory: Option<MemoryWatch>, end: RunEnd, input: Input) {
         if let Some((limit, used)) = memory.and_then(|memory| memory.exceeded_mb()) {
             let limitation = Limitation::Memory { limit, used };
@@ -67,7 +69,8 @@ impl Inner {
 
         let sandbox = self.runs.lock().get(&run.container).map(|tracked| tracked.sandbox.clone());
         if let Some(sandbox) = sandbox.and_then(|sandbox| fs::File::open(sandbox).ok()) {
-            // The time for which the sandbox is kept begins now. If this fails, it began with the last new file.
+            // The time for which the sandbox is kept begins now. If this fails, it began with the last new
+            // file.
             let _ = sandbox.set_modified(SystemTime::now());
         }
 
@@ -87,8 +90,8 @@ impl Inner {
     }
 }
 
-/// Waits until a run must be killed: on request, or because the kernel has killed one of its processes for exceeding the memory
-/// limit. As in Mesos, the limit ends the whole run.
+/// Waits until a run must be killed: on request, or because the kernel has killed one of its processes for
+/// exceeding the memory limit. As in Mesos, the limit ends the whole run.
 pub(super) async fn must_end(memory: Option<&MemoryWatch>, killed: &CancellationToken) {
     tokio::select! {
         () = killed.cancelled() => {}
@@ -96,7 +99,8 @@ pub(super) async fn must_end(memory: Option<&MemoryWatch>, killed: &Cancellation
     }
 }
 
-/// Removes the control group of an ended run. A process may have entered it after the search for processes, and is killed.
+/// Removes the control group of an ended run. A process may have entered it after the search for processes,
+/// and is killed.
 async fn end_group(group: Cgroup) -> std::io::Result<()> {
     let mut tries = 0;
     loop {

@@ -1,8 +1,8 @@
 //! Runs executors as plain processes, each in its own session and, if possible, its own control group.
 //!
-//! Each run results in exactly one report to the main loop: `LaunchFailed`, `ExecutorNeverStarted`, `ExecutorEndedByReboot` or
-//! `ExecutorExited`. This includes runs that a previous agent process may have started. The report is sent when no process of the run
-//! is left.
+//! Each run results in exactly one report to the main loop: `LaunchFailed`, `ExecutorNeverStarted`,
+//! `ExecutorEndedByReboot` or `ExecutorExited`. This includes runs that a previous agent process may have
+//! started. The report is sent when no process of the run is left.
 
 mod adopt;
 mod end;
@@ -64,8 +64,8 @@ struct Inner {
     tasks: Tasks,
     /// Runs whose end has not been reported yet.
     runs: Mutex<BTreeMap<ContainerId, TrackedRun>>,
-    /// Set as soon as a master has accepted this agent process. Before that, the work directory could be a copy whose tasks
-    /// another agent starts.
+    /// Set as soon as a master has accepted this agent process. Before that, the work directory could be a
+    /// copy whose tasks another agent starts.
     accepted: SetOnce<()>,
 }
 
@@ -159,7 +159,8 @@ impl Containerizer {
         }
     }
 
-    /// Links the volumes of a task into a sandbox. The volumes in the directories `in_use` keep their owner. Blocking.
+    /// Links the volumes of a task into a sandbox. The volumes in the directories `in_use` keep their owner.
+    /// Blocking.
     pub(crate) fn link_volumes(
         &self,
         sandbox: &Path,
@@ -215,8 +216,8 @@ impl Containerizer {
         self.0.settings.groups.as_ref()
     }
 
-    /// Tracks a run that a previous agent process may have started. `rebooted` means that this process ran before the last
-    /// boot of the machine.
+    /// Tracks a run that a previous agent process may have started. `rebooted` means that this process ran
+    /// before the last boot of the machine.
     pub(crate) fn adopt(&self, agent: &AgentId, run: Run, executor: &ExecutorSpec, rebooted: bool) {
         let inner = self.0.clone();
         let killed = self.0.track(agent, &run, executor, None);
@@ -245,8 +246,9 @@ impl Containerizer {
         self.0.runs.lock().contains_key(container)
     }
 
-    /// Delays the end of a run while the result exists, by at most [`LAST_MESSAGES_WAIT`]. An executor that waits for no response
-    /// can exit before the agent has read its last update. Returns `None` if the run has ended.
+    /// Delays the end of a run while the result exists, by at most [`LAST_MESSAGES_WAIT`]. An executor that
+    /// waits for no response can exit before the agent has read its last update. Returns `None` if the run
+    /// has ended.
     pub(crate) fn delay_end(&self, container: &ContainerId) -> Option<TaskTrackerToken> {
         Some(self.0.runs.lock().get(container)?.end_delays.token())
     }
@@ -291,8 +293,8 @@ impl Inner {
         killed
     }
 
-    /// The user that the first of these commands with a user requests, or else the framework. Without a name, it is the user
-    /// of the agent. Returns `None` if this agent does not switch users. Blocking.
+    /// The user that the first of these commands with a user requests, or else the framework. Without a name,
+    /// it is the user of the agent. Returns `None` if this agent does not switch users. Blocking.
     fn user(
         &self,
         commands: &[Option<&CommandInfo>],

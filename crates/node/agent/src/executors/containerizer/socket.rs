@@ -1,11 +1,11 @@
 //! Serves the executor API on the socket with which a built-in executor is started.
 //!
-//! Calls and events are RecordIO records in Protobuf. The executor gets its first task and reports on it without opening a
-//! connection. The socket closes with the agent process.
+//! Calls and events are RecordIO records in Protobuf. The executor gets its first task and reports on it
+//! without opening a connection. The socket closes with the agent process.
 //!
-//! While no agent runs, any task can listen on its port. It could order an executor, which runs as root, to start any command.
-//! With security, executors therefore reconnect to a socket in the work directory, and send their token as the first record.
-//! Without security they subscribe over HTTP, like any other executor.
+//! While no agent runs, any task can listen on its port. It could order an executor, which runs as root, to
+//! start any command. With security, executors therefore reconnect to a socket in the work directory, and
+//! send their token as the first record. Without security they subscribe over HTTP, like any other executor.
 
 use std::{
     fs::{self, File},

@@ -138,7 +138,8 @@ impl Inner {
                 never = serve => never,
             };
 
-            // The search for a session reads all processes of the machine. A successful executor has ended its tasks itself.
+            // The search for a session reads all processes of the machine. A successful executor has ended
+            // its tasks itself.
             let must_search_session = status != 0 || group.is_none();
             end_run(if must_search_session { session } else { None }, group).await;
             return Ok(status);
@@ -224,7 +225,8 @@ impl Inner {
         Ok(PreparedExecutor { command, custom: None })
     }
 
-    /// Removes what [`Inner::prepare`] has created for a run that must not start. Its sandbox is deleted like any other.
+    /// Removes what [`Inner::prepare`] has created for a run that must not start. Its sandbox is deleted like
+    /// any other.
     fn discard(&self, run: &Run) {
         if let Some(group) = self.group(run)
             && let Err(error) = group.remove()

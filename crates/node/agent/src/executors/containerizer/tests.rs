@@ -29,7 +29,8 @@ use crate::{
 
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// An agent process without control groups. The socket of its Docker Engine is `docker` in the work directory.
+/// An agent process without control groups. The socket of its Docker Engine is `docker` in the work
+/// directory.
 fn without_groups(work_dir: &Path, tasks: &Tasks) -> (Containerizer, mpsc::Receiver<Request>) {
     with_groups(work_dir, tasks, None)
 }

@@ -1,8 +1,10 @@
-//! Keeps the agent's packet rules, which confine the tasks of teams and close the ports that no file has published.
+//! Keeps the agent's packet rules, which confine the tasks of teams and close the ports that no file has
+//! published.
 //!
-//! A run that needs rules has a [`RunNetwork`], and starts only when the rules cover it. The rules are one nftables table, which exists while
-//! there are such runs and outlasts the agent's process. It is replaced as a whole when it differs from what the agent has installed, for
-//! example after a firewall has deleted all rules. It only refuses packets, so it never opens what a firewall has closed.
+//! A run that needs rules has a [`RunNetwork`], and starts only when the rules cover it. The rules are one
+//! nftables table, which exists while there are such runs and outlasts the agent's process. It is replaced as
+//! a whole when it differs from what the agent has installed, for example after a firewall has deleted all
+//! rules. It only refuses packets, so it never opens what a firewall has closed.
 
 mod run_network;
 mod table;
@@ -243,7 +245,8 @@ impl Installer {
         Ok([table, policies, routes].concat())
     }
 
-    /// The routes stay, because other agents on this machine may need them. Without the table, no packet takes them.
+    /// The routes stay, because other agents on this machine may need them. Without the table, no packet
+    /// takes them.
     async fn remove(&mut self) {
         self.installed = None;
         if !self.may_exist {
@@ -268,7 +271,8 @@ impl Installer {
 async fn add_routes() -> Result<(), ToolError> {
     let commands = [
         format!("route replace local default dev lo table {MARK}"),
-        // With `src_valid_mark`, the kernel checks the source by a reverse lookup with the mark, which must not find a local route.
+        // With `src_valid_mark`, the kernel checks the source by a reverse lookup with the mark, which must
+        // not find a local route.
         format!("rule add priority 98 fwmark {MARK} iif lo lookup main"),
         format!("rule add priority 99 fwmark {MARK} lookup {MARK}"),
     ];

@@ -17,13 +17,14 @@ pub(crate) struct RunNetwork {
     /// True if its ports lead into a container.
     pub(super) has_own_network: bool,
     pub(super) ports: Vec<HostPort>,
-    /// The path of its control group for `nft`, if it uses the agent's network. [`super::PacketRules::add`] sets it.
+    /// The path of its control group for `nft`, if it uses the agent's network. [`super::PacketRules::add`]
+    /// sets it.
     pub(super) group: Option<String>,
 }
 
 impl RunNetwork {
-    /// Returns `None` for a run that needs no rules. The first task decides: a run with ports has only one, and all tasks of a run
-    /// belong to one team.
+    /// Returns `None` for a run that needs no rules. The first task decides: a run with ports has only one,
+    /// and all tasks of a run belong to one team.
     pub(crate) fn of_run(durable: &DurableState, run: &Run) -> Option<Self> {
         let spec = &durable.runs.get(&run.key())?.spec;
         let executor = ExecutorInfo::decode(spec.info.clone()).ok()?;

@@ -1,4 +1,5 @@
-//! Writes the agent's nftables table. `table.nft` and `sockets.nft` have the fixed rules, and explain the chains.
+//! Writes the agent's nftables table. `table.nft` and `sockets.nft` have the fixed rules, and explain the
+//! chains.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -92,7 +93,8 @@ fn rules(settings: &RuleSettings, workload: &Workload) -> Vec<Rule> {
     rules
 }
 
-/// The range of the numbered users of teams, and their accounts. Root is never confined: the forwarder runs as root.
+/// The range of the numbered users of teams, and their accounts. Root is never confined: the forwarder runs
+/// as root.
 fn team_users(workload: &Workload) -> Vec<String> {
     let of_teams = workload.runs.iter().filter(|run| run.is_of_team);
     let ids = of_teams.filter_map(|run| workload.user_ids.get(&run.user).copied());
@@ -114,8 +116,8 @@ fn access_rules(port: &HostPort, has_own_network: bool, addresses: &AgentAddress
 
     let to_address = format!("{to_port} {} daddr {address}", family(address));
     if has_own_network && port.address.is_some() {
-        // Docker opens the port only at its address, so a program such as `sshd` may have the same number at another one.
-        // Docker would also translate a neighbor's packet for the loopback address.
+        // Docker opens the port only at its address, so a program such as `sshd` may have the same number at
+        // another one. Docker would also translate a neighbor's packet for the loopback address.
         if address.is_loopback() {
             rules.push(("addresses", format!("{to_address} reject")));
         }
@@ -129,7 +131,8 @@ fn access_rules(port: &HostPort, has_own_network: bool, addresses: &AgentAddress
     rules
 }
 
-/// Returns the commands that fill the sets of `sockets.nft`, and that add a set with the group of each run that owns a port.
+/// Returns the commands that fill the sets of `sockets.nft`, and that add a set with the group of each run
+/// that owns a port.
 fn socket_sets(table: &str, workload: &Workload) -> Vec<String> {
     let add = |set: &str, element: String| format!("add element inet {table} {set} {{ {element} }}\n");
     let mut commands: Vec<_> =

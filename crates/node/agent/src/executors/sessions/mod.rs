@@ -1,7 +1,7 @@
 //! Sessions: commands that operators run next to the program of a task, with their input and output.
 //!
-//! For the API, a session is a container that is nested in the one of the task. It ends when its command ends, when the
-//! connection that started it breaks, or with its task.
+//! For the API, a session is a container that is nested in the one of the task. It ends when its command
+//! ends, when the connection that started it breaks, or with its task.
 
 mod parent;
 
@@ -36,7 +36,8 @@ pub(crate) const SESSIONS_MAX: usize = 256;
 const ENDED_MAX: usize = 1024;
 /// Number of chunks in the queues for input and output. The sender waits at this limit.
 const CHUNKS_MAX: usize = 16;
-/// Maximum time to wait for more output after the command has ended. Other processes may hold the output open.
+/// Maximum time to wait for more output after the command has ended. Other processes may hold the output
+/// open.
 const REST_WITHIN: Duration = Duration::from_secs(1);
 /// The character that ends the input of a terminal.
 const END_OF_TEXT: u8 = 4;
@@ -109,8 +110,8 @@ impl Session {
     }
 }
 
-/// Checks that one more session fits. `running` has the shares of the others. A role gets no more sessions than stay free, so
-/// that some remain for other roles and for administrators.
+/// Checks that one more session fits. `running` has the shares of the others. A role gets no more sessions
+/// than stay free, so that some remain for other roles and for administrators.
 fn check_room<'a>(
     running: impl Iterator<Item = Option<&'a str>>,
     share: Option<&str>,
@@ -166,8 +167,8 @@ impl Sessions {
         self.0.containerizer.settings()
     }
 
-    /// Starts a command in a container of its own that is nested in the one of `parent`. Returns false if a container with this
-    /// id exists.
+    /// Starts a command in a container of its own that is nested in the one of `parent`. Returns false if a
+    /// container with this id exists.
     pub(crate) async fn launch(
         &self,
         id: ContainerId,
@@ -227,8 +228,8 @@ impl Sessions {
         Ok(chunks)
     }
 
-    /// Starts a command in the container of `parent`, with a terminal if `terminal` contains one. Returns its output. If the
-    /// output is dropped, the command is killed.
+    /// Starts a command in the container of `parent`, with a terminal if `terminal` contains one. Returns its
+    /// output. If the output is dropped, the command is killed.
     pub(crate) async fn start(
         &self,
         id: ContainerId,
@@ -366,8 +367,8 @@ pub(crate) fn name(id: &ContainerId) -> String {
     }
 }
 
-/// Copies the input and the output of a command until it has ended. Kills it if the reader of its output or the container
-/// of its task is gone. Returns the raw wait status.
+/// Copies the input and the output of a command until it has ended. Kills it if the reader of its output or
+/// the container of its task is gone. Returns the raw wait status.
 async fn drive(
     mut exec: Box<dyn Exec>,
     streams: ExecStreams,

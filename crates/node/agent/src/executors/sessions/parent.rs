@@ -59,7 +59,8 @@ impl Parent {
         self.task.as_ref().map_or(&self.executor.executor_id.value, |task| &task.task_id.value)
     }
 
-    /// Finds a running container. Sessions that are nested in another session run in the container of that session's task.
+    /// Finds a running container. Sessions that are nested in another session run in the container of that
+    /// session's task.
     pub(crate) fn find(snapshot: &AgentSnapshot, id: &ContainerId) -> Option<Self> {
         let mut root = id;
         while let Some(parent) = &root.parent {

@@ -95,8 +95,8 @@ pub(super) async fn download(context: &HandlerContext, query: Query) -> Handled 
 
 /// Sends a file to a download.
 ///
-/// Stops if the client has disconnected or is too slow, or if reading fails. The client notices this, because the
-/// response is shorter than announced.
+/// Stops if the client has disconnected or is too slow, or if reading fails. The client notices this, because
+/// the response is shorter than announced.
 async fn send(file: File, bytes: u64, chunks: &mpsc::Sender<io::Result<Bytes>>) {
     let file = Arc::new(file);
     let mut offset = 0;

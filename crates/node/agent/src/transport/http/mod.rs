@@ -50,8 +50,8 @@ impl From<ApiError> for ErrorResponse {
     }
 }
 
-/// Dispatches a request by the longest matching path prefix. Like in Mesos, the path may start with the name of the
-/// libprocess process.
+/// Dispatches a request by the longest matching path prefix. Like in Mesos, the path may start with the name
+/// of the libprocess process.
 pub(super) async fn route(context: &HandlerContext, request: HttpRequest) -> Result<Response, ErrorResponse> {
     let query = Query::parse(request.uri().query());
     let path = normal_path(request.uri().path()).map(Cow::into_owned);
@@ -198,8 +198,8 @@ enum Endpoint {
     OfMasters,
 }
 
-/// Paths, endpoints and their descriptions. A longer path must precede its prefixes. The agent's own endpoints may
-/// follow the process name, `/slave(1)`.
+/// Paths, endpoints and their descriptions. A longer path must precede its prefixes. The agent's own
+/// endpoints may follow the process name, `/slave(1)`.
 const ENDPOINTS: [(&str, Endpoint, &str); 23] = [
     ("/api/v1/scheduler", Endpoint::OfMasters, ""),
     ("/api/v1/executor", Endpoint::Executor, "executor API"),
@@ -230,7 +230,8 @@ const ENDPOINTS: [(&str, Endpoint, &str); 23] = [
     ("/__processes__", Endpoint::Unimplemented("/__processes__"), ""),
 ];
 
-/// Removes the name of the agent's process from the start of a path. Custom executors take the name from `MESOS_SLAVE_PID`.
+/// Removes the name of the agent's process from the start of a path. Custom executors take the name from
+/// `MESOS_SLAVE_PID`.
 fn without_process(path: &str) -> &str {
     match path.strip_prefix('/').and_then(|path| path.strip_prefix(PROCESS_ID_PREFIX)) {
         Some(rest) => rest.trim_start_matches(|character| character != '/'),

@@ -107,7 +107,8 @@ fn heartbeat() -> ProcessIo {
     ProcessIo { r#type: Some(process_io::Type::Control as i32), control: Some(control), data: None }
 }
 
-/// Handles ATTACH_CONTAINER_INPUT: passes the records of the body to a session until the body or the session ends.
+/// Handles ATTACH_CONTAINER_INPUT: passes the records of the body to a session until the body or the session
+/// ends.
 pub(super) async fn attach_input(context: &HandlerContext, request: HttpRequest) -> Response {
     let (parts, body) = request.into_parts();
     let mut body = body.into_data_stream();

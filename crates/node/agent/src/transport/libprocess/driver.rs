@@ -33,7 +33,8 @@ use crate::{
     model::requests::{EventStream, Request},
 };
 
-/// File with the pid of a run's driver, next to the identity of its process. It needs no sync, because no executor survives a reboot.
+/// File with the pid of a run's driver, next to the identity of its process. It needs no sync, because no
+/// executor survives a reboot.
 pub(super) const PID_FILE: &str = "driver";
 /// Interval between two requests to register again.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
@@ -89,7 +90,8 @@ impl Driver {
         Self { context, containerizer, container, pid, link, is_subscribed, has_warned }
     }
 
-    /// Serves the driver until its run has ended. Calls do not wait for events, so a driver that does not read can still report.
+    /// Serves the driver until its run has ended. Calls do not wait for events, so a driver that does not
+    /// read can still report.
     pub(super) async fn run(self, calls: mpsc::Receiver<QueuedCall>, registration: Registration) {
         let (opened, subscriptions) = mpsc::channel(1);
         tokio::select! {
@@ -116,8 +118,8 @@ impl Driver {
     }
 
     async fn subscribe(&self, call: Box<Call>, opened: &mpsc::Sender<Subscription>) -> Result<(), CallError> {
-        // The driver answers each request to reconnect. A second answer can lack a task that is on its way. The agent would send that
-        // task again, which aborts the driver.
+        // The driver answers each request to reconnect. A second answer can lack a task that is on its way.
+        // The agent would send that task again, which aborts the driver.
         if self.is_subscribed.load(Ordering::Relaxed) {
             return Ok(());
         }
@@ -175,7 +177,8 @@ impl Driver {
     /// Asks the driver to register again, until it has done so.
     async fn reconnect(&self, subscriptions: &mut mpsc::Receiver<Subscription>) -> Option<Subscription> {
         let ask = async {
-            // The driver follows whichever agent asks. The containerizer adopts no process if this work directory is a copy.
+            // The driver follows whichever agent asks. The containerizer adopts no process if this work
+            // directory is a copy.
             while self.containerizer.pid(&self.container).is_none() {
                 sleep(ADOPTION_INTERVAL).await;
             }

@@ -1,14 +1,17 @@
-//! Serves executors that use Mesos' old driver. Each message becomes the call of the v1 API that [`crate::api::executor`] executes.
+//! Serves executors that use Mesos' old driver. Each message becomes the call of the v1 API that
+//! [`crate::api::executor`] executes.
 //!
-//! The driver posts its messages to the agent's port, and listens for ours at the address in its pid. Three facts shape this module:
+//! The driver posts its messages to the agent's port, and listens for ours at the address in its pid. Three
+//! facts shape this module:
 //!
 //! - **The driver sends no token.** The receiver of its messages is a secret of its run instead, see
-//!   [`process_id`](crate::executors::executor_tokens::ExecutorTokens::process_id). Paths and the agent's own pid must therefore
-//!   never be logged. The first registration fixes the driver's pid, so a secret that leaks later cannot redirect tasks.
-//! - **The driver registers only once.** After a restart or a broken link, the agent must ask it to register again. The agent
-//!   therefore stores the driver's pid.
-//! - **The driver takes a closed connection, or a late response, for the end of the agent.** Its connection has no idle timeout, and a
-//!   response only says that the message is queued.
+//!   [`process_id`](crate::executors::executor_tokens::ExecutorTokens::process_id). Paths and the agent's own
+//!   pid must therefore never be logged. The first registration fixes the driver's pid, so a secret that
+//!   leaks later cannot redirect tasks.
+//! - **The driver registers only once.** After a restart or a broken link, the agent must ask it to register
+//!   again. The agent therefore stores the driver's pid.
+//! - **The driver takes a closed connection, or a late response, for the end of the agent.** Its connection
+//!   has no idle timeout, and a response only says that the message is queued.
 //!
 //! Each run has at most one [`driver`] task, with one link. Both end with the run.
 
@@ -40,7 +43,8 @@ use crate::{
 };
 use driver::{Driver, PID_FILE, QueuedCall, Registration};
 
-/// Maximum number of calls of one driver that wait for the main loop. At this limit the server stops reading its connection.
+/// Maximum number of calls of one driver that wait for the main loop. At this limit the server stops reading
+/// its connection.
 const QUEUED_CALLS_MAX: usize = 32;
 
 /// Reason why a message is refused.
@@ -92,7 +96,8 @@ struct Mailbox {
 }
 
 impl Drivers {
-    /// Reconnects to the drivers that an earlier agent process has stored. The containerizer must have adopted their runs. Blocking.
+    /// Reconnects to the drivers that an earlier agent process has stored. The containerizer must have
+    /// adopted their runs. Blocking.
     pub(crate) fn recover(
         context: HandlerContext,
         containerizer: Containerizer,
@@ -199,7 +204,8 @@ impl Drivers {
         if is_local(address.ip()) { Ok(()) } else { Err(Refusal::ForeignAddress(address)) }
     }
 
-    /// Returns the queue of a run, if `sender` is its driver. The first registration starts the driver's task.
+    /// Returns the queue of a run, if `sender` is its driver. The first registration starts the driver's
+    /// task.
     fn mailbox(
         self: &Arc<Self>,
         container: ContainerId,

@@ -7,8 +7,8 @@ const VERSION_BYTES: usize = 4;
 /// Length and checksum.
 const FRAME_HEADER_BYTES: usize = 8;
 
-/// Begins each frame of a file. It is random for each file and never leaves the agent, so no batch contains it, although
-/// frameworks choose most bytes of the batches.
+/// Begins each frame of a file. It is random for each file and never leaves the agent, so no batch contains
+/// it, although frameworks choose most bytes of the batches.
 pub(super) type Marker = [u8; 16];
 
 #[derive(Debug, PartialEq, Eq)]
@@ -35,7 +35,8 @@ pub(super) fn frame(marker: &Marker, batch: &[u8]) -> Vec<u8> {
     [&marker[..], &length, &checksum(length, batch).to_le_bytes(), batch].concat()
 }
 
-/// Checksum over length and batch. It covers the length, because a damaged length could look like the end of the log.
+/// Checksum over length and batch. It covers the length, because a damaged length could look like the end of
+/// the log.
 fn checksum(length: [u8; 4], batch: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&length), batch)
 }
@@ -74,7 +75,8 @@ pub(super) fn split(content: &[u8]) -> Result<Content<'_>, FrameError> {
     Ok(Content { batches, good: at, marker })
 }
 
-/// The batch of an intact frame at `at`, and the end of the frame. `None` if the frame is incomplete or damaged.
+/// The batch of an intact frame at `at`, and the end of the frame. `None` if the frame is incomplete or
+/// damaged.
 fn whole_frame<'a>(content: &'a [u8], at: usize, marker: &[u8]) -> Option<(&'a [u8], usize)> {
     let header = content.get(at..)?.strip_prefix(marker)?.first_chunk::<FRAME_HEADER_BYTES>()?;
     let length = word(header, 0);
@@ -90,7 +92,8 @@ fn whole_frame<'a>(content: &'a [u8], at: usize, marker: &[u8]) -> Option<(&'a [
 
 /// Returns true if the bytes after the last intact frame are only an unfinished write.
 ///
-/// All synced data lies before an unfinished write. If an intact frame follows the damaged bytes, synced data is damaged.
+/// All synced data lies before an unfinished write. If an intact frame follows the damaged bytes, synced data
+/// is damaged.
 fn is_torn(content: &[u8], at: usize, marker: &[u8]) -> bool {
     let mut markers = memchr::memmem::find_iter(&content[at..], marker);
     !markers.any(|later| whole_frame(content, at + later, marker).is_some())

@@ -1,16 +1,17 @@
 //! The checkpoint: an append-only log of record batches in `<work_dir>/meta/agent.log`.
 //!
-//! The file contains a magic number, the format version, a random marker, and frames. A frame consists of the marker, a length,
-//! a CRC32C over length and batch, and a [`Batch`]. Each batch is written and synced as a whole.
+//! The file contains a magic number, the format version, a random marker, and frames. A frame consists of the
+//! marker, a length, a CRC32C over length and batch, and a [`Batch`]. Each batch is written and synced as a
+//! whole.
 //!
-//! No effect depends on an incomplete frame at the end of the log, so the next batch overwrites it. A damaged frame before the end
-//! means corruption, and the agent refuses to start. When the log has grown much larger than its content, it is rewritten to another
-//! file, and the two change places. This other file is not emptied first, so older bytes can follow the last frame of a log. They
-//! have another marker.
+//! No effect depends on an incomplete frame at the end of the log, so the next batch overwrites it. A damaged
+//! frame before the end means corruption, and the agent refuses to start. When the log has grown much larger
+//! than its content, it is rewritten to another file, and the two change places. This other file is not
+//! emptied first, so older bytes can follow the last frame of a log. They have another marker.
 //!
-//! Disk space for the log and for that new file is reserved in advance. A task can fill the disk of the work directory, and the
-//! agent must still be able to store that the task was killed. If the disk is full already, the agent reserves the space after
-//! the next deletion of sandboxes.
+//! Disk space for the log and for that new file is reserved in advance. A task can fill the disk of the work
+//! directory, and the agent must still be able to store that the task was killed. If the disk is full
+//! already, the agent reserves the space after the next deletion of sandboxes.
 
 mod frames;
 
@@ -37,16 +38,19 @@ use rustix::{
 
 use frames::{FrameError, Marker};
 
-/// Maximum time to wait for the lock. A child process of the previous owner inherits the lock between fork and exec.
+/// Maximum time to wait for the lock. A child process of the previous owner inherits the lock between fork
+/// and exec.
 const LOCK_WITHIN: Duration = Duration::from_secs(1);
 /// Directory for the agent's own data in the work directory, and the name of the log in it.
 const META: &str = "meta";
 const LOG: &str = "agent.log";
 const LOCK_AGAIN: Duration = Duration::from_millis(10);
-/// The log is rewritten when it is larger than this and than [`GROWTH_MAX`] times its size after the last rewrite.
+/// The log is rewritten when it is larger than this and than [`GROWTH_MAX`] times its size after the last
+/// rewrite.
 const COMPACT_BYTES_MIN: u64 = 4 << 20;
 const GROWTH_MAX: u64 = 4;
-/// Disk space that is reserved for each log, in addition to its content, and the size of the parts in which it is reserved.
+/// Disk space that is reserved for each log, in addition to its content, and the size of the parts in which
+/// it is reserved.
 const RESERVE_BYTES: u64 = 16 << 20;
 const RESERVE_PART_BYTES: usize = 1 << 20;
 /// File system type of btrfs, as `statfs` reports it.
@@ -60,7 +64,8 @@ enum Batch<'a> {
     /// The beginning of a log.
     #[n(0)]
     First {
-        /// Random number from before the agent's first registration. With it, the cluster assigns only one id.
+        /// Random number from before the agent's first registration. With it, the cluster assigns only one
+        /// id.
         #[cbor(n(0), with = "cbor")]
         nonce: [u8; 16],
         #[n(1)]
@@ -143,8 +148,8 @@ pub enum CheckpointError {
 }
 
 impl CheckpointError {
-    /// The cause, if the disk or the quota of the agent's user is full, or if too many files are open. The old log is still in its
-    /// place then.
+    /// The cause, if the disk or the quota of the agent's user is full, or if too many files are open. The
+    /// old log is still in its place then.
     pub(crate) fn shortage(&self) -> Option<&io::Error> {
         match self {
             Self::Io { source, .. } if is_shortage(source) => Some(source),
@@ -224,19 +229,20 @@ impl Checkpoint {
         Ok((checkpoint, records))
     }
 
-    /// The lock on the work directory. It is released when the checkpoint and all clones of the lock are dropped.
+    /// The lock on the work directory. It is released when the checkpoint and all clones of the lock are
+    /// dropped.
     pub(crate) fn lock(&self) -> Arc<File> {
         self.lock.clone()
     }
 
-    /// A random value, chosen before the agent registers for the first time. It ensures that repeated registrations
-    /// result in a single agent id.
+    /// A random value, chosen before the agent registers for the first time. It ensures that repeated
+    /// registrations result in a single agent id.
     pub(crate) fn nonce(&self) -> [u8; 16] {
         self.nonce
     }
 
-    /// Writes the records as one batch and syncs them before it returns. After an error, only [`Checkpoint::compact`] may
-    /// follow, because the log can end with a part of the batch.
+    /// Writes the records as one batch and syncs them before it returns. After an error, only
+    /// [`Checkpoint::compact`] may follow, because the log can end with a part of the batch.
     pub(crate) fn append(&mut self, records: &[Record]) -> Result<(), CheckpointError> {
         // Injected bug for the chaos suite: launches are started without being stored.
         let without_tasks: Vec<Record>;
@@ -288,8 +294,8 @@ impl Checkpoint {
     }
 }
 
-/// Returns an error if the work directory contains files of other programs. Accepted are the remains of an interrupted
-/// first start, and `lost+found`.
+/// Returns an error if the work directory contains files of other programs. Accepted are the remains of an
+/// interrupted first start, and `lost+found`.
 fn refuse_foreign(work_dir: &Path) -> Result<(), CheckpointError> {
     let listing_failed = |error| failed(work_dir, "listing", error);
     let entries = match fs::read_dir(work_dir) {
@@ -332,7 +338,8 @@ fn create(path: &Path) -> Result<(), CheckpointError> {
 }
 
 /// Writes a complete log to another file, syncs it, moves it to `path`, and syncs the directory. `sync` is
-/// [`File::sync_all`], except in the test that checks this order. Returns the file, its marker, and the length of the log.
+/// [`File::sync_all`], except in the test that checks this order. Returns the file, its marker, and the
+/// length of the log.
 fn replace(
     path: &Path,
     nonce: [u8; 16],
@@ -341,7 +348,8 @@ fn replace(
 ) -> Result<(File, Marker, u64), CheckpointError> {
     let fresh = path.with_extension("new");
     let marker = rand::rng().random();
-    // Once the log has moved, the error must not look like a shortage, after which the old log would be used again.
+    // Once the log has moved, the error must not look like a shortage, after which the old log would be used
+    // again.
     let folder = path.parent().unwrap_or(Path::new("/"));
     let folder_file = File::open(folder).map_err(|error| failed(folder, "opening the folder", error))?;
 
@@ -358,7 +366,8 @@ fn replace(
 
 /// Moves the new log to the path of the old one, and the old one to the path of the next log.
 ///
-/// If the old log were deleted, a task that fills the disk could take its space before the agent has reserved it again.
+/// If the old log were deleted, a task that fills the disk could take its space before the agent has reserved
+/// it again.
 fn exchange(fresh: &Path, path: &Path) -> io::Result<()> {
     match renameat_with(CWD, fresh, CWD, path, RenameFlags::EXCHANGE) {
         Ok(()) => Ok(()),
@@ -375,7 +384,8 @@ fn reserve(log: &File, bytes: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Opens the file for the next log. If it has much more disk space than a log with `bytes` of content needs, gives it back.
+/// Opens the file for the next log. If it has much more disk space than a log with `bytes` of content needs,
+/// gives it back.
 fn open_next(path: &Path, bytes: u64) -> io::Result<File> {
     let file = open_private(path)?;
     // Btrfs writes changed data to new space, so only space without data is a reserve.
@@ -386,16 +396,17 @@ fn open_next(path: &Path, bytes: u64) -> io::Result<File> {
     Ok(file)
 }
 
-/// Opens or creates a private file for writing. It keeps its content, and with it its disk space, until it is overwritten.
+/// Opens or creates a private file for writing. It keeps its content, and with it its disk space, until it is
+/// overwritten.
 fn open_private(path: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).truncate(false).write(true).mode(PRIVATE).open(path)
 }
 
 /// Drops the page cache of the file, so that the next read returns what is on disk.
 ///
-/// After a failed write of an earlier process, the page cache may contain data that the kernel never writes again and
-/// that is lost at the next reboot. Only clean pages can be dropped, so the file is synced first. If the sync fails,
-/// the next read still returns what is on disk.
+/// After a failed write of an earlier process, the page cache may contain data that the kernel never writes
+/// again and that is lost at the next reboot. Only clean pages can be dropped, so the file is synced first.
+/// If the sync fails, the next read still returns what is on disk.
 fn drop_page_cache(path: &Path) -> Result<(), CheckpointError> {
     let file = File::open(path).map_err(|error| failed(path, "opening", error))?;
     if let Err(error) = file.sync_all() {
@@ -405,7 +416,8 @@ fn drop_page_cache(path: &Path) -> Result<(), CheckpointError> {
     dropped.map_err(|error| failed(path, "dropping the page cache", error.into()))
 }
 
-/// Opens a log with `bytes` of content. New batches overwrite what follows: an unfinished write, or the rest of an older log.
+/// Opens a log with `bytes` of content. New batches overwrite what follows: an unfinished write, or the rest
+/// of an older log.
 fn open_at(path: &Path, bytes: u64) -> Result<File, CheckpointError> {
     let opened = OpenOptions::new().write(true).open(path);
     let mut file = opened.map_err(|error| failed(path, "opening", error))?;

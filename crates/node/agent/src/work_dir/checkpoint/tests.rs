@@ -182,8 +182,8 @@ fn a_torn_tail_is_overwritten() {
     }
 }
 
-/// Frameworks choose most bytes of a batch. The bytes here begin with a frame that would be intact without a marker, and continue
-/// with the length of a large frame at every fourth offset.
+/// Frameworks choose most bytes of a batch. The bytes here begin with a frame that would be intact without a
+/// marker, and continue with the length of a large frame at every fourth offset.
 #[test]
 fn no_data_of_frameworks_in_a_torn_tail_looks_like_a_frame() {
     let dir = tempfile::tempdir().unwrap();

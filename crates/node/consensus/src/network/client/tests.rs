@@ -37,7 +37,8 @@ fn option() -> RPCOption {
 
 #[tokio::test]
 async fn a_refused_connection_is_retried_after_a_pause() {
-    // Linux refuses connections to a socket that is bound but does not listen. The socket keeps the port occupied.
+    // Linux refuses connections to a socket that is bound but does not listen. The socket keeps the port
+    // occupied.
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let address = socket.local_addr().unwrap().to_string();

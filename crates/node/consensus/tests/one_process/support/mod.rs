@@ -1,5 +1,5 @@
-//! A cluster in one process, with real Raft and real sockets on loopback. The logs are in memory or in sled. Proxies
-//! between the nodes can interrupt or slow down connections.
+//! A cluster in one process, with real Raft and real sockets on loopback. The logs are in memory or in sled.
+//! Proxies between the nodes can interrupt or slow down connections.
 
 pub(crate) mod disk;
 pub(crate) mod register;
@@ -64,11 +64,12 @@ const PIECE_BYTES: usize = 16 << 10;
 
 /// A lossy proxy delays one piece of data in this number.
 const LOST_ONE_IN: u64 = 100;
-/// Delay of a lost piece of data and everything after it. This is the shortest retransmission timeout of Linux.
+/// Delay of a lost piece of data and everything after it. This is the shortest retransmission timeout of
+/// Linux.
 const RETRANSMITTED_AFTER: Duration = Duration::from_millis(200);
 
-/// Maximum delay that a proxy makes up for. A busy machine wakes the proxy late, and without this the bandwidth would
-/// be far too low.
+/// Maximum delay that a proxy makes up for. A busy machine wakes the proxy late, and without this the
+/// bandwidth would be far too low.
 const MADE_UP_FOR: Duration = Duration::from_millis(200);
 
 /// Size above which a piece of data counts as a large packet.
@@ -175,8 +176,8 @@ impl Cable {
         self.set(false).await;
     }
 
-    /// Interrupts or restores the proxy. Interrupting closes all connections and waits for their end, so that no more
-    /// data is forwarded.
+    /// Interrupts or restores the proxy. Interrupting closes all connections and waits for their end, so that
+    /// no more data is forwarded.
     async fn set(&self, whole: bool) {
         self.whole.send_replace(whole);
         if !whole {
@@ -185,8 +186,8 @@ impl Cable {
     }
 }
 
-/// A listener, and a socket that keeps its port. When the listener is gone, connections are refused until it is bound again, and
-/// no other test gets the port.
+/// A listener, and a socket that keeps its port. When the listener is gone, connections are refused until it
+/// is bound again, and no other test gets the port.
 async fn reserved_port() -> (TcpSocket, TcpListener) {
     let port = TcpSocket::new_v4().unwrap();
     // Allows the listener, which has this option, too.
@@ -305,7 +306,8 @@ impl Cluster {
         Self::plan(count, tune).await.boot_over(Some(speed)).await
     }
 
-    /// Like [`Cluster::start_wired`], but every hundredth piece of data is delayed as if it were lost and sent again.
+    /// Like [`Cluster::start_wired`], but every hundredth piece of data is delayed as if it were lost and
+    /// sent again.
     pub(crate) async fn start_lossy(count: u64, tune: fn(&mut Options)) -> Self {
         let speed = Speed { loses: true, ..Speed::FAST };
         Self::plan(count, tune).await.boot_over(Some(speed)).await
@@ -431,7 +433,8 @@ impl Cluster {
         }
     }
 
-    /// Refuses the connections of one node to another one, like a firewall. The opposite direction still works.
+    /// Refuses the connections of one node to another one, like a firewall. The opposite direction still
+    /// works.
     pub(crate) async fn refuse_from(&self, from: u64, to: u64) {
         self.cables.as_ref().expect("the cluster is wired")[&(from, to)].refuse().await;
     }

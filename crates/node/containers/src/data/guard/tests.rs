@@ -100,7 +100,8 @@ impl Machine {
         end(watch, 1).await;
     }
 
-    /// Deletes a volume. A child of another test may have inherited the lock of an ended task, until it runs its program.
+    /// Deletes a volume. A child of another test may have inherited the lock of an ended task, until it runs
+    /// its program.
     async fn delete(&self, id: &VolumeId) -> Result<(), String> {
         loop {
             match self.volumes.delete(id, &BTreeSet::new()).await.map_err(|error| error.to_string()) {

@@ -1,8 +1,9 @@
-//! Lets a team run only the images that it could pull itself, although the engine has one store for everybody.
+//! Lets a team run only the images that it could pull itself, although the engine has one store for
+//! everybody.
 //!
-//! A successful pull proves nothing, because the engine skips what it has. Docker 20.10 answers a pull by a known digest without
-//! asking for the manifest. It also gives a known image a new name if any registry names its id. So the agent asks for a
-//! [`Proof`], and records it, so that later starts need no registry.
+//! A successful pull proves nothing, because the engine skips what it has. Docker 20.10 answers a pull by a
+//! known digest without asking for the manifest. It also gives a known image a new name if any registry names
+//! its id. So the agent asks for a [`Proof`], and records it, so that later starts need no registry.
 
 use std::io;
 
@@ -29,7 +30,8 @@ enum Proof {
     LocalName,
     /// The engine has the image only from the named repository, which must show its manifest to the team.
     Manifest,
-    /// The engine also has the image from elsewhere, so the named repository must send the content that the id is the hash of.
+    /// The engine also has the image from elsewhere, so the named repository must send the content that the
+    /// id is the hash of.
     Content,
 }
 
@@ -69,7 +71,8 @@ async fn is_insecure(settings: &RegistryServiceConfig, registry: &str) -> bool {
 }
 
 impl DockerImages {
-    /// Returns the image of a container, and locks it. Pulls the image unless the engine has it for this container.
+    /// Returns the image of a container, and locks it. Pulls the image unless the engine has it for this
+    /// container.
     pub(in crate::docker) async fn provide(
         &self,
         container: &Container,
@@ -107,7 +110,8 @@ impl DockerImages {
         self.docker.inspect_image(name).await.map_err(|error| io::Error::other(describe(&error)))
     }
 
-    /// Returns true if a container needs no further proof. Outside of teams, the right to use Docker includes all its images.
+    /// Returns true if a container needs no further proof. Outside of teams, the right to use Docker includes
+    /// all its images.
     async fn may_run(&self, container: &Container, name: &str, image: &ImageInspect) -> bool {
         if !container.is_of_team() || needed_proof(name, image) == Proof::LocalName {
             return true;

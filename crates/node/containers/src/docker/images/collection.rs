@@ -1,4 +1,5 @@
-//! Deletes pulled images, the least recently used first. The images of recent revisions therefore stay as long as there is room.
+//! Deletes pulled images, the least recently used first. The images of recent revisions therefore stay as
+//! long as there is room.
 
 use std::{
     collections::BTreeSet,
@@ -21,11 +22,12 @@ use crate::{
     docker::{connect, describe, disk, is_missing},
 };
 
-/// Free parts of the disk, in addition to the agent's headroom, at which the periodic collection starts and stops. Images go before
-/// sandboxes, because they can be pulled again.
+/// Free parts of the disk, in addition to the agent's headroom, at which the periodic collection starts and
+/// stops. Images go before sandboxes, because they can be pulled again.
 const START_MARGIN: f64 = 0.05;
 const STOP_MARGIN: f64 = 0.1;
-/// Minimum time since the last use of an image for the periodic collection. A task that has just failed soon needs its image again.
+/// Minimum time since the last use of an image for the periodic collection. A task that has just failed soon
+/// needs its image again.
 const UNUSED_MIN: Duration = Duration::from_secs(30);
 
 /// An image that may be deleted.
@@ -96,7 +98,8 @@ impl DockerImages {
         Ok(deleted)
     }
 
-    /// Returns the images that may be deleted, the least recently used first. Updates the records of all others.
+    /// Returns the images that may be deleted, the least recently used first. Updates the records of all
+    /// others.
     async fn unused(&self) -> io::Result<Vec<UnusedImage>> {
         // The records are read first, so that the list has each of their images that exists.
         let all = self.with_records(|records| Ok(records.all())).await?;
@@ -109,7 +112,8 @@ impl DockerImages {
         self.with_records(move |records| {
             let mut unused = Vec::new();
             for record in all {
-                // A failed update is repeated in the next round. It must not prevent deletions on a full disk.
+                // A failed update is repeated in the next round. It must not prevent deletions on a full
+                // disk.
                 match state(&record, &images, &used) {
                     ImageState::Unused(names) => unused.push(UnusedImage { record, names }),
                     ImageState::Needed => {
@@ -136,7 +140,8 @@ impl DockerImages {
             return Ok(false);
         };
 
-        // The daemon deletes an image with its last name, so a name that somebody adds meanwhile keeps the image.
+        // The daemon deletes an image with its last name, so a name that somebody adds meanwhile keeps the
+        // image.
         let names = if names.is_empty() { Names::from([id.clone()]) } else { names };
         for name in &names {
             match self.remove_name(name, &id).await {
@@ -157,7 +162,8 @@ impl DockerImages {
         Ok(true)
     }
 
-    /// Removes a name, unless a pull has moved it to another image. Without `force`, the daemon keeps an image that has a container.
+    /// Removes a name, unless a pull has moved it to another image. Without `force`, the daemon keeps an
+    /// image that has a container.
     async fn remove_name(&self, name: &str, id: &str) -> Result<(), bollard::errors::Error> {
         if self.docker.inspect_image(name).await?.id.as_deref() == Some(id) {
             let options = RemoveImageOptions { force: false, noprune: true, ..Default::default() };

@@ -1,7 +1,8 @@
 //! Pulls images, and deletes them again when the disk of the Docker Engine fills up.
 //!
-//! The engine may have other users, and a pulled image cannot get a label. Therefore, [`records`] has the images and names that
-//! pulls of this agent have added, and [`collection`] deletes nothing else. [`access`] keeps the images of teams apart.
+//! The engine may have other users, and a pulled image cannot get a label. Therefore, [`records`] has the
+//! images and names that pulls of this agent have added, and [`collection`] deletes nothing else. [`access`]
+//! keeps the images of teams apart.
 
 mod access;
 mod collection;

@@ -1,8 +1,10 @@
-//! The files that say which images this agent has pulled. Executors and the agent use them at the same time. All functions block.
+//! The files that say which images this agent has pulled. Executors and the agent use them at the same time.
+//! All functions block.
 //!
-//! `pulled/ID` lists the names that pulls have given to an image, and its time of change is the last use. `pulls/` has a locked
-//! file for each pull in progress. If the executor dies after the daemon has finished, the agent completes the record from it.
-//! `readers/ID` lists the owners that have proved that they may read an image.
+//! `pulled/ID` lists the names that pulls have given to an image, and its time of change is the last use.
+//! `pulls/` has a locked file for each pull in progress. If the executor dies after the daemon has finished,
+//! the agent completes the record from it. `readers/ID` lists the owners that have proved that they may read
+//! an image.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -109,7 +111,8 @@ impl Records {
         records
     }
 
-    /// Records a use of an image, and prevents its deletion while the result is open. Waits for a deletion in progress.
+    /// Records a use of an image, and prevents its deletion while the result is open. Waits for a deletion in
+    /// progress.
     pub(super) fn lock_for_use(&self, id: &str) -> io::Result<File> {
         let file = File::open(self.pulled().join(id))?;
         flock(&file, FlockOperation::LockShared)?;
@@ -117,8 +120,8 @@ impl Records {
         Ok(file)
     }
 
-    /// Delays all uses of an image while the result is open. Returns `None` if the image is locked, or was used since `record`
-    /// was read.
+    /// Delays all uses of an image while the result is open. Returns `None` if the image is locked, or was
+    /// used since `record` was read.
     pub(super) fn lock_for_deletion(&self, record: &Record) -> Option<File> {
         let file = File::open(self.pulled().join(&record.id)).ok()?;
         flock(&file, FlockOperation::NonBlockingLockExclusive).ok()?;

@@ -1,7 +1,7 @@
 //! The inputs of a stack in the cluster: stored secrets, links, volumes and privileges.
 //!
-//! Permissions are those of the caller, but the stack's team gets the result. An input of another owner therefore needs the explicit
-//! consent of the caller, who may not have written the file.
+//! Permissions are those of the caller, but the stack's team gets the result. An input of another owner
+//! therefore needs the explicit consent of the caller, who may not have written the file.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -82,8 +82,9 @@ pub(super) fn refusals(
     errors
 }
 
-/// Returns an error for each service that would write the same data with and without the confinement of a team. Its users then
-/// have other ids on the machine, so it would lock out the earlier writers, and no rollback would restore the owners of the files.
+/// Returns an error for each service that would write the same data with and without the confinement of a
+/// team. Its users then have other ids on the machine, so it would lock out the earlier writers, and no
+/// rollback would restore the owners of the files.
 pub(super) fn changes_of_file_owners(
     state: &State,
     stack: Option<&Stack>,

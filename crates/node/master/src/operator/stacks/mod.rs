@@ -28,7 +28,8 @@ use request::{Prepared, Translator};
 
 /// Number of attempts of a change while other requests change the same stack.
 const ATTEMPTS_MAX: usize = 5;
-/// Delay of a change for each KiB that it writes to the log. A rollback of a few bytes can write a whole revision.
+/// Delay of a change for each KiB that it writes to the log. A rollback of a few bytes can write a whole
+/// revision.
 const DELAY_PER_KIB: Duration = Duration::from_millis(4);
 /// Maximum number of agents that a plan leaves out.
 const WITHOUT_AGENTS_MAX: usize = 100;

@@ -1,4 +1,5 @@
-//! Turns the request for a change into its command: chooses the owner, checks permissions, and copies and seals secrets.
+//! Turns the request for a change into its command: chooses the owner, checks permissions, and copies and
+//! seals secrets.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,7 +41,8 @@ use crate::{
 
 /// Maximum length of an idempotency key, in bytes.
 const KEY_BYTES_MAX: usize = 64;
-/// Maximum size of the stored secrets that one definition copies, in bytes. Few bytes of a request can name many of them.
+/// Maximum size of the stored secrets that one definition copies, in bytes. Few bytes of a request can name
+/// many of them.
 const COPIED_BYTES_MAX: usize = 1 << 20;
 
 /// The result of the checks.
@@ -124,7 +126,8 @@ impl Translator {
             &change,
         )?;
 
-        // After the permissions, so that no error reveals what others have. A rollback takes no new inputs, and a restart changes nothing.
+        // After the permissions, so that no error reveals what others have. A rollback takes no new inputs,
+        // and a restart changes nothing.
         if let Some(revision) = change.revision()
             && !matches!(change, StackChange::Restart(..))
         {
@@ -252,7 +255,8 @@ impl Translator {
         Ok(Owner { framework: orphan.map_or_else(new_id, |known| known.id.clone()), role, user: user.into() })
     }
 
-    /// After a restore, agents may run a stack that is newer than the backup. Checks that no new instances would start beside those.
+    /// After a restore, agents may run a stack that is newer than the backup. Checks that no new instances
+    /// would start beside those.
     fn check_no_duplicate(&self, name: &str, owner: &Owner) -> Result<(), ApiError> {
         if self.state().awaits_unknown_agents_at(self.now) {
             return Err(ApiError::Conflict("the cluster was just restored, and agents are still reporting their tasks; try again in 15 s".to_owned()));
@@ -337,7 +341,8 @@ impl Translator {
         Ok(Revision { is_rollback: true, ..revision })
     }
 
-    /// Returns the newest revision, but with the service as it runs or is about to. An update that was rolled back stays so.
+    /// Returns the newest revision, but with the service as it runs or is about to. An update that was rolled
+    /// back stays so.
     fn restart(&self, stack: &Stack, name: &str) -> Result<Revision, ApiError> {
         let spec =
             stack.services.get(name).and_then(|service| stack.spec(name, service.next.or(service.revision)?));

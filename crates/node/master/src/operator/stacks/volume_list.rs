@@ -63,7 +63,8 @@ pub(super) fn volume_users<'a>(
     users
 }
 
-/// The stack and the role to which a copy belongs. The report of its agent counts only if the masters have no record.
+/// The stack and the role to which a copy belongs. The report of its agent counts only if the masters have no
+/// record.
 pub(super) fn owner_of(state: &State, id: &VolumeId, info: Option<&VolumeInfo>) -> Option<(String, Role)> {
     if let Some(volume) = state.volume(id) {
         return Some((volume.stack.clone(), volume.role.clone()));
@@ -71,8 +72,8 @@ pub(super) fn owner_of(state: &State, id: &VolumeId, info: Option<&VolumeInfo>) 
     info.map(|info| (info.stack.clone(), Role::parse(&info.role).unwrap_or_else(|_| Role::any())))
 }
 
-/// Returns the copies that the caller may see, by volume and agent. An empty `stack` means all stacks. `reports` has a key for each
-/// agent that has answered.
+/// Returns the copies that the caller may see, by volume and agent. An empty `stack` means all stacks.
+/// `reports` has a key for each agent that has answered.
 pub(super) fn merge(
     state: &State,
     permissions: &Permissions,
@@ -126,7 +127,8 @@ pub(super) fn merge(
     copies
 }
 
-/// Returns each volume with each agent that has reported it or is recorded for it, or else once without an agent.
+/// Returns each volume with each agent that has reported it or is recorded for it, or else once without an
+/// agent.
 fn known_copies<'a>(
     state: &'a State,
     users: &'a BTreeMap<VolumeId, Vec<VolumeUser<'_>>>,

@@ -61,8 +61,8 @@ impl Operator<'_> {
         Ok(self.server.stack_pool.run(self.context.caller.name(), list).await?)
     }
 
-    /// Lets an agent take its present copy for the data of a volume. The caller must have been authorized. Returns the location to
-    /// record, or `None` if the users of the volume need none.
+    /// Lets an agent take its present copy for the data of a volume. The caller must have been authorized.
+    /// Returns the location to record, or `None` if the users of the volume need none.
     pub(super) async fn accept_volume(
         &self,
         state: &State,
@@ -104,8 +104,8 @@ impl Operator<'_> {
         Ok(Some(Location::Shared(sharing)))
     }
 
-    /// Stops the tasks that a restored backup lacks, and that use another copy than the assigned one. The scheduler cannot do that,
-    /// because the state does not tell an assignment from the result of a survey.
+    /// Stops the tasks that a restored backup lacks, and that use another copy than the assigned one. The
+    /// scheduler cannot do that, because the state does not tell an assignment from the result of a survey.
     pub(super) async fn stop_other_writers(
         &self,
         name: &str,
@@ -172,7 +172,8 @@ impl Operator<'_> {
     }
 
     async fn delete_copy(&self, id: &VolumeId, agent: &AgentId, host: &str) -> Result<(), ApiError> {
-        // The agent continues if the caller or this master stops waiting, so the audit trail gets a record first.
+        // The agent continues if the caller or this master stops waiting, so the audit trail gets a record
+        // first.
         self.note("start_volume_deletion", format!("{id} on {host}"), Default::default()).await;
         let volumes = BTreeSet::from([id.clone()]);
         match self.volume_client().ask(agent, Action::Delete, &volumes).await {

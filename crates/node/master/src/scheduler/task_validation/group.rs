@@ -1,5 +1,5 @@
-//! Validates a LAUNCH_GROUP operation. If one task of the group is invalid, all its tasks are rejected with the same
-//! message.
+//! Validates a LAUNCH_GROUP operation. If one task of the group is invalid, all its tasks are rejected with
+//! the same message.
 
 use mesarch_proto::mesos::v1::{self, container_info, executor_info, health_check, offer};
 use mesarch_state::{
@@ -14,8 +14,8 @@ use super::{
     validate_description, validate_executor_description,
 };
 
-/// Maximum total size of the TaskInfos of a group, each including the executor, in bytes. The agent and the executor
-/// receive them in one message.
+/// Maximum total size of the TaskInfos of a group, each including the executor, in bytes. The agent and the
+/// executor receive them in one message.
 const GROUP_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// Validates a group. `first` is the position of its first task among all launches of the call.

@@ -1,7 +1,8 @@
 //! Validates a TaskInfo against itself, the agent of its offers and its framework.
 //!
-//! The rules have the same order as in Mesos, and the first violation is reported. `apply` checks everything that
-//! depends on other tasks: duplicate ids, the remaining resources of the offers, and other executors with the same id.
+//! The rules have the same order as in Mesos, and the first violation is reported. `apply` checks everything
+//! that depends on other tasks: duplicate ids, the remaining resources of the offers, and other executors
+//! with the same id.
 
 mod check;
 mod container;
@@ -40,13 +41,13 @@ pub(crate) struct Context {
     pub(crate) framework: FrameworkId,
     /// Role of the offers.
     pub(crate) role: Role,
-    /// The agent of the offers, and whether it supports resource limits. `None` if the offers are not outstanding;
-    /// `apply` then rejects them.
+    /// The agent of the offers, and whether it supports resource limits. `None` if the offers are not
+    /// outstanding; `apply` then rejects them.
     pub(crate) agent: Option<(AgentId, bool)>,
     /// Stored descriptions of the launched tasks' executors that already exist on the agent.
     pub(crate) executors: BTreeMap<ExecutorId, Bytes>,
-    /// Executors of the launched groups that already have tasks on the agent. The value is true if these tasks share
-    /// the executor's cgroups.
+    /// Executors of the launched groups that already have tasks on the agent. The value is true if these
+    /// tasks share the executor's cgroups.
     pub(crate) shares_cgroups: BTreeMap<ExecutorId, bool>,
     /// True if a quota limits the memory of the role.
     pub(crate) is_memory_limited: bool,
@@ -97,8 +98,8 @@ pub(crate) fn validate_launch(info: v1::TaskInfo, context: &Context) -> Launch {
     authorize_and_convert(info, context)
 }
 
-/// Validates the task of a stack's service, before its secrets are sealed. Each launch sets the ids, and under a quota also the
-/// limit of memory.
+/// Validates the task of a stack's service, before its secrets are sealed. Each launch sets the ids, and
+/// under a quota also the limit of memory.
 pub(crate) fn validate_template(template: &v1::TaskInfo, context: &Context) -> Rule {
     let mut info = v1::TaskInfo { task_id: v1::TaskId { value: "instance".to_owned() }, ..template.clone() };
     if context.is_memory_limited {
@@ -156,8 +157,9 @@ fn authorize_and_convert(mut info: v1::TaskInfo, context: &Context) -> Launch {
 
 /// Replaces an executor's description by the stored one if that is its short form.
 ///
-/// `apply` accepts only equal descriptions for an existing executor, but the agent may have reported a shortened one
-/// (see [`mesarch_mesos_api::essentials`]). The agent receives the full description with the task and compares it, too.
+/// `apply` accepts only equal descriptions for an existing executor, but the agent may have reported a
+/// shortened one (see [`mesarch_mesos_api::essentials`]). The agent receives the full description with the
+/// task and compares it, too.
 fn adopt_shortened(executor: &mut ExecutorSpec, known: &BTreeMap<ExecutorId, Bytes>) {
     let Some(stored) = known.get(&executor.id).filter(|stored| **stored != executor.info) else { return };
     let info = v1::ExecutorInfo::decode(executor.info.clone());
@@ -179,7 +181,8 @@ pub(crate) fn invalid(info: &v1::TaskInfo, message: String) -> Launch {
     }
 }
 
-/// Shortens an id that is far too long to be valid, because the masters store it until the framework has read the error.
+/// Shortens an id that is far too long to be valid, because the masters store it until the framework has read
+/// the error.
 fn shortened_id(id: &str) -> &str {
     &id[..id.floor_char_boundary(2 * mesarch_types::id::TEXT_ID_BYTES_MAX)]
 }

@@ -13,7 +13,8 @@ use super::Rule;
 
 /// Resources that support limits.
 const LIMITED: [&str; 2] = ["cpus", "mem"];
-/// Maximum number of resources of all tasks of a group and their executor. Each of them is compared with all others.
+/// Maximum number of resources of all tasks of a group and their executor. Each of them is compared with all
+/// others.
 const TOGETHER_MAX: usize = 10_000;
 /// Minimum resources of an executor for task groups. Any amount of disk is sufficient.
 const EXECUTOR_MIN: [(&str, Scalar); 3] =
@@ -57,7 +58,8 @@ fn validate_list(what: &str, list: &[v1::Resource], role: &Role) -> Result<Resou
     Ok(resources)
 }
 
-/// Checks volumes. The volumes of a task must already exist, so they must be reserved, persistent and mounted.
+/// Checks volumes. The volumes of a task must already exist, so they must be reserved, persistent and
+/// mounted.
 fn validate_volumes(what: &str, list: &[v1::Resource]) -> Rule {
     for resource in list {
         let Some(disk) = &resource.disk else { continue };
@@ -171,7 +173,8 @@ fn requested_memory(list: &[v1::Resource]) -> Scalar {
     resources_from_v1(list).map(|resources| resources.quantities().get("mem")).unwrap_or_default()
 }
 
-/// Checks the resources of tasks and executors that are launched together. Ranges and set items must not overlap.
+/// Checks the resources of tasks and executors that are launched together. Ranges and set items must not
+/// overlap.
 pub(super) fn validate_together(what: &str, parts: &[&[v1::Resource]]) -> Rule {
     let count: usize = parts.iter().map(|part| part.len()).sum();
     if count > TOGETHER_MAX {

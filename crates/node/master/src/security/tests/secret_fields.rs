@@ -1,4 +1,5 @@
-//! Finds the fields of the type `Secret` in the descriptors of the protocol, so that the tests also cover future ones.
+//! Finds the fields of the type `Secret` in the descriptors of the protocol, so that the tests also cover
+//! future ones.
 
 use std::collections::BTreeSet;
 
@@ -151,7 +152,8 @@ fn only_known_parts_of_requests_have_secrets() {
         "mesos.v1.agent.Call.add_resource_provider_config",
         "mesos.v1.agent.Call.update_resource_provider_config",
         "mesos.v1.agent.Call.prune_images",
-        // The reports of an executor. Its statuses are passed on unchanged, so none of their fields is secret.
+        // The reports of an executor. Its statuses are passed on unchanged, so none of their fields is
+        // secret.
         "mesos.v1.executor.Call.subscribe",
         "mesos.v1.executor.Call.update",
     ];

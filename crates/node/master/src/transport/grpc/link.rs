@@ -50,10 +50,11 @@ use crate::{
 const HELLO_WAIT: Duration = Duration::from_secs(10);
 /// Maximum size of a message from an agent, in bytes. Inventories are the largest messages.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
-/// Maximum number of items in the lists of a message, such as tasks. An empty item has 2 bytes, and needs over 100 bytes
-/// when it is decoded.
+/// Maximum number of items in the lists of a message, such as tasks. An empty item has 2 bytes, and needs
+/// over 100 bytes when it is decoded.
 const MESSAGE_ITEMS_MAX: usize = 250_000;
-/// Time for the rest of a message that has begun. Pings detect silent agents earlier; this limit frees the memory.
+/// Time for the rest of a message that has begun. Pings detect silent agents earlier; this limit frees the
+/// memory.
 const MESSAGE_WAIT: Duration = Duration::from_secs(300);
 
 /// Maximum number of links of one agent. It needs one; the others are broken without the leader knowing.
@@ -107,7 +108,8 @@ impl Service {
         Self { server, bodies, shares: Arc::default() }
     }
 
-    /// Returns the reader and the queue limits for a new link with this key, and the permit that counts the link.
+    /// Returns the reader and the queue limits for a new link with this key, and the permit that counts the
+    /// link.
     fn take_share(
         &self,
         key: Option<Fingerprint>,
@@ -135,8 +137,8 @@ impl Service {
         Ok((bodies, queues, Some(permit)))
     }
 
-    /// Opens a link. Masters that do not lead reject agents at once, because agents learn from `watch_leader` when to
-    /// connect.
+    /// Opens a link. Masters that do not lead reject agents at once, because agents learn from `watch_leader`
+    /// when to connect.
     fn connect(self, request: Request<RequestStream>) -> Result<Response<Outgoing<Bytes>>, Status> {
         let Leadership::Leading(leader) = self.server.leadership.borrow().clone() else {
             return Err(Status::failed_precondition("this master does not lead"));
@@ -315,7 +317,8 @@ struct Reader {
     key: Option<Fingerprint>,
     _keyless: Option<KeylessLink>,
     _permit: Option<Arc<OwnedSemaphorePermit>>,
-    /// The id that the agent claims. If the agent registered on this link, the id is looked up when it is first needed.
+    /// The id that the agent claims. If the agent registered on this link, the id is looked up when it is
+    /// first needed.
     agent: Option<AgentId>,
 }
 
@@ -373,7 +376,8 @@ impl Reader {
         loop {
             let kind = messages.next().await?;
 
-            // An inventory completes an attachment, which the agent may have delayed until after its revocation.
+            // An inventory completes an attachment, which the agent may have delayed until after its
+            // revocation.
             if matches!(kind, Kind::Inventory(_)) && self.is_key_revoked() {
                 return Err(End::WrongKey);
             }
@@ -398,7 +402,8 @@ impl Reader {
         self.key.is_some_and(|key| valid_nonce(&self.server, key).is_none())
     }
 
-    /// Removes the agent of this link. After a failure, the agent counts as disconnected, and later as unreachable.
+    /// Removes the agent of this link. After a failure, the agent counts as disconnected, and later as
+    /// unreachable.
     async fn unregister(&mut self) {
         let Some(agent) = self.agent_id() else { return };
         tracing::info!(%agent, "an agent unregisters");
@@ -461,8 +466,8 @@ impl Reader {
         Ok(Some(Input::FromAgent { link, message }))
     }
 
-    /// Forwards a message from an executor to its scheduler. The message may be lost, because it is never stored in the
-    /// log. An agent can send messages only to frameworks that run something on it.
+    /// Forwards a message from an executor to its scheduler. The message may be lost, because it is never
+    /// stored in the log. An agent can send messages only to frameworks that run something on it.
     fn forward(&mut self, message: ExecutorMessage) {
         let Some(agent) = self.agent_id() else { return };
         if message.data.len() > mesarch_mesos_api::executor::PAYLOAD_BYTES_MAX
@@ -482,8 +487,8 @@ impl Reader {
         }
     }
 
-    /// Returns the agent's id, if the agent is attached with this link. An agent that registered on this link received
-    /// its id after the link was opened.
+    /// Returns the agent's id, if the agent is attached with this link. An agent that registered on this link
+    /// received its id after the link was opened.
     fn agent_id(&mut self) -> Option<AgentId> {
         let published = self.server.newest();
         if self.agent.is_none() {

@@ -133,8 +133,8 @@ async fn parse(server: &ServerContext, bytes: Bytes) -> Result<(Box<Call>, Type)
     Ok((call, kind))
 }
 
-/// Sends each record as a message, and a final status at the end. If the stream ends because the client reads too
-/// slowly, the queued records are dropped, because the client might never read them.
+/// Sends each record as a message, and a final status at the end. If the stream ends because the client reads
+/// too slowly, the queued records are dropped, because the client might never read them.
 fn outgoing(records: Records, end: oneshot::Receiver<CloseReason>) -> Outgoing<Bytes> {
     let waiting = records.waiting();
     let (sender, receiver) = oneshot::channel();

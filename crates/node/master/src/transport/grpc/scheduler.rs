@@ -1,7 +1,7 @@
 //! The scheduler API over gRPC.
 //!
-//! Unlike in a generated service, requests and events are raw bytes. This allows checking required fields before
-//! decoding, as over HTTP, and sending events as they are encoded in the queue.
+//! Unlike in a generated service, requests and events are raw bytes. This allows checking required fields
+//! before decoding, as over HTTP, and sending events as they are encoded in the queue.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! The gRPC services for users, ACLs, secrets, the CA and the audit trail, for machines that join, and for signing in.
+//! The gRPC services for users, ACLs, secrets, the CA and the audit trail, for machines that join, and for
+//! signing in.
 
 use std::sync::Arc;
 

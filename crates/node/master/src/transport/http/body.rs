@@ -8,8 +8,8 @@ use mesarch_mesos_api::{ContentType, recordio};
 
 use crate::leader::scheduler_streams::EventReceiver;
 
-/// Returns the events of a scheduler as a body. Each RecordIO record is one frame of the body and therefore one HTTP
-/// chunk, because some clients expect exactly one record per chunk.
+/// Returns the events of a scheduler as a body. Each RecordIO record is one frame of the body and therefore
+/// one HTTP chunk, because some clients expect exactly one record per chunk.
 pub(super) fn events(events: EventReceiver) -> Body {
     Body::from_stream(stream::unfold(events, |mut events| async move {
         let record = events.next().await?;

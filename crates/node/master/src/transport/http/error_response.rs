@@ -31,8 +31,8 @@ pub(super) struct Target {
 impl Target {
     /// Returns the response to a failed request.
     ///
-    /// If another master leads, the client is redirected. `Retry-After` means that the request had no effect, so the header
-    /// is omitted if the outcome is unknown.
+    /// If another master leads, the client is redirected. `Retry-After` means that the request had no effect,
+    /// so the header is omitted if the outcome is unknown.
     pub(super) async fn failure(&self, server: &ServerContext, error: &ApiError) -> Response<Body> {
         let elsewhere = match error {
             ApiError::NotLeader(leader) => Some(leader.clone()),
@@ -56,7 +56,8 @@ impl Target {
     }
 }
 
-/// Redirects a client. The parts of the location come from a valid request line and a validated configuration.
+/// Redirects a client. The parts of the location come from a valid request line and a validated
+/// configuration.
 pub(super) fn redirect(location: &str) -> Response<Body> {
     match HeaderValue::from_str(location) {
         Ok(location) => {
@@ -82,8 +83,8 @@ pub(super) fn of(error: &ApiError) -> Response<Body> {
     response
 }
 
-/// Adds the name of the exhausted resource to the response. `Retry-After` is longer than for a full queue, because
-/// resources take longer to become free.
+/// Adds the name of the exhausted resource to the response. `Retry-After` is longer than for a full queue,
+/// because resources take longer to become free.
 fn add_exhausted_resource(response: &mut Response<Body>, full: &ResourceExhausted) {
     const RETRY_AFTER_SECONDS: u16 = 5;
     response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(RETRY_AFTER_SECONDS));

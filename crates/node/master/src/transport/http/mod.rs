@@ -28,8 +28,8 @@ pub(crate) use server::{relays_max, serve};
 use error_response::Target;
 use routes::{Endpoint, Route};
 
-/// Handles one request. Its future is part of the connection's future, which exists as long as the connection, so it is
-/// kept small.
+/// Handles one request. Its future is part of the connection's future, which exists as long as the
+/// connection, so it is kept small.
 pub(crate) async fn handle(
     server: Arc<ServerContext>,
     ui: &web_ui::WebUi,

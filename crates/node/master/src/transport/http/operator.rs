@@ -37,7 +37,8 @@ use crate::{
 
 /// Maximum time for a connection to send the queued events after its stream has ended.
 const END_WAIT: Duration = Duration::from_secs(30);
-/// Maximum time for a connection to send the queued events if the stream ended because the client read too slowly.
+/// Maximum time for a connection to send the queued events if the stream ended because the client read too
+/// slowly.
 const TOO_SLOW_WAIT: Duration = Duration::from_secs(1);
 
 /// A decoded and well-formed call, and the encoding of its response.
@@ -98,7 +99,8 @@ async fn answer(
     if kind == Type::Subscribe {
         return match connection {
             Some(connection) => stream_events(server, context, source, content_type, connection).await,
-            // On a shared HTTP/2 connection, a slow client cannot be cut off without affecting its other requests.
+            // On a shared HTTP/2 connection, a slow client cannot be cut off without affecting its other
+            // requests.
             None => Ok(refusal(
                 StatusCode::HTTP_VERSION_NOT_SUPPORTED,
                 "SUBSCRIBE needs a connection of its own: use HTTP/1.1",
@@ -191,8 +193,8 @@ async fn stream_events(
     Ok(response)
 }
 
-/// Sets a deadline for the client to read the rest of an ended stream, so that it cannot keep the connection open
-/// forever.
+/// Sets a deadline for the client to read the rest of an ended stream, so that it cannot keep the connection
+/// open forever.
 fn set_drain_deadline(end: CloseReason, connection: &ConnectionTimeouts) {
     match end {
         CloseReason::Gone => {}
@@ -213,8 +215,8 @@ struct EventBody {
 
 impl Drop for EventBody {
     fn drop(&mut self) {
-        // The connection has sent everything, or it is closed. Remove its deadline, because it may serve other requests
-        // now.
+        // The connection has sent everything, or it is closed. Remove its deadline, because it may serve
+        // other requests now.
         self.connection.spare();
     }
 }

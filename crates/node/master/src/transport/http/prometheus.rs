@@ -46,8 +46,8 @@ pub(super) fn metrics(server: &ServerContext) -> Response<Body> {
     }))
 }
 
-/// Lists the members and the agents, except unreachable ones. Every master answers from its own state, so that monitoring
-/// works without a leader.
+/// Lists the members and the agents, except unreachable ones. Every master answers from its own state, so
+/// that monitoring works without a leader.
 pub(super) async fn targets(server: &ServerContext) -> Response<Body> {
     let members = MembershipReport::of(&server.consensus).members;
     let published = server.newest();

@@ -1,4 +1,5 @@
-//! `POST /v1/relay`: the bodies of the request and of the response are the two directions of a connection to another server.
+//! `POST /v1/relay`: the bodies of the request and of the response are the two directions of a connection to
+//! another server.
 
 use std::{future::ready, io, time::Duration};
 
@@ -21,8 +22,8 @@ use crate::{context::ServerContext, operator::relay};
 const TARGET: &str = "mesarch-relay-to";
 /// Maximum number of bytes that are read from the server at once.
 const BUFFER_BYTES: usize = 32 * 1024;
-/// Time for which a connection stays open after its credential was revoked. The server enforces the revocation itself, and its
-/// last response may contain the caller's new token.
+/// Time for which a connection stays open after its credential was revoked. The server enforces the
+/// revocation itself, and its last response may contain the caller's new token.
 const REVOKED_WAIT: Duration = Duration::from_secs(10);
 
 pub(super) async fn answer(

@@ -29,8 +29,8 @@ async fn body(
     read_call(bodies, (&parts.method, &parts.headers), encoding, body, bytes_max).await
 }
 
-/// Decodes a POST request that contains one call. Also returns the head of the request. The call is boxed, because it
-/// is large and moved several times.
+/// Decodes a POST request that contains one call. Also returns the head of the request. The call is boxed,
+/// because it is large and moved several times.
 pub(super) async fn call<M: ApiMessage + Send + 'static>(
     server: &ServerContext,
     bodies: &BodyReader,
@@ -47,7 +47,8 @@ pub(super) async fn call<M: ApiMessage + Send + 'static>(
     Ok((parts, call))
 }
 
-/// Decodes a POST request that contains at most `max` calls as RecordIO. Also returns the head of the request.
+/// Decodes a POST request that contains at most `max` calls as RecordIO. Also returns the head of the
+/// request.
 pub(super) async fn calls<M: ApiMessage + Send + 'static>(
     server: &ServerContext,
     bodies: &BodyReader,

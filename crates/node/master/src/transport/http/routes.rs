@@ -1,8 +1,8 @@
 //! Maps URL paths to endpoints.
 //!
-//! As in Mesos, the first path segment names a process. Paths without a process belong to the master: `/state` is the
-//! same as `/master/state`. For unknown nested paths, the longest known prefix is used. Paths are decoded and normalised
-//! before the lookup.
+//! As in Mesos, the first path segment names a process. Paths without a process belong to the master:
+//! `/state` is the same as `/master/state`. For unknown nested paths, the longest known prefix is used. Paths
+//! are decoded and normalised before the lookup.
 
 use mesarch_http_server::EndpointAccess;
 use mesarch_mesos_api::url::normal_path;
@@ -153,8 +153,8 @@ pub(super) struct Route {
     pub(super) long_path: String,
 }
 
-/// All endpoints with their full path and description. Only endpoints of the process `master` can be reached without
-/// the process name.
+/// All endpoints with their full path and description. Only endpoints of the process `master` can be reached
+/// without the process name.
 const TABLE: &[(&str, Endpoint, &str)] = &[
     ("/master/api/v1/scheduler", Endpoint::Scheduler, "the v1 scheduler API"),
     ("/master/api/v1", Endpoint::Operator, "the v1 operator API"),

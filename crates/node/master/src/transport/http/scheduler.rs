@@ -25,8 +25,8 @@ use crate::{
     scheduler::{self, CallError, StreamRequest, Subscription},
 };
 
-/// Maximum number of acknowledgements in one request. The limit keeps the command small enough to be accepted when the
-/// disk is nearly full, because acknowledgements free space.
+/// Maximum number of acknowledgements in one request. The limit keeps the command small enough to be accepted
+/// when the disk is nearly full, because acknowledgements free space.
 const ACKNOWLEDGEMENTS_MAX: usize = 256;
 
 /// Header with the stream id of a call.
@@ -88,8 +88,8 @@ async fn parse(
     Ok(ParsedCall { call, kind, headers: parts.headers })
 }
 
-/// Handles a request with several ACKNOWLEDGE calls, encoded as RecordIO. Hundreds of acknowledgements then cost as
-/// much as one.
+/// Handles a request with several ACKNOWLEDGE calls, encoded as RecordIO. Hundreds of acknowledgements then
+/// cost as much as one.
 ///
 /// If this master no longer leads, the request fails without a redirect and the client must retry.
 async fn acknowledge_together(
@@ -153,7 +153,8 @@ async fn subscribe(
     let subscribe = call.subscribe.unwrap_or_default();
     let (id, body) = match scheduler::subscribe(server, leader, subscribe, requested, reader).await? {
         Subscription::Accepted { id, events } => {
-            // With HTTP/1.1, the connection serves only this stream, and would keep the events of a scheduler that does not read.
+            // With HTTP/1.1, the connection serves only this stream, and would keep the events of a scheduler
+            // that does not read.
             if let Some(connection) = connection {
                 let is_overdue = events.is_overdue();
                 tokio::spawn(async move {

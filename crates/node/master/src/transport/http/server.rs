@@ -35,8 +35,8 @@ use crate::{
 
 /// Number of file descriptors that client connections cannot use.
 ///
-/// Proposals are rejected when fewer than 64 descriptors are free. The other 64 are for the log, the connections
-/// between masters, the listeners, and administrators of the machine.
+/// Proposals are rejected when fewer than 64 descriptors are free. The other 64 are for the log, the
+/// connections between masters, the listeners, and administrators of the machine.
 const FILES_RESERVE: u64 = 128;
 
 /// gRPC services that need no credential. Anyone may ask for the leader, or sign in. The other calls of
@@ -58,7 +58,8 @@ pub(crate) fn relays_max() -> usize {
     (connection_capacity(FILES_RESERVE) / 16).clamp(4, 1024)
 }
 
-/// Serves requests until `stop` is cancelled. Then event streams end, and open connections get a short time to finish.
+/// Serves requests until `stop` is cancelled. Then event streams end, and open connections get a short time
+/// to finish.
 pub(crate) async fn serve(
     listener: TcpListener,
     server: Arc<ServerContext>,
@@ -145,8 +146,8 @@ impl ConnectionService for ClientPort {
         self.server.authenticator.is_agent(&client.peer)
     }
 
-    /// The names of all members count. Other masters redirect to the name in the membership, which can differ from the
-    /// advertised one.
+    /// The names of all members count. Other masters redirect to the name in the membership, which can differ
+    /// from the advertised one.
     fn is_own_name(&self, name: &str) -> bool {
         let has_name =
             |address: &str| address.rsplit_once(':').is_some_and(|(host, _)| is_same_name(host, name));

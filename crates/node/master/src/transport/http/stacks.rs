@@ -1,4 +1,5 @@
-//! Changes of stacks and their plans as JSON. A body is translated to protobuf, and then takes the path of a gRPC call.
+//! Changes of stacks and their plans as JSON. A body is translated to protobuf, and then takes the path of a
+//! gRPC call.
 
 use std::sync::LazyLock;
 
@@ -59,7 +60,8 @@ fn check_head(headers: &HeaderMap, query: Option<&str>) -> Result<(), Invalid> {
         return Err(invalid("unknown parameter; this request has only a body"));
     }
 
-    // A page of another site cannot send this type without the server's consent, even in a browser that omits `Origin`.
+    // A page of another site cannot send this type without the server's consent, even in a browser that omits
+    // `Origin`.
     let content_type = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let media_type = content_type.and_then(|text| text.split(';').next()).unwrap_or_default();
     if !media_type.trim().eq_ignore_ascii_case("application/json") {

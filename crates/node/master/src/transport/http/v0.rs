@@ -1,4 +1,5 @@
-//! The unversioned (v0) endpoints of Mesos, which many tools rely on. Changes are translated to calls of the v1 API.
+//! The unversioned (v0) endpoints of Mesos, which many tools rely on. Changes are translated to calls of the
+//! v1 API.
 
 use axum::body::Body;
 use http::{Method, Request, Response, StatusCode};
@@ -122,7 +123,8 @@ fn authorize(local: Local, permissions: &Permissions) -> Result<(), Denied> {
     permissions.check(Action::GetEndpoint, Some(path))
 }
 
-/// Serves `/redirect`: redirects to the address of the leader, without a path. The leader redirects to itself.
+/// Serves `/redirect`: redirects to the address of the leader, without a path. The leader redirects to
+/// itself.
 async fn redirect_to_leader(server: &ServerContext) -> Response<Body> {
     let mut response = match crate::operator::leader(server).await {
         Ok(_) => error_response::redirect(&format!("//{}", server.identity.address())),
@@ -203,7 +205,8 @@ fn audit_record_json(record: &AuditRecord) -> serde_json::Value {
     })
 }
 
-/// Selects the endpoint by method, for paths that support reads and writes. Read-only endpoints accept any method.
+/// Selects the endpoint by method, for paths that support reads and writes. Read-only endpoints accept any
+/// method.
 fn endpoint_of(endpoint: Endpoint, method: &Method) -> Endpoint {
     let is_read = matches!(*method, Method::GET | Method::HEAD);
     match endpoint {

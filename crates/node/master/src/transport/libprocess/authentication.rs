@@ -1,7 +1,7 @@
 //! Authenticates schedulers by SASL.
 //!
-//! The mechanism is PLAIN. Its user and secret are checked like those of HTTP Basic. Each later message has the user's present rights. CRAM-MD5, the
-//! default of Mesos, would need secrets that masters can read.
+//! The mechanism is PLAIN. Its user and secret are checked like those of HTTP Basic. Each later message has
+//! the user's present rights. CRAM-MD5, the default of Mesos, would need secrets that masters can read.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -121,7 +121,8 @@ impl Authentication {
         self.attempts.push_front((process.pid.clone(), scheduler));
         self.attempts.truncate(SCHEDULERS_MAX);
 
-        // Without security, any mechanism succeeds. Drivers prefer CRAM-MD5, which does not reveal their secret.
+        // Without security, any mechanism succeeds. Drivers prefer CRAM-MD5, which does not reveal their
+        // secret.
         let mut mechanisms = Vec::new();
         if process.server.keys.mode == SecurityMode::Off {
             mechanisms.push(CRAM_MD5.to_owned());
@@ -181,7 +182,8 @@ impl Authentication {
     }
 }
 
-/// Aborts the driver with the reason. SASL's own message for a failure would do that too, but anybody can guess the id of `process`.
+/// Aborts the driver with the reason. SASL's own message for a failure would do that too, but anybody can
+/// guess the id of `process`.
 async fn fail(process: &Driver, scheduler: Pid, reason: &str) {
     Driver { pid: scheduler, ..process.clone() }.reject(reason).await;
 }

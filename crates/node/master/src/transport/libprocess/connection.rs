@@ -36,8 +36,8 @@ use crate::{
     leader::{LeaderHandle, leadership::Leadership},
 };
 
-/// Maximum size of the messages that wait for the task, in bytes. A larger message waits alone. At this limit the server stops
-/// reading the connection.
+/// Maximum size of the messages that wait for the task, in bytes. A larger message waits alone. At this limit
+/// the server stops reading the connection.
 const QUEUE_BYTES_MAX: usize = 64 * 1024;
 /// Size with which each waiting message counts in addition to its body, in bytes.
 const MESSAGE_OVERHEAD: usize = 512;
@@ -45,10 +45,11 @@ const MESSAGE_OVERHEAD: usize = 512;
 const UNCOMMITTED_BYTES_MAX: usize = 256 * 1024;
 /// Maximum number of schedulers on one connection. A program has one connection for all its drivers.
 pub(super) const SCHEDULERS_MAX: usize = 64;
-/// Maximum time that a subscription waits for this master to lead. A detector can name it a moment earlier, and the driver would
-/// repeat its message only after seconds.
+/// Maximum time that a subscription waits for this master to lead. A detector can name it a moment earlier,
+/// and the driver would repeat its message only after seconds.
 const LEADER_WAIT: Duration = Duration::from_secs(2);
-/// Time for the messages that still wait when a connection without a subscription closes, and for the errors that schedulers then get.
+/// Time for the messages that still wait when a connection without a subscription closes, and for the errors
+/// that schedulers then get.
 pub(super) const DRAIN_WAIT: Duration = Duration::from_secs(3);
 /// Maximum time for the last calls of a scheduler that has exited.
 pub(super) const LAST_CALLS_WAIT: Duration = Duration::from_secs(30);
@@ -191,7 +192,8 @@ impl Connection {
         }
     }
 
-    /// Handles messages until the last one or until `drained`. Then tells the schedulers that their connection has ended.
+    /// Handles messages until the last one or until `drained`. Then tells the schedulers that their
+    /// connection has ended.
     async fn serve(mut self, mut messages: mpsc::UnboundedReceiver<Received>, drained: &CancellationToken) {
         let handle_all = async {
             while let Some(received) = self.next(&mut messages).await {
@@ -280,8 +282,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Returns as soon as no later call can overtake this one. Frameworks launch and kill thousands of tasks one by one, so these
-    /// calls must share their commits.
+    /// Returns as soon as no later call can overtake this one. Frameworks launch and kill thousands of tasks
+    /// one by one, so these calls must share their commits.
     async fn submit(&mut self, driver: &Driver, caller: Arc<Caller>, call: Box<Call>) {
         let Some(session) = self.sessions.get(&driver.pid) else {
             drop(call);
@@ -358,7 +360,8 @@ impl Connection {
         }
 
         let pid = driver.pid.clone();
-        // The earlier session lasts until this one exists. Its end would start the failover timeout, which can be zero.
+        // The earlier session lasts until this one exists. Its end would start the failover timeout, which
+        // can be zero.
         if let Some(session) = Session::open(driver, leader, caller, subscribe, force, current).await {
             self.sessions.insert(pid, session);
             self.has_subscribed.cancel();

@@ -22,11 +22,12 @@ use crate::{
 
 /// The error with which Mesos tells a scheduler that its subscription has ended.
 pub(super) const DISCONNECTED: &str = "Framework disconnected";
-/// Time after the start of a term in which a driver's detector may not have reported it yet. It allows for several
-/// ZooKeeper sessions that time out.
+/// Time after the start of a term in which a driver's detector may not have reported it yet. It allows for
+/// several ZooKeeper sessions that time out.
 const DETECTION_TIME: Duration = Duration::from_secs(15);
 
-/// Time after the start of a term in which it may begin again. A driver repeats a lost authentication after up to 7 s.
+/// Time after the start of a term in which it may begin again. A driver repeats a lost authentication after
+/// up to 7 s.
 const REPEAT_TERM_WITHIN: Duration = Duration::from_secs(30);
 /// Time after which a program that has closed its connection by exiting no longer listens.
 const EXIT_WAIT: Duration = Duration::from_millis(500);
@@ -127,7 +128,8 @@ impl Driver {
         self.abort(None, reason).await;
     }
 
-    /// Answers a call that has no subscription on its connection. Without an error, its driver would wait for ever.
+    /// Answers a call that has no subscription on its connection. Without an error, its driver would wait for
+    /// ever.
     pub(super) async fn refuse_call(&self) {
         self.warn("ignored a call of a native driver", "it has not subscribed on this connection");
         if self.leader().is_some_and(|leader| leader.began.elapsed() > DETECTION_TIME) {
@@ -137,10 +139,11 @@ impl Driver {
 
     /// Handles a driver whose connection has closed before it was subscribed.
     ///
-    /// A driver opens a persistent connection only when its detector reports a leader. If that one fails, it opens one for each message,
-    /// and can never subscribe. This happens whenever a master leads again after its machine has crashed: the driver still has the
-    /// dead connection from before. A new start of the term makes the detector report again. That disconnects all other drivers, so this
-    /// is done at most once per election, and soon after it.
+    /// A driver opens a persistent connection only when its detector reports a leader. If that one fails, it
+    /// opens one for each message, and can never subscribe. This happens whenever a master leads again after
+    /// its machine has crashed: the driver still has the dead connection from before. A new start of the term
+    /// makes the detector report again. That disconnects all other drivers, so this is done at most once per
+    /// election, and soon after it.
     pub(super) async fn recover_connection(&self) {
         // Some schedulers exit at each failover, just after their driver has begun to authenticate.
         tokio::time::sleep(EXIT_WAIT).await;
@@ -173,8 +176,9 @@ impl Driver {
 
     /// Sends an error, at which the driver aborts. `ended` is the subscription that the error is about.
     ///
-    /// Sends nothing if the driver has another subscription, or could have one at another leader: the cause may be a forged message.
-    /// Returns true if it was sent. The usual cause of a failure is that the scheduler has exited.
+    /// Sends nothing if the driver has another subscription, or could have one at another leader: the cause
+    /// may be a forged message. Returns true if it was sent. The usual cause of a failure is that the
+    /// scheduler has exited.
     pub(super) async fn abort(&self, ended: Option<&StreamId>, reason: &str) -> bool {
         if self.server.consensus.lease_read().await.is_err() {
             return false;
@@ -198,8 +202,8 @@ impl Driver {
             .find(|framework| framework.stream().and_then(|(stream, _)| stream.driver()) == Some(&pid))
     }
 
-    /// Returns the stream for a subscription with the framework id `id`. Returns `None` if the pid belongs to the subscription
-    /// of another connection, whose scheduler would get the events of both.
+    /// Returns the stream for a subscription with the framework id `id`. Returns `None` if the pid belongs to
+    /// the subscription of another connection, whose scheduler would get the events of both.
     pub(super) fn request_stream(
         &self,
         state: &State,

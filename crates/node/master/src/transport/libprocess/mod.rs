@@ -1,17 +1,21 @@
-//! Serves schedulers that use Mesos' native driver. Each message becomes the call of the v1 API that [`crate::scheduler`] executes.
+//! Serves schedulers that use Mesos' native driver. Each message becomes the call of the v1 API that
+//! [`crate::scheduler`] executes.
 //!
-//! The driver sends its messages on one connection to the client port, and listens for ours at the address in its pid. Three facts
-//! shape this module:
+//! The driver sends its messages on one connection to the client port, and listens for ours at the address in
+//! its pid. Three facts shape this module:
 //!
-//! - **The pid proves nothing.** Credentials and subscriptions therefore belong to the connection on which they were made. The master
-//!   connects back only to the address from which a connection comes, or to networks that the operator has permitted.
-//! - **The driver reads no responses, and repeats only its subscription.** A message therefore waits where an HTTP call would be
-//!   refused, and a launch that fails gets a status update.
-//! - **The driver ignores a broken connection, and aborts at any error message.** The leader sends one when a subscription ends for
-//!   good. It sends none when the leadership ends, because the driver then follows its detector.
+//! - **The pid proves nothing.** Credentials and subscriptions therefore belong to the connection on which
+//!   they were made. The master connects back only to the address from which a connection comes, or to
+//!   networks that the operator has permitted.
+//! - **The driver reads no responses, and repeats only its subscription.** A message therefore waits where an
+//!   HTTP call would be refused, and a launch that fails gets a status update.
+//! - **The driver ignores a broken connection, and aborts at any error message.** The leader sends one when a
+//!   subscription ends for good. It sends none when the leadership ends, because the driver then follows its
+//!   detector.
 //!
-//! Each [`connection`] has one task, and one link back to the driver. The limits of the client port therefore apply to both, except
-//! for about 30 s after the connection has closed. Links that repeat an error count against [`LINGERING_LINKS_MAX`].
+//! Each [`connection`] has one task, and one link back to the driver. The limits of the client port therefore
+//! apply to both, except for about 30 s after the connection has closed. Links that repeat an error count
+//! against [`LINGERING_LINKS_MAX`].
 
 mod authentication;
 mod connection;
@@ -159,8 +163,8 @@ pub(crate) fn proved_caller(client: &Client, credential: &[u8]) -> Option<Arc<Ca
     client.extensions.lock().get::<Mailbox>()?.credentials().caller(credential)
 }
 
-/// Returns true if a message from `source` may make this master connect to `target`. Without this rule, a stranger could send requests
-/// from the master's address to any machine.
+/// Returns true if a message from `source` may make this master connect to `target`. Without this rule, a
+/// stranger could send requests from the master's address to any machine.
 fn may_connect(target: IpAddr, source: IpAddr, permitted: &[IpNet]) -> bool {
     // A program on this machine connects from 127.0.0.1, whichever loopback address it listens at.
     let is_same_machine = target == source || target.is_loopback() && source.is_loopback();
@@ -169,8 +173,8 @@ fn may_connect(target: IpAddr, source: IpAddr, permitted: &[IpNet]) -> bool {
 
 /// Returns the pid under which a driver knows this master. The driver ignores all other senders.
 ///
-/// `local` is the address at which the driver's connection has arrived. Behind NAT, only the advertised address is right. If that is
-/// a name, the driver or its detector has resolved it.
+/// `local` is the address at which the driver's connection has arrived. Behind NAT, only the advertised
+/// address is right. If that is a name, the driver or its detector has resolved it.
 fn own_pid(advertised: &str, local: SocketAddr) -> Pid {
     let local = SocketAddr::new(local.ip().to_canonical(), local.port());
     let address = if local.ip().is_loopback() { local } else { advertised.parse().unwrap_or(local) };

@@ -73,7 +73,8 @@ struct Subscriber {
 }
 
 impl Session {
-    /// Subscribes a scheduler. Returns `None` if it was rejected, or has to try again. `current` is its session at this leader.
+    /// Subscribes a scheduler. Returns `None` if it was rejected, or has to try again. `current` is its
+    /// session at this leader.
     pub(super) async fn open(
         driver: Driver,
         leader: Arc<LeaderHandle>,
@@ -82,7 +83,8 @@ impl Session {
         force: bool,
         current: Option<&Session>,
     ) -> Option<Self> {
-        // A driver ignores the answer while its detector has no leader. It then repeats its first subscription.
+        // A driver ignores the answer while its detector has no leader. It then repeats its first
+        // subscription.
         let is_repeated = current.is_some();
         let is_first = force || id_of(&subscribe).is_none();
         if let Some(current) = current
@@ -91,7 +93,8 @@ impl Session {
             subscribe.framework_info.id = Some(framework_id(&current.subscriber.framework));
         }
 
-        // A driver that gets no answer repeats its first subscription, and each repetition would create a framework.
+        // A driver that gets no answer repeats its first subscription, and each repetition would create a
+        // framework.
         if let Err(error) = driver.link.connect().await {
             driver.warn_unreachable(error);
             return None;
@@ -147,8 +150,8 @@ impl Session {
         self.is_open() && Arc::ptr_eq(&self.subscriber.leader, leader)
     }
 
-    /// Returns true if a subscription that has arrived at `at` only repeats that of this session. A new subscription would withdraw
-    /// the offers that the scheduler is about to use.
+    /// Returns true if a subscription that has arrived at `at` only repeats that of this session. A new
+    /// subscription would withdraw the offers that the scheduler is about to use.
     pub(super) fn is_repetition(&self, at: Instant) -> bool {
         at < self.opened + REPETITION_TIME
     }
@@ -181,7 +184,8 @@ impl Session {
         }
     }
 
-    /// Deactivates the framework of a driver that has aborted. Its tasks continue, and it may still tear its framework down.
+    /// Deactivates the framework of a driver that has aborted. Its tasks continue, and it may still tear its
+    /// framework down.
     pub(super) async fn deactivate(&self, caller: &Caller) {
         let Subscriber { driver, leader, framework, stream } = &self.subscriber;
         let attempt = || scheduler::deactivate(&driver.server, leader, caller, framework, stream.as_str());
@@ -236,8 +240,9 @@ impl Subscriber {
         Self { driver, ..self.clone() }
     }
 
-    /// Sends the final error again, until a new connection takes it or nobody listens. The first one is lost if a network outage has
-    /// ended the subscription, and the scheduler would wait until its tasks are killed.
+    /// Sends the final error again, until a new connection takes it or nobody listens. The first one is lost
+    /// if a network outage has ended the subscription, and the scheduler would wait until its tasks are
+    /// killed.
     ///
     /// Ends with the leadership, and when the framework has subscribed again or is forgotten.
     async fn repeat_error(self, reason: String) {
@@ -278,7 +283,8 @@ impl Subscriber {
         }
     }
 
-    /// Returns true if this is the last subscription of a framework that the masters know, also as a removed one.
+    /// Returns true if this is the last subscription of a framework that the masters know, also as a removed
+    /// one.
     fn is_last(&self) -> bool {
         let state = &self.driver.server.newest().state;
         state.removed_framework(&self.framework).is_some()
@@ -311,8 +317,8 @@ impl Subscriber {
         }
     }
 
-    /// Takes all offers back whenever the link was reset. An offer that the scheduler has missed would keep its resources for ever.
-    /// Agents repeat lost updates by themselves.
+    /// Takes all offers back whenever the link was reset. An offer that the scheduler has missed would keep
+    /// its resources for ever. Agents repeat lost updates by themselves.
     async fn replace_lost_offers(&self, caller: &Caller) -> Infallible {
         let mut resets = self.driver.link.resets();
         // The link keeps the channel open.
@@ -404,7 +410,8 @@ impl Subscriber {
     }
 }
 
-/// Repeats a call for up to [`BUSY_WAIT`] while the leader is overloaded, because a driver does not repeat it.
+/// Repeats a call for up to [`BUSY_WAIT`] while the leader is overloaded, because a driver does not repeat
+/// it.
 async fn repeat_while_busy<F>(attempt: impl Fn() -> F) -> Result<(), CallError>
 where
     F: Future<Output = Result<(), CallError>>,
@@ -418,7 +425,8 @@ where
     }
 }
 
-/// Names the master by the pid that the driver knows. The master's own info has no IP address if it is advertised under a name.
+/// Names the master by the pid that the driver knows. The master's own info has no IP address if it is
+/// advertised under a name.
 fn with_address(mut info: v1::MasterInfo, pid: &Pid) -> v1::MasterInfo {
     if let IpAddr::V4(ip) = pid.address().ip() {
         // Mesos stores the bytes in network order.

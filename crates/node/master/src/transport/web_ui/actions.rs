@@ -1,7 +1,8 @@
 //! Executes a submitted form at the leader, and asks it for the plan that a confirmation shows.
 //!
-//! A browser cannot follow the redirect of a form to another master, because that is another origin. A follower
-//! therefore forwards the form with the user's credential, and the leader authenticates and authorizes the user itself.
+//! A browser cannot follow the redirect of a form to another master, because that is another origin. A
+//! follower therefore forwards the form with the user's credential, and the leader authenticates and
+//! authorizes the user itself.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -142,7 +143,8 @@ impl UiRequest<'_> {
         }
     }
 
-    /// Responds with a redirect to the page that shows the change, or with the form and the reason of the failure.
+    /// Responds with a redirect to the page that shows the change, or with the form and the reason of the
+    /// failure.
     pub(super) async fn submit(&self, action: Action, body: Incoming) -> Result<Response<Body>, Busy> {
         let form = match self.context.bodies.read_up_to(&self.headers, body, FORM_BYTES_MAX).await {
             Ok(form) => form,

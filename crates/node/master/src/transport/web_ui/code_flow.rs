@@ -75,7 +75,8 @@ impl UiRequest<'_> {
         next: &str,
     ) -> Result<Response<Body>, ApiError> {
         let (issuer, client) = self.issuer_for_people(name)?;
-        // A forged host changes only the forger's own flow, and the provider accepts only registered addresses.
+        // A forged host changes only the forger's own flow, and the provider accepts only registered
+        // addresses.
         let host = uri.authority().map_or(self.header(header::HOST), |authority| authority.as_str());
         let scheme = if self.context.client.peer.is_encrypted { "https" } else { "http" };
         let ui_url = client.ui_url.unwrap_or_else(|| format!("{scheme}://{host}"));

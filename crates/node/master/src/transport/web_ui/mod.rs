@@ -1,4 +1,5 @@
-//! Serves the web UI. `mesarch_web_ui` writes the pages; this module fetches their inputs and executes the actions.
+//! Serves the web UI. `mesarch_web_ui` writes the pages; this module fetches their inputs and executes the
+//! actions.
 //!
 //! - `leader_reports`: the allocator's reasons, which only the leader knows
 //! - `actions`: executes a form at the leader, and fetches its plan

@@ -1,10 +1,11 @@
 //! Reads the files and the measurements of tasks from their agents.
 //!
-//! An agent must not see the user's token, so the master sends its own certificate. It checks the ACL `access_sandboxes`
-//! first, and limits the request to the Unix user that it has checked. The agent then refuses the sandboxes of other
-//! users, for example that of a later task with the same id.
+//! An agent must not see the user's token, so the master sends its own certificate. It checks the ACL
+//! `access_sandboxes` first, and limits the request to the Unix user that it has checked. The agent then
+//! refuses the sandboxes of other users, for example that of a later task with the same id.
 //!
-//! For a measurement, the master checks `view_containers`, and passes on only the figures of the task's own container.
+//! For a measurement, the master checks `view_containers`, and passes on only the figures of the task's own
+//! container.
 
 use std::{io, time::Duration};
 
@@ -110,7 +111,8 @@ fn refused(response: &Response<Bytes>) -> Problem {
     Problem::new(kind, format!("The agent has answered: {}", reason(response)))
 }
 
-/// Returns the headers that limit a read to the sandboxes of one Unix user. A caller who may read all sandboxes needs none.
+/// Returns the headers that limit a read to the sandboxes of one Unix user. A caller who may read all
+/// sandboxes needs none.
 fn user_restriction(permissions: &Permissions, action: Action, user: &str) -> HeaderMap {
     let mut headers = HeaderMap::new();
     if action == Action::AccessSandbox && !permissions.allows_all(action) {
@@ -319,7 +321,8 @@ impl UiRequest<'_> {
         sandboxes.into_iter().zip(contents).collect()
     }
 
-    /// Returns the measurements that arrive within [`AGENT_WAIT`]. The page says how many instances have none.
+    /// Returns the measurements that arrive within [`AGENT_WAIT`]. The page says how many instances have
+    /// none.
     pub(super) async fn stack_usage(&self, view: &View, stack: &str) -> Result<Vec<InstanceUsage>, Problem> {
         let mut requests = Vec::new();
         for instances in view.measured_instances(stack, &self.context.caller.permissions)? {
@@ -339,7 +342,8 @@ impl UiRequest<'_> {
         instances.iter().filter_map(|instance| instance.usage(&containers)).collect()
     }
 
-    /// Responds with a part of a file as a page, with the next part as JSON for the script, or with the whole file.
+    /// Responds with a part of a file as a page, with the next part as JSON for the script, or with the whole
+    /// file.
     pub(super) async fn file(&self, address: &TaskAddress) -> Result<Response<Body>, Busy> {
         let file = self.parameters.get("file");
         let offset = self.parameters.number("offset");

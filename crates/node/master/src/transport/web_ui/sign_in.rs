@@ -54,7 +54,8 @@ pub(crate) fn session(server: &ServerContext, headers: &HeaderMap) -> Option<Hea
 }
 
 impl WebUi {
-    /// Responds to a request for `path` with the form. After signing in, the browser opens the address `next`.
+    /// Responds to a request for `path` with the form. After signing in, the browser opens the address
+    /// `next`.
     pub(crate) fn sign_in_page(
         &self,
         server: &ServerContext,

@@ -38,8 +38,9 @@ enum ResolveError {
 
 /// Publishes the tree, or `None` while this master cannot name a leader. Returns when consensus has stopped.
 ///
-/// The tree changes with each BeginTerm, because that ends all subscriptions. A leader can begin again without an election.
-/// The last tree stays during an election, because clients take a missing leader for one more failover.
+/// The tree changes with each BeginTerm, because that ends all subscriptions. A leader can begin again
+/// without an election. The last tree stays during an election, because clients take a missing leader for one
+/// more failover.
 pub(super) async fn publish(server: &ServerContext, trees: watch::Sender<Option<Arc<Tree>>>) {
     let mut leadership = server.consensus.leadership();
     let mut states = server.handles.published.clone();
@@ -102,7 +103,8 @@ async fn resolve_until_found(
     }
 }
 
-/// Returns the address in the pid of the master that advertises `host`. `own_ip` is the address that this master listens on.
+/// Returns the address in the pid of the master that advertises `host`. `own_ip` is the address that this
+/// master listens on.
 async fn resolve(host: &str, own_ip: IpAddr) -> Result<Ipv4Addr, ResolveError> {
     if let Ok(ip) = host.parse() {
         return Ok(ip);
@@ -111,8 +113,8 @@ async fn resolve(host: &str, own_ip: IpAddr) -> Result<Ipv4Addr, ResolveError> {
     choose(found.map(|address| address.ip()), own_ip)
 }
 
-/// Chooses the lowest address, so that all masters choose the same one. Debian resolves a machine's own name to
-/// 127.0.1.1, so loopback counts only in a cluster on loopback.
+/// Chooses the lowest address, so that all masters choose the same one. Debian resolves a machine's own name
+/// to 127.0.1.1, so loopback counts only in a cluster on loopback.
 fn choose(found: impl Iterator<Item = IpAddr>, own_ip: IpAddr) -> Result<Ipv4Addr, ResolveError> {
     let ipv4 = found.filter_map(|ip| match ip {
         IpAddr::V4(ip) => Some(ip),

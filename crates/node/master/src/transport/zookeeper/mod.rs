@@ -1,12 +1,13 @@
-//! Answers the read-only part of ZooKeeper's protocol, so that clients of Mesos find the leader at a `zk://` address.
+//! Answers the read-only part of ZooKeeper's protocol, so that clients of Mesos find the leader at a `zk://`
+//! address.
 //!
-//! A Mesos master announces itself in a node `PATH/json.info_NUMBER`. Detectors watch the children of `PATH`, and read the
-//! node with the lowest number. Here `PATH` has one child, whose number is the log index at which the term
-//! began. Every master derives the same tree from its state, and a session owns nothing. Therefore nothing is replicated, and any
-//! master continues any session.
+//! A Mesos master announces itself in a node `PATH/json.info_NUMBER`. Detectors watch the children of `PATH`,
+//! and read the node with the lowest number. Here `PATH` has one child, whose number is the log index at
+//! which the term began. Every master derives the same tree from its state, and a session owns nothing.
+//! Therefore nothing is replicated, and any master continues any session.
 //!
-//! Many frameworks exit when their detector reports a change. So a session never expires, and a master that cannot name
-//! the leader closes its connections: the clients then ask another master.
+//! Many frameworks exit when their detector reports a change. So a session never expires, and a master that
+//! cannot name the leader closes its connections: the clients then ask another master.
 
 mod leader;
 mod protocol;
@@ -90,7 +91,8 @@ pub(crate) fn connections_max(options: &Options) -> usize {
     (connection_capacity(0) / 16).clamp(4, CONNECTIONS_MAX)
 }
 
-/// Serves clients until consensus stops. All connections share this task, so a flood takes at most one thread.
+/// Serves clients until consensus stops. All connections share this task, so a flood takes at most one
+/// thread.
 pub(crate) async fn serve(listener: TcpListener, server: Arc<ServerContext>) {
     let (sender, trees) = watch::channel(None);
     let service = Service { trees, logged: Mutex::default() };

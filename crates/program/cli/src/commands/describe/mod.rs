@@ -150,7 +150,8 @@ impl Details<'_> {
         page.set("problems", &self.found.problems)
     }
 
-    /// Adds the newest live and failed tasks that pass the filters of `request`, and the history of an object.
+    /// Adds the newest live and failed tasks that pass the filters of `request`, and the history of an
+    /// object.
     async fn add_tasks_and_history(
         self,
         page: &mut Page,

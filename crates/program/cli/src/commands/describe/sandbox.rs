@@ -6,7 +6,8 @@ use serde_json::Value;
 
 use crate::model::executor_container;
 
-/// Asks the agent for the absolute path of the task's directory. Returns `None` if it does not answer or know.
+/// Asks the agent for the absolute path of the task's directory. Returns `None` if it does not answer or
+/// know.
 pub(super) async fn find(access: &Access, agent: &str, task: &Task) -> Option<String> {
     let container = executor_container(task)?;
     let reply = access.get(MachineRole::Agent, agent, "/state").await.ok()?;

@@ -120,7 +120,8 @@ fn is_failure(problem: &&Problem) -> bool {
     problem.kind() == Kind::Master && problem.is_critical && problem.code() != Code::FrequentElections
 }
 
-/// Finds the stacks of removed users. Returns `None` without such a stack, or if the caller may not list users.
+/// Finds the stacks of removed users. Returns `None` without such a stack, or if the caller may not list
+/// users.
 async fn stack_authors(target: &Target) -> Option<Check> {
     let users = ask_security(target, async |mut client| client.list_users(Empty {}).await).await.ok()?.users;
     let mut stacks = live_stacks(target).await;
@@ -248,7 +249,8 @@ async fn examine(target: &Target) -> Result<Vec<Check>> {
     Ok(checks)
 }
 
-/// Collects the findings of `find`. A machine without the figure is a finding too, because it was not checked.
+/// Collects the findings of `find`. A machine without the figure is a finding too, because it was not
+/// checked.
 fn findings<T>(
     machines: &[Machine],
     figure: fn(&Figures) -> Option<T>,

@@ -14,7 +14,8 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Figures {
     pub(super) version: Option<String>,
-    /// Seconds by which its clock is ahead of this machine's, after subtracting the uncertainty of the measurement.
+    /// Seconds by which its clock is ahead of this machine's, after subtracting the uncertainty of the
+    /// measurement.
     pub(super) clock_ahead: Option<f64>,
     /// Mean time to sync its log or checkpoint since its start, in seconds.
     pub(super) sync_seconds: Option<f64>,
@@ -26,7 +27,8 @@ pub(super) struct Figures {
     pub(super) is_stuck: bool,
 }
 
-/// Asks one process. Returns `None` if the caller may not read its metrics. The error says why it did not answer.
+/// Asks one process. Returns `None` if the caller may not read its metrics. The error says why it did not
+/// answer.
 pub(super) async fn probe(
     access: &Access,
     role: MachineRole,

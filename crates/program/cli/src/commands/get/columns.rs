@@ -37,7 +37,8 @@ pub(crate) trait Row: Serialize + Sized {
     /// The full id, for `-o name` and as the first column of `-o wide`.
     fn key(&self) -> &str;
 
-    /// Number of bytes of the id beyond the usual width of the first column. A pipe gets them in addition to its width.
+    /// Number of bytes of the id beyond the usual width of the first column. A pipe gets them in addition to
+    /// its width.
     fn cut_bytes(&self) -> usize {
         0
     }

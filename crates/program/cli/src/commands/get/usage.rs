@@ -70,8 +70,8 @@ pub(crate) async fn add(access: &Access, tasks: &mut [MeasuredTask]) {
     }
 }
 
-/// Returns the id of a task's agent, and those of its containers that the caller may see. Members of teams may use this call, but
-/// not the endpoint `/containers`.
+/// Returns the id of a task's agent, and those of its containers that the caller may see. Members of teams
+/// may use this call, but not the endpoint `/containers`.
 async fn agent_containers(access: &Access, task: &Task) -> Option<(String, Vec<Container>)> {
     let channel = access.to_agent_of(task).agent_channel(task.agent_address.as_deref()?);
     let call = Call { r#type: Some(call::Type::GetContainers as i32), ..Call::default() };

@@ -1,4 +1,5 @@
-//! `mesarch run`: runs a command as one or more tasks, with its own framework or, with `--detach`, as a stack.
+//! `mesarch run`: runs a command as one or more tasks, with its own framework or, with `--detach`, as a
+//! stack.
 
 pub(super) mod detached;
 mod outcome;
@@ -75,11 +76,12 @@ pub struct Arguments {
     /// Print only the output of the command, and errors
     #[arg(long, short)]
     quiet: bool,
-    /// Number of tasks, at most 1000. Each has its number in $MESARCH_TASK_INDEX, and before each line of its output
+    /// Number of tasks, at most 1000. Each has its number in $MESARCH_TASK_INDEX, and before each line of its
+    /// output
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1000), conflicts_with_all = ["interactive", "tty"])]
     tasks: u16,
-    /// Condition for agents: NAME=VALUE, NAME!=VALUE, NAME~REGEX, NAME!~REGEX, NAME or !NAME. NAME is an attribute, hostname,
-    /// @region or @zone. May be repeated
+    /// Condition for agents: NAME=VALUE, NAME!=VALUE, NAME~REGEX, NAME!~REGEX, NAME or !NAME. NAME is an
+    /// attribute, hostname, @region or @zone. May be repeated
     #[arg(long, value_name = "CONDITION")]
     constraint: Vec<Constraint>,
     /// Role that receives the resources; a team's role is its name [default: that of your team, or else *]

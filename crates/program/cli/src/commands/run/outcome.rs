@@ -30,8 +30,8 @@ pub(super) fn needs_explanation(status: &TaskStatus) -> bool {
     is_terminal(status.state()) && !is_expected && own_status(status.message()).is_none()
 }
 
-/// Returns the task's own exit status, 128+n for signal n, 126 or 127 if `program` did not start, or [`STATUS_RUN`] if the
-/// task did not end by itself.
+/// Returns the task's own exit status, 128+n for signal n, 126 or 127 if `program` did not start, or
+/// [`STATUS_RUN`] if the task did not end by itself.
 pub(super) fn exit_status(status: &TaskStatus, program: Option<&str>, interrupted: Option<Signal>) -> u8 {
     let message = status.message.as_deref().unwrap_or_default();
     match status.state() {
@@ -66,8 +66,8 @@ pub(super) fn runtime_hint(status: &TaskStatus) -> Option<&'static str> {
     )
 }
 
-/// Recognizes the messages of the launcher, of sessions and of runc about a program that cannot be started. Other files, such as
-/// those of volumes, can be missing as well.
+/// Recognizes the messages of the launcher, of sessions and of runc about a program that cannot be started.
+/// Other files, such as those of volumes, can be missing as well.
 pub(super) fn start_status(message: &str, program: &str) -> Option<u8> {
     let prefixes = [
         format!("cannot be started: {program}: "),

@@ -381,7 +381,8 @@ impl<'a> Run<'a> {
         None
     }
 
-    /// Explains the first declined offer. The masters only offer enough of the other resources, so ports are the cause.
+    /// Explains the first declined offer. The masters only offer enough of the other resources, so ports are
+    /// the cause.
     fn report_missing_ports(&mut self, offer: &Offer) {
         if self.arguments.task.port.is_empty() || self.has_reported_ports {
             return;

@@ -1,7 +1,8 @@
 //! The command of an interactive run.
 //!
 //! Tasks have no input, so the command runs next to its task, as with `mesarch exec`. The task runs
-//! [`WAITING_SCRIPT`](mesarch_mesos_api::command_line::WAITING_SCRIPT), and ends with the exit status that this module passes to it.
+//! [`WAITING_SCRIPT`](mesarch_mesos_api::command_line::WAITING_SCRIPT), and ends with the exit status that
+//! this module passes to it.
 
 use std::time::Duration;
 
@@ -18,7 +19,8 @@ use crate::messages::eprint;
 /// Maximum time to pass the exit status to the task.
 const PASS_WITHIN: Duration = Duration::from_secs(5);
 
-/// Runs the command, and ends its task. Returns the exit status. The command gets SIGTERM when `terminate` is dropped.
+/// Runs the command, and ends its task. Returns the exit status. The command gets SIGTERM when `terminate` is
+/// dropped.
 pub(super) async fn run(command: RemoteCommand, terminate: oneshot::Receiver<()>) -> Result<u8> {
     let access = command.access.clone();
     let agent = command.agent.clone();

@@ -30,10 +30,12 @@ pub(super) struct TaskArguments {
     /// Number of CPU cores [default: 0.1]
     #[arg(long, value_name = "CORES", value_parser = parse_cores, allow_negative_numbers = true)]
     cpus: Option<f64>,
-    /// Memory, such as 512M or 2G; a plain number is in MB. A command that uses more fails if its agent enforces limits, which needs root [default: 128M]
+    /// Memory, such as 512M or 2G; a plain number is in MB. A command that uses more fails if its agent
+    /// enforces limits, which needs root [default: 128M]
     #[arg(long, alias = "memory", value_name = "SIZE", value_parser = parse_megabytes, allow_negative_numbers = true)]
     mem: Option<Scalar>,
-    /// Disk space for the task's files, such as 10G. Only agents with --enforce-container-disk-quota enforce it
+    /// Disk space for the task's files, such as 10G. Only agents with --enforce-container-disk-quota enforce
+    /// it
     #[arg(long, value_name = "SIZE", value_parser = parse_megabytes, allow_negative_numbers = true)]
     disk: Option<Scalar>,
     /// Number of GPUs; not with --runtime runc
@@ -57,15 +59,16 @@ pub(super) struct TaskArguments {
     /// Path of the agent that the task sees at another path, `:ro` for read-only; may be repeated
     #[arg(long, short, value_name = "HOST:CONTAINER[:ro]")]
     volume: Vec<Volume>,
-    /// Port of the agent, a number or `any`, in $PORT0, $PORT1, …; may be repeated. With Docker, `any:80` leads to port 80 of the
-    /// container. With --detach, a number is published to everybody, and `any` is open only to the cluster's networks. Teams
-    /// do not reach such a port of a container, not even their own
+    /// Port of the agent, a number or `any`, in $PORT0, $PORT1, …; may be repeated. With Docker, `any:80`
+    /// leads to port 80 of the container. With --detach, a number is published to everybody, and `any` is
+    /// open only to the cluster's networks. Teams do not reach such a port of a container, not even their own
     #[arg(long, short, value_name = "PORT[:CONTAINER]")]
     pub(super) port: Vec<Port>,
     /// Run the command in a container with this Docker image
     #[arg(long, value_name = "IMAGE")]
     image: Option<String>,
-    /// Container runtime for --image. For runc, the agent needs root, runc and skopeo, but no Docker Engine [default: docker]
+    /// Container runtime for --image. For runc, the agent needs root, runc and skopeo, but no Docker Engine
+    /// [default: docker]
     #[arg(long, value_name = "RUNTIME", requires = "image")]
     runtime: Option<ImageRuntime>,
     /// Command and its arguments [default: with -i or -t a shell, with --image those of the image]

@@ -12,7 +12,8 @@ use crate::messages::eprint;
 /// Time without a launch after which all reasons are printed.
 const ALL_REASONS_AFTER: Duration = Duration::from_secs(5);
 
-/// Prints at once if no agent is large enough for the task, and all other reasons after [`ALL_REASONS_AFTER`].
+/// Prints at once if no agent is large enough for the task, and all other reasons after
+/// [`ALL_REASONS_AFTER`].
 pub(super) async fn explain(target: Target, framework: String) {
     let reasons = ask_reasons(&target, &framework).await;
     let lasting: Vec<&Why> = reasons.iter().filter(|why| is_lasting(why)).collect();
@@ -40,7 +41,8 @@ fn is_lasting(why: &Why) -> bool {
     matches!(reason["reason"].as_str(), Some("no_agents" | "no_agent_large_enough"))
 }
 
-/// Asks the leader. Returns nothing after an error: the explanation is optional, and the task may start without it.
+/// Asks the leader. Returns nothing after an error: the explanation is optional, and the task may start
+/// without it.
 async fn ask_reasons(target: &Target, framework: &str) -> Vec<Why> {
     let request = ExplainRequest { framework: framework.to_owned(), agent: None };
     let reply = ask(target, async |mut client| client.explain(request.clone()).await).await;

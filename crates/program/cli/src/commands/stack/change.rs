@@ -41,8 +41,8 @@ pub(super) struct FileFlags {
     /// Pull the images again, and replace the instances that have one
     #[arg(long)]
     pull: bool,
-    /// Let the stack take something that is not its own: file:PATH (also a folder), variable:NAME, secret:NAME, link:STACK/SERVICE or
-    /// volume:NAME; may be repeated
+    /// Let the stack take something that is not its own: file:PATH (also a folder), variable:NAME,
+    /// secret:NAME, link:STACK/SERVICE or volume:NAME; may be repeated
     #[arg(long, value_name = "KIND:NAME", value_parser = parse_input)]
     allow: Vec<String>,
 }
@@ -127,8 +127,8 @@ impl Request {
         Self { confirmation, ..self }
     }
 
-    /// Asks before a file replaces all services of its stack, or some if only the folder names the stack. The file is then
-    /// probably another application.
+    /// Asks before a file replaces all services of its stack, or some if only the folder names the stack. The
+    /// file is then probably another application.
     fn confirm_replacement(&self, target: &Target, plan: &StackPlan) -> Result<()> {
         let Change::Deploy(definition) = &self.change else { return Ok(()) };
         let with = |change| plan.services.iter().filter(move |service| service.change() == change);

@@ -24,7 +24,8 @@ use crate::process::print_line;
 const INTERVAL: Duration = Duration::from_millis(100);
 /// Time without an answer of a leader after which the command fails.
 const OUTAGE_MAX: Duration = Duration::from_secs(300);
-/// Scaling is no rollout, so the masters never fail it. The command fails after this time, or these failures of a slot.
+/// Scaling is no rollout, so the masters never fail it. The command fails after this time, or these failures
+/// of a slot.
 const SCALING_TIMEOUT: Span = Span(Duration::from_secs(600));
 const FAILURES_MAX: u32 = 3;
 
@@ -126,7 +127,8 @@ pub(super) struct Wait {
     /// Exit as soon as the change is stored
     #[arg(long, short)]
     pub(super) detach: bool,
-    /// Fail after this time. The change stays in force [default: 10m for `service scale`, `stop` and `start`, else no limit]
+    /// Fail after this time. The change stays in force
+    /// [default: 10m for `service scale`, `stop` and `start`, else no limit]
     #[arg(long, value_name = "TIME", conflicts_with = "detach")]
     timeout: Option<Span>,
 }
@@ -190,7 +192,8 @@ pub(super) enum Goal<'a> {
 }
 
 impl Goal<'_> {
-    /// Returns the last line of the command, or `None` while it has to wait. Fails if the goal cannot be reached.
+    /// Returns the last line of the command, or `None` while it has to wait. Fails if the goal cannot be
+    /// reached.
     fn result(self, stack: &Stack, own_revision: u32) -> Result<Option<String>> {
         match self {
             Self::Removed => Ok(None),

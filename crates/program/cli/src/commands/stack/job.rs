@@ -50,7 +50,8 @@ struct JobName {
 
 #[derive(clap::Subcommand)]
 enum Action {
-    /// Starts a run, prints its output, and exits with its status, or with 125 if Mesarch failed. Ctrl-C ends only the waiting
+    /// Starts a run, prints its output, and exits with its status, or with 125 if Mesarch failed. Ctrl-C ends
+    /// only the waiting
     Run {
         #[command(flatten)]
         job: JobName,

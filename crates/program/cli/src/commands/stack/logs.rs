@@ -25,7 +25,8 @@ pub(crate) struct LogFlags {
     pub(crate) selection: Selection,
 }
 
-/// Prints the output of one instance after another, in the order of their starts. Followed instances come last.
+/// Prints the output of one instance after another, in the order of their starts. Followed instances come
+/// last.
 pub(crate) async fn print(operator: &Operator, scope: &Scope, flags: LogFlags) -> Result<()> {
     let mut tasks = scope.tasks(operator).await?;
     ensure!(

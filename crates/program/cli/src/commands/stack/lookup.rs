@@ -28,7 +28,8 @@ impl Scope {
         Ok(Self { stack: model::stack(operator, name).await?, service: None, slot: None })
     }
 
-    /// Finds any name of a service, with or without `.SLOT`. The tasks of a removed service keep its full name.
+    /// Finds any name of a service, with or without `.SLOT`. The tasks of a removed service keep its full
+    /// name.
     pub(crate) async fn of_service(operator: &Operator, name: &str) -> Result<Self> {
         let (name, slot) = split_slot(name);
         let Some((stack, name)) = name.split_once('/') else {
@@ -113,7 +114,8 @@ pub(crate) async fn all_stacks(operator: &Operator) -> Result<Vec<Stack>> {
     Ok(operator.list_all(&request).await?.stacks)
 }
 
-/// Lists all stacks except ended runs, for a remark. Returns none after an error, because the command works without the remark.
+/// Lists all stacks except ended runs, for a remark. Returns none after an error, because the command works
+/// without the remark.
 pub(crate) async fn live_stacks(target: &Target) -> Vec<Stack> {
     let mut stacks = async { all_stacks(&target.operator()?).await }.await.unwrap_or_default();
     stacks.retain(|stack| !is_ended_run(stack));

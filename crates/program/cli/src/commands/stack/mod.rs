@@ -89,7 +89,8 @@ enum Action {
     /// Creates or updates a stack, and waits until its rollouts are done
     #[command(after_help = DEPLOY_EXAMPLES)]
     Deploy {
-        /// Compose file, or a folder with one [default: the files that Docker Compose finds, such as compose.yaml and its override]
+        /// Compose file, or a folder with one
+        /// [default: the files that Docker Compose finds, such as compose.yaml and its override]
         file: Option<PathBuf>,
         #[command(flatten)]
         flags: FileFlags,
@@ -162,7 +163,8 @@ enum Action {
     Rollback {
         #[command(flatten)]
         stack: StackName,
-        /// Number from `mesarch stack history` [default: the newest earlier one that has not failed and is no mere restart]
+        /// Number from `mesarch stack history`
+        /// [default: the newest earlier one that has not failed and is no mere restart]
         #[arg(value_parser = clap::value_parser!(u32).range(1..))]
         revision: Option<u32>,
         #[command(flatten)]
@@ -195,7 +197,8 @@ enum Action {
 
 #[derive(clap::Args)]
 struct PlanArguments {
-    /// Compose file or its folder, or the name of a deployed stack. A path has `.` or `/` [default: the files that `deploy` finds]
+    /// Compose file or its folder, or the name of a deployed stack. A path has `.` or `/`
+    /// [default: the files that `deploy` finds]
     #[arg(value_name = "FILE|STACK", value_hint = clap::ValueHint::FilePath)]
     subject: Option<String>,
     /// Treat this agent as unreachable; may be repeated

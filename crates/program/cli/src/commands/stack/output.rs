@@ -44,7 +44,8 @@ pub(super) fn is_live(slot: &StackSlot) -> bool {
     !matches!(slot.state(), State::Waiting | State::Succeeded | State::Failed)
 }
 
-/// Returns the ids of a service's instances that have ended since an event. Slots miss those that ran between two polls.
+/// Returns the ids of a service's instances that have ended since an event. Slots miss those that ran between
+/// two polls.
 pub(super) fn ended_since<'a>(
     stack: &'a Stack,
     service: &str,
@@ -87,7 +88,8 @@ impl Copies {
         }
     }
 
-    /// Starts to copy the new ones of `tasks`, and finishes the ended and absent ones. The value is true for a live task.
+    /// Starts to copy the new ones of `tasks`, and finishes the ended and absent ones. The value is true for
+    /// a live task.
     pub(super) async fn update(&mut self, tasks: &BTreeMap<&str, bool>) {
         self.ends.retain(|id, end| {
             if tasks.get(id.as_str()) != Some(&true) {

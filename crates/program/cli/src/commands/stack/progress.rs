@@ -1,4 +1,5 @@
-//! Selects the lines that show the progress of a stack. Their number does not grow with the number of replicas.
+//! Selects the lines that show the progress of a stack. Their number does not grow with the number of
+//! replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -123,7 +124,8 @@ impl ServiceProgress {
     }
 }
 
-/// Tracks why the slots of one service wait. The value is the time at which a reason is due, or `None` after it was shown.
+/// Tracks why the slots of one service wait. The value is the time at which a reason is due, or `None` after
+/// it was shown.
 #[derive(Default)]
 pub(crate) struct Reasons(BTreeMap<String, Option<Instant>>);
 

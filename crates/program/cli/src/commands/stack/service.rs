@@ -81,7 +81,8 @@ enum Action {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Runs a command once with the image, variables, secrets and volumes of a service. Exits with its status, or with 125 if Mesarch failed. Ctrl-C ends only the waiting
+    /// Runs a command once with the image, variables, secrets and volumes of a service. Exits with its
+    /// status, or with 125 if Mesarch failed. Ctrl-C ends only the waiting
     Run {
         #[command(flatten)]
         service: ServiceName,
@@ -90,7 +91,8 @@ enum Action {
         #[command(flatten)]
         flags: RunFlags,
     },
-    /// Prints the output of the present and earlier instances of a service or job, in the order of their starts
+    /// Prints the output of the present and earlier instances of a service or job, in the order of their
+    /// starts
     Logs {
         #[command(flatten)]
         service: ServiceName,

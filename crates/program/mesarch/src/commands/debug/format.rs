@@ -10,8 +10,8 @@ use serde_json::Value;
 /// Maximum number of values per label in a text line. The line counts the others.
 const VALUES_SHOWN_MAX: usize = 8;
 
-/// Fields that identify an object, as the end of the field's path and a label, in the order of the output. A path
-/// starts with the name of the command.
+/// Fields that identify an object, as the end of the field's path and a label, in the order of the output. A
+/// path starts with the name of the command.
 const LABELS: &[(&[&str], &str)] = &[
     (&["framework"], "framework"),
     (&["frameworks"], "framework"),

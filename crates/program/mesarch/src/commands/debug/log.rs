@@ -21,8 +21,8 @@ use mesarch_cli::messages::eprint;
 
 /// Prints the log of a stopped master, one line per command: index, term, time, name and affected objects
 ///
-/// Damaged or missing entries are reported on standard error, and the exit status is then 1. With JSON output, each
-/// line is an object with the full command.
+/// Damaged or missing entries are reported on standard error, and the exit status is then 1. With JSON
+/// output, each line is an object with the full command.
 #[derive(clap::Args)]
 pub(super) struct Arguments {
     /// Data directory of a stopped master, or a copy of it; it is not changed
@@ -107,7 +107,8 @@ impl<W: Write> Listing<W> {
 
     fn report_damage(&mut self, error: &anyhow::Error) {
         self.damaged = true;
-        // Flush first, so that the message appears between the right lines if both outputs go to one terminal.
+        // Flush first, so that the message appears between the right lines if both outputs go to one
+        // terminal.
         let _ = self.out.flush();
         eprint(&causes(error));
     }

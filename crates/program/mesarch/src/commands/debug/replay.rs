@@ -30,8 +30,8 @@ use mesarch_cli::process::print;
 
 /// Rebuilds the state after a log entry from the snapshot and the log, and answers a query about it
 ///
-/// Entries are applied by the same code as on masters. Without --to, the replay ends at the last entry that this master
-/// knew to be committed.
+/// Entries are applied by the same code as on masters. Without --to, the replay ends at the last entry that
+/// this master knew to be committed.
 #[derive(clap::Args)]
 pub(super) struct Arguments {
     /// Query to answer
@@ -58,7 +58,8 @@ pub(super) struct Arguments {
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Query {
-    /// Frameworks with tasks and offers, agents and roles, in the JSON format of /frameworks, /slaves and /roles
+    /// Frameworks with tasks and offers, agents and roles, in the JSON format of /frameworks, /slaves and
+    /// /roles
     State,
     /// Agents, as in `mesarch get`
     Agents,
@@ -130,7 +131,8 @@ pub(in crate::commands) struct Past {
 }
 
 impl Past {
-    /// Replays up to entry `to`. Without `to`, replays the whole log, including entries that may not be committed.
+    /// Replays up to entry `to`. Without `to`, replays the whole log, including entries that may not be
+    /// committed.
     pub(in crate::commands) fn up_to(dir: &OfflineDataDir, to: Option<u64>) -> Result<Self> {
         Self::build(dir, to.map_or(Until::End, Until::Entry))
     }

@@ -53,7 +53,8 @@ impl Framework {
         find(&events).context("the value was found before")
     }
 
-    /// Waits for an offer that arrives after `since` and fulfils `is_expected`. Returns it with its time of arrival.
+    /// Waits for an offer that arrives after `since` and fulfils `is_expected`. Returns it with its time of
+    /// arrival.
     pub(super) async fn offer(
         &self,
         since: Instant,

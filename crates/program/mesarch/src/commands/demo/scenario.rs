@@ -248,8 +248,8 @@ fn holds(offer: &Offer, cpus: f64, mem_mb: f64) -> bool {
     total(&offer.resources, "cpus") == cpus && total(&offer.resources, "mem") == mem_mb
 }
 
-/// A task that writes its process id to the file `<id>.pid` and runs until the file `<id>.finish` exists. Its agent can
-/// therefore end it while no master is available.
+/// A task that writes its process id to the file `<id>.pid` and runs until the file `<id>.finish` exists. Its
+/// agent can therefore end it while no master is available.
 fn task(id: &str, cpus: f64, mem_mb: f64, offer: &Offer, folder: &Path) -> TaskInfo {
     let script = "cd \"$FOLDER\"; echo $$ > $ID.pid; until [ -e $ID.finish ]; do sleep 0.01; done";
     let task =

@@ -11,8 +11,8 @@ use crate::commands::snapshot::decode;
 
 /// Creates the data directory of the first master of a cluster that continues from a snapshot
 ///
-/// The cluster keeps its id, so that agents and their tasks return. It gets a new incarnation, so that agents ignore
-/// the old masters. All old masters must be stopped permanently: see the runbook.
+/// The cluster keeps its id, so that agents and their tasks return. It gets a new incarnation, so that agents
+/// ignore the old masters. All old masters must be stopped permanently: see the runbook.
 #[derive(clap::Args)]
 pub(super) struct Arguments {
     /// Snapshot file

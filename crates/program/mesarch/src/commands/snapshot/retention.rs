@@ -1,7 +1,8 @@
 //! Names the backups in a directory, and deletes old ones.
 //!
-//! The name of a backup contains its [`Origin`], and a backup displaces only those of the same origin. Neither a cluster that
-//! was created by mistake nor old masters that return after a restore may delete the backups of the real cluster.
+//! The name of a backup contains its [`Origin`], and a backup displaces only those of the same origin.
+//! Neither a cluster that was created by mistake nor old masters that return after a restore may delete the
+//! backups of the real cluster.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -34,8 +35,8 @@ fn suffix(Origin { cluster, incarnation }: Origin) -> String {
     format!("-{cluster}-{incarnation}.snapshot")
 }
 
-/// The backups of `origin` in a directory, oldest first. Omits those with a time in the future: a wrong clock has named them,
-/// and they would displace newer ones.
+/// The backups of `origin` in a directory, oldest first. Omits those with a time in the future: a wrong clock
+/// has named them, and they would displace newer ones.
 pub(super) fn list(directory: &Path, origin: Origin) -> Result<Vec<PathBuf>> {
     let mut backups = files(directory, |rest| rest == suffix(origin))?;
     let now = new_path(directory, origin);

@@ -26,17 +26,19 @@ const PIECE_WITHIN: Duration = Duration::from_secs(60);
 
 /// Saves the masters' state to a file while the cluster runs
 ///
-/// The file contains all changes that were acknowledged before the command started. It is verified completely before it
-/// gets its final name.
+/// The file contains all changes that were acknowledged before the command started. It is verified completely
+/// before it gets its final name.
 #[derive(clap::Args)]
 pub(super) struct Arguments {
-    /// File to write; it must not exist. With `-`, the checked backup goes to standard output, through a temporary file
+    /// File to write; it must not exist. With `-`, the checked backup goes to standard output, through a
+    /// temporary file
     file: PathBuf,
-    /// Treat FILE as a directory: add a backup with the time and the cluster in its name, and then delete all but the
-    /// newest N of this cluster. Backups from before a restore are not deleted
+    /// Treat FILE as a directory: add a backup with the time and the cluster in its name, and then delete all
+    /// but the newest N of this cluster. Backups from before a restore are not deleted
     #[arg(long, value_name = "N")]
     keep: Option<NonZeroUsize>,
-    /// Read from the first master of --master that answers, even without a leader; the state may be out of date
+    /// Read from the first master of --master that answers, even without a leader; the state may be out of
+    /// date
     #[arg(long)]
     stale: bool,
     #[command(flatten)]
@@ -160,8 +162,8 @@ async fn next(pieces: &mut Streaming<SnapshotPiece>) -> Result<Option<Piece>> {
     Ok(next.and_then(|piece| piece.piece))
 }
 
-/// Creates a temporary file next to `file` that only its owner may read. Dropping the handle deletes the incomplete
-/// backup.
+/// Creates a temporary file next to `file` that only its owner may read. Dropping the handle deletes the
+/// incomplete backup.
 fn create_beside(file: &Path) -> io::Result<NamedTempFile> {
     let name = file.file_name().unwrap_or_default();
     tempfile::Builder::new().prefix(name).suffix(retention::UNFINISHED).tempfile_in(folder_of(file))

@@ -146,7 +146,8 @@ pub(super) fn decode_request(packet: &[u8]) -> Option<(i32, Request<'_>)> {
             let _missing_nodes = reader.paths()?;
             Request::SetWatches { zxid, data, children: reader.paths()? }
         }
-        // create, delete, setData, setACL, multi, create2, reconfig, createContainer, deleteContainer, createTTL
+        // create, delete, setData, setACL, multi, create2, reconfig, createContainer, deleteContainer,
+        // createTTL
         1 | 2 | 5 | 7 | 14..=16 | 19..=21 => Request::Write,
         _ => Request::Unknown,
     };
@@ -159,7 +160,8 @@ pub(super) fn encode_connected(connect: &Connect, session: i64, timeout_ms: i32)
     packet.put_i32(timeout_ms);
     packet.put_i64(session);
     put_bytes(&mut packet, &[0; 16]); // password
-    // A byte that it does not expect puts the C client into an endless loop. Clients leave a server that sets the flag.
+    // A byte that it does not expect puts the C client into an endless loop. Clients leave a server that sets
+    // the flag.
     if connect.has_read_only_flag {
         packet.put_u8(0);
     }

@@ -1,4 +1,5 @@
-//! The protocol, without I/O. `mesarch-fuzz` compiles this folder too, so it must not import the rest of the crate.
+//! The protocol, without I/O. `mesarch-fuzz` compiles this folder too, so it must not import the rest of the
+//! crate.
 
 mod codec;
 mod session;

@@ -7,7 +7,8 @@ use super::{
     tree::Tree,
 };
 
-/// The session timeout of all clients, whatever they ask for. Clients leave a silent server after two thirds of it.
+/// The session timeout of all clients, whatever they ask for. Clients leave a silent server after two thirds
+/// of it.
 const SESSION_TIMEOUT_MS: i32 = 3000;
 
 /// Reason why a connection must be closed.
@@ -33,8 +34,8 @@ pub(crate) enum Outcome {
 
 /// The tree that a client sees, and its watches.
 ///
-/// Only two watches are stored, because only two things change: the children of the directory, and the existence of the
-/// leader's node. Other watches are accepted and never fire.
+/// Only two watches are stored, because only two things change: the children of the directory, and the
+/// existence of the leader's node. Other watches are accepted and never fire.
 #[derive(Debug)]
 pub(crate) struct Session {
     tree: Arc<Tree>,
