@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use criterion::{BenchmarkId, Criterion, criterion_group, criterion_main};
 use mesarch_allocator::{
-    GiveBack, PlannedOffer,
-    synthetic_cluster::{Load, Shape},
+    PlannedOffer, RecoveryCause,
+    synthetic_cluster::{Shape, SyntheticCluster},
 };
 use mesarch_types::{Millis, Resources, Role, parse_resources};
 
@@ -20,10 +20,10 @@ const SIZES: [(usize, usize); 2] = [(1_000, 200), (50_000, 6_000)];
 const STRIDE: usize = 7;
 
 /// Runs a decision the given number of times and returns the total time.
-type Decision = fn(&mut Load, u64) -> Duration;
+type Decision = fn(&mut SyntheticCluster, u64) -> Duration;
 
-fn full(agents: usize, frameworks: usize) -> Load {
-    let mut load = Load::new(Shape { agents, frameworks, roles: frameworks, ..Shape::default() });
+fn full(agents: usize, frameworks: usize) -> SyntheticCluster {
+    let mut load = SyntheticCluster::new(Shape { agents, frameworks, roles: frameworks, ..Shape::default() });
     let plans = load.plan();
     load.take(plans);
     load
@@ -35,10 +35,10 @@ fn task() -> Resources {
 
 /// Returns the total time of `decision` for `count` offers. The time of `undo` is not included.
 fn timed<T>(
-    load: &mut Load,
+    load: &mut SyntheticCluster,
     count: u64,
-    mut decision: impl FnMut(&mut Load, &PlannedOffer) -> T,
-    mut undo: impl FnMut(&mut Load, &PlannedOffer, T),
+    mut decision: impl FnMut(&mut SyntheticCluster, &PlannedOffer) -> T,
+    mut undo: impl FnMut(&mut SyntheticCluster, &PlannedOffer, T),
 ) -> Duration {
     let offers = load.outstanding().to_vec();
     let mut time = Duration::ZERO;
@@ -52,10 +52,16 @@ fn timed<T>(
     time
 }
 
-fn a_task_ends(load: &mut Load, count: u64) -> Duration {
+fn a_task_ends(load: &mut SyntheticCluster, count: u64) -> Duration {
     let task = task();
-    let decision = |load: &mut Load, offer: &PlannedOffer| {
-        load.allocator.give_back(&offer.framework, &offer.role, &offer.agent, &task, GiveBack::Freed);
+    let decision = |load: &mut SyntheticCluster, offer: &PlannedOffer| {
+        load.allocator.recover_resources(
+            &offer.framework,
+            &offer.role,
+            &offer.agent,
+            &task,
+            RecoveryCause::Freed,
+        );
         load.plan_now()
     };
     timed(load, count, decision, |load, offer, plans| {
@@ -64,18 +70,18 @@ fn a_task_ends(load: &mut Load, count: u64) -> Duration {
     })
 }
 
-fn a_framework_revives(load: &mut Load, count: u64) -> Duration {
-    let decision = |load: &mut Load, offer: &PlannedOffer| {
+fn a_framework_revives(load: &mut SyntheticCluster, count: u64) -> Duration {
+    let decision = |load: &mut SyntheticCluster, offer: &PlannedOffer| {
         load.allocator.revive(&offer.framework, &[]);
         load.plan_now()
     };
     timed(load, count, decision, |_, _, plans| assert!(plans.is_empty()))
 }
 
-fn an_agent_is_added(load: &mut Load, count: u64) -> Duration {
+fn an_agent_is_added(load: &mut SyntheticCluster, count: u64) -> Duration {
     let new = load.another_agent();
     let id = new.id.clone();
-    let decision = |load: &mut Load, _: &PlannedOffer| {
+    let decision = |load: &mut SyntheticCluster, _: &PlannedOffer| {
         load.allocator.set_agent(new.clone());
         load.plan_now()
     };
@@ -87,13 +93,14 @@ fn an_agent_is_added(load: &mut Load, count: u64) -> Duration {
 
 /// Explains why the last framework gets no offer of an agent that another framework has just declined. This
 /// evaluates the complete order.
-fn a_pair_is_explained(load: &mut Load, count: u64) -> Duration {
+fn a_pair_is_explained(load: &mut SyntheticCluster, count: u64) -> Duration {
     let asking = load.outstanding().last().expect("offers").framework.clone();
     let declined = load.outstanding()[0].clone();
     let PlannedOffer { framework, role, agent, resources, .. } = &declined;
     let now = Millis(u64::from(u32::MAX));
-    load.allocator.give_back(framework, role, agent, resources, GiveBack::Declined { now });
-    let decision = |load: &mut Load, _: &PlannedOffer| load.allocator.explain(&asking, Some(agent), now);
+    load.allocator.recover_resources(framework, role, agent, resources, RecoveryCause::Declined { now });
+    let decision =
+        |load: &mut SyntheticCluster, _: &PlannedOffer| load.allocator.explain(&asking, Some(agent), now);
     let time = timed(load, count, decision, |_, _, why| assert_eq!(why.len(), 1));
     load.allocator.take(framework, role, agent, resources);
     time

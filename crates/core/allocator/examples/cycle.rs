@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use mesarch_allocator::{
     Policies, WeightedRandom,
-    synthetic_cluster::{Load, Shape},
+    synthetic_cluster::{Shape, SyntheticCluster},
 };
 
 fn main() {
@@ -87,17 +87,17 @@ fn mean_cpu(times: &[Spent]) -> f64 {
 
 /// Measures a full cycle: all offers are declined, and then all resources are offered again.
 fn full_cycle(name: &str, shape: Shape, rounds: usize) {
-    cycles_of(name, Load::new(shape), rounds);
+    cycles_of(name, SyntheticCluster::new(shape), rounds);
 }
 
 /// Creates the same cluster with a policy that ranks for each agent separately.
-fn drawing(shape: Shape) -> Load {
-    let mut load = Load::new(shape);
+fn drawing(shape: Shape) -> SyntheticCluster {
+    let mut load = SyntheticCluster::new(shape);
     load.allocator.set_policies(Policies::both(WeightedRandom));
     load
 }
 
-fn cycles_of(name: &str, mut load: Load, rounds: usize) {
+fn cycles_of(name: &str, mut load: SyntheticCluster, rounds: usize) {
     let shape = load.shape();
     let mut cycles = Vec::new();
     let mut declines = Vec::new();
@@ -126,7 +126,7 @@ fn cycles_of(name: &str, mut load: Load, rounds: usize) {
 
 /// Measures single decisions: one task after another ends on a fully allocated cluster.
 fn single_decisions(shape: Shape) {
-    let mut load = Load::new(shape);
+    let mut load = SyntheticCluster::new(shape);
     let plans = load.plan();
     load.take(plans);
     let mut times = Vec::new();
@@ -149,7 +149,7 @@ fn single_decisions(shape: Shape) {
 
 /// Measures revivals: one framework after another revives on a fully allocated cluster.
 fn revivals(shape: Shape) {
-    let mut load = Load::new(shape);
+    let mut load = SyntheticCluster::new(shape);
     let plans = load.plan();
     load.take(plans);
     let (spent, ()) = timed(|| {
@@ -168,7 +168,7 @@ fn revivals(shape: Shape) {
 
 /// Measures ticks while every framework has a filter of one hour on every agent.
 fn all_refused(shape: Shape, ticks: usize) {
-    let mut load = Load::new(shape);
+    let mut load = SyntheticCluster::new(shape);
     let (fill, ()) = timed(|| load.refuse_everything(3_600_000));
     let (first, plans) = timed(|| load.plan());
     assert!(plans.is_empty());

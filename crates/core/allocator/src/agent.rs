@@ -103,7 +103,7 @@ pub(crate) struct Agents {
     pub(crate) idle: BitSet,
     /// Agents with resources that were withheld because of quota. They are visited again when quota may allow
     /// more.
-    pub(crate) held_back: BitSet,
+    pub(crate) withheld_for_quota: BitSet,
     /// Number of allocation intervals that have ended, including those that ended before their tick.
     pub(crate) interval: u64,
 }
@@ -162,7 +162,9 @@ impl Agent {
         if holders.is_empty() {
             return total.clone();
         }
-        self.free.get_or_insert_with(|| kinds.stock(free_of(&total.resources, holders), minimum)).clone()
+        self.free
+            .get_or_insert_with(|| kinds.free_resources(free_of(&total.resources, holders), minimum))
+            .clone()
     }
 
     /// Returns the free resources without updating the cache.
@@ -280,7 +282,7 @@ impl Agents {
     fn forget(&mut self, slot: AgentIx) -> Option<Agent> {
         let agent = self.slots.remove(slot)?;
         self.by_id.remove(&agent.id);
-        for set in [&mut self.dirty, &mut self.waiting, &mut self.idle, &mut self.held_back] {
+        for set in [&mut self.dirty, &mut self.waiting, &mut self.idle, &mut self.withheld_for_quota] {
             set.clear(slot.0);
         }
         Some(agent)

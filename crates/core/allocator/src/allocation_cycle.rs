@@ -60,7 +60,7 @@ pub(crate) struct AllocationCycle {
     /// True if the headroom is below the minimum offer, so that no client can get unreserved resources.
     pub(crate) no_headroom: bool,
     /// Seed of this plan, for policies with random choices.
-    pub(crate) draw: u64,
+    pub(crate) seed: u64,
 }
 
 /// A temporary allocation: the part of the cycle's `amounts` up to `end`. The amounts from `countable` on
@@ -77,17 +77,17 @@ pub(crate) struct TentativeAllocation {
 #[derive(Debug)]
 pub(crate) struct AgentRemainder {
     pub(crate) slot: AgentIx,
-    pub(crate) stock: FreeResources,
-    /// True if `stock` still contains all free resources of the agent.
-    pub(crate) whole: bool,
+    pub(crate) free_resources: FreeResources,
+    /// True if `free_resources` still contains all free resources of the agent.
+    pub(crate) is_untouched: bool,
     /// Clients that got an offer of this agent, with the index of their offer in the plan.
     pub(crate) given: Vec<(ClientIx, usize)>,
 }
 
 impl AllocationCycle {
     /// Creates a cycle that only determines the next client, for [`Allocator::explain`].
-    pub(crate) fn for_explanation(now: Millis, draw: u64, guaranteed: Vec<(QuotaIx, NodeIx)>) -> Self {
-        Self { now, draw, guaranteed, ..Self::default() }
+    pub(crate) fn for_explanation(now: Millis, seed: u64, guaranteed: Vec<(QuotaIx, NodeIx)>) -> Self {
+        Self { now, seed, guaranteed, ..Self::default() }
     }
 
     /// Reserves memory for about one offer per agent.
@@ -109,14 +109,14 @@ impl Allocator {
         let mut cycle = AllocationCycle {
             now,
             offers_max,
-            draw: mix(self.config.seed ^ mix(self.sequence)),
+            seed: mix(self.config.seed ^ mix(self.sequence)),
             ..AllocationCycle::default()
         };
 
         if offers_max > 0 && !self.agents.dirty.is_empty() {
             self.sequence += 1;
             self.refresh_order();
-            self.find_exhausted(&mut cycle);
+            self.update_exhausted(&mut cycle);
             if self.quotas.has_unmet_guarantee() || self.may_defer() {
                 self.run_all_stages(&mut cycle);
             } else {
@@ -182,13 +182,15 @@ impl Allocator {
         }
 
         // Deferred clients get the rest. Each one goes through both stages.
-        for remainder in remainders.iter_mut().filter(|remainder| !remainder.stock.resources.is_empty()) {
+        for remainder in
+            remainders.iter_mut().filter(|remainder| !remainder.free_resources.resources.is_empty())
+        {
             // The headroom has kept the guaranteed amounts for these clients.
             for client in self.deferred(remainder.slot) {
                 let only = BitSet::only(client.0);
                 self.serve_guarantees(remainder, Some(&only), cycle);
                 self.serve_all(remainder, Some(&only), cycle);
-                if remainder.stock.resources.is_empty() {
+                if remainder.free_resources.resources.is_empty() {
                     break;
                 }
             }
@@ -197,7 +199,7 @@ impl Allocator {
 
     /// Returns the free resources of an agent; `None` if the agent has none or must not be offered.
     fn remainder(&mut self, slot: AgentIx) -> Option<AgentRemainder> {
-        self.agents.held_back.clear(slot.0);
+        self.agents.withheld_for_quota.clear(slot.0);
         if !self.is_offerable(slot) {
             return None;
         }
@@ -207,14 +209,14 @@ impl Allocator {
         agent.begin_interval(interval);
         agent.learn_renewals(&self.clients);
 
-        let stock = agent.free(&mut self.kinds, &self.config.min_allocatable);
-        agent.check_blocked(&stock.resources);
-        if stock.resources.is_empty() {
+        let free_resources = agent.free(&mut self.kinds, &self.config.min_allocatable);
+        agent.check_blocked(&free_resources.resources);
+        if free_resources.resources.is_empty() {
             self.agents.idle.clear(slot.0);
             return None;
         }
 
-        Some(AgentRemainder { slot, stock, whole: true, given: Vec::new() })
+        Some(AgentRemainder { slot, free_resources, is_untouched: true, given: Vec::new() })
     }
 
     /// Handles clients that were added, revived or changed. The next plan visits all agents with free
@@ -243,11 +245,11 @@ impl Allocator {
     }
 
     /// Context for ranking clients for one agent.
-    pub(crate) fn ranking_of(&self, slot: AgentIx, draw: u64) -> AgentRanking<'_> {
+    pub(crate) fn ranking_of(&self, slot: AgentIx, seed: u64) -> AgentRanking<'_> {
         AgentRanking {
             ranker: RankContext { policies: &self.config.policies, kinds: &self.kinds },
             agent: self.agents.slots[slot].view.as_deref(),
-            draw: mix(draw ^ self.agents.salts[slot.0 as usize]),
+            draw: mix(seed ^ self.agents.salts[slot.0 as usize]),
         }
     }
 
@@ -283,7 +285,7 @@ impl Allocator {
     ) {
         while cycle.plans.len() < cycle.offers_max
             && self.quotas.has_unmet_guarantee()
-            && !remainder.stock.resources.is_empty()
+            && !remainder.free_resources.resources.is_empty()
         {
             let Some((client, chunk)) = self.pick_guaranteed(remainder, group, cycle) else {
                 return;
@@ -300,7 +302,7 @@ impl Allocator {
         group: Option<&BitSet>,
         cycle: &mut AllocationCycle,
     ) {
-        while !remainder.stock.resources.is_empty() {
+        while !remainder.free_resources.resources.is_empty() {
             if cycle.plans.len() >= cycle.offers_max {
                 // The next plan offers the rest.
                 self.agents.dirty.set(remainder.slot.0);
@@ -311,7 +313,7 @@ impl Allocator {
                 return;
             };
             if chunk.withheld {
-                self.agents.held_back.set(remainder.slot.0);
+                self.agents.withheld_for_quota.set(remainder.slot.0);
             }
             self.give(remainder, client, chunk.resources, cycle);
         }
@@ -326,9 +328,9 @@ impl Allocator {
         chunk: Resources,
         cycle: &mut AllocationCycle,
     ) {
-        self.book_tentatively(client, &chunk, &remainder.stock, cycle);
+        self.book_tentatively(client, &chunk, &remainder.free_resources, cycle);
 
-        let rest = remainder.stock.resources.saturating_sub(&chunk);
+        let rest = remainder.free_resources.resources.saturating_sub(&chunk);
         match remainder.given.iter().find(|(recipient, _)| *recipient == client) {
             Some((_, index)) => cycle.plans[*index].resources += &chunk,
             None => {
@@ -339,12 +341,12 @@ impl Allocator {
             }
         }
 
-        remainder.whole = false;
+        remainder.is_untouched = false;
         if rest.is_empty() {
             // No stage reads the traits of an empty remainder.
-            remainder.stock.resources = rest;
+            remainder.free_resources.resources = rest;
         } else {
-            remainder.stock = self.kinds.stock(rest, &self.config.min_allocatable);
+            remainder.free_resources = self.kinds.free_resources(rest, &self.config.min_allocatable);
         }
     }
 
@@ -354,13 +356,13 @@ impl Allocator {
         &mut self,
         client: ClientIx,
         chunk: &Resources,
-        stock: &FreeResources,
+        free_resources: &FreeResources,
         cycle: &mut AllocationCycle,
     ) {
         // Update the shares.
         let begin = cycle.amounts.len();
-        if chunk.ptr_eq(&stock.resources) {
-            cycle.amounts.extend_from_slice(&stock.traits.amounts);
+        if chunk.ptr_eq(&free_resources.resources) {
+            cycle.amounts.extend_from_slice(&free_resources.traits.amounts);
         } else {
             self.kinds.amounts(chunk, &mut cycle.amounts, |resource| !resource.shared);
         }
@@ -375,7 +377,7 @@ impl Allocator {
             for (kind, amount) in &cycle.amounts[countable..] {
                 self.quotas.give(quota, *kind, *amount);
             }
-            self.find_no_headroom(cycle);
+            self.update_no_headroom(cycle);
             if let Some(quota) = quota {
                 self.note_if_exhausted(quota, cycle);
             }

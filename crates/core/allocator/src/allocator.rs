@@ -71,7 +71,7 @@ pub struct Allocator {
 
 /// Reason for which resources are given back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum GiveBack {
+pub enum RecoveryCause {
     /// The framework declined the resources. They are not offered to the same framework before the next tick.
     Declined {
         /// Cluster time of the decline.
@@ -178,13 +178,13 @@ impl Allocator {
 
     /// Records that resources are free again. Resources that the framework does not hold are ignored, for
     /// example after the removal of their agent.
-    pub fn give_back(
+    pub fn recover_resources(
         &mut self,
         framework: &FrameworkId,
         role: &Role,
         agent: &AgentId,
         resources: &Resources,
-        why: GiveBack,
+        why: RecoveryCause,
     ) {
         let Some((client, slot)) = self.pair(framework, role, agent) else {
             return;
@@ -196,15 +196,15 @@ impl Allocator {
 
         self.agents.idle.set(slot.0);
         match why {
-            GiveBack::Freed => {
+            RecoveryCause::Freed => {
                 self.agents.dirty.set(slot.0);
                 if self.clients.hoarding.has(client.0) {
                     // If other agents waited for the next tick, the client would take the released quota
                     // again.
-                    self.agents.dirty.unite(&self.agents.held_back);
+                    self.agents.dirty.unite(&self.agents.withheld_for_quota);
                 }
             }
-            GiveBack::Declined { now } => {
+            RecoveryCause::Declined { now } => {
                 self.advance_interval(now);
                 let generation = self.clients.get(client).generation;
                 let interval = self.agents.interval;
@@ -333,7 +333,7 @@ impl Allocator {
         }
 
         let next_tick = self.config.tick(self.round.saturating_add(1));
-        let loosened = self.quotas.loosened && !self.agents.held_back.is_empty();
+        let loosened = self.quotas.loosened && !self.agents.withheld_for_quota.is_empty();
         if !self.agents.waiting.is_empty() || loosened {
             return Some(next_tick.max(now));
         }
@@ -375,7 +375,7 @@ impl Allocator {
         self.inverse.end_waits();
 
         if std::mem::take(&mut self.quotas.loosened) {
-            self.agents.dirty.unite(&self.agents.held_back);
+            self.agents.dirty.unite(&self.agents.withheld_for_quota);
         }
     }
 

@@ -14,7 +14,7 @@ use crate::{
     client::Clients,
     filter::{blocked_until, just_declined},
     index::{ClientIx, QuotaIx},
-    quota::{Headroom, Quotas, counts},
+    quota::{QuotaBounds, Quotas, counts},
     resource_kinds::{Amount, FreeResources, ResourceKinds},
 };
 
@@ -72,14 +72,17 @@ impl EligibilityContext<'_> {
     pub(crate) fn chunk(
         &self,
         client: ClientIx,
-        stock: &FreeResources,
+        free_resources: &FreeResources,
     ) -> Result<OfferableResources, Ineligible> {
         let (view, role) = self.admit(client).map_err(Ineligible::lasting)?;
-        let fitting = fitting(view, role, stock);
+        let fitting = fitting(view, role, free_resources);
         let quota = self.clients.get(client).quota;
-        let (resources, cut) =
-            if self.quotas.is_empty() { (fitting, None) } else { self.within_room(fitting, quota, stock) };
-        self.check_offer(client, (view, role), resources, cut, stock)
+        let (resources, cut) = if self.quotas.is_empty() {
+            (fitting, None)
+        } else {
+            self.within_room(fitting, quota, free_resources)
+        };
+        self.check_offer(client, (view, role), resources, cut, free_resources)
     }
 
     /// Returns the resources that the first stage can offer to `client`, whose role has unmet guarantees.
@@ -91,16 +94,18 @@ impl EligibilityContext<'_> {
         &self,
         client: ClientIx,
         quota: QuotaIx,
-        stock: &FreeResources,
+        free_resources: &FreeResources,
     ) -> Result<OfferableResources, Ineligible> {
         let (view, role) = self.admit(client).map_err(Ineligible::lasting)?;
-        let fitting = fitting(view, role, stock);
+        let fitting = fitting(view, role, free_resources);
         let lacking = self.quotas.lacking(quota);
         let mut room = self.quotas.room(Some(quota));
 
         // Fast path: the role gets all free resources, so nothing must be split.
-        if stock.traits.plain && guarantee_takes_all(&lacking, &room, &stock.traits.amounts) {
-            return self.check_offer(client, (view, role), fitting, None, stock);
+        if free_resources.traits.is_offerable_to_all
+            && guarantee_takes_all(&lacking, &room, &free_resources.traits.amounts)
+        {
+            return self.check_offer(client, (view, role), fitting, None, free_resources);
         }
 
         // Take the part that the guarantees lack.
@@ -109,7 +114,7 @@ impl EligibilityContext<'_> {
         let needed = countable.shrink_to(&named.collect());
         if needed.is_empty() {
             let reserved = fitting.filter(|resource| !resource.reservations.is_empty());
-            return self.check_offer(client, (view, role), reserved, Some(QuotaCut::Limit), stock);
+            return self.check_offer(client, (view, role), reserved, Some(QuotaCut::Limit), free_resources);
         }
 
         // Add as much of the rest as the remaining limit and the headroom allow.
@@ -126,23 +131,23 @@ impl EligibilityContext<'_> {
         let cut = if more == rest { None } else { Some(QuotaCut::Limit) };
         let uncounted = fitting.saturating_sub(&countable);
         let resources = &(&uncounted + &needed) + &more;
-        self.check_offer(client, (view, role), resources, cut, stock)
+        self.check_offer(client, (view, role), resources, cut, free_resources)
     }
 
     /// Returns the resources that the first or else the second stage can offer to `client`.
     pub(crate) fn in_any_stage(
         &self,
         client: ClientIx,
-        stock: &FreeResources,
+        free_resources: &FreeResources,
     ) -> Result<OfferableResources, Ineligible> {
         let unmet = self.clients.get(client).quota.filter(|quota| self.quotas.has_unmet_guarantee_of(*quota));
         let Some(quota) = unmet else {
-            return self.chunk(client, stock);
+            return self.chunk(client, free_resources);
         };
 
         // If both stages refuse, report the reason of the first stage.
-        self.guaranteed_chunk(client, quota, stock)
-            .or_else(|first| self.chunk(client, stock).map_err(|_| first))
+        self.guaranteed_chunk(client, quota, free_resources)
+            .or_else(|first| self.chunk(client, free_resources).map_err(|_| first))
     }
 
     /// Shrinks `fitting` to the role's limit and the headroom. Also returns the bound that reduced it, if
@@ -151,12 +156,12 @@ impl EligibilityContext<'_> {
         &self,
         fitting: Resources,
         quota: Option<QuotaIx>,
-        stock: &FreeResources,
+        free_resources: &FreeResources,
     ) -> (Resources, Option<QuotaCut>) {
         let room = self.quotas.room(quota);
-        if fitting.ptr_eq(&stock.resources)
-            && stock.traits.plain
-            && fits_in_room(&room, &stock.traits.amounts)
+        if fitting.ptr_eq(&free_resources.resources)
+            && free_resources.traits.is_offerable_to_all
+            && fits_in_room(&room, &free_resources.traits.amounts)
         {
             return (fitting, None);
         }
@@ -171,7 +176,7 @@ impl EligibilityContext<'_> {
         }
 
         // If both bounds reduce the offer, report the limit.
-        let limit = Headroom { headroom: Default::default(), ..room }.target(self.kinds);
+        let limit = QuotaBounds { headroom: Default::default(), ..room }.target(self.kinds);
         let by_limit = limit.is_some_and(|limit| countable.shrink_to_limits(&limit) != countable);
         let resources = &fitting.saturating_sub(&countable) + &kept;
         (resources, Some(if by_limit { QuotaCut::Limit } else { QuotaCut::Headroom }))
@@ -217,7 +222,7 @@ impl EligibilityContext<'_> {
         (view, role): (&FrameworkView, &Role),
         resources: Resources,
         cut: Option<QuotaCut>,
-        stock: &FreeResources,
+        free_resources: &FreeResources,
     ) -> Result<OfferableResources, Ineligible> {
         let withheld = cut.is_some();
         let refuse = |refusal| Err(Ineligible { refusal, withheld });
@@ -232,7 +237,7 @@ impl EligibilityContext<'_> {
         }
         let enough = match view.min_allocatable.get(role) {
             Some(own) => is_allocatable(&resources, own),
-            None if resources.ptr_eq(&stock.resources) => stock.traits.enough,
+            None if resources.ptr_eq(&free_resources.resources) => free_resources.traits.meets_min_offer,
             None => is_allocatable(&resources, &self.config.min_allocatable),
         };
         if !enough {
@@ -259,15 +264,19 @@ impl Ineligible {
 
 /// Returns the free resources that are unreserved or reserved for the role, and that the framework can
 /// handle.
-fn fitting(view: &FrameworkView, role: &Role, stock: &FreeResources) -> Resources {
+fn fitting(view: &FrameworkView, role: &Role, free_resources: &FreeResources) -> Resources {
     let fits =
         |resource: &Resource| resource.is_allocatable_to(role) && can_handle(view.capabilities, resource);
-    if stock.traits.plain { stock.resources.clone() } else { stock.resources.filter(fits) }
+    if free_resources.traits.is_offerable_to_all {
+        free_resources.resources.clone()
+    } else {
+        free_resources.resources.filter(fits)
+    }
 }
 
 /// Returns true if the amounts include something that is lacking, and all other amounts are lacking too or
 /// not limited.
-fn guarantee_takes_all(lacking: &[Amount], room: &Headroom, amounts: &[Amount]) -> bool {
+fn guarantee_takes_all(lacking: &[Amount], room: &QuotaBounds, amounts: &[Amount]) -> bool {
     let is_bounded = |kind: usize| room.limit.iter().chain(&room.headroom).any(|(named, _)| *named == kind);
     let fits = |kind: usize| match lacking.iter().find(|(named, _)| *named == kind) {
         Some((_, lack)) => sum_of(amounts, kind) <= *lack,
@@ -282,6 +291,6 @@ fn sum_of(amounts: &[Amount], kind: usize) -> i64 {
 }
 
 /// Returns true if all amounts fit into `room`.
-fn fits_in_room(room: &Headroom, amounts: &[Amount]) -> bool {
+fn fits_in_room(room: &QuotaBounds, amounts: &[Amount]) -> bool {
     room.limit.iter().chain(&room.headroom).all(|(kind, room)| sum_of(amounts, *kind) <= *room)
 }

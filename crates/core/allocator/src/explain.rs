@@ -306,17 +306,17 @@ impl Allocator {
         let agent = &mut self.agents.slots[slot];
         agent.begin_interval(interval);
         agent.learn_renewals(&self.clients);
-        let stock = agent.free(&mut self.kinds, &self.config.min_allocatable);
+        let free_resources = agent.free(&mut self.kinds, &self.config.min_allocatable);
 
         if !agent.is_active() {
             reasons.push((None, Reason::AgentInactive));
         } else if !agent.is_whitelisted(self.whitelist.as_ref()) {
             reasons.push((None, Reason::NotWhitelisted));
-        } else if stock.resources.is_empty() {
+        } else if free_resources.resources.is_empty() {
             reasons.push((None, Reason::NothingFree));
         } else {
             for role in &view.roles {
-                reasons.push((Some(role.clone()), self.explain_role(view, role, slot, &stock, now)));
+                reasons.push((Some(role.clone()), self.explain_role(view, role, slot, &free_resources, now)));
             }
         }
         reasons
@@ -340,7 +340,7 @@ impl Allocator {
         view: &FrameworkView,
         role: &Role,
         slot: AgentIx,
-        stock: &FreeResources,
+        free_resources: &FreeResources,
         now: Millis,
     ) -> Reason {
         if !view.wants(role) {
@@ -351,8 +351,8 @@ impl Allocator {
         };
 
         let next_tick = self.config.tick(self.config.round(now) + 1);
-        match self.eligibility(slot, now).chunk(client, stock) {
-            Ok(_) => self.explain_order(client, slot, stock, now, next_tick),
+        match self.eligibility(slot, now).chunk(client, free_resources) {
+            Ok(_) => self.explain_order(client, slot, free_resources, now, next_tick),
             Err(Ineligible { refusal: Refusal::Constraint, .. }) => self.explain_constraint(view, role),
             Err(ineligible) => reason_of(ineligible, next_tick),
         }
@@ -372,11 +372,11 @@ impl Allocator {
         &self,
         client: ClientIx,
         slot: AgentIx,
-        stock: &FreeResources,
+        free_resources: &FreeResources,
         now: Millis,
         next_tick: Millis,
     ) -> Reason {
-        let first = self.first_in_order(slot, stock, now).filter(|first| *first != client);
+        let first = self.first_in_order(slot, free_resources, now).filter(|first| *first != client);
         if let Some(other) = first {
             let framework = self.clients.get(other).framework;
             let role = &self.clients.get(other).role;
@@ -395,10 +395,15 @@ impl Allocator {
     }
 
     /// Returns the client that would get the next offer of the agent.
-    fn first_in_order(&self, slot: AgentIx, stock: &FreeResources, now: Millis) -> Option<ClientIx> {
-        let draw = mix(self.config.seed ^ mix(self.sequence));
-        let cycle = AllocationCycle::for_explanation(now, draw, self.guaranteed_roles());
-        let remainder = AgentRemainder { slot, stock: stock.clone(), whole: false, given: Vec::new() };
+    fn first_in_order(&self, slot: AgentIx, free_resources: &FreeResources, now: Millis) -> Option<ClientIx> {
+        let seed = mix(self.config.seed ^ mix(self.sequence));
+        let cycle = AllocationCycle::for_explanation(now, seed, self.guaranteed_roles());
+        let remainder = AgentRemainder {
+            slot,
+            free_resources: free_resources.clone(),
+            is_untouched: false,
+            given: Vec::new(),
+        };
         let preferred = self.preferred(slot).unwrap_or_else(|| self.clients.wanting.clone());
 
         // Follow the stages of a plan: unmet guarantees, then all roles, then deferred clients.
@@ -407,16 +412,18 @@ impl Allocator {
         }
 
         let eligibility = self.eligibility(slot, now);
-        let ranking = self.ranking_of(slot, cycle.draw);
+        let ranking = self.ranking_of(slot, cycle.seed);
         let first = self.tree.first(self.tree.root(), &ranking, &mut |client: ClientIx| {
-            let is_eligible = preferred.has(client.0) && eligibility.chunk(client, stock).is_ok();
+            let is_eligible = preferred.has(client.0) && eligibility.chunk(client, free_resources).is_ok();
             if is_eligible { Some(client) } else { None }
         });
         if first.is_some() {
             return first;
         }
 
-        self.deferred(slot).into_iter().find(|client| eligibility.in_any_stage(*client, stock).is_ok())
+        self.deferred(slot)
+            .into_iter()
+            .find(|client| eligibility.in_any_stage(*client, free_resources).is_ok())
     }
 }
 

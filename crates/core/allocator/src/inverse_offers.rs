@@ -131,7 +131,7 @@ impl Allocator {
     /// and its filter has not expired.
     ///
     /// The inverse offers are not recorded. As with [`Allocator::plan`], call this again only after all items
-    /// were applied ([`Allocator::ask_back`]) or rejected ([`Allocator::mark_dirty`]).
+    /// were applied ([`Allocator::add_inverse_offer`]) or rejected ([`Allocator::mark_dirty`]).
     pub fn plan_inverse(&mut self, now: Millis, max: usize) -> Vec<InversePlan> {
         self.advance_interval(now);
 
@@ -187,7 +187,7 @@ impl Allocator {
     }
 
     /// Records an outstanding inverse offer. No further one is planned for the same framework and agent.
-    pub fn ask_back(&mut self, framework: &FrameworkId, agent: &AgentId) {
+    pub fn add_inverse_offer(&mut self, framework: &FrameworkId, agent: &AgentId) {
         let pair = self.clients.framework(framework).zip(self.agents.find(agent));
         if let Some((framework, slot)) = pair {
             let outstanding = &mut self.agents.slots[slot].cold.inverse_offers.outstanding;
@@ -198,7 +198,7 @@ impl Allocator {
     }
 
     /// Returns true if an inverse offer is outstanding.
-    pub fn is_asked_back(&self, framework: &FrameworkId, agent: &AgentId) -> bool {
+    pub fn has_inverse_offer(&self, framework: &FrameworkId, agent: &AgentId) -> bool {
         let pair = self.clients.framework(framework).zip(self.agents.find(agent));
         pair.is_some_and(|(framework, slot)| {
             self.agents.slots[slot].cold.inverse_offers.outstanding.contains(&framework)
@@ -207,7 +207,7 @@ impl Allocator {
 
     /// Records that an inverse offer was accepted, declined or withdrawn. The framework gets no new one
     /// before `refused_until`, and not before the next tick.
-    pub fn answer_inverse(
+    pub fn answer_inverse_offer(
         &mut self,
         framework: &FrameworkId,
         agent: &AgentId,

@@ -13,7 +13,7 @@ use crate::{
 
 impl Holder {
     /// Removes `resources` and returns the removed part. Counts a mismatch if not all of them were held.
-    fn give_back(&mut self, resources: &Resources, mismatches: &mut u64) -> Resources {
+    fn recover_resources(&mut self, resources: &Resources, mismatches: &mut u64) -> Resources {
         let before = std::mem::take(&mut self.held);
         self.held = before.saturating_sub(resources);
         if before.contains(resources) {
@@ -98,7 +98,7 @@ impl Allocator {
         let (released, known) = if holder.held == *resources {
             (std::mem::take(&mut holder.held), known)
         } else {
-            (holder.give_back(resources, &mut self.mismatches), None)
+            (holder.recover_resources(resources, &mut self.mismatches), None)
         };
         if holder.held.is_empty() {
             agent.holders.swap_remove(position);

@@ -11,7 +11,7 @@
 //! # Contract
 //!
 //! - A plan changes no accounting. Only offers that the state confirms are recorded, by [`Allocator::take`]
-//!   and [`Allocator::give_back`].
+//!   and [`Allocator::recover_resources`].
 //! - At most one plan is in flight. The caller calls `plan` again only after every offer was either applied
 //!   (and then taken) or rejected (and then passed to [`Allocator::mark_dirty`]). Inverse offers have a
 //!   separate plan with the same rules.
@@ -108,7 +108,7 @@ mod sorted_set;
 pub mod synthetic_cluster;
 
 pub use allocation_cycle::PlannedOffer;
-pub use allocator::{Allocator, GiveBack, Stats};
+pub use allocator::{Allocator, RecoveryCause, Stats};
 pub use config::Config;
 pub use drf::Drf;
 pub use explain::{Reason, Why};

@@ -14,7 +14,7 @@ use crate::{
     bit_set::BitSet,
     eligibility::{Ineligible, Refusal},
     index::{AgentIx, ClientIx},
-    quota::{Headroom, counts},
+    quota::{QuotaBounds, counts},
 };
 
 /// Minimum time between two checks of all offers.
@@ -245,7 +245,7 @@ impl Allocator {
         for offer in &offers {
             resources += &offer.resources.without_allocation().non_shared();
         }
-        let stock = self.kinds.stock(resources, &self.config.min_allocatable);
+        let free_resources = self.kinds.free_resources(resources, &self.config.min_allocatable);
         self.book_in_quota(&offers, -1);
         let frees_headroom = self.quotas.has_more_spare_than(&spare);
 
@@ -254,7 +254,7 @@ impl Allocator {
         let eligibility = self.eligibility(slot, self.now);
         let is_offerable = self.is_offerable(slot);
         competitors.retain_mut(|competitor| {
-            let until = match eligibility.in_any_stage(competitor.client, &stock) {
+            let until = match eligibility.in_any_stage(competitor.client, &free_resources) {
                 Err(Ineligible { refusal: Refusal::Refused { until }, .. }) => until,
                 Err(Ineligible { refusal: Refusal::JustDeclined, .. }) => next_tick,
                 result => {
@@ -278,23 +278,24 @@ impl Allocator {
     fn quota_needs(&self, client: ClientIx) -> Competitor {
         let competitor =
             Competitor { client, can_use_agent: false, is_at_limit: false, lacks_headroom: false };
-        if self.quotas.is_empty() || self.agents.held_back.is_empty() {
+        if self.quotas.is_empty() || self.agents.withheld_for_quota.is_empty() {
             return competitor;
         }
 
         let entry = self.clients.get(client);
         let own = self.clients.view_of(client).and_then(|view| view.min_allocatable.get(&entry.role));
         let minimum = own.map_or(&self.config.min_allocatable[..], |own| &own[..]);
-        let is_short = |room: Headroom| {
+        let is_short = |room: QuotaBounds| {
             room.limit.iter().chain(&room.headroom).any(|(_, left)| *left == 0)
                 || room.is_short_of(&self.kinds, minimum)
         };
 
-        let Headroom { limit, headroom } = self.quotas.room(entry.quota);
+        let QuotaBounds { limit, headroom } = self.quotas.room(entry.quota);
         let has_unmet_guarantee = entry.quota.is_some_and(|quota| self.quotas.has_unmet_guarantee_of(quota));
         Competitor {
-            is_at_limit: is_short(Headroom { limit, ..Headroom::default() }),
-            lacks_headroom: !has_unmet_guarantee && is_short(Headroom { headroom, ..Headroom::default() }),
+            is_at_limit: is_short(QuotaBounds { limit, ..QuotaBounds::default() }),
+            lacks_headroom: !has_unmet_guarantee
+                && is_short(QuotaBounds { headroom, ..QuotaBounds::default() }),
             ..competitor
         }
     }

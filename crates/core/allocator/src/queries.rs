@@ -88,7 +88,7 @@ impl Allocator {
             agents_dirty: self.agents.dirty.count(),
             agents_waiting: self.agents.waiting.count(),
             clients_wanting: self.clients.wanting.count(),
-            agents_held_back: self.agents.held_back.count(),
+            agents_held_back: self.agents.withheld_for_quota.count(),
             filters: self.filters.count,
             filters_evicted: self.filters.evicted,
             mismatches: self.mismatches,

@@ -46,7 +46,7 @@ pub(crate) type Amounts = SmallVec<[Amount; 4]>;
 
 /// Upper bounds for an offer of unreserved, non-revocable resources.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Headroom {
+pub(crate) struct QuotaBounds {
     /// Remaining amounts of the kinds that the role's limits name.
     pub(crate) limit: Amounts,
     /// Available amounts of the kinds that unmet guarantees need.
@@ -148,9 +148,9 @@ impl Quotas {
     }
 
     /// Returns the upper bounds for an offer to a client with this quota, or without quota.
-    pub(crate) fn room(&self, quota: Option<QuotaIx>) -> Headroom {
+    pub(crate) fn room(&self, quota: Option<QuotaIx>) -> QuotaBounds {
         let required = self.required.iter().enumerate().filter(|(_, amount)| **amount > 0);
-        Headroom {
+        QuotaBounds {
             limit: quota.map(|quota| self.slots[quota].remaining_limits()).unwrap_or_default(),
             headroom: required
                 .map(|(kind, need)| (kind, at(&self.free, kind).saturating_sub(*need).max(0)))
@@ -257,7 +257,7 @@ impl Quotas {
     }
 }
 
-impl Headroom {
+impl QuotaBounds {
     /// Returns the bounds as quantities; `None` if there are none. Resource kinds without an entry are
     /// unlimited.
     pub(crate) fn target(&self, kinds: &ResourceKinds) -> Option<Quantities> {

@@ -20,12 +20,12 @@ pub(crate) struct FreeResources {
 pub(crate) struct ResourceTraits {
     /// True if all resources are unreserved, not revocable and not shared, so that any framework can get
     /// them.
-    pub(crate) plain: bool,
+    pub(crate) is_offerable_to_all: bool,
     pub(crate) all_revocable: bool,
     /// True if some resources are shared.
     pub(crate) shares: bool,
     /// True if the resources meet the cluster's minimum offer.
-    pub(crate) enough: bool,
+    pub(crate) meets_min_offer: bool,
     /// Amounts by kind, without shared resources.
     pub(crate) amounts: Vec<Amount>,
 }
@@ -35,10 +35,10 @@ impl FreeResources {
         let is_plain =
             |resource: &Resource| resource.reservations.is_empty() && !resource.revocable && !resource.shared;
         let traits = ResourceTraits {
-            plain: resources.iter_counted().all(|(resource, _)| is_plain(resource)),
+            is_offerable_to_all: resources.iter_counted().all(|(resource, _)| is_plain(resource)),
             all_revocable: resources.iter_counted().all(|(resource, _)| resource.revocable),
             shares: resources.iter_counted().any(|(resource, _)| resource.shared),
-            enough: mesarch_types::is_allocatable(&resources, minimum),
+            meets_min_offer: mesarch_types::is_allocatable(&resources, minimum),
             amounts,
         };
         Self { resources, traits: Arc::new(traits) }
@@ -132,14 +132,14 @@ impl ResourceKinds {
             return self.recent[0].clone();
         }
 
-        let stock = self.stock(resources, minimum);
+        let free_resources = self.free_resources(resources, minimum);
         self.recent.truncate(RECENT_MAX - 1);
-        self.recent.insert(0, stock.clone());
-        stock
+        self.recent.insert(0, free_resources.clone());
+        free_resources
     }
 
     /// Computes the properties of `resources`. `minimum` is the cluster's minimum offer.
-    pub(crate) fn stock(&mut self, resources: Resources, minimum: &[Quantities]) -> FreeResources {
+    pub(crate) fn free_resources(&mut self, resources: Resources, minimum: &[Quantities]) -> FreeResources {
         let mut amounts = Vec::with_capacity(resources.iter_counted().len());
         self.amounts(&resources, &mut amounts, |resource| !resource.shared);
         FreeResources::new(resources, minimum, amounts)

@@ -62,7 +62,7 @@ impl Clients {
 impl Allocator {
     /// Records that a framework has answered an offer that no longer exists: a rescinded one, or one of an
     /// earlier leader.
-    pub fn answered_late(&mut self, framework: &FrameworkId) {
+    pub fn mark_responsive(&mut self, framework: &FrameworkId) {
         if let Some(framework) = self.clients.framework(framework) {
             self.clients.set_responsiveness(framework, Responsiveness::Answers);
         }

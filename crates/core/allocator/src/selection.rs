@@ -1,5 +1,20 @@
-//! Selects the client that gets the next offer of an agent. Bit sets narrow down the candidates before the
-//! order is evaluated.
+//! Selects the client (a framework in one of its roles) that gets the next offer of an agent.
+//!
+//! `pick_guaranteed` serves the roles with unmet guarantees, and `pick` serves all roles. Both take the first
+//! client in the policy's order that can get a part of the agent's `remainder`: the free resources that this
+//! plan has not offered yet. `slot` is the index of that agent.
+//!
+//! Ordering and checking clients is expensive, so `pick` first excludes clients with bit sets:
+//!
+//! - `blocked`: the clients that could get nothing from this agent. They are skipped until something changes.
+//! - `exhausted`: the clients whose remaining quota limit is below the minimum offer.
+//! - `no_headroom`: the unmet guarantees leave less than the minimum offer. This excludes all clients without
+//!   a minimum of their own.
+//!
+//! Quota can change while the agent stays the same, so it never blocks a client. Instead, the agent is marked
+//! `withheld_for_quota`, and is visited again when quota may allow more.
+//!
+//! An *idle* client declines resources and uses none. All others are *busy*.
 
 use std::{cmp::Reverse, collections::BinaryHeap};
 
@@ -11,7 +26,7 @@ use crate::{
     bit_set::BitSet,
     eligibility::{EligibilityContext, OfferableResources},
     index::{AgentIx, ClientIx, NodeIx, QuotaIx, Slot},
-    quota::Headroom,
+    quota::QuotaBounds,
     resource_kinds::{FreeResources, ResourceTraits},
     role_tree::AgentRanking,
 };
@@ -28,7 +43,7 @@ impl Allocator {
         group: Option<&BitSet>,
         cycle: &AllocationCycle,
     ) -> Option<(ClientIx, OfferableResources)> {
-        let ranking = self.ranking_of(remainder.slot, cycle.draw);
+        let ranking = self.ranking_of(remainder.slot, cycle.seed);
         // All roles with quota are top-level roles and therefore siblings, so their sort keys are comparable.
         let unmet = cycle
             .guaranteed
@@ -43,7 +58,7 @@ impl Allocator {
                 if blocked.has(client.0) || group.is_some_and(|group| !group.has(client.0)) {
                     return None;
                 }
-                Some((client, eligibility.guaranteed_chunk(client, quota, &remainder.stock).ok()?))
+                Some((client, eligibility.guaranteed_chunk(client, quota, &remainder.free_resources).ok()?))
             })
         };
 
@@ -83,7 +98,7 @@ impl Allocator {
         group: Option<&BitSet>,
         cycle: &mut AllocationCycle,
     ) -> Option<(ClientIx, OfferableResources)> {
-        self.find_candidates(remainder.slot, &remainder.stock.traits, cycle);
+        self.update_candidates(remainder.slot, &remainder.free_resources.traits, cycle);
         if let Some(group) = group {
             cycle.candidates.intersect(group);
         }
@@ -125,14 +140,14 @@ impl Allocator {
         cycle: &mut AllocationCycle,
     ) -> Option<(ClientIx, OfferableResources)> {
         let slot = remainder.slot;
-        let stock = &remainder.stock;
+        let free_resources = &remainder.free_resources;
         let count = cycle.candidates.count_to(SORTED_MAX + 1);
         if count == 0 {
             return None;
         }
 
         let eligibility = self.eligibility(slot, cycle.now);
-        let ranking = self.ranking_of(slot, cycle.draw);
+        let ranking = self.ranking_of(slot, cycle.seed);
         let candidates = &cycle.candidates;
         let newly_blocked = &mut cycle.newly_blocked;
         let mut withheld = false;
@@ -140,8 +155,8 @@ impl Allocator {
             if !candidates.has(client.0) {
                 return None;
             }
-            match eligibility.chunk(client, stock) {
-                Ok(chunk) => return Some((client, chunk)),
+            match eligibility.chunk(client, free_resources) {
+                Ok(offerable) => return Some((client, offerable)),
                 // Quota can change without a change of the agent, so this client must not be blocked.
                 Err(ineligible) if ineligible.withheld => withheld = true,
                 Err(_) => newly_blocked.push(client),
@@ -152,14 +167,14 @@ impl Allocator {
         let picked = if count <= SORTED_MAX {
             self.sorted(candidates, &ranking).into_iter().find_map(&mut serve)
         } else {
-            self.first_of(stock, &ranking, &mut serve)
+            self.first_of(free_resources, &ranking, &mut serve)
         };
 
         if withheld {
-            self.agents.held_back.set(slot.0);
+            self.agents.withheld_for_quota.set(slot.0);
         }
-        if remainder.whole && !cycle.newly_blocked.is_empty() {
-            self.agents.slots[slot].block(cycle.newly_blocked.iter().copied(), &stock.resources);
+        if remainder.is_untouched && !cycle.newly_blocked.is_empty() {
+            self.agents.slots[slot].block(cycle.newly_blocked.iter().copied(), &free_resources.resources);
         }
         cycle.newly_blocked.clear();
         picked
@@ -179,18 +194,18 @@ impl Allocator {
     }
 
     /// Collects the clients that may get an offer, using bit sets only.
-    fn find_candidates(&mut self, slot: AgentIx, traits: &ResourceTraits, cycle: &mut AllocationCycle) {
+    fn update_candidates(&mut self, slot: AgentIx, traits: &ResourceTraits, cycle: &mut AllocationCycle) {
         let candidates = &mut cycle.candidates;
         candidates.assign_difference(&self.clients.wanting, &self.agents.slots[slot].blocked);
         if traits.all_revocable {
             candidates.intersect(&self.clients.accept_revocable);
         }
-        if !traits.enough {
+        if !traits.meets_min_offer {
             candidates.intersect(&self.clients.with_own_minimum);
         }
 
         // Exhausted quota only excludes a client if nothing is reserved, revocable or shared.
-        if !traits.plain || self.quotas.is_empty() {
+        if !traits.is_offerable_to_all || self.quotas.is_empty() {
             return;
         }
         let before = candidates.count();
@@ -200,30 +215,31 @@ impl Allocator {
             candidates.subtract(&cycle.exhausted);
         }
         if candidates.count() < before {
-            self.agents.held_back.set(slot.0);
+            self.agents.withheld_for_quota.set(slot.0);
         }
     }
 
     /// Finds the clients that cannot get unreserved resources because of quota.
-    pub(crate) fn find_exhausted(&self, cycle: &mut AllocationCycle) {
+    pub(crate) fn update_exhausted(&self, cycle: &mut AllocationCycle) {
         if self.quotas.is_empty() {
             return;
         }
 
-        self.find_no_headroom(cycle);
+        self.update_no_headroom(cycle);
         for quota in self.quotas.all() {
             self.note_if_exhausted(quota, cycle);
         }
     }
 
-    pub(crate) fn find_no_headroom(&self, cycle: &mut AllocationCycle) {
+    pub(crate) fn update_no_headroom(&self, cycle: &mut AllocationCycle) {
         let room = self.quotas.room(None);
         cycle.no_headroom = room.is_short_of(&self.kinds, &self.config.min_allocatable);
     }
 
     pub(crate) fn note_if_exhausted(&self, quota: QuotaIx, cycle: &mut AllocationCycle) {
-        // Headroom can grow during a plan, when a guarantee is met. The remaining limit can only shrink.
-        let limit = Headroom { headroom: Default::default(), ..self.quotas.room(Some(quota)) };
+        // Check only the limit, which can only shrink during a plan. Headroom can grow, when a guarantee is
+        // met.
+        let limit = QuotaBounds { headroom: Default::default(), ..self.quotas.room(Some(quota)) };
         if limit.is_short_of(&self.kinds, &self.config.min_allocatable) {
             let mut clients = self.quotas.clients(quota).clone();
             clients.subtract(&self.clients.with_own_minimum);
@@ -242,17 +258,19 @@ impl Allocator {
     /// only the subtrees of the roles with reservations are searched.
     fn first_of<T>(
         &self,
-        stock: &FreeResources,
+        free_resources: &FreeResources,
         ranking: &AgentRanking<'_>,
         serve: &mut impl FnMut(ClientIx) -> Option<T>,
     ) -> Option<T> {
         let is_unreserved = |(resource, _): (&Resource, u32)| resource.reservations.is_empty();
-        if stock.resources.iter_counted().any(is_unreserved) {
+        if free_resources.resources.iter_counted().any(is_unreserved) {
             return self.tree.first(self.tree.root(), ranking, serve);
         }
 
         let mut visited = Vec::new();
-        for role in stock.resources.iter_counted().filter_map(|(resource, _)| resource.reserved_role()) {
+        for role in
+            free_resources.resources.iter_counted().filter_map(|(resource, _)| resource.reserved_role())
+        {
             if visited.contains(&role) {
                 continue;
             }

@@ -6,7 +6,7 @@ use mesarch_types::{
     parse_resources,
 };
 
-use crate::{Allocator, Config, GiveBack, PlannedOffer};
+use crate::{Allocator, Config, PlannedOffer, RecoveryCause};
 
 /// Size and properties of a synthetic cluster. All agents are alike, and so are all frameworks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub struct Shape {
 
 /// A synthetic cluster and its allocator.
 #[derive(Debug)]
-pub struct Load {
+pub struct SyntheticCluster {
     /// The allocator.
     pub allocator: Allocator,
     shape: Shape,
@@ -39,12 +39,12 @@ pub struct Load {
 }
 
 /// Maximum number of offers in one log command, as in a leader.
-const PIECE_OFFERS_MAX: usize = 256;
+const OFFERS_PER_COMMAND_MAX: usize = 256;
 /// Time between two ticks, in ms of cluster time.
 const TICK_MS: u64 = 1000;
 const AGENT: &str = "cpus:16;mem:65536;disk:1000000;ports:[31000-32000]";
 
-impl Load {
+impl SyntheticCluster {
     /// Creates a cluster of this shape without any offers.
     pub fn new(shape: Shape) -> Self {
         let shape = Shape { roles: shape.roles.max(1), role_levels: shape.role_levels.max(1), ..shape };
@@ -81,7 +81,7 @@ impl Load {
         let mut last_planned = Resources::default();
         let mut last_decoded = Resources::default();
         for (number, plan) in plans.iter_mut().enumerate() {
-            if number % PIECE_OFFERS_MAX == 0 || plan.resources != last_planned {
+            if number % OFFERS_PER_COMMAND_MAX == 0 || plan.resources != last_planned {
                 last_planned = plan.resources.clone();
                 last_decoded = decoded(&plan.resources);
             }
@@ -103,8 +103,8 @@ impl Load {
     pub fn decline_all(&mut self, refuse_ms: Option<u64>) {
         let now = Millis(self.tick * TICK_MS + 1);
         for plan in std::mem::take(&mut self.offers) {
-            let why = GiveBack::Declined { now };
-            self.allocator.give_back(&plan.framework, &plan.role, &plan.agent, &plan.resources, why);
+            let why = RecoveryCause::Declined { now };
+            self.allocator.recover_resources(&plan.framework, &plan.role, &plan.agent, &plan.resources, why);
             if let Some(refuse_ms) = refuse_ms {
                 let until = now.saturating_add(Millis(refuse_ms));
                 let filter = RefuseFilter { refused: plan.resources, until };
@@ -119,7 +119,13 @@ impl Load {
         let Some(plan) = self.offers.get_mut(number) else { return };
         let task = parse_resources("cpus:1;mem:1024", &Role::any()).expect("a constant");
         plan.resources = plan.resources.saturating_sub(&task);
-        self.allocator.give_back(&plan.framework, &plan.role, &plan.agent, &task, GiveBack::Freed);
+        self.allocator.recover_resources(
+            &plan.framework,
+            &plan.role,
+            &plan.agent,
+            &task,
+            RecoveryCause::Freed,
+        );
     }
 
     /// Revives the framework with index `number`.

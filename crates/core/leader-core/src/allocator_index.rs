@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesarch_allocator::{Allocator, GiveBack, IssuedOffer, Registry, Stats};
+use mesarch_allocator::{Allocator, IssuedOffer, RecoveryCause, Registry, Stats};
 use mesarch_fault_injection::{Fault, on};
 use mesarch_state::{
     Change, Holding, Released, ReplicatedFilter, State,
@@ -24,16 +24,16 @@ use crate::config::Config;
 pub(crate) struct AllocatorIndex {
     pub(crate) allocator: Allocator,
     /// Version of the operator settings.
-    pub(crate) policy: Epoch,
+    pub(crate) settings_version: Epoch,
     registry: Registry,
-    applied: AppliedPolicy,
+    applied: AppliedSettings,
     /// The agents that have conditions. Those with a full work disk are not offered.
     pub(crate) conditions: BTreeMap<AgentId, AgentConditions>,
 }
 
 /// Tracks the settings applied to the allocator, so that removed settings can be reset.
 #[derive(Default)]
-struct AppliedPolicy {
+struct AppliedSettings {
     /// Name of the policy; `None` before the first update.
     policy: Option<String>,
     /// True if the registry has a policy with this name.
@@ -50,35 +50,36 @@ impl AllocatorIndex {
         let registry = config.policies.clone();
         let mut index = Self {
             allocator,
-            policy: Epoch::default(),
+            settings_version: Epoch::default(),
             registry,
-            applied: AppliedPolicy::default(),
+            applied: AppliedSettings::default(),
             conditions: BTreeMap::new(),
         };
         index.set_allocation_settings(state);
 
         for framework in state.frameworks() {
             index.allocator.set_framework(framework.view());
-            // Answers are not in the state, but each task proves one.
+            // The state does not record who answers offers. A framework with a task has accepted one, so mark
+            // it responsive.
             if !framework.tasks.is_empty() || !framework.completed.is_empty() {
-                index.allocator.answered_late(&framework.id);
+                index.allocator.mark_responsive(&framework.id);
             }
         }
         for agent in state.agents() {
             index.set_agent(state, agent);
-            index.take_all(agent);
+            index.track_allocations(agent);
         }
 
         for filter in state.filters() {
-            index.refuse(&filter);
+            index.add_offer_filter(&filter);
         }
         for (framework, agent, _) in state.inverse_offers() {
-            index.allocator.ask_back(framework, agent);
+            index.allocator.add_inverse_offer(framework, agent);
         }
         index
     }
 
-    fn take_all(&mut self, agent: &Agent) {
+    fn track_allocations(&mut self, agent: &Agent) {
         let holdings = agent.ledger.used().iter().chain(agent.ledger.offered());
         for ((framework, role), resources) in holdings {
             self.allocator.take(framework, role, &agent.id, resources);
@@ -92,8 +93,9 @@ impl AllocatorIndex {
 
     fn set_agent(&mut self, state: &State, agent: &Agent) {
         let view = agent.view();
-        // Resources that are free in a backup may be in use now.
-        let active = view.active && !state.is_unheard(agent) && !self.is_unfit(&agent.id);
+        // After a restore, offer an agent only once it has attached: resources that are free in the backup
+        // may be in use now.
+        let active = view.active && !state.is_unattached_since_restore(agent) && !self.is_unfit(&agent.id);
         self.allocator.set_agent(AgentView { active, ..view });
     }
 
@@ -120,7 +122,7 @@ impl AllocatorIndex {
     ///
     /// `state` may be newer than the change. If the changed object no longer exists, the change is skipped,
     /// because the change that removes the object follows.
-    pub(crate) fn fold(&mut self, change: &Change, state: &State, now: Millis) {
+    pub(crate) fn apply_change(&mut self, change: &Change, state: &State, now: Millis) {
         match change {
             Change::Agent(id) => {
                 if let Some(agent) = state.agent(id) {
@@ -147,13 +149,15 @@ impl AllocatorIndex {
                 self.allocator.take(framework, role, agent, resources);
                 // Injected fault: offered resources still count as free.
                 if on(Fault::OverOffer) {
-                    self.allocator.give_back(framework, role, agent, resources, GiveBack::Freed);
+                    self.allocator.recover_resources(framework, role, agent, resources, RecoveryCause::Freed);
                 }
             }
             Change::Released { holding, how } => self.release(holding, *how, now),
-            Change::InverseOfferAdded { framework, agent } => self.allocator.ask_back(framework, agent),
+            Change::InverseOfferAdded { framework, agent } => {
+                self.allocator.add_inverse_offer(framework, agent)
+            }
             Change::InverseOfferRemoved { framework, agent, until } => {
-                self.allocator.answer_inverse(framework, agent, *until);
+                self.allocator.answer_inverse_offer(framework, agent, *until);
             }
             Change::Converted { holding: Holding { framework, role, agent, resources }, made } => {
                 self.allocator.convert(framework, role, agent, resources, made);
@@ -170,7 +174,7 @@ impl AllocatorIndex {
                 }
             }
             Change::OfferRemoved { offer, .. } => self.allocator.offer_ended(offer),
-            Change::AnsweredLate(framework) => self.allocator.answered_late(framework),
+            Change::AnsweredLate(framework) => self.allocator.mark_responsive(framework),
             Change::TermBegan
             | Change::Audited(_)
             | Change::Stack(_)
@@ -199,7 +203,7 @@ impl AllocatorIndex {
         self.set_priorities(state);
         let hosts = state.whitelist().map(|hosts| hosts.cloned().collect());
         self.allocator.set_whitelist(hosts);
-        self.policy = state.policy_version();
+        self.settings_version = state.policy_version();
     }
 
     fn set_policy(&mut self, name: &str) {
@@ -244,17 +248,17 @@ impl AllocatorIndex {
         self.applied.frameworks = frameworks;
     }
 
-    fn refuse(&mut self, filter: &ReplicatedFilter) {
+    fn add_offer_filter(&mut self, filter: &ReplicatedFilter) {
         self.allocator.refuse(&filter.framework, &filter.role, &filter.agent, filter.filter.clone());
     }
 
     fn release(&mut self, holding: &Holding, how: Released, now: Millis) {
         let Holding { framework, role, agent, resources } = holding;
         let why = match how {
-            Released::Refused { .. } => GiveBack::Declined { now },
-            Released::Freed => GiveBack::Freed,
+            Released::Refused { .. } => RecoveryCause::Declined { now },
+            Released::Freed => RecoveryCause::Freed,
         };
-        self.allocator.give_back(framework, role, agent, resources, why);
+        self.allocator.recover_resources(framework, role, agent, resources, why);
 
         if let Released::Refused { until } = how
             && until > now
@@ -319,7 +323,7 @@ impl AllocatorIndex {
             }
         }
         for (framework, agent, _) in state.inverse_offers() {
-            if !actual.is_asked_back(framework, agent) {
+            if !actual.has_inverse_offer(framework, agent) {
                 return Err(IndexError::Asked(framework.clone(), agent.clone()));
             }
         }

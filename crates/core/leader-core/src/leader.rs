@@ -309,7 +309,7 @@ impl Components {
     ) {
         for change in changes {
             if index > self.initial_index {
-                self.index.fold(change, context.state, context.now);
+                self.index.apply_change(change, context.state, context.now);
             }
             self.changed(context, change);
         }

@@ -21,7 +21,7 @@ use crate::{
 /// Maximum number of offers in one plan.
 const PLAN_OFFERS_MAX: usize = 10_000;
 /// Maximum number of offers in one command.
-pub(crate) const PIECE_OFFERS_MAX: usize = 256;
+pub(crate) const OFFERS_PER_COMMAND_MAX: usize = 256;
 /// Approximate maximum size of one command, in bytes.
 const PIECE_BYTES_MAX: usize = 64 * 1024;
 /// Delay after a plan without offers.
@@ -93,7 +93,7 @@ impl Planner {
         if plans.is_empty() {
             self.not_before = context.after(PAUSE_EMPTY);
         } else {
-            self.flight = Some(propose(context, plans, index.policy));
+            self.flight = Some(propose(context, plans, index.settings_version));
         }
     }
 
@@ -166,7 +166,7 @@ pub(crate) fn was_issued(outcome: &Outcome, position: usize) -> bool {
 pub(crate) fn rescind_expired(context: &mut StepContext<'_>, index: &mut AllocatorIndex) {
     let expired = index.allocator.expire_offers(context.now);
     context.counters.offers_expired += expired.len() as u64;
-    for piece in expired.chunks(PIECE_OFFERS_MAX) {
+    for piece in expired.chunks(OFFERS_PER_COMMAND_MAX) {
         context.propose_with_retry(Command::RescindOffers(RescindOffers { offers: piece.to_vec() }));
     }
 }
@@ -190,7 +190,8 @@ fn pieces(plans: Vec<PlannedOffer>) -> Vec<Vec<OfferItem>> {
         let item = item(plan);
         let item_bytes = size(&item);
         let is_full = pieces.last().is_none_or(|piece| {
-            piece.len() == PIECE_OFFERS_MAX || (!piece.is_empty() && bytes + item_bytes > PIECE_BYTES_MAX)
+            piece.len() == OFFERS_PER_COMMAND_MAX
+                || (!piece.is_empty() && bytes + item_bytes > PIECE_BYTES_MAX)
         });
         if is_full {
             pieces.push(Vec::new());

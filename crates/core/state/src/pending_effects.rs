@@ -49,7 +49,9 @@ pub fn open_work_of_framework(state: &State, id: &FrameworkId) -> Vec<Effect> {
 /// and repeats it.
 fn pending_updates<'a>(state: &'a State, framework: &'a Framework) -> impl Iterator<Item = Effect> + 'a {
     let due = state.tasks_due_to_framework(&framework.id);
-    let due = due.filter(|task| state.agent(&task.agent).is_some_and(|agent| !state.is_unheard(agent)));
+    let due = due.filter(|task| {
+        state.agent(&task.agent).is_some_and(|agent| !state.is_unattached_since_restore(agent))
+    });
     due.filter_map(|task| {
         let uuid = task.pending()?.uuid?;
         Some(Effect::SendUpdate { framework: framework.id.clone(), task: task.spec.id.clone(), uuid })

@@ -163,15 +163,16 @@ impl State {
 
     /// Returns true if the agent has not attached since the cluster was restored. The masters then do not
     /// know what it runs: its tasks in the state are those of the backup.
-    pub fn is_unheard(&self, agent: &Agent) -> bool {
+    pub fn is_unattached_since_restore(&self, agent: &Agent) -> bool {
         agent.incarnation != self.meta.incarnation
     }
 
-    /// An agent that [is unheard](State::is_unheard), also if it is unreachable.
+    /// An agent that [has not attached since the restore](State::is_unattached_since_restore), also if it is
+    /// unreachable.
     pub fn unheard_agent(&self) -> Option<&Agent> {
         self.meta.restored_at?;
         let unreachable = self.unreachable_agents().map(|away| &*away.agent);
-        self.agents().chain(unreachable).find(|agent| self.is_unheard(agent))
+        self.agents().chain(unreachable).find(|agent| self.is_unattached_since_restore(agent))
     }
 
     /// Returns true while an agent shuts down a framework that is newer than a restored backup, and whose
@@ -221,7 +222,7 @@ impl State {
     /// Returns [`CommandRejection::WrongNonce`] if the agent has another nonce.
     pub fn check_nonce(&self, id: &AgentId, nonce: &[u8; 16]) -> Result<(), CommandRejection> {
         let holder = self.nonces.get(nonce).and_then(|holder| self.remembered_agent(holder));
-        let is_taken = holder.is_some_and(|holder| !self.is_unheard(holder));
+        let is_taken = holder.is_some_and(|holder| !self.is_unattached_since_restore(holder));
         // The comparison of one integer takes the same time wherever the difference is.
         match self.remembered_agent(id).and_then(|agent| agent.nonce).map(u128::from_le_bytes) {
             Some(known) if known != u128::from_le_bytes(*nonce) => Err(CommandRejection::WrongNonce),
@@ -519,7 +520,7 @@ impl State {
         let Some(known) = self.agent(agent) else {
             return false;
         };
-        if self.is_unheard(known) {
+        if self.is_unattached_since_restore(known) {
             return false;
         }
         let mut expect = known.set_hash;

@@ -31,7 +31,7 @@ use crate::{
     control::{read_frame, write_frame},
     copy::{End, Socket, copy_both},
     peers::{self, PEER_FRAME_BYTES_MAX, PeerError},
-    revocation::{peer_failure, replacement, revocation},
+    revocation::{peer_failure, revocation, wait_until_replaced},
     shared::{Config, Shared},
 };
 
@@ -40,9 +40,11 @@ use crate::{
 const IDENTIFY_WITHIN: Duration = Duration::from_secs(10);
 /// Time for which a connection waits for an instance that accepts it. It bridges the restart of a single
 /// instance.
-const INSTANCE_WITHIN: Duration = Duration::from_secs(10);
+const INSTANCE_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of instances that are tried before the table is read again.
 const ATTEMPTS_MAX: usize = 8;
+/// The slot of a destination that any instance of the service may serve.
+const ANY_SLOT: u32 = 0;
 /// First and longest pause between two such rounds.
 const PAUSE: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
@@ -113,8 +115,9 @@ pub(crate) async fn from_client(
         ..ConnectRequest::default()
     };
 
-    let permit = shared.published.acquire(&port_holder(request.port), &source_of(source))?;
+    let permit = shared.published_budget.acquire(&port_holder(request.port), &source_of(source))?;
     let forwarded = permit.run(forward(shared, std::future::ready(Some(client)), request, None)).await;
+    // `None` means that the budget has evicted the connection.
     forwarded.unwrap_or(Ok(())).map_err(|error| ServeError::Client { port, error })
 }
 
@@ -142,7 +145,7 @@ async fn forward(
     tokio::select! {
         () = copy_both(client.clone().into(), server) => {}
         () = revocation(shared, [&client, &socket], Some(agent), |table| table.instance(&target).is_some()) => {}
-        () = replacement(shared, &target, instance.state()) => {}
+        () = wait_until_replaced(shared, &target, instance.state()) => {}
         () = peer_failure(shared, &socket, agent) => {}
     }
     Ok(())
@@ -163,7 +166,8 @@ async fn identify<T>(
         .ok()?
 }
 
-/// Serves a container that has dialed the destination at this position in its list.
+/// Serves a container that has dialed a virtual IP address. The address encodes a position in the container's
+/// list of destinations.
 pub(crate) async fn from_container(
     shared: &Shared,
     source: IpAddr,
@@ -187,7 +191,7 @@ pub(crate) async fn from_container(
         error,
     };
     let permit =
-        shared.internal.acquire(&holder, &caller.task).map_err(ForwardError::Limit).map_err(failed)?;
+        shared.internal_budget.acquire(&holder, &caller.task).map_err(ForwardError::Limit).map_err(failed)?;
 
     let request =
         ConnectRequest { caller: Some(caller.clone()), port: port.into(), ..ConnectRequest::default() };
@@ -208,7 +212,8 @@ pub(crate) async fn container_at(shared: &Shared, ip: IpAddr) -> Option<Arc<Regi
 /// Serves the forwarder of another agent.
 pub(crate) async fn from_peer(shared: &Shared, stream: TcpStream, source: IpAddr) {
     let (Some(config), Ok(socket)) = (shared.config(), Socket::to_peer(stream)) else { return };
-    // Among strangers with many addresses, an agent with two handshakes at once would be the busiest source.
+    // A full budget evicts from the busiest source. Count known agents separately, so that a flood from many
+    // addresses does not evict them.
     let holder = if shared.peers.has_called_from(source) { "agents" } else { "strangers" };
     let identified = identify(shared, holder, source, read_request(&config, &socket)).await;
     let Some((mut stream, key, request)) = identified else { return };
@@ -278,7 +283,7 @@ fn admit<'a>(
         Some(caller) => {
             let (route, agent) =
                 table.admits(caller, key, &target.service, requires_key).ok_or(RequestError::NoRoute)?;
-            Ok((shared.internal.acquire(&team_holder(route), &caller.task)?, Some(agent.to_owned())))
+            Ok((shared.internal_budget.acquire(&team_holder(route), &caller.task)?, Some(agent.to_owned())))
         }
         None => {
             let (_, instance) = table.instance(target).ok_or(RequestError::NoRoute)?;
@@ -287,7 +292,7 @@ fn admit<'a>(
             }
 
             let source = request.client.parse().map(source_of).unwrap_or_default();
-            Ok((shared.published.acquire(&port_holder(request.port), &source)?, None))
+            Ok((shared.published_budget.acquire(&port_holder(request.port), &source)?, None))
         }
     }
 }
@@ -305,7 +310,7 @@ async fn open(
     mut request: ConnectRequest,
     destination: Option<&Destination>,
 ) -> Result<Opened, ForwardError> {
-    let deadline = Instant::now() + INSTANCE_WITHIN;
+    let deadline = Instant::now() + INSTANCE_WAIT_TIMEOUT;
     let mut pauses = ExponentialDelay::new(PAUSE, PAUSE_MAX);
     let mut error = ForwardError::NoInstance;
     let mut is_retry = false;
@@ -368,7 +373,7 @@ fn candidates(
             let is_available = gets_connections(instance) && !table.gone_agents.contains(&instance.agent);
             let serves_port = named.is_some() || instance.published.contains_key(&request.port);
             let is_in_slot =
-                destination.is_none_or(|destination| [0, instance.slot].contains(&destination.slot));
+                destination.is_none_or(|destination| [ANY_SLOT, instance.slot].contains(&destination.slot));
             if is_available && serves_port && is_in_slot {
                 usable.push((service, task, instance));
             }
@@ -426,8 +431,8 @@ async fn open_local(shared: &Shared, request: &ConnectRequest) -> Result<Socket,
     let port = *instance.host_ports.get(&target).ok_or(DialError::UnknownPort(target))?;
     // Many programs trust connections from the loopback address, so the source is always the machine's own.
     let own = config.own_ip;
-    // If another team listens at the first address, the agent's packet rules refuse the connection. The
-    // second address needs time too.
+    // If another team listens at the first address, the agent's packet rules refuse the connection. A quarter
+    // of the time is reserved for trying the second address.
     match dial(Source::Own(own), own, port, deadline - ACCEPT_WITHIN / 4).await {
         Err(first) if own.is_ipv4() => {
             dial(Source::Own(own), Ipv4Addr::LOCALHOST.into(), port, deadline).await.or(Err(first))

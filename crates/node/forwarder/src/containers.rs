@@ -123,7 +123,7 @@ impl Containers {
     }
 
     /// Returns true if a container has the forwarder as its nameserver.
-    pub(crate) fn has_caller(&self) -> bool {
+    pub(crate) fn has_service_dns_user(&self) -> bool {
         self.by_ip.values().any(|container| container.is_caller)
     }
 

@@ -28,7 +28,7 @@ use crate::{
     containers::Registration,
     listeners::ACCEPT_PAUSE,
     machine::{RESOLV_CONF, nameservers},
-    redirect::Block,
+    redirect::VirtualIpBlock,
     shared::Shared,
 };
 
@@ -115,7 +115,7 @@ async fn answer(shared: &Shared, source: IpAddr, query: &[u8], transport: Transp
     let [0..0x80, _, 0, 1, 0, 0, 0, 0, 0, 0 | 1] = query.get(2..12)? else { return None };
     let container = container_at(shared, source).await?;
     // The first queries can arrive while the rules are being installed.
-    let mut blocks = shared.block.subscribe();
+    let mut blocks = shared.virtual_ips.subscribe();
     let block = (*blocks.wait_for(Option::is_some).await.ok()?).flatten()?;
     if let Some(reply) = own_reply(query, transport, |name| addresses(shared, &container, block, name)) {
         return Some(reply);
@@ -132,7 +132,12 @@ async fn answer(shared: &Shared, source: IpAddr, query: &[u8], transport: Transp
 }
 
 /// Returns `None` for a name that the container's stack does not have.
-fn addresses(shared: &Shared, container: &Registration, block: Block, name: &str) -> Option<Vec<Ipv4Addr>> {
+fn addresses(
+    shared: &Shared,
+    container: &Registration,
+    block: VirtualIpBlock,
+    name: &str,
+) -> Option<Vec<Ipv4Addr>> {
     let table = shared.table();
     table.service_of(&container.framework, &container.instance)?;
     let destinations = match table.lookup(&container.instance.service, name)? {

@@ -23,7 +23,7 @@ use crate::{
     connections, dns,
     handover::InheritedSockets,
     handshakes::{self, Queue},
-    redirect::{Block, Ports, Redirect},
+    redirect::{Ports, Redirect, VirtualIpBlock},
     shared::{Config, Shared},
 };
 
@@ -229,8 +229,8 @@ async fn keep_names(
             Ok(block) => {
                 failures = 0;
                 keep_queue(shared, block, &mut queue).await;
-                shared.block.send_replace(Some(Some(block)));
-                *shared.names_fault.lock() = None;
+                shared.virtual_ips.send_replace(Some(Some(block)));
+                *shared.dns_fault.lock() = None;
                 let check_queue = async {
                     loop {
                         sleep(RULE_INTERVAL).await;
@@ -272,8 +272,8 @@ async fn listen_for_containers(
 /// the queue.
 async fn keep_queue(
     shared: &Arc<Shared>,
-    block: Block,
-    serving: &mut Option<(Block, AbortOnDropHandle<()>)>,
+    block: VirtualIpBlock,
+    serving: &mut Option<(VirtualIpBlock, AbortOnDropHandle<()>)>,
 ) {
     if serving.as_ref().is_none_or(|(served, _)| *served != block) {
         match Queue::bind(block.queue()) {
@@ -293,8 +293,8 @@ async fn keep_queue(
 
 /// New containers still get an earlier block. Its rule may be intact, and will be installed again.
 fn report_names_fault(shared: &Shared, reason: String) {
-    *shared.names_fault.lock() = Some(reason);
-    shared.block.send_modify(|block| *block = Some(block.flatten()));
+    *shared.dns_fault.lock() = Some(reason);
+    shared.virtual_ips.send_modify(|block| *block = Some(block.flatten()));
 }
 
 /// Compares the connections that match the rule with those that arrive. Returns when the rule is gone.

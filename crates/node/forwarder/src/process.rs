@@ -1,5 +1,17 @@
 //! The main loop of the forwarder: serves the agent and the executors on the Unix socket, and decides when
 //! the process ends.
+//!
+//! The first frame of a connection determines its purpose:
+//!
+//! - `Settings`: the agent sends the *table* of routes to the instances of services, and gets statuses.
+//! - `Prepare`: before it starts a container, an executor asks for the address of the *resolver*, the
+//!   forwarder's DNS server for the names of services.
+//! - `Container`: an executor registers a running container until the connection closes.
+//!
+//! The resolver and the names of services have virtual IP addresses from the agent's *block*, which nftables
+//! redirects to this process. The redirect would outlive the process, so `clean_up` removes it.
+//!
+//! The process ends when it is stopped, *drained* (nothing needs it) or *abandoned* (its agent is gone).
 
 use std::{
     convert::Infallible,
@@ -29,7 +41,7 @@ use crate::{
     machine::routes,
     peers,
     redirect::Redirect,
-    revocation::DELIVER_WITHIN,
+    revocation::REVOKED_ROUTE_GRACE,
     shared::{Config, Shared},
 };
 
@@ -70,11 +82,12 @@ pub async fn serve(
     Ok(())
 }
 
-/// Removes the socket of a forwarder that has ended, and its rule if the `owner` of its settings is known.
-pub async fn clean_up(work_dir: &Path, owner: Option<u64>) {
+/// Removes the socket of a forwarder that has ended, and its nftables redirect if the tag is known. The tag
+/// is `Settings::owner`, which distinguishes the agents of one machine.
+pub async fn clean_up(work_dir: &Path, nft_rule_tag: Option<u64>) {
     // Without `nft`, there is no rule.
-    if let Some(owner) = owner {
-        let _ = Redirect::new(owner).remove().await;
+    if let Some(nft_rule_tag) = nft_rule_tag {
+        let _ = Redirect::new(nft_rule_tag).remove().await;
     }
     let _ = tokio::fs::remove_file(socket_path(work_dir)).await;
 }
@@ -88,16 +101,16 @@ async fn drained(shared: &Shared) {
         drop(tables.wait_for(is_empty).await);
 
         let idle = async {
-            while !(shared.published.is_unused() && shared.internal.is_unused()) {
+            while !(shared.published_budget.is_unused() && shared.internal_budget.is_unused()) {
                 sleep(DRAIN_POLL).await;
             }
         };
-        // Only the table of an agent that leaves has no owner.
+        // An agent that leaves the cluster sends a table without an agent id.
         let has_left = tables.borrow().as_ref().is_some_and(|table| table.agent.is_empty());
         let unneeded = async {
             let mut containers = shared.containers.subscribe();
-            drop(containers.wait_for(|containers| has_left || !containers.has_caller()).await);
-            let _ = timeout(if has_left { DRAIN_WITHIN } else { DELIVER_WITHIN }, idle).await;
+            drop(containers.wait_for(|containers| has_left || !containers.has_service_dns_user()).await);
+            let _ = timeout(if has_left { DRAIN_WITHIN } else { REVOKED_ROUTE_GRACE }, idle).await;
         };
 
         tokio::select! {
@@ -118,7 +131,7 @@ async fn abandoned(shared: &Shared, socket: &Path) {
     let mut absent = Duration::ZERO;
     loop {
         sleep(TICK).await;
-        absent = if shared.agents.load(Relaxed) > 0 { Duration::ZERO } else { absent + TICK };
+        absent = if shared.agent_connections.load(Relaxed) > 0 { Duration::ZERO } else { absent + TICK };
 
         let limit = shared.config().map(|config| Duration::from_millis(config.settings.recovery_timeout_ms));
         if absent > limit.unwrap_or(FIRST_AGENT_WITHIN)
@@ -148,7 +161,7 @@ async fn accept(shared: &Arc<Shared>, listener: &UnixListener) -> Infallible {
         sessions.spawn(async move {
             match read_frame::<Control>(&mut stream, FRAME_BYTES_MAX).await?.kind {
                 Some(Kind::Settings(settings)) => serve_agent(&shared, stream, settings).await,
-                Some(Kind::Prepare(instance)) => prepare(&shared, stream, &instance).await,
+                Some(Kind::Prepare(instance)) => send_resolver_address(&shared, stream, &instance).await,
                 Some(Kind::Container(container)) => register(&shared, stream, container).await,
                 Some(Kind::Update(_) | Kind::Heartbeat(_)) | None => Ok(()),
             }
@@ -190,12 +203,12 @@ async fn serve_agent(shared: &Shared, mut stream: UnixStream, settings: Settings
         }
     };
 
-    shared.agents.fetch_add(1, Relaxed);
+    shared.agent_connections.fetch_add(1, Relaxed);
     let ended = tokio::select! {
         ended = read => ended,
         ended = write => ended,
     };
-    shared.agents.fetch_sub(1, Relaxed);
+    shared.agent_connections.fetch_sub(1, Relaxed);
     ended
 }
 
@@ -203,7 +216,7 @@ fn status(shared: &Shared) -> Status {
     let mut faults = shared.faults.lock().clone();
     faults.peers = shared.peers.faults();
 
-    if let Some(reason) = &*shared.names_fault.lock() {
+    if let Some(reason) = &*shared.dns_fault.lock() {
         faults.general.push(format!("gives containers no names, because {reason}"));
     }
     if let Some(reason) = &*shared.queue_fault.lock() {
@@ -217,27 +230,39 @@ fn status(shared: &Shared) -> Status {
             .push("gets no connections from containers; allow input from the bridges mesarch*".to_owned());
     }
 
-    let full = [&shared.published, &shared.internal].into_iter().filter_map(Budget::full_holder);
+    let full =
+        [&shared.published_budget, &shared.internal_budget].into_iter().filter_map(Budget::full_holder);
     faults.general.extend(full.map(|holder| format!("has reached its limit of connections for {holder}")));
     Status { faults: Some(faults), failures: shared.take_failures() }
 }
 
-/// Sends the address of the resolver when the table has the instance.
-async fn prepare(shared: &Shared, mut stream: UnixStream, instance: &InstanceName) -> io::Result<()> {
+/// Waits until the table has the instance, and sends the address of its nameserver. The address is empty if
+/// the service does not use service DNS, or the redirect could not be installed.
+async fn send_resolver_address(
+    shared: &Shared,
+    mut stream: UnixStream,
+    instance: &InstanceName,
+) -> io::Result<()> {
     let mut tables = shared.table.subscribe();
-    let mut blocks = shared.block.subscribe();
-    let block = async {
-        let is_caller = |table: &Table| table.instance(instance).map(|(route, _)| route.service.is_caller);
-        let table =
-            tables.wait_for(|table| table.as_ref().and_then(is_caller).is_some()).await.ok()?.clone()?;
-        if !is_caller(&table)? {
+    let mut blocks = shared.virtual_ips.subscribe();
+    let wait_for_block = async {
+        let uses_service_dns =
+            |table: &Table| table.instance(instance).map(|(route, _)| route.service.is_caller);
+        let table = tables
+            .wait_for(|table| table.as_ref().and_then(uses_service_dns).is_some())
+            .await
+            .ok()?
+            .clone()?;
+        if !uses_service_dns(&table)? {
             return None;
         }
+        // The outer `None` means "not tried yet", and the inner one "failed".
         blocks.wait_for(Option::is_some).await.ok()?.flatten()
     };
 
     let address = tokio::select! {
-        block = block => block.map(|block| block.resolver().to_string()).unwrap_or_default(),
+        block = wait_for_block => block.map(|block| block.resolver().to_string()).unwrap_or_default(),
+        // The executor sends nothing more, so this waits until it closes the stream.
         _ = stream.read_u8() => return Ok(()),
     };
     write_frame(&mut stream, &Resolver { address }).await
@@ -257,6 +282,7 @@ async fn register(shared: &Shared, mut stream: UnixStream, container: Container)
         Ok::<_, io::Error>(())
     };
     let ended = tokio::select! {
+        // The executor sends nothing more, so this waits until it closes the stream.
         ended = reader.read_u8() => ended.map(drop),
         ended = write => ended,
     };

@@ -36,9 +36,9 @@ pub(crate) enum InstallError {
 
 /// The addresses of one agent, as the bits that they have in common.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Block(pub(crate) u32);
+pub(crate) struct VirtualIpBlock(pub(crate) u32);
 
-impl Block {
+impl VirtualIpBlock {
     fn at(self, offset: u32) -> Ipv4Addr {
         Ipv4Addr::from_bits((self.0 << HOST_BITS) + offset)
     }
@@ -85,7 +85,7 @@ impl Block {
     }
 }
 
-/// The inverse of [`Block::address`]. Returns `None` for the resolver.
+/// The inverse of [`VirtualIpBlock::address`]. Returns `None` for the resolver.
 pub(crate) fn position(address: Ipv4Addr) -> Option<usize> {
     let offset = address.to_bits() % (1 << HOST_BITS);
     offset.checked_sub(FIRST_DESTINATION).map(|position| position as usize)
@@ -93,11 +93,16 @@ pub(crate) fn position(address: Ipv4Addr) -> Option<usize> {
 
 /// Chooses a block of `range` that no other agent has, from `preferred` on. Containers cannot reach a network
 /// that overlaps it, so the more specific a route is, the more it counts against the blocks that it overlaps.
-fn free_block(range: Network, preferred: Block, taken: &[Block], routes: &[Network]) -> Option<Block> {
+fn free_block(
+    range: Network,
+    preferred: VirtualIpBlock,
+    taken: &[VirtualIpBlock],
+    routes: &[Network],
+) -> Option<VirtualIpBlock> {
     let first = (range.address.to_bits() & range.mask) >> HOST_BITS;
     let last_offset = !range.mask >> HOST_BITS;
-    let blocks =
-        (0..=last_offset).map(|offset| Block(first + (preferred.0.wrapping_add(offset) & last_offset)));
+    let blocks = (0..=last_offset)
+        .map(|offset| VirtualIpBlock(first + (preferred.0.wrapping_add(offset) & last_offset)));
     blocks.filter(|block| !taken.contains(block)).min_by_key(|block| {
         let own = Network { address: block.at(0), mask: u32::MAX << HOST_BITS };
         routes.iter().filter(|route| route.overlaps(own)).map(|route| route.mask).max()
@@ -115,16 +120,16 @@ pub(crate) struct Ports {
 pub(crate) struct Redirect {
     chain: String,
     /// The block that the agent has, or else prefers.
-    block: Block,
+    block: VirtualIpBlock,
 }
 
 impl Redirect {
     pub(crate) fn new(owner: u64) -> Self {
-        Self { chain: format!("agent_{owner:016x}"), block: Block(owner as u32) }
+        Self { chain: format!("agent_{owner:016x}"), block: VirtualIpBlock(owner as u32) }
     }
 
     /// Returns the blocks of all agents on this machine, and that of this one.
-    async fn blocks(&self) -> Result<(Vec<Block>, Option<Block>), ToolError> {
+    async fn blocks(&self) -> Result<(Vec<VirtualIpBlock>, Option<VirtualIpBlock>), ToolError> {
         let chains = nft("list chains ip").await?;
         let mut all = Vec::new();
         let mut own = None;
@@ -133,7 +138,10 @@ impl Redirect {
             let words: Vec<_> = line.split_whitespace().collect();
             match words[..] {
                 ["table", _, name, ..] => {
-                    table = name.strip_prefix(TABLE_PREFIX).and_then(|number| number.parse().ok()).map(Block);
+                    table = name
+                        .strip_prefix(TABLE_PREFIX)
+                        .and_then(|number| number.parse().ok())
+                        .map(VirtualIpBlock);
                     all.extend(table);
                 }
                 ["chain", name, ..] if name == self.chain => own = table,
@@ -145,7 +153,11 @@ impl Redirect {
 
     /// Adds or replaces the table, closes the `ports` for all other senders, and returns the block.
     /// Fails if another agent takes the same block at the same time.
-    pub(crate) async fn install(&mut self, range: Network, ports: Ports) -> Result<Block, InstallError> {
+    pub(crate) async fn install(
+        &mut self,
+        range: Network,
+        ports: Ports,
+    ) -> Result<VirtualIpBlock, InstallError> {
         let (taken, own) = self.blocks().await?;
         let free = free_block(range, self.block, &taken, &routes().await);
         let block = own.or(free).ok_or(InstallError::NoFreeBlock)?;
@@ -195,7 +207,7 @@ impl Redirect {
     }
 
     /// Lists the rules that redirect: first for TCP, then for UDP.
-    async fn rules(&self, block: Block) -> Option<String> {
+    async fn rules(&self, block: VirtualIpBlock) -> Option<String> {
         nft(&format!("list chain ip {TABLE_PREFIX}{} {}", block.0, self.chain)).await.ok()
     }
 
@@ -215,9 +227,9 @@ mod tests {
     #[test]
     fn the_block_is_in_the_range_and_avoids_other_agents_and_the_networks_of_the_machine() {
         let network = |text: &str| Network::parse(text).unwrap();
-        let chosen = |range: &str, taken: &[Block], routes: &[&str]| {
+        let chosen = |range: &str, taken: &[VirtualIpBlock], routes: &[&str]| {
             let routes: Vec<_> = routes.iter().copied().map(network).collect();
-            free_block(network(range), Block(65), taken, &routes)
+            free_block(network(range), VirtualIpBlock(65), taken, &routes)
         };
         let first = chosen("198.18.0.0/16", &[], &[]).unwrap();
         assert_eq!(first.cidr(), "198.18.4.0/22");
@@ -230,7 +242,7 @@ mod tests {
 
     #[test]
     fn an_address_leads_back_to_its_position() {
-        let block = Block(7);
+        let block = VirtualIpBlock(7);
         assert_eq!(position(block.resolver()), None);
         for expected in [0, 300, DESTINATIONS_MAX - 1] {
             assert_eq!(position(block.address(expected)), Some(expected));

@@ -16,7 +16,7 @@ use crate::{copy::Socket, shared::Shared};
 /// Interval between two checks of a connection.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum time for which a connection continues without its route.
-pub(crate) const DELIVER_WITHIN: Duration = Duration::from_secs(15 * 60);
+pub(crate) const REVOKED_ROUTE_GRACE: Duration = Duration::from_secs(15 * 60);
 
 /// A connection without a route.
 struct Delivery {
@@ -30,7 +30,7 @@ impl Delivery {
     fn must_end(&mut self, received: u64, is_congested: bool) -> bool {
         self.elapsed += CHECK_INTERVAL;
         let is_idle = std::mem::replace(&mut self.received, received) == received && !is_congested;
-        is_idle || self.elapsed >= DELIVER_WITHIN
+        is_idle || self.elapsed >= REVOKED_ROUTE_GRACE
     }
 }
 
@@ -64,7 +64,7 @@ pub(crate) async fn revocation(
 
 /// Completes when an instance on a silent agent is replaced, or leaves the table. Its machine is probably
 /// dead, and will send neither data nor a reset. `state` is the state with which the instance was chosen.
-pub(crate) async fn replacement(shared: &Shared, target: &InstanceName, state: State) {
+pub(crate) async fn wait_until_replaced(shared: &Shared, target: &InstanceName, state: State) {
     let mut silent = shared.silent.subscribe();
     let mut was_silent = state == State::Silent;
     loop {

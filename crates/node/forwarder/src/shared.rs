@@ -19,7 +19,7 @@ use tokio::{sync::watch, time::Instant};
 
 use crate::{
     budget::Budget, containers::Containers, handshakes::Handshakes, machine::Network, peers::Peers,
-    redirect::Block, refusals::Refusals, staleness::Staleness,
+    redirect::VirtualIpBlock, refusals::Refusals, staleness::Staleness,
 };
 
 /// Maximum number of connections to published ports, and of all others.
@@ -79,7 +79,7 @@ impl Config {
 }
 
 /// The addresses of the names; `None` if the rule could never be installed.
-pub(crate) type NamesBlock = Option<Block>;
+pub(crate) type NamesBlock = Option<VirtualIpBlock>;
 
 pub(crate) struct Shared {
     pub(crate) config: watch::Sender<Option<Arc<Config>>>,
@@ -91,16 +91,16 @@ pub(crate) struct Shared {
     pub(crate) staleness: Mutex<Staleness>,
     pub(crate) containers: watch::Sender<Containers>,
     /// `None` until a container needs names.
-    pub(crate) block: watch::Sender<Option<NamesBlock>>,
+    pub(crate) virtual_ips: watch::Sender<Option<NamesBlock>>,
     /// The reason why the rule cannot be installed now.
-    pub(crate) names_fault: Mutex<Option<String>>,
+    pub(crate) dns_fault: Mutex<Option<String>>,
     /// The reason why handshakes do not wait for an instance.
     pub(crate) queue_fault: Mutex<Option<String>>,
     pub(crate) handshakes: Handshakes,
     /// Number of connected agents.
-    pub(crate) agents: AtomicUsize,
-    pub(crate) published: Budget,
-    pub(crate) internal: Budget,
+    pub(crate) agent_connections: AtomicUsize,
+    pub(crate) published_budget: Budget,
+    pub(crate) internal_budget: Budget,
     pub(crate) unidentified: Budget,
     pub(crate) queries: Budget,
     pub(crate) peers: Peers,
@@ -125,13 +125,13 @@ impl Shared {
             silent: Default::default(),
             staleness: Default::default(),
             containers: Default::default(),
-            block: Default::default(),
+            virtual_ips: Default::default(),
             queue_fault: Default::default(),
             handshakes: Default::default(),
-            names_fault: Default::default(),
-            agents: Default::default(),
-            published: budget(),
-            internal: budget(),
+            dns_fault: Default::default(),
+            agent_connections: Default::default(),
+            published_budget: budget(),
+            internal_budget: budget(),
             unidentified: Budget::new(UNIDENTIFIED_MAX.min(files / 16) as usize),
             queries: Budget::new(QUERIES_MAX.min(files / 32) as usize),
             peers: Default::default(),

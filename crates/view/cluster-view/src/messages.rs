@@ -71,9 +71,13 @@ impl View {
             is_connected: row.absence.is_none(),
             has_drain: agent.administration.drain.is_some(),
             version: agent.spec.version.to_string(),
-            resources: amounts(row.whole.total().iter()),
-            used_resources: amounts(row.whole.ledger.used().values().flat_map(|held| held.iter())),
-            offered_resources: amounts(row.whole.ledger.offered().values().flat_map(|held| held.iter())),
+            resources: amounts(row.unrestricted_agent.total().iter()),
+            used_resources: amounts(
+                row.unrestricted_agent.ledger.used().values().flat_map(|held| held.iter()),
+            ),
+            offered_resources: amounts(
+                row.unrestricted_agent.ledger.offered().values().flat_map(|held| held.iter()),
+            ),
             reserved_resources: reserved,
             attributes: attributes
                 .map(|attribute| (attribute.name.to_string(), attribute.value.to_string()))

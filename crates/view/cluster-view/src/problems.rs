@@ -84,7 +84,7 @@ impl View {
         problems.extend(self.frequent_elections(health.now_ms));
         problems.extend(held_removals(health));
         problems.extend(self.forwarder_problems(&health.forwarders));
-        problems.extend(self.problems_of_rows.get_or_init(|| self.of_rows()).iter().cloned());
+        problems.extend(self.cached_row_problems.get_or_init(|| self.of_rows()).iter().cloned());
 
         for code in [Code::FrameworkDisconnected, Code::FrameworkHoarding, Code::FrameworkStarving] {
             let rows = self.frameworks.iter().filter(|row| row.problem(health) == Some(code));

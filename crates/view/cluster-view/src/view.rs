@@ -64,7 +64,7 @@ pub struct View {
     pub agent_counts: BTreeMap<AgentState, usize>,
     totals: OnceLock<Totals>,
     pub(crate) stacks: OnceLock<Vec<StackRow>>,
-    pub(crate) problems_of_rows: OnceLock<Vec<Problem>>,
+    pub(crate) cached_row_problems: OnceLock<Vec<Problem>>,
     pub(crate) volumes_by_agent: OnceLock<BTreeMap<AgentId, Vec<VolumeId>>>,
     consumption: OnceLock<BTreeMap<Role, Quantities>>,
 }
@@ -74,8 +74,9 @@ pub struct View {
 pub struct AgentRow {
     /// The record in the state.
     pub agent: Arc<Agent>,
-    /// The agent with the hidden holdings that count for its load. Only sums of it may be shown.
-    pub(crate) whole: Arc<Agent>,
+    /// The source of the load figures: the agent before ACL filtering if the view shows hidden load, and
+    /// otherwise the filtered one.
+    pub(crate) unrestricted_agent: Arc<Agent>,
     /// The one state that all interfaces show.
     pub state: AgentState,
     /// The start of `state` or of the drain, if it is known.
@@ -105,7 +106,7 @@ pub struct FrameworkRow {
     pub framework: Arc<Framework>,
     /// The name for display, or the id of a framework without a name.
     pub name: String,
-    /// The [`short_stack_id`], or the id after [`WHOLE_ID_MARK`] if it needs one.
+    /// The [`short_stack_id`], or the id after [`FULL_ID_MARK`] if it needs one.
     short_id: Option<String>,
     /// The one state that all interfaces show.
     pub state: FrameworkState,
@@ -235,8 +236,8 @@ fn id_prefix(state: &State) -> String {
     state.cluster().map(|cluster| format!("{cluster}-")).unwrap_or_default()
 }
 
-/// Marks the whole id of a framework that has chosen an id in the form of a short one.
-const WHOLE_ID_MARK: char = '=';
+/// Marks the full id of a framework that has chosen an id in the form of a short one.
+const FULL_ID_MARK: char = '=';
 
 /// Returns true if a text has the form of an assigned id without the cluster's prefix, such as `1-0007` or
 /// `1-S7`.
@@ -271,8 +272,8 @@ fn short_stack_id(framework: &Framework) -> Option<&str> {
 /// Returns the id that a name in a path stands for. The result does not depend on the ids that frameworks
 /// choose, so that no framework can take over the address of another one.
 fn full_id(state: &State, prefix: &str, name: &str) -> String {
-    match name.strip_prefix(WHOLE_ID_MARK) {
-        Some(whole) => whole.to_owned(),
+    match name.strip_prefix(FULL_ID_MARK) {
+        Some(id) => id.to_owned(),
         None if is_short_id(name) => format!("{prefix}{name}"),
         None if is_short_stack_id(name) => {
             let removed = state.removed_frameworks().filter_map(|(_, removed)| removed.record.as_deref());
@@ -331,7 +332,7 @@ impl View {
             agent_counts: BTreeMap::new(),
             totals: OnceLock::new(),
             stacks: OnceLock::new(),
-            problems_of_rows: OnceLock::new(),
+            cached_row_problems: OnceLock::new(),
             volumes_by_agent: OnceLock::new(),
             consumption: OnceLock::new(),
         };
@@ -375,8 +376,8 @@ impl View {
                 _ => (FrameworkState::Active, None),
             };
 
-            let needs_mark = is_short_id(id) || is_short_stack_id(id) || id.starts_with(WHOLE_ID_MARK);
-            let mut short_id = if needs_mark { Some(format!("{WHOLE_ID_MARK}{id}")) } else { None };
+            let needs_mark = is_short_id(id) || is_short_stack_id(id) || id.starts_with(FULL_ID_MARK);
+            let mut short_id = if needs_mark { Some(format!("{FULL_ID_MARK}{id}")) } else { None };
             if let Some(stack_id) = short_stack_id(&framework) {
                 let is_first_use = stack_ids.insert(stack_id.to_owned());
                 if is_first_use {
@@ -444,9 +445,11 @@ impl View {
                 _ => (AgentState::Active, None),
             };
 
-            let whole = if self.shows_hidden_load() { unrestricted.agent(&agent.id) } else { None };
-            let whole = whole.map_or_else(|| agent.clone(), |whole| Arc::new(whole.clone()));
-            self.add_agent(agent, &whole, status, since, absence);
+            let unrestricted_agent =
+                if self.shows_hidden_load() { unrestricted.agent(&agent.id) } else { None };
+            let unrestricted_agent = unrestricted_agent
+                .map_or_else(|| agent.clone(), |unrestricted_agent| Arc::new(unrestricted_agent.clone()));
+            self.add_agent(agent, &unrestricted_agent, status, since, absence);
         }
     }
 
@@ -459,16 +462,21 @@ impl View {
     fn add_agent(
         &mut self,
         agent: &Arc<Agent>,
-        whole: &Arc<Agent>,
+        unrestricted_agent: &Arc<Agent>,
         state: AgentState,
         since: Option<WallMillis>,
         absence: Option<(AgentState, WallMillis)>,
     ) {
-        let total = Amounts::of(&whole.total());
+        let total = Amounts::of(&unrestricted_agent.total());
         let none = Amounts::default();
         let mut usage = Usage::default();
-        let used = whole.ledger.used().iter().map(|(holder, held)| (holder, Amounts::of(held), none));
-        let offered = whole.ledger.offered().iter().map(|(holder, held)| (holder, none, Amounts::of(held)));
+        let used =
+            unrestricted_agent.ledger.used().iter().map(|(holder, held)| (holder, Amounts::of(held), none));
+        let offered = unrestricted_agent
+            .ledger
+            .offered()
+            .iter()
+            .map(|(holder, held)| (holder, none, Amounts::of(held)));
         for ((framework, role), used, offered) in used.chain(offered) {
             let held = Usage { used, offered };
             usage += held;
@@ -495,7 +503,7 @@ impl View {
         self.agent_positions.insert(agent.id.clone(), self.agents.len());
         self.agents.push(AgentRow {
             agent: agent.clone(),
-            whole: whole.clone(),
+            unrestricted_agent: unrestricted_agent.clone(),
             state,
             since,
             absence,

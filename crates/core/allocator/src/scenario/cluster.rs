@@ -16,7 +16,7 @@ use super::{
     json::FromJson,
     step::{AddAgent, Framework, SetQuota, Step, UpdateAgent},
 };
-use crate::{Allocator, Config, GiveBack, PlannedOffer, Policies};
+use crate::{Allocator, Config, PlannedOffer, Policies, RecoveryCause};
 
 /// Maximum number of agents that one step adds.
 const AGENTS_PER_STEP_MAX: u64 = 1_000_000;
@@ -210,7 +210,7 @@ impl Cluster {
         }
 
         for plan in self.allocator.plan_inverse(self.now, usize::MAX) {
-            self.allocator.ask_back(&plan.framework, &plan.agent);
+            self.allocator.add_inverse_offer(&plan.framework, &plan.agent);
             self.inverse_offers.push(InverseOffer { framework: plan.framework, agent: plan.agent });
         }
     }
@@ -428,7 +428,7 @@ impl Cluster {
             for ((framework, role, agent), resources) in
                 holdings.extract_if(.., |(framework, ..), _| framework == id)
             {
-                self.allocator.give_back(&framework, &role, &agent, &resources, GiveBack::Freed);
+                self.allocator.recover_resources(&framework, &role, &agent, &resources, RecoveryCause::Freed);
             }
         }
 

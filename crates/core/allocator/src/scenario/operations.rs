@@ -9,7 +9,7 @@ use super::{
     cluster::{Cluster, Holding, Offer, Refused, Scope, refused},
     step::{Decline, InverseAnswer, Operation},
 };
-use crate::GiveBack;
+use crate::RecoveryCause;
 
 /// Converts the API's filter duration from seconds. Negative values and NaN give the default, and values that
 /// are too large give the maximum.
@@ -29,8 +29,8 @@ impl Cluster {
         for (holding, resources) in declined {
             self.take_off_offer(&holding, &resources);
             let (framework, role, agent) = &holding;
-            let why = GiveBack::Declined { now: self.now };
-            self.allocator.give_back(framework, role, agent, &resources, why);
+            let why = RecoveryCause::Declined { now: self.now };
+            self.allocator.recover_resources(framework, role, agent, &resources, why);
 
             let refused_for = step.refuse_seconds.map(refuse_ms);
             if let Some(duration) = refused_for.and_then(|ms| refuse_duration(ms, self.interval)) {
@@ -111,7 +111,7 @@ impl Cluster {
         }
 
         let (framework, role, agent) = &holding;
-        self.allocator.give_back(framework, role, agent, resources, GiveBack::Freed);
+        self.allocator.recover_resources(framework, role, agent, resources, RecoveryCause::Freed);
         Ok(Scope::Nothing)
     }
 
@@ -200,13 +200,13 @@ impl Cluster {
 
     pub(super) fn answer_inverse(&mut self, step: &InverseAnswer) -> Result<Scope, Refused> {
         let InverseAnswer { framework, agent, refuse_seconds, .. } = step;
-        if !self.allocator.is_asked_back(framework, agent) {
+        if !self.allocator.has_inverse_offer(framework, agent) {
             return refused(format_args!("framework {framework} has no inverse offer of agent {agent}"));
         }
 
         let duration = refuse_seconds.map(refuse_ms).and_then(|ms| refuse_duration(ms, self.interval));
         let until = duration.map(|duration| self.now.saturating_add(duration));
-        self.allocator.answer_inverse(framework, agent, until);
+        self.allocator.answer_inverse_offer(framework, agent, until);
         Ok(Scope::Nothing)
     }
 }

@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use mesarch_allocator::{Allocator, Config, Contender, GiveBack, PlannedOffer, Policies, Policy, Rank};
+use mesarch_allocator::{Allocator, Config, Contender, PlannedOffer, Policies, Policy, Rank, RecoveryCause};
 use mesarch_types::{
     AgentId, AgentView, Attribute, AttributeValue, Constraint, Constraints, FrameworkCapability, FrameworkId,
     FrameworkView, Millis, PatternCache, Predicate, Quantities, Quota, RefuseFilter, Resources, Role, Scalar,
@@ -177,7 +177,13 @@ impl Model {
                 if let Some((holding, resources)) = self.some_held(&which) {
                     self.facts.held.remove(&holding);
                     let (framework, role, agent) = &holding;
-                    self.allocator.give_back(framework, role, agent, &resources, GiveBack::Freed);
+                    self.allocator.recover_resources(
+                        framework,
+                        role,
+                        agent,
+                        &resources,
+                        RecoveryCause::Freed,
+                    );
                 }
             }
             Step::Revive { number } => {
@@ -252,7 +258,7 @@ impl Model {
         let is_known =
             view.is_some_and(|view| view.roles.contains(role)) && self.facts.agents.contains_key(agent);
         let now = self.facts.now;
-        self.allocator.give_back(framework, role, agent, &part, GiveBack::Declined { now });
+        self.allocator.recover_resources(framework, role, agent, &part, RecoveryCause::Declined { now });
         if is_known && refuse_ms > 0 {
             let filter = RefuseFilter { refused: part, until: now.saturating_add(Millis(refuse_ms)) };
             self.allocator.refuse(framework, role, agent, filter.clone());

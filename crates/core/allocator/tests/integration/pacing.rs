@@ -1,7 +1,7 @@
 //! Tests when offers are repeated, when the allocator requests its next call, and the explanations that it
 //! gives meanwhile.
 
-use mesarch_allocator::{Allocator, Config, GiveBack};
+use mesarch_allocator::{Allocator, Config, RecoveryCause};
 use mesarch_types::{
     AgentId, Attribute, AttributeValue, FrameworkCapabilities, FrameworkId, Millis, RefuseFilter, Role,
 };
@@ -301,9 +301,9 @@ fn unknown_names_change_nothing() {
     let (f, web, n1) = holding("f", "web", "n1");
     let (g, ops, n2) = holding("g", "ops", "n2");
     let refusal = RefuseFilter { refused: r("cpus:1"), until: Millis(5000) };
-    world.allocator.give_back(&g, &web, &n1, &r("cpus:1"), GiveBack::Freed);
-    world.allocator.give_back(&f, &ops, &n1, &r("cpus:1"), GiveBack::Freed);
-    world.allocator.give_back(&f, &web, &n2, &r("cpus:1"), GiveBack::Freed);
+    world.allocator.recover_resources(&g, &web, &n1, &r("cpus:1"), RecoveryCause::Freed);
+    world.allocator.recover_resources(&f, &ops, &n1, &r("cpus:1"), RecoveryCause::Freed);
+    world.allocator.recover_resources(&f, &web, &n2, &r("cpus:1"), RecoveryCause::Freed);
     world.allocator.refuse(&f, &web, &n2, refusal);
     world.allocator.revive(&g, &[]);
     world.allocator.mark_dirty(&n2);

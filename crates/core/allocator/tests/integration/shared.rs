@@ -39,7 +39,13 @@ fn a_shared_volume_stays_free_and_counts_once_per_client() {
     let steps = [("f", 0.25, 0.25), ("g", 0.0, 0.25), ("f", 0.0, 0.0)];
     for (id, left, of_role) in steps {
         let (framework, role, agent) = world::holding(id, "ads", "n1");
-        world.allocator.give_back(&framework, &role, &agent, &volume, mesarch_allocator::GiveBack::Freed);
+        world.allocator.recover_resources(
+            &framework,
+            &role,
+            &agent,
+            &volume,
+            mesarch_allocator::RecoveryCause::Freed,
+        );
         assert_eq!(share(&world, id), left, "{id}");
         world.expect_role_share("ads", of_role);
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mesarch_allocator::{Allocator, Config, GiveBack, PlannedOffer};
+use mesarch_allocator::{Allocator, Config, PlannedOffer, RecoveryCause};
 use mesarch_types::{
     AgentCapabilities, AgentId, AgentView, FrameworkCapabilities, FrameworkCapability, FrameworkId,
     FrameworkView, Millis, RefuseFilter, Resources, Role, parse_resources, refuse_duration,
@@ -166,12 +166,12 @@ impl World {
         for holding in holdings {
             let resources = self.offered.remove(&holding).expect("just seen");
             let (framework, role, agent) = &holding;
-            self.allocator.give_back(
+            self.allocator.recover_resources(
                 framework,
                 role,
                 agent,
                 &resources,
-                GiveBack::Declined { now: self.now },
+                RecoveryCause::Declined { now: self.now },
             );
             if let Some(duration) = refuse_duration(Millis(refuse_ms), self.interval) {
                 let filter = RefuseFilter { refused: resources, until: self.now.saturating_add(duration) };
@@ -187,7 +187,7 @@ impl World {
 
     pub(crate) fn freed(&mut self, framework: &str, role: &str, agent: &str, resources: &str) {
         let (framework, role, agent) = holding(framework, role, agent);
-        self.allocator.give_back(&framework, &role, &agent, &r(resources), GiveBack::Freed);
+        self.allocator.recover_resources(&framework, &role, &agent, &r(resources), RecoveryCause::Freed);
     }
 
     /// Checks that exactly these offers were made since the last expectation.

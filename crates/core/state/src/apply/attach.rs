@@ -66,7 +66,11 @@ impl ApplyContext<'_> {
         if let Some(nonce) = c.nonce {
             self.store_nonce(&c.agent, nonce);
         }
-        let is_restored = self.state.agents.get(&c.agent).is_some_and(|known| self.state.is_unheard(known));
+        let is_restored = self
+            .state
+            .agents
+            .get(&c.agent)
+            .is_some_and(|known| self.state.is_unattached_since_restore(known));
         self.attach_link(&c);
 
         let reported = c.inventory.as_ref().and_then(|inventory| inventory.resources.as_ref());
@@ -111,7 +115,7 @@ impl ApplyContext<'_> {
     fn may_know_newer_launches(&self, agent: &AgentId) -> bool {
         let Some(restored_at) = self.state.meta.restored_at else { return false };
         match self.state.remembered_agent(agent) {
-            Some(known) => self.state.is_unheard(known),
+            Some(known) => self.state.is_unattached_since_restore(known),
             None => self.at.now < restored_at.saturating_add(UNKNOWN_AGENTS_TRUSTED),
         }
     }

@@ -28,7 +28,9 @@ impl ApplyContext<'_> {
     pub(crate) fn convert_resources(&mut self, c: &ConvertResources) -> Outcome {
         let planned = match self.state.agents.get(&c.agent) {
             // The new version would replace the reservations and volumes that were made after the backup.
-            Some(agent) if self.state.is_unheard(agent) => Err(OperatorError::AgentNotBack(c.agent.clone())),
+            Some(agent) if self.state.is_unattached_since_restore(agent) => {
+                Err(OperatorError::AgentNotBack(c.agent.clone()))
+            }
             Some(agent) => self.plan_conversion(agent, &c.conversion).map_err(OperatorError::Conversion),
             None => Err(OperatorError::UnknownAgent(c.agent.clone())),
         };

@@ -53,8 +53,8 @@ impl ApplyContext<'_> {
             _ => (TaskState::Error, Reason::TaskGroupInvalid),
         };
         let agent = launch.agent.clone().unwrap_or_else(|| offered.agent.clone());
-        let conclusion = GeneratedStatus::new(state, reason, &rejection.message);
-        self.send_outcome(&offered.framework, task, Some(&agent), conclusion);
+        let status = GeneratedStatus::new(state, reason, &rejection.message);
+        self.send_outcome(&offered.framework, task, Some(&agent), status);
         LaunchResult::Refused(rejection.refusal)
     }
 
@@ -80,9 +80,10 @@ impl ApplyContext<'_> {
         let choice = self.choose_executor(offered, executor)?;
         offered.left = remaining_after(offered, &specs, &choice)?;
 
+        let first_launch_id = self.at.launch(first);
         let group = TaskGroup {
             framework: offered.framework.clone(),
-            launch: self.at.launch(first),
+            launch: first_launch_id,
             tasks: specs.iter().map(|spec| spec.id.clone()).collect(),
             unreported: u32::try_from(specs.len()).unwrap_or(u32::MAX),
         };
@@ -107,6 +108,7 @@ impl ApplyContext<'_> {
         let owner = &offered.framework;
         for TaskSpec { id, .. } in specs {
             let is_repeated = !seen.insert(id);
+            // `is_live` also covers the tasks on unreachable agents.
             if is_repeated || self.state.task(owner, id).is_some() || self.is_live(owner, id) {
                 let message = format!("Task '{id}' of the group is invalid: Task has duplicate ID: {id}");
                 return Err(Rejection::new(LaunchRefusal::InvalidGroup, message));
@@ -117,20 +119,21 @@ impl ApplyContext<'_> {
 
     /// Records that the agent has reported the task for the first time, or never will. The group is forgotten
     /// after its last task.
-    pub(super) fn leave_group(&mut self, task: &Task) {
-        let Some((launch, left)) = self.state.group_of(task).map(|group| (group.launch, group.unreported))
+    pub(super) fn mark_group_task_reported(&mut self, task: &Task) {
+        let Some((launch, unreported)) =
+            self.state.group_of(task).map(|group| (group.launch, group.unreported))
         else {
             return;
         };
 
-        if left <= 1 {
+        if unreported <= 1 {
             let group = self.state.groups.remove(&launch);
             let members = group.iter().flat_map(|group| &group.tasks);
             for member in members {
-                self.drop_delivered_data(&(task.framework.clone(), member.clone()));
+                self.drop_delivered_task_data(&(task.framework.clone(), member.clone()));
             }
         } else if let Some(group) = self.state.groups.get_mut(&launch) {
-            Arc::make_mut(group).unreported = left - 1;
+            Arc::make_mut(group).unreported = unreported - 1;
         }
     }
 }

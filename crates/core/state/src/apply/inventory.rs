@@ -348,7 +348,7 @@ impl ApplyContext<'_> {
 
         if let Some(uuid) = lost_acknowledgement.flatten() {
             self.mark_acknowledged(key, uuid);
-            self.drop_delivered_data(key);
+            self.drop_delivered_task_data(key);
         }
     }
 
@@ -375,7 +375,7 @@ impl ApplyContext<'_> {
             self.make_room(agent, &task.spec.resources.without_allocation());
         }
         self.add_task(task, true);
-        self.drop_delivered_data(&key);
+        self.drop_delivered_task_data(&key);
 
         if has_started_and_runs(state) {
             let (framework, task_id) = &key;

@@ -135,8 +135,9 @@ impl ApplyContext<'_> {
     /// the agent has not attached since.
     pub(super) fn note_answer_from_backup(&mut self, key: &TaskKey, agent: &AgentId) {
         let state = &mut *self.state;
-        let is_unheard = state.remembered_agent(agent).is_some_and(|agent| state.is_unheard(agent));
-        if !is_unheard {
+        let is_unattached_since_restore =
+            state.remembered_agent(agent).is_some_and(|agent| state.is_unattached_since_restore(agent));
+        if !is_unattached_since_restore {
             return;
         }
 

@@ -2,6 +2,8 @@
 //!
 //! Such a user exists only while it has a token, and its rights follow from the rules that its last JWT has
 //! matched.
+//!
+//! The caller passes a copy and discards it after an error, so a method may fail after a change.
 
 use std::sync::Arc;
 
@@ -41,14 +43,15 @@ impl Security {
         Ok(())
     }
 
-    pub(super) fn add_rule(&mut self, name: String, rule: Rule) -> Result<(), SecurityError> {
+    pub(super) fn add_rule(&mut self, issuer_name: String, rule: Rule) -> Result<(), SecurityError> {
         if let Grant::Team(team) = &rule.grant
             && !self.teams.contains_key(team)
         {
             return Err(SecurityError::Unknown("team", team.clone()));
         }
 
-        let issuer = self.issuers.get_mut(&name).ok_or(SecurityError::Unknown("issuer", name))?;
+        let issuer =
+            self.issuers.get_mut(&issuer_name).ok_or(SecurityError::Unknown("issuer", issuer_name))?;
         if issuer.rules.values().any(|known| *known == rule) {
             return Ok(());
         }
@@ -69,7 +72,8 @@ impl Security {
         Ok(())
     }
 
-    /// A later team with this name must not get the members.
+    /// Removes the rules that grant membership of `team`, so that a later team with this name does not get
+    /// its members.
     pub(super) fn remove_rules_of_team(&mut self, team: &str) -> Result<(), SecurityError> {
         let grant = Grant::Team(team.to_owned());
         let rules = self.issuers.values().flat_map(|issuer| &issuer.rules);
@@ -92,14 +96,15 @@ impl Security {
 
         // An earlier token must not get the rights of other rules.
         if let Some(earlier) = self.users.get(&name).filter(|earlier| earlier.sign_in == user.sign_in) {
+            // Keep the newest valid tokens, oldest first. The new token comes last.
             let valid = earlier.credentials.iter().filter(|credential| !credential.has_expired(now));
             user.credentials.extend(valid.rev().take(SIGN_IN_TOKENS_MAX - 1).cloned());
             user.credentials.reverse();
             user.sign_outs = earlier.sign_outs;
         }
 
-        // The name changes with the e-mail address. A subject is one person, but parallel jobs with different
-        // rules share one.
+        // Remove earlier users of this subject, because a new e-mail address gives a new user name. Parallel
+        // CI jobs share a subject, so keep those with other rules. People sign in at issuers with a client.
         let is_person = self.issuers.get(&sign_in.issuer).is_some_and(|issuer| issuer.client.is_some());
         self.remove_signed_in(|other| {
             other.issuer == sign_in.issuer
@@ -115,7 +120,8 @@ impl Security {
 
     fn user_with_rights(&self, sign_in: &SignIn, credential: Credential) -> Result<User, SecurityError> {
         let issuer = self.issuers.get(&sign_in.issuer).ok_or(SecurityError::RuleRemoved)?;
-        let mut user = User { sign_in: Some(sign_in.clone()), ..User::new(false, credential) };
+        let is_admin = false;
+        let mut user = User { sign_in: Some(sign_in.clone()), ..User::new(is_admin, credential) };
         for number in &sign_in.rules {
             match &issuer.rules.get(number).ok_or(SecurityError::RuleRemoved)?.grant {
                 Grant::Team(team) => {

@@ -117,7 +117,7 @@ impl ApplyContext<'_> {
             self.release(LedgerKind::Used, &task.agent, &holder, &resources, Released::Freed);
         }
         if !task.reported {
-            self.leave_group(&task);
+            self.mark_group_task_reported(&task);
         }
         self.change(Change::TaskRemoved(framework_id.clone(), task_id.clone()));
         Some(task)
@@ -169,13 +169,13 @@ impl ApplyContext<'_> {
         }
 
         if let Some(task) = self.state.tasks.get(key).cloned() {
-            self.leave_group(&task);
+            self.mark_group_task_reported(&task);
         }
-        self.drop_delivered_data(key);
+        self.drop_delivered_task_data(key);
     }
 
     /// Removes `data` from a task in the task table if it has been delivered.
-    pub(crate) fn drop_delivered_data(&mut self, key: &TaskKey) {
+    pub(crate) fn drop_delivered_task_data(&mut self, key: &TaskKey) {
         let task = self.state.tasks.get(key);
         if let Some(task) = task.and_then(|task| task.without_data(self.state.undelivered(task))) {
             self.state.task_sizes.added(&task);

@@ -185,7 +185,7 @@ impl ApplyContext<'_> {
             self.keep_acknowledgement(&task);
             self.add_to_history(task);
         } else {
-            self.drop_delivered_data(&key);
+            self.drop_delivered_task_data(&key);
         }
 
         if self.is_attached(&item.agent) {

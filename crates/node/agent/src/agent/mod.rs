@@ -203,7 +203,8 @@ impl Agent {
         let work_dir = self.options.work_dir.clone();
         let flags = self.options.flags();
         let secrets = TaskSecrets::new(self.checkpoint.nonce());
-        let facts = Arc::new(StartupInfo::new(work_dir.clone(), flags, secrets.clone(), clock.now().wall));
+        let startup_info =
+            Arc::new(StartupInfo::new(work_dir.clone(), flags, secrets.clone(), clock.now().wall));
         let rules = settings::launch_validator(&self.options, &self.program.shown, secrets);
         let rules_unavailable = packet_rules::unavailable(self.options.no_packet_rules);
         let groups = (!self.options.no_limits).then(|| groups(&work_dir)).flatten();
@@ -319,7 +320,7 @@ impl Agent {
             HandlerContext::new(
                 sender.clone(),
                 self.metrics,
-                facts.clone(),
+                startup_info.clone(),
                 tasks.clone(),
                 sessions,
                 port,
@@ -333,7 +334,7 @@ impl Agent {
         let history = History::of(&self.records);
         let (core, outputs) =
             core::Agent::recover(settings::agent_core(&self.options), clock.now(), self.records);
-        facts.set_id(core.id().cloned());
+        startup_info.set_id(core.id().cloned());
         let renderer = StatusBuilder { agent: core.id().cloned(), ip: self.identity.address.ip() };
         let gpus = Gpus::load(&self.options.work_dir, &self.identity.info.resources);
         let process = Process::new(origin.has_moved());
@@ -355,7 +356,7 @@ impl Agent {
             containerizer,
             encoder,
             history,
-            facts,
+            startup_info,
             disk_use,
             link: None,
             pending: outputs.into_iter().map(PendingOutput::early).collect(),

@@ -168,7 +168,7 @@ impl AgentLoop {
         }
 
         if let Some((_, first_task)) = self.core.durable().tasks_of(&start.run).next()
-            && let Ok(revealed) = self.facts.secrets.reveal(&first_task.info)
+            && let Ok(revealed) = self.startup_info.secrets.reveal(&first_task.info)
             && let Some(executor) = revealed.executor
         {
             start.executor.info = executor.encode_to_vec().into();
@@ -245,12 +245,14 @@ impl AgentLoop {
                 Event { subscribed, ..empty_event(event::Type::Subscribed) }
             }
             ExecutorEvent::Launch(info) => {
-                let launch = Some(event::Launch { task: self.facts.secrets.reveal(&info)? });
+                let launch = Some(event::Launch { task: self.startup_info.secrets.reveal(&info)? });
                 Event { launch, ..empty_event(event::Type::Launch) }
             }
             ExecutorEvent::LaunchGroup(infos) => {
-                let tasks =
-                    infos.iter().map(|info| self.facts.secrets.reveal(info)).collect::<Result<_, _>>()?;
+                let tasks = infos
+                    .iter()
+                    .map(|info| self.startup_info.secrets.reveal(info))
+                    .collect::<Result<_, _>>()?;
                 let launch_group = Some(event::LaunchGroup { task_group: TaskGroupInfo { tasks } });
                 Event { launch_group, ..empty_event(event::Type::LaunchGroup) }
             }
@@ -313,7 +315,7 @@ impl AgentLoop {
         let framework = self.core.durable().frameworks.get(&run.framework);
         let framework = framework.and_then(|facts| FrameworkInfo::decode(facts.spec.info.clone()).ok());
         let framework = framework.unwrap_or_default();
-        let sandbox = SandboxPaths::new(&self.facts.work_dir, self.core.id()?, run).sandbox;
+        let sandbox = SandboxPaths::new(&self.startup_info.work_dir, self.core.id()?, run).sandbox;
         let has_shared_volume =
             tasks.iter().flat_map(|task| &task.resources).any(|resource| resource.shared.is_some());
         let in_use = if has_shared_volume { self.volumes_in_use(run, tasks) } else { Vec::new() };
@@ -359,7 +361,7 @@ impl AgentLoop {
         let resources = infos.flat_map(|task| task.resources);
         resources
             .filter_map(|resource| {
-                let (_, host_path) = volume_paths::locate(&self.facts.work_dir, &resource).ok()??;
+                let (_, host_path) = volume_paths::locate(&self.startup_info.work_dir, &resource).ok()??;
                 Some(host_path)
             })
             .collect()

@@ -75,7 +75,7 @@ pub(crate) struct AgentLoop {
     pub(crate) calls: Calls,
     /// Number of tasks whose container could not be started, since the start of the agent.
     pub(crate) launch_failures: u64,
-    pub(crate) facts: Arc<StartupInfo>,
+    pub(crate) startup_info: Arc<StartupInfo>,
     pub(crate) disk_use: DiskUse,
     pub(crate) link: Option<LeaderConnection>,
     pub(crate) waiting_launches: WaitingLaunches,
@@ -219,9 +219,10 @@ impl AgentLoop {
         self.publish_live_tasks();
         self.containerizer.resume_removals();
 
-        let rebooted = origin::has_rebooted(&self.facts.work_dir);
-        let runs: Vec<_> = self.core.runs().map(|view| run_meta(&self.facts.work_dir, &view.run)).collect();
-        for entry in fs::read_dir(runs_meta(&self.facts.work_dir)).into_iter().flatten().flatten() {
+        let rebooted = origin::has_rebooted(&self.startup_info.work_dir);
+        let runs: Vec<_> =
+            self.core.runs().map(|view| run_meta(&self.startup_info.work_dir, &view.run)).collect();
+        for entry in fs::read_dir(runs_meta(&self.startup_info.work_dir)).into_iter().flatten().flatten() {
             // The previous process may have ended before it deleted the directory of an ended run.
             let meta = entry.path();
             if !runs.contains(&meta) {
@@ -468,7 +469,7 @@ impl AgentLoop {
             history: self.history.clone(),
             identity: self.encoder.identity.clone(),
             renderer: self.encoder.renderer.clone(),
-            facts: Arc::clone(&self.facts),
+            startup_info: Arc::clone(&self.startup_info),
             pids: self.containerizer.pids(),
             disk_use: self.disk_use.by_run(),
             groups: self.containerizer.groups().cloned(),

@@ -36,8 +36,8 @@ impl AgentLoop {
     ) -> Result<(), LoopEnd> {
         let checkpoint = self.checkpoint.take().ok_or(LoopEnd::Broken)?;
         let began = Instant::now();
-        // Until the end of a run is stored, a missing directory means that the run has never started.
-        let ended: Vec<PathBuf> = records.iter().filter_map(|record| self.meta_of_ended(record)).collect();
+        let ended: Vec<PathBuf> =
+            records.iter().filter_map(|record| self.meta_dir_of_ended_run(record)).collect();
 
         let snapshot = if checkpoint.wants_compaction() { Some(self.core.snapshot()) } else { None };
         let (mut checkpoint, mut written) = write(checkpoint, move |checkpoint| {
@@ -54,18 +54,20 @@ impl AgentLoop {
         .await?;
 
         if let Some(error) = shortage(&written) {
-            tracing::warn!(work_dir = %self.facts.work_dir.display(), %error, "cannot extend the log; rewriting it in reserved space");
-            // Later requests change the core, but their records are stored later.
+            tracing::warn!(work_dir = %self.startup_info.work_dir.display(), %error, "cannot extend the log; rewriting it in reserved space");
+            // Retry with this one snapshot. Requests during the wait change the core, but a later call stores
+            // their records.
             let snapshot = Arc::new(self.core.snapshot());
             (checkpoint, written) = compact(checkpoint, &snapshot).await?;
             while let Some(error) = shortage(&written) {
                 tracing::error!(
-                    work_dir = %self.facts.work_dir.display(),
+                    work_dir = %self.startup_info.work_dir.display(),
                     %error,
                     "cannot store anything, so tasks can only be killed; if the disk is full, kill the task that has filled it, or delete \
                      files on it"
                 );
                 self.kill_early(pending);
+                // The wait does not count as time spent on the current batch.
                 self.progress.end();
                 self.wait_for_space().await;
                 self.progress.begin();
@@ -75,6 +77,8 @@ impl AgentLoop {
         written?;
         self.checkpoint = Some(checkpoint);
 
+        // Delete these only after the end is stored. Otherwise, recovery concludes that the run never
+        // started.
         if !ended.is_empty() {
             let deleted = tokio::task::spawn_blocking(move || {
                 for meta in ended {
@@ -85,9 +89,10 @@ impl AgentLoop {
         }
         ::metrics::histogram!(metrics::CHECKPOINT_SECONDS).record(began.elapsed().as_secs_f64());
 
+        // Publish a new agent id, now that it is stored.
         if self.encoder.renderer.agent.as_ref() != self.core.id() {
             self.encoder.renderer.agent = self.core.id().cloned();
-            self.facts.set_id(self.core.id().cloned());
+            self.startup_info.set_id(self.core.id().cloned());
         }
         Ok(())
     }
@@ -137,9 +142,9 @@ impl AgentLoop {
     }
 
     /// The directory with the identity of the process whose run ends with this record.
-    fn meta_of_ended(&self, record: &Record) -> Option<PathBuf> {
+    fn meta_dir_of_ended_run(&self, record: &Record) -> Option<PathBuf> {
         match record {
-            Record::ExecutorEnded(run) => Some(run_meta(&self.facts.work_dir, run)),
+            Record::ExecutorEnded(run) => Some(run_meta(&self.startup_info.work_dir, run)),
             _ => None,
         }
     }

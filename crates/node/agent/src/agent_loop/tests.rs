@@ -121,7 +121,7 @@ impl Driven {
             streams: Streams::new(sender, tasks),
             containerizer,
             history: History::default(),
-            facts: Arc::new(facts),
+            startup_info: Arc::new(facts),
             disk_use: Default::default(),
             link: None,
             pending: outputs.into_iter().map(PendingOutput::early).collect(),

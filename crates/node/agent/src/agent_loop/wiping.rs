@@ -22,7 +22,7 @@ const WARN_INTERVAL: Duration = Duration::from_secs(60);
 impl AgentLoop {
     /// Starts to create the volumes in `made` and to wipe those in `gone`.
     pub(super) fn align_volumes(&self, made: &Resources, gone: &Resources) {
-        let path = |volume: &Resource| volume_paths::path(&self.facts.work_dir, volume);
+        let path = |volume: &Resource| volume_paths::path(&self.startup_info.work_dir, volume);
         let volumes = self.containerizer.volumes().clone();
         // This also includes volumes from earlier calls.
         volumes.set_wiping(self.core.durable().resources.gone.iter().filter_map(path).collect());
@@ -44,7 +44,7 @@ impl AgentLoop {
             }
         });
 
-        for gone in volumes::by_disk(&self.facts.work_dir, gone) {
+        for gone in volumes::by_disk(&self.startup_info.work_dir, gone) {
             self.wipe(gone);
         }
     }
@@ -52,7 +52,7 @@ impl AgentLoop {
     /// Wipes volumes in the background. If a volume is a whole file system, all its files must be deleted,
     /// which may take long.
     fn wipe(&self, gone: Resources) {
-        let work_dir = self.facts.work_dir.clone();
+        let work_dir = self.startup_info.work_dir.clone();
         let requests = self.request_sender.clone();
         // The job may outlive this agent. Until the job or the process ends, no other agent may use the work
         // directory.

@@ -74,11 +74,11 @@ impl HandlerContext {
         }
 
         let mut owners = Vec::new();
-        if let Some(sandbox) = files::sandbox_of(&self.facts, path) {
-            owners = self.owners(|run| sandbox.may_be_of(self.facts.id().as_ref(), run)).await?;
+        if let Some(sandbox) = files::sandbox_of(&self.startup_info, path) {
+            owners = self.owners(|run| sandbox.may_be_of(self.startup_info.id().as_ref(), run)).await?;
             // Sandboxes last much longer than the agent remembers their runs.
             if owners.is_empty() {
-                let facts = self.facts.clone();
+                let facts = self.startup_info.clone();
                 let teams = self.caller.permissions.rights().teams.clone();
                 let find =
                     move || Ok(sandbox.owner(&facts.work_dir).ok().and_then(|id| team_with_id(teams, id)));

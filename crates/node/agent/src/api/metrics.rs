@@ -17,7 +17,7 @@ pub(crate) fn gather(snapshot: &AgentSnapshot) -> BTreeMap<String, f64> {
         values.insert(format!("slave/{name}"), value);
     };
 
-    set("uptime_secs", snapshot.facts.since.elapsed().as_secs_f64());
+    set("uptime_secs", snapshot.startup_info.since.elapsed().as_secs_f64());
     set("registered", f64::from(u8::from(snapshot.core.attached())));
     set("frameworks_active", snapshot.core.durable().frameworks.len() as f64);
     set("container_launch_errors", snapshot.launch_failures as f64);

@@ -85,7 +85,7 @@ pub(crate) async fn carry_out(
     match kind {
         Type::GetHealth => Ok(of_node(node::health(!context.progress.is_stuck()))),
         Type::GetFlags => {
-            let flags = context.facts.flags.iter();
+            let flags = context.startup_info.flags.iter();
             Ok(of_node(node::flags(
                 flags.map(|(name, value)| (name.clone(), value.as_str().map(str::to_owned))),
             )))

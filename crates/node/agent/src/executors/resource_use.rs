@@ -82,7 +82,7 @@ fn measure(state: &AgentSnapshot) -> Vec<(Run, u64, Option<u64>)> {
         let given = resources_from_v1(&given).unwrap_or_default().quantities();
         let limit = (given.get("disk").to_f64() * MB as f64) as u64;
 
-        let sandbox = SandboxPaths::new(&state.facts.work_dir, agent, &run).sandbox;
+        let sandbox = SandboxPaths::new(&state.startup_info.work_dir, agent, &run).sandbox;
         let written = state.containers(&run.container).written_directories();
         let used =
             written.iter().chain([&sandbox]).filter_map(|directory| bytes_below(directory, None)).sum();

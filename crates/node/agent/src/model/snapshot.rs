@@ -28,7 +28,7 @@ pub(crate) struct AgentSnapshot {
     pub(crate) history: History,
     pub(crate) identity: AgentIdentity,
     pub(crate) renderer: StatusBuilder,
-    pub(crate) facts: Arc<StartupInfo>,
+    pub(crate) startup_info: Arc<StartupInfo>,
     /// Process ids of the executors.
     pub(crate) pids: BTreeMap<ContainerId, i32>,
     /// Disk space that each run used at the last measurement, in bytes.

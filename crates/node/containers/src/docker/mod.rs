@@ -15,13 +15,13 @@ mod end;
 mod exec;
 mod images;
 mod log_limit;
-mod names;
 pub mod network;
 mod output;
 mod parameters;
 pub mod probe;
 mod removal;
 mod request;
+mod service_dns;
 pub(crate) mod volumes;
 
 use std::{
@@ -130,10 +130,10 @@ impl Runtime for DockerRuntime {
 
         let files = container.blocking(move |container| confinement.write_files(container));
         let run = &container.run;
-        let member = names::Member::of(&container).await;
+        let service_container = service_dns::ServiceContainer::of(&container).await;
         let nameservers = async {
-            match &member {
-                Some(member) => member.nameservers().await,
+            match &service_container {
+                Some(service_container) => service_container.nameservers().await,
                 None => Ok(Vec::new()),
             }
         };
@@ -165,8 +165,8 @@ impl Runtime for DockerRuntime {
             tracing::warn!(%error, "the agent cannot measure the resources that the container uses");
         }
 
-        Ok(match member {
-            Some(member) => member.register(started),
+        Ok(match service_container {
+            Some(service_container) => service_container.register(started),
             None => started,
         })
     }

@@ -95,7 +95,7 @@ impl Operator<'_> {
 
     /// Returns the newest records that contain `search`, oldest first. `limit` is their maximum number.
     pub(crate) fn audit_trail(&self, search: &str, limit: usize) -> Result<Vec<Arc<AuditRecord>>, ApiError> {
-        self.security()?;
+        self.require_admin_and_get_security()?;
 
         let published = self.server.newest();
         let matching = published.state.audit().rev().filter(|record| mentions(record, search));

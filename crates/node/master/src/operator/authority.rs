@@ -31,21 +31,21 @@ pub(crate) fn agent_key_id(key: &[u8; 32]) -> String {
 
 impl Operator<'_> {
     /// Returns the security settings to an administrator.
-    pub(crate) fn security(&self) -> Result<Arc<Security>, ApiError> {
+    pub(crate) fn require_admin_and_get_security(&self) -> Result<Arc<Security>, ApiError> {
         require_admin(&self.context.caller)?;
         Ok(self.server.newest().state.security().clone())
     }
 
     /// Returns the CA to an administrator. Fails if this master runs without security.
-    pub(super) fn authority(&self) -> Result<Arc<StoredAuthority>, ApiError> {
-        let security = self.security()?;
+    pub(super) fn require_admin_and_get_ca(&self) -> Result<Arc<StoredAuthority>, ApiError> {
+        let security = self.require_admin_and_get_security()?;
         match &security.authority {
             Some(authority) if self.server.keys.mode != SecurityMode::Off => Ok(authority.clone()),
             _ => Err(ApiError::FailedPrecondition(SecurityError::NoAuthority.into())),
         }
     }
 
-    pub(super) async fn secure(&self, change: SecurityChange) -> Result<(), ApiError> {
+    pub(super) async fn commit_security_change(&self, change: SecurityChange) -> Result<(), ApiError> {
         self.commit(Command::Secure(change)).await.map(drop)
     }
 
@@ -55,7 +55,7 @@ impl Operator<'_> {
         let was_removed = |name: &str| {
             self.server.newest().state.audit().any(|record| record.action == action && record.object == name)
         };
-        match self.secure(change).await {
+        match self.commit_security_change(change).await {
             Err(ApiError::FailedPrecondition(OperatorError::Security(SecurityError::Unknown(_, name))))
                 if was_removed(&name) =>
             {
@@ -72,7 +72,7 @@ impl Operator<'_> {
         lifetime: Millis,
         uses: u32,
     ) -> Result<JoinToken, ApiError> {
-        let ca = Fingerprint::of_pem(&self.authority()?.root)
+        let ca = Fingerprint::of_pem(&self.require_admin_and_get_ca()?.root)
             .map_err(|error| ApiError::Internal(error.to_string()))?;
         if !LIFETIME_MS.contains(&lifetime.0) {
             return Err(invalid("lifetime: must be from 1 s to 366 days").into());
@@ -92,7 +92,14 @@ impl Operator<'_> {
         let id = token.id.clone();
         let hash = sha256(token.secret.expose().as_bytes());
         let is_for_masters = role == MachineRole::Master;
-        self.secure(SecurityChange::CreateJoinToken { id, is_for_masters, hash, lifetime, uses }).await?;
+        self.commit_security_change(SecurityChange::CreateJoinToken {
+            id,
+            is_for_masters,
+            hash,
+            lifetime,
+            uses,
+        })
+        .await?;
         Ok(token)
     }
 
@@ -117,20 +124,25 @@ impl Operator<'_> {
 
     /// Revokes the key of an agent that has joined, but is not registered.
     pub(crate) async fn revoke_agent_key(&self, id: &str) -> Result<(), ApiError> {
-        let key = self.security()?.agent_keys.keys().find(|key| agent_key_id(key) == id).copied();
+        let key = self
+            .require_admin_and_get_security()?
+            .agent_keys
+            .keys()
+            .find(|key| agent_key_id(key) == id)
+            .copied();
         let key = key.ok_or_else(|| {
             ApiError::NotFound("id: must be one that `mesarch join-token keys` shows".to_owned())
         })?;
-        self.secure(SecurityChange::RevokeAgentKey(key)).await
+        self.commit_security_change(SecurityChange::RevokeAgentKey(key)).await
     }
 
     /// Creates a new CA, unless the previous rotation is not finished.
     pub(crate) async fn rotate_authority(&self, replace_cluster_key: bool) -> Result<(), ApiError> {
-        self.authority()?;
+        self.require_admin_and_get_ca()?;
 
         // A master that is added meanwhile would miss the new key.
         let _changing = self.server.member_change.lock().await;
-        let current = self.authority()?;
+        let current = self.require_admin_and_get_ca()?;
         if current.previous.is_some() && !replace_cluster_key {
             return Ok(());
         }
@@ -147,7 +159,7 @@ impl Operator<'_> {
         }
 
         let authority = self.server.keys.new_authority(Some(&current), &ring)?;
-        self.secure(SecurityChange::SetAuthority(Arc::new(authority))).await?;
+        self.commit_security_change(SecurityChange::SetAuthority(Arc::new(authority))).await?;
         if replace_cluster_key {
             self.note("replace_cluster_key", "cluster key".to_owned(), Default::default()).await;
         }
@@ -157,7 +169,7 @@ impl Operator<'_> {
     /// Stores keys on all members. A member without the key in use could not lead.
     async fn distribute(&self, ring: &KeyRing) -> Result<(), ApiError> {
         let members = self.server.consensus.membership();
-        let security = self.security()?;
+        let security = self.require_admin_and_get_security()?;
 
         let store = async |node: &NodeId, address: &str| {
             let key = security.master_keys.get(&node.0).zip(self.server.keys.identity.as_ref());
@@ -188,7 +200,7 @@ impl Operator<'_> {
     /// Ends the trust in the previous CA. A master that still had its certificate could never receive the new
     /// one.
     pub(crate) async fn retire_authority(&self) -> Result<(), ApiError> {
-        let current = self.authority()?;
+        let current = self.require_admin_and_get_ca()?;
         if current.previous.is_none() {
             return Ok(());
         }
@@ -211,7 +223,7 @@ impl Operator<'_> {
 
         let retired =
             StoredAuthority { generation: current.generation + 1, previous: None, ..(*current).clone() };
-        self.secure(SecurityChange::SetAuthority(Arc::new(retired))).await
+        self.commit_security_change(SecurityChange::SetAuthority(Arc::new(retired))).await
     }
 
     async fn generation_of(&self, master: &str) -> Option<u64> {

@@ -101,7 +101,7 @@ impl Operator<'_> {
         &self,
         edit: impl FnOnce(&mut Vec<Window>) -> Result<(), ApiError>,
     ) -> Result<(), ApiError> {
-        // The errors of `edit` tell which machines are scheduled.
+        // Check the permission first, because the errors of `edit` reveal scheduled machines.
         self.context.caller.permissions.check(Action::UpdateSchedule, None)?;
 
         let _editing = self.server.schedule_edit.write().await;

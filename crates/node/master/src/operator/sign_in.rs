@@ -142,21 +142,21 @@ impl Operator<'_> {
 
     /// Adds an issuer if its provider answers.
     pub(crate) async fn add_issuer(&self, message: pb::Issuer) -> Result<(), ApiError> {
-        self.authority()?;
+        self.require_admin_and_get_ca()?;
         let issuer = parse_issuer(&message)?;
         let provider = Provider::new(&issuer.url, issuer.ca.clone());
         provider.check(message.is_for_people).await.map_err(|error| invalid(format!("url: {error}")))?;
-        self.secure(SecurityChange::AddIssuer(message.name, issuer)).await
+        self.commit_security_change(SecurityChange::AddIssuer(message.name, issuer)).await
     }
 
     pub(crate) async fn remove_issuer(&self, name: String) -> Result<(), ApiError> {
-        self.security()?;
+        self.require_admin_and_get_security()?;
         check_name(&name)?;
         self.remove("remove_issuer", SecurityChange::RemoveIssuer(name)).await
     }
 
     pub(crate) fn issuers(&self) -> Result<Vec<pb::Issuer>, ApiError> {
-        let security = self.security()?;
+        let security = self.require_admin_and_get_security()?;
         let issuers = security.issuers.iter().map(|(name, issuer)| pb::Issuer {
             rules: issuer.rules.iter().map(|(number, rule)| rule_message(name, *number, rule)).collect(),
             ..issuer_message(name, issuer)
@@ -165,10 +165,10 @@ impl Operator<'_> {
     }
 
     pub(crate) async fn add_issuer_rule(&self, message: pb::IssuerRule) -> Result<(), ApiError> {
-        self.security()?;
+        self.require_admin_and_get_security()?;
         check_name(&message.issuer)?;
         let rule = parse_rule(&message)?;
-        self.secure(SecurityChange::AddRule(message.issuer, rule)).await
+        self.commit_security_change(SecurityChange::AddRule(message.issuer, rule)).await
     }
 
     pub(crate) async fn remove_issuer_rule(&self, number: u64) -> Result<(), ApiError> {

@@ -20,7 +20,7 @@ impl Operator<'_> {
         may_publish: Option<bool>,
         inherits: bool,
     ) -> Result<pb::Team, ApiError> {
-        self.authority()?;
+        self.require_admin_and_get_ca()?;
         check_name(&name)?;
         if let Some(account) = &unix_user {
             check_account(account)?;
@@ -31,9 +31,9 @@ impl Operator<'_> {
         } else {
             SecurityChange::AddTeam { name: name.clone(), unix_user }
         };
-        self.secure(change).await?;
+        self.commit_security_change(change).await?;
         if let Some(may_publish) = may_publish {
-            self.secure(SecurityChange::SetPublishing(name.clone(), may_publish)).await?;
+            self.commit_security_change(SecurityChange::SetPublishing(name.clone(), may_publish)).await?;
         }
 
         let removed = || ApiError::Conflict("another request has removed the team meanwhile".to_owned());
@@ -53,12 +53,12 @@ impl Operator<'_> {
     ) -> Result<(), ApiError> {
         check_name(&team)?;
         check_principal(&user)?;
-        self.secure(SecurityChange::SetMember { team, user, is_member }).await
+        self.commit_security_change(SecurityChange::SetMember { team, user, is_member }).await
     }
 
     /// Returns the team with the name `only`, or all teams.
     pub(crate) async fn teams(&self, only: Option<String>) -> Result<Vec<pb::Team>, ApiError> {
-        let security = self.security()?;
+        let security = self.require_admin_and_get_security()?;
         Ok(self.server.large.run(move || describe(&security, only.as_deref())).await?)
     }
 }

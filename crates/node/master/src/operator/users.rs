@@ -23,6 +23,8 @@ use crate::security::{
 
 /// Maximum length of a principal, in bytes.
 const PRINCIPAL_BYTES_MAX: usize = 128;
+/// Maximum length of the id of a token, in bytes.
+const TOKEN_ID_BYTES_MAX: usize = 12;
 /// Maximum number of users in one import. Each needs a slow hash.
 const IMPORTED_MAX: usize = 100;
 /// Maximum length of the name of a secret, in bytes.
@@ -67,7 +69,7 @@ impl Operator<'_> {
         } else {
             SecurityChange::AddUsers(users)
         };
-        self.secure(change).await
+        self.commit_security_change(change).await
     }
 
     fn generate_token(
@@ -76,7 +78,7 @@ impl Operator<'_> {
         lifetime: Option<Millis>,
     ) -> Result<(UserToken, Credential), ApiError> {
         check_principal(user)?;
-        self.authority()?;
+        self.require_admin_and_get_ca()?;
         if lifetime.is_some_and(|lifetime| !TOKEN_LIFETIME_MS.contains(&lifetime.0)) {
             return Err(invalid("ttl: must be from 1 s to 10 years").into());
         }
@@ -94,12 +96,12 @@ impl Operator<'_> {
         lifetime: Option<Millis>,
     ) -> Result<UserToken, ApiError> {
         let (token, credential) = self.generate_token(&name, lifetime)?;
-        self.secure(SecurityChange::AddCredential(name, credential)).await.map(|()| token)
+        self.commit_security_change(SecurityChange::AddCredential(name, credential)).await.map(|()| token)
     }
 
     pub(crate) async fn remove_user_token(&self, name: String, id: String) -> Result<(), ApiError> {
         check_any_principal(&name)?;
-        if id.len() > 12 {
+        if id.len() > TOKEN_ID_BYTES_MAX {
             return Err(invalid("id: must be one that `mesarch user token list` shows").into());
         }
         self.remove("remove_user_token", SecurityChange::RemoveCredential(name, id)).await
@@ -111,7 +113,7 @@ impl Operator<'_> {
         credentials: Vec<(String, Secret)>,
         inherits: bool,
     ) -> Result<Vec<String>, ApiError> {
-        let security = self.security()?;
+        let security = self.require_admin_and_get_security()?;
         check_count("credentials", credentials.len(), IMPORTED_MAX)?;
         check_unique("credentials", credentials.iter().map(|(name, _)| name.as_str()))?;
         for (name, _) in &credentials {
@@ -137,7 +139,7 @@ impl Operator<'_> {
         lifetime: Option<Millis>,
     ) -> Result<UserToken, ApiError> {
         let (token, credential) = self.generate_token(&name, lifetime)?;
-        self.secure(SecurityChange::ResetUser(name, credential)).await.map(|()| token)
+        self.commit_security_change(SecurityChange::ResetUser(name, credential)).await.map(|()| token)
     }
 
     pub(crate) async fn remove_user(&self, name: String) -> Result<(), ApiError> {
@@ -155,8 +157,9 @@ impl Operator<'_> {
 
     /// Replaces all ACLs by those in the JSON text.
     pub(crate) async fn set_acls(&self, json: &str) -> Result<(), ApiError> {
-        self.security()?;
-        self.secure(SecurityChange::SetAcls(Arc::new(parse_acls(json).map_err(invalid)?))).await
+        self.require_admin_and_get_security()?;
+        self.commit_security_change(SecurityChange::SetAcls(Arc::new(parse_acls(json).map_err(invalid)?)))
+            .await
     }
 
     pub(crate) async fn set_secret(&self, name: String, value: Secret) -> Result<(), ApiError> {
@@ -170,7 +173,7 @@ impl Operator<'_> {
 
         let ring = self.server.keys.ring(self.server.newest().state.security());
         let sealed = ring.current().seal(&stored_purpose(&name), value.as_bytes());
-        self.secure(SecurityChange::SetSecret(name, sealed.into())).await
+        self.commit_security_change(SecurityChange::SetSecret(name, sealed.into())).await
     }
 
     /// Returns the secrets that the caller may manage.

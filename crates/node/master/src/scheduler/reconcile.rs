@@ -27,8 +27,9 @@ pub(super) struct Reconciliation {
     /// True if the framework asked for all its tasks. Tasks that end during the request are then skipped,
     /// because the framework receives their last update anyway.
     known_only: bool,
-    /// True if the tasks of at least one agent are unknown, see [`State::is_unheard`]. Computed when a
-    /// request first names an unknown task. The value cannot change from false to true while a leader leads.
+    /// True if the tasks of at least one agent are unknown, see [`State::is_unattached_since_restore`].
+    /// Computed when a request first names an unknown task. The value cannot change from false to true while
+    /// a leader leads.
     unheard: Option<bool>,
 }
 
@@ -58,8 +59,8 @@ impl Reconciliation {
 
     /// Returns the status of the next tasks, or `None` at the end.
     ///
-    /// The result omits a task if the masters do not know what its agent runs, see [`State::is_unheard`]. The
-    /// framework then repeats its request.
+    /// The result omits a task if the masters do not know what its agent runs, see
+    /// [`State::is_unattached_since_restore`]. The framework then repeats its request.
     pub(super) fn next_piece(
         &mut self,
         state: &State,
@@ -71,8 +72,9 @@ impl Reconciliation {
             return None;
         }
         let Self { rest, known_only, unheard } = self;
-        let is_of_backup =
-            |task: &Task| state.agent(&task.agent).is_some_and(|agent| state.is_unheard(agent));
+        let is_of_backup = |task: &Task| {
+            state.agent(&task.agent).is_some_and(|agent| state.is_unattached_since_restore(agent))
+        };
         let one = |(task, agent): TaskQuery| match state.task(&framework.id, &task) {
             Some(task) if is_of_backup(task) => None,
             Some(task) => Some(of_known(task, framework.is_partition_aware(), wall)),
@@ -102,12 +104,13 @@ fn of_unknown(
         return None;
     }
     let Some(id) = agent else {
-        let any = *unheard.get_or_insert_with(|| state.agents().any(|agent| state.is_unheard(agent)));
+        let any = *unheard
+            .get_or_insert_with(|| state.agents().any(|agent| state.is_unattached_since_restore(agent)));
         return (!any).then(|| build_status(TaskState::Unknown, "Reconciliation: Task is unknown"));
     };
     if let Some(agent) = state.agent(id) {
         let gone = || build_status(TaskState::Gone, "Reconciliation: Task is unknown to the agent");
-        return (!state.is_unheard(agent)).then(gone);
+        return (!state.is_unattached_since_restore(agent)).then(gone);
     }
     match state.unreachable_agent(id) {
         Some(away) => {

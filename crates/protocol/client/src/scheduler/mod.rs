@@ -121,7 +121,7 @@ impl Scheduler {
         // One additional slot is for the event that reports a broken stream.
         let (event_sender, events) = mpsc::channel(EVENTS_QUEUED_MAX + 1);
         let (phase_sender, phase) =
-            watch::channel(Phase::Searching { last: "no master has answered".to_owned() });
+            watch::channel(Phase::Searching { last_error: "no master has answered".to_owned() });
         let (acknowledgements, queue) = mpsc::channel(ACKNOWLEDGEMENTS_QUEUED_MAX);
         let subscription_state = SubscriptionState::new(&options);
         let calls = Calls::new(phase.clone(), subscription_state.clone(), &options);
@@ -160,8 +160,8 @@ impl Scheduler {
         decided.unwrap_or_else(|_| match &*self.phase.borrow() {
             Phase::Up(_) => Ok(()),
             Phase::Ended(ended) => Err(ended.clone()),
-            Phase::Searching { last } => {
-                Err(Ended::NoLeader { masters: self.masters.clone(), last: last.clone() })
+            Phase::Searching { last_error } => {
+                Err(Ended::NoLeader { masters: self.masters.clone(), last: last_error.clone() })
             }
         })
     }

@@ -70,7 +70,7 @@ pub(super) enum Phase {
     /// The SDK searches for the leader.
     Searching {
         /// Result of the last attempt.
-        last: String,
+        last_error: String,
     },
     /// The framework is subscribed.
     Up(ActiveSubscription),
@@ -120,14 +120,15 @@ pub(super) struct Session {
     /// lost, the master recognises the next attempt by this id, and does not treat it as another instance of
     /// the framework.
     requested_id: String,
-    answer_max: Duration,
+    subscribe_timeout: Duration,
     asked_masters: AskedMasters,
     watch: LeaderWatch,
-    /// The newest term whose report has ended a stream. Each report may end only one stream, because the
-    /// leader may advertise another address than the one used here.
+    /// `watch` reports the leader of each term, and the report of another leader ends the stream. This is the
+    /// newest term that has done so. Each report may end only one stream, because the leader may advertise
+    /// another address than the one used here.
     handled_term: u64,
-    /// Addresses of the current leader.
-    names: Vec<String>,
+    /// Addresses of the current leader. Empty until the current stream has delivered SUBSCRIBED.
+    leader_addresses: Vec<String>,
     /// The cluster that accepted the first subscription.
     cluster: OwnCluster,
     /// Addresses that have rejected SUBSCRIBE since the last subscription. A warning is logged once for each.
@@ -153,11 +154,11 @@ impl Session {
             serial: 0,
             last_stream: None,
             requested_id: Uuid::new_v4().to_string(),
-            answer_max: ANSWER_TIMEOUT_FIRST,
+            subscribe_timeout: ANSWER_TIMEOUT_FIRST,
             asked_masters: AskedMasters::default(),
             watch,
             handled_term: 0,
-            names: Vec::new(),
+            leader_addresses: Vec::new(),
             cluster,
             rejecting_masters: BTreeSet::new(),
         }
@@ -169,7 +170,7 @@ impl Session {
         let mut backoff = Backoff::new();
         let mut requests = Requests::new();
         loop {
-            let found = match later_stream(&mut requests).await {
+            let found = match stream_of_pending_request(&mut requests).await {
                 Some(stream) => Ok(stream),
                 None => self.find_leader(lost_leader.as_deref(), &mut requests).await,
             };
@@ -184,14 +185,15 @@ impl Session {
                 StreamError::Ended(ended) => return self.finish(ended),
                 StreamError::Lost(reason) => {
                     tracing::debug!(%leader, %reason, "the scheduler stream failed");
-                    self.phase.send_replace(Phase::Searching { last: reason.clone() });
-                    if let Some(room) = self.disconnect_permit.take() {
-                        room.send((Event::Disconnected { reason }, None));
+                    self.phase.send_replace(Phase::Searching { last_error: reason.clone() });
+                    if let Some(permit) = self.disconnect_permit.take() {
+                        permit.send((Event::Disconnected { reason }, None));
                     }
                 }
             }
 
             lost_leader = Some(leader);
+            // Keep the pending requests only after a short stream, which one of them may have replaced.
             if opened.elapsed() > ANSWER_TIMEOUT_FIRST {
                 requests.clear();
             }
@@ -237,11 +239,11 @@ impl Session {
         let mut refusal = None;
         let mut may_accept = false;
         // The addresses of the requests without an answer.
-        let mut asked = BTreeSet::new();
+        let mut awaited = BTreeSet::new();
         loop {
             // Ask the next master that has no unanswered request.
             while let Some(master) = round.pop_front() {
-                if asked.insert(master.clone()) {
+                if awaited.insert(master.clone()) {
                     requests.push(self.subscribe(master).boxed());
                     break;
                 }
@@ -259,15 +261,15 @@ impl Session {
                     round = new_round(&self.masters(), None);
                     redirects = 0;
                     refusal = None;
-                    may_accept = !asked.is_empty();
+                    may_accept = !awaited.is_empty();
                 }
                 continue;
             };
 
-            asked.remove(&master);
-            let last = match result {
+            awaited.remove(&master);
+            let last_error = match result {
                 AttemptResult::Stream(stream) => {
-                    self.answer_max = ANSWER_TIMEOUT_FIRST;
+                    self.subscribe_timeout = ANSWER_TIMEOUT_FIRST;
                     return Ok(*stream);
                 }
                 AttemptResult::Refused(reason) => {
@@ -289,7 +291,7 @@ impl Session {
                 }
                 AttemptResult::AlreadyAsked => continue,
                 AttemptResult::TimedOut(reason) => {
-                    self.answer_max = doubled(self.answer_max, ANSWER_TIMEOUT_MAX);
+                    self.subscribe_timeout = doubled(self.subscribe_timeout, ANSWER_TIMEOUT_MAX);
                     may_accept = true;
                     reason
                 }
@@ -299,10 +301,10 @@ impl Session {
                 }
             };
 
-            tracing::debug!(%last, "searching for the leader");
-            self.phase.send_replace(Phase::Searching { last });
+            tracing::debug!(last = %last_error, "searching for the leader");
+            self.phase.send_replace(Phase::Searching { last_error });
 
-            let is_over = round.is_empty() && asked.is_empty() && !may_accept;
+            let is_over = round.is_empty() && awaited.is_empty() && !may_accept;
             let is_first_subscription = self.last_stream.is_none();
             if is_over
                 && is_first_subscription
@@ -334,11 +336,12 @@ impl Session {
         }
 
         let body = mesarch_mesos_api::encode(self.options.content_type, &self.subscribe_call());
-        let answer_max = self.answer_max;
+        let subscribe_timeout = self.subscribe_timeout;
         let access = self.options.access.clone();
         let asked = self.asked_masters.clone();
         async move {
-            let result = match subscribe_at(&access, &asked, &master, &headers, body, answer_max).await {
+            let result = match subscribe_at(&access, &asked, &master, &headers, body, subscribe_timeout).await
+            {
                 Ok(result) => result,
                 Err(error @ TransportError::Silent(_)) => {
                     AttemptResult::TimedOut(format!("{master}: {error}"))
@@ -366,7 +369,7 @@ impl Session {
         let mut silence_max = self.silence_max(HEARTBEAT_DEFAULT);
         // The addresses of this leader are unknown until SUBSCRIBED. Reports are ignored until then, because
         // a report about this leader must not end its own stream.
-        self.names.clear();
+        self.leader_addresses.clear();
 
         loop {
             let frame = tokio::select! {
@@ -376,7 +379,7 @@ impl Session {
                     Ok(Some(Err(error))) => return StreamError::Lost(error.to_string()),
                     Ok(Some(Ok(frame))) => frame,
                 },
-                Ok(()) = self.watch.reports.changed(), if !self.names.is_empty() => {
+                Ok(()) = self.watch.reports.changed(), if !self.leader_addresses.is_empty() => {
                     match self.reported_leader() {
                         Some(leader) => return StreamError::Lost(format!("{leader} is the new leader")),
                         None => continue,
@@ -434,9 +437,9 @@ impl Session {
 
                 let interval = subscribed.heartbeat_interval_seconds;
                 let event = self.begin(subscribed, stream);
-                let (room, _) = self.reserve_room(0).await?;
+                let (permit, _) = self.reserve_room(0).await?;
                 let (disconnect_permit, _) = self.reserve_room(0).await?;
-                room.send((event, None));
+                permit.send((event, None));
                 self.disconnect_permit = Some(disconnect_permit);
                 return Ok(interval.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok()));
             }
@@ -448,9 +451,9 @@ impl Session {
 
     /// Queues an event whose record has `bytes` bytes.
     async fn queue_event(&mut self, event: Event, bytes: usize) -> Result<(), StreamError> {
-        let room = self.events.clone().try_reserve_owned().ok();
-        let (room, share) = match room.zip(self.budget.try_reserve(bytes)) {
-            Some((room, share)) => (room, Some(share)),
+        let permit = self.events.clone().try_reserve_owned().ok();
+        let (permit, memory_share) = match permit.zip(self.budget.try_reserve(bytes)) {
+            Some((permit, memory_share)) => (permit, Some(memory_share)),
             None => {
                 tracing::warn!(
                     EVENTS_QUEUED_MAX,
@@ -459,7 +462,7 @@ impl Session {
                 self.reserve_room(bytes).await?
             }
         };
-        room.send((event, share));
+        permit.send((event, memory_share));
         Ok(())
     }
 
@@ -468,15 +471,15 @@ impl Session {
     async fn reserve_room(&mut self, bytes: usize) -> Result<QueueReservation, StreamError> {
         let events = self.events.clone();
         let budget = self.budget.clone();
-        let room = async move { Ok((events.reserve_owned().await?, budget.reserve(bytes).await)) };
-        tokio::pin!(room);
+        let permit = async move { Ok((events.reserve_owned().await?, budget.reserve(bytes).await)) };
+        tokio::pin!(permit);
 
         loop {
             let newer = tokio::select! {
-                room = &mut room => {
-                    return room.map_err(|_: SendError<()>| StreamError::Ended(Ended::Closed));
+                permit = &mut permit => {
+                    return permit.map_err(|_: SendError<()>| StreamError::Ended(Ended::Closed));
                 }
-                Ok(()) = self.watch.reports.changed(), if !self.names.is_empty() => self.reported_leader(),
+                Ok(()) = self.watch.reports.changed(), if !self.leader_addresses.is_empty() => self.reported_leader(),
             };
             if let Some(leader) = newer {
                 return Err(StreamError::Lost(format!("{leader} is the new leader")));
@@ -488,7 +491,7 @@ impl Session {
     fn reported_leader(&mut self) -> Option<String> {
         self.watch.reports.mark_unchanged();
         let report = self.watch.newest();
-        report.new_leader(&self.names, &mut self.handled_term).map(str::to_owned)
+        report.new_leader(&self.leader_addresses, &mut self.handled_term).map(str::to_owned)
     }
 
     /// Starts a new subscription: calls can be sent, and the next SUBSCRIBE resumes this stream.
@@ -498,7 +501,7 @@ impl Session {
         self.last_stream = Some(stream.stream_id.clone());
         self.requested_id = Uuid::new_v4().to_string();
         self.subscription_state.set_id(subscribed.framework_id.clone());
-        self.names = names(&stream.leader, subscribed.master_info.as_ref());
+        self.leader_addresses = leader_addresses(&stream.leader, subscribed.master_info.as_ref());
         self.rejecting_masters.clear();
 
         if let Some(cluster) = subscribed.master_info.as_ref().and_then(|master| cluster_of(&master.id)) {
@@ -532,7 +535,7 @@ impl Session {
 ///
 /// Without TLS, a slow leader may get two requests at two of its addresses. The second one then ends the
 /// stream of the first one. A new search would only repeat this.
-async fn later_stream(requests: &mut Requests) -> Option<Stream> {
+async fn stream_of_pending_request(requests: &mut Requests) -> Option<Stream> {
     let stream = async {
         loop {
             if let (_, AttemptResult::Stream(stream)) = requests.next().await? {
@@ -549,7 +552,7 @@ async fn subscribe_at(
     master: &str,
     headers: &[(&'static str, String)],
     body: Bytes,
-    answer_max: Duration,
+    subscribe_timeout: Duration,
 ) -> Result<AttemptResult, TransportError> {
     let (mut connection, key) = Connection::open_with_key(access, crate::MachineRole::Master, master).await?;
     let identity = match key {
@@ -562,7 +565,7 @@ async fn subscribe_at(
 
     let headers: Vec<_> = headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
     let request = request(Method::POST, master, PATH, &headers, body)?;
-    let response = connection.send(request, answer_max).await?;
+    let response = connection.send(request, subscribe_timeout).await?;
 
     if let Some(leader) = redirect_target(&response) {
         return Ok(AttemptResult::Redirect(leader));
@@ -601,18 +604,18 @@ enum StreamError {
 }
 
 /// All addresses that a report may use for the current leader.
-fn names(asked: &str, info: Option<&v1::MasterInfo>) -> Vec<String> {
-    let mut names = vec![asked.to_owned()];
+fn leader_addresses(asked: &str, info: Option<&v1::MasterInfo>) -> Vec<String> {
+    let mut leader_addresses = vec![asked.to_owned()];
     if let Some(address) = info.and_then(|info| info.address.as_ref()) {
         let hosts = address.ip.iter().chain(&address.hostname);
-        names.extend(hosts.map(|host| authority(host, address.port)));
+        leader_addresses.extend(hosts.map(|host| authority(host, address.port)));
     }
     if let Some(info) = info
         && let Some(host) = &info.hostname
     {
-        names.push(authority(host, info.port));
+        leader_addresses.push(authority(host, info.port));
     }
-    names
+    leader_addresses
 }
 
 /// The cluster in a master's id, which has the form `<cluster>-M<number>`. Apache Mesos masters have other

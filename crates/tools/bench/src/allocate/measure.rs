@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use mesarch_allocator::{
     PlannedOffer,
-    synthetic_cluster::{Load, Shape},
+    synthetic_cluster::{Shape, SyntheticCluster},
 };
 use mesarch_state::{
     Command,
@@ -14,7 +14,7 @@ use mesarch_state::{
 use mesarch_types::Epoch;
 
 /// Maximum number of offers in one command, as in a leader.
-const PIECE_OFFERS_MAX: usize = 256;
+const OFFERS_PER_COMMAND_MAX: usize = 256;
 /// Number of tasks that end per run, one after another.
 const TASK_ENDS: usize = 400;
 /// Distance between the agents of two ended tasks, so that they do not share cache lines.
@@ -54,7 +54,7 @@ impl Run {
 
 /// Measures rounds in which all resources are declined and offered again, and then single ended tasks.
 pub(super) fn full(shape: Shape, rounds: u64) -> anyhow::Result<Run> {
-    let mut load = Load::new(shape);
+    let mut load = SyntheticCluster::new(shape);
     let plans = load.plan();
     load.take(plans);
     let mut run = Run::default();
@@ -79,7 +79,7 @@ pub(super) fn full(shape: Shape, rounds: u64) -> anyhow::Result<Run> {
     Ok(run)
 }
 
-fn task_ends(load: &mut Load, run: &mut Run) {
+fn task_ends(load: &mut SyntheticCluster, run: &mut Run) {
     let offers = load.offers().max(1);
     for number in 0..TASK_ENDS {
         let begin = Instant::now();
@@ -94,7 +94,7 @@ fn task_ends(load: &mut Load, run: &mut Run) {
 
 /// Measures plans over all agents while every framework has a filter for every agent.
 pub(super) fn filtered(shape: Shape, rounds: u64) -> anyhow::Result<Run> {
-    let mut load = Load::new(shape);
+    let mut load = SyntheticCluster::new(shape);
     load.refuse_everything(REFUSE_MS);
     let mut run = Run::default();
     let mut used = Duration::ZERO;
@@ -118,10 +118,10 @@ pub(super) fn filtered(shape: Shape, rounds: u64) -> anyhow::Result<Run> {
 
 /// Creates the commands that a leader would propose for a plan.
 fn propose(plans: Vec<PlannedOffer>) -> Vec<Command> {
-    let mut commands = Vec::with_capacity(plans.len().div_ceil(PIECE_OFFERS_MAX));
+    let mut commands = Vec::with_capacity(plans.len().div_ceil(OFFERS_PER_COMMAND_MAX));
     let mut items = plans.into_iter().map(item);
     loop {
-        let piece: Vec<OfferItem> = items.by_ref().take(PIECE_OFFERS_MAX).collect();
+        let piece: Vec<OfferItem> = items.by_ref().take(OFFERS_PER_COMMAND_MAX).collect();
         if piece.is_empty() {
             return commands;
         }
@@ -183,7 +183,7 @@ mod tests {
 
     #[test]
     fn a_plan_is_split_into_proposals_without_loss() {
-        let mut load = Load::new(Shape { agents: 600, frameworks: 3, ..Shape::default() });
+        let mut load = SyntheticCluster::new(Shape { agents: 600, frameworks: 3, ..Shape::default() });
         let plans = load.plan();
         let proposals = propose(plans.clone());
         assert_eq!((plans.len(), proposals.len()), (600, 3));

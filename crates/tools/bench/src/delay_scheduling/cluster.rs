@@ -2,7 +2,7 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, collections::BinaryHeap};
 
-use mesarch_allocator::{Allocator, Config, GiveBack, PlannedOffer};
+use mesarch_allocator::{Allocator, Config, PlannedOffer, RecoveryCause};
 use mesarch_types::{
     AgentCapabilities, AgentId, AgentView, FrameworkCapabilities, FrameworkCapability, FrameworkId,
     FrameworkView, Millis, RefuseFilter, Resources, Role, parse_resources,
@@ -93,7 +93,13 @@ impl<'a, R: Rng> Cluster<'a, R> {
     fn end_tasks(&mut self) {
         while self.running.peek().is_some_and(|Reverse((end, ..))| *end <= self.now) {
             let Some(Reverse((_, _, Task { framework, agent }))) = self.running.pop() else { return };
-            self.allocator.give_back(&framework, &role(), &agent, &self.slots[1], GiveBack::Freed);
+            self.allocator.recover_resources(
+                &framework,
+                &role(),
+                &agent,
+                &self.slots[1],
+                RecoveryCause::Freed,
+            );
             if let Some(job) = self.jobs.get_mut(&framework) {
                 job.ended(self.now);
             }
@@ -137,8 +143,8 @@ impl<'a, R: Rng> Cluster<'a, R> {
         }
         let is_done = !job.wants_more();
         if free > 0 {
-            let why = GiveBack::Declined { now: self.now };
-            self.allocator.give_back(framework, role, agent, &self.slots[free], why);
+            let why = RecoveryCause::Declined { now: self.now };
+            self.allocator.recover_resources(framework, role, agent, &self.slots[free], why);
             let until = self.now.saturating_add(Millis(base.filter_ms));
             let filter = RefuseFilter { refused: self.slots[free].clone(), until };
             self.allocator.refuse(framework, role, agent, filter);

@@ -41,13 +41,14 @@ pub(super) struct Question {
 }
 
 impl PageContext {
+    /// Asks the user to confirm `action`. After a failure, `attempt` has the submitted fields and the error.
     pub(crate) fn confirmation_page(
         &self,
         action: &Action,
         attempt: Option<&(Parameters, String)>,
         plan: Option<&Result<StackPlan, Problem>>,
     ) -> Result<Document, Problem> {
-        let question = self.question(action, Form(attempt.map(|(entered, _)| entered)));
+        let question = self.question(action, Form { submitted: attempt.map(|(entered, _)| entered) });
         // The reason of a failure must not get lost if the object has disappeared meanwhile.
         let question = question.map_err(|problem| match attempt {
             Some((_, error)) => Problem::new(problem.kind, error.trim_end_matches('.')),
@@ -56,7 +57,7 @@ impl PageContext {
 
         let obstacle = self.obstacle(action, plan);
         let shown_plan = if obstacle.is_none() { plan } else { None };
-        let typed_name = action.typed_name(&self.view);
+        let name_to_type = action.name_to_type(&self.view);
         // A host name can mean another agent by the time of the answer.
         let path = if action.kind.section() == Section::Agents
             && let Ok(row) = self.view.find_agent(&action.object)
@@ -65,7 +66,7 @@ impl PageContext {
         } else {
             action.path()
         };
-        // The fields of such a form only lead to the plan.
+        // Scaling has two steps. The first form changes nothing: it requests this page again, with a plan.
         let lacks_plan = action.kind == ActionKind::Scale && plan.is_none();
 
         let main = html! {
@@ -82,12 +83,12 @@ impl PageContext {
                     div.acts { a.btn href=(action.result_path()) data-close { "Close" } }
                 } @else {
                     (question.fields)
-                    @if let Some(name) = &typed_name {
+                    @if let Some(name) = &name_to_type {
                         label { span { "Type " b { (name) } " to confirm" } input name="confirm" data-expect=(name) required autocomplete="off"; }
                     }
                     div.acts {
                         a.btn href=(action.result_path()) data-close { "Cancel" }
-                        button class=(if typed_name.is_some() { "btn danger solid" } else { "btn primary" }) { (question.button) }
+                        button class=(if name_to_type.is_some() { "btn danger solid" } else { "btn primary" }) { (question.button) }
                     }
                 }
                 p.soft { "The same in a terminal:" }
@@ -163,7 +164,7 @@ impl PageContext {
         if self.view.is_restricted { ", and all tasks that you may not see" } else { "" }
     }
 
-    fn agent_word(&self, row: &AgentRow) -> String {
+    fn agent_argument(&self, row: &AgentRow) -> String {
         shell_word(self.view.short(&row.agent.id))
     }
 
@@ -188,7 +189,7 @@ impl PageContext {
             consequences,
             fields: grace.choice("Grace period", &GRACE_PERIODS),
             button: "Drain agent",
-            command: html! { "drain " (self.agent_word(row)) (grace.argument(" --max-grace-period ")) },
+            command: html! { "drain " (self.agent_argument(row)) (grace.argument(" --max-grace-period ")) },
         }
     }
 
@@ -197,7 +198,7 @@ impl PageContext {
             title: format!("Deactivate {}?", row.agent.spec.hostname),
             explanation: "Its resources are not offered until you reactivate it. Its tasks continue.",
             button: "Deactivate agent",
-            command: html! { "deactivate " (self.agent_word(row)) },
+            command: html! { "deactivate " (self.agent_argument(row)) },
             ..Question::default()
         }
     }
@@ -207,7 +208,7 @@ impl PageContext {
             title: format!("Reactivate {}?", row.agent.spec.hostname),
             explanation: "Its resources are offered again.",
             button: "Reactivate agent",
-            command: html! { "reactivate " (self.agent_word(row)) },
+            command: html! { "reactivate " (self.agent_argument(row)) },
             ..Question::default()
         }
     }
@@ -221,7 +222,7 @@ impl PageContext {
                 html! { "Its reservations and volumes are forgotten" },
             ],
             button: "Mark gone",
-            command: html! { "gone " (self.agent_word(row)) },
+            command: html! { "gone " (self.agent_argument(row)) },
             ..Question::default()
         }
     }
@@ -241,7 +242,7 @@ impl PageContext {
     }
 
     fn ask_unreserve(&self, row: &AgentRow, form: Form<'_>) -> Result<Question, Problem> {
-        let role = form.0.unwrap_or(&self.parameters).get("role");
+        let role = form.submitted.unwrap_or(&self.parameters).get("role");
         let reserved = releasable(&row.agent.total(), role);
         if reserved.is_empty() {
             return Err(Problem::new(
@@ -250,9 +251,9 @@ impl PageContext {
             ));
         }
 
-        // The form names what the user has seen, also after a failed attempt.
-        let role_field = Form(None).field("role", role);
-        let resources = Form(None).field("resources", reserved.to_string());
+        // Ignore the values of a failed attempt, so that the form submits exactly what this page shows.
+        let role_field = Form::blank().field("role", role);
+        let resources = Form::blank().field("resources", reserved.to_string());
         Ok(Question {
             title: format!("Release the reservation of {role} on {}?", row.agent.spec.hostname),
             explanation: "Other roles can then use these resources. This fails while a task uses them.",
@@ -338,7 +339,8 @@ impl PageContext {
         let role = form.field("role", name);
         let force = form.field("force", "");
 
-        let entered_role = Role::from(form.0.map_or(name, |entered| entered.get("role").trim_ascii()));
+        let entered_role =
+            Role::from(form.submitted.map_or(name, |entered| entered.get("role").trim_ascii()));
         let present = quota_text(&self.view, &entered_role);
         let consumed = self.view.consumption(&Role::from(name));
         let mut consequences = Vec::new();
@@ -346,13 +348,14 @@ impl PageContext {
             consequences
                 .push(html! { "It uses and reserves " span.mono { (shortened(&consumed.to_string())) } });
         }
-        if form.0.is_some() && !present.is_empty() {
+        if form.submitted.is_some() && !present.is_empty() {
             consequences.push(html! { "This replaces " (shortened(&present)) });
         }
         if self.view.is_restricted && quota.is_none() {
             consequences.push(html! { "A quota that you may not see is replaced" });
         }
-        let present = Form(None).field("present", present);
+        // The form submits the current quota as the expected value of a compare-and-set.
+        let present = Form::blank().field("present", present);
 
         Question {
             title: if name.is_empty() {

@@ -21,7 +21,9 @@ pub(crate) fn last_argument(text: &str) -> String {
 
 /// Writes fields. After a failed attempt, they keep the values that the user has entered.
 #[derive(Clone, Copy)]
-pub(super) struct Form<'a>(pub(super) Option<&'a Parameters>);
+pub(super) struct Form<'a> {
+    pub(super) submitted: Option<&'a Parameters>,
+}
 
 /// A field with its present value.
 pub(super) struct Field {
@@ -30,8 +32,16 @@ pub(super) struct Field {
 }
 
 impl Form<'_> {
+    /// A form whose fields have their default values.
+    pub(super) fn blank() -> Self {
+        Self { submitted: None }
+    }
+
     pub(super) fn field(self, name: &'static str, default: impl Into<String>) -> Field {
-        Field { name, value: self.0.map_or_else(|| default.into(), |entered| entered.get(name).to_owned()) }
+        Field {
+            name,
+            value: self.submitted.map_or_else(|| default.into(), |entered| entered.get(name).to_owned()),
+        }
     }
 }
 

@@ -204,7 +204,7 @@ impl Action {
     }
 
     /// Returns the text that the user must type, because the action cannot be undone.
-    pub(crate) fn typed_name(&self, view: &crate::View) -> Option<String> {
+    pub(crate) fn name_to_type(&self, view: &crate::View) -> Option<String> {
         match self.kind {
             ActionKind::MarkGone => Some(view.find_agent(&self.object).ok()?.agent.spec.hostname.to_string()),
             ActionKind::Teardown => {

@@ -64,7 +64,7 @@ impl Action {
     /// # Errors
     /// Fails if a field is invalid, if the typed name is wrong, or if `view` does not have the object.
     pub fn operation(&self, view: &View, form: &Parameters) -> Result<Operation, FormError> {
-        if let Some(name) = self.typed_name(view)
+        if let Some(name) = self.name_to_type(view)
             && name != form.get("confirm").trim()
         {
             return Err(FormError(format!("Type “{name}” to confirm.")));

@@ -90,7 +90,7 @@ impl PageContext {
 
         // The key stays after a failed attempt, so that a repetition cannot start a second run.
         let key = form.field("key", format!("ui-{}-{}-{}", self.own_node, self.view.index, self.now.0));
-        let fields = html! { (Form(None).field("version", version(stack)).hidden()) (key.hidden()) };
+        let fields = html! { (Form::blank().field("version", version(stack)).hidden()) (key.hidden()) };
         let question =
             |title: String, explanation: &'static str, button: &'static str, command: String| Question {
                 title,
@@ -106,8 +106,8 @@ impl PageContext {
             ActionKind::Scale => {
                 let present = service()?.replicas;
                 let explanation = "The next deploy keeps this number, unless the file has “replicas”.";
-                let Ok(wanted) = replicas(form.0.unwrap_or(&self.parameters)) else {
-                    let field = Form(None).field("replicas", present.to_string());
+                let Ok(wanted) = replicas(form.submitted.unwrap_or(&self.parameters)) else {
+                    let field = Form::blank().field("replicas", present.to_string());
                     return Ok(Question {
                         fields: field.number("Instances", REPLICAS_MAX),
                         command: html! { "service scale " (word) (field.argument(" ")) },
@@ -116,7 +116,7 @@ impl PageContext {
                 };
                 let title = format!("Scale {object} from {present} to {wanted}?");
                 Question {
-                    fields: html! { (fields) (Form(None).field("replicas", wanted.to_string()).hidden()) },
+                    fields: html! { (fields) (Form::blank().field("replicas", wanted.to_string()).hidden()) },
                     ..question(title, explanation, "Scale", format!("service scale {word} {wanted}"))
                 }
             }

@@ -58,7 +58,7 @@ impl From<io::Error> for FileError {
 
 /// A path that a client has named, with the volumes of its sandbox.
 pub(crate) struct SandboxFile {
-    facts: Arc<StartupInfo>,
+    startup_info: Arc<StartupInfo>,
     path: String,
     location: tree::SandboxPath,
     volumes: Vec<Volume>,
@@ -66,7 +66,7 @@ pub(crate) struct SandboxFile {
 
 impl SandboxFile {
     pub(crate) async fn find(context: &HandlerContext, path: String) -> Result<Self, FileError> {
-        let location = sandbox_of(&context.facts, &path).ok_or(FileError::NotFound)?;
+        let location = sandbox_of(&context.startup_info, &path).ok_or(FileError::NotFound)?;
 
         // The output of tasks is read often, and must be readable while the main loop waits for a disk.
         let name = location.rest().file_name().and_then(|name| name.to_str()).unwrap_or_default();
@@ -74,7 +74,7 @@ impl SandboxFile {
         let is_output = location.rest().components().count() == 1 && ["stdout", "stderr"].contains(&stem);
         let snapshot = if is_output { None } else { context.snapshot().await.ok() };
         let volumes = snapshot.map(|snapshot| volumes::of_sandbox(&snapshot, &location)).unwrap_or_default();
-        Ok(Self { facts: context.facts.clone(), path, location, volumes })
+        Ok(Self { startup_info: context.startup_info.clone(), path, location, volumes })
     }
 
     /// Lists the entries of a directory. Blocking.
@@ -114,7 +114,7 @@ impl SandboxFile {
         let below = |volume: &Volume| self.location.rest().strip_prefix(&volume.inside).ok();
         match self.volumes.iter().find_map(|volume| Some((volume, below(volume)?))) {
             Some((volume, path)) => tree::open_in_volume(&volume.directory, path),
-            None => tree::open(&self.facts.work_dir, &self.location),
+            None => tree::open(&self.startup_info.work_dir, &self.location),
         }
     }
 }
@@ -133,7 +133,8 @@ pub(crate) fn names(snapshot: &AgentSnapshot) -> BTreeMap<String, String> {
 
     let mut names = BTreeMap::new();
     for run in running.chain(ended) {
-        let real = SandboxPaths::new(&snapshot.facts.work_dir, agent, &run).sandbox.display().to_string();
+        let real =
+            SandboxPaths::new(&snapshot.startup_info.work_dir, agent, &run).sandbox.display().to_string();
         let virtual_path =
             format!("/frameworks/{}/executors/{}/runs/{}", run.framework, run.executor, run.container);
         names.insert(virtual_path, real.clone());

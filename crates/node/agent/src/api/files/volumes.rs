@@ -27,7 +27,7 @@ pub(super) fn of_sandbox(snapshot: &AgentSnapshot, sandbox: &SandboxPath) -> Vec
     let mut add = |base: &Path, resources: &[Resource]| {
         let located = resources
             .iter()
-            .filter_map(|resource| volume_paths::locate(&snapshot.facts.work_dir, resource).ok()?);
+            .filter_map(|resource| volume_paths::locate(&snapshot.startup_info.work_dir, resource).ok()?);
         volumes.extend(located.map(|(inside, directory)| Volume { inside: base.join(inside), directory }));
     };
 

@@ -43,7 +43,7 @@ impl AgentSnapshot {
             "build_date": "",
             "build_time": 0.0,
             "build_user": "",
-            "start_time": seconds(self.facts.started),
+            "start_time": seconds(self.startup_info.started),
             "id": self.core.id().map(AgentId::as_str).unwrap_or_default(),
             "pid": self.identity.pid(),
             "hostname": info.hostname,
@@ -59,7 +59,7 @@ impl AgentSnapshot {
             "unreserved_resources_allocated": amounts(&unreserved(&allocated)),
             "resource_providers": [],
             "attributes": self.attributes(),
-            "flags": if self.shows_flags { &self.facts.flags } else { &none },
+            "flags": if self.shows_flags { &self.startup_info.flags } else { &none },
             "frameworks": self.frameworks(),
             "completed_frameworks": self.completed_frameworks(),
         });
@@ -197,7 +197,7 @@ impl AgentSnapshot {
     /// The absolute path of a run's sandbox. The agent always has an id when a run exists.
     pub(crate) fn directory(&self, run: &Run) -> String {
         let agent = self.core.id().cloned().unwrap_or_else(|| AgentId::from(""));
-        SandboxPaths::new(&self.facts.work_dir, &agent, run).sandbox.display().to_string()
+        SandboxPaths::new(&self.startup_info.work_dir, &agent, run).sandbox.display().to_string()
     }
 
     /// Resources allocated to all executors and unfinished tasks.

@@ -82,7 +82,7 @@ impl Parent {
         let executor = ExecutorInfo::decode(facts.spec.info.clone()).ok()?;
         let kind = ExecutorKind::of(facts.spec.command, &executor);
         let framework = snapshot.core.durable().frameworks.get(&run.framework)?;
-        let sandbox = SandboxPaths::new(&snapshot.facts.work_dir, snapshot.core.id()?, &run).sandbox;
+        let sandbox = SandboxPaths::new(&snapshot.startup_info.work_dir, snapshot.core.id()?, &run).sandbox;
 
         let tasks = snapshot
             .history
@@ -111,9 +111,9 @@ impl Parent {
             (None, _) => (None, None),
         };
 
-        let mut task = task.map(|task| snapshot.facts.secrets.reveal(&task.info)).transpose().ok()?;
+        let mut task = task.map(|task| snapshot.startup_info.secrets.reveal(&task.info)).transpose().ok()?;
         if let Some(task) = &mut task {
-            gpus::describe_recorded(&snapshot.facts.work_dir, &run.container, task);
+            gpus::describe_recorded(&snapshot.startup_info.work_dir, &run.container, task);
         }
 
         Some(Self {

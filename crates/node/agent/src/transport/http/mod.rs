@@ -82,7 +82,7 @@ pub(super) async fn route(context: &HandlerContext, request: HttpRequest) -> Res
         Endpoint::State => {
             context.rendered(View::State, move |snapshot| answer(&snapshot.render(), &query)).await?
         }
-        Endpoint::Flags => node::flags(&context.facts.flags, &query),
+        Endpoint::Flags => node::flags(&context.startup_info.flags, &query),
         Endpoint::Containers => {
             context
                 .rendered(View::Containers, move |snapshot| {

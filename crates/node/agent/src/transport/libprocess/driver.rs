@@ -183,8 +183,9 @@ impl Driver {
                 sleep(ADOPTION_INTERVAL).await;
             }
 
-            let agent_id =
-                AgentId { value: self.context.facts.id().map(|id| id.to_string()).unwrap_or_default() };
+            let agent_id = AgentId {
+                value: self.context.startup_info.id().map(|id| id.to_string()).unwrap_or_default(),
+            };
             loop {
                 let message = ReconnectExecutorMessage { agent_id: agent_id.clone() };
                 if let Err(error) = self.link.send(&self.pid, message).await {

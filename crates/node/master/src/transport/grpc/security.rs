@@ -69,7 +69,7 @@ impl Security for Service {
 
     async fn list_tokens(&self, request: Request<Empty>) -> Reply<ListTokensReply> {
         self.operate(request, async |operator, _| {
-            let security = operator.security()?;
+            let security = operator.require_admin_and_get_security()?;
             let now = operator.server.clock.now();
             let needed = operator.tokens_of_joining_masters(&security);
 
@@ -136,7 +136,7 @@ impl Security for Service {
 
     async fn list_users(&self, request: Request<Empty>) -> Reply<ListUsersReply> {
         self.operate(request, async |operator, _| {
-            let security = operator.security()?;
+            let security = operator.require_admin_and_get_security()?;
             let users = security.users.iter().map(|(name, user)| User {
                 name: name.clone(),
                 is_admin: user.is_admin,
@@ -237,7 +237,7 @@ impl Security for Service {
 
     async fn list_agent_keys(&self, request: Request<Empty>) -> Reply<pb::ListAgentKeysReply> {
         self.operate(request, async |operator, _| {
-            let security = operator.security()?;
+            let security = operator.require_admin_and_get_security()?;
             let published = operator.server.newest();
             let valid = security.agent_keys.iter().filter(|(_, key)| key.revocation.is_none());
             let keys = valid.map(|(fingerprint, key)| pb::list_agent_keys_reply::Key {
@@ -288,7 +288,9 @@ impl Security for Service {
 
     async fn get_acls(&self, request: Request<Empty>) -> Reply<Acls> {
         self.operate(request, async |operator, _| {
-            let json = serde_json::to_string(&operator.security()?.acls.clone().unwrap_or_default());
+            let json = serde_json::to_string(
+                &operator.require_admin_and_get_security()?.acls.clone().unwrap_or_default(),
+            );
             Ok(Acls { json: json.map_err(|error| ApiError::Internal(error.to_string()))? })
         })
         .await

@@ -1,5 +1,13 @@
-//! Connects the container of a stack's instance with the forwarder of its agent, which is its first
-//! nameserver.
+//! Service DNS for Docker containers: lets an instance of a stack's service reach other services by name.
+//!
+//! The agent's forwarder resolves these names, and carries the connections. This takes two steps:
+//!
+//! - Before the start, `nameservers` asks the forwarder for the address of its DNS server, which becomes the
+//!   container's first nameserver.
+//! - After the start, `register` sends the container's IP address to the forwarder, which needs it to
+//!   recognize the container and to connect to it. So containers without service DNS register too.
+//!
+//! The task's `SERVICE_LABEL` is `STACK/SERVICE`, followed by the word `names` if it uses service DNS.
 
 use std::{io, net::IpAddr, path::PathBuf};
 
@@ -18,20 +26,21 @@ const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
 const DAEMON_SETTINGS: &str = "/etc/docker/daemon.json";
 
 /// A container whose task is labelled as an instance of a service. The forwarder verifies the claim.
-pub(super) struct Member {
+pub(super) struct ServiceContainer {
     work_dir: PathBuf,
-    /// File in which the start records the first process, if that runs on this machine.
-    first_process: PathBuf,
+    /// Records the container's first process. It exists only if that process runs on this machine; otherwise,
+    /// the pid is useless to the forwarder.
+    first_process_file: PathBuf,
     framework: String,
     instance: InstanceName,
-    needs_names: bool,
+    uses_service_dns: bool,
     /// The nameservers of the task, or else those of the daemon.
     own_nameservers: Vec<String>,
     /// False on the default bridge, where programs ask the nameservers themselves.
     has_docker_resolver: bool,
 }
 
-impl Member {
+impl ServiceContainer {
     pub(super) async fn of(container: &Container) -> Option<Self> {
         let label =
             container.task.labels.as_ref()?.labels.iter().rfind(|label| label.key == SERVICE_LABEL)?;
@@ -47,22 +56,22 @@ impl Member {
 
         Some(Self {
             work_dir: container.run.settings.work_dir.clone(),
-            first_process: container.run.meta().join(super::FIRST_PROCESS),
+            first_process_file: container.run.meta().join(super::FIRST_PROCESS),
             framework: container.executor_variables.get("MESOS_FRAMEWORK_ID")?.to_str()?.to_owned(),
             instance: InstanceName {
                 service: words.next()?.to_owned(),
                 task: container.task.task_id.value.clone(),
             },
-            needs_names: words.next().is_some(),
+            uses_service_dns: words.next().is_some(),
             own_nameservers,
             has_docker_resolver: container.run.settings.has_own_networks,
         })
     }
 
-    /// Waits until the names work, and returns the nameservers of the container. Without names, the list is
-    /// empty.
+    /// Waits until the forwarder can resolve services for the container, and returns its nameservers. Without
+    /// service DNS, the list is empty.
     pub(super) async fn nameservers(&self) -> io::Result<Vec<String>> {
-        if !self.needs_names {
+        if !self.uses_service_dns {
             return Ok(Vec::new());
         }
         let Some(resolver) = control::resolver(&self.work_dir, &self.instance).await? else {
@@ -71,8 +80,8 @@ impl Member {
 
         let mut servers = vec![resolver.to_string()];
         servers.extend_from_slice(&self.own_nameservers);
-        // Docker's resolver asks one after the other, but musl asks all at once and could believe that a
-        // service does not exist.
+        // Add fallbacks only behind Docker's resolver, which asks in order. musl asks all servers at once,
+        // and could accept a fallback's NXDOMAIN for a service.
         if self.own_nameservers.is_empty() && self.has_docker_resolver {
             servers.extend(fallback_nameservers().await);
         }
@@ -81,7 +90,9 @@ impl Member {
 
     /// Keeps the container registered until it ends.
     pub(super) fn register(self, Started { running, wait }: Started) -> Started {
-        let Self { work_dir, first_process, framework, instance, needs_names, own_nameservers, .. } = self;
+        let Self {
+            work_dir, first_process_file, framework, instance, uses_service_dns, own_nameservers, ..
+        } = self;
         let Some(ip) = running.addresses.iter().find(|ip| ip.is_ipv4()).map(ToString::to_string) else {
             return Started { running, wait };
         };
@@ -90,9 +101,9 @@ impl Member {
             framework,
             instance: Some(instance),
             ip,
-            pid: if running.pid.is_some() && first_process.exists() { running.pid } else { None },
+            pid: if running.pid.is_some() && first_process_file.exists() { running.pid } else { None },
             destinations: Vec::new(),
-            is_caller: needs_names,
+            is_caller: uses_service_dns,
             has_own_nameservers: !own_nameservers.is_empty(),
         };
 
