@@ -44,14 +44,14 @@ pub(crate) enum Event {
     Reconcile { tasks: Vec<String> },
     /// UPDATE event that reached the framework.
     StatusReceived(ReportedStatus),
-    /// An agent's resources in `/state`; `given` is the sum of used and offered resources.
-    Account { agent: String, resource: &'static str, total: f64, given: f64 },
+    /// An agent's resources in `/state`; `allocated` is the sum of used and offered resources.
+    AgentResources { agent: String, resource: &'static str, total: f64, allocated: f64 },
     /// An agent's resources in `/state` if a value is missing.
     Unreadable { agent: String, resource: &'static str },
     /// Start of a fault, or the description of a finished one.
     Fault { what: String },
     /// The process of a master is about to end, or has just ended. The master may restart.
-    Ends { node: String },
+    MasterEnds { node: String },
     /// The process of an agent is about to be killed. The agent restarts.
     AgentEnds { node: String },
     /// An agent's machine reboots, which ends everything that runs on it.
@@ -70,7 +70,7 @@ pub(crate) enum Event {
     /// All masters have ended, and others continue from a backup. They forget everything that came after it.
     Restored,
     /// The cluster completed an operation; `after` is the time since the end of the fault.
-    Serves { after: Duration },
+    ClusterRecovered { after: Duration },
     /// The faults change, and with them the time within which the cluster must commit.
     Phase(Phase),
     /// A change of the commit probe is committed. `sent` is the time of its request.
@@ -86,7 +86,7 @@ pub(crate) enum Event {
     /// answer.
     Diagnosis { phase: String, expected: Diagnosis, took: Option<Duration>, last: String },
     /// Operation on a role's weight or quota, used as a register. `by` is the master that answered; it is
-    /// empty before.
+    /// empty until the answer arrives.
     Register { key: String, op: Op, by: String },
     /// Change of the membership of a master that joins and leaves.
     Member { node: u64, step: Step },
@@ -98,9 +98,9 @@ pub(crate) enum Event {
     /// A client's request to the published port of the agent `through` has ended.
     Reply { sent: Duration, through: IpAddr, reply: Reply },
     /// A fault of a worker is about to begin.
-    WorkerFails(WorkerFault),
+    WorkerFaultBegins(WorkerFault),
     /// The fault of the worker has ended, and the service works through every agent again.
-    WorkerBack,
+    WorkerFaultEnded,
     /// An operator's request that did not succeed in time.
     Stuck { what: String },
     /// Read of all weights from one master's local copy; `shown` is `None` without an answer.
@@ -206,7 +206,7 @@ impl ReportedStatus {
     ///
     /// Mesos answers the second case with TASK_ERROR if the offers are valid. Here that is an anomaly,
     /// because the task still runs.
-    pub(crate) fn is_answer(&self) -> bool {
+    pub(crate) fn is_reconciliation(&self) -> bool {
         self.uuid.is_none() && self.reason == Some(Reason::Reconciliation)
     }
 }
@@ -265,12 +265,12 @@ impl Recorder {
 
 /// Number of starts and ends of each task, written by the tasks themselves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Marks {
+pub(crate) struct TaskRunCounts {
     pub(crate) starts: BTreeMap<String, usize>,
     pub(crate) ends: BTreeMap<String, usize>,
 }
 
-impl Marks {
+impl TaskRunCounts {
     /// Reads lines of the form `start TASK` and `end TASK`. A missing file counts as empty.
     pub(crate) fn read(file: &Path) -> Self {
         let mut marks = Self::default();
@@ -334,8 +334,8 @@ fn describe(event: &Event) -> (&'static str, String) {
             let uuid = status.uuid.as_ref().map_or("nil".to_owned(), |uuid| format!("{uuid:?}"));
             ("told", format!("[{:?} {} {reason} {uuid}]", status.task, status.state.as_str_name()))
         }
-        Event::Account { agent, resource, total, given } => {
-            ("account", format!("[{agent:?} {resource:?} {total} {given}]"))
+        Event::AgentResources { agent, resource, total, allocated } => {
+            ("account", format!("[{agent:?} {resource:?} {total} {allocated}]"))
         }
         Event::Unreadable { agent, resource } => ("unreadable", format!("[{agent:?} {resource:?}]")),
         Event::Fault { what } => ("fault", format!("{what:?}")),
@@ -347,8 +347,8 @@ fn describe(event: &Event) -> (&'static str, String) {
         Event::AgentDiskFull => ("agent-disk-full", "nil".to_owned()),
         Event::AgentDiskFree => ("agent-disk-free", "nil".to_owned()),
         Event::Restored => ("restored", "nil".to_owned()),
-        Event::Ends { node } => ("ends", format!("{node:?}")),
-        Event::Serves { after } => ("serves", after.as_millis().to_string()),
+        Event::MasterEnds { node } => ("ends", format!("{node:?}")),
+        Event::ClusterRecovered { after } => ("serves", after.as_millis().to_string()),
         Event::Phase(Phase { name, commit_within }) => {
             ("phase", format!("[{name:?} {}]", ms_or_nil(*commit_within)))
         }
@@ -371,8 +371,8 @@ fn describe(event: &Event) -> (&'static str, String) {
         Event::Reply { sent, through, reply } => {
             ("reply", format!("[{} \"{through}\" {:?}]", sent.as_nanos(), format!("{reply:?}")))
         }
-        Event::WorkerFails(fault) => ("worker-fails", format!("{:?}", format!("{fault:?}"))),
-        Event::WorkerBack => ("worker-back", "nil".to_owned()),
+        Event::WorkerFaultBegins(fault) => ("worker-fails", format!("{:?}", format!("{fault:?}"))),
+        Event::WorkerFaultEnded => ("worker-back", "nil".to_owned()),
         Event::Stuck { what } => ("stuck", format!("{what:?}")),
         Event::StaleRead { master, shown: None } => ("stale-read", format!("[{master:?} nil]")),
         Event::StaleRead { master, shown: Some(StaleAnswer { index, values }) } => {

@@ -34,7 +34,7 @@ use crate::{
         faulty_hosts::FaultyHosts,
         network::Network,
     },
-    history::{self, Entry, Event, Kind, Marks, Recorder},
+    history::{self, Entry, Event, Kind, Recorder, TaskRunCounts},
     nemeses::{
         Nemesis,
         faults::{FaultContext, RunError},
@@ -142,7 +142,7 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
         None
     };
     let dns =
-        if plan.nemesis.needs_names() { Some(Dns::start(&mut hosts[..plan.masters]).await?) } else { None };
+        if plan.nemesis.needs_dns() { Some(Dns::start(&mut hosts[..plan.masters]).await?) } else { None };
     let mut engines = if plan.nemesis.needs_engines() {
         Some(Engines::start(plan.masters, plan.agents).await?)
     } else {
@@ -320,7 +320,7 @@ fn run_checkers(plan: &Plan, entries: &[Entry], marks: &Path) -> (Vec<Anomaly>, 
 
     let checked = match plan.workload {
         Workload::Tasks(variant) => {
-            anomalies.extend(checkers::tasks::check(entries, &Marks::read(marks)));
+            anomalies.extend(checkers::tasks::check(entries, &TaskRunCounts::read(marks)));
             CheckedProperties::Tasks(variant)
         }
         Workload::Register => {
@@ -355,7 +355,7 @@ fn run_checkers(plan: &Plan, entries: &[Entry], marks: &Path) -> (Vec<Anomaly>, 
 
 /// An anomaly if the cluster served again only after more than [`SERVES_WITHIN`].
 fn late_recovery(entry: &Entry) -> Option<Anomaly> {
-    let Event::Serves { after } = entry.event else { return None };
+    let Event::ClusterRecovered { after } = entry.event else { return None };
     if after <= SERVES_WITHIN {
         return None;
     }
@@ -464,10 +464,10 @@ fn record_account(agent: &Value, recorder: &Recorder) {
     let name = agent["id"].as_str().unwrap_or_default().to_owned();
     for resource in ["cpus", "mem"] {
         let amount = |of: &str| agent[of][resource].as_f64();
-        let given = amount("used_resources").zip(amount("offered_resources"));
-        let event = match (amount("resources"), given) {
+        let allocated = amount("used_resources").zip(amount("offered_resources"));
+        let event = match (amount("resources"), allocated) {
             (Some(total), Some((used, offered))) if !name.is_empty() => {
-                Event::Account { agent: name.clone(), resource, total, given: used + offered }
+                Event::AgentResources { agent: name.clone(), resource, total, allocated: used + offered }
             }
             _ => Event::Unreadable { agent: name.clone(), resource },
         };
@@ -508,7 +508,7 @@ mod tests {
             record_account(agent, &recorder);
             let entries = recorder.entries();
             assert_eq!(entries.len(), 2);
-            entries.iter().all(|entry| matches!(entry.event, Event::Account { .. }))
+            entries.iter().all(|entry| matches!(entry.event, Event::AgentResources { .. }))
         };
         assert!(readable(&whole));
         for missing in ["id", "resources", "used_resources", "offered_resources"] {

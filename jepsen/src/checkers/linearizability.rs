@@ -86,9 +86,9 @@ fn events(operations: &[Operation]) -> BTreeSet<(u128, bool, usize)> {
     let mut events = BTreeSet::new();
     for (index, operation) in operations.iter().enumerate() {
         // A write that no read returned can be ignored, unless a removal may depend on it.
-        let idle = prunable && matches!(operation.op, Op::Write(value) if !read.contains(&value));
+        let is_unread_write = prunable && matches!(operation.op, Op::Write(value) if !read.contains(&value));
         match operation.ended {
-            None if idle => continue,
+            None if is_unread_write => continue,
             None => {}
             Some(ended) => {
                 events.insert((ended, true, index));

@@ -168,15 +168,20 @@ pub(crate) fn report(entries: &[Entry]) -> Vec<String> {
 fn report_line(entries: &[Entry], phases: &[PhaseMeasurement], kind: &Phase) -> String {
     let same: Vec<&PhaseMeasurement> = phases.iter().filter(|measured| measured.phase == *kind).collect();
     let waits = match kind.commit_within {
-        Some(_) => format!("next commit after {}", spread(same.iter().map(|one| one.longest_wait))),
+        Some(_) => format!("next commit after {}", describe_spread(same.iter().map(|one| one.longest_wait))),
         None => "no working majority".to_owned(),
     };
     let terms = same.iter().map(|one| one.new_terms).max().unwrap_or_default();
-    format!("{}: n {}, {waits}, at most {terms} new terms{}", kind.name, same.len(), requests(entries, kind))
+    format!(
+        "{}: n {}, {waits}, at most {terms} new terms{}",
+        kind.name,
+        same.len(),
+        describe_requests(entries, kind)
+    )
 }
 
 /// Describes the times of the successful requests in these phases.
-fn requests(entries: &[Entry], kind: &Phase) -> String {
+fn describe_requests(entries: &[Entry], kind: &Phase) -> String {
     let mut times: BTreeMap<&str, Vec<Duration>> = BTreeMap::new();
     for entry in entries {
         let (phase, what, took) = match &entry.event {
@@ -189,11 +194,14 @@ fn requests(entries: &[Entry], kind: &Phase) -> String {
         }
     }
 
-    times.into_iter().map(|(what, times)| format!(", {what} took {}", spread(times.into_iter()))).collect()
+    times
+        .into_iter()
+        .map(|(what, times)| format!(", {what} took {}", describe_spread(times.into_iter())))
+        .collect()
 }
 
 /// Formats the median, and the least and greatest value if they differ. There must be a value.
-fn spread(times: impl Iterator<Item = Duration>) -> String {
+fn describe_spread(times: impl Iterator<Item = Duration>) -> String {
     let mut ms: Vec<u128> = times.map(|time| time.as_millis()).collect();
     ms.sort_unstable();
     match ms[..] {

@@ -211,12 +211,12 @@ fn measure(entries: &[Entry]) -> Vec<Period<'_>> {
     let mut period = Period::default();
     for entry in entries {
         match &entry.event {
-            Event::WorkerFails(fault) => {
+            Event::WorkerFaultBegins(fault) => {
                 periods.push(period);
                 let impact = Impact::of(fault.nemesis);
                 period = Period { fault: Some(fault), impact, from: entry.at, ..Period::default() };
             }
-            Event::WorkerBack => period.back = Some(entry.at.saturating_sub(period.from)),
+            Event::WorkerFaultEnded => period.back = Some(entry.at.saturating_sub(period.from)),
             Event::Reply { sent, through, reply } => period.record(*sent, entry.at, *through, reply),
             _ => {}
         }
@@ -256,12 +256,12 @@ mod tests {
             let at = Duration::from_secs(words[0].parse().unwrap());
             let reply = |through: &str, reply| Event::Reply { sent: at, through: agent(through), reply };
             let event = match words[1] {
-                "fault" => Event::WorkerFails(WorkerFault {
+                "fault" => Event::WorkerFaultBegins(WorkerFault {
                     nemesis,
                     agent: agent("1"),
                     instances: vec![instance("a")],
                 }),
-                "back" => Event::WorkerBack,
+                "back" => Event::WorkerFaultEnded,
                 "stuck" => Event::Stuck { what: String::new() },
                 "fails" => reply(words[2], Reply::Failed(String::new())),
                 "refused" => reply(words[2], Reply::Refused),

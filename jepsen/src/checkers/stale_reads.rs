@@ -63,7 +63,7 @@ struct HistoryScan<'a> {
 impl<'a> HistoryScan<'a> {
     fn record(&mut self, entry: &'a Entry) {
         match (&entry.event, entry.kind) {
-            (Event::Ends { node }, _) => {
+            (Event::MasterEnds { node }, _) => {
                 let master = self.masters.entry(node).or_default();
                 self.ends += 1;
                 *master = Master { incarnation: self.ends, ..Master::default() };
@@ -212,7 +212,7 @@ mod tests {
     }
 
     fn ends(master: &str) -> Entry {
-        entry(0, Kind::Info, Event::Ends { node: master.to_owned() })
+        entry(0, Kind::Info, Event::MasterEnds { node: master.to_owned() })
     }
 
     fn check_all(name: &str, parts: &[[Entry; 2]], expect: bool) {

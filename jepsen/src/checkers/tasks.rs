@@ -12,14 +12,14 @@ use mesarch_client::{
 
 use crate::{
     checkers::{Anomaly, Promise},
-    history::{Entry, Event, Kind, Marks, ReportedStatus},
+    history::{Entry, Event, Kind, ReportedStatus, TaskRunCounts},
 };
 
 /// Rounding tolerance: amounts of resources are multiples of 0.001, but `/state` shows them as floats.
 const HALF_A_THOUSANDTH: f64 = 0.0005;
 
 /// Returns all anomalies of tasks and resource accounts in a history, in no particular order.
-pub(crate) fn check(entries: &[Entry], marks: &Marks) -> Vec<Anomaly> {
+pub(crate) fn check(entries: &[Entry], marks: &TaskRunCounts) -> Vec<Anomaly> {
     let mut histories: BTreeMap<&str, TaskHistory<'_>> = BTreeMap::new();
     let mut anomalies = Vec::new();
     let acknowledged = acknowledged(entries);
@@ -77,17 +77,19 @@ pub(crate) fn check(entries: &[Entry], marks: &Marks) -> Vec<Anomaly> {
                     history.restore();
                 }
             }
-            Event::Account { agent, resource, total, given } if *given > total + HALF_A_THOUSANDTH => {
-                let seen = format!("{given} {resource} are used or offered, the agent has {total}");
+            Event::AgentResources { agent, resource, total, allocated }
+                if *allocated > total + HALF_A_THOUSANDTH =>
+            {
+                let seen = format!("{allocated} {resource} are used or offered, the agent has {total}");
                 anomalies.push(Anomaly { promise: Promise::NothingTwice, about: agent.clone(), seen });
             }
-            Event::Account { .. }
+            Event::AgentResources { .. }
             | Event::Unreadable { .. }
             | Event::Acknowledge { .. }
             | Event::Reconcile { .. }
             | Event::Fault { .. }
-            | Event::Ends { .. }
-            | Event::Serves { .. }
+            | Event::MasterEnds { .. }
+            | Event::ClusterRecovered { .. }
             | Event::Phase(_)
             | Event::Committed { .. }
             | Event::Term(_)
@@ -99,8 +101,8 @@ pub(crate) fn check(entries: &[Entry], marks: &Marks) -> Vec<Anomaly> {
             | Event::MemberList { .. }
             | Event::Stack { .. }
             | Event::Reply { .. }
-            | Event::WorkerFails(_)
-            | Event::WorkerBack
+            | Event::WorkerFaultBegins(_)
+            | Event::WorkerFaultEnded
             | Event::Stuck { .. }
             | Event::StaleRead { .. } => {}
         }
@@ -231,7 +233,7 @@ impl<'a> TaskHistory<'a> {
         // After a restore, the masters may have taken an earlier task for this one, and have corrected that
         // now.
         let is_corrected =
-            self.not_launched && self.last.is_none() && status.is_answer() && is_lost(status.state);
+            self.not_launched && self.last.is_none() && status.is_reconciliation() && is_lost(status.state);
 
         // If the disk becomes full while the executor starts, the executor ends.
         let without_start = [Reason::ContainerLaunchFailed, Reason::ExecutorTerminated];
@@ -243,7 +245,7 @@ impl<'a> TaskHistory<'a> {
             self.on_refusal(status.state);
         } else if status.is_unsent() {
             self.on_unsent(status.state);
-        } else if status.is_answer() {
+        } else if status.is_reconciliation() {
             self.on_reconciliation(status.state);
         } else if status.state == TaskState::TaskError || is_lost(status.state) {
             self.report(Promise::AcceptedIsKnown, format!("declared {}", status.state.as_str_name()));
@@ -336,7 +338,7 @@ impl<'a> TaskHistory<'a> {
     }
 
     /// Runs the checks that need the whole history.
-    fn finish(&mut self, task: &str, marks: &Marks, acknowledged: &BTreeSet<&str>) {
+    fn finish(&mut self, task: &str, marks: &TaskRunCounts, acknowledged: &BTreeSet<&str>) {
         let count = |of: &BTreeMap<String, usize>| of.get(task).copied().unwrap_or_default();
         let starts = count(&marks.starts);
         let ends = count(&marks.ends);

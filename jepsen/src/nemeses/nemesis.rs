@@ -282,7 +282,7 @@ impl Nemesis {
     }
 
     /// Returns true if the fault needs masters with DNS names.
-    pub(crate) fn needs_names(self) -> bool {
+    pub(crate) fn needs_dns(self) -> bool {
         matches!(self, Nemesis::SlowDns | Nemesis::Sick)
     }
 

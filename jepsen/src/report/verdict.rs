@@ -246,7 +246,7 @@ impl Counts {
                 (Event::Accept { .. }, kind) => counts.accepts.add(kind),
                 (Event::StatusReceived(status), _) => {
                     counts.updates += 1;
-                    counts.answers += usize::from(status.is_answer());
+                    counts.answers += usize::from(status.is_reconciliation());
                     if status.uuid.is_some() && status.state == TaskState::TaskFinished {
                         finished.insert(&status.task);
                     }
@@ -260,9 +260,11 @@ impl Counts {
                     counts.left += usize::from((*step, kind) == (Step::Remove, Kind::Ok));
                 }
                 (Event::StaleRead { .. }, kind) => counts.stale.add(kind),
-                (Event::Serves { after }, _) => counts.longest_recovery = counts.longest_recovery.max(*after),
+                (Event::ClusterRecovered { after }, _) => {
+                    counts.longest_recovery = counts.longest_recovery.max(*after)
+                }
                 (Event::FrameworkEnds, _) => counts.successors += 1,
-                (Event::Account { .. }, _) => counts.accounts += 1,
+                (Event::AgentResources { .. }, _) => counts.accounts += 1,
                 (Event::Unreadable { .. }, _) => counts.unreadable += 1,
                 _ => {}
             }
@@ -329,7 +331,8 @@ mod tests {
             uuid: Some("a".to_owned()),
             not_launched: false,
         };
-        let account = Event::Account { agent: "S".to_owned(), resource: "cpus", total: 1.0, given: 0.0 };
+        let account =
+            Event::AgentResources { agent: "S".to_owned(), resource: "cpus", total: 1.0, allocated: 0.0 };
         let unreadable = Event::Unreadable { agent: "S".to_owned(), resource: "cpus" };
         let entry = |event| Entry { at: std::time::Duration::ZERO, process: 1, kind: Kind::Info, event };
         let done = [entry(Event::StatusReceived(status.clone())), entry(account.clone())];

@@ -411,7 +411,7 @@ impl Actor {
         // task is unknown.
         let is_unknown = matches!(reported.state, TaskState::TaskUnknown | TaskState::TaskGone);
         let is_not_there =
-            reported.is_refusal() || reported.is_id_in_use() || reported.is_answer() && is_unknown;
+            reported.is_refusal() || reported.is_id_in_use() || reported.is_reconciliation() && is_unknown;
         if is_not_there {
             self.launch_again(reported.task.clone());
         }

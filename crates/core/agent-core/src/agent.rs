@@ -62,7 +62,7 @@ pub struct Agent {
     pub(crate) exited: BTreeMap<ExecutorKey, Exit>,
     /// The next link must send the full inventory, because the masters may have missed the end of an
     /// executor. Set after a restart and when `exited` overflows.
-    pub(crate) owes_inventory: bool,
+    pub(crate) must_send_inventory: bool,
     /// Frameworks that were already ending when the link opened, and whose removal the leader has not ordered
     /// since. An interrupted shutdown of the agent ends frameworks that the masters still have.
     pub(crate) unordered_endings: BTreeSet<FrameworkId>,
@@ -174,7 +174,7 @@ impl Agent {
             deadlines: Deadlines::default(),
             forgotten: VecDeque::new(),
             exited: BTreeMap::new(),
-            owes_inventory: false,
+            must_send_inventory: false,
             unordered_endings: BTreeSet::new(),
             ended: None,
         }

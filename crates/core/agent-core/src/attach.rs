@@ -94,7 +94,7 @@ impl Agent {
                 listed.push(key.clone());
             }
         }
-        let inventory_wanted = listed.len() > LISTED_MAX || self.owes_inventory;
+        let inventory_wanted = listed.len() > LISTED_MAX || self.must_send_inventory;
         if inventory_wanted {
             listed.clear();
         }
@@ -147,7 +147,7 @@ impl Agent {
         if self.durable.agent.is_none() {
             self.commit(out, Record::Identity(agent));
         }
-        self.owes_inventory = false;
+        self.must_send_inventory = false;
         self.resend_pending(out);
         let keys: Vec<TaskKey> = self.durable.tasks.keys().cloned().collect();
         for key in keys {
@@ -181,7 +181,7 @@ impl Agent {
         self.exited.insert(executor, Exit { newest, status });
         if self.exited.len() > EXITS_MAX {
             self.exited.pop_first();
-            self.owes_inventory = true;
+            self.must_send_inventory = true;
         }
     }
 

@@ -28,7 +28,7 @@ impl Agent {
         for record in records {
             agent.durable.apply(&record);
         }
-        agent.owes_inventory = true;
+        agent.must_send_inventory = true;
         let mut out = StepOutput { now, outputs: Vec::new() };
         agent.align_volumes(&mut out, agent.durable.resources.gone.clone());
         agent.restore_deliveries();

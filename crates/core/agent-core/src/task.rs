@@ -341,7 +341,7 @@ impl Agent {
         if self.unordered_endings.remove(framework)
             && let Some(link) = self.link
         {
-            self.owes_inventory = true;
+            self.must_send_inventory = true;
             out.outputs.push(Output::CloseLink { link: link.number, why: LinkRefusal::OutdatedInventory });
         }
     }

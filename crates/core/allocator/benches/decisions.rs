@@ -66,7 +66,7 @@ fn a_task_ends(load: &mut SyntheticCluster, count: u64) -> Duration {
     };
     timed(load, count, decision, |load, offer, plans| {
         assert_eq!(plans.len(), 1);
-        load.allocator.take(&offer.framework, &offer.role, &offer.agent, &task);
+        load.allocator.track_allocation(&offer.framework, &offer.role, &offer.agent, &task);
     })
 }
 
@@ -102,7 +102,7 @@ fn a_pair_is_explained(load: &mut SyntheticCluster, count: u64) -> Duration {
     let decision =
         |load: &mut SyntheticCluster, _: &PlannedOffer| load.allocator.explain(&asking, Some(agent), now);
     let time = timed(load, count, decision, |_, _, why| assert_eq!(why.len(), 1));
-    load.allocator.take(framework, role, agent, resources);
+    load.allocator.track_allocation(framework, role, agent, resources);
     time
 }
 

@@ -100,7 +100,7 @@ pub(crate) struct Agents {
     /// Agents that are visited from the next tick on.
     pub(crate) waiting: BitSet,
     /// Agents that may have free resources. All others have none.
-    pub(crate) idle: BitSet,
+    pub(crate) may_have_free: BitSet,
     /// Agents with resources that were withheld because of quota. They are visited again when quota may allow
     /// more.
     pub(crate) withheld_for_quota: BitSet,
@@ -255,35 +255,36 @@ impl Agents {
     }
 
     pub(crate) fn find_or_new(&mut self, id: &AgentId) -> AgentIx {
-        if let Some(slot) = self.by_id.get(id) {
-            return slot;
+        if let Some(agent_ix) = self.by_id.get(id) {
+            return agent_ix;
         }
 
-        let slot = self.slots.insert(Agent::new(id.clone()));
-        self.by_id.insert(id.clone(), slot);
-        self.salts.resize(self.salts.len().max(slot.0 as usize + 1), 0);
-        self.salts[slot.0 as usize] = salt(id.as_str());
-        slot
+        let agent_ix = self.slots.insert(Agent::new(id.clone()));
+        self.by_id.insert(id.clone(), agent_ix);
+        self.salts.resize(self.salts.len().max(agent_ix.0 as usize + 1), 0);
+        self.salts[agent_ix.0 as usize] = salt(id.as_str());
+        agent_ix
     }
 
     /// Loads the data of all these agents into the CPU cache at once.
-    pub(crate) fn prefetch(&self, slots: &[AgentIx]) {
-        let touch = |slot: &AgentIx| self.slots[*slot].touch();
-        std::hint::black_box(slots.iter().map(touch).fold(0, usize::wrapping_add));
+    pub(crate) fn prefetch(&self, agent_ixs: &[AgentIx]) {
+        let touch = |agent_ix: &AgentIx| self.slots[*agent_ix].touch();
+        std::hint::black_box(agent_ixs.iter().map(touch).fold(0, usize::wrapping_add));
     }
 
     /// Ends the agent's interval, so that resources declined in it can be offered again.
-    pub(crate) fn end_wait(&mut self, slot: AgentIx) {
-        self.slots[slot].forget_declined();
-        self.waiting.clear(slot.0);
-        self.dirty.set(slot.0);
+    pub(crate) fn end_wait(&mut self, agent_ix: AgentIx) {
+        self.slots[agent_ix].forget_declined();
+        self.waiting.clear(agent_ix.0);
+        self.dirty.set(agent_ix.0);
     }
 
-    fn forget(&mut self, slot: AgentIx) -> Option<Agent> {
-        let agent = self.slots.remove(slot)?;
+    fn forget(&mut self, agent_ix: AgentIx) -> Option<Agent> {
+        let agent = self.slots.remove(agent_ix)?;
         self.by_id.remove(&agent.id);
-        for set in [&mut self.dirty, &mut self.waiting, &mut self.idle, &mut self.withheld_for_quota] {
-            set.clear(slot.0);
+        for set in [&mut self.dirty, &mut self.waiting, &mut self.may_have_free, &mut self.withheld_for_quota]
+        {
+            set.clear(agent_ix.0);
         }
         Some(agent)
     }
@@ -291,19 +292,19 @@ impl Agents {
 
 impl Allocator {
     /// Removes an agent that is not known and of which nothing is held any more.
-    pub(crate) fn remove_if_unreferenced(&mut self, slot: AgentIx) {
-        let agent = &mut self.agents.slots[slot];
+    pub(crate) fn remove_if_unreferenced(&mut self, agent_ix: AgentIx) {
+        let agent = &mut self.agents.slots[agent_ix];
         if agent.view.is_none() && agent.holders.is_empty() {
-            self.filters.forget_all(slot, agent);
-            self.agents.forget(slot);
-            self.inverse.forget(slot);
+            self.filters.forget_all(agent_ix, agent);
+            self.agents.forget(agent_ix);
+            self.inverse.forget(agent_ix);
         }
     }
 
     /// Adds an agent or replaces its data.
     pub(crate) fn replace_agent(&mut self, view: AgentView) {
-        let slot = self.agents.find_or_new(&view.id);
-        let agent = &mut self.agents.slots[slot];
+        let agent_ix = self.agents.find_or_new(&view.id);
+        let agent = &mut self.agents.slots[agent_ix];
         agent.version = view.version;
         if agent.view.as_deref().is_some_and(|old| only_version_differs(old, &view)) {
             agent.view = Some(Box::new(view));
@@ -311,13 +312,13 @@ impl Allocator {
         }
 
         // The new data may change the agent's free resources, and whether they count for quota.
-        self.count_free(slot, -1);
-        self.replace_view(slot, view);
-        self.count_free(slot, 1);
+        self.count_free(agent_ix, -1);
+        self.replace_view(agent_ix, view);
+        self.count_free(agent_ix, 1);
     }
 
-    fn replace_view(&mut self, slot: AgentIx, view: AgentView) {
-        let agent = &mut self.agents.slots[slot];
+    fn replace_view(&mut self, agent_ix: AgentIx, view: AgentView) {
+        let agent = &mut self.agents.slots[agent_ix];
         agent.hot = hot_fields_of(&view, &self.config);
         let old = agent.view.replace(Box::new(view));
         let Some(new) = &agent.view else { return };
@@ -342,36 +343,36 @@ impl Allocator {
         }
 
         agent.blocked.clear_all();
-        self.agents.idle.set(slot.0);
-        self.agents.dirty.put(slot.0, agent.is_active());
+        self.agents.may_have_free.set(agent_ix.0);
+        self.agents.dirty.put(agent_ix.0, agent.is_active());
         if !same_attributes {
-            self.filters.forget_all(slot, agent);
+            self.filters.forget_all(agent_ix, agent);
         }
 
         if !same_outage {
-            self.unavailability_changed(slot);
-        } else if self.agents.slots[slot].is_active() {
-            self.inverse.note_now(slot);
+            self.unavailability_changed(agent_ix);
+        } else if self.agents.slots[agent_ix].is_active() {
+            self.inverse.note_now(agent_ix);
         }
     }
 
     /// Removes an agent and releases all resources held on it.
     pub(crate) fn drop_agent(&mut self, id: &AgentId) {
-        let Some(slot) = self.agents.find(id) else { return };
-        self.offers.remove_agent(slot);
-        self.reclaimed.remove(&slot);
+        let Some(agent_ix) = self.agents.find(id) else { return };
+        self.offers.remove_agent(agent_ix);
+        self.reclaimed.remove(&agent_ix);
 
-        for holder in self.agents.slots[slot].holders.clone() {
-            self.release(holder.client, slot, &holder.held);
+        for holder in self.agents.slots[agent_ix].holders.clone() {
+            self.release(holder.client, agent_ix, &holder.held);
             self.release_if_idle(holder.client);
         }
 
-        self.filters.forget_all(slot, &mut self.agents.slots[slot]);
-        self.count_free(slot, -1);
-        if let Some(agent) = self.agents.forget(slot) {
+        self.filters.forget_all(agent_ix, &mut self.agents.slots[agent_ix]);
+        self.count_free(agent_ix, -1);
+        if let Some(agent) = self.agents.forget(agent_ix) {
             self.kinds.subtract_total(&agent.cold.total_amounts);
             self.quotas.book_reservations(&mut self.kinds, &agent.total.resources, -1);
-            self.inverse.forget(slot);
+            self.inverse.forget(agent_ix);
             self.tree.mark_all_stale();
         }
     }

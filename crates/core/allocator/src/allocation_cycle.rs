@@ -76,7 +76,7 @@ pub(crate) struct TentativeAllocation {
 /// The remaining resources of an agent during a plan.
 #[derive(Debug)]
 pub(crate) struct AgentRemainder {
-    pub(crate) slot: AgentIx,
+    pub(crate) agent_ix: AgentIx,
     pub(crate) free_resources: FreeResources,
     /// True if `free_resources` still contains all free resources of the agent.
     pub(crate) is_untouched: bool,
@@ -135,7 +135,7 @@ impl Allocator {
         let order = self.dirty_in_order(cycle);
         cycle.reserve(order.len());
 
-        for (position, slot) in order.iter().enumerate() {
+        for (position, agent_ix) in order.iter().enumerate() {
             if cycle.plans.len() >= cycle.offers_max {
                 return;
             }
@@ -143,8 +143,8 @@ impl Allocator {
                 self.agents.prefetch(&order[position..order.len().min(position + PREFETCH_AGENTS)]);
             }
 
-            self.agents.dirty.clear(slot.0);
-            if let Some(mut remainder) = self.remainder(*slot) {
+            self.agents.dirty.clear(agent_ix.0);
+            if let Some(mut remainder) = self.remainder(*agent_ix) {
                 self.serve_all(&mut remainder, None, cycle);
             }
         }
@@ -158,15 +158,15 @@ impl Allocator {
 
         // First stage: unmet guarantees.
         let mut remainders = Vec::with_capacity(order.len());
-        for slot in order {
+        for agent_ix in order {
             if cycle.plans.len() >= cycle.offers_max {
                 return;
             }
-            let Some(mut remainder) = self.remainder(slot) else {
-                self.agents.dirty.clear(slot.0);
+            let Some(mut remainder) = self.remainder(agent_ix) else {
+                self.agents.dirty.clear(agent_ix.0);
                 continue;
             };
-            let preferred = self.preferred(slot);
+            let preferred = self.preferred(agent_ix);
             self.serve_guarantees(&mut remainder, preferred.as_ref(), cycle);
             remainders.push(remainder);
         }
@@ -176,8 +176,8 @@ impl Allocator {
             if cycle.plans.len() >= cycle.offers_max {
                 break;
             }
-            self.agents.dirty.clear(remainder.slot.0);
-            let preferred = self.preferred(remainder.slot);
+            self.agents.dirty.clear(remainder.agent_ix.0);
+            let preferred = self.preferred(remainder.agent_ix);
             self.serve_all(remainder, preferred.as_ref(), cycle);
         }
 
@@ -186,7 +186,7 @@ impl Allocator {
             remainders.iter_mut().filter(|remainder| !remainder.free_resources.resources.is_empty())
         {
             // The headroom has kept the guaranteed amounts for these clients.
-            for client in self.deferred(remainder.slot) {
+            for client in self.deferred(remainder.agent_ix) {
                 let only = BitSet::only(client.0);
                 self.serve_guarantees(remainder, Some(&only), cycle);
                 self.serve_all(remainder, Some(&only), cycle);
@@ -198,25 +198,25 @@ impl Allocator {
     }
 
     /// Returns the free resources of an agent; `None` if the agent has none or must not be offered.
-    fn remainder(&mut self, slot: AgentIx) -> Option<AgentRemainder> {
-        self.agents.withheld_for_quota.clear(slot.0);
-        if !self.is_offerable(slot) {
+    fn remainder(&mut self, agent_ix: AgentIx) -> Option<AgentRemainder> {
+        self.agents.withheld_for_quota.clear(agent_ix.0);
+        if !self.is_offerable(agent_ix) {
             return None;
         }
 
         let interval = self.agents.interval;
-        let agent = &mut self.agents.slots[slot];
+        let agent = &mut self.agents.slots[agent_ix];
         agent.begin_interval(interval);
         agent.learn_renewals(&self.clients);
 
         let free_resources = agent.free(&mut self.kinds, &self.config.min_allocatable);
         agent.check_blocked(&free_resources.resources);
         if free_resources.resources.is_empty() {
-            self.agents.idle.clear(slot.0);
+            self.agents.may_have_free.clear(agent_ix.0);
             return None;
         }
 
-        Some(AgentRemainder { slot, free_resources, is_untouched: true, given: Vec::new() })
+        Some(AgentRemainder { agent_ix, free_resources, is_untouched: true, given: Vec::new() })
     }
 
     /// Handles clients that were added, revived or changed. The next plan visits all agents with free
@@ -236,7 +236,7 @@ impl Allocator {
         wanted.intersect(&self.clients.wanting);
         if !wanted.is_empty() {
             self.check_all_offers_soon();
-            self.agents.dirty.unite(&self.agents.idle);
+            self.agents.dirty.unite(&self.agents.may_have_free);
         }
     }
 
@@ -245,11 +245,11 @@ impl Allocator {
     }
 
     /// Context for ranking clients for one agent.
-    pub(crate) fn ranking_of(&self, slot: AgentIx, seed: u64) -> AgentRanking<'_> {
+    pub(crate) fn ranking_of(&self, agent_ix: AgentIx, seed: u64) -> AgentRanking<'_> {
         AgentRanking {
             ranker: RankContext { policies: &self.config.policies, kinds: &self.kinds },
-            agent: self.agents.slots[slot].view.as_deref(),
-            draw: mix(seed ^ self.agents.salts[slot.0 as usize]),
+            agent: self.agents.slots[agent_ix].view.as_deref(),
+            random_bits: mix(seed ^ self.agents.salts[agent_ix.0 as usize]),
         }
     }
 
@@ -272,7 +272,7 @@ impl Allocator {
         }
 
         keyed.sort_unstable_by(compare);
-        keyed.into_iter().map(|(_, slot)| slot).collect()
+        keyed.into_iter().map(|(_, agent_ix)| agent_ix).collect()
     }
 
     /// First stage for one agent: serves the roles with unmet guarantees, including their descendants. With a
@@ -287,10 +287,10 @@ impl Allocator {
             && self.quotas.has_unmet_guarantee()
             && !remainder.free_resources.resources.is_empty()
         {
-            let Some((client, chunk)) = self.pick_guaranteed(remainder, group, cycle) else {
+            let Some((client, offerable)) = self.pick_guaranteed(remainder, group, cycle) else {
                 return;
             };
-            self.give(remainder, client, chunk.resources, cycle);
+            self.give(remainder, client, offerable.resources, cycle);
         }
     }
 
@@ -305,17 +305,17 @@ impl Allocator {
         while !remainder.free_resources.resources.is_empty() {
             if cycle.plans.len() >= cycle.offers_max {
                 // The next plan offers the rest.
-                self.agents.dirty.set(remainder.slot.0);
+                self.agents.dirty.set(remainder.agent_ix.0);
                 return;
             }
 
-            let Some((client, chunk)) = self.pick(remainder, group, cycle) else {
+            let Some((client, offerable)) = self.pick(remainder, group, cycle) else {
                 return;
             };
-            if chunk.withheld {
-                self.agents.withheld_for_quota.set(remainder.slot.0);
+            if offerable.withheld {
+                self.agents.withheld_for_quota.set(remainder.agent_ix.0);
             }
-            self.give(remainder, client, chunk.resources, cycle);
+            self.give(remainder, client, offerable.resources, cycle);
         }
     }
 
@@ -325,19 +325,19 @@ impl Allocator {
         &mut self,
         remainder: &mut AgentRemainder,
         client: ClientIx,
-        chunk: Resources,
+        offerable: Resources,
         cycle: &mut AllocationCycle,
     ) {
-        self.book_tentatively(client, &chunk, &remainder.free_resources, cycle);
+        self.book_tentatively(client, &offerable, &remainder.free_resources, cycle);
 
-        let rest = remainder.free_resources.resources.saturating_sub(&chunk);
+        let rest = remainder.free_resources.resources.saturating_sub(&offerable);
         match remainder.given.iter().find(|(recipient, _)| *recipient == client) {
-            Some((_, index)) => cycle.plans[*index].resources += &chunk,
+            Some((_, index)) => cycle.plans[*index].resources += &offerable,
             None => {
                 if !rest.is_empty() {
                     remainder.given.push((client, cycle.plans.len()));
                 }
-                cycle.plans.extend(self.plan_of(client, remainder.slot, chunk));
+                cycle.plans.extend(self.plan_of(client, remainder.agent_ix, offerable));
             }
         }
 
@@ -355,16 +355,16 @@ impl Allocator {
     fn book_tentatively(
         &mut self,
         client: ClientIx,
-        chunk: &Resources,
+        offerable: &Resources,
         free_resources: &FreeResources,
         cycle: &mut AllocationCycle,
     ) {
         // Update the shares.
         let begin = cycle.amounts.len();
-        if chunk.ptr_eq(&free_resources.resources) {
+        if offerable.ptr_eq(&free_resources.resources) {
             cycle.amounts.extend_from_slice(&free_resources.traits.amounts);
         } else {
-            self.kinds.amounts(chunk, &mut cycle.amounts, |resource| !resource.shared);
+            self.kinds.amounts(offerable, &mut cycle.amounts, |resource| !resource.shared);
         }
         let leaf = self.clients.get(client).leaf;
         let quota = self.clients.get(client).quota;
@@ -373,7 +373,7 @@ impl Allocator {
         // Update limits and headroom.
         let countable = cycle.amounts.len();
         if !self.quotas.is_empty() {
-            self.kinds.amounts(chunk, &mut cycle.amounts, counts);
+            self.kinds.amounts(offerable, &mut cycle.amounts, counts);
             for (kind, amount) in &cycle.amounts[countable..] {
                 self.quotas.give(quota, *kind, *amount);
             }
@@ -398,8 +398,8 @@ impl Allocator {
         }
     }
 
-    fn plan_of(&self, client: ClientIx, slot: AgentIx, resources: Resources) -> Option<PlannedOffer> {
-        let agent = &self.agents.slots[slot];
+    fn plan_of(&self, client: ClientIx, agent_ix: AgentIx, resources: Resources) -> Option<PlannedOffer> {
+        let agent = &self.agents.slots[agent_ix];
         let framework = self.clients.view_of(client)?;
         Some(PlannedOffer {
             framework: framework.id.clone(),

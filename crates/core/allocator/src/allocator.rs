@@ -165,15 +165,21 @@ impl Allocator {
 
     /// Records that resources of an agent are offered to or used by a framework in a role. Do not call this
     /// again when an offer becomes a task.
-    pub fn take(&mut self, framework: &FrameworkId, role: &Role, agent: &AgentId, resources: &Resources) {
+    pub fn track_allocation(
+        &mut self,
+        framework: &FrameworkId,
+        role: &Role,
+        agent: &AgentId,
+        resources: &Resources,
+    ) {
         let resources = resources.without_allocation();
         if resources.is_empty() {
             return;
         }
 
         let client = self.client_or_new(framework, role);
-        let slot = self.agents.find_or_new(agent);
-        self.hold(client, slot, &resources, true);
+        let agent_ix = self.agents.find_or_new(agent);
+        self.hold(client, agent_ix, &resources, true);
     }
 
     /// Records that resources are free again. Resources that the framework does not hold are ignored, for
@@ -186,18 +192,18 @@ impl Allocator {
         resources: &Resources,
         why: RecoveryCause,
     ) {
-        let Some((client, slot)) = self.pair(framework, role, agent) else {
+        let Some((client, agent_ix)) = self.pair(framework, role, agent) else {
             return;
         };
-        let released = self.release(client, slot, &resources.without_allocation());
+        let released = self.release(client, agent_ix, &resources.without_allocation());
         if released.is_empty() {
             return;
         }
 
-        self.agents.idle.set(slot.0);
+        self.agents.may_have_free.set(agent_ix.0);
         match why {
             RecoveryCause::Freed => {
-                self.agents.dirty.set(slot.0);
+                self.agents.dirty.set(agent_ix.0);
                 if self.clients.hoarding.has(client.0) {
                     // If other agents waited for the next tick, the client would take the released quota
                     // again.
@@ -208,19 +214,19 @@ impl Allocator {
                 self.advance_interval(now);
                 let generation = self.clients.get(client).generation;
                 let interval = self.agents.interval;
-                self.agents.slots[slot].note_declined(client, generation, &released, interval);
-                self.agents.waiting.set(slot.0);
+                self.agents.slots[agent_ix].note_declined(client, generation, &released, interval);
+                self.agents.waiting.set(agent_ix.0);
 
                 self.note_decline(client);
                 self.clients.note_answer(client);
                 if self.may_offer_declined(client, now) {
-                    self.agents.dirty.set(slot.0);
+                    self.agents.dirty.set(agent_ix.0);
                 }
             }
         }
 
         self.release_if_idle(client);
-        self.remove_if_unreferenced(slot);
+        self.remove_if_unreferenced(agent_ix);
     }
 
     /// Records that a framework launched a task on an agent, with resources of a role.
@@ -244,23 +250,29 @@ impl Allocator {
         from: &Resources,
         to: &Resources,
     ) {
-        let Some((client, slot)) = self.pair(framework, role, agent) else { return };
-        let released = self.release(client, slot, &from.without_allocation());
+        let Some((client, agent_ix)) = self.pair(framework, role, agent) else { return };
+        let released = self.release(client, agent_ix, &from.without_allocation());
         if released.is_empty() {
             return;
         }
 
-        self.hold(client, slot, &to.without_allocation(), false);
+        self.hold(client, agent_ix, &to.without_allocation(), false);
         self.note_use(client);
         self.clients.note_answer(client);
     }
 
     /// Adds an offer filter of a framework for an agent. Has no effect if the framework does not have that
     /// role, or if the agent is unknown.
-    pub fn refuse(&mut self, framework: &FrameworkId, role: &Role, agent: &AgentId, filter: RefuseFilter) {
-        if let Some((client, slot)) = self.pair(framework, role, agent) {
+    pub fn add_offer_filter(
+        &mut self,
+        framework: &FrameworkId,
+        role: &Role,
+        agent: &AgentId,
+        filter: RefuseFilter,
+    ) {
+        if let Some((client, agent_ix)) = self.pair(framework, role, agent) {
             let refused = filter.refused.without_allocation();
-            self.add_filter(client, slot, RefuseFilter { refused, ..filter });
+            self.add_filter(client, agent_ix, RefuseFilter { refused, ..filter });
         }
     }
 
@@ -270,25 +282,25 @@ impl Allocator {
     /// The next plan visits all agents with free resources. The end of a suppression arrives through
     /// [`Allocator::set_framework`].
     pub fn revive(&mut self, framework: &FrameworkId, roles: &[Role]) {
-        let Some(slot) = self.clients.framework(framework) else {
+        let Some(framework_ix) = self.clients.framework(framework) else {
             return;
         };
 
-        for client in self.clients.of(slot) {
+        for client in self.clients.of(framework_ix) {
             if roles.is_empty() || roles.contains(&self.clients.get(client).role) {
                 self.clients.begin_generation(client);
             }
         }
-        self.forget_inverse_refusals(slot);
+        self.forget_inverse_refusals(framework_ix);
     }
 
     /// Makes the next plan visit an agent. Needed after an offer of this agent was rejected or could not be
     /// proposed.
     pub fn mark_dirty(&mut self, agent: &AgentId) {
-        if let Some(slot) = self.agents.find(agent) {
-            self.agents.idle.set(slot.0);
-            self.agents.dirty.set(slot.0);
-            self.inverse.note_now(slot);
+        if let Some(agent_ix) = self.agents.find(agent) {
+            self.agents.may_have_free.set(agent_ix.0);
+            self.agents.dirty.set(agent_ix.0);
+            self.inverse.note_now(agent_ix);
             // The resources that the plan reserved for this offer are available to others again.
             self.quotas.loosened |= !self.quotas.is_empty();
         }
@@ -299,7 +311,7 @@ impl Allocator {
     pub fn end_interval(&mut self) {
         self.end_waits();
         self.interval_ended = true;
-        self.agents.dirty.unite(&self.agents.idle);
+        self.agents.dirty.unite(&self.agents.may_have_free);
     }
 
     /// Plans offers for these agents only, as if their interval had ended. Other pending agents stay pending.
@@ -311,9 +323,9 @@ impl Allocator {
 
         // A plan visits all dirty agents, so the other agents leave that set until the plan is made.
         let later = std::mem::take(&mut self.agents.dirty);
-        let slots: Vec<AgentIx> = agents.iter().filter_map(|id| self.agents.find(id)).collect();
-        for slot in slots {
-            self.agents.end_wait(slot);
+        let agent_ixs: Vec<AgentIx> = agents.iter().filter_map(|id| self.agents.find(id)).collect();
+        for agent_ix in agent_ixs {
+            self.agents.end_wait(agent_ix);
         }
 
         let plans = self.run(now, offers_max);

@@ -155,8 +155,8 @@ impl Clients {
     }
 
     fn framework_or_new(&mut self, id: &FrameworkId) -> FrameworkIx {
-        if let Some(slot) = self.by_id.get(id) {
-            return slot;
+        if let Some(framework_ix) = self.by_id.get(id) {
+            return framework_ix;
         }
 
         let framework = Framework {
@@ -165,9 +165,9 @@ impl Clients {
             responsiveness: Responsiveness::Untested(Reverse(self.next_sequence())),
             clients: BTreeMap::new(),
         };
-        let slot = self.frameworks.insert(framework);
-        self.by_id.insert(id.clone(), slot);
-        slot
+        let framework_ix = self.frameworks.insert(framework);
+        self.by_id.insert(id.clone(), framework_ix);
+        framework_ix
     }
 }
 
@@ -175,15 +175,15 @@ impl Allocator {
     /// Returns the client, and creates it if it is unknown. Held resources may be recorded before their
     /// framework is known.
     pub(crate) fn client_or_new(&mut self, framework: &FrameworkId, role: &Role) -> ClientIx {
-        let slot = self.clients.framework_or_new(framework);
-        if let Some(client) = self.clients.find(slot, role) {
+        let framework_ix = self.clients.framework_or_new(framework);
+        if let Some(client) = self.clients.find(framework_ix, role) {
             return client;
         }
 
         self.clients.last_generation = self.clients.last_generation.wrapping_add(1);
         let quota = self.quotas.of_role(role);
         let client = self.clients.slots.insert(Client {
-            framework: slot,
+            framework: framework_ix,
             role: role.clone(),
             // A placeholder: the tree needs the client's slot to create the leaf.
             leaf: self.tree.root(),
@@ -197,7 +197,7 @@ impl Allocator {
         });
 
         self.clients.idle.clear(client.0);
-        self.clients.index_responsiveness(client, self.clients.frameworks[slot].responsiveness);
+        self.clients.index_responsiveness(client, self.clients.frameworks[framework_ix].responsiveness);
         if let Some(quota) = quota {
             self.quotas.add_client(quota, client);
         }
@@ -208,15 +208,15 @@ impl Allocator {
         let preference_of = |path: &str| preferences.get(path).copied().unwrap_or(default);
         self.clients.slots[client].leaf = self.tree.add_client(role, framework, client, own, preference_of);
 
-        self.clients.frameworks[slot].clients.insert(role.clone(), client);
+        self.clients.frameworks[framework_ix].clients.insert(role.clone(), client);
         self.clients.renewed.set(client.0);
         client
     }
 
     /// Adds a framework or replaces its data.
     pub(crate) fn replace_framework(&mut self, view: FrameworkView) {
-        let slot = self.clients.framework_or_new(&view.id);
-        let old = self.clients.frameworks[slot].view.replace(view.clone());
+        let framework_ix = self.clients.framework_or_new(&view.id);
+        let old = self.clients.frameworks[framework_ix].view.replace(view.clone());
         if old.as_ref().is_some_and(|old| only_version_differs(old, &view)) {
             return;
         }
@@ -233,7 +233,7 @@ impl Allocator {
             self.inverse.note_all();
         }
 
-        for client in self.clients.of(slot) {
+        for client in self.clients.of(framework_ix) {
             self.update_client(client, old.as_ref(), Some(&view));
             if !same_requirements {
                 self.clients.renewed.set(client.0);
@@ -244,16 +244,16 @@ impl Allocator {
 
     /// Removes a framework. Its resources stay held until they are given back.
     pub(crate) fn drop_framework(&mut self, id: &FrameworkId) {
-        let Some(slot) = self.clients.framework(id) else {
+        let Some(framework_ix) = self.clients.framework(id) else {
             return;
         };
 
-        let old = self.clients.frameworks[slot].view.take();
-        for client in self.clients.of(slot) {
+        let old = self.clients.frameworks[framework_ix].view.take();
+        for client in self.clients.of(framework_ix) {
             self.update_client(client, old.as_ref(), None);
             self.release_if_idle(client);
         }
-        self.release_framework(slot);
+        self.release_framework(framework_ix);
     }
 
     fn update_client(&mut self, client: ClientIx, old: Option<&FrameworkView>, new: Option<&FrameworkView>) {
@@ -296,9 +296,9 @@ impl Allocator {
         if entry.holds_on > 0 {
             return;
         }
-        let slot = entry.framework;
+        let framework_ix = entry.framework;
         let role = &entry.role;
-        let view = self.clients.frameworks[slot].view.as_ref();
+        let view = self.clients.frameworks[framework_ix].view.as_ref();
         if view.is_some_and(|view| view.roles.contains(role)) {
             return;
         }
@@ -307,23 +307,23 @@ impl Allocator {
         if let Some(quota) = entry.quota {
             self.quotas.remove_client(quota, client);
         }
-        self.clients.frameworks[slot].clients.remove(role);
+        self.clients.frameworks[framework_ix].clients.remove(role);
         self.clients.slots.remove(client);
         self.clients.renewed.clear(client.0);
         // This removes the client from the sets `untested` and `hoarding`.
         self.clients.index_responsiveness(client, Responsiveness::Answers);
 
-        self.release_framework(slot);
+        self.release_framework(framework_ix);
     }
 
-    fn release_framework(&mut self, slot: FrameworkIx) {
-        let Some(entry) = self.clients.frameworks.get(slot) else {
+    fn release_framework(&mut self, framework_ix: FrameworkIx) {
+        let Some(entry) = self.clients.frameworks.get(framework_ix) else {
             return;
         };
         if entry.view.is_none() && entry.clients.is_empty() {
             self.clients.by_id.remove(&entry.id);
-            self.clients.frameworks.remove(slot);
-            self.forget_inverse_offers(slot);
+            self.clients.frameworks.remove(framework_ix);
+            self.forget_inverse_offers(framework_ix);
         }
     }
 }

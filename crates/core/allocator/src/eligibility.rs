@@ -69,7 +69,7 @@ pub(crate) struct EligibilityContext<'a> {
 
 impl EligibilityContext<'_> {
     /// Returns the resources that the second stage can offer to `client`.
-    pub(crate) fn chunk(
+    pub(crate) fn offerable_to(
         &self,
         client: ClientIx,
         free_resources: &FreeResources,
@@ -90,7 +90,7 @@ impl EligibilityContext<'_> {
     /// The offer consists of the lacking resources, reserved resources, resources that quota does not count,
     /// and more as far as limits and other guarantees allow. If the agent has nothing that the guarantees
     /// lack, the offer contains only reserved resources.
-    pub(crate) fn guaranteed_chunk(
+    pub(crate) fn guaranteed_offerable_to(
         &self,
         client: ClientIx,
         quota: QuotaIx,
@@ -142,12 +142,12 @@ impl EligibilityContext<'_> {
     ) -> Result<OfferableResources, Ineligible> {
         let unmet = self.clients.get(client).quota.filter(|quota| self.quotas.has_unmet_guarantee_of(*quota));
         let Some(quota) = unmet else {
-            return self.chunk(client, free_resources);
+            return self.offerable_to(client, free_resources);
         };
 
         // If both stages refuse, report the reason of the first stage.
-        self.guaranteed_chunk(client, quota, free_resources)
-            .or_else(|first| self.chunk(client, free_resources).map_err(|_| first))
+        self.guaranteed_offerable_to(client, quota, free_resources)
+            .or_else(|first| self.offerable_to(client, free_resources).map_err(|_| first))
     }
 
     /// Shrinks `fitting` to the role's limit and the headroom. Also returns the bound that reduced it, if

@@ -194,7 +194,8 @@ impl Allocator {
     pub fn explain(&mut self, framework: &FrameworkId, agent: Option<&AgentId>, now: Millis) -> Vec<Why> {
         let about_all = |reason| vec![Why { role: None, agent: agent.cloned(), agents: 0, reason }];
         let view = self.clients.framework(framework);
-        let Some(mut view) = view.and_then(|slot| self.clients.frameworks[slot].view.clone()) else {
+        let Some(mut view) = view.and_then(|framework_ix| self.clients.frameworks[framework_ix].view.clone())
+        else {
             return about_all(Reason::FrameworkUnknown);
         };
         if !view.active {
@@ -207,12 +208,12 @@ impl Allocator {
         self.now = self.now.max(now);
         self.refresh_order();
 
-        let is_known = |slot: &AgentIx| self.agents.slots[*slot].view.is_some();
-        let slots: Vec<AgentIx> = match agent {
+        let is_known = |agent_ix: &AgentIx| self.agents.slots[*agent_ix].view.is_some();
+        let agent_ixs: Vec<AgentIx> = match agent {
             Some(id) => self.agents.find(id).filter(is_known).into_iter().collect(),
-            None => self.agents.slots.iter().map(|(slot, _)| slot).filter(is_known).collect(),
+            None => self.agents.slots.iter().map(|(agent_ix, _)| agent_ix).filter(is_known).collect(),
         };
-        if slots.is_empty() {
+        if agent_ixs.is_empty() {
             return about_all(if agent.is_some() { Reason::AgentUnknown } else { Reason::NoAgents });
         }
 
@@ -220,17 +221,19 @@ impl Allocator {
         let mut reasons = Vec::new();
         if agent.is_none() {
             for role in view.roles.clone() {
-                let Some(reason) = self.check_size(&view, &role, &slots) else { continue };
+                let Some(reason) = self.check_size(&view, &role, &agent_ixs) else { continue };
                 view.roles.remove(&role);
                 reasons.push(Why { role: Some(role), agent: None, agents: 0, reason });
             }
         }
         if !view.roles.is_empty() {
-            reasons.extend(self.explain_agents(&view, slots, now));
+            reasons.extend(self.explain_agents(&view, agent_ixs, now));
         }
 
-        let responsiveness =
-            self.clients.framework(framework).map(|slot| self.clients.frameworks[slot].responsiveness);
+        let responsiveness = self
+            .clients
+            .framework(framework)
+            .map(|framework_ix| self.clients.frameworks[framework_ix].responsiveness);
         if matches!(responsiveness, Some(Responsiveness::Hoards(_))) {
             reasons.push(Why { role: None, agent: None, agents: 0, reason: Reason::Hoards });
         }
@@ -238,15 +241,15 @@ impl Allocator {
     }
 
     /// Returns a reason if none of the agents could ever meet the framework's own minimum offer.
-    fn check_size(&self, view: &FrameworkView, role: &Role, slots: &[AgentIx]) -> Option<Reason> {
+    fn check_size(&self, view: &FrameworkView, role: &Role, agent_ixs: &[AgentIx]) -> Option<Reason> {
         let alternatives = view.min_allocatable.get(role).filter(|alternatives| !alternatives.is_empty())?;
 
         // The message names the agent's total and the alternative that come closest to each other.
         let mut best_part = -1;
         let mut best_needed = String::new();
         let mut largest = String::new();
-        for slot in slots {
-            let total = self.agents.slots[*slot].total();
+        for agent_ix in agent_ixs {
+            let total = self.agents.slots[*agent_ix].total();
             let total = total.filter(|resource| resource.is_allocatable_to(role));
             for needed in alternatives {
                 let total: Quantities =
@@ -268,11 +271,11 @@ impl Allocator {
         Some(Reason::NoAgentLargeEnough { needed: best_needed, largest })
     }
 
-    fn explain_agents(&mut self, view: &FrameworkView, slots: Vec<AgentIx>, now: Millis) -> Vec<Why> {
+    fn explain_agents(&mut self, view: &FrameworkView, agent_ixs: Vec<AgentIx>, now: Millis) -> Vec<Why> {
         let mut groups: BTreeMap<(Option<Role>, Reason), (u32, AgentId)> = BTreeMap::new();
-        for slot in slots {
-            let id = self.agents.slots[slot].id.clone();
-            for reason in self.explain_agent(view, slot, now) {
+        for agent_ix in agent_ixs {
+            let id = self.agents.slots[agent_ix].id.clone();
+            for reason in self.explain_agent(view, agent_ix, now) {
                 let (count, lowest_id) = groups.entry(reason).or_insert_with(|| (0, id.clone()));
                 *count += 1;
                 if id < *lowest_id {
@@ -290,20 +293,20 @@ impl Allocator {
     fn explain_agent(
         &mut self,
         view: &FrameworkView,
-        slot: AgentIx,
+        agent_ix: AgentIx,
         now: Millis,
     ) -> Vec<(Option<Role>, Reason)> {
-        let mut reasons = self.holdings(view, slot);
+        let mut reasons = self.holdings(view, agent_ix);
         for role in view.roles.iter().filter(|role| view.wants(role)) {
             let Some(client) = self.clients.by_names(&view.id, role) else { continue };
-            for holder in self.holders_before(client, slot) {
+            for holder in self.holders_before(client, agent_ix) {
                 reasons.push((Some(role.clone()), Reason::OfferedToOther { framework: holder.to_string() }));
             }
         }
 
         // Update the agent as a plan does when it visits the agent.
         let interval = self.agents.interval;
-        let agent = &mut self.agents.slots[slot];
+        let agent = &mut self.agents.slots[agent_ix];
         agent.begin_interval(interval);
         agent.learn_renewals(&self.clients);
         let free_resources = agent.free(&mut self.kinds, &self.config.min_allocatable);
@@ -316,14 +319,17 @@ impl Allocator {
             reasons.push((None, Reason::NothingFree));
         } else {
             for role in &view.roles {
-                reasons.push((Some(role.clone()), self.explain_role(view, role, slot, &free_resources, now)));
+                reasons.push((
+                    Some(role.clone()),
+                    self.explain_role(view, role, agent_ix, &free_resources, now),
+                ));
             }
         }
         reasons
     }
 
-    fn holdings(&self, view: &FrameworkView, slot: AgentIx) -> Vec<(Option<Role>, Reason)> {
-        let holders = &self.agents.slots[slot].holders;
+    fn holdings(&self, view: &FrameworkView, agent_ix: AgentIx) -> Vec<(Option<Role>, Reason)> {
+        let holders = &self.agents.slots[agent_ix].holders;
         let mut reasons = Vec::new();
         for role in &view.roles {
             if let Some(client) = self.clients.by_names(&view.id, role)
@@ -339,7 +345,7 @@ impl Allocator {
         &self,
         view: &FrameworkView,
         role: &Role,
-        slot: AgentIx,
+        agent_ix: AgentIx,
         free_resources: &FreeResources,
         now: Millis,
     ) -> Reason {
@@ -351,8 +357,8 @@ impl Allocator {
         };
 
         let next_tick = self.config.tick(self.config.round(now) + 1);
-        match self.eligibility(slot, now).chunk(client, free_resources) {
-            Ok(_) => self.explain_order(client, slot, free_resources, now, next_tick),
+        match self.eligibility(agent_ix, now).offerable_to(client, free_resources) {
+            Ok(_) => self.explain_order(client, agent_ix, free_resources, now, next_tick),
             Err(Ineligible { refusal: Refusal::Constraint, .. }) => self.explain_constraint(view, role),
             Err(ineligible) => reason_of(ineligible, next_tick),
         }
@@ -371,12 +377,12 @@ impl Allocator {
     fn explain_order(
         &self,
         client: ClientIx,
-        slot: AgentIx,
+        agent_ix: AgentIx,
         free_resources: &FreeResources,
         now: Millis,
         next_tick: Millis,
     ) -> Reason {
-        let first = self.first_in_order(slot, free_resources, now).filter(|first| *first != client);
+        let first = self.first_in_order(agent_ix, free_resources, now).filter(|first| *first != client);
         if let Some(other) = first {
             let framework = self.clients.get(other).framework;
             let role = &self.clients.get(other).role;
@@ -385,7 +391,7 @@ impl Allocator {
         }
 
         let ready = self.rate_limit.ready_at(now);
-        if self.agents.waiting.has(slot.0) && !self.agents.dirty.has(slot.0) {
+        if self.agents.waiting.has(agent_ix.0) && !self.agents.dirty.has(agent_ix.0) {
             Reason::WaitsForTick { until_ms: next_tick.0 }
         } else if ready > now {
             Reason::Paced { until_ms: ready.0 }
@@ -395,33 +401,39 @@ impl Allocator {
     }
 
     /// Returns the client that would get the next offer of the agent.
-    fn first_in_order(&self, slot: AgentIx, free_resources: &FreeResources, now: Millis) -> Option<ClientIx> {
+    fn first_in_order(
+        &self,
+        agent_ix: AgentIx,
+        free_resources: &FreeResources,
+        now: Millis,
+    ) -> Option<ClientIx> {
         let seed = mix(self.config.seed ^ mix(self.sequence));
         let cycle = AllocationCycle::for_explanation(now, seed, self.guaranteed_roles());
         let remainder = AgentRemainder {
-            slot,
+            agent_ix,
             free_resources: free_resources.clone(),
             is_untouched: false,
             given: Vec::new(),
         };
-        let preferred = self.preferred(slot).unwrap_or_else(|| self.clients.wanting.clone());
+        let preferred = self.preferred(agent_ix).unwrap_or_else(|| self.clients.wanting.clone());
 
         // Follow the stages of a plan: unmet guarantees, then all roles, then deferred clients.
         if let Some((client, _)) = self.pick_guaranteed(&remainder, Some(&preferred), &cycle) {
             return Some(client);
         }
 
-        let eligibility = self.eligibility(slot, now);
-        let ranking = self.ranking_of(slot, cycle.seed);
+        let eligibility = self.eligibility(agent_ix, now);
+        let ranking = self.ranking_of(agent_ix, cycle.seed);
         let first = self.tree.first(self.tree.root(), &ranking, &mut |client: ClientIx| {
-            let is_eligible = preferred.has(client.0) && eligibility.chunk(client, free_resources).is_ok();
+            let is_eligible =
+                preferred.has(client.0) && eligibility.offerable_to(client, free_resources).is_ok();
             if is_eligible { Some(client) } else { None }
         });
         if first.is_some() {
             return first;
         }
 
-        self.deferred(slot)
+        self.deferred(agent_ix)
             .into_iter()
             .find(|client| eligibility.in_any_stage(*client, free_resources).is_ok())
     }

@@ -45,9 +45,9 @@ impl Filters {
     }
 
     /// Adds a filter, unless the client already has one that covers the same resources for at least as long.
-    fn insert(&mut self, slot: AgentIx, agent: &mut Agent, new: Filter) {
+    fn insert(&mut self, agent_ix: AgentIx, agent: &mut Agent, new: Filter) {
         // Remove the filters of earlier generations, and those that the new filter makes redundant.
-        self.retain(slot, agent, new.client, |old| old.generation == new.generation && !new.covers(old));
+        self.retain(agent_ix, agent, new.client, |old| old.generation == new.generation && !new.covers(old));
 
         let range = range_of(agent, new.client);
         if agent.filters[range.clone()].iter().any(|old| old.covers(&new)) {
@@ -57,17 +57,23 @@ impl Filters {
         if range.len() >= FILTERS_PER_PAIR_MAX {
             let soonest = agent.filters[range.clone()].iter().map(|old| old.refusal.until).min();
             self.evicted += 1;
-            self.retain(slot, agent, new.client, |old| Some(old.refusal.until) != soonest);
+            self.retain(agent_ix, agent, new.client, |old| Some(old.refusal.until) != soonest);
         }
 
-        self.ends.insert((new.refusal.until, slot, new.client));
+        self.ends.insert((new.refusal.until, agent_ix, new.client));
         let end = range_of(agent, new.client).end;
         agent.filters.insert(end, new);
         self.count += 1;
     }
 
     /// Removes the filters of `client` for which `keep` returns false.
-    fn retain(&mut self, slot: AgentIx, agent: &mut Agent, client: ClientIx, keep: impl Fn(&Filter) -> bool) {
+    fn retain(
+        &mut self,
+        agent_ix: AgentIx,
+        agent: &mut Agent,
+        client: ClientIx,
+        keep: impl Fn(&Filter) -> bool,
+    ) {
         let range = range_of(agent, client);
         let removed = agent.filters[range.clone()].iter().filter(|filter| !keep(filter));
         let ends: Vec<Millis> = removed.map(|filter| filter.refusal.until).collect();
@@ -81,17 +87,17 @@ impl Filters {
         for until in ends {
             // Two filters of one client may expire at the same time and then share an index entry.
             if !kept.iter().any(|filter| filter.refusal.until == until) {
-                self.ends.remove(&(until, slot, client));
+                self.ends.remove(&(until, agent_ix, client));
             }
         }
         agent.filters.splice(range, kept);
     }
 
     /// Removes all filters of the agent.
-    pub(crate) fn forget_all(&mut self, slot: AgentIx, agent: &mut Agent) {
+    pub(crate) fn forget_all(&mut self, agent_ix: AgentIx, agent: &mut Agent) {
         self.count -= agent.filters.len();
         for filter in agent.filters.drain(..) {
-            self.ends.remove(&(filter.refusal.until, slot, filter.client));
+            self.ends.remove(&(filter.refusal.until, agent_ix, filter.client));
         }
         agent.declined.clear();
         agent.blocked.clear_all();
@@ -105,26 +111,31 @@ fn range_of(agent: &Agent, client: ClientIx) -> std::ops::Range<usize> {
     start..start + length
 }
 
-/// The time until which a filter blocks an offer of `chunk` to `client`; `None` if no filter blocks it.
+/// The time until which a filter blocks an offer of `offerable` to `client`; `None` if no filter blocks it.
 pub(crate) fn blocked_until(
     agent: &Agent,
     clients: &Clients,
     client: ClientIx,
-    chunk: &Resources,
+    offerable: &Resources,
     now: Millis,
 ) -> Option<Millis> {
     let generation = clients.get(client).generation;
     let blocking = agent.filters[range_of(agent, client)]
         .iter()
-        .filter(|filter| filter.generation == generation && filter.refusal.blocks(chunk, now));
+        .filter(|filter| filter.generation == generation && filter.refusal.blocks(offerable, now));
     blocking.map(|filter| filter.refusal.until).max()
 }
 
-/// Returns true if `client` has declined all of `chunk` since the last tick.
-pub(crate) fn just_declined(agent: &Agent, clients: &Clients, client: ClientIx, chunk: &Resources) -> bool {
+/// Returns true if `client` has declined all of `offerable` since the last tick.
+pub(crate) fn just_declined(
+    agent: &Agent,
+    clients: &Clients,
+    client: ClientIx,
+    offerable: &Resources,
+) -> bool {
     let generation = clients.get(client).generation;
     let mut own = agent.declined.iter().filter(|declined| declined.belongs_to(client, generation));
-    own.any(|declined| declined.resources.contains(chunk))
+    own.any(|declined| declined.resources.contains(offerable))
 }
 
 impl Declined {
@@ -160,12 +171,12 @@ impl Agent {
 }
 
 impl Allocator {
-    pub(crate) fn add_filter(&mut self, client: ClientIx, slot: AgentIx, refusal: RefuseFilter) {
+    pub(crate) fn add_filter(&mut self, client: ClientIx, agent_ix: AgentIx, refusal: RefuseFilter) {
         // Handle earlier renewals first. Otherwise the next plan would clear the client's new blocked state.
         self.revisit_for_renewed();
 
         let generation = self.clients.get(client).generation;
-        let agent = &mut self.agents.slots[slot];
+        let agent = &mut self.agents.slots[agent_ix];
         agent.learn_renewals(&self.clients);
         let free = agent.free(&mut self.kinds, &self.config.min_allocatable).resources;
         if !free.is_empty() && refusal.refused.contains(&free) {
@@ -175,7 +186,7 @@ impl Allocator {
             agent.block([client], &free);
         }
 
-        self.filters.insert(slot, agent, Filter { client, generation, refusal });
+        self.filters.insert(agent_ix, agent, Filter { client, generation, refusal });
         while self.filters.count > self.config.filters_max {
             let Some((until, agent, client)) = self.filters.ends.first().copied() else {
                 return;
@@ -194,13 +205,16 @@ impl Allocator {
         }
     }
 
-    fn end_filters(&mut self, until: Millis, slot: AgentIx, client: ClientIx) {
-        let agent = &mut self.agents.slots[slot];
-        self.filters.retain(slot, agent, client, |filter| filter.refusal.until != until);
+    fn end_filters(&mut self, until: Millis, agent_ix: AgentIx, client: ClientIx) {
+        let agent = &mut self.agents.slots[agent_ix];
+        self.filters.retain(agent_ix, agent, client, |filter| filter.refusal.until != until);
         agent.blocked.clear(client.0);
 
-        if self.agents.idle.has(slot.0) && agent.is_active() && self.clients.wanting.has(client.0) {
-            self.agents.dirty.set(slot.0);
+        if self.agents.may_have_free.has(agent_ix.0)
+            && agent.is_active()
+            && self.clients.wanting.has(client.0)
+        {
+            self.agents.dirty.set(agent_ix.0);
         }
     }
 }

@@ -47,11 +47,11 @@ impl Inverse {
     /// Handles a tick.
     pub(crate) fn advance_interval(&mut self, now: Millis) {
         self.end_waits();
-        while let Some((until, slot)) = self.ends.first().copied()
+        while let Some((until, agent_ix)) = self.ends.first().copied()
             && until <= now
         {
-            self.ends.remove(&(until, slot));
-            self.note_now(slot);
+            self.ends.remove(&(until, agent_ix));
+            self.note_now(agent_ix);
         }
     }
 
@@ -61,17 +61,17 @@ impl Inverse {
     }
 
     /// Makes plans visit the agent from the next tick on.
-    pub(crate) fn note_later(&mut self, slot: AgentIx) {
-        if self.draining.has(slot.0) {
-            self.later.set(slot.0);
+    pub(crate) fn note_later(&mut self, agent_ix: AgentIx) {
+        if self.draining.has(agent_ix.0) {
+            self.later.set(agent_ix.0);
         }
     }
 
     /// Makes the next plan visit the agent. Called when a framework holds more of the agent, or when the
     /// state rejected an inverse offer.
-    pub(crate) fn note_now(&mut self, slot: AgentIx) {
-        if self.draining.has(slot.0) {
-            self.due.set(slot.0);
+    pub(crate) fn note_now(&mut self, agent_ix: AgentIx) {
+        if self.draining.has(agent_ix.0) {
+            self.due.set(agent_ix.0);
         }
     }
 
@@ -80,9 +80,9 @@ impl Inverse {
         self.due.unite(&self.draining);
     }
 
-    pub(crate) fn forget(&mut self, slot: AgentIx) {
+    pub(crate) fn forget(&mut self, agent_ix: AgentIx) {
         for set in [&mut self.draining, &mut self.due, &mut self.later] {
-            set.clear(slot.0);
+            set.clear(agent_ix.0);
         }
     }
 }
@@ -90,14 +90,14 @@ impl Inverse {
 impl Allocator {
     /// Handles a change of the agent's planned maintenance. Earlier inverse offers and answers become
     /// invalid.
-    pub(crate) fn unavailability_changed(&mut self, slot: AgentIx) {
-        let agent = &mut self.agents.slots[slot];
+    pub(crate) fn unavailability_changed(&mut self, agent_ix: AgentIx) {
+        let agent = &mut self.agents.slots[agent_ix];
         agent.cold.inverse_offers = InverseOfferState::default();
 
         let draining = agent.view.as_ref().is_some_and(|view| view.unavailability.is_some());
-        self.inverse.forget(slot);
-        self.inverse.draining.put(slot.0, draining);
-        self.inverse.due.put(slot.0, draining);
+        self.inverse.forget(agent_ix);
+        self.inverse.draining.put(agent_ix.0, draining);
+        self.inverse.due.put(agent_ix.0, draining);
     }
 
     /// Removes all data about a framework, because its slot number may be reused.
@@ -150,8 +150,8 @@ impl Allocator {
         plans
     }
 
-    fn ask_holders(&self, slot: AgentIx, now: Millis, plans: &mut Vec<InversePlan>) {
-        let agent = &self.agents.slots[slot];
+    fn ask_holders(&self, agent_ix: AgentIx, now: Millis, plans: &mut Vec<InversePlan>) {
+        let agent = &self.agents.slots[agent_ix];
         let Some(view) = &agent.view else { return };
         let Some(unavailability) = view.unavailability else { return };
         if !view.active {
@@ -189,8 +189,8 @@ impl Allocator {
     /// Records an outstanding inverse offer. No further one is planned for the same framework and agent.
     pub fn add_inverse_offer(&mut self, framework: &FrameworkId, agent: &AgentId) {
         let pair = self.clients.framework(framework).zip(self.agents.find(agent));
-        if let Some((framework, slot)) = pair {
-            let outstanding = &mut self.agents.slots[slot].cold.inverse_offers.outstanding;
+        if let Some((framework, agent_ix)) = pair {
+            let outstanding = &mut self.agents.slots[agent_ix].cold.inverse_offers.outstanding;
             if !outstanding.contains(&framework) {
                 outstanding.push(framework);
             }
@@ -200,8 +200,8 @@ impl Allocator {
     /// Returns true if an inverse offer is outstanding.
     pub fn has_inverse_offer(&self, framework: &FrameworkId, agent: &AgentId) -> bool {
         let pair = self.clients.framework(framework).zip(self.agents.find(agent));
-        pair.is_some_and(|(framework, slot)| {
-            self.agents.slots[slot].cold.inverse_offers.outstanding.contains(&framework)
+        pair.is_some_and(|(framework, agent_ix)| {
+            self.agents.slots[agent_ix].cold.inverse_offers.outstanding.contains(&framework)
         })
     }
 
@@ -213,18 +213,19 @@ impl Allocator {
         agent: &AgentId,
         refused_until: Option<Millis>,
     ) {
-        let Some((framework, slot)) = self.clients.framework(framework).zip(self.agents.find(agent)) else {
+        let Some((framework, agent_ix)) = self.clients.framework(framework).zip(self.agents.find(agent))
+        else {
             return;
         };
 
-        let inverse_offers = &mut self.agents.slots[slot].cold.inverse_offers;
+        let inverse_offers = &mut self.agents.slots[agent_ix].cold.inverse_offers;
         inverse_offers.outstanding.retain(|kept| *kept != framework);
         inverse_offers.refusals.retain(|(kept, _)| *kept != framework);
-        self.inverse.note_later(slot);
+        self.inverse.note_later(agent_ix);
 
         if let Some(until) = refused_until {
             inverse_offers.refusals.push((framework, until));
-            self.inverse.ends.insert((until, slot));
+            self.inverse.ends.insert((until, agent_ix));
         }
     }
 

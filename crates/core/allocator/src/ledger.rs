@@ -33,13 +33,13 @@ impl Allocator {
     pub(crate) fn hold(
         &mut self,
         client: ClientIx,
-        slot: AgentIx,
+        agent_ix: AgentIx,
         resources: &Resources,
         is_allocation: bool,
     ) {
         // Store the agent's own copy instead of the one from the log. Many agents share it, so it saves
         // memory and makes comparisons fast.
-        let whole = self.agents.slots[slot].whole(resources);
+        let whole = self.agents.slots[agent_ix].whole(resources);
         let (resources, traits) = match &whole {
             Some(whole) => (&whole.resources, Some(whole.traits.clone())),
             None => (resources, None),
@@ -60,13 +60,13 @@ impl Allocator {
             self.tree.replace_held(entry.leaf, amounts);
         }
         let quota = entry.quota;
-        let is_offerable = self.is_offerable(slot);
+        let is_offerable = self.is_offerable(agent_ix);
         self.quotas.book(&mut self.kinds, quota, resources, 1, is_offerable);
-        self.inverse.note_now(slot);
-        self.book_shared(client, slot, resources, 1);
+        self.inverse.note_now(agent_ix);
+        self.book_shared(client, agent_ix, resources, 1);
 
         // Update the agent last: `book_shared` must not see the new copies.
-        let agent = &mut self.agents.slots[slot];
+        let agent = &mut self.agents.slots[agent_ix];
         match agent.holders.iter_mut().find(|holder| holder.client == client) {
             Some(holder) => {
                 holder.held += resources;
@@ -85,8 +85,13 @@ impl Allocator {
     }
 
     /// Removes the resources that the client holds on the agent from the accounting, and returns them.
-    pub(crate) fn release(&mut self, client: ClientIx, slot: AgentIx, resources: &Resources) -> Resources {
-        let agent = &mut self.agents.slots[slot];
+    pub(crate) fn release(
+        &mut self,
+        client: ClientIx,
+        agent_ix: AgentIx,
+        resources: &Resources,
+    ) -> Resources {
+        let agent = &mut self.agents.slots[agent_ix];
         let Some(position) = agent.holders.iter().position(|holder| holder.client == client) else {
             self.mismatches += 1;
             return Resources::default();
@@ -106,7 +111,7 @@ impl Allocator {
         }
         agent.held_changed();
 
-        self.unbook(client, slot, &released, known);
+        self.unbook(client, agent_ix, &released, known);
         released
     }
 
@@ -115,7 +120,7 @@ impl Allocator {
     fn unbook(
         &mut self,
         client: ClientIx,
-        slot: AgentIx,
+        agent_ix: AgentIx,
         released: &Resources,
         known: Option<Arc<ResourceTraits>>,
     ) {
@@ -124,13 +129,13 @@ impl Allocator {
             Some(known) => self.tree.subtract_held(leaf, &known.amounts),
             None => {
                 let amounts = self.kinds.amounts_of(released, |resource| !resource.shared);
-                self.book_shared(client, slot, released, -1);
+                self.book_shared(client, agent_ix, released, -1);
                 self.tree.subtract_held(leaf, &amounts);
             }
         }
 
         let quota = self.clients.get(client).quota;
-        let is_offerable = self.is_offerable(slot);
+        let is_offerable = self.is_offerable(agent_ix);
         self.quotas.book(&mut self.kinds, quota, released, -1, is_offerable);
     }
 
@@ -139,7 +144,7 @@ impl Allocator {
     /// A shared resource counts once per agent for each framework, role and ancestor that holds copies of it.
     /// Therefore only the first and the last copy change the sums. This must be called before a copy is added
     /// and after a copy was removed.
-    fn book_shared(&mut self, client: ClientIx, slot: AgentIx, resources: &Resources, sign: i64) {
+    fn book_shared(&mut self, client: ClientIx, agent_ix: AgentIx, resources: &Resources, sign: i64) {
         for (resource, _) in resources.iter_counted().filter(|(resource, _)| resource.shared) {
             let Some(amount) = resource.value.as_scalar() else {
                 continue;
@@ -148,7 +153,7 @@ impl Allocator {
 
             let line: Vec<NodeIx> = self.tree.line(self.clients.get(client).leaf).collect();
             for node in line {
-                if !self.subtree_holds_copy(node, slot, resource) {
+                if !self.subtree_holds_copy(node, agent_ix, resource) {
                     self.tree.add_at(node, &amount);
                 }
             }
@@ -156,8 +161,8 @@ impl Allocator {
     }
 
     /// Returns true if a client in the subtree of `node` holds a copy of a shared resource on the agent.
-    fn subtree_holds_copy(&self, node: NodeIx, slot: AgentIx, resource: &Resource) -> bool {
-        let mut holders = self.agents.slots[slot].holders.iter();
+    fn subtree_holds_copy(&self, node: NodeIx, agent_ix: AgentIx, resource: &Resource) -> bool {
+        let mut holders = self.agents.slots[agent_ix].holders.iter();
         holders.any(|holder| {
             holder.held.iter_counted().any(|(held, _)| held == resource)
                 && self.tree.is_within(self.clients.get(holder.client).leaf, node)

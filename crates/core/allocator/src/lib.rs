@@ -10,8 +10,8 @@
 //!
 //! # Contract
 //!
-//! - A plan changes no accounting. Only offers that the state confirms are recorded, by [`Allocator::take`]
-//!   and [`Allocator::recover_resources`].
+//! - A plan changes no accounting. Only offers that the state confirms are recorded, by
+//!   [`Allocator::track_allocation`] and [`Allocator::recover_resources`].
 //! - At most one plan is in flight. The caller calls `plan` again only after every offer was either applied
 //!   (and then taken) or rejected (and then passed to [`Allocator::mark_dirty`]). Inverse offers have a
 //!   separate plan with the same rules.

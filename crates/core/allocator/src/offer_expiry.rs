@@ -88,51 +88,52 @@ struct Demand {
 }
 
 impl OutstandingOffers {
-    fn schedule(&mut self, slot: AgentIx, at: Millis) {
-        if let Some(agent) = self.by_agent.get_mut(&slot) {
-            self.checks.remove(&(agent.check_at, slot));
+    fn schedule(&mut self, agent_ix: AgentIx, at: Millis) {
+        if let Some(agent) = self.by_agent.get_mut(&agent_ix) {
+            self.checks.remove(&(agent.check_at, agent_ix));
             agent.check_at = at;
-            self.checks.insert((at, slot));
+            self.checks.insert((at, agent_ix));
         }
     }
 
     fn remove(&mut self, id: &OfferId) {
-        let Some(slot) = self.agent_of.remove(id) else { return };
-        let Some(agent) = self.by_agent.get_mut(&slot) else { return };
+        let Some(agent_ix) = self.agent_of.remove(id) else { return };
+        let Some(agent) = self.by_agent.get_mut(&agent_ix) else { return };
         agent.offers.retain(|offer| offer.id != *id);
         if agent.offers.is_empty() {
-            self.remove_agent(slot);
+            self.remove_agent(agent_ix);
         }
     }
 
-    pub(crate) fn remove_agent(&mut self, slot: AgentIx) {
-        let Some(agent) = self.by_agent.remove(&slot) else { return };
-        self.checks.remove(&(agent.check_at, slot));
+    pub(crate) fn remove_agent(&mut self, agent_ix: AgentIx) {
+        let Some(agent) = self.by_agent.remove(&agent_ix) else { return };
+        self.checks.remove(&(agent.check_at, agent_ix));
         for offer in agent.offers {
             self.agent_of.remove(&offer.id);
         }
     }
 
-    fn of_agent(&self, slot: AgentIx) -> Vec<OutstandingOffer> {
-        self.by_agent.get(&slot).map(|agent| agent.offers.clone()).unwrap_or_default()
+    fn of_agent(&self, agent_ix: AgentIx) -> Vec<OutstandingOffer> {
+        self.by_agent.get(&agent_ix).map(|agent| agent.offers.clone()).unwrap_or_default()
     }
 }
 
 impl Allocator {
-    /// Starts the timeout of an offer. Its resources must have been passed to [`Allocator::take`].
+    /// Starts the timeout of an offer. Its resources must have been passed to
+    /// [`Allocator::track_allocation`].
     pub fn offer_issued(&mut self, offer: IssuedOffer<'_>, now: Millis) {
         let Some(timeout) = self.config.offer_timeout else { return };
-        let Some((client, slot)) = self.pair(offer.framework, offer.role, offer.agent) else { return };
+        let Some((client, agent_ix)) = self.pair(offer.framework, offer.role, offer.agent) else { return };
 
         let deadline = now.saturating_add(timeout);
-        self.offers.agent_of.insert(offer.id.clone(), slot);
+        self.offers.agent_of.insert(offer.id.clone(), agent_ix);
         let empty = AgentOffers { offers: Vec::new(), check_at: Millis::FOREVER };
-        let agent = self.offers.by_agent.entry(slot).or_insert(empty);
+        let agent = self.offers.by_agent.entry(agent_ix).or_insert(empty);
         let resources = offer.resources.clone();
         agent.offers.push(OutstandingOffer { id: offer.id.clone(), client, resources, deadline });
 
         let check_at = agent.check_at.min(deadline);
-        self.offers.schedule(slot, check_at);
+        self.offers.schedule(agent_ix, check_at);
     }
 
     /// Ends the timeout of an offer. Call this before its resources are given back.
@@ -162,8 +163,8 @@ impl Allocator {
         if self.offers.check_all_at.take_if(|at| *at <= now).is_some() {
             self.offers.checked_all = now;
             let later: Vec<_> = self.offers.checks.iter().filter(|(at, _)| *at > now).copied().collect();
-            for (_, slot) in later {
-                self.offers.schedule(slot, now);
+            for (_, agent_ix) in later {
+                self.offers.schedule(agent_ix, now);
             }
         }
 
@@ -171,11 +172,11 @@ impl Allocator {
         let clients = self.clients.wanting.count().max(1) as usize;
         let mut expired = Vec::new();
         for _ in 0..(BATCH_PAIRS_MAX / clients).clamp(1, BATCH_AGENTS_MAX) {
-            let Some((_, slot)) = self.offers.checks.first().copied().filter(|(at, _)| *at <= now) else {
+            let Some((_, agent_ix)) = self.offers.checks.first().copied().filter(|(at, _)| *at <= now) else {
                 return expired;
             };
-            let next = self.check_offers_of(slot, timeout, &mut expired);
-            self.offers.schedule(slot, next.max(now.saturating_add(BATCH_PAUSE)));
+            let next = self.check_offers_of(agent_ix, timeout, &mut expired);
+            self.offers.schedule(agent_ix, next.max(now.saturating_add(BATCH_PAUSE)));
         }
 
         self.offers.next_batch = now.saturating_add(BATCH_PAUSE);
@@ -191,9 +192,9 @@ impl Allocator {
     }
 
     /// Adds the expired offers of an agent to `expired`. Returns the time of the agent's next check.
-    fn check_offers_of(&mut self, slot: AgentIx, timeout: Millis, expired: &mut Vec<OfferId>) -> Millis {
+    fn check_offers_of(&mut self, agent_ix: AgentIx, timeout: Millis, expired: &mut Vec<OfferId>) -> Millis {
         let now = self.now;
-        let mut offers = self.offers.of_agent(slot);
+        let mut offers = self.offers.of_agent(agent_ix);
 
         // Not every event that creates a competitor triggers a check: quota may grow, or a task of this agent
         // may end.
@@ -208,14 +209,14 @@ impl Allocator {
         offers.retain(|offer| overdue.contains(&holder(offer)));
 
         let wanting = self.clients.wanting.clone();
-        let Demand { wanted, filtered_until } = self.demand(slot, offers, &wanting);
+        let Demand { wanted, filtered_until } = self.demand(agent_ix, offers, &wanting);
         if wanted.is_empty() {
             return next.min(filtered_until);
         }
 
         // A competitor stays blocked until the tick after the end of its filter.
-        self.agents.slots[slot].blocked.clear_all();
-        self.reclaimed.insert(slot, after_timeout);
+        self.agents.slots[agent_ix].blocked.clear_all();
+        self.reclaimed.insert(agent_ix, after_timeout);
         for offer in wanted {
             self.offers.remove(&offer.id);
             self.clients.note_expiry(offer.client);
@@ -225,7 +226,7 @@ impl Allocator {
     }
 
     /// Finds the `offers` that one of `clients` could use if all of them were rescinded.
-    fn demand(&mut self, slot: AgentIx, mut offers: Vec<OutstandingOffer>, clients: &BitSet) -> Demand {
+    fn demand(&mut self, agent_ix: AgentIx, mut offers: Vec<OutstandingOffer>, clients: &BitSet) -> Demand {
         let mut filtered_until = Millis::FOREVER;
         let framework = |client: ClientIx| self.clients.get(client).framework;
         let is_other =
@@ -239,7 +240,7 @@ impl Allocator {
         // Pretend that the offers are rescinded: their resources are free, and their quota is released.
         let interval = self.agents.interval;
         let spare = self.quotas.spare();
-        let agent = &mut self.agents.slots[slot];
+        let agent = &mut self.agents.slots[agent_ix];
         agent.begin_interval(interval);
         let mut resources = agent.free_resources();
         for offer in &offers {
@@ -251,8 +252,8 @@ impl Allocator {
 
         // Keep the clients that would gain resources or quota, unless they have declined the resources.
         let next_tick = self.config.tick(self.round.saturating_add(1));
-        let eligibility = self.eligibility(slot, self.now);
-        let is_offerable = self.is_offerable(slot);
+        let eligibility = self.eligibility(agent_ix, self.now);
+        let is_offerable = self.is_offerable(agent_ix);
         competitors.retain_mut(|competitor| {
             let until = match eligibility.in_any_stage(competitor.client, &free_resources) {
                 Err(Ineligible { refusal: Refusal::Refused { until }, .. }) => until,
@@ -337,10 +338,10 @@ impl Allocator {
     }
 
     /// Returns the other frameworks whose outstanding offers of an agent `client` is waiting for.
-    pub(crate) fn holders_before(&mut self, client: ClientIx, slot: AgentIx) -> Vec<FrameworkId> {
-        let mut offers = self.offers.of_agent(slot);
+    pub(crate) fn holders_before(&mut self, client: ClientIx, agent_ix: AgentIx) -> Vec<FrameworkId> {
+        let mut offers = self.offers.of_agent(agent_ix);
         offers.retain(|offer| self.clients.get(offer.client).framework != self.clients.get(client).framework);
-        let wanted = self.demand(slot, offers, &BitSet::only(client.0)).wanted;
+        let wanted = self.demand(agent_ix, offers, &BitSet::only(client.0)).wanted;
 
         let holders: BTreeSet<_> =
             wanted.iter().map(|offer| self.clients.get(offer.client).framework).collect();

@@ -25,7 +25,7 @@ pub struct Contender<'a> {
     pub agent: Option<&'a AgentView>,
     /// Uniformly distributed bits that differ for each agent, plan and contender. They depend only on the
     /// seed, the number of the plan and the names. Zero for policies without [`Ranking::PerAgent`].
-    pub draw: u64,
+    pub random_bits: u64,
 }
 
 /// Sort key of a contender. The smallest rank is served first, and equal ranks are ordered by name.
@@ -53,8 +53,8 @@ pub enum Ranking {
 
 /// An allocation policy, which orders contenders.
 ///
-/// A policy must be a pure function of its arguments: no clock, no random source (use [`Contender::draw`])
-/// and no state.
+/// A policy must be a pure function of its arguments: no clock, no random source (use
+/// [`Contender::random_bits`]) and no state.
 pub trait Policy: fmt::Debug + Send + Sync {
     /// Returns the rank of `contender` among its siblings.
     fn rank(&self, contender: &Contender<'_>) -> Rank;

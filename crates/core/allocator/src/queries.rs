@@ -19,10 +19,10 @@ impl Allocator {
 
     /// The resources that a framework holds in a role on an agent, offered or in use.
     pub fn held(&self, framework: &FrameworkId, role: &Role, agent: &AgentId) -> Resources {
-        let Some((client, slot)) = self.pair(framework, role, agent) else {
+        let Some((client, agent_ix)) = self.pair(framework, role, agent) else {
             return Resources::default();
         };
-        let holder = self.agents.slots[slot].holders.iter().find(|holder| holder.client == client);
+        let holder = self.agents.slots[agent_ix].holders.iter().find(|holder| holder.client == client);
         holder.map(|holder| holder.held.clone()).unwrap_or_default()
     }
 
@@ -33,10 +33,10 @@ impl Allocator {
 
     /// The dominant share of a framework over all its roles, without weights.
     pub fn framework_share(&self, framework: &FrameworkId) -> Share {
-        let Some(slot) = self.clients.framework(framework) else {
+        let Some(framework_ix) = self.clients.framework(framework) else {
             return Share::NONE;
         };
-        let clients = self.clients.of(slot).into_iter();
+        let clients = self.clients.of(framework_ix).into_iter();
         let leaves: Vec<NodeIx> = clients.map(|client| self.clients.get(client).leaf).collect();
         self.share_of(&leaves)
     }

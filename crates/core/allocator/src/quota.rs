@@ -290,9 +290,9 @@ impl QuotaBounds {
 impl Allocator {
     /// Adds (`sign` 1) or subtracts (−1) the free resources of an agent, unless it must not be offered.
     /// Guarantees can only be met from agents that may be offered.
-    pub(crate) fn count_free(&mut self, slot: AgentIx, sign: i64) {
-        if !self.quotas.is_empty() && self.is_offerable(slot) {
-            self.quotas.count_free(&mut self.kinds, &self.agents.slots[slot], sign);
+    pub(crate) fn count_free(&mut self, agent_ix: AgentIx, sign: i64) {
+        if !self.quotas.is_empty() && self.is_offerable(agent_ix) {
+            self.quotas.count_free(&mut self.kinds, &self.agents.slots[agent_ix], sign);
         }
     }
 
@@ -333,8 +333,8 @@ impl Allocator {
             let limits = numbered_amounts(&mut self.kinds, quota.limits());
             let entry =
                 RoleQuota { quota, guarantees, limits, consumed: Vec::new(), clients: BitSet::default() };
-            let slot = self.quotas.slots.insert(entry);
-            self.quotas.by_role.insert(role, slot);
+            let quota_ix = self.quotas.slots.insert(entry);
+            self.quotas.by_role.insert(role, quota_ix);
         }
         true
     }
@@ -360,9 +360,9 @@ impl Allocator {
         // Start as if the cluster were empty: every guarantee lacks its full amount.
         quotas.free.clear();
         quotas.required.clear();
-        for (slot, quota) in quotas.slots.iter_mut() {
+        for (quota_ix, quota) in quotas.slots.iter_mut() {
             quota.consumed.clear();
-            quotas.unmet.put(slot.0, quota.lacks());
+            quotas.unmet.put(quota_ix.0, quota.lacks());
         }
         for (_, quota) in quotas.slots.iter() {
             for (kind, amount) in &quota.guarantees {

@@ -12,7 +12,7 @@ pub struct WeightedRandom;
 
 impl Policy for WeightedRandom {
     fn rank(&self, contender: &Contender<'_>) -> Rank {
-        Rank { share: Share::drawn(contender.draw, contender.weight_thousandths), ..Rank::default() }
+        Rank { share: Share::drawn(contender.random_bits, contender.weight_thousandths), ..Rank::default() }
     }
 
     fn ranking(&self) -> Ranking {

@@ -74,25 +74,25 @@ impl Allocator {
     }
 
     /// The clients that want offers and are not deferred on an agent; `None` for all. The policy orders them.
-    pub(crate) fn preferred(&self, slot: AgentIx) -> Option<BitSet> {
+    pub(crate) fn preferred(&self, agent_ix: AgentIx) -> Option<BitSet> {
         if !self.may_defer() {
             return None;
         }
 
         let mut preferred = self.clients.wanting.clone();
         preferred.subtract(&self.clients.hoarding);
-        if self.reclaimed.contains_key(&slot) {
+        if self.reclaimed.contains_key(&agent_ix) {
             preferred.subtract(&self.clients.untested);
         }
         Some(preferred)
     }
 
     /// The deferred clients that may get an offer of an agent, in order.
-    pub(crate) fn deferred(&self, slot: AgentIx) -> Vec<ClientIx> {
-        let Some(preferred) = self.preferred(slot) else { return Vec::new() };
+    pub(crate) fn deferred(&self, agent_ix: AgentIx) -> Vec<ClientIx> {
+        let Some(preferred) = self.preferred(agent_ix) else { return Vec::new() };
         let mut rest = self.clients.wanting.clone();
         rest.subtract(&preferred);
-        rest.subtract(&self.agents.slots[slot].blocked);
+        rest.subtract(&self.agents.slots[agent_ix].blocked);
 
         let mut deferred: Vec<ClientIx> = rest.ones().map(ClientIx).collect();
         deferred.sort_unstable_by_key(|client| {

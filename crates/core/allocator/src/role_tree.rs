@@ -94,7 +94,7 @@ pub(crate) struct RankContext<'a> {
 pub(crate) struct AgentRanking<'a> {
     pub(crate) ranker: RankContext<'a>,
     pub(crate) agent: Option<&'a AgentView>,
-    pub(crate) draw: u64,
+    pub(crate) random_bits: u64,
 }
 
 #[derive(Debug)]
@@ -492,7 +492,7 @@ impl AgentRanking<'_> {
         match policy.ranking() {
             Ranking::Cached => node.rank,
             Ranking::PerAgent => {
-                policy.rank(&node.contender(self.ranker.kinds, self.agent, mix(self.draw ^ node.salt)))
+                policy.rank(&node.contender(self.ranker.kinds, self.agent, mix(self.random_bits ^ node.salt)))
             }
         }
     }
@@ -528,7 +528,7 @@ impl Node {
         &'a self,
         kinds: &'a ResourceKinds,
         agent: Option<&'a AgentView>,
-        draw: u64,
+        random_bits: u64,
     ) -> Contender<'a> {
         Contender {
             name: &self.name,
@@ -537,7 +537,7 @@ impl Node {
             usage: kinds.usage(&self.held),
             allocations: self.allocations,
             agent,
-            draw,
+            random_bits,
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! `pick_guaranteed` serves the roles with unmet guarantees, and `pick` serves all roles. Both take the first
 //! client in the policy's order that can get a part of the agent's `remainder`: the free resources that this
-//! plan has not offered yet. `slot` is the index of that agent.
+//! plan has not offered yet.
 //!
 //! Ordering and checking clients is expensive, so `pick` first excludes clients with bit sets:
 //!
@@ -43,7 +43,7 @@ impl Allocator {
         group: Option<&BitSet>,
         cycle: &AllocationCycle,
     ) -> Option<(ClientIx, OfferableResources)> {
-        let ranking = self.ranking_of(remainder.slot, cycle.seed);
+        let ranking = self.ranking_of(remainder.agent_ix, cycle.seed);
         // All roles with quota are top-level roles and therefore siblings, so their sort keys are comparable.
         let unmet = cycle
             .guaranteed
@@ -51,14 +51,17 @@ impl Allocator {
             .filter(|(quota, _)| self.quotas.has_unmet_guarantee_of(*quota))
             .map(|(quota, node)| (self.tree.sort_key_in(*node, &ranking), *node, *quota));
 
-        let eligibility = self.eligibility(remainder.slot, cycle.now);
-        let blocked = &self.agents.slots[remainder.slot].blocked;
+        let eligibility = self.eligibility(remainder.agent_ix, cycle.now);
+        let blocked = &self.agents.slots[remainder.agent_ix].blocked;
         let serve = |node: NodeIx, quota: QuotaIx| {
             self.tree.first(node, &ranking, &mut |client: ClientIx| {
                 if blocked.has(client.0) || group.is_some_and(|group| !group.has(client.0)) {
                     return None;
                 }
-                Some((client, eligibility.guaranteed_chunk(client, quota, &remainder.free_resources).ok()?))
+                Some((
+                    client,
+                    eligibility.guaranteed_offerable_to(client, quota, &remainder.free_resources).ok()?,
+                ))
             })
         };
 
@@ -98,7 +101,7 @@ impl Allocator {
         group: Option<&BitSet>,
         cycle: &mut AllocationCycle,
     ) -> Option<(ClientIx, OfferableResources)> {
-        self.update_candidates(remainder.slot, &remainder.free_resources.traits, cycle);
+        self.update_candidates(remainder.agent_ix, &remainder.free_resources.traits, cycle);
         if let Some(group) = group {
             cycle.candidates.intersect(group);
         }
@@ -112,7 +115,7 @@ impl Allocator {
         remainder: &AgentRemainder,
         cycle: &mut AllocationCycle,
     ) -> Option<(ClientIx, OfferableResources)> {
-        if self.agents.slots[remainder.slot].declined.is_empty() {
+        if self.agents.slots[remainder.agent_ix].declined.is_empty() {
             return self.pick_candidate(remainder, cycle);
         }
 
@@ -139,15 +142,15 @@ impl Allocator {
         remainder: &AgentRemainder,
         cycle: &mut AllocationCycle,
     ) -> Option<(ClientIx, OfferableResources)> {
-        let slot = remainder.slot;
+        let agent_ix = remainder.agent_ix;
         let free_resources = &remainder.free_resources;
         let count = cycle.candidates.count_to(SORTED_MAX + 1);
         if count == 0 {
             return None;
         }
 
-        let eligibility = self.eligibility(slot, cycle.now);
-        let ranking = self.ranking_of(slot, cycle.seed);
+        let eligibility = self.eligibility(agent_ix, cycle.now);
+        let ranking = self.ranking_of(agent_ix, cycle.seed);
         let candidates = &cycle.candidates;
         let newly_blocked = &mut cycle.newly_blocked;
         let mut withheld = false;
@@ -155,7 +158,7 @@ impl Allocator {
             if !candidates.has(client.0) {
                 return None;
             }
-            match eligibility.chunk(client, free_resources) {
+            match eligibility.offerable_to(client, free_resources) {
                 Ok(offerable) => return Some((client, offerable)),
                 // Quota can change without a change of the agent, so this client must not be blocked.
                 Err(ineligible) if ineligible.withheld => withheld = true,
@@ -171,32 +174,32 @@ impl Allocator {
         };
 
         if withheld {
-            self.agents.withheld_for_quota.set(slot.0);
+            self.agents.withheld_for_quota.set(agent_ix.0);
         }
         if remainder.is_untouched && !cycle.newly_blocked.is_empty() {
-            self.agents.slots[slot].block(cycle.newly_blocked.iter().copied(), &free_resources.resources);
+            self.agents.slots[agent_ix].block(cycle.newly_blocked.iter().copied(), &free_resources.resources);
         }
         cycle.newly_blocked.clear();
         picked
     }
 
     /// Collects the inputs for decisions about one agent.
-    pub(crate) fn eligibility(&self, slot: AgentIx, now: Millis) -> EligibilityContext<'_> {
+    pub(crate) fn eligibility(&self, agent_ix: AgentIx, now: Millis) -> EligibilityContext<'_> {
         EligibilityContext {
             config: &self.config,
             clients: &self.clients,
             kinds: &self.kinds,
             quotas: &self.quotas,
             patterns: &self.patterns,
-            agent: &self.agents.slots[slot],
+            agent: &self.agents.slots[agent_ix],
             now,
         }
     }
 
     /// Collects the clients that may get an offer, using bit sets only.
-    fn update_candidates(&mut self, slot: AgentIx, traits: &ResourceTraits, cycle: &mut AllocationCycle) {
+    fn update_candidates(&mut self, agent_ix: AgentIx, traits: &ResourceTraits, cycle: &mut AllocationCycle) {
         let candidates = &mut cycle.candidates;
-        candidates.assign_difference(&self.clients.wanting, &self.agents.slots[slot].blocked);
+        candidates.assign_difference(&self.clients.wanting, &self.agents.slots[agent_ix].blocked);
         if traits.all_revocable {
             candidates.intersect(&self.clients.accept_revocable);
         }
@@ -215,7 +218,7 @@ impl Allocator {
             candidates.subtract(&cycle.exhausted);
         }
         if candidates.count() < before {
-            self.agents.withheld_for_quota.set(slot.0);
+            self.agents.withheld_for_quota.set(agent_ix.0);
         }
     }
 

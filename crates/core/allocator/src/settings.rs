@@ -28,8 +28,8 @@ impl Allocator {
         };
 
         let preference = self.framework_preference(framework);
-        if let Some(slot) = self.clients.framework(framework) {
-            for client in self.clients.of(slot) {
+        if let Some(framework_ix) = self.clients.framework(framework) {
+            for client in self.clients.of(framework_ix) {
                 self.tree.set_preference(self.clients.get(client).leaf, preference);
             }
         }
@@ -68,7 +68,7 @@ impl Allocator {
     pub fn set_whitelist(&mut self, hosts: Option<Whitelist>) {
         if self.whitelist != hosts {
             self.whitelist = hosts;
-            self.agents.waiting.unite(&self.agents.idle);
+            self.agents.waiting.unite(&self.agents.may_have_free);
             self.recount_quotas();
         }
     }
@@ -80,7 +80,7 @@ impl Allocator {
     }
 
     /// Returns true if the agent may be offered: it is known, active and on the whitelist.
-    pub(crate) fn is_offerable(&self, slot: AgentIx) -> bool {
-        self.agents.slots[slot].is_offerable(self.whitelist.as_ref())
+    pub(crate) fn is_offerable(&self, agent_ix: AgentIx) -> bool {
+        self.agents.slots[agent_ix].is_offerable(self.whitelist.as_ref())
     }
 }

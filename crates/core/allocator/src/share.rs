@@ -24,11 +24,11 @@ impl Share {
 
     /// Returns an exponentially distributed value with the rate `weight_thousandths`.
     ///
-    /// Among several such values, the probability of being the smallest is proportional to the weight. `draw`
-    /// holds 64 uniformly distributed bits.
-    pub fn drawn(draw: u64, weight_thousandths: u64) -> Self {
+    /// Among several such values, the probability of being the smallest is proportional to the weight.
+    /// `random_bits` holds 64 uniformly distributed bits.
+    pub fn drawn(random_bits: u64, weight_thousandths: u64) -> Self {
         // A double represents 52 bits plus a half exactly. The half excludes the results zero and one.
-        let part = ((draw >> 12) as f64 + 0.5) / (1u64 << 52) as f64;
+        let part = ((random_bits >> 12) as f64 + 0.5) / (1u64 << 52) as f64;
         Self(-part.ln() * WEIGHT_ONE as f64 / weight_thousandths.max(1) as f64)
     }
 
@@ -119,8 +119,8 @@ mod tests {
     fn weighted_random_draws_follow_the_weights() {
         let rounds = 20_000u64;
         let wins = (0..rounds).filter(|round| {
-            let draw = |who: u64| crate::hash::mix(crate::hash::mix(*round) ^ who);
-            Share::drawn(draw(1), 3000) < Share::drawn(draw(2), 1000)
+            let random_bits = |who: u64| crate::hash::mix(crate::hash::mix(*round) ^ who);
+            Share::drawn(random_bits(1), 3000) < Share::drawn(random_bits(2), 1000)
         });
         assert!(is_near(fraction(wins.count() as i64, rounds as i64), 0.75, 0.02));
         assert!(Share::drawn(0, 1000).as_f64().is_finite() && Share::drawn(u64::MAX, 1000) > Share::NONE);

@@ -94,7 +94,7 @@ impl SyntheticCluster {
     /// Records a plan without copying its resources.
     pub fn take_as_it_is(&mut self, plans: Vec<PlannedOffer>) {
         for plan in &plans {
-            self.allocator.take(&plan.framework, &plan.role, &plan.agent, &plan.resources);
+            self.allocator.track_allocation(&plan.framework, &plan.role, &plan.agent, &plan.resources);
         }
         self.offers.extend(plans);
     }
@@ -108,7 +108,7 @@ impl SyntheticCluster {
             if let Some(refuse_ms) = refuse_ms {
                 let until = now.saturating_add(Millis(refuse_ms));
                 let filter = RefuseFilter { refused: plan.resources, until };
-                self.allocator.refuse(&plan.framework, &plan.role, &plan.agent, filter);
+                self.allocator.add_offer_filter(&plan.framework, &plan.role, &plan.agent, filter);
             }
         }
     }
@@ -142,7 +142,7 @@ impl SyntheticCluster {
             let role = role(self.shape, number);
             for agent in 0..self.shape.agents {
                 let filter = RefuseFilter { refused: total.clone(), until };
-                self.allocator.refuse(&id, &role, &agent_id(agent), filter);
+                self.allocator.add_offer_filter(&id, &role, &agent_id(agent), filter);
             }
         }
     }

@@ -226,7 +226,7 @@ impl RemovalLimiter {
         }
 
         self.rate_limit.spend(agents.len());
-        context.counters.removed += agents.len() as u64;
+        context.counters.unreachable_proposals += agents.len() as u64;
         for piece in agents.chunks(PER_COMMAND_MAX) {
             context.propose_with_retry(Command::MarkUnreachable(MarkUnreachable { agents: piece.to_vec() }));
         }

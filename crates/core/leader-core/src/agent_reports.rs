@@ -23,7 +23,7 @@ impl Components {
     /// Handles a report. Reports on links that are not attached are ignored.
     pub(crate) fn reported(&mut self, context: &mut StepContext<'_>, link: Link, message: FromAgent) {
         let Some(agent) = self.links.agent_of(link).cloned() else {
-            context.counters.ignored += 1;
+            context.counters.messages_ignored += 1;
             return;
         };
 

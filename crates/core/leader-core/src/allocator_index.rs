@@ -82,7 +82,7 @@ impl AllocatorIndex {
     fn track_allocations(&mut self, agent: &Agent) {
         let holdings = agent.ledger.used().iter().chain(agent.ledger.offered());
         for ((framework, role), resources) in holdings {
-            self.allocator.take(framework, role, &agent.id, resources);
+            self.allocator.track_allocation(framework, role, &agent.id, resources);
         }
     }
 
@@ -146,7 +146,7 @@ impl AllocatorIndex {
             }
             Change::Revived { framework, roles } => self.allocator.revive(framework, roles),
             Change::Taken(Holding { framework, role, agent, resources }) => {
-                self.allocator.take(framework, role, agent, resources);
+                self.allocator.track_allocation(framework, role, agent, resources);
                 // Injected fault: offered resources still count as free.
                 if on(Fault::OverOffer) {
                     self.allocator.recover_resources(framework, role, agent, resources, RecoveryCause::Freed);
@@ -162,7 +162,7 @@ impl AllocatorIndex {
             Change::Converted { holding: Holding { framework, role, agent, resources }, made } => {
                 self.allocator.convert(framework, role, agent, resources, made);
             }
-            Change::Policy => self.set_allocation_settings(state),
+            Change::AllocationSettings => self.set_allocation_settings(state),
             Change::TaskAdded(framework, task) => {
                 if let Some(task) = state.task(framework, task) {
                     self.allocator.launched(framework, &task.role, &task.agent, now);
@@ -249,7 +249,12 @@ impl AllocatorIndex {
     }
 
     fn add_offer_filter(&mut self, filter: &ReplicatedFilter) {
-        self.allocator.refuse(&filter.framework, &filter.role, &filter.agent, filter.filter.clone());
+        self.allocator.add_offer_filter(
+            &filter.framework,
+            &filter.role,
+            &filter.agent,
+            filter.filter.clone(),
+        );
     }
 
     fn release(&mut self, holding: &Holding, how: Released, now: Millis) {
@@ -264,7 +269,7 @@ impl AllocatorIndex {
             && until > now
         {
             let filter = RefuseFilter { refused: resources.clone(), until };
-            self.allocator.refuse(framework, role, agent, filter);
+            self.allocator.add_offer_filter(framework, role, agent, filter);
         }
     }
 }

@@ -41,7 +41,7 @@ pub(crate) fn decide_attach(state: &State, hello: &Attach) -> Result<AttachDecis
     if agent.incarnation != state.incarnation() {
         return needed(AttachMethod::Unknown);
     }
-    if agent.owes_inventory {
+    if agent.must_send_inventory {
         return needed(AttachMethod::Differed);
     }
     if hello.inventory_wanted || hello.digest_form != DIGEST_FORM {

@@ -12,18 +12,18 @@ pub struct Counters {
     /// Agents that attached with an inventory because the digests differed.
     pub attached_differed: u64,
     /// Agents that attached with an inventory because they requested it or use another digest format.
-    pub attached_wanted: u64,
+    pub attached_inventory_requested: u64,
     /// Agents that attached with an inventory because the masters did not know them.
     pub attached_unknown: u64,
     /// Proposed detachments of agents.
     pub detached: u64,
     /// Proposals to mark an agent unreachable.
-    pub removed: u64,
+    pub unreachable_proposals: u64,
     /// Agents that should be marked unreachable but are held back, because too many agents are disconnected
     /// at once (current value).
     pub removals_held: u64,
     /// Proposed expirations of frameworks.
-    pub expired: u64,
+    pub framework_expiry_proposals: u64,
     /// Plans made, including empty ones.
     pub plans: u64,
     /// Offers planned.
@@ -35,7 +35,7 @@ pub struct Counters {
     /// Repeated status updates that were answered from the state without a command.
     pub updates_repeated: u64,
     /// Ignored messages from agents without an attached link.
-    pub ignored: u64,
+    pub messages_ignored: u64,
     /// Proposals that were too large for a log entry.
     pub too_large: u64,
 }
@@ -46,7 +46,7 @@ impl Counters {
             AttachMethod::Registered => self.attached_registered += 1,
             AttachMethod::Digest => self.attached_digest += 1,
             AttachMethod::Differed => self.attached_differed += 1,
-            AttachMethod::Wanted => self.attached_wanted += 1,
+            AttachMethod::Wanted => self.attached_inventory_requested += 1,
             AttachMethod::Unknown => self.attached_unknown += 1,
         }
     }

@@ -112,7 +112,7 @@ impl Frameworks {
             return context.timers.at(until, Timer::FailoverEnd(id.clone(), epoch));
         }
 
-        context.counters.expired += 1;
+        context.counters.framework_expiry_proposals += 1;
         let command = ExpireFailover { framework: id.clone(), disconnected: epoch };
         context.propose_with_retry(Command::ExpireFailover(command));
     }

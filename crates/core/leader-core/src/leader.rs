@@ -357,7 +357,7 @@ impl Components {
             | Change::ExecutorRemoved(_)
             | Change::Audited(_)
             | Change::Stack(_)
-            | Change::Policy => {}
+            | Change::AllocationSettings => {}
         }
     }
 

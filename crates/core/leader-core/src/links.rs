@@ -455,7 +455,7 @@ impl Links {
         }
 
         if self.replaced.remove(id) {
-            context.counters.removed += 1;
+            context.counters.unreachable_proposals += 1;
             let agents = vec![(id.clone(), agent.link)];
             return context.propose_with_retry(Command::MarkUnreachable(MarkUnreachable { agents }));
         }

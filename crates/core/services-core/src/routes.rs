@@ -25,7 +25,7 @@ use mesarch_types::{AgentId, Role, TaskState, text::first_few};
 use prost::Message;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::template::{has_own_network, needs_names, template_task};
+use crate::template::{has_own_network, template_task, uses_service_dns};
 
 /// Number of gone agents that a table lists.
 const GONE_AGENTS_MAX: usize = 64;
@@ -144,7 +144,7 @@ fn route(state: &State, stack: &Stack, name: &str, old: Option<&Arc<Route>>) -> 
             .into_iter()
             .filter_map(|(port, address)| Some((port, address?.to_string())))
             .collect(),
-        is_caller: all().any(|spec| needs_names(stack, name, spec)),
+        is_caller: all().any(|spec| uses_service_dns(stack, name, spec)),
         aliases: current.aliases.iter().cloned().collect(),
         is_single: !current.is_global && record.slots.len() <= 1,
         digest: 0,

@@ -24,7 +24,7 @@ use prost::Message;
 
 use crate::{
     context::Context,
-    template::{has_own_network, is_memory_limited, needs_names, template_task},
+    template::{has_own_network, is_memory_limited, template_task, uses_service_dns},
 };
 
 /// Encodes the overlay of the launch at this position in its step. Merging appends to lists, and replaces
@@ -107,7 +107,7 @@ pub fn pull_task(stack: &Stack, template: &Template) -> Vec<u8> {
 }
 
 fn service_label(stack: &Stack, service: &str, spec: &ServiceSpec) -> v1::Label {
-    let suffix = if needs_names(stack, service, spec) { " names" } else { "" };
+    let suffix = if uses_service_dns(stack, service, spec) { " names" } else { "" };
     label(SERVICE_LABEL, format!("{}/{service}{suffix}", stack.name))
 }
 

@@ -26,7 +26,7 @@ pub fn has_own_network(task: &TaskInfo) -> bool {
 
 /// Returns true if the instances of a service are containers with their own network, and have a service to
 /// call.
-pub fn needs_names(stack: &Stack, service: &str, spec: &ServiceSpec) -> bool {
+pub fn uses_service_dns(stack: &Stack, service: &str, spec: &ServiceSpec) -> bool {
     // For its own name alone, each instance of a log shipper would need the routes to all others.
     let has_target = stack.services.keys().any(|name| {
         !(spec.is_global && name == service)

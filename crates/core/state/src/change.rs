@@ -103,7 +103,7 @@ pub enum Change {
     /// An executor was removed.
     ExecutorRemoved(ExecutorKey),
     /// Weights, quotas, priorities, the whitelist or the policy changed.
-    Policy,
+    AllocationSettings,
     /// A record was added to the audit trail.
     Audited(Arc<AuditRecord>),
     /// The stack with this name was changed or removed, or its tasks, offers or agents changed.

@@ -123,7 +123,7 @@ fn check_task(state: &State, task: &Task) -> Result<(), Violation> {
     let pending = task.pending().and_then(|pending| pending.uuid);
     require(!task.unacknowledged || pending.is_some(), "a pending update has a uuid", id)?;
     require(pending.is_none() || pending != task.acknowledged, "an acknowledged update is not pending", id)?;
-    require(!task.ack_owed || task.acknowledged.is_some(), "an owed acknowledgement exists", id)?;
+    require(!task.is_ack_unconfirmed || task.acknowledged.is_some(), "an owed acknowledgement exists", id)?;
     require(task.reported || task.statuses.is_empty(), "statuses come from the agent", id)?;
     require(task.kill.is_none() || !task.state.is_terminal(), "a terminal task has no pending kill", id)
 }

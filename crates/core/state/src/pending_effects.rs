@@ -89,7 +89,7 @@ pub fn open_work_of_agent(state: &State, id: &AgentId) -> Vec<Effect> {
     effects.extend(launches(state, &tasks));
     effects.extend(tasks.iter().filter(|task| task.kill.is_some()).map(|task| kill(task)));
 
-    effects.extend(tasks.iter().filter(|task| task.ack_owed).filter_map(|task| acknowledge(task)));
+    effects.extend(tasks.iter().filter(|task| task.is_ack_unconfirmed).filter_map(|task| acknowledge(task)));
     for ((framework, task, launch), uuid) in &agent.forgetting {
         effects.push(Effect::SendAcknowledgement {
             agent: id.clone(),
@@ -111,7 +111,7 @@ pub fn open_work_of_agent(state: &State, id: &AgentId) -> Vec<Effect> {
 
 /// Returns true if the agent must receive a message about the task.
 pub(crate) fn is_owed_something(task: &Task) -> bool {
-    needs_launch(task) || task.kill.is_some() || task.ack_owed
+    needs_launch(task) || task.kill.is_some() || task.is_ack_unconfirmed
 }
 
 fn needs_launch(task: &Task) -> bool {

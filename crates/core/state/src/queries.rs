@@ -553,7 +553,7 @@ impl State {
         launch: LaunchId,
         uuid: UpdateUuid,
     ) -> bool {
-        let live = self.task(framework, task).filter(|live| live.ack_owed && live.agent == *agent);
+        let live = self.task(framework, task).filter(|live| live.is_ack_unconfirmed && live.agent == *agent);
         if live.is_some_and(|live| (live.launch, live.acknowledged) == (launch, Some(uuid))) {
             return true;
         }

@@ -33,10 +33,10 @@ pub(crate) struct Queued<O> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BatchThreshold {
     /// At least one command is urgent, or a deferrable command has waited for the maximum time.
-    Little,
+    AnyDue,
     /// The queued commands fill an entry. The proposer uses this threshold while entries are in flight: the
     /// next entry then also contains the commands that arrive until one of these entries is done.
-    Much,
+    FullEntry,
 }
 
 /// Limits of a queue.
@@ -104,7 +104,7 @@ impl<O> Queue<O> {
             waiting: Mutex::new(Waiting {
                 commands: VecDeque::new(),
                 bytes: 0,
-                wanted: BatchThreshold::Little,
+                wanted: BatchThreshold::AnyDue,
                 urgent: 0,
                 closed: false,
             }),
@@ -133,7 +133,7 @@ impl<O> Queue<O> {
                 if waiting.is_batch_ready(Instant::now(), wanted, &self.bounds) {
                     return;
                 }
-                waiting.due().filter(|_| wanted == BatchThreshold::Little)
+                waiting.due().filter(|_| wanted == BatchThreshold::AnyDue)
             };
             match due {
                 // The queue becomes ready when this time is reached. The next iteration checks it.
@@ -206,11 +206,11 @@ impl<O> Waiting<O> {
     /// Returns true if the queue has reached the threshold `wanted`. An urgent command also releases the
     /// deferrable commands before it, because the order must not change.
     fn is_batch_ready(&self, now: Instant, wanted: BatchThreshold, bounds: &QueueLimits) -> bool {
-        let is_little = || self.urgent > 0 || self.due().is_some_and(|due| due <= now);
-        self.is_much(bounds) || (wanted == BatchThreshold::Little && is_little())
+        let is_any_due = || self.urgent > 0 || self.due().is_some_and(|due| due <= now);
+        self.fills_entry(bounds) || (wanted == BatchThreshold::AnyDue && is_any_due())
     }
 
-    fn is_much(&self, bounds: &QueueLimits) -> bool {
+    fn fills_entry(&self, bounds: &QueueLimits) -> bool {
         self.commands.len() >= bounds.enough || self.bytes >= bounds.enough_bytes
     }
 
@@ -254,11 +254,11 @@ impl<O> QueuePermit<'_, O> {
         let due = command.options.can_wait.then(|| Instant::now() + queue.bounds.batch_delay);
         let must_notify = {
             let mut waiting = queue.waiting.lock();
-            let was_much = waiting.is_much(&queue.bounds);
+            let filled_entry = waiting.fills_entry(&queue.bounds);
             waiting.push(QueuedProposal { command, room, due });
             let is_news =
-                waiting.wanted == BatchThreshold::Little && (due.is_none() || waiting.commands.len() == 1);
-            is_news || (!was_much && waiting.is_much(&queue.bounds))
+                waiting.wanted == BatchThreshold::AnyDue && (due.is_none() || waiting.commands.len() == 1);
+            is_news || (!filled_entry && waiting.fills_entry(&queue.bounds))
         };
         if must_notify {
             queue.news.notify_one();
@@ -293,11 +293,11 @@ mod tests {
     }
 
     fn is_batch_ready(queue: &Queue<()>) -> bool {
-        queue.batch_ready(BatchThreshold::Little).now_or_never().is_some()
+        queue.batch_ready(BatchThreshold::AnyDue).now_or_never().is_some()
     }
 
     fn taken(queue: &Queue<()>) -> Vec<u64> {
-        queue.take(BatchThreshold::Little, |_, _| true).commands.iter().map(|command| command.term).collect()
+        queue.take(BatchThreshold::AnyDue, |_, _| true).commands.iter().map(|command| command.term).collect()
     }
 
     #[tokio::test]
@@ -321,7 +321,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_large_batches_are_sent_while_entries_are_in_flight() {
-        for (lengths, is_much) in [
+        for (lengths, fills_entry) in [
             (&[][..], false),
             (&[1, 1], false),
             (&[1, 1, 1], true),
@@ -332,7 +332,7 @@ mod tests {
             let queue = Arc::new(queue());
             let waits = tokio::spawn({
                 let queue = queue.clone();
-                async move { queue.batch_ready(BatchThreshold::Much).await }
+                async move { queue.batch_ready(BatchThreshold::FullEntry).await }
             });
             // The test runtime has one thread: the task runs until it waits, and runs again after a
             // notification.
@@ -341,14 +341,14 @@ mod tests {
                 put(&queue, command(1, *bytes, false));
             }
             tokio::task::yield_now().await;
-            assert_eq!(waits.is_finished(), is_much, "{lengths:?}");
+            assert_eq!(waits.is_finished(), fills_entry, "{lengths:?}");
             waits.abort();
             assert_eq!(
-                queue.take(BatchThreshold::Much, |_, _| true).commands.is_empty(),
-                !is_much,
+                queue.take(BatchThreshold::FullEntry, |_, _| true).commands.is_empty(),
+                !fills_entry,
                 "{lengths:?}"
             );
-            assert_eq!(taken(&queue).len(), if is_much { 0 } else { lengths.len() }, "{lengths:?}");
+            assert_eq!(taken(&queue).len(), if fills_entry { 0 } else { lengths.len() }, "{lengths:?}");
         }
     }
 
@@ -369,7 +369,7 @@ mod tests {
         let queue = Arc::new(Queue::new(QueueLimits { batch_delay, ..BOUNDS }));
         let waits = tokio::spawn({
             let queue = queue.clone();
-            async move { queue.batch_ready(BatchThreshold::Little).await }
+            async move { queue.batch_ready(BatchThreshold::AnyDue).await }
         });
         let began = Instant::now();
         put(&queue, command(1, 1, true));
@@ -386,7 +386,7 @@ mod tests {
             put(&queue, command(term, 1, false));
         }
         assert_eq!(taken(&queue), [1, 1]);
-        assert_eq!(queue.take(BatchThreshold::Little, |packed, _| packed == 0).commands.len(), 1);
+        assert_eq!(queue.take(BatchThreshold::AnyDue, |packed, _| packed == 0).commands.len(), 1);
         assert_eq!(taken(&queue), [2]);
         assert!(taken(&queue).is_empty());
     }
@@ -398,7 +398,7 @@ mod tests {
             put(&queue, command(1, 25, false));
         }
         assert!(queue.reserve(1).now_or_never().is_none(), "full by number and by bytes");
-        let batch = queue.take(BatchThreshold::Little, |packed, _| packed < 2);
+        let batch = queue.take(BatchThreshold::AnyDue, |packed, _| packed < 2);
         assert!(queue.reserve(1).now_or_never().is_none(), "full by bytes");
         drop(batch);
         assert!(queue.reserve(50).now_or_never().is_some());

@@ -173,7 +173,11 @@ impl Proposer {
     }
 
     fn threshold(&self) -> BatchThreshold {
-        if self.in_flight.len() < FULL_BATCHES_FROM { BatchThreshold::Little } else { BatchThreshold::Much }
+        if self.in_flight.len() < FULL_BATCHES_FROM {
+            BatchThreshold::AnyDue
+        } else {
+            BatchThreshold::FullEntry
+        }
     }
 
     async fn pack(&mut self) {

@@ -64,7 +64,7 @@ pub async fn launch(parent: &Arc<Container>, id: ContainerId, command: CommandIn
         let _ = fs::remove_dir_all(&meta);
         return Err(error);
     }
-    let process = ProcessId::noted(&meta.join(PROCESS)).ok_or_else(|| gone_error("the container"))?;
+    let process = ProcessId::from_file(&meta.join(PROCESS)).ok_or_else(|| gone_error("the container"))?;
     Ok(Nested { id, meta, process, group })
 }
 
@@ -124,11 +124,11 @@ pub fn recover(work_dir: &Path, has_groups: bool) -> Vec<(Nested, ProcessId)> {
     let entries =
         |directory: &Path| fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
     let runs = entries(&runs_meta(work_dir)).filter_map(|run| {
-        let executor = ProcessId::noted(&run.join(PROCESS))?;
+        let executor = ProcessId::from_file(&run.join(PROCESS))?;
         Some(entries(&run.join(NESTED)).map(move |container| (container, executor.clone())))
     });
     let found = runs.flatten().filter_map(|(meta, executor)| {
-        let process = ProcessId::noted(&meta.join(PROCESS))?;
+        let process = ProcessId::from_file(&meta.join(PROCESS))?;
         let id = ContainerId::decode(fs::read(meta.join(ID)).ok()?.as_slice()).ok()?;
         // The control group of the monitor contains the whole container.
         let group = has_groups.then(|| Cgroup::of_process(process.pid)).flatten();

@@ -57,7 +57,7 @@ impl ProcessId {
 
     /// Reads the identity that a process has written to `path`. Returns `None` if the file is missing or
     /// incomplete.
-    pub(crate) fn noted(path: &Path) -> Option<Self> {
+    pub(crate) fn from_file(path: &Path) -> Option<Self> {
         fs::read_to_string(path).ok()?.lines().next()?.parse().ok()
     }
 

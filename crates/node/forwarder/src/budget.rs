@@ -176,7 +176,7 @@ impl Budget {
 
 impl Permit<'_> {
     /// Runs the work of the connection. Returns `None` if the connection must make room for another one.
-    pub(crate) async fn run<T>(mut self, work: impl Future<Output = T>) -> Option<T> {
+    pub(crate) async fn run_until_evicted<T>(mut self, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
             _ = &mut self.evicted => None,
@@ -198,7 +198,10 @@ mod tests {
     use super::*;
 
     fn are_open(permits: Vec<Permit<'_>>) -> Vec<bool> {
-        permits.into_iter().map(|permit| permit.run(async {}).now_or_never().flatten().is_some()).collect()
+        permits
+            .into_iter()
+            .map(|permit| permit.run_until_evicted(async {}).now_or_never().flatten().is_some())
+            .collect()
     }
 
     #[test]

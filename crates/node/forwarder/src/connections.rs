@@ -116,7 +116,8 @@ pub(crate) async fn from_client(
     };
 
     let permit = shared.published_budget.acquire(&port_holder(request.port), &source_of(source))?;
-    let forwarded = permit.run(forward(shared, std::future::ready(Some(client)), request, None)).await;
+    let forwarded =
+        permit.run_until_evicted(forward(shared, std::future::ready(Some(client)), request, None)).await;
     // `None` means that the budget has evicted the connection.
     forwarded.unwrap_or(Ok(())).map_err(|error| ServeError::Client { port, error })
 }
@@ -161,7 +162,7 @@ async fn identify<T>(
     shared
         .unidentified
         .acquire_unidentified(holder, source)?
-        .run(timeout(IDENTIFY_WITHIN, step))
+        .run_until_evicted(timeout(IDENTIFY_WITHIN, step))
         .await?
         .ok()?
 }
@@ -195,7 +196,11 @@ pub(crate) async fn from_container(
 
     let request =
         ConnectRequest { caller: Some(caller.clone()), port: port.into(), ..ConnectRequest::default() };
-    permit.run(forward(shared, client, request, Some(&destination))).await.unwrap_or(Ok(())).map_err(failed)
+    permit
+        .run_until_evicted(forward(shared, client, request, Some(&destination)))
+        .await
+        .unwrap_or(Ok(()))
+        .map_err(failed)
 }
 
 /// Waits until a container is registered with this address.
@@ -240,7 +245,7 @@ pub(crate) async fn from_peer(shared: &Shared, stream: TcpStream, source: IpAddr
     let reply = ConnectReply { error, published_digest: shared.current_digest() };
     match (write_frame(&mut stream, &reply).await, opened) {
         (Ok(()), Ok((permit, agent, server))) => tokio::select! {
-            _ = permit.run(copy_both(End { stream, socket: socket.clone() }, server.clone().into())) => {}
+            _ = permit.run_until_evicted(copy_both(End { stream, socket: socket.clone() }, server.clone().into())) => {}
             () = revocation(shared, [&server, &socket], agent.as_ref(), has_route) => {}
         },
         // A reset could overtake the reply.
@@ -320,8 +325,8 @@ async fn open(
         for (name, instance) in candidates(shared, &table, &request, destination) {
             request.target = Some(name.clone());
             if is_retry {
-                let has_turn = shared.refusals.take_turn(&request, Instant::now());
-                if !has_turn {
+                let may_attempt = shared.refusals.try_start_attempt(&request, Instant::now());
+                if !may_attempt {
                     continue;
                 }
             }

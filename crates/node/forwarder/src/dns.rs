@@ -94,7 +94,7 @@ pub(crate) async fn serve_stream(shared: &Shared, mut stream: TcpStream, source:
 /// At the limit, the container with the most open queries loses its oldest one.
 async fn within_budget(shared: &Shared, source: IpAddr, work: impl Future) {
     if let Some(permit) = shared.queries.acquire_unidentified(HOLDER, source) {
-        let _ = permit.run(timeout(ANSWER_WITHIN, work)).await;
+        let _ = permit.run_until_evicted(timeout(ANSWER_WITHIN, work)).await;
     }
 }
 
@@ -115,8 +115,7 @@ async fn answer(shared: &Shared, source: IpAddr, query: &[u8], transport: Transp
     let [0..0x80, _, 0, 1, 0, 0, 0, 0, 0, 0 | 1] = query.get(2..12)? else { return None };
     let container = container_at(shared, source).await?;
     // The first queries can arrive while the rules are being installed.
-    let mut blocks = shared.virtual_ips.subscribe();
-    let block = (*blocks.wait_for(Option::is_some).await.ok()?).flatten()?;
+    let block = shared.wait_for_virtual_ips().await?;
     if let Some(reply) = own_reply(query, transport, |name| addresses(shared, &container, block, name)) {
         return Some(reply);
     }

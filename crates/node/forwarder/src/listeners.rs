@@ -24,7 +24,7 @@ use crate::{
     handover::InheritedSockets,
     handshakes::{self, Queue},
     redirect::{Ports, Redirect, VirtualIpBlock},
-    shared::{Config, Shared},
+    shared::{Config, Shared, VirtualIps},
 };
 
 /// Maximum number of connections that wait to be accepted.
@@ -211,14 +211,14 @@ async fn keep_names(
     // The agent sends its settings before the table.
     let config = shared.config().and_then(|config| Some((config.settings.owner, config.name_network?)));
     let Some((owner, range)) = config else {
-        report_names_fault(shared, "the agent has sent no range for their addresses".to_owned());
+        report_dns_fault(shared, "the agent has sent no range for their addresses".to_owned());
         return std::future::pending().await;
     };
     let mut redirect = Redirect::new(owner);
     let (ports, _serving) = loop {
         match listen_for_containers(shared, inherited.take()).await {
             Ok(listeners) => break listeners,
-            Err(error) => report_names_fault(shared, error.to_string()),
+            Err(error) => report_dns_fault(shared, error.to_string()),
         }
         sleep(RETRY_PAUSE).await;
     };
@@ -229,7 +229,7 @@ async fn keep_names(
             Ok(block) => {
                 failures = 0;
                 keep_queue(shared, block, &mut queue).await;
-                shared.virtual_ips.send_replace(Some(Some(block)));
+                shared.virtual_ips.send_replace(VirtualIps::Ready(block));
                 *shared.dns_fault.lock() = None;
                 let check_queue = async {
                     loop {
@@ -245,7 +245,7 @@ async fn keep_names(
             // A container that starts without names never gets them, so a single failure does not count.
             Err(_) if failures == 0 => failures += 1,
             Err(error) => {
-                report_names_fault(shared, error.to_string());
+                report_dns_fault(shared, error.to_string());
                 sleep(RULE_INTERVAL).await;
             }
         }
@@ -292,9 +292,13 @@ async fn keep_queue(
 }
 
 /// New containers still get an earlier block. Its rule may be intact, and will be installed again.
-fn report_names_fault(shared: &Shared, reason: String) {
+fn report_dns_fault(shared: &Shared, reason: String) {
     *shared.dns_fault.lock() = Some(reason);
-    shared.virtual_ips.send_modify(|block| *block = Some(block.flatten()));
+    shared.virtual_ips.send_modify(|state| {
+        if matches!(state, VirtualIps::NotTried) {
+            *state = VirtualIps::Failed;
+        }
+    });
 }
 
 /// Compares the connections that match the rule with those that arrive. Returns when the rule is gone.

@@ -26,7 +26,7 @@ use mesarch_proto::forwarder::{
 };
 use mesarch_routes::Table;
 use tokio::{
-    io::AsyncReadExt,
+    io::{AsyncRead, AsyncReadExt},
     net::{UnixListener, UnixStream},
     task::{JoinSet, spawn_blocking},
     time::{Instant, sleep, timeout},
@@ -244,7 +244,6 @@ async fn send_resolver_address(
     instance: &InstanceName,
 ) -> io::Result<()> {
     let mut tables = shared.table.subscribe();
-    let mut blocks = shared.virtual_ips.subscribe();
     let wait_for_block = async {
         let uses_service_dns =
             |table: &Table| table.instance(instance).map(|(route, _)| route.service.is_caller);
@@ -256,16 +255,19 @@ async fn send_resolver_address(
         if !uses_service_dns(&table)? {
             return None;
         }
-        // The outer `None` means "not tried yet", and the inner one "failed".
-        blocks.wait_for(Option::is_some).await.ok()?.flatten()
+        shared.wait_for_virtual_ips().await
     };
 
     let address = tokio::select! {
         block = wait_for_block => block.map(|block| block.resolver().to_string()).unwrap_or_default(),
-        // The executor sends nothing more, so this waits until it closes the stream.
-        _ = stream.read_u8() => return Ok(()),
+        _ = wait_for_close(&mut stream) => return Ok(()),
     };
     write_frame(&mut stream, &Resolver { address }).await
+}
+
+/// Waits until the executor closes the stream. It sends nothing after its request, so one read is enough.
+async fn wait_for_close(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<()> {
+    stream.read_u8().await.map(drop)
 }
 
 async fn register(shared: &Shared, mut stream: UnixStream, container: Container) -> io::Result<()> {
@@ -282,8 +284,7 @@ async fn register(shared: &Shared, mut stream: UnixStream, container: Container)
         Ok::<_, io::Error>(())
     };
     let ended = tokio::select! {
-        // The executor sends nothing more, so this waits until it closes the stream.
-        ended = reader.read_u8() => ended.map(drop),
+        ended = wait_for_close(&mut reader) => ended,
         ended = write => ended,
     };
 

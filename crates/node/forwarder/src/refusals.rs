@@ -38,7 +38,7 @@ fn port_key(attempts: &Attempts, port: u32) -> Option<u32> {
 
 impl Refusals {
     /// Returns true if the request may be repeated now, and counts that as an attempt.
-    pub(crate) fn take_turn(&self, request: &ConnectRequest, now: Instant) -> bool {
+    pub(crate) fn try_start_attempt(&self, request: &ConnectRequest, now: Instant) -> bool {
         let mut all = self.0.lock();
         let last = all
             .get_mut(&key(request))
@@ -82,13 +82,13 @@ mod tests {
         let refusals = Refusals::default();
         let now = Instant::now();
         refusals.record(&request(1), false, now);
-        assert_eq!([1, 5432].map(|port| refusals.take_turn(&request(port), now)), [false, true]);
+        assert_eq!([1, 5432].map(|port| refusals.try_start_attempt(&request(port), now)), [false, true]);
 
         for port in 2..100 {
             refusals.record(&request(port), false, now);
         }
         assert_eq!(
-            (1..100).filter(|port| refusals.take_turn(&request(*port), now + RETRY_INTERVAL)).count(),
+            (1..100).filter(|port| refusals.try_start_attempt(&request(*port), now + RETRY_INTERVAL)).count(),
             PORTS_MAX + 1
         );
     }

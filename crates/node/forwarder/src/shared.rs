@@ -78,8 +78,17 @@ impl Config {
     }
 }
 
-/// The addresses of the names; `None` if the rule could never be installed.
-pub(crate) type NamesBlock = Option<VirtualIpBlock>;
+/// The state of the addresses that service DNS returns.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) enum VirtualIps {
+    /// No attempt to install the redirect has ended. The first one starts when a container needs service DNS.
+    #[default]
+    NotTried,
+    /// The redirect could never be installed.
+    Failed,
+    /// The redirect has been installed for these addresses.
+    Ready(VirtualIpBlock),
+}
 
 pub(crate) struct Shared {
     pub(crate) config: watch::Sender<Option<Arc<Config>>>,
@@ -90,8 +99,7 @@ pub(crate) struct Shared {
     pub(crate) silent: watch::Sender<Vec<(Arc<str>, State)>>,
     pub(crate) staleness: Mutex<Staleness>,
     pub(crate) containers: watch::Sender<Containers>,
-    /// `None` until a container needs names.
-    pub(crate) virtual_ips: watch::Sender<Option<NamesBlock>>,
+    pub(crate) virtual_ips: watch::Sender<VirtualIps>,
     /// The reason why the rule cannot be installed now.
     pub(crate) dns_fault: Mutex<Option<String>>,
     /// The reason why handshakes do not wait for an instance.
@@ -176,5 +184,15 @@ impl Shared {
 
     pub(crate) fn take_failures(&self) -> Vec<String> {
         Vec::from_iter(std::mem::take(&mut *self.failures.lock()))
+    }
+
+    /// Waits for the first attempt to install the redirect. Returns `None` if no attempt has succeeded.
+    pub(crate) async fn wait_for_virtual_ips(&self) -> Option<VirtualIpBlock> {
+        let mut states = self.virtual_ips.subscribe();
+        let state = *states.wait_for(|state| !matches!(state, VirtualIps::NotTried)).await.ok()?;
+        match state {
+            VirtualIps::Ready(block) => Some(block),
+            VirtualIps::NotTried | VirtualIps::Failed => None,
+        }
     }
 }

@@ -31,7 +31,7 @@ const DONE: &str = "done-";
 /// are limited.
 pub(crate) const AGENTS_PER_CONNECTION: usize = 10;
 /// Number of registered agents between two progress messages.
-const TOLD_EVERY: usize = 500;
+const AGENTS_PER_PROGRESS_MESSAGE: usize = 500;
 /// Polling interval for the progress.
 pub(crate) const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// Number of agents that register concurrently.
@@ -292,7 +292,7 @@ async fn start_agents(cluster: &Cluster, count: usize) -> anyhow::Result<Vec<Sim
         if number % AGENTS_PER_CONNECTION == AGENTS_PER_CONNECTION - 1 {
             channel = connect(&cluster.leader).await?;
         }
-        if number % TOLD_EVERY == TOLD_EVERY - 1 {
+        if number % AGENTS_PER_PROGRESS_MESSAGE == AGENTS_PER_PROGRESS_MESSAGE - 1 {
             eprintln!("{} of {count} agents", agents.len());
         }
         while starting.len() >= AGENTS_AT_ONCE {

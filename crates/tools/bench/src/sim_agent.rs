@@ -15,8 +15,8 @@ use futures::FutureExt;
 use mesarch_agent::add_message;
 use mesarch_proto::{
     link::{
-        FromAgent, ToAgent, agent_link_client::AgentLinkClient, from_agent::Kind as Say,
-        to_agent::Kind as Hear,
+        FromAgent, ToAgent, agent_link_client::AgentLinkClient, from_agent::Kind as FromAgentKind,
+        to_agent::Kind as ToAgentKind,
     },
     mesos::v1::{Resource, value},
 };
@@ -157,8 +157,8 @@ async fn serve(channel: Channel, tasks: &mut Tasks, attached: impl Fn(u64)) -> a
         while let Some(message) = next {
             let fence = message.fence.context("a message without a fence")?;
             if let Some(kind) = message.kind {
-                welcome = welcome.or(matches!(kind, Hear::Attached(_)).then_some(fence.term));
-                for answer in tasks.hear(&fence, kind)? {
+                welcome = welcome.or(matches!(kind, ToAgentKind::Attached(_)).then_some(fence.term));
+                for answer in tasks.handle_message(&fence, kind)? {
                     add_message(&mut answers, answer);
                 }
             }
@@ -177,7 +177,7 @@ async fn serve(channel: Channel, tasks: &mut Tasks, attached: impl Fn(u64)) -> a
     }
 }
 
-fn say(kind: Say) -> FromAgent {
+fn say(kind: FromAgentKind) -> FromAgent {
     FromAgent { kind: Some(kind) }
 }
 

@@ -132,7 +132,7 @@ impl World {
                 }
             }
             Output::StartExecutor(start) => self.start_executor(agent, *start),
-            Output::ToExecutor(run, event) => self.executor_told(agent, &run, event),
+            Output::ToExecutor(run, event) => self.deliver_to_executor(agent, &run, event),
             Output::KillExecutor(run) => self.exit(agent, &run),
             Output::ToMaster(message) => {
                 if let Some(conn) = self.hosts[agent].conn {

@@ -129,7 +129,7 @@ impl Watch {
         uuid: UpdateUuid,
         state: TaskState,
     ) {
-        let in_order = self.updates.told(framework, task, uuid, state);
+        let in_order = self.updates.check_received(framework, task, uuid, state);
         self.note(in_order);
     }
 

@@ -116,7 +116,7 @@ fn main() -> ExitCode {
     let began = Instant::now();
     let mut played = 0_u64;
     let mut failed = 0_u64;
-    let mut told = began;
+    let mut last_progress = began;
     let mut returns = Returns::default();
     play(&arguments, |seed, report| {
         played += 1;
@@ -124,8 +124,8 @@ fn main() -> ExitCode {
         if let Some(report) = report {
             returns.add(report.returns);
         }
-        if told.elapsed() > REPORT_EVERY {
-            told = Instant::now();
+        if last_progress.elapsed() > REPORT_EVERY {
+            last_progress = Instant::now();
             eprintln!("{played} of {} seeds, {failed} failed", seeds.end - seeds.start);
         }
     });
@@ -140,10 +140,10 @@ fn main() -> ExitCode {
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Runs all seeds and passes each report to `hear`; `None` if the simulation panicked.
-fn play(arguments: &Arguments, mut hear: impl FnMut(u64, Option<Report>)) {
+/// Runs all seeds and passes each report to `on_report`; `None` if the simulation panicked.
+fn play(arguments: &Arguments, mut on_report: impl FnMut(u64, Option<Report>)) {
     let Range { start, end } = arguments.seeds();
-    let (sender, told) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     let next = AtomicU64::new(start);
     thread::scope(|scope| {
         for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
@@ -160,8 +160,8 @@ fn play(arguments: &Arguments, mut hear: impl FnMut(u64, Option<Report>)) {
             });
         }
         drop(sender);
-        for (seed, report) in told {
-            hear(seed, report);
+        for (seed, report) in receiver {
+            on_report(seed, report);
         }
     });
 }

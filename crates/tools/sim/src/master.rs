@@ -75,7 +75,7 @@ pub(crate) struct Stream {
 
 impl Master {
     /// Returns true if all applied entries have been passed to the leader.
-    pub(crate) fn is_told(&self) -> bool {
+    pub(crate) fn is_leader_caught_up(&self) -> bool {
         self.held.is_empty()
     }
 }

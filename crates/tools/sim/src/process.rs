@@ -114,7 +114,7 @@ impl World {
     }
 
     /// Delivers an event to the executor if its stream is open.
-    pub(crate) fn executor_told(&mut self, agent: usize, run: &Run, event: ExecutorEvent) {
+    pub(crate) fn deliver_to_executor(&mut self, agent: usize, run: &Run, event: ExecutorEvent) {
         let process = self.hosts[agent].processes.get_mut(run).filter(|process| process.subscribed);
         let Some(process) = process else { return };
         match event {

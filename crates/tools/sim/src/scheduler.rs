@@ -39,7 +39,7 @@ pub(crate) struct Scheduler {
     pub(crate) is_silent: bool,
     /// For each task: true if the scheduler has received its final state. The key includes the framework,
     /// because a removed framework starts again with a new id.
-    pub(crate) told: BTreeMap<(FrameworkId, TaskId), bool>,
+    pub(crate) has_final_state: BTreeMap<(FrameworkId, TaskId), bool>,
     named: u64,
     /// Ids of ended tasks, which can be reused.
     spare: BTreeSet<TaskId>,
@@ -52,8 +52,8 @@ impl Scheduler {
     }
 
     /// Records a task state from an update with or without a uuid.
-    fn hear(&mut self, framework: &FrameworkId, task: &TaskId, state: TaskState) {
-        *self.told.entry((framework.clone(), task.clone())).or_default() |= state.is_terminal();
+    fn record_state(&mut self, framework: &FrameworkId, task: &TaskId, state: TaskState) {
+        *self.has_final_state.entry((framework.clone(), task.clone())).or_default() |= state.is_terminal();
         if state.is_terminal() {
             self.spare.insert(task.clone());
         }
@@ -61,7 +61,7 @@ impl Scheduler {
 
     /// Records the launch of a task, whose id may be reused.
     pub(crate) fn begin(&mut self, framework: &FrameworkId, task: &TaskId) {
-        self.told.insert((framework.clone(), task.clone()), false);
+        self.has_final_state.insert((framework.clone(), task.clone()), false);
         self.spare.remove(task);
     }
 
@@ -130,7 +130,7 @@ impl World {
         self.soon(1, 60, Event::Call { scheduler: number, call: Call::Command(command) });
     }
 
-    pub(crate) fn told(&mut self, number: usize, epoch: Epoch, news: News) {
+    pub(crate) fn deliver_to_scheduler(&mut self, number: usize, epoch: Epoch, news: News) {
         let scheduler = &mut self.schedulers[number];
         match news {
             News::Subscribed { framework, stream, resumed } => {
@@ -154,7 +154,7 @@ impl World {
             }
             News::Removed => self.start_anew(number),
             other if scheduler.stream.as_ref().is_some_and(|(current, _)| *current == epoch) => {
-                self.told_on_stream(number, other);
+                self.deliver_on_stream(number, other);
             }
             _ => {}
         }
@@ -172,7 +172,7 @@ impl World {
         self.soon(1, 500, Event::Subscribe { scheduler: number });
     }
 
-    fn told_on_stream(&mut self, number: usize, news: News) {
+    fn deliver_on_stream(&mut self, number: usize, news: News) {
         let scheduler = &mut self.schedulers[number];
         let Some(framework) = scheduler.id.clone() else {
             return;
@@ -185,7 +185,7 @@ impl World {
             }
             News::Rescind(offer) => drop(scheduler.offers.remove(&offer)),
             News::Update { task, uuid, state, agent } => {
-                scheduler.hear(&framework, &task, state);
+                scheduler.record_state(&framework, &task, state);
                 self.watch.updated(&framework, &task, uuid, state);
                 self.acknowledge(number, framework, agent, task, uuid);
             }
@@ -196,7 +196,7 @@ impl World {
                     self.call(number, Command::AcknowledgeOperation(acknowledge));
                 }
             }
-            News::Status { task, state } => scheduler.hear(&framework, &task, state),
+            News::Status { task, state } => scheduler.record_state(&framework, &task, state),
             News::Closed => {
                 scheduler.stream = None;
                 self.soon(1, 1000, Event::Subscribe { scheduler: number });

@@ -216,7 +216,7 @@ impl World {
             StackChange::Deploy(revision) if base == 0 => StackChange::Create {
                 framework: framework_spec(name, &Role::any(), "nobody"),
                 revision,
-                is_run: false,
+                is_detached_run: false,
             },
             other => other,
         };

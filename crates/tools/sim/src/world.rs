@@ -306,7 +306,7 @@ impl World {
             Event::Executor { agent, run, act } => self.executor_acts(agent, &run, act),
             Event::Subscribe { scheduler } => self.subscribe(scheduler),
             Event::Call { scheduler, call } => self.called(scheduler, call),
-            Event::Tell { scheduler, epoch, news } => self.told(scheduler, epoch, news),
+            Event::Tell { scheduler, epoch, news } => self.deliver_to_scheduler(scheduler, epoch, news),
             Event::Written { framework, epoch, position } => {
                 self.written(Input::Delivered { framework, epoch, up_to: position });
             }
@@ -331,7 +331,7 @@ impl World {
     }
 
     fn check_index(&mut self) {
-        let Some(leader) = self.master.leader.as_ref().filter(|_| self.master.is_told()) else {
+        let Some(leader) = self.master.leader.as_ref().filter(|_| self.master.is_leader_caught_up()) else {
             return;
         };
         let agrees = leader.check_index(&self.master.state);
@@ -344,7 +344,7 @@ impl World {
         self.returns.add(Returns {
             digest: counters.attached_digest,
             differed: counters.attached_differed,
-            wanted: counters.attached_wanted,
+            wanted: counters.attached_inventory_requested,
             unknown: counters.attached_unknown,
         });
     }

@@ -157,7 +157,7 @@ impl View {
                 events.extend(self.agents.iter().flat_map(|row| self.agent_events(row)));
                 let gone = self.state.gone_agents().filter(|(_, gone)| gone.wall.0 >= since);
                 events.extend(gone.map(|(id, gone)| {
-                    event(Kind::Agent, id.as_str(), self.short(id).to_owned(), gone.wall, "removed")
+                    event(Kind::Agent, id.as_str(), self.short_id(id).to_owned(), gone.wall, "removed")
                 }));
                 events.extend(self.frameworks.iter().flat_map(|row| self.framework_events(row)));
                 let recent =

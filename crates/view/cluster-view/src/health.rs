@@ -72,7 +72,8 @@ pub struct AgentHealth {
     /// The agents that have conditions.
     pub conditions: ConditionsByAgent,
     /// True while the leader lacks disk space or memory. It then offers no agent, and pauses all stacks.
-    pub is_leader_full: bool,
+    #[serde(rename = "is_leader_full")]
+    pub leader_has_shortage: bool,
 }
 
 /// A master.

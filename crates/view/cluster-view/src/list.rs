@@ -116,7 +116,7 @@ impl View {
                     (states.is_empty() || states.contains(&row.state))
                         && finds(
                             row.agent.id.as_str(),
-                            &[self.short(&row.agent.id), &row.agent.spec.hostname],
+                            &[self.short_id(&row.agent.id), &row.agent.spec.hostname],
                         )
                 });
                 let rows = page(request, &mut objects, rows, |row| {
@@ -138,7 +138,7 @@ impl View {
                     } else {
                         states.contains(&row.state)
                     };
-                    id == search || is_listed && finds(id, &[self.short(id), &row.name])
+                    id == search || is_listed && finds(id, &[self.short_id(id), &row.name])
                 });
                 let rows = page(request, &mut objects, rows, |row| {
                     key("", row.framework.registered.0, 0, row.framework.id.as_str())
@@ -224,7 +224,7 @@ impl View {
             let host = self.agent(offer.agent.as_str()).map_or("", |row| &row.agent.spec.hostname);
             agent.is_none_or(|row| row.agent.id == offer.agent)
                 && framework.is_none_or(|row| row.framework.id == offer.framework)
-                && [self.short(&offer.id), name, host].iter().any(|text| text.contains(&request.search))
+                && [self.short_id(&offer.id), name, host].iter().any(|text| text.contains(&request.search))
         });
         let rows = page(request, objects, rows, |offer| {
             key("", offer.issued.0, offer.id.as_str().len() as u64, offer.id.as_str())

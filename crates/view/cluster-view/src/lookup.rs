@@ -135,7 +135,7 @@ impl View {
             found.retain(|row| row.state != AgentState::Replaced);
         }
         let label = |row: &AgentRow| {
-            format!("{} ({}, {})", self.short(&row.agent.id), row.agent.spec.hostname, row.state)
+            format!("{} ({}, {})", self.short_id(&row.agent.id), row.agent.spec.hostname, row.state)
         };
         self.only(Kind::Agent, name, &found, label)
     }
@@ -160,7 +160,7 @@ impl View {
         {
             found = vec![last];
         }
-        let label = |row: &FrameworkRow| format!("{} ({})", self.short(&row.framework.id), row.state);
+        let label = |row: &FrameworkRow| format!("{} ({})", self.short_id(&row.framework.id), row.state);
         self.only(Kind::Framework, name, &found, label)
     }
 
@@ -218,7 +218,7 @@ impl View {
     /// a live one, else the newest.
     fn choose_instance<'a>(&self, name: &str, found: &[&'a TaskRow]) -> Option<&'a TaskRow> {
         let first = found.first()?;
-        let stack = self.state.stack_of(&first.task.framework).filter(|stack| !stack.is_run)?;
+        let stack = self.state.stack_of(&first.task.framework).filter(|stack| !stack.is_detached_run)?;
         let (service, ..) = stack.parse_task_id(&first.task.spec.id)?;
         let without_stack = name.strip_prefix(&*stack.name).and_then(|rest| rest.strip_prefix(['/', '_']));
         let is_named = name == service || without_stack.is_some_and(|rest| split_slot(rest).0 == service);
@@ -236,7 +236,7 @@ impl View {
     /// must not find the tasks of a stack `webshop`.
     fn id_prefixes(&self, text: &str) -> Vec<String> {
         let mut prefixes = Vec::new();
-        for row in self.stacks().iter().filter(|row| !row.stack.is_run) {
+        for row in self.stacks().iter().filter(|row| !row.stack.is_detached_run) {
             let stack = &*row.stack.name;
             let without_stack = text.strip_prefix(stack).and_then(|rest| rest.strip_prefix('_'));
             let names = row.services.iter().map(|service| &*service.name);
@@ -307,7 +307,7 @@ impl View {
         if let [first, second, ..] = found[..]
             && (first.id() == second.id() || found.iter().any(|row| row.id() == name))
         {
-            let frameworks = first_few(found.iter().map(|row| self.short(&row.task.framework)));
+            let frameworks = first_few(found.iter().map(|row| self.short_id(&row.task.framework)));
             return Err(QueryError::Ambiguous(format!(
                 "several frameworks have a task {:?}; choose with --framework: {frameworks}",
                 shortened(name)
@@ -388,11 +388,11 @@ impl View {
         let roles = if request.kind() == Kind::Role { self.role_messages() } else { Default::default() };
         let names: Box<dyn Iterator<Item = &str>> = match request.kind() {
             Kind::Agent => Box::new(
-                self.agents.iter().flat_map(|row| [&*row.agent.spec.hostname, self.short(&row.agent.id)]),
+                self.agents.iter().flat_map(|row| [&*row.agent.spec.hostname, self.short_id(&row.agent.id)]),
             ),
             Kind::Framework => {
                 let present = self.frameworks.iter().filter(|row| row.state != FrameworkState::Removed);
-                Box::new(present.flat_map(|row| [&*row.name, self.short(&row.framework.id)]))
+                Box::new(present.flat_map(|row| [&*row.name, self.short_id(&row.framework.id)]))
             }
             Kind::Task => {
                 let live = self.tasks.iter().filter(|row| !row.state.is_terminal());

@@ -63,7 +63,7 @@ impl View {
         let attributes = agent.spec.attributes.iter();
         cluster::Agent {
             id: agent.id.to_string(),
-            short_id: self.short(&agent.id).to_owned(),
+            short_id: self.short_id(&agent.id).to_owned(),
             hostname: agent.spec.hostname.to_string(),
             address: row.address(),
             state: row.state.into(),
@@ -97,7 +97,7 @@ impl View {
         let info = fields::FrameworkInfo(&spec.info);
         cluster::Framework {
             id: framework.id.to_string(),
-            short_id: self.short(&framework.id).to_owned(),
+            short_id: self.short_id(&framework.id).to_owned(),
             name: shortened(&spec.name),
             state: row.state.into(),
             roles: spec.roles.iter().map(Role::to_string).collect(),
@@ -107,7 +107,7 @@ impl View {
             webui_url: reports::web_address(framework).unwrap_or_default().to_owned(),
             failover_timeout: spec.failover_timeout.0 as f64 / 1000.0,
             is_run: info.label(RUN_LABEL).is_some()
-                || self.state.stack_of(&framework.id).is_some_and(|stack| stack.is_run),
+                || self.state.stack_of(&framework.id).is_some_and(|stack| stack.is_detached_run),
             is_stack: framework.is_built_in(),
             used_resources: row.usage.used.by_name(),
             offered_resources: row.usage.offered.by_name(),
@@ -183,7 +183,7 @@ impl View {
     pub(crate) fn offer_message(&self, offer: &Offer) -> cluster::Offer {
         cluster::Offer {
             id: offer.id.to_string(),
-            short_id: self.short(&offer.id).to_owned(),
+            short_id: self.short_id(&offer.id).to_owned(),
             framework_id: offer.framework.to_string(),
             framework_name: self
                 .framework(offer.framework.as_str())

@@ -256,7 +256,7 @@ impl View {
         if self.agents_with(AgentState::Active) == 1 {
             return remedy.to_owned();
         }
-        format!("{remedy}. `mesarch deactivate {}` keeps tasks away", self.short(&agent.agent.id))
+        format!("{remedy}. `mesarch deactivate {}` keeps tasks away", self.short_id(&agent.agent.id))
     }
 
     /// The service and the template of a task that is an instance of a stack.
@@ -286,7 +286,7 @@ impl View {
             "The tasks have ended, but their framework does not acknowledge this",
             format!(
                 "Start or tear down the framework. `mesarch reactivate {}` takes the drain back",
-                self.short(&row.agent.id)
+                self.short_id(&row.agent.id)
             ),
         );
         Some(about(found, Kind::Agent, [&row.agent.id], since))
@@ -320,7 +320,7 @@ impl View {
 
     fn of_framework(&self, row: &FrameworkRow, code: Code, health: &Health) -> Problem {
         let name = &row.name;
-        let id = self.short(&row.framework.id);
+        let id = self.short_id(&row.framework.id);
         let found = match code {
             Code::FrameworkDisconnected if has_stack_principal(&row.framework) => problem(
                 code,

@@ -44,8 +44,8 @@ pub struct View {
     /// True if the ACLs can hide objects from the user.
     pub is_restricted: bool,
     pub(crate) permissions: Arc<Permissions>,
-    /// See [`AgentHealth::is_leader_full`].
-    pub(crate) is_leader_full: bool,
+    /// See [`AgentHealth::leader_has_shortage`].
+    pub(crate) leader_has_shortage: bool,
     pub(crate) conditions: ConditionsByAgent,
     prefix: String,
     /// Present agents, then unreachable ones.
@@ -320,7 +320,7 @@ impl View {
             built: now,
             is_restricted,
             permissions: permissions.clone(),
-            is_leader_full: agent_health.is_leader_full,
+            leader_has_shortage: agent_health.leader_has_shortage,
             conditions: agent_health.conditions.clone(),
             agents: Vec::new(),
             agent_positions: HashMap::default(),
@@ -611,13 +611,13 @@ impl View {
 
     /// Returns the short id of an agent, framework or offer: its id, without the cluster's prefix if
     /// possible.
-    pub fn short<'a>(&'a self, id: &'a (impl AsRef<str> + ?Sized)) -> &'a str {
+    pub fn short_id<'a>(&'a self, id: &'a (impl AsRef<str> + ?Sized)) -> &'a str {
         let id = id.as_ref();
         let of_framework = || self.framework(id)?.short_id.as_deref();
         id.strip_prefix(&self.prefix).filter(|rest| is_short_id(rest)).or_else(of_framework).unwrap_or(id)
     }
 
-    /// The inverse of [`Self::short`].
+    /// The inverse of [`Self::short_id`].
     pub fn full_id(&self, name: &str) -> String {
         full_id(&self.state, &self.prefix, name)
     }
@@ -652,15 +652,15 @@ impl View {
     pub(crate) fn host_of<'a>(&'a self, row: &'a TaskRow) -> &'a str {
         match row.agent {
             Some(position) => &self.agents[position].agent.spec.hostname,
-            None => self.short(&row.task.agent),
+            None => self.short_id(&row.task.agent),
         }
     }
 
     pub(crate) fn agent_label(&self, row: &AgentRow) -> String {
-        format!("{} ({})", shortened(&row.agent.spec.hostname), self.short(&row.agent.id))
+        format!("{} ({})", shortened(&row.agent.spec.hostname), self.short_id(&row.agent.id))
     }
 
     pub(crate) fn framework_label(&self, row: &FrameworkRow) -> String {
-        format!("{} ({})", row.name, self.short(&row.framework.id))
+        format!("{} ({})", row.name, self.short_id(&row.framework.id))
     }
 }

@@ -101,7 +101,7 @@ mod tests {
             unacknowledged: false,
             reported: true,
             acknowledged: None,
-            ack_owed: false,
+            is_ack_unconfirmed: false,
             kill: None,
         }
     }

@@ -220,14 +220,14 @@ impl PageContext {
             Some(row) => {
                 html! { a href=(self.view.agent_path(id)) { (self.host(&row.agent.spec.hostname)) } }
             }
-            None => html! { span.soft { (self.view.short(id)) } },
+            None => html! { span.soft { (self.view.short_id(id)) } },
         }
     }
 
     pub(crate) fn framework_link(&self, id: &FrameworkId) -> Markup {
         match self.view.framework(id.as_str()) {
             Some(row) => html! { a href=(self.view.framework_path(id)) title=(row.name) { (row.name) } },
-            None => html! { span.soft { (self.view.short(id)) } },
+            None => html! { span.soft { (self.view.short_id(id)) } },
         }
     }
 

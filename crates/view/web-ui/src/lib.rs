@@ -36,7 +36,7 @@ pub use assets::{Asset, Assets, BarColor, BarColorError, CONTENT_SECURITY_POLICY
 pub use context::{PageContext, Theme, Visitor};
 pub use list::{PAGE_ROWS, Parameters};
 pub use mesarch_mesos_api::usage::UsageSample;
-pub use pages::{Content, Explanation, Page, Problem, ProblemKind};
+pub use pages::{Content, Explanation, FailedAttempt, Page, Problem, ProblemKind};
 pub use route::{
     Route, Section, TaskAddress, explanation_path, is_public_path, is_ui_path, relative_url,
     with_relative_links,

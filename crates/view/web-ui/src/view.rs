@@ -65,11 +65,11 @@ impl View {
     }
 
     pub(crate) fn agent_path(&self, id: &AgentId) -> String {
-        Section::Agents.object_path(self.short(id))
+        Section::Agents.object_path(self.short_id(id))
     }
 
     pub(crate) fn framework_path(&self, id: &FrameworkId) -> String {
-        Section::Frameworks.object_path(self.short(id))
+        Section::Frameworks.object_path(self.short_id(id))
     }
 
     pub(crate) fn task_path(&self, task: &Task) -> String {
@@ -78,7 +78,7 @@ impl View {
 
     /// Returns the name of a task in paths and actions: `FRAMEWORK/TASK`. No id contains a slash.
     pub(crate) fn task_object(&self, task: &Task) -> String {
-        format!("{}/{}", self.short(&task.framework), task.spec.id)
+        format!("{}/{}", self.short_id(&task.framework), task.spec.id)
     }
 
     /// The inverse of [`Self::task_object`]. Prefers a live task to ended ones with its id.

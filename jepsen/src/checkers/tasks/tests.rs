@@ -5,7 +5,7 @@ use std::time::Duration;
 use mesarch_client::v1::{TaskState, TaskState::*, task_status::Reason};
 
 use crate::checkers::{Promise, Promise::*, tasks::check};
-use crate::history::{Entry, Event, Kind, Kind::*, Marks, ReportedStatus};
+use crate::history::{Entry, Event, Kind, Kind::*, ReportedStatus, TaskRunCounts};
 
 const TASK: &str = "t";
 
@@ -79,13 +79,13 @@ fn unanswered_acknowledge() -> Entry {
     entry(Unknown, Event::Acknowledge { task: TASK.to_owned(), uuid: "b".to_owned() })
 }
 
-fn account(given: f64) -> Entry {
-    entry(Info, Event::Account { agent: TASK.to_owned(), resource: "cpus", total: 4.0, given })
+fn account(allocated: f64) -> Entry {
+    entry(Info, Event::AgentResources { agent: TASK.to_owned(), resource: "cpus", total: 4.0, allocated })
 }
 
-fn marks(starts: usize, ends: usize) -> Marks {
+fn marks(starts: usize, ends: usize) -> TaskRunCounts {
     let count = |count| [(TASK.to_owned(), count)].into_iter().filter(|(_, count)| *count > 0).collect();
-    Marks { starts: count(starts), ends: count(ends) }
+    TaskRunCounts { starts: count(starts), ends: count(ends) }
 }
 
 /// The complete history of a successful task, with additional entries in the middle.

@@ -93,7 +93,7 @@ impl FaultContext<'_> {
     /// Records that a process ends. Callers record this before and after the end, because answers in between
     /// still come from the old process.
     fn record_end(&self, node: &Node) {
-        self.recorder.record(Kind::Info, Event::Ends { node: node.advertised.clone() });
+        self.recorder.record(Kind::Info, Event::MasterEnds { node: node.advertised.clone() });
     }
 
     /// Records that the faults change.
@@ -328,7 +328,7 @@ impl FaultContext<'_> {
         });
         let after = after.await.map_err(RunError::Cluster)?;
 
-        self.recorder.record(Kind::Info, Event::Serves { after });
+        self.recorder.record(Kind::Info, Event::ClusterRecovered { after });
         Ok(())
     }
 }

@@ -54,7 +54,7 @@ impl FaultContext<'_> {
 
         self.wait_for_agents().await?;
         service::wait_until_healthy(self.cluster).await.map_err(RunError::Cluster)?;
-        self.recorder.record(Kind::Info, Event::WorkerBack);
+        self.recorder.record(Kind::Info, Event::WorkerFaultEnded);
         Diagnosis::Healthy.observe("recovery", self.admin, self.recorder).await;
         Ok(format!("{} on {}", value_name(nemesis), self.cluster.agents[victim.agent].name))
     }
@@ -90,7 +90,7 @@ impl FaultContext<'_> {
     /// Injects a fault, and watches `mesarch status` while the fault lasts.
     async fn inject_and_observe(&mut self, nemesis: Nemesis, victim: &Victim) -> Result<(), RunError> {
         let fault = WorkerFault { nemesis, agent: victim.address, instances: victim.instances.clone() };
-        self.recorder.record(Kind::Info, Event::WorkerFails(fault));
+        self.recorder.record(Kind::Info, Event::WorkerFaultBegins(fault));
         self.inject_into_worker(nemesis, victim).await.map_err(RunError::Harness)?;
 
         let name = value_name(nemesis);

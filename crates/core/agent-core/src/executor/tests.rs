@@ -190,7 +190,7 @@ fn the_masters_get_a_new_inventory_after_an_interrupted_shutdown() {
     driver.attach(1);
     let close = format!("close link: {}", crate::LinkRefusal::OutdatedInventory);
     expect(&driver.input(Input::ExecutorExited { run, status: 0 }), &["forgot F", &close]);
-    assert!(driver.agent.owes_inventory && driver.agent.inventory().tasks.is_empty());
+    assert!(driver.agent.must_send_inventory && driver.agent.inventory().tasks.is_empty());
 }
 
 #[test]

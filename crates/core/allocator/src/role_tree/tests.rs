@@ -7,7 +7,11 @@ use super::*;
 fn with_ranking<T>(use_it: impl FnOnce(&AgentRanking<'_>) -> T) -> T {
     let policies = Policies::default();
     let kinds = ResourceKinds::new(BTreeSet::new());
-    use_it(&AgentRanking { ranker: RankContext { policies: &policies, kinds: &kinds }, agent: None, draw: 0 })
+    use_it(&AgentRanking {
+        ranker: RankContext { policies: &policies, kinds: &kinds },
+        agent: None,
+        random_bits: 0,
+    })
 }
 
 /// Creates a tree of frameworks, given as `(role, framework)` and numbered in this order. All want offers.

@@ -217,7 +217,7 @@ impl Cluster {
 
     fn take(&mut self, plan: PlannedOffer) {
         let PlannedOffer { framework, role, agent, resources, .. } = plan;
-        self.allocator.take(&framework, &role, &agent, &resources);
+        self.allocator.track_allocation(&framework, &role, &agent, &resources);
         let holding = (framework.clone(), role.clone(), agent.clone());
         *self.offered.entry(holding).or_default() += &resources;
         self.offers.push(Offer { framework, role, agent, resources });
@@ -298,7 +298,7 @@ impl Cluster {
         let new = resources.saturating_sub(used);
         *used += &new;
         let (framework, role, agent) = &holding;
-        self.allocator.take(framework, role, agent, &new);
+        self.allocator.track_allocation(framework, role, agent, &new);
     }
 
     fn known_agent(&self, id: &AgentId) -> Result<AgentView, Refused> {

@@ -35,7 +35,12 @@ impl Cluster {
             let refused_for = step.refuse_seconds.map(refuse_ms);
             if let Some(duration) = refused_for.and_then(|ms| refuse_duration(ms, self.interval)) {
                 let until = self.now.saturating_add(duration);
-                self.allocator.refuse(framework, role, agent, RefuseFilter { refused: resources, until });
+                self.allocator.add_offer_filter(
+                    framework,
+                    role,
+                    agent,
+                    RefuseFilter { refused: resources, until },
+                );
             }
         }
         Ok(Scope::Nothing)

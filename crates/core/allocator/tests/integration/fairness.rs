@@ -136,7 +136,7 @@ proptest! {
         let mut before_last: BTreeMap<Role, f64> = BTreeMap::new();
         for plan in &plans {
             before_last.insert(plan.role.clone(), allocator.role_share(&plan.role).as_f64());
-            allocator.take(&plan.framework, &plan.role, &plan.agent, &plan.resources);
+            allocator.track_allocation(&plan.framework, &plan.role, &plan.agent, &plan.resources);
         }
         let weight = |place: usize| weights[place] as f64;
         let finals: Vec<f64> =
@@ -184,7 +184,7 @@ proptest! {
                 allocator.set_role_priority(&role(place), Priority::new(*priority).expect("in range"));
                 let id = FrameworkId::from(name(place));
                 let resources = r(&format!("cpus:{};mem:32", held[place]));
-                allocator.take(&id, &role(place), &"busy".into(), &resources);
+                allocator.track_allocation(&id, &role(place), &"busy".into(), &resources);
             }
             allocator.set_agent(agent("busy", r("cpus:99;mem:999;disk:1")));
             for number in 0..8 {

@@ -261,7 +261,7 @@ impl Model {
         self.allocator.recover_resources(framework, role, agent, &part, RecoveryCause::Declined { now });
         if is_known && refuse_ms > 0 {
             let filter = RefuseFilter { refused: part, until: now.saturating_add(Millis(refuse_ms)) };
-            self.allocator.refuse(framework, role, agent, filter.clone());
+            self.allocator.add_offer_filter(framework, role, agent, filter.clone());
             self.facts.filters.push((holding, filter));
         }
     }
@@ -284,7 +284,7 @@ impl Model {
     }
 
     fn take(&mut self, plan: &PlannedOffer) {
-        self.allocator.take(&plan.framework, &plan.role, &plan.agent, &plan.resources);
+        self.allocator.track_allocation(&plan.framework, &plan.role, &plan.agent, &plan.resources);
         *self.facts.held.entry(holding_of(plan)).or_default() += &plan.resources;
     }
 
@@ -363,7 +363,7 @@ impl Model {
         let take = |allocator: &mut Allocator| {
             for place in 0..held.len() {
                 let ((framework, role, agent), resources) = held[turned(held.len(), place)];
-                allocator.take(framework, role, agent, resources);
+                allocator.track_allocation(framework, role, agent, resources);
             }
         };
         if backwards {
@@ -389,7 +389,7 @@ impl Model {
             allocator.set_weight(role, Weight::from_thousandths(*weight).expect("in range"));
         }
         for ((framework, role, agent), filter) in &facts.filters {
-            allocator.refuse(framework, role, agent, filter.clone());
+            allocator.add_offer_filter(framework, role, agent, filter.clone());
         }
         allocator
     }

@@ -172,7 +172,7 @@ fn offers_beyond_the_plan_size_follow_in_the_next_plan() {
         let plans = world.allocator.plan(Millis::ZERO, 2);
         assert_eq!(plans.len(), expect);
         for plan in plans {
-            world.allocator.take(&plan.framework, &plan.role, &plan.agent, &plan.resources);
+            world.allocator.track_allocation(&plan.framework, &plan.role, &plan.agent, &plan.resources);
         }
     }
 }
@@ -279,7 +279,12 @@ fn redundant_filters_are_dropped_and_their_number_is_limited() {
     let mut world = offered();
     let (f, web, n1) = holding("f", "web", "n1");
     let refuse = |world: &mut World, text: &str, until| {
-        world.allocator.refuse(&f, &web, &n1, RefuseFilter { refused: r(text), until: Millis(until) });
+        world.allocator.add_offer_filter(
+            &f,
+            &web,
+            &n1,
+            RefuseFilter { refused: r(text), until: Millis(until) },
+        );
         world.allocator.stats().filters
     };
     assert_eq!(refuse(&mut world, "cpus:2", 5000), 1);
@@ -304,7 +309,7 @@ fn unknown_names_change_nothing() {
     world.allocator.recover_resources(&g, &web, &n1, &r("cpus:1"), RecoveryCause::Freed);
     world.allocator.recover_resources(&f, &ops, &n1, &r("cpus:1"), RecoveryCause::Freed);
     world.allocator.recover_resources(&f, &web, &n2, &r("cpus:1"), RecoveryCause::Freed);
-    world.allocator.refuse(&f, &web, &n2, refusal);
+    world.allocator.add_offer_filter(&f, &web, &n2, refusal);
     world.allocator.revive(&g, &[]);
     world.allocator.mark_dirty(&n2);
     world.allocator.remove_agent(&n2);

@@ -26,7 +26,7 @@ fn limit_room_of_a_rejected_offer_is_usable_after_the_next_tick() {
     world.allocator.remove_agent(&plans[0].agent);
     let framework = FrameworkId::from("f");
     let role = Role::from("a");
-    world.allocator.take(&framework, &role, &plans[1].agent, &plans[1].resources);
+    world.allocator.track_allocation(&framework, &role, &plans[1].agent, &plans[1].resources);
     world.advance(1000);
     world.expect(&[("f", "a", plans[1].agent.as_str(), "cpus:4;mem:2000")]);
 }

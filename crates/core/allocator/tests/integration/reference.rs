@@ -34,13 +34,13 @@ pub(crate) fn offers(facts: &Facts) -> BTreeMap<Holding, Resources> {
     let mut run = Run { facts, held: facts.held.clone(), offers: BTreeMap::new() };
     let agents = run.agents();
     for agent in &agents {
-        while let Some((client, chunk)) = run.guaranteed(agent) {
-            run.give(client, agent, chunk);
+        while let Some((client, offerable)) = run.guaranteed(agent) {
+            run.give(client, agent, offerable);
         }
     }
     for agent in &agents {
-        while let Some((client, chunk)) = run.anything(agent) {
-            run.give(client, agent, chunk);
+        while let Some((client, offerable)) = run.anything(agent) {
+            run.give(client, agent, offerable);
         }
     }
     run.offers
@@ -110,10 +110,10 @@ impl Run<'_> {
         here.fold(self.facts.agents[agent].total.clone(), |rest, (_, held)| rest.saturating_sub(held))
     }
 
-    fn give(&mut self, (framework, role): Client, agent: &AgentId, chunk: Resources) {
+    fn give(&mut self, (framework, role): Client, agent: &AgentId, offerable: Resources) {
         let holding = (framework, role, agent.clone());
-        *self.held.entry(holding.clone()).or_default() += &chunk;
-        *self.offers.entry(holding).or_default() += &chunk;
+        *self.held.entry(holding.clone()).or_default() += &offerable;
+        *self.offers.entry(holding).or_default() += &offerable;
     }
 
     /// All clients that want offers, in order.
@@ -202,7 +202,7 @@ impl Run<'_> {
         free.filter(|resource| can_handle(view.capabilities, resource))
     }
 
-    fn is_offer(&self, (framework, role): &Client, agent: &AgentId, chunk: &Resources) -> bool {
+    fn is_offer(&self, (framework, role): &Client, agent: &AgentId, offerable: &Resources) -> bool {
         let view = &self.facts.frameworks[framework];
         let least = view.min_allocatable.get(role).unwrap_or(&self.facts.min_allocatable);
         let of_pair = |(holder, whose, host): &Holding| (holder, whose, host) == (framework, role, agent);
@@ -210,8 +210,8 @@ impl Run<'_> {
             .facts
             .filters
             .iter()
-            .any(|(pair, filter)| of_pair(pair) && filter.blocks(chunk, self.facts.now));
-        !chunk.is_empty() && is_allocatable(chunk, least) && !refused
+            .any(|(pair, filter)| of_pair(pair) && filter.blocks(offerable, self.facts.now));
+        !offerable.is_empty() && is_allocatable(offerable, least) && !refused
     }
 
     /// Reduces the countable resources to the limit of the client's role and the headroom for unmet
@@ -249,13 +249,13 @@ impl Run<'_> {
             let fitting = self.fitting(&client, agent);
             let countable = fitting.filter(counts);
             let owed = countable.shrink_to(&named);
-            let chunk = if owed.is_empty() {
+            let offerable = if owed.is_empty() {
                 fitting.filter(|resource| !resource.reservations.is_empty())
             } else {
                 let more = self.bounded(&client.1, &countable.saturating_sub(&owed), &owed.quantities());
                 &(&fitting.saturating_sub(&countable) + &owed) + &more
             };
-            self.is_offer(&client, agent, &chunk).then_some((client, chunk))
+            self.is_offer(&client, agent, &offerable).then_some((client, offerable))
         })
     }
 
@@ -265,8 +265,8 @@ impl Run<'_> {
             let fitting = self.fitting(&client, agent);
             let countable = fitting.filter(counts);
             let kept = self.bounded(&client.1, &countable, &Quantities::default());
-            let chunk = &fitting.saturating_sub(&countable) + &kept;
-            self.is_offer(&client, agent, &chunk).then_some((client, chunk))
+            let offerable = &fitting.saturating_sub(&countable) + &kept;
+            self.is_offer(&client, agent, &offerable).then_some((client, offerable))
         })
     }
 }

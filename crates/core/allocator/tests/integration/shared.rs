@@ -30,7 +30,7 @@ fn a_shared_volume_stays_free_and_counts_once_per_client() {
     world.set_agent(agent("n1", total));
     for id in ["f", "f", "g"] {
         let (framework, role, agent) = world::holding(id, "ads", "n1");
-        world.allocator.take(&framework, &role, &agent, &volume);
+        world.allocator.track_allocation(&framework, &role, &agent, &volume);
     }
     assert!(world.allocator.free(&"n1".into()).expect("known").contains(&volume));
     let share = |world: &World, id: &str| world.allocator.framework_share(&FrameworkId::from(id)).as_f64();

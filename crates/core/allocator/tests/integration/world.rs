@@ -89,7 +89,7 @@ impl World {
     pub(crate) fn plan(&mut self) -> usize {
         let plans = self.allocator.plan(self.now, MANY);
         for plan in &plans {
-            self.allocator.take(&plan.framework, &plan.role, &plan.agent, &plan.resources);
+            self.allocator.track_allocation(&plan.framework, &plan.role, &plan.agent, &plan.resources);
             let holding = (plan.framework.clone(), plan.role.clone(), plan.agent.clone());
             *self.offered.entry(holding).or_default() += &plan.resources;
         }
@@ -175,14 +175,14 @@ impl World {
             );
             if let Some(duration) = refuse_duration(Millis(refuse_ms), self.interval) {
                 let filter = RefuseFilter { refused: resources, until: self.now.saturating_add(duration) };
-                self.allocator.refuse(framework, role, agent, filter);
+                self.allocator.add_offer_filter(framework, role, agent, filter);
             }
         }
     }
 
     pub(crate) fn used(&mut self, framework: &str, role: &str, agent: &str, resources: &str) {
         let (framework, role, agent) = holding(framework, role, agent);
-        self.allocator.take(&framework, &role, &agent, &r(resources));
+        self.allocator.track_allocation(&framework, &role, &agent, &r(resources));
     }
 
     pub(crate) fn freed(&mut self, framework: &str, role: &str, agent: &str, resources: &str) {

@@ -28,7 +28,7 @@ fn offered(cluster: &Cluster, framework: &FrameworkId) -> String {
 fn set_quota(cluster: &mut Cluster, role: &str, guarantees: &str, limits: &str) -> Outcome {
     let amounts = |text: &str| text.parse().expect("good");
     let quota = Quota::new(role.into(), amounts(guarantees), amounts(limits)).expect("good");
-    cluster.command(Command::SetQuota(SetQuota { quotas: vec![quota], force: false, there: None }))
+    cluster.command(Command::SetQuota(SetQuota { quotas: vec![quota], force: false, must_exist: None }))
 }
 
 /// Constraints that allow only agents on this host.

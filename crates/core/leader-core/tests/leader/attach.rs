@@ -593,7 +593,7 @@ fn messages_of_links_that_are_not_attached_are_ignored() {
     let recorded =
         scene.cluster.proposed[proposed..].iter().any(|command| matches!(command, Command::RecordUpdates(_)));
     assert!(!recorded);
-    assert_eq!(scene.cluster.leader.as_ref().expect("leading").counters().ignored, 1);
+    assert_eq!(scene.cluster.leader.as_ref().expect("leading").counters().messages_ignored, 1);
 }
 
 #[test]

@@ -56,7 +56,7 @@ fn only_on(hostname: &str) -> impl FnOnce(&mut Subscribe) {
 fn set_quota(cluster: &mut Cluster, role: &str, guarantees: &str, limits: &str) {
     let amounts = |text: &str| text.parse().expect("good");
     let quota = Quota::new(role.into(), amounts(guarantees), amounts(limits)).expect("good");
-    cluster.command(Command::SetQuota(SetQuota { quotas: vec![quota], force: false, there: None }));
+    cluster.command(Command::SetQuota(SetQuota { quotas: vec![quota], force: false, must_exist: None }));
 }
 
 fn leader(cluster: &mut Cluster) -> &mut Leader {

@@ -235,8 +235,11 @@ fn a_quota_limits_instances_and_their_memory_even_if_it_is_newer_than_the_revisi
     let quota = Quota::stored(SHOP.into(), &Quantities::default(), "mem:300".parse().unwrap());
     // Only the first limit needs force.
     for (force, is_refused) in [(false, true), (true, false), (false, false)] {
-        let outcome =
-            cluster.apply(Command::SetQuota(SetQuota { quotas: vec![quota.clone()], force, there: None }));
+        let outcome = cluster.apply(Command::SetQuota(SetQuota {
+            quotas: vec![quota.clone()],
+            force,
+            must_exist: None,
+        }));
         assert_eq!(format!("{outcome:?}").contains("shop/web"), is_refused, "{outcome:?}");
     }
     cluster.change(StackChange::Scale("web".into(), 3)).run(5);
@@ -648,7 +651,7 @@ fn rule_4_nothing_stops_first_for_a_successor_that_lacks_free_resources_or_quota
     for (limit, too_large) in [("cpus:9", 4.0), ("cpus:3", 3.0)] {
         let mut cluster = Cluster::new(1);
         let quota = Quota::stored(SHOP.into(), &Quantities::default(), limit.parse().unwrap());
-        cluster.apply(Command::SetQuota(SetQuota { quotas: vec![quota], force: true, there: None }));
+        cluster.apply(Command::SetQuota(SetQuota { quotas: vec![quota], force: true, must_exist: None }));
         cluster.deploy(&db(1.0)).run(60);
         assert_eq!(cluster.deploy(&db(too_large)).run(700), [""; 0]);
         assert_eq!(cluster.deploy(&db(too_large - 1.0)).run(60), ["0 -db.1 v1", "0 +db.1 v1"]);

@@ -282,7 +282,7 @@ impl Cluster {
             None => StackChange::Create {
                 framework: framework_spec(SHOP, &SHOP.into(), "nobody"),
                 revision,
-                is_run: false,
+                is_detached_run: false,
             },
         }
     }

@@ -454,7 +454,7 @@ fn conflicts_of_second_stack(cluster: &mut Cluster, service: pb::Service) -> Vec
     let create = StackChange::Create {
         framework: framework_spec("stag", &SHOP.into(), "nobody"),
         revision: Revision { services, ..Revision::default() },
-        is_run: false,
+        is_detached_run: false,
     };
     cluster.apply(Command::ChangeStack(cluster.command("stag", create)));
     plan(None, cluster.simulation.clone(), "stag").services.remove(0).conflicts

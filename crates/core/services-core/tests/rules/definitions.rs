@@ -163,7 +163,7 @@ fn fill(
     cluster: &mut Cluster,
     author: &str,
     service: Service,
-    is_run: bool,
+    is_detached_run: bool,
     count: usize,
 ) -> (usize, String) {
     let revision = Revision {
@@ -176,13 +176,15 @@ fn fill(
         let create = StackChange::Create {
             framework: framework_spec(&name, &SHOP.into(), ""),
             revision: revision.clone(),
-            is_run,
+            is_detached_run,
         };
         let text = denial(cluster.apply(Command::ChangeStack(cluster.command(&name, create))));
         if !text.is_empty() {
             return (number, text);
         }
-        while is_run && (cluster.simulation.step(&name).1 || cluster.simulation.run_programs(&name)) {}
+        while is_detached_run && (cluster.simulation.step(&name).1 || cluster.simulation.run_programs(&name))
+        {
+        }
     }
     (count, String::new())
 }

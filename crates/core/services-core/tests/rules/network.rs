@@ -50,7 +50,7 @@ pub(crate) fn create(cluster: &mut Cluster, name: &str, services: &[pb::Service]
     let change = StackChange::Create {
         framework: framework_spec(name, &SHOP.into(), "nobody"),
         revision,
-        is_run: false,
+        is_detached_run: false,
     };
     let outcome = cluster.apply(Command::ChangeStack(cluster.command(name, change)));
     while cluster.simulation.step(name).1 || cluster.simulation.run_programs(name) {}

@@ -29,7 +29,7 @@ fn with_quota(agents: u8, limit: &str) -> Cluster {
 
 fn set_quota(cluster: &mut Cluster, limit: &str) {
     let quota = Quota::stored(SHOP.into(), &Quantities::default(), limit.parse().unwrap());
-    cluster.apply(Command::SetQuota(SetQuota { quotas: vec![quota], force: true, there: None }));
+    cluster.apply(Command::SetQuota(SetQuota { quotas: vec![quota], force: true, must_exist: None }));
 }
 
 /// Returns the least number of instances that the stack has in the next two minutes, at the end of any

@@ -97,7 +97,7 @@ fn an_ephemeral_user_in_another_stack_leaves_the_record_of_a_volume() {
     let create = StackChange::Create {
         framework: framework_spec("stag", &SHOP.into(), "nobody"),
         revision: Revision { services, ..Revision::default() },
-        is_run: false,
+        is_detached_run: false,
     };
     cluster.apply(Command::ChangeStack(cluster.command("stag", create)));
 

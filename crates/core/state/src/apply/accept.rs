@@ -33,7 +33,7 @@ pub(super) struct OfferedResources {
     pub(super) role: Role,
     pub(super) agent: AgentId,
     /// Remaining resources, without an allocated role.
-    pub(super) left: Resources,
+    pub(super) remaining: Resources,
 }
 
 /// Reason why a task is not launched, for the outcome and for the framework.
@@ -69,7 +69,7 @@ impl ApplyContext<'_> {
         };
 
         let results = self.carry_out(&mut offered, c.launches, c.operations);
-        self.refuse(&offered.agent, (offered.framework, offered.role), offered.left, c.refuse);
+        self.refuse(&offered.agent, (offered.framework, offered.role), offered.remaining, c.refuse);
         Ok(Outcome::Accepted(results))
     }
 
@@ -195,13 +195,13 @@ impl ApplyContext<'_> {
             let offer = self.remove_offer(id)?;
             let resources = offer.resources.without_allocation();
             match &mut offered {
-                Some(offered) => offered.left = offered.left.saturating_add(&resources),
+                Some(offered) => offered.remaining = offered.remaining.saturating_add(&resources),
                 None => {
                     offered = Some(OfferedResources {
                         framework: offer.framework.clone(),
                         role: offer.role.clone(),
                         agent: offer.agent.clone(),
-                        left: resources,
+                        remaining: resources,
                     });
                 }
             }
@@ -209,10 +209,10 @@ impl ApplyContext<'_> {
 
         let mut offered = offered?;
         // Several offers may contain the same shared volume. One copy is enough for any number of tasks.
-        let once = offered.left.once();
+        let once = offered.remaining.once();
         let holder = (offered.framework.clone(), offered.role.clone());
-        self.released(&offered.agent, &holder, &offered.left.saturating_sub(&once), Released::Freed);
-        offered.left = once;
+        self.released(&offered.agent, &holder, &offered.remaining.saturating_sub(&once), Released::Freed);
+        offered.remaining = once;
         Some(offered)
     }
 
@@ -265,9 +265,9 @@ impl ApplyContext<'_> {
         };
         self.check_team_share(offered)?;
 
-        let spec = with_volumes_of(spec, &offered.left);
+        let spec = with_volumes_of(spec, &offered.remaining);
         let executor = self.choose_executor(offered, spec.executor.as_ref())?;
-        offered.left = remaining_after(offered, [&spec], &executor)?;
+        offered.remaining = remaining_after(offered, [&spec], &executor)?;
 
         let launch = self.at.launch(position);
         let holder = (offered.framework.clone(), offered.role.clone());
@@ -379,7 +379,7 @@ impl ApplyContext<'_> {
             unacknowledged: false,
             reported: false,
             acknowledged: None,
-            ack_owed: false,
+            is_ack_unconfirmed: false,
             kill: None,
         };
 
@@ -414,17 +414,19 @@ pub(super) fn remaining_after<'a>(
         ExecutorChoice::BuiltIn | ExecutorChoice::Known(_) => Resources::default(),
     };
 
-    let remaining =
-        tasks.iter().chain([&executor]).try_fold(offered.left.clone(), |left, part| left.checked_take(part));
+    let remaining = tasks
+        .iter()
+        .chain([&executor])
+        .try_fold(offered.remaining.clone(), |left, part| left.checked_take(part));
     if let Some(remaining) = remaining {
         return Ok(remaining);
     }
 
     let wanted = tasks.iter().fold(executor, |sum, task| sum.saturating_add(task));
-    let left = if offered.left.is_empty() {
+    let left = if offered.remaining.is_empty() {
         "(nothing is left of the offers)".to_owned()
     } else {
-        offered.left.to_string()
+        offered.remaining.to_string()
     };
     let message =
         format!("Total resources {wanted} required by task and its executor is more than available {left}");

@@ -53,7 +53,7 @@ impl ApplyContext<'_> {
         let since = self.epoch();
         let at = self.at.now;
         if let Some(agent) = self.agent_mut(&c.agent) {
-            agent.owes_inventory |= tasks_ended || executors_ended;
+            agent.must_send_inventory |= tasks_ended || executors_ended;
             agent.attachment = Attachment::Detached { since, at };
             agent.version = since;
         }
@@ -184,10 +184,11 @@ impl ApplyContext<'_> {
         // Check before modifying, because a modification copies the record and agents often repeat a
         // confirmation.
         let is_pending = |task: &Task| {
-            task.ack_owed && (&task.agent, task.launch, task.acknowledged) == (agent, launch, Some(uuid))
+            task.is_ack_unconfirmed
+                && (&task.agent, task.launch, task.acknowledged) == (agent, launch, Some(uuid))
         };
         if self.state.tasks.get(&key).is_some_and(|task| is_pending(task)) {
-            self.edit_task(&key, |task| task.ack_owed = false);
+            self.edit_task(&key, |task| task.is_ack_unconfirmed = false);
         }
 
         let (framework, task) = key;

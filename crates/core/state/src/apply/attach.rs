@@ -159,7 +159,8 @@ impl ApplyContext<'_> {
             // An inventory is needed in two cases. After a restore, the masters do not know what the agent
             // ran under the old incarnation. And tasks that were ended together with the agent's last link
             // may still run, whatever its digest was compared with.
-            let needs_inventory = known.incarnation != self.state.meta.incarnation || known.owes_inventory;
+            let needs_inventory =
+                known.incarnation != self.state.meta.incarnation || known.must_send_inventory;
             if needs_inventory && c.inventory.is_none() {
                 return Err(CommandRejection::InventoryNeeded);
             }
@@ -243,7 +244,7 @@ impl ApplyContext<'_> {
             vacancies: BTreeSet::new(),
             forgetting: OrdMap::new(),
             pending_shutdowns: OrdSet::new(),
-            owes_inventory: false,
+            must_send_inventory: false,
             silence: None,
             events: Vec::new(),
             recorded_conditions: 0,

@@ -67,7 +67,7 @@ impl ApplyContext<'_> {
     ) -> Result<Vec<LaunchId>, Rejection> {
         let specs: Vec<TaskSpec> = launches.iter().map(valid_spec).collect::<Result<_, _>>()?;
         let specs: Vec<_> =
-            specs.into_iter().map(|spec| super::accept::with_volumes_of(spec, &offered.left)).collect();
+            specs.into_iter().map(|spec| super::accept::with_volumes_of(spec, &offered.remaining)).collect();
         let first = first_position(first, specs.len())?;
 
         self.check_team_share(offered)?;
@@ -78,7 +78,7 @@ impl ApplyContext<'_> {
             return Err(Rejection::new(LaunchRefusal::InvalidGroup, message));
         }
         let choice = self.choose_executor(offered, executor)?;
-        offered.left = remaining_after(offered, &specs, &choice)?;
+        offered.remaining = remaining_after(offered, &specs, &choice)?;
 
         let first_launch_id = self.at.launch(first);
         let group = TaskGroup {

@@ -41,7 +41,7 @@ impl ApplyContext<'_> {
     /// Removals are recorded before additions, so that totals computed from the changes never include both.
     pub(crate) fn take_inventory(&mut self, agent: &AgentId, inventory: Inventory, mut returned: Returned) {
         if let Some(agent) = self.agent_mut(agent) {
-            agent.owes_inventory = false;
+            agent.must_send_inventory = false;
         }
 
         let remembered = inventory.frameworks;
@@ -332,13 +332,13 @@ impl ApplyContext<'_> {
 
         let lost_acknowledgement = self.edit_task(key, |task| {
             if item.acknowledged == task.acknowledged {
-                task.ack_owed = false;
+                task.is_ack_unconfirmed = false;
                 return None;
             }
             // The acknowledgements can differ for two reasons. Either the agent has not yet received the
             // newest one, or the agent has one that was lost in a restore of the masters. Updates are
             // acknowledged in order, so this one covers the update that was pending in the backup.
-            if task.ack_owed {
+            if task.is_ack_unconfirmed {
                 return None;
             }
             let uuid = item.acknowledged?;
@@ -402,7 +402,7 @@ impl ApplyContext<'_> {
             unacknowledged: false,
             reported: true,
             acknowledged: item.acknowledged,
-            ack_owed: false,
+            is_ack_unconfirmed: false,
             kill: None,
         }
     }

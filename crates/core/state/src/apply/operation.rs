@@ -138,10 +138,10 @@ impl ApplyContext<'_> {
         let (consumed, made) = conversion.sides().map_err(to_message)?;
         agent.check_left(conversion).map_err(to_message)?;
         agent.check_unused(&consumed).map_err(to_message)?;
-        let left = offered.left.apply(conversion).map_err(to_message)?;
+        let remaining = offered.remaining.apply(conversion).map_err(to_message)?;
         let total = agent.total().apply(conversion).map_err(to_message)?;
 
-        offered.left = left;
+        offered.remaining = remaining;
         for offer in self.state.offers_with(&offered.agent, &consumed) {
             self.withdraw_offer(&offer, Rescind::Announced);
         }

@@ -66,6 +66,6 @@ impl ApplyContext<'_> {
     /// Marks all plans that are based on the previous policy as outdated.
     pub(crate) fn policy_changed(&mut self) {
         self.state.meta.policy_version = self.epoch();
-        self.change(Change::Policy);
+        self.change(Change::AllocationSettings);
     }
 }

@@ -15,7 +15,8 @@ impl ApplyContext<'_> {
     /// Sets all of the quotas or none. Withdraws offers that exceed the new limits, and then further offers
     /// until the new guarantees can be satisfied. The newest offers are withdrawn first.
     pub(crate) fn set_quota(&mut self, c: SetQuota) -> Result<Outcome, CommandRejection> {
-        if let Some(denial) = c.there.and_then(|must_exist| self.violated_precondition(&c.quotas, must_exist))
+        if let Some(denial) =
+            c.must_exist.and_then(|must_exist| self.violated_precondition(&c.quotas, must_exist))
         {
             return Ok(Outcome::Denied(denial));
         }
@@ -69,8 +70,10 @@ impl ApplyContext<'_> {
             return None;
         }
 
-        let stacks =
-            self.state.stacks().filter(|stack| !stack.is_run && stack.role.top_level() == role.as_str());
+        let stacks = self
+            .state
+            .stacks()
+            .filter(|stack| !stack.is_detached_run && stack.role.top_level() == role.as_str());
         for stack in stacks {
             for name in stack.services.keys() {
                 let Some(spec) = stack.current_spec(name) else { continue };

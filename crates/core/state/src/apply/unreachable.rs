@@ -66,7 +66,7 @@ impl ApplyContext<'_> {
         record.ledger = Ledger::default();
         record.set_hash = SetHash::default();
         // An unreachable agent must send an inventory anyway.
-        record.owes_inventory = false;
+        record.must_send_inventory = false;
         record.unavailability = None;
         record.record_event(self.at.wall, AgentEventKind::Unreachable);
 

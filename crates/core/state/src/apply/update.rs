@@ -120,7 +120,7 @@ impl ApplyContext<'_> {
             });
             task.unacknowledged = true;
             // The agent sends an update only after it has stored the acknowledgement of the previous one.
-            task.ack_owed = false;
+            task.is_ack_unconfirmed = false;
             task.state
         });
 
@@ -179,7 +179,7 @@ impl ApplyContext<'_> {
         self.mark_acknowledged(&key, item.uuid);
         self.edit_task(&key, |task| {
             task.unacknowledged = false;
-            task.ack_owed = true;
+            task.is_ack_unconfirmed = true;
         });
         if ended && let Some(task) = self.remove_task(&key) {
             self.keep_acknowledgement(&task);

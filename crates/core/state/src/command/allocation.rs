@@ -32,7 +32,8 @@ pub struct SetQuota {
     /// Precondition: with `true` each of the roles must already have a quota, with `false` none of them may
     /// have one.
     #[n(2)]
-    pub there: Option<bool>,
+    #[serde(rename = "there")]
+    pub must_exist: Option<bool>,
 }
 
 /// See [`Command::SetPriorities`](super::Command::SetPriorities). Other roles and frameworks keep their

@@ -48,7 +48,8 @@ pub enum StackChange {
         revision: Revision,
         /// True for `mesarch run --detach`.
         #[n(2)]
-        is_run: bool,
+        #[serde(rename = "is_run")]
+        is_detached_run: bool,
     },
     /// Adds a revision unless it equals the newest one, rolls it out, and resumes the stack.
     #[n(1)]

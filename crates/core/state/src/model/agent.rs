@@ -101,7 +101,7 @@ pub struct Agent {
     /// True if tasks or executors that may still run were ended together with the agent's last link. The
     /// agent must then send an inventory, because its digest may date from before the link ended.
     #[n(17)]
-    pub owes_inventory: bool,
+    pub must_send_inventory: bool,
     /// Drain and deactivation by operators. Part of the state, because they must survive a failover and a
     /// reconnection of the agent.
     #[n(18)]

@@ -167,6 +167,16 @@ pub struct SignIn {
 }
 
 impl User {
+    /// Creates an administrator.
+    pub fn admin(credential: Credential) -> Self {
+        Self::new(true, credential)
+    }
+
+    /// Creates a user who is not an administrator.
+    pub fn regular(credential: Credential) -> Self {
+        Self::new(false, credential)
+    }
+
     /// Creates a user without teams and without read access.
     pub fn new(is_admin: bool, credential: Credential) -> Self {
         Self {

@@ -58,7 +58,7 @@ pub struct Task {
     pub acknowledged: Option<UpdateUuid>,
     /// True if the agent has not yet confirmed that it stored the last acknowledgement.
     #[n(10)]
-    pub ack_owed: bool,
+    pub is_ack_unconfirmed: bool,
     /// Kill request of the framework. The leader repeats it whenever the agent attaches, until the task ends.
     #[n(11)]
     pub kill: Option<Kill>,

@@ -45,7 +45,7 @@ fn world() -> World {
         weights: vec![(role(), Weight::from_f64(2.0).expect("valid"))],
     }));
     let quota = Quota::stored(role(), &Quantities::default(), resources("cpus:100").quantities());
-    world.apply(Command::SetQuota(SetQuota { quotas: vec![quota], force: true, there: None }));
+    world.apply(Command::SetQuota(SetQuota { quotas: vec![quota], force: true, must_exist: None }));
     world.apply(Command::Secure(SecurityChange::SetSecret("s".to_owned(), Default::default())));
     world
 }

@@ -147,7 +147,7 @@ impl Fold {
             | Change::Revived { .. }
             | Change::Audited(_)
             | Change::Stack(_)
-            | Change::Policy => {}
+            | Change::AllocationSettings => {}
         }
     }
 

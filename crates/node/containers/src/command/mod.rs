@@ -81,7 +81,7 @@ impl Runtime for CommandRuntime {
         mode: ExecMode,
     ) -> Result<Box<dyn Exec>, ExecError> {
         let exec = LauncherExec::prepare(&container, command, mode, |container, command, _| {
-            let recorded = || ProcessId::noted(&container.run.meta().join(PROGRAM));
+            let recorded = || ProcessId::from_file(&container.run.meta().join(PROGRAM));
             let process =
                 || container.process.clone().or_else(recorded).ok_or_else(|| gone_error("the task"));
 

@@ -45,7 +45,7 @@ async fn kill_without_daemon(run: &RunContainers) {
     tokio::time::sleep(PAUSE).await;
     let file = run.meta().join(FIRST_PROCESS);
     let killed = tokio::task::spawn_blocking(move || {
-        let first = ProcessId::noted(&file)?;
+        let first = ProcessId::from_file(&file)?;
         signal_processes(&first, Signal::KILL);
         Some(first)
     });

@@ -25,6 +25,21 @@ const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
 /// The API of the daemon does not show its setting `dns`.
 const DAEMON_SETTINGS: &str = "/etc/docker/daemon.json";
 
+/// The value of the label [`SERVICE_LABEL`]: `STACK/SERVICE`, or `STACK/SERVICE names` with service DNS.
+struct ServiceLabel<'a> {
+    service: &'a str,
+    uses_service_dns: bool,
+}
+
+impl<'a> ServiceLabel<'a> {
+    fn parse(value: &'a str) -> Self {
+        match value.split_once(' ') {
+            Some((service, _)) => Self { service, uses_service_dns: true },
+            None => Self { service: value, uses_service_dns: false },
+        }
+    }
+}
+
 /// A container whose task is labelled as an instance of a service. The forwarder verifies the claim.
 pub(super) struct ServiceContainer {
     work_dir: PathBuf,
@@ -44,7 +59,7 @@ impl ServiceContainer {
     pub(super) async fn of(container: &Container) -> Option<Self> {
         let label =
             container.task.labels.as_ref()?.labels.iter().rfind(|label| label.key == SERVICE_LABEL)?;
-        let mut words = label.value().split(' ');
+        let ServiceLabel { service, uses_service_dns } = ServiceLabel::parse(label.value());
 
         let parameters = &container.task.container.as_ref()?.docker.as_ref()?.parameters;
         let dns_parameters = parameters.iter().filter(|parameter| parameter.key == "dns");
@@ -59,10 +74,10 @@ impl ServiceContainer {
             first_process_file: container.run.meta().join(super::FIRST_PROCESS),
             framework: container.executor_variables.get("MESOS_FRAMEWORK_ID")?.to_str()?.to_owned(),
             instance: InstanceName {
-                service: words.next()?.to_owned(),
+                service: service.to_owned(),
                 task: container.task.task_id.value.clone(),
             },
-            uses_service_dns: words.next().is_some(),
+            uses_service_dns,
             own_nameservers,
             has_docker_resolver: container.run.settings.has_own_networks,
         })

@@ -166,7 +166,7 @@ fn prepare(server: &ServerContext) -> Result<Initialization, SecurityError> {
         authority.root
     );
     write_private(&server.keys.dir.join(ADMIN_CONFIG_FILE), &config)?;
-    Ok(Initialization { authority: Arc::new(authority), admin: User::new(true, credential(&token, None)) })
+    Ok(Initialization { authority: Arc::new(authority), admin: User::admin(credential(&token, None)) })
 }
 
 /// Deletes the administrator's file if another leader has created the CA.

@@ -133,7 +133,7 @@ fn record_frameworks(view: &View) {
 /// `STACKS_MAX` limits the number of series. With a lower limit, the stacks of one team could hide the alerts
 /// of another.
 fn record_stacks(view: &View) {
-    let stacks = || view.stacks().iter().filter(|row| !row.stack.is_run);
+    let stacks = || view.stacks().iter().filter(|row| !row.stack.is_detached_run);
     for state in StackState::VARIANTS {
         let found = stacks().filter(|row| row.state == *state).count();
         gauge!("mesarch_cluster_stacks", "state" => state.to_string()).set(found as f64);

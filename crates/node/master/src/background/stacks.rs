@@ -400,7 +400,7 @@ mod tests {
         let change = StackChange::Create {
             framework: framework_spec("shop", &Role::any(), ""),
             revision,
-            is_run: false,
+            is_detached_run: false,
         };
         cluster.apply(Command::ChangeStack(ChangeStack {
             stack: "shop".into(),

@@ -383,7 +383,7 @@ mod tests {
     }
 
     fn step(events: &StateEventBroker, index: u64) {
-        events.applied(&at(index - 1), &at(index), &[Change::Policy]);
+        events.applied(&at(index - 1), &at(index), &[Change::AllocationSettings]);
     }
 
     fn write(step: &StateDelta, _: Viewer<'_>, _: ContentType) -> Vec<Bytes> {

@@ -19,6 +19,8 @@ use mesarch_types::{Millis, NodeId};
 use super::{ApiError, Operator, validation::invalid};
 use crate::security::{KeyRing, authorization::require_admin};
 
+/// Number of hexadecimal digits in the id of a join token.
+const JOIN_TOKEN_ID_DIGITS: usize = 12;
 /// Valid lifetimes of a join token: 1 s to 366 days.
 const LIFETIME_MS: RangeInclusive<u64> = 1000..=366 * 86_400_000;
 /// Maximum time for a master to report the generation of its certificate, or to store a key.
@@ -116,7 +118,7 @@ impl Operator<'_> {
     }
 
     pub(crate) async fn remove_token(&self, id: String) -> Result<(), ApiError> {
-        if id.len() > 12 || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        if id.len() > JOIN_TOKEN_ID_DIGITS || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Err(invalid("id: must be the 12 digits that `mesarch join-token list` shows").into());
         }
         self.remove("remove_token", SecurityChange::RemoveJoinToken(id)).await

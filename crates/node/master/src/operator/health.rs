@@ -97,9 +97,9 @@ pub(crate) fn local(server: &ServerContext) -> Health {
         vitals: vitals.get(&NodeId(member.node)).map(|own| summarize_vitals(own, &vitals)),
     });
 
-    let is_leader_full = is_leading && server.consensus.shortage().is_some();
+    let leader_has_shortage = is_leading && server.consensus.shortage().is_some();
     let mut allocation = allocation.as_deref().cloned().unwrap_or_default();
-    allocation.agents.is_leader_full = is_leader_full;
+    allocation.agents.leader_has_shortage = leader_has_shortage;
     Health {
         now_ms: now.0,
         term: report.term,

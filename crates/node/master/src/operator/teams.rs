@@ -18,7 +18,7 @@ impl Operator<'_> {
         name: String,
         unix_user: Option<String>,
         may_publish: Option<bool>,
-        inherits: bool,
+        inherits_removed_team: bool,
     ) -> Result<pb::Team, ApiError> {
         self.require_admin_and_get_ca()?;
         check_name(&name)?;
@@ -26,7 +26,7 @@ impl Operator<'_> {
             check_account(account)?;
         }
 
-        let change = if inherits {
+        let change = if inherits_removed_team {
             SecurityChange::AddInheritingTeam { name: name.clone(), unix_user }
         } else {
             SecurityChange::AddTeam { name: name.clone(), unix_user }

@@ -15,7 +15,7 @@ use super::{
     validation::{check_count, check_unique, invalid},
 };
 use crate::replica::clock::wall_now;
-use crate::security::secrets::{SECRET_BYTES_MAX, stored_purpose};
+use crate::security::secrets::{SECRET_BYTES_MAX, stored_secret_purpose};
 use crate::security::{
     self,
     authorization::{check_secret, require_admin},
@@ -39,7 +39,7 @@ pub(crate) struct NewUser {
     pub(crate) read_access: Option<ReadAccess>,
     pub(crate) teams: BTreeSet<String>,
     /// True if the user may have the name of a removed one.
-    pub(crate) inherits: bool,
+    pub(crate) inherits_removed_user: bool,
 }
 
 impl Operator<'_> {
@@ -51,7 +51,7 @@ impl Operator<'_> {
         lifetime: Option<Millis>,
     ) -> Result<UserToken, ApiError> {
         let (token, credential) = self.generate_token(&name, lifetime)?;
-        let NewUser { is_admin, read_access, teams, inherits } = new;
+        let NewUser { is_admin, read_access, teams, inherits_removed_user } = new;
         if is_admin && read_access.is_some() {
             return Err(invalid("access: an administrator cannot be read-only").into());
         }
@@ -60,11 +60,15 @@ impl Operator<'_> {
         }
 
         let user = User { read_access, teams, ..User::new(is_admin, credential) };
-        self.add_users(vec![(name, user)], inherits).await.map(|()| token)
+        self.add_users(vec![(name, user)], inherits_removed_user).await.map(|()| token)
     }
 
-    async fn add_users(&self, users: Vec<(String, User)>, inherits: bool) -> Result<(), ApiError> {
-        let change = if inherits {
+    async fn add_users(
+        &self,
+        users: Vec<(String, User)>,
+        inherits_removed_user: bool,
+    ) -> Result<(), ApiError> {
+        let change = if inherits_removed_user {
             SecurityChange::AddInheritingUsers(users)
         } else {
             SecurityChange::AddUsers(users)
@@ -111,7 +115,7 @@ impl Operator<'_> {
     pub(crate) async fn import_users(
         &self,
         credentials: Vec<(String, Secret)>,
-        inherits: bool,
+        inherits_removed_user: bool,
     ) -> Result<Vec<String>, ApiError> {
         let security = self.require_admin_and_get_security()?;
         check_count("credentials", credentials.len(), IMPORTED_MAX)?;
@@ -127,7 +131,7 @@ impl Operator<'_> {
         let users = users.await.map_err(|error| ApiError::Internal(error.to_string()))??;
 
         if !users.is_empty() {
-            self.add_users(users, inherits).await?;
+            self.add_users(users, inherits_removed_user).await?;
         }
         Ok(existing.into_iter().map(|(name, _)| name).collect())
     }
@@ -172,7 +176,7 @@ impl Operator<'_> {
         }
 
         let ring = self.server.keys.ring(self.server.newest().state.security());
-        let sealed = ring.current().seal(&stored_purpose(&name), value.as_bytes());
+        let sealed = ring.current().seal(&stored_secret_purpose(&name), value.as_bytes());
         self.commit_security_change(SecurityChange::SetSecret(name, sealed.into())).await
     }
 
@@ -210,7 +214,7 @@ fn hash_passwords(credentials: Vec<(String, Secret)>) -> Result<Vec<(String, Use
         };
         let credential =
             Credential { verifier: Verifier::Password(hash), created: wall_now(), expires: None };
-        users.push((name, User::new(false, credential)));
+        users.push((name, User::regular(credential)));
     }
     Ok(users)
 }

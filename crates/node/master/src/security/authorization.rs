@@ -215,7 +215,7 @@ pub(crate) fn check_work_of_teams(
 /// down.
 pub(crate) fn check_may_stop(caller: &Caller, state: &State, framework: &Framework) -> Result<(), Forbidden> {
     check_not_revoked(caller)?;
-    let run = state.stack_of(&framework.id).filter(|stack| stack.is_run);
+    let run = state.stack_of(&framework.id).filter(|stack| stack.is_detached_run);
     let permissions = &caller.permissions;
     let owner = run.map(|run| run.creator.as_str()).or(framework.spec.principal.as_deref());
     if owner.is_some()

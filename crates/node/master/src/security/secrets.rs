@@ -32,7 +32,7 @@ const TASK_BYTES_MAX: usize = VARIABLES_BYTES_MAX + FILES_BYTES_MAX;
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
 /// The purpose under which a stored secret is sealed.
-pub(crate) fn stored_purpose(name: &str) -> String {
+pub(crate) fn stored_secret_purpose(name: &str) -> String {
     format!("secret {name}")
 }
 
@@ -174,7 +174,7 @@ pub(crate) fn open(
     let (purpose, sealed) = match (&secret.reference, &secret.value) {
         (Some(reference), _) => {
             let stored = security.secrets.get(&reference.name).ok_or_else(|| unknown(&reference.name))?;
-            (stored_purpose(&reference.name), stored.value.clone())
+            (stored_secret_purpose(&reference.name), stored.value.clone())
         }
         (None, value) => (inline_purpose(framework), value.clone().unwrap_or_default().data),
     };
@@ -204,7 +204,7 @@ mod tests {
             security.teams.insert(name.to_owned(), Arc::new(team));
         }
         let name = "shop/registry/reg.io_5000";
-        let value = ring.current().seal(&stored_purpose(name), b"ci:word").into();
+        let value = ring.current().seal(&stored_secret_purpose(name), b"ci:word").into();
         let stored = StoredSecret { value, version: 1, changed: WallMillis(0) };
         security.secrets.insert(name.to_owned(), Arc::new(stored));
         let login = |role: &str, image: &str, executor: Option<&str>| {

@@ -383,7 +383,7 @@ mod tests {
             change: StackChange::Create {
                 framework: framework_spec("shop", &Role::any(), ""),
                 revision,
-                is_run: false,
+                is_detached_run: false,
             },
         }));
         while cluster.step("shop").1 || cluster.run_programs("shop") {}

@@ -114,7 +114,7 @@ impl<'a, R: Rng> Cluster<'a, R> {
                 return;
             }
             for PlannedOffer { framework, role, agent, resources, .. } in &plans {
-                self.allocator.take(framework, role, agent, resources);
+                self.allocator.track_allocation(framework, role, agent, resources);
             }
             for plan in &plans {
                 self.answer(plan);
@@ -147,7 +147,7 @@ impl<'a, R: Rng> Cluster<'a, R> {
             self.allocator.recover_resources(framework, role, agent, &self.slots[free], why);
             let until = self.now.saturating_add(Millis(base.filter_ms));
             let filter = RefuseFilter { refused: self.slots[free].clone(), until };
-            self.allocator.refuse(framework, role, agent, filter);
+            self.allocator.add_offer_filter(framework, role, agent, filter);
         }
         if is_done {
             self.allocator.set_framework(self::framework(framework, false));

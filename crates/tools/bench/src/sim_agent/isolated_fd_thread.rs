@@ -137,13 +137,14 @@ mod tests {
     #[tokio::test]
     #[ignore = "system: needs the system call unshare, which containers often forbid"]
     async fn an_isolated_thread_can_wake_tasks_of_other_threads() {
-        let (told, mut heard) = watch::channel(false);
+        let (flag_sender, mut flag_receiver) = watch::channel(false);
         let run = async move {
             sleep(LOOK_EVERY).await;
-            told.send_replace(true);
+            flag_sender.send_replace(true);
         };
         let thread = thread::spawn(move || own_runtime().map(|runtime| runtime.block_on(run)));
-        let woken = timeout(SOON, heard.wait_for(|told| *told)).await.map(|heard| heard.is_ok());
+        let woken =
+            timeout(SOON, flag_receiver.wait_for(|is_set| *is_set)).await.map(|result| result.is_ok());
         thread.join().unwrap().unwrap();
         assert_eq!(woken, Ok(true));
     }

@@ -11,7 +11,10 @@ use std::{
 use anyhow::{Context, bail};
 use bytes::Bytes;
 use mesarch_proto::{
-    link::{self, Fence, ForgottenUpdate, TaskKey, Update, from_agent::Kind as Say, to_agent::Kind as Hear},
+    link::{
+        self, Fence, ForgottenUpdate, TaskKey, Update, from_agent::Kind as FromAgentKind,
+        to_agent::Kind as ToAgentKind,
+    },
     mesos::v1::{
         AgentId, AgentInfo, Resource, TaskId, TaskInfo, TaskState, TaskStatus, resource, task_status,
     },
@@ -91,7 +94,7 @@ impl Tasks {
     }
 
     /// The first message on a link.
-    pub(super) fn hello(&self) -> Say {
+    pub(super) fn hello(&self) -> FromAgentKind {
         let nonce = self.nonce.clone();
         let info = self.info.clone();
         let version = env!("CARGO_PKG_VERSION").into();
@@ -102,7 +105,7 @@ impl Tasks {
             ..Default::default()
         });
         if self.agent.is_empty() {
-            return Say::Register(link::Register {
+            return FromAgentKind::Register(link::Register {
                 nonce,
                 info,
                 version,
@@ -126,7 +129,7 @@ impl Tasks {
         if inventory_wanted {
             listed.clear();
         }
-        Say::Attach(link::Attach {
+        FromAgentKind::Attach(link::Attach {
             agent: self.agent.clone(),
             nonce,
             version,
@@ -142,61 +145,75 @@ impl Tasks {
     }
 
     /// Handles a message from the leader with this fencing token, and returns the answers.
-    pub(super) fn hear(&mut self, fence: &Fence, message: Hear) -> anyhow::Result<Vec<Say>> {
+    pub(super) fn handle_message(
+        &mut self,
+        fence: &Fence,
+        message: ToAgentKind,
+    ) -> anyhow::Result<Vec<FromAgentKind>> {
         self.highest = Some(fence.clone());
         Ok(match message {
-            Hear::Attached(welcome) => {
+            ToAgentKind::Attached(welcome) => {
                 self.agent = welcome.agent;
                 self.repeat_updates()
             }
-            Hear::RunTask(run) => vec![self.run(run)?],
-            Hear::RunTaskGroup(group) => {
+            ToAgentKind::RunTask(run) => vec![self.run(run)?],
+            ToAgentKind::RunTaskGroup(group) => {
                 group.tasks.into_iter().map(|run| self.run(run)).collect::<anyhow::Result<_>>()?
             }
-            Hear::Acknowledged(ack) => {
+            ToAgentKind::Acknowledged(ack) => {
                 self.acknowledged(ack.key.context("Acknowledged without a key")?, ack.uuid)
             }
-            Hear::KillTask(kill) => self.kill(&kill.key.context("KillTask without a key")?),
-            Hear::Ping(ping) => vec![Say::Pong(link::Pong { number: ping.number, conditions: 0 })],
-            Hear::InventoryRequest(_) => vec![self.inventory()],
-            Hear::VolumeRequest(request) => {
-                vec![Say::VolumeReply(link::VolumeReply { number: request.number, ..Default::default() })]
+            ToAgentKind::KillTask(kill) => self.kill(&kill.key.context("KillTask without a key")?),
+            ToAgentKind::Ping(ping) => {
+                vec![FromAgentKind::Pong(link::Pong { number: ping.number, conditions: 0 })]
             }
-            Hear::ShutdownFramework(end) => {
+            ToAgentKind::InventoryRequest(_) => vec![self.inventory()],
+            ToAgentKind::VolumeRequest(request) => {
+                vec![FromAgentKind::VolumeReply(link::VolumeReply {
+                    number: request.number,
+                    ..Default::default()
+                })]
+            }
+            ToAgentKind::ShutdownFramework(end) => {
                 self.live.retain(|(framework, _), _| *framework != end.framework);
                 self.frameworks.remove(&end.framework);
-                vec![Say::Forgot(link::Forgot { updates: Vec::new(), frameworks: vec![end.framework] })]
+                vec![FromAgentKind::Forgot(link::Forgot {
+                    updates: Vec::new(),
+                    frameworks: vec![end.framework],
+                })]
             }
-            Hear::Shutdown(shutdown) => bail!("the masters shut this agent down: {}", shutdown.reason),
-            Hear::Resources(_) => bail!("simulated agents do not support stored resources"),
-            Hear::ShutdownExecutor(_) | Hear::Message(_) | Hear::ExecutorExitNoted(_) => Vec::new(),
+            ToAgentKind::Shutdown(shutdown) => bail!("the masters shut this agent down: {}", shutdown.reason),
+            ToAgentKind::Resources(_) => bail!("simulated agents do not support stored resources"),
+            ToAgentKind::ShutdownExecutor(_)
+            | ToAgentKind::Message(_)
+            | ToAgentKind::ExecutorExitNoted(_) => Vec::new(),
         })
     }
 
     /// Repeats the reports that the last leader may not have received.
-    fn repeat_updates(&self) -> Vec<Say> {
+    fn repeat_updates(&self) -> Vec<FromAgentKind> {
         let forgotten: Vec<ForgottenUpdate> = self.forgotten.iter().cloned().collect();
-        let mut said = Vec::new();
+        let mut sent = Vec::new();
         if !forgotten.is_empty() {
-            said.push(Say::Forgot(link::Forgot { updates: forgotten, frameworks: Vec::new() }));
+            sent.push(FromAgentKind::Forgot(link::Forgot { updates: forgotten, frameworks: Vec::new() }));
         }
-        said.extend(self.unacknowledged());
-        said
+        sent.extend(self.unacknowledged());
+        sent
     }
 
     /// All unacknowledged updates; `None` if there are none.
-    pub(super) fn unacknowledged(&self) -> Option<Say> {
+    pub(super) fn unacknowledged(&self) -> Option<FromAgentKind> {
         let updates: Vec<Update> = self.live.values().filter_map(|task| task.waiting.clone()).collect();
-        (!updates.is_empty()).then(|| Say::Updates(link::Updates { updates }))
+        (!updates.is_empty()).then(|| FromAgentKind::Updates(link::Updates { updates }))
     }
 
     /// Handles a launch. A known launch is answered with its current update.
-    fn run(&mut self, run: link::RunTask) -> anyhow::Result<Say> {
+    fn run(&mut self, run: link::RunTask) -> anyhow::Result<FromAgentKind> {
         let of = run.key.context("RunTask without a key")?;
         let launch = of.launch.context("RunTask without a launch")?;
         if let Some(known) = self.live.get(&name(&of)).filter(|known| known.launch == launch) {
             let updates = known.waiting.iter().cloned().collect();
-            return Ok(Say::Updates(link::Updates { updates }));
+            return Ok(FromAgentKind::Updates(link::Updates { updates }));
         }
         TaskInfo::decode(run.info.clone()).context("RunTask with an undecodable TaskInfo")?;
         if let Some(info) = run.framework_info {
@@ -217,7 +234,7 @@ impl Tasks {
         Ok(self.update(&of, TaskState::TaskRunning))
     }
 
-    fn kill(&mut self, of: &TaskKey) -> Vec<Say> {
+    fn kill(&mut self, of: &TaskKey) -> Vec<FromAgentKind> {
         if self.live.contains_key(&name(of)) {
             vec![self.update(of, TaskState::TaskKilled)]
         } else {
@@ -225,19 +242,22 @@ impl Tasks {
         }
     }
 
-    fn acknowledged(&mut self, of: TaskKey, uuid: Bytes) -> Vec<Say> {
+    fn acknowledged(&mut self, of: TaskKey, uuid: Bytes) -> Vec<FromAgentKind> {
         let update = ForgottenUpdate { key: Some(of.clone()), uuid: uuid.clone() };
         if self.forgotten.len() > LISTED_MAX {
             self.forgotten.pop_front();
         }
         self.forgotten.push_back(update.clone());
-        let mut answers = vec![Say::Forgot(link::Forgot { updates: vec![update], frameworks: Vec::new() })];
+        let mut answers =
+            vec![FromAgentKind::Forgot(link::Forgot { updates: vec![update], frameworks: Vec::new() })];
         let Some(task) = self.live.get_mut(&name(&of)) else { return answers };
         if uuid != task.newest {
             // The acknowledgement is for an older update, because of a change of leader or a kill. The leader
             // may not have received the newest update.
             answers.extend(
-                task.waiting.clone().map(|update| Say::Updates(link::Updates { updates: vec![update] })),
+                task.waiting
+                    .clone()
+                    .map(|update| FromAgentKind::Updates(link::Updates { updates: vec![update] })),
             );
             return answers;
         }
@@ -256,7 +276,7 @@ impl Tasks {
     }
 
     /// Sets the new state of a known task, and returns the update.
-    fn update(&mut self, of: &TaskKey, state: TaskState) -> Say {
+    fn update(&mut self, of: &TaskKey, state: TaskState) -> FromAgentKind {
         let uuid = Bytes::copy_from_slice(uuid::Uuid::new_v4().as_bytes());
         let status = TaskStatus {
             task_id: TaskId { value: of.task.clone() },
@@ -272,10 +292,10 @@ impl Tasks {
             task.state = state;
             (task.newest, task.waiting) = (uuid, Some(update.clone()));
         }
-        Say::Updates(link::Updates { updates: vec![update] })
+        FromAgentKind::Updates(link::Updates { updates: vec![update] })
     }
 
-    fn inventory(&self) -> Say {
+    fn inventory(&self) -> FromAgentKind {
         self.inventories.fetch_add(1, Ordering::Relaxed);
         let tasks = self.live.iter().map(|((framework, name), task)| link::InventoryTask {
             key: Some(key(framework, name, task.launch)),
@@ -287,7 +307,7 @@ impl Tasks {
             framework: framework.clone(),
             info: info.clone(),
         });
-        Say::Inventory(link::Inventory {
+        FromAgentKind::Inventory(link::Inventory {
             tasks: tasks.collect(),
             executors: Vec::new(),
             frameworks: frameworks.collect(),
@@ -322,26 +342,30 @@ mod tests {
 
     fn launched(finish: Finish) -> (Tasks, TaskKey, Bytes) {
         let mut tasks = Tasks::new(Spec::new("sim".into(), 1.0, 1.0, finish), Arc::default());
-        assert!(matches!(tasks.hello(), Say::Register(_)));
+        assert!(matches!(tasks.hello(), FromAgentKind::Register(_)));
         let welcome = link::Attached { agent: "S1".into(), silence_ms_max: 0, wall_ms: 0 };
-        assert_eq!(tasks.hear(&fence(), Hear::Attached(welcome)).unwrap(), []);
+        assert_eq!(tasks.handle_message(&fence(), ToAgentKind::Attached(welcome)).unwrap(), []);
         let of = key("F", "t", link::LaunchId { index: 7, position: 0 });
         let run = link::RunTask { key: Some(of.clone()), ..link::RunTask::default() };
         // The task description lacks required fields, but the simulated agent does not validate it.
-        let said = tasks.hear(&fence(), Hear::RunTask(run.clone())).unwrap();
-        assert_eq!(tasks.hear(&fence(), Hear::RunTask(run)).unwrap(), said, "a launch that comes twice");
-        let uuid = uuid_of(&said[0], TaskState::TaskRunning);
+        let sent = tasks.handle_message(&fence(), ToAgentKind::RunTask(run.clone())).unwrap();
+        assert_eq!(
+            tasks.handle_message(&fence(), ToAgentKind::RunTask(run)).unwrap(),
+            sent,
+            "a launch that comes twice"
+        );
+        let uuid = uuid_of(&sent[0], TaskState::TaskRunning);
         (tasks, of, uuid)
     }
 
-    fn uuid_of(said: &Say, state: TaskState) -> Bytes {
-        let Say::Updates(updates) = said else { panic!("{said:?} is no update") };
+    fn uuid_of(sent: &FromAgentKind, state: TaskState) -> Bytes {
+        let FromAgentKind::Updates(updates) = sent else { panic!("{sent:?} is no update") };
         assert_eq!(updates.updates[0].latest, state as i32);
         TaskStatus::decode(updates.updates[0].status.clone()).unwrap().uuid.unwrap()
     }
 
     fn attach(tasks: &Tasks) -> link::Attach {
-        let Say::Attach(attach) = tasks.hello() else { panic!("it is known already") };
+        let FromAgentKind::Attach(attach) = tasks.hello() else { panic!("it is known already") };
         attach
     }
 
@@ -352,7 +376,7 @@ mod tests {
         assert_eq!((before.listed, before.digest), (vec![of.clone()], Bytes::from(vec![0; 16])));
         assert_eq!(before.highest, Some(fence()));
         let ack = link::Acknowledged { key: Some(of), uuid: uuid.clone() };
-        tasks.hear(&fence(), Hear::Acknowledged(ack)).unwrap();
+        tasks.handle_message(&fence(), ToAgentKind::Acknowledged(ack)).unwrap();
         let after = attach(&tasks);
         let launch = LaunchId { index: 7, position: 0 };
         let known = UpdateUuid(uuid.as_ref().try_into().unwrap());
@@ -363,21 +387,27 @@ mod tests {
     #[test]
     fn unacknowledged_updates_are_sent_to_the_next_leader() {
         let (mut tasks, of, running) = launched(Finish::All);
-        let welcome = || Hear::Attached(link::Attached { agent: "S1".into(), silence_ms_max: 0, wall_ms: 0 });
-        let again = tasks.hear(&fence(), welcome()).unwrap();
+        let welcome =
+            || ToAgentKind::Attached(link::Attached { agent: "S1".into(), silence_ms_max: 0, wall_ms: 0 });
+        let again = tasks.handle_message(&fence(), welcome()).unwrap();
         assert_eq!(uuid_of(&again[0], TaskState::TaskRunning), running);
-        let ack = |uuid| Hear::Acknowledged(link::Acknowledged { key: Some(of.clone()), uuid });
-        let said = tasks.hear(&fence(), ack(running.clone())).unwrap();
-        let finished = uuid_of(&said[1], TaskState::TaskFinished);
-        let twice = tasks.hear(&fence(), ack(running)).unwrap();
+        let ack = |uuid| ToAgentKind::Acknowledged(link::Acknowledged { key: Some(of.clone()), uuid });
+        let sent = tasks.handle_message(&fence(), ack(running.clone())).unwrap();
+        let finished = uuid_of(&sent[1], TaskState::TaskFinished);
+        let twice = tasks.handle_message(&fence(), ack(running)).unwrap();
         assert_eq!(uuid_of(&twice[1], TaskState::TaskFinished), finished, "the next leader owes it, too");
         assert_eq!(attach(&tasks).listed, std::slice::from_ref(&of));
-        tasks.hear(&fence(), ack(finished)).unwrap();
+        tasks.handle_message(&fence(), ack(finished)).unwrap();
         assert_eq!(attach(&tasks).digest, Bytes::from(vec![0; 16]));
-        let Say::Forgot(forgot) = &tasks.hear(&fence(), welcome()).unwrap()[0] else { panic!() };
+        let FromAgentKind::Forgot(forgot) = &tasks.handle_message(&fence(), welcome()).unwrap()[0] else {
+            panic!()
+        };
         assert_eq!(forgot.updates.len(), 3, "one was acknowledged twice");
-        let inventory = tasks.hear(&fence(), Hear::InventoryRequest(link::InventoryRequest {})).unwrap();
-        assert!(matches!(&inventory[0], Say::Inventory(all) if all.tasks.is_empty() && all.newest.is_some()));
+        let inventory =
+            tasks.handle_message(&fence(), ToAgentKind::InventoryRequest(link::InventoryRequest {})).unwrap();
+        assert!(
+            matches!(&inventory[0], FromAgentKind::Inventory(all) if all.tasks.is_empty() && all.newest.is_some())
+        );
         assert_eq!(tasks.inventories.load(Ordering::Relaxed), 1);
     }
 }

@@ -45,9 +45,10 @@ fn check_scheduler(world: &World, number: usize) -> Result<(), Violation> {
     if scheduler.offers_seen == 0 && !scheduler.is_silent {
         return fail(format!("scheduler {number} got no offer although it needs resources"));
     }
-    let told =
-        |task: &mesarch_types::TaskId| scheduler.told.get(&(framework.clone(), task.clone())) == Some(&true);
-    match world.watch.accepted.of(framework).find(|task| !told(task)) {
+    let has_final_state = |task: &mesarch_types::TaskId| {
+        scheduler.has_final_state.get(&(framework.clone(), task.clone())) == Some(&true)
+    };
+    match world.watch.accepted.of(framework).find(|task| !has_final_state(task)) {
         Some(task) => fail(format!("the end of {framework}/{task} was never reported")),
         None => Ok(()),
     }

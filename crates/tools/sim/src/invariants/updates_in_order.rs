@@ -16,7 +16,7 @@ pub(crate) struct Updates {
     /// The launch of each update, and its position there.
     places: BTreeMap<UpdateUuid, (TaskKey, usize)>,
     /// Number of stored updates that the scheduler has received, per launch.
-    told: BTreeMap<TaskKey, usize>,
+    received: BTreeMap<TaskKey, usize>,
     /// The newest launch for which the scheduler has received an update.
     newest: BTreeMap<(FrameworkId, TaskId), LaunchId>,
 }
@@ -30,7 +30,7 @@ impl Updates {
         }
     }
 
-    pub(crate) fn told(
+    pub(crate) fn check_received(
         &mut self,
         framework: &FrameworkId,
         task: &TaskId,
@@ -50,14 +50,15 @@ impl Updates {
             return Err(Violation::new("an outdated launch sends no updates", what));
         }
         *newest = key.launch;
-        let told = self.told.entry(key).or_default();
+        let received = self.received.entry(key).or_default();
         // The newest update may be repeated, and the next one may arrive for the first time.
-        if place + 1 != *told && place != *told {
-            let what =
-                format!("update {place} ({state:?}) of {framework}/{task} was reported after {told} others");
+        if place + 1 != *received && place != *received {
+            let what = format!(
+                "update {place} ({state:?}) of {framework}/{task} was reported after {received} others"
+            );
             return Err(Violation::new("updates come in order", what));
         }
-        *told = (*told).max(place + 1);
+        *received = (*received).max(place + 1);
         Ok(())
     }
 }

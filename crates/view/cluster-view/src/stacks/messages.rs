@@ -60,7 +60,7 @@ impl StackRow {
         if let Some(pause) = self.stack.pause {
             return format!("the stack is {pause}");
         }
-        if view.is_leader_full {
+        if view.leader_has_shortage {
             return format!("the stack is {LEADER_FULL}");
         }
         let failure = self.failure_text(slot).zip(slot.last_end.as_ref());
@@ -118,7 +118,7 @@ impl View {
             role: stack.role.to_string(),
             user: shortened(self.user_of(stack)),
             revision: newest.map(|(number, revision)| revision_message(*number, revision)),
-            is_run: stack.is_run,
+            is_run: stack.is_detached_run,
             services: row.services.iter().map(|service| self.service_message(row, service)).collect(),
             volumes: self.volume_messages(row),
             secrets: newest.into_iter().flat_map(|(_, revision)| revision.secrets.iter().cloned()).collect(),
@@ -157,7 +157,9 @@ impl View {
             row.services.iter().filter(is_cause).min_by_key(|service| service.rollout == Rollout::Waiting);
         match (row.stack.pause, cause) {
             (Some(pause), _) if row.state == StackState::Paused => pause.to_string(),
-            _ if self.is_leader_full && !matches!(row.state, StackState::Removing | StackState::Ended) => {
+            _ if self.leader_has_shortage
+                && !matches!(row.state, StackState::Removing | StackState::Ended) =>
+            {
                 LEADER_FULL.to_owned()
             }
             (_, Some(service)) => {
@@ -171,7 +173,7 @@ impl View {
         let record = &service.record;
         let spec = &service.spec;
         let is_scheduled = row.stack.pause.is_none()
-            && !self.is_leader_full
+            && !self.leader_has_shortage
             && record.revision.is_some()
             && service.rollout != Rollout::Removing;
         let next = is_scheduled.then(|| next_run(spec, self.built.max(record.last_scheduled))).flatten();

@@ -64,7 +64,7 @@ pub struct ServiceRow {
 impl StackRow {
     /// Returns true for the stack of a `mesarch run --detach` that has ended. Lists omit it by default.
     pub fn is_ended_run(&self) -> bool {
-        self.stack.is_run && self.stack.has_ended()
+        self.stack.is_detached_run && self.stack.has_ended()
     }
 
     /// Numbers of the ready and of the desired instances of all services, without jobs.
@@ -304,7 +304,7 @@ impl View {
             let is_overdue = is_old && instance.retirement.is_none();
             !instance.is_reachable || instance.is_healthy == Some(false) || is_overdue
         };
-        let is_paused = (stack.pause.is_some() || self.is_leader_full) && instances.is_empty();
+        let is_paused = (stack.pause.is_some() || self.leader_has_shortage) && instances.is_empty();
         is_crashing || is_blocked || is_paused || instances.iter().any(is_broken)
     }
 }

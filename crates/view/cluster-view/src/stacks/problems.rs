@@ -31,7 +31,7 @@ impl StackRow {
 
     /// The result of `mesarch run` concerns only its user.
     fn is_monitored(&self) -> bool {
-        !self.stack.is_run && !self.stack.is_removing
+        !self.stack.is_detached_run && !self.stack.is_removing
     }
 
     fn unwanted_pause(&self) -> Option<Pause> {

@@ -75,7 +75,7 @@ impl<'a> EventBuilder<'a> {
             | Change::ExecutorRemoved(_)
             | Change::Audited(_)
             | Change::Stack(_)
-            | Change::Policy => None,
+            | Change::AllocationSettings => None,
         };
         self.events.extend(event);
     }

@@ -12,7 +12,7 @@ use super::{
     stack::plan_section,
 };
 use crate::{
-    PageContext, Parameters, Problem, ProblemKind, Section,
+    FailedAttempt, PageContext, Problem, ProblemKind, Section,
     format::{HOUR_MS, counted, shortened, utc},
     layout::Document,
     names::TaskLabel,
@@ -45,13 +45,13 @@ impl PageContext {
     pub(crate) fn confirmation_page(
         &self,
         action: &Action,
-        attempt: Option<&(Parameters, String)>,
+        attempt: Option<&FailedAttempt>,
         plan: Option<&Result<StackPlan, Problem>>,
     ) -> Result<Document, Problem> {
-        let question = self.question(action, Form { submitted: attempt.map(|(entered, _)| entered) });
+        let question = self.question(action, Form { submitted: attempt.map(|attempt| &attempt.form) });
         // The reason of a failure must not get lost if the object has disappeared meanwhile.
         let question = question.map_err(|problem| match attempt {
-            Some((_, error)) => Problem::new(problem.kind, error.trim_end_matches('.')),
+            Some(FailedAttempt { error, .. }) => Problem::new(problem.kind, error.trim_end_matches('.')),
             None => problem,
         })?;
 
@@ -62,7 +62,7 @@ impl PageContext {
         let path = if action.kind.section() == Section::Agents
             && let Ok(row) = self.view.find_agent(&action.object)
         {
-            action.kind.on(self.view.short(&row.agent.id)).path()
+            action.kind.on(self.view.short_id(&row.agent.id)).path()
         } else {
             action.path()
         };
@@ -75,7 +75,7 @@ impl PageContext {
                 p { (question.explanation) }
                 @if !question.consequences.is_empty() { ul { @for item in &question.consequences { li { (item) } } } }
                 @if let Some(plan) = shown_plan { (plan_section(plan, &self.view)) }
-                @if let Some((_, error)) = attempt.filter(|(_, error)| Some(error) != obstacle.as_ref()) {
+                @if let Some(error) = attempt.map(|attempt| &attempt.error).filter(|&error| Some(error) != obstacle.as_ref()) {
                     p.note.bad role="alert" { b { "The request failed. " } (error) }
                 }
                 @if let Some(obstacle) = &obstacle {
@@ -165,7 +165,7 @@ impl PageContext {
     }
 
     fn agent_argument(&self, row: &AgentRow) -> String {
-        shell_word(self.view.short(&row.agent.id))
+        shell_word(self.view.short_id(&row.agent.id))
     }
 
     fn ask_drain(&self, row: &AgentRow, form: Form<'_>) -> Question {
@@ -302,7 +302,7 @@ impl PageContext {
             consequences: [location].into_iter().chain(self.restart_warning(row)).collect(),
             fields: form.field("launch", task.launch.to_string()).hidden(),
             button: "Stop task",
-            command: html! { "stop --framework " (shell_word(self.view.short(&task.framework))) " " (last_argument(row.id())) },
+            command: html! { "stop --framework " (shell_word(self.view.short_id(&task.framework))) " " (last_argument(row.id())) },
         })
     }
 
@@ -313,7 +313,7 @@ impl PageContext {
                 html! { "Its framework " (self.framework_link(&row.task.framework)) " may start it again" },
             );
         };
-        if stack.is_run {
+        if stack.is_detached_run {
             return None;
         }
 

@@ -174,7 +174,8 @@ impl Action {
             | ActionKind::RollBack
             | ActionKind::Pause
             | ActionKind::Resume => {
-                let stack = context.view.state.stack(self.stack_and_part().0).filter(|stack| !stack.is_run);
+                let stack =
+                    context.view.state.stack(self.stack_and_part().0).filter(|stack| !stack.is_detached_run);
                 let Some(stack) = stack else { return Ok(()) };
                 (Permission::ManageStack, Some(stack.role.as_str()))
             }
@@ -212,7 +213,7 @@ impl Action {
                 let name = framework.spec.name.trim();
                 let is_plain = name.bytes().all(|byte| matches!(byte, b' '..=b'~')) && !name.contains("  ");
                 let is_easy_to_type = is_plain && (1..=40).contains(&name.len());
-                let text = if is_easy_to_type { name } else { view.short(&framework.id) };
+                let text = if is_easy_to_type { name } else { view.short_id(&framework.id) };
                 Some(text.to_owned())
             }
             ActionKind::TakeDown => Some("down".to_owned()),
@@ -236,7 +237,7 @@ impl PageContext {
     /// A task may be stopped by its owner, and by users who may tear its framework down.
     fn check_stop(&self, row: &TaskRow) -> Result<(), Problem> {
         let framework = &self.view.frameworks[row.framework].framework;
-        let run = self.view.state.stack_of(&framework.id).filter(|stack| stack.is_run);
+        let run = self.view.state.stack_of(&framework.id).filter(|stack| stack.is_detached_run);
         let owner = run.map(|run| run.creator.as_str()).or(framework.spec.principal.as_deref());
         if owner == Some(&self.visitor.name) {
             Ok(())

@@ -71,19 +71,19 @@ impl PageContext {
             return Err(Problem::not_found("Agent", name));
         };
 
-        let title = html! { (self.view.short(&id)) " " span.st.off { "Gone" } };
+        let title = html! { (self.view.short_id(&id)) " " span.st.off { "Gone" } };
         let main = html! {
             (object_head(Section::Agents, title, html! {}))
             p.note { "An operator marked this agent gone " (self.ago(gone.wall)) ". It cannot return with this id." }
             (self.changes_of(&id))
         };
-        Ok(Document::live(Section::Agents, self.view.short(&id), main))
+        Ok(Document::live(Section::Agents, self.view.short_id(&id), main))
     }
 
     fn agent_buttons(&self, row: &AgentRow) -> Markup {
         let administration = row.agent.administration;
         let button = |kind: ActionKind, label, class| {
-            self.button(&kind.on(self.view.short(&row.agent.id)), label, class)
+            self.button(&kind.on(self.view.short_id(&row.agent.id)), label, class)
         };
         html! {
             @if administration.drain.is_none() { (button(ActionKind::Drain, "Drain", "")) }
@@ -180,7 +180,8 @@ impl PageContext {
         let live = newest(live, PAGE_ROWS);
         let failed = newest(failed, SIDE_ROWS_MAX);
 
-        let url = |state| Section::Tasks.url(&[("state", state), ("agent", self.view.short(&row.agent.id))]);
+        let url =
+            |state| Section::Tasks.url(&[("state", state), ("agent", self.view.short_id(&row.agent.id))]);
         html! {
             section #tasks {
                 header { h2 { "Tasks " b { (count(row.tasks)) } } a href=(url("")) { "All tasks, with ended ones" } }
@@ -199,7 +200,7 @@ impl PageContext {
 
     fn reservations(&self, row: &AgentRow) -> Markup {
         let total = row.agent.total();
-        let id = self.view.short(&row.agent.id);
+        let id = self.view.short_id(&row.agent.id);
         let roles: BTreeMap<&str, &Role> =
             total.iter().filter_map(Resource::reserved_role).map(|role| (role.as_str(), role)).collect();
 

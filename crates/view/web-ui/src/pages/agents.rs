@@ -62,7 +62,7 @@ impl PageContext {
         let state = parameters.get("state");
         let in_zone = view.agents.iter().filter(|row| zone.is_empty() || zone_name(row) == zone);
         let mut rows: Vec<_> =
-            in_zone.filter(|row| matches(row, search, view.short(&row.agent.id))).collect();
+            in_zone.filter(|row| matches(row, search, view.short_id(&row.agent.id))).collect();
 
         let mut counts: BTreeMap<_, _> = view.agent_counts.keys().map(|status| (*status, 0)).collect();
         for row in &rows {
@@ -116,7 +116,7 @@ impl PageContext {
         let rows = html! {
             @for (position, row) in (0..).zip(rows) {
                 tr id=[(here == Some(position)).then_some("here")] {
-                    td.key { (self.agent_link(&row.agent.id)) " " small.mono.p2 { (self.view.short(&row.agent.id)) } }
+                    td.key { (self.agent_link(&row.agent.id)) " " small.mono.p2 { (self.view.short_id(&row.agent.id)) } }
                     td { (self.agent_status(row)) }
                     @if has_zones { td.p2 { (shortened(&row.zone)) } }
                     @for (kind, class, _) in RESOURCES {

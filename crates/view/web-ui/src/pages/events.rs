@@ -90,7 +90,7 @@ fn failure_events(view: &View) -> impl Iterator<Item = Event> {
         let times = || view.tasks_of(row).iter().filter_map(|task| task.failed_since(0));
         let at = times().max()?;
         let tasks = times().filter(|other| at.0 - other.0 < MINUTE_MS).count();
-        let url = Section::Tasks.url(&[("state", "failed"), ("fw", view.short(&row.framework.id))]);
+        let url = Section::Tasks.url(&[("state", "failed"), ("fw", view.short_id(&row.framework.id))]);
         Some(Event {
             at,
             tone: Tone::Bad,

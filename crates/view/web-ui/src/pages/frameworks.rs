@@ -48,8 +48,9 @@ impl PageContext {
         let is_found = |row: &&FrameworkRow| {
             let id = &row.framework.id;
             let spec = &row.framework.spec;
-            let mut texts =
-                [&*row.name, view.short(id)].into_iter().chain(spec.roles.iter().map(|role| role.as_str()));
+            let mut texts = [&*row.name, view.short_id(id)]
+                .into_iter()
+                .chain(spec.roles.iter().map(|role| role.as_str()));
             search.0 == id.as_str() || texts.any(|text| search.matches(text))
         };
         let found: Vec<_> = view.frameworks.iter().filter(is_found).collect();
@@ -98,7 +99,7 @@ impl PageContext {
                 @let framework = &row.framework;
                 @let used = row.usage.used;
                 tr {
-                    td.key { (self.framework_link(&framework.id)) " " small.mono.p2 { (self.view.short(&framework.id)) } }
+                    td.key { (self.framework_link(&framework.id)) " " small.mono.p2 { (self.view.short_id(&framework.id)) } }
                     td { (self.framework_status(row)) }
                     td.p2 { (few(framework.spec.roles.iter().map(role_link))) }
                     td.n { (count(row.live_tasks)) }
@@ -134,7 +135,7 @@ impl PageContext {
         let view = &self.view;
         let row = view.find_framework(id).ok().ok_or_else(|| Problem::not_found("Framework", id))?;
         let framework = &row.framework;
-        let short_id = view.short(&row.framework.id);
+        let short_id = view.short_id(&row.framework.id);
 
         let buttons = html! {
             @if framework.is_built_in() {
@@ -212,7 +213,7 @@ impl PageContext {
         html! {
             @for (title, state, link, rows) in [("Failed tasks", "failed", "All failed tasks", failed), ("Newest tasks", "", "All tasks", others)] {
                 @if !rows.is_empty() {
-                    @let url = Section::Tasks.url(&[("state", state), ("fw", self.view.short(&row.framework.id))]);
+                    @let url = Section::Tasks.url(&[("state", state), ("fw", self.view.short_id(&row.framework.id))]);
                     (section(title, html! { a href=(url) { (link) } }, self.task_table(&rows, TaskColumns::OfFramework, None)))
                 }
             }

@@ -32,6 +32,15 @@ use crate::{
     layout::Document,
 };
 
+/// A submitted form whose action has failed.
+#[derive(Clone, Debug)]
+pub struct FailedAttempt {
+    /// The fields that the user has entered.
+    pub form: Parameters,
+    /// The reason for the failure.
+    pub error: String,
+}
+
 /// The subject of a page, with the data that the master has fetched for it.
 #[derive(Clone, Debug)]
 pub enum Content {
@@ -54,7 +63,7 @@ pub enum Content {
     File(Box<TaskSandbox>, FilePart),
     /// The confirmation of an action. After a failed attempt, also its form and the reason. Last, the
     /// leader's plan for its [`stack_request`](Action::stack_request).
-    Confirmation(Action, Option<(Parameters, String)>, Option<Result<StackPlan, Problem>>),
+    Confirmation(Action, Option<FailedAttempt>, Option<Result<StackPlan, Problem>>),
     /// The reason why there is no page.
     Problem(Problem),
 }

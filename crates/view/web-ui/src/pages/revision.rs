@@ -58,7 +58,7 @@ impl PageContext {
         let main = html! {
             div.head {
                 div { p.crumb { (stack_link(name)) } h1 { "Revision " (number) } }
-                div.acts { @if number < stack.revision() && !stack.is_run { (self.button(&roll_back, "Roll back to it", "")) } }
+                div.acts { @if number < stack.revision() && !stack.is_detached_run { (self.button(&roll_back, "Roll back to it", "")) } }
             }
             dl.facts {
                 (fact("Change", html! { (shortened(&revision.description)) @if revision.has_failed { " (failed)" } }))

@@ -65,9 +65,10 @@ impl PageContext {
     fn search_results(&self, search: Search<'_>) -> Markup {
         let view = &self.view;
         // All ids have the same prefix, so a search for a part of it would find everything.
-        let is_found =
-            |id: &str, name: &str| search.0 == id || search.matches(view.short(id)) || search.matches(name);
-        let is_inexact = |id: &str, name: &str| ![id, view.short(id), name].contains(&search.0);
+        let is_found = |id: &str, name: &str| {
+            search.0 == id || search.matches(view.short_id(id)) || search.matches(name)
+        };
+        let is_inexact = |id: &str, name: &str| ![id, view.short_id(id), name].contains(&search.0);
 
         let agents = results(
             (Section::Agents, "Agent"),
@@ -75,7 +76,11 @@ impl PageContext {
             view.agents.iter().filter(|row| is_found(row.agent.id.as_str(), &row.agent.spec.hostname)),
             |row| (is_inexact(row.agent.id.as_str(), &row.agent.spec.hostname), &row.agent.spec.hostname),
             |row| {
-                (self.agent_link(&row.agent.id), view.short(&row.agent.id).to_owned(), self.agent_status(row))
+                (
+                    self.agent_link(&row.agent.id),
+                    view.short_id(&row.agent.id).to_owned(),
+                    self.agent_status(row),
+                )
             },
         );
 
@@ -100,7 +105,7 @@ impl PageContext {
             |row| {
                 (
                     self.framework_link(&row.framework.id),
-                    view.short(&row.framework.id).to_owned(),
+                    view.short_id(&row.framework.id).to_owned(),
                     self.framework_status(row),
                 )
             },

@@ -113,7 +113,7 @@ impl PageContext {
 
         html! {
             @if row.shows_instances { a.btn href=(output_path(&stack.name, &service.name)) { "Output" } }
-            @if !stack.is_run && !is_one_off && !stack.is_removing_service(&service.name) {
+            @if !stack.is_detached_run && !is_one_off && !stack.is_removing_service(&service.name) {
                 @if service.is_job {
                     (button(ActionKind::RunJob, "Run"))
                 } @else {

@@ -129,7 +129,7 @@ impl PageContext {
 
     /// Writes the stacks for the overview, those with problems first.
     pub(super) fn stack_overview(&self) -> Markup {
-        let all: Vec<_> = self.view.stacks().iter().filter(|row| !row.stack.is_run).collect();
+        let all: Vec<_> = self.view.stacks().iter().filter(|row| !row.stack.is_detached_run).collect();
         let urgency = |row: &&StackRow| (Reverse((row.has_problems(), row.state)), row.stack.name.clone());
         let shown = first_by_key(all.iter().copied(), OVERVIEW_ROWS_MAX, urgency);
 
@@ -171,8 +171,8 @@ impl PageContext {
 
         let buttons = html! {
             @if view.shows_definitions(row) { a.btn href=(revision_path(name, row.stack.revision())) { "Definition" } }
-            a.btn href=(Section::Tasks.url(&[("fw", view.short(framework))])) { "All tasks" }
-            @if !row.stack.is_run && !row.stack.is_removing { (self.stack_buttons(row)) }
+            a.btn href=(Section::Tasks.url(&[("fw", view.short_id(framework))])) { "All tasks" }
+            @if !row.stack.is_detached_run && !row.stack.is_removing { (self.stack_buttons(row)) }
         };
 
         let main = html! {
@@ -181,7 +181,7 @@ impl PageContext {
                 (fact("Revision", row.stack.revision()))
                 (fact("Role", role_link(&row.stack.role)))
                 @if !stack.user.is_empty() { (fact("User", &stack.user)) }
-                (fact("Framework", html! { a href=(view.framework_path(framework)) { (view.short(framework)) } }))
+                (fact("Framework", html! { a href=(view.framework_path(framework)) { (view.short_id(framework)) } }))
                 @if !stack.secrets.is_empty() { (fact("Secrets", first_few(&stack.secrets))) }
             }
             div #problems {

@@ -131,7 +131,7 @@ impl PageContext {
     fn task_filters(&self, list: List<'_>) -> Markup {
         let view = &self.view;
         let frameworks = view.frameworks.iter().filter(|row| !row.tasks.is_empty()).map(|row| {
-            let id = view.short(&row.framework.id);
+            let id = view.short_id(&row.framework.id);
             (id.to_owned(), format!("{} ({id})", row.name))
         });
         let roles = view.role_usage.keys().map(|role| (role.to_string(), role.to_string()));

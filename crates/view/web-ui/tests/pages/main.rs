@@ -40,7 +40,7 @@ fn cluster_named(text: &str) -> Cluster {
     };
     let conversion = Conversion::Reserve(resources(&format!("cpus({role},ann):1")));
     for command in [
-        Command::SetQuota(SetQuota { quotas: vec![quota], force: true, there: None }),
+        Command::SetQuota(SetQuota { quotas: vec![quota], force: true, must_exist: None }),
         Command::SetSchedule(SetSchedule { windows: vec![window] }),
         Command::ConvertResources(ConvertResources { agent: agents[0].clone(), conversion }),
         Command::DeactivateAgent(DeactivateAgent { agent: agents[2].clone() }),

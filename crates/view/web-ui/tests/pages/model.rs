@@ -415,7 +415,7 @@ fn the_quota_comes_before_the_filter_that_it_causes() {
     let agent = cluster.agent("host", "z", "cpus:9;mem:999");
     let framework = cluster.framework("f", "u", "r");
     let quota = Quota::new("r".into(), Default::default(), "cpus:1".parse().unwrap()).unwrap();
-    cluster.operate("", Command::SetQuota(SetQuota { quotas: vec![quota], force: true, there: None }));
+    cluster.operate("", Command::SetQuota(SetQuota { quotas: vec![quota], force: true, must_exist: None }));
     let why = Why {
         role: Some("r".into()),
         agent: Some(agent.clone()),

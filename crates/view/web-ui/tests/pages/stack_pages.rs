@@ -236,8 +236,8 @@ fn the_output_of_a_service_has_its_crashed_instances_newest_first() {
 
 #[test]
 fn the_overview_lists_stacks_but_no_detached_runs() {
-    for is_run in [false, true] {
-        let html = Shop::new(job(None), is_run).cluster.browser(None).open("/").html;
-        assert_eq!(html.contains("href=\"/ui/stacks/shop\""), !is_run);
+    for is_detached_run in [false, true] {
+        let html = Shop::new(job(None), is_detached_run).cluster.browser(None).open("/").html;
+        assert_eq!(html.contains("href=\"/ui/stacks/shop\""), !is_detached_run);
     }
 }

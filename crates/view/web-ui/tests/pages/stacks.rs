@@ -84,7 +84,7 @@ pub(crate) struct Shop {
 }
 
 impl Shop {
-    pub(crate) fn new(spec: ServiceSpec, is_run: bool) -> Self {
+    pub(crate) fn new(spec: ServiceSpec, is_detached_run: bool) -> Self {
         let mut cluster = Cluster::new();
         let mut shop = Self { agent: cluster.agent("node1", "z", "cpus:8;mem:1024"), cluster };
         let framework = FrameworkSpec {
@@ -98,7 +98,7 @@ impl Shop {
             failover_timeout: Millis::FOREVER,
             rules: Arc::default(),
         };
-        shop.change(StackChange::Create { framework, revision: revision(spec), is_run });
+        shop.change(StackChange::Create { framework, revision: revision(spec), is_detached_run });
         shop.step(StepStack {
             offers: Some(OfferRequest::Revive(0, Default::default())),
             ..Default::default()
@@ -347,8 +347,8 @@ fn a_failed_run_lasts_until_a_success_and_an_omitted_one_until_a_start() {
 
 #[test]
 fn a_detached_run_has_no_problems_and_leaves_the_list_at_its_end() {
-    for is_run in [false, true] {
-        let mut shop = Shop::new(job(None), is_run);
+    for is_detached_run in [false, true] {
+        let mut shop = Shop::new(job(None), is_detached_run);
         let listed = |shop: &Shop, all| {
             let request = ListRequest { kind: Kind::Stack.into(), all, ..Default::default() };
             shop.view_after(0).list(&request, &healthy()).unwrap().stacks.len()
@@ -357,13 +357,17 @@ fn a_detached_run_has_no_problems_and_leaves_the_list_at_its_end() {
         shop.expect(StackState::Running, Rollout::Updating, &[]);
         assert_eq!(listed(&shop, false), 1);
         shop.act([EndRun(1, RunState::Failed, "boom".into()), FailRollout("boom".into())]);
-        shop.expect(StackState::Failed, Rollout::Failed, if is_run { &[] } else { &[Code::RunFailed] });
-        assert_eq!((listed(&shop, false), listed(&shop, true)), (usize::from(!is_run), 1));
+        shop.expect(
+            StackState::Failed,
+            Rollout::Failed,
+            if is_detached_run { &[] } else { &[Code::RunFailed] },
+        );
+        assert_eq!((listed(&shop, false), listed(&shop, true)), (usize::from(!is_detached_run), 1));
         shop.act([StartRun(None), EndRun(2, RunState::Succeeded, String::new()), CompleteRollout]);
         shop.expect(StackState::Ended, Rollout::Done, &[]);
         let framework =
             shop.view_after(0).resolve(&named(Kind::Framework, "shop")).unwrap().frameworks.remove(0);
-        assert_eq!((framework.is_stack, framework.is_run), (true, is_run));
+        assert_eq!((framework.is_stack, framework.is_run), (true, is_detached_run));
     }
 }
 
@@ -406,9 +410,9 @@ fn a_stack_has_an_exact_name_and_its_framework_a_short_id_and_no_problems() {
     shop.change(StackChange::Remove);
     shop.act([Remove]);
     for view in [view, shop.view_after(0)] {
-        assert_eq!(view.short(FRAMEWORK), "stack-01234567");
+        assert_eq!(view.short_id(FRAMEWORK), "stack-01234567");
         for id in view.frameworks.iter().map(|row| &row.framework.id) {
-            assert_eq!(&framework_in_path(&view.state, view.short(id)).unwrap().id, id);
+            assert_eq!(&framework_in_path(&view.state, view.short_id(id)).unwrap().id, id);
         }
     }
 }
@@ -670,7 +674,7 @@ fn a_stack_comes_with_the_problem_of_a_full_leader() {
 fn a_full_leader_is_the_reason_for_an_empty_slot() {
     let (mut shop, task) = Shop::running();
     shop.crash(&task);
-    let health = mesarch_cluster_view::AgentHealth { is_leader_full: true, ..Default::default() };
+    let health = mesarch_cluster_view::AgentHealth { leader_has_shortage: true, ..Default::default() };
     let view = view_at(&shop.cluster, NOW, &health);
     assert_eq!(view.stacks()[0].problems().collect::<Vec<_>>(), MISSING);
     let stack = view.stack_details(&view.stacks()[0]);

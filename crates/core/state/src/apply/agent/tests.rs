@@ -176,7 +176,7 @@ fn an_agent_whose_tasks_were_removed_must_send_its_inventory() {
             assert_eq!(world.state.counts().executors, 0);
             world.attach(&agent, Some(listed));
             assert_eq!(world.state.counts().executors, 1, "what runs is charged again");
-            assert!(!world.state.agent(&agent).expect("known").owes_inventory);
+            assert!(!world.state.agent(&agent).expect("known").must_send_inventory);
         }
     }
 }

@@ -128,7 +128,7 @@ fn a_reservation_counts_as_consumption_of_its_role() {
     let agent = world.agent(1);
     let quota = mesarch_types::Quota::new("eng".into(), Default::default(), "cpus:4".parse().expect("good"));
     let quotas = vec![quota.expect("good")];
-    world.apply(Command::SetQuota(crate::command::SetQuota { quotas, force: false, there: None }));
+    world.apply(Command::SetQuota(crate::command::SetQuota { quotas, force: false, must_exist: None }));
     convert(&mut world, &agent, reserve("cpus(eng/web,op):3"));
     assert_eq!(world.state.consumed(&"eng".into()), Some(&"cpus:3".parse().expect("good")));
     world.give_up(&agent);

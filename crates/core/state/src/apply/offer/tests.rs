@@ -86,7 +86,7 @@ fn a_change_of_weights_does_not_stop_a_planned_offer() {
     let item = world.offer_item(&framework, &agent, "cpus:1");
     let policy = world.state.policy_version();
     let applied = world.apply(Command::SetWeights(SetWeights { weights: vec![(role(), weight(2000))] }));
-    assert_eq!((applied.outcome, applied.changes), (Outcome::Done, vec![Change::Policy]));
+    assert_eq!((applied.outcome, applied.changes), (Outcome::Done, vec![Change::AllocationSettings]));
     assert_eq!((world.state.weight(&role()), world.state.weight(&"x".into())), (weight(2000), weight(1000)));
     let applied = world.apply(Command::IssueOffers(IssueOffers { policy, items: vec![item] }));
     let offer = world.state.offers().next().expect("issued");

@@ -28,7 +28,7 @@ fn quota(role: &str, guarantees: &str, limits: &str) -> Quota {
 }
 
 fn set(world: &mut World, quotas: Vec<Quota>, force: bool) -> Applied {
-    world.apply(Command::SetQuota(SetQuota { quotas, force, there: None }))
+    world.apply(Command::SetQuota(SetQuota { quotas, force, must_exist: None }))
 }
 
 fn issue(world: &mut World, items: Vec<OfferItem>) -> Vec<Option<OfferRefusal>> {
@@ -44,7 +44,10 @@ fn a_quota_is_stored_changed_and_removed() {
     let mut world = World::new();
     world.agent(1);
     let applied = set(&mut world, vec![quota("eng", "cpus:2", "cpus:4")], false);
-    assert_eq!((applied.outcome, applied.changes), (Outcome::Changed { rescinded: 0 }, vec![Change::Policy]));
+    assert_eq!(
+        (applied.outcome, applied.changes),
+        (Outcome::Changed { rescinded: 0 }, vec![Change::AllocationSettings])
+    );
     set(&mut world, vec![quota("eng", "", "cpus:6"), quota("ops", "mem:1", "")], false);
     let quotas: Vec<_> = world.state.quotas().cloned().collect();
     assert_eq!(quotas, [quota("eng", "", "cpus:6"), quota("ops", "mem:1", "")]);
@@ -57,9 +60,9 @@ fn quota_preconditions_are_checked_when_the_command_is_applied() {
     let mut world = World::new();
     let one = quota("eng", "", "cpus:1");
     let other = quota("eng", "", "cpus:2");
-    let mut apply = |quota: &Quota, there| {
+    let mut apply = |quota: &Quota, must_exist| {
         let quotas = vec![quota.clone()];
-        world.apply(Command::SetQuota(SetQuota { quotas, force: true, there: Some(there) })).outcome
+        world.apply(Command::SetQuota(SetQuota { quotas, force: true, must_exist: Some(must_exist) })).outcome
     };
     let done = Outcome::Changed { rescinded: 0 };
     let eng = || Role::from("eng");
@@ -174,7 +177,7 @@ fn a_guarantee_rescinds_offers_of_roles_without_guarantee() {
 #[test]
 fn a_plan_from_before_a_change_respects_the_new_guarantees_and_whitelist() {
     let guarantee = |text| {
-        Command::SetQuota(SetQuota { quotas: vec![quota("other", text, "")], force: true, there: None })
+        Command::SetQuota(SetQuota { quotas: vec![quota("other", text, "")], force: true, must_exist: None })
     };
     let whitelist = |host: Arc<str>| Command::SetWhitelist(SetWhitelist { hosts: Some([host].into()) });
     let mut world = World::new();
@@ -227,7 +230,7 @@ fn changes_of_whitelist_policy_and_weights_raise_the_policy_version() {
     ];
     for command in commands {
         let before = world.state.policy_version();
-        assert_eq!(world.apply(command).changes, [Change::Policy]);
+        assert_eq!(world.apply(command).changes, [Change::AllocationSettings]);
         assert!(world.state.policy_version() > before);
     }
     let mut bytes = Vec::new();

@@ -37,8 +37,8 @@ impl ApplyContext<'_> {
 
     fn try_change_stack(&mut self, c: ChangeStack) -> Result<Receipt, StackError> {
         let mut stack = match (self.state.stack(&c.stack), &c.change) {
-            (None, StackChange::Create { framework, revision, is_run }) => {
-                let stack = self.new_stack(&c.framework, framework, &revision.author, *is_run)?;
+            (None, StackChange::Create { framework, revision, is_detached_run }) => {
+                let stack = self.new_stack(&c.framework, framework, &revision.author, *is_detached_run)?;
                 self.remove_old_run_stacks(&stack.creator, &stack.role);
                 stack
             }
@@ -144,7 +144,7 @@ impl ApplyContext<'_> {
         id: &FrameworkId,
         spec: &FrameworkSpec,
         creator: &str,
-        is_run: bool,
+        is_detached_run: bool,
     ) -> Result<Stack, StackError> {
         let version = self.epoch();
         if self.state.removed.contains_key(id) {
@@ -171,7 +171,7 @@ impl ApplyContext<'_> {
             framework: id.clone(),
             role: spec.roles.first().cloned().unwrap_or_else(Role::any),
             creator: creator.to_owned(),
-            is_run,
+            is_detached_run,
             version,
             revisions: BTreeMap::new(),
             services: BTreeMap::new(),

@@ -109,7 +109,7 @@ impl ApplyContext<'_> {
         if self.state.vacancies.get(key).is_some_and(|vacancy| vacancy.agent != offered.agent) {
             self.release_vacancy(key);
         } else if let Some(vacancy) = self.remove_vacancy(key) {
-            offered.left = offered.left.saturating_add(&vacancy.resources);
+            offered.remaining = offered.remaining.saturating_add(&vacancy.resources);
         }
     }
 
@@ -122,7 +122,7 @@ impl ApplyContext<'_> {
     ) -> Option<()> {
         let (_, service, slot) = &key;
         if let Some(vacancy) = self.state.computed_vacancy(stack, service, *slot) {
-            offered.left = offered.left.checked_sub(&vacancy.resources)?;
+            offered.remaining = offered.remaining.checked_sub(&vacancy.resources)?;
             self.add_vacancy(key, vacancy);
         }
         Some(())

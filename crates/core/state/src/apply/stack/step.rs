@@ -253,7 +253,7 @@ impl ApplyContext<'_> {
         }
 
         for offered in by_agent.into_values() {
-            self.refuse(&offered.agent, (offered.framework, offered.role), offered.left, REFUSE);
+            self.refuse(&offered.agent, (offered.framework, offered.role), offered.remaining, REFUSE);
         }
         Ok(())
     }
@@ -275,7 +275,7 @@ impl ApplyContext<'_> {
                 framework: stack.framework.clone(),
                 role: stack.role.clone(),
                 agent: agent.clone(),
-                left: Resources::default(),
+                remaining: Resources::default(),
             })
         }))
     }

@@ -66,7 +66,7 @@ pub struct Stack {
     pub creator: String,
     /// True if `mesarch run --detach` has created the stack.
     #[n(4)]
-    pub is_run: bool,
+    pub is_detached_run: bool,
     /// Log position of the last change or step.
     #[n(5)]
     pub version: Epoch,
@@ -281,7 +281,7 @@ impl Stack {
 
     /// Returns true if the stack is only the history of a `mesarch run --detach`.
     pub fn is_ended_run(&self) -> bool {
-        self.is_run && self.has_ended()
+        self.is_detached_run && self.has_ended()
     }
 
     /// The result of the recent change with this idempotency key.

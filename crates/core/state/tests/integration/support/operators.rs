@@ -190,12 +190,12 @@ impl Driver {
                 let quota = Quota::new(role.clone(), amounts(b), amounts(c));
                 let quota = quota.or_else(|_| Quota::new(role, Quantities::default(), amounts(c)));
                 let quotas = vec![quota.expect("limits alone are good")];
-                let there = match c % 8 {
+                let must_exist = match c % 8 {
                     0 => Some(true),
                     1 => Some(false),
                     _ => None,
                 };
-                Command::SetQuota(SetQuota { quotas, force: a < 128, there })
+                Command::SetQuota(SetQuota { quotas, force: a < 128, must_exist })
             }
             2 => {
                 let frameworks = vec![(self.framework(c), priority)];

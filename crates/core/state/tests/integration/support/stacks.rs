@@ -128,7 +128,7 @@ impl Driver {
             framework: if b < 16 { self.framework(b) } else { format!("stack-{}", self.serial).into() },
             base: 0,
             idempotency_key: String::new(),
-            change: StackChange::Create { framework, revision: revision(a, b), is_run: a < 32 },
+            change: StackChange::Create { framework, revision: revision(a, b), is_detached_run: a < 32 },
         })
     }
 

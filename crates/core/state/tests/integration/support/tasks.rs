@@ -50,7 +50,7 @@ impl Driver {
         let mut acknowledged: Vec<_> = ended
             .map(|((framework, task, launch), uuid)| (framework.clone(), task.clone(), *launch, *uuid))
             .collect();
-        let live = self.state.tasks().filter(|task| task.agent == agent && task.ack_owed);
+        let live = self.state.tasks().filter(|task| task.agent == agent && task.is_ack_unconfirmed);
         acknowledged.extend(live.filter_map(|task| {
             Some((task.framework.clone(), task.spec.id.clone(), task.launch, task.acknowledged?))
         }));

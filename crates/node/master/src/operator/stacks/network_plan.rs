@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use mesarch_proto::cluster::StackPlan;
-use mesarch_services_core::{has_own_network, needs_names, template_task, traefik};
+use mesarch_services_core::{has_own_network, template_task, traefik, uses_service_dns};
 use mesarch_state::{
     State,
     model::stack::{ServiceSpec, Stack},
@@ -22,7 +22,7 @@ pub(super) fn add_limits(plan: &mut StackPlan, state: &State, stack: &Stack, rou
         let Some(spec) = stack.spec(&service.name, stack.revision()) else { continue };
         let notes = &mut service.notes;
         if let Some(agents) = &without_names
-            && needs_names(stack, &service.name, spec)
+            && uses_service_dns(stack, &service.name, spec)
         {
             notes.push(format!("its containers cannot reach services by name {agents}"));
         }

@@ -113,7 +113,7 @@ impl Translator {
             (None, Some(Change::Deploy(definition))) => StackChange::Create {
                 framework: framework_spec(&name, &owner.role, &owner.user),
                 revision: self.compile(None, &owner, &definition)?,
-                is_run: definition.is_run,
+                is_detached_run: definition.is_run,
             },
             _ => return Ok(Prepared::Nothing),
         };
@@ -143,7 +143,7 @@ impl Translator {
 
         if matches!(
             change,
-            StackChange::Create { is_run: false, .. } | StackChange::Deploy(_) | StackChange::Resume
+            StackChange::Create { is_detached_run: false, .. } | StackChange::Deploy(_) | StackChange::Resume
         ) {
             self.check_no_duplicate(&name, &owner)?;
         }
@@ -180,7 +180,7 @@ impl Translator {
             &self.permissions,
             &self.author,
             &stack.role,
-            stack.is_run.then_some(&stack.creator),
+            stack.is_detached_run.then_some(&stack.creator),
         );
         if allowed.is_err() && !Viewer(&self.permissions).sees_framework(framework) {
             return Err(if definition.is_some() { Forbidden::StackOfOthers.into() } else { not_found() });
@@ -285,7 +285,7 @@ impl Translator {
 
     fn change(&self, stack: &Stack, owner: &Owner, change: Change) -> Result<StackChange, ApiError> {
         Ok(match change {
-            Change::Deploy(definition) if definition.is_run || stack.is_run => {
+            Change::Deploy(definition) if definition.is_run || stack.is_detached_run => {
                 return Err(ApiError::Conflict(
                     "name: is in use, and a run cannot replace a stack or be replaced".to_owned(),
                 ));

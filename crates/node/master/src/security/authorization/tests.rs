@@ -125,7 +125,7 @@ fn each_command_needs_its_own_acl() {
     };
     let weights = ["a", "b"].map(|role| (Role::from(role), Weight::ONE)).to_vec();
     let quota = |role| Quota::stored(Role::from(role), &Quantities::default(), Quantities::default());
-    let quotas = SetQuota { quotas: ["a", "b"].map(quota).to_vec(), force: false, there: None };
+    let quotas = SetQuota { quotas: ["a", "b"].map(quota).to_vec(), force: false, must_exist: None };
     let table: &[(Command, &[Grant])] = &[
         (
             Command::SetWeights(SetWeights { weights }),

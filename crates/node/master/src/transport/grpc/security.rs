@@ -104,7 +104,7 @@ impl Security for Service {
                 is_admin: user.is_admin,
                 read_access,
                 teams: user.teams.into_iter().collect(),
-                inherits: user.inherits,
+                inherits_removed_user: user.inherits,
             };
             operator.add_user(user.name, new, user.ttl_ms.map(Millis)).await.map(token)
         })

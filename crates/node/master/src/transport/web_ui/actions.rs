@@ -17,7 +17,7 @@ use mesarch_proto::{cluster::StackPlan, stack::PlanRequest};
 use mesarch_security::{MachineRole, SecurityMode};
 use mesarch_state::command::Machines;
 use mesarch_types::Conversion;
-use mesarch_web_ui::{Action, Content, Operation, Parameters, Problem, ProblemKind, Route};
+use mesarch_web_ui::{Action, Content, FailedAttempt, Operation, Parameters, Problem, ProblemKind, Route};
 use prost::Message;
 use tokio::time::{sleep, timeout};
 
@@ -109,9 +109,9 @@ impl UiRequest<'_> {
     pub(super) async fn confirmation(
         &self,
         action: Action,
-        attempt: Option<(Parameters, String)>,
+        attempt: Option<FailedAttempt>,
     ) -> Result<Content, Busy> {
-        let form = attempt.as_ref().map_or(&self.parameters, |(form, _)| form);
+        let form = attempt.as_ref().map_or(&self.parameters, |attempt| &attempt.form);
         let Ok(request) = action.stack_request(form) else {
             return Ok(Content::Confirmation(action, attempt, None));
         };
@@ -162,7 +162,8 @@ impl UiRequest<'_> {
             Err(failure) => failure,
         };
 
-        let content = self.confirmation(action, Some((Parameters::parse(&form.bytes), failure.text))).await?;
+        let attempt = FailedAttempt { form: Parameters::parse(&form.bytes), error: failure.text };
+        let content = self.confirmation(action, Some(attempt)).await?;
         let mut response = self.page(content).await?;
         // Browsers repeat a request after status 421.
         *response.status_mut() =

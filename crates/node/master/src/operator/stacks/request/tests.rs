@@ -32,7 +32,7 @@ use crate::operator::stacks::{
 };
 use crate::security::{
     KeyRing,
-    secrets::stored_purpose,
+    secrets::stored_secret_purpose,
     stacks::{check_may_delete, check_may_manage, check_stack_change, may_discover},
     tests::secret_fields::{contains_secret, examples},
 };
@@ -87,7 +87,7 @@ impl Cluster {
     }
 
     fn set_secret(&mut self, name: &str, value: &str) {
-        let sealed = KeyRing::default().current().seal(&stored_purpose(name), value.as_bytes());
+        let sealed = KeyRing::default().current().seal(&stored_secret_purpose(name), value.as_bytes());
         assert_eq!(
             self.0.apply(Command::Secure(SecurityChange::SetSecret(name.into(), sealed.into()))),
             Outcome::Done
@@ -863,7 +863,7 @@ fn discovery_lists_a_stack_for_those_who_see_its_tasks_and_for_monitoring() {
 fn a_limit_becomes_a_reservation_only_under_a_quota_for_memory() {
     let mut cluster = Cluster::new();
     let quota = Quota::stored("blog".into(), &Quantities::default(), "mem:9000".parse().unwrap());
-    cluster.0.apply(Command::SetQuota(SetQuota { quotas: vec![quota], force: true, there: None }));
+    cluster.0.apply(Command::SetQuota(SetQuota { quotas: vec![quota], force: true, must_exist: None }));
     for (team, limit, reserved) in [("shop", 6000, 128.0), ("shop", 64, 64.0), ("blog", 6000, 6000.0)] {
         let limits = json!({"limits": {"cpus": {"value": 8}, "mem": {"value": limit}}});
         cluster.expect(&Permissions::all(), team, deploy(team, limits), "");
