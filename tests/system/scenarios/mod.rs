@@ -11,8 +11,9 @@ use crate::support::script::folder;
 
 /// Number of lines of a failed scenario's output that are shown.
 const LINES_SHOWN: usize = 400;
-/// Time limit of a scenario. The soak test has this time for its start and its end.
-pub(crate) const MINUTES_MAX: u32 = 10;
+/// Time limit of a scenario, which may first wait for the installations of other tests. The soak test has
+/// this time for its start and its end.
+pub(crate) const MINUTES_MAX: u32 = 20;
 
 /// Declares a module with the name of a script, and a test for each of these cases.
 macro_rules! cases {
