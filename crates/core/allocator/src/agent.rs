@@ -352,7 +352,7 @@ impl Allocator {
         if !same_outage {
             self.unavailability_changed(agent_ix);
         } else if self.agents.slots[agent_ix].is_active() {
-            self.inverse.note_now(agent_ix);
+            self.inverse.mark_due(agent_ix);
         }
     }
 

@@ -300,7 +300,7 @@ impl Allocator {
         if let Some(agent_ix) = self.agents.find(agent) {
             self.agents.may_have_free.set(agent_ix.0);
             self.agents.dirty.set(agent_ix.0);
-            self.inverse.note_now(agent_ix);
+            self.inverse.mark_due(agent_ix);
             // The resources that the plan reserved for this offer are available to others again.
             self.quotas.loosened |= !self.quotas.is_empty();
         }

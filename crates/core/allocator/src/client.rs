@@ -230,7 +230,7 @@ impl Allocator {
                 == (view.capabilities, &view.min_allocatable, &view.constraints)
         });
         if view.active && old.as_ref().is_none_or(|old| !old.active) {
-            self.inverse.note_all();
+            self.inverse.mark_all_due();
         }
 
         for client in self.clients.of(framework_ix) {

@@ -1,5 +1,9 @@
 //! Explains why a framework does or does not get an offer of an agent, with the same code that makes the
 //! decision.
+//!
+//! The checks go from the framework to each agent, and then to each *client* (the framework in one of its
+//! roles). An eligible client can still wait for another client, the next tick or the rate limit. Agents with
+//! the same reason are counted in one [`Why`].
 
 use std::{collections::BTreeMap, fmt};
 

@@ -1,4 +1,9 @@
 //! Inverse offers, which ask frameworks to leave agents before their maintenance.
+//!
+//! A plan visits only the agents that are *due*, so that its cost depends on the number of changes. An agent
+//! with planned maintenance becomes due when a framework may need an inverse offer for it, for example after
+//! an allocation or at the end of a filter. An answer makes the agent due only at the next tick, so that
+//! inverse offers and answers do not form a busy loop.
 
 use std::collections::BTreeSet;
 
@@ -27,13 +32,13 @@ pub struct InversePlan {
 #[derive(Debug, Default)]
 pub(crate) struct Inverse {
     /// Agents with planned maintenance.
-    draining: BitSet,
+    with_maintenance: BitSet,
     /// Agents that the next plan visits.
     pub(crate) due: BitSet,
     /// Agents that are visited from the next tick on.
     pub(crate) later: BitSet,
     /// Expiry times of declined inverse offers.
-    pub(crate) ends: BTreeSet<(Millis, AgentIx)>,
+    pub(crate) filter_ends: BTreeSet<(Millis, AgentIx)>,
 }
 
 /// Outstanding and declined inverse offers of one agent.
@@ -47,11 +52,11 @@ impl Inverse {
     /// Handles a tick.
     pub(crate) fn advance_interval(&mut self, now: Millis) {
         self.end_waits();
-        while let Some((until, agent_ix)) = self.ends.first().copied()
+        while let Some((until, agent_ix)) = self.filter_ends.first().copied()
             && until <= now
         {
-            self.ends.remove(&(until, agent_ix));
-            self.note_now(agent_ix);
+            self.filter_ends.remove(&(until, agent_ix));
+            self.mark_due(agent_ix);
         }
     }
 
@@ -61,27 +66,27 @@ impl Inverse {
     }
 
     /// Makes plans visit the agent from the next tick on.
-    pub(crate) fn note_later(&mut self, agent_ix: AgentIx) {
-        if self.draining.has(agent_ix.0) {
+    pub(crate) fn mark_due_next_tick(&mut self, agent_ix: AgentIx) {
+        if self.with_maintenance.has(agent_ix.0) {
             self.later.set(agent_ix.0);
         }
     }
 
     /// Makes the next plan visit the agent. Called when a framework holds more of the agent, or when the
     /// state rejected an inverse offer.
-    pub(crate) fn note_now(&mut self, agent_ix: AgentIx) {
-        if self.draining.has(agent_ix.0) {
+    pub(crate) fn mark_due(&mut self, agent_ix: AgentIx) {
+        if self.with_maintenance.has(agent_ix.0) {
             self.due.set(agent_ix.0);
         }
     }
 
     /// Makes the next plan visit all agents with planned maintenance.
-    pub(crate) fn note_all(&mut self) {
-        self.due.unite(&self.draining);
+    pub(crate) fn mark_all_due(&mut self) {
+        self.due.unite(&self.with_maintenance);
     }
 
     pub(crate) fn forget(&mut self, agent_ix: AgentIx) {
-        for set in [&mut self.draining, &mut self.due, &mut self.later] {
+        for set in [&mut self.with_maintenance, &mut self.due, &mut self.later] {
             set.clear(agent_ix.0);
         }
     }
@@ -94,15 +99,15 @@ impl Allocator {
         let agent = &mut self.agents.slots[agent_ix];
         agent.cold.inverse_offers = InverseOfferState::default();
 
-        let draining = agent.view.as_ref().is_some_and(|view| view.unavailability.is_some());
+        let has_maintenance = agent.view.as_ref().is_some_and(|view| view.unavailability.is_some());
         self.inverse.forget(agent_ix);
-        self.inverse.draining.put(agent_ix.0, draining);
-        self.inverse.due.put(agent_ix.0, draining);
+        self.inverse.with_maintenance.put(agent_ix.0, has_maintenance);
+        self.inverse.due.put(agent_ix.0, has_maintenance);
     }
 
     /// Removes all data about a framework, because its slot number may be reused.
     pub(crate) fn forget_inverse_offers(&mut self, framework: FrameworkIx) {
-        for number in self.inverse.draining.ones() {
+        for number in self.inverse.with_maintenance.ones() {
             let inverse_offers = &mut self.agents.slots[AgentIx::new(number)].cold.inverse_offers;
             inverse_offers.outstanding.retain(|kept| *kept != framework);
             inverse_offers.refusals.retain(|(kept, _)| *kept != framework);
@@ -120,11 +125,12 @@ impl Allocator {
             return Some(next_tick.max(now));
         }
 
-        let (filter_end, _) = self.inverse.ends.first()?;
+        let (filter_end, _) = self.inverse.filter_ends.first()?;
         Some(self.config.tick_from(*filter_end).max(next_tick).max(now))
     }
 
-    /// Returns the inverse offers to propose, at most `max`. `now` is cluster time.
+    /// Returns the inverse offers to propose. Stops after the agent with which their number reaches `max`, so
+    /// the result can be longer. `now` is cluster time.
     ///
     /// A connected framework gets one inverse offer for each active agent with planned maintenance on which
     /// it holds resources. There is none if an inverse offer is outstanding, or if the framework declined one
@@ -221,20 +227,20 @@ impl Allocator {
         let inverse_offers = &mut self.agents.slots[agent_ix].cold.inverse_offers;
         inverse_offers.outstanding.retain(|kept| *kept != framework);
         inverse_offers.refusals.retain(|(kept, _)| *kept != framework);
-        self.inverse.note_later(agent_ix);
+        self.inverse.mark_due_next_tick(agent_ix);
 
         if let Some(until) = refused_until {
             inverse_offers.refusals.push((framework, until));
-            self.inverse.ends.insert((until, agent_ix));
+            self.inverse.filter_ends.insert((until, agent_ix));
         }
     }
 
     /// Removes the filters that a framework set when it declined inverse offers.
     pub(crate) fn forget_inverse_refusals(&mut self, framework: FrameworkIx) {
-        for number in self.inverse.draining.ones() {
+        for number in self.inverse.with_maintenance.ones() {
             let inverse_offers = &mut self.agents.slots[AgentIx::new(number)].cold.inverse_offers;
             inverse_offers.refusals.retain(|(kept, _)| *kept != framework);
         }
-        self.inverse.note_all();
+        self.inverse.mark_all_due();
     }
 }

@@ -62,7 +62,7 @@ impl Allocator {
         let quota = entry.quota;
         let is_offerable = self.is_offerable(agent_ix);
         self.quotas.book(&mut self.kinds, quota, resources, 1, is_offerable);
-        self.inverse.note_now(agent_ix);
+        self.inverse.mark_due(agent_ix);
         self.book_shared(client, agent_ix, resources, 1);
 
         // Update the agent last: `book_shared` must not see the new copies.

@@ -2,7 +2,7 @@
 //!
 //! [`Allocator`] is an index over agents, frameworks, held resources and offer filters. The leader updates it
 //! with each change of the replicated state, and can rebuild it from the state at any time.
-//! [`Allocator::plan`] returns the offers to propose.
+//! [`Allocator::plan`] returns the offers to propose. A *client* is one framework in one of its roles.
 //!
 //! Start reading at `allocator.rs` for the API, then `allocation_cycle.rs` for the two stages, `selection.rs`
 //! and `eligibility.rs` for the decision, `role_tree.rs` for the order and `quota.rs` for quota accounting.

@@ -2,6 +2,11 @@
 //!
 //! A rollout only changes the revision that a slot should run. The stages then replace the instance, in the
 //! same way as for a drain or a repair.
+//!
+//! After [`begin`], a rollout *reaches* a limited number of slots at a time ([`reached_slots`]), which sets
+//! their `is_updating`. A slot *completes* when its instance is *current* (has the template in force) and
+//! *stable* (has been ready for the time `monitor`). A slot of a global service is *deferred*, and left out,
+//! while its agent cannot start an instance. [`end`] completes the rollout, fails it, or rolls it back.
 
 use std::collections::BTreeSet;
 
@@ -52,7 +57,7 @@ pub(crate) fn begin(view: &ServiceView<'_>) -> Vec<ServiceAction> {
             |problem| vec![ServiceAction::CancelRollout(format!("it depends on {name}, which {problem}"))];
         match dependency(view, name, *condition) {
             Dependency::Satisfied => {}
-            // A cancellation would also end the rollout of the earlier revision.
+            // Keep waiting, because a cancellation would also end the rollout of the earlier revision.
             _ if view.service.rollout.phase.is_active() => is_waiting = true,
             Dependency::Failed => return cancel("has failed"),
             Dependency::Down if view.context.is_due(dependency_deadline(view)) => {
@@ -119,7 +124,7 @@ pub(crate) fn completed_slots(view: &ServiceView<'_>) -> Vec<SlotId> {
 
 /// Ends the rollout of a service if it has succeeded or failed.
 pub(crate) fn end(view: &ServiceView<'_>) -> Vec<ServiceAction> {
-    // A slot that is about to complete is progress.
+    // A slot that is about to complete is progress, so decide only after that is recorded.
     if !completed_slots(view).is_empty() {
         return Vec::new();
     }
@@ -159,7 +164,7 @@ fn failure(view: &ServiceView<'_>) -> Option<String> {
     }
 
     let rollout = &view.service.rollout;
-    // Several slots may have failed once on the same broken agent.
+    // One slot must fail repeatedly, because several slots may have failed once on the same broken agent.
     let keeps_failing = rollout.failures >= FAILURES_MAX
         && view.service.slots.values().any(|slot| slot.failures >= FAILURES_MAX);
     let problem = if (is_update(view) || rollout.phase == Phase::RollingBack) && keeps_failing {
@@ -232,7 +237,8 @@ pub(crate) fn reached_slots(view: &ServiceView<'_>) -> BTreeSet<SlotId> {
         return BTreeSet::new();
     }
 
-    // The revision of these slots is from a backup, and a newer one may have written their data.
+    // After a restore, reach vacant slots regardless of delay and parallelism: their revision is from a
+    // backup, and a newer one may have written their data.
     let slots = &view.service.slots;
     let mut reached = unknown::vacant_slots(view);
     reached.retain(|id| slots.get(id).is_some_and(|slot| awaits_update(view, slot)));
@@ -242,7 +248,8 @@ pub(crate) fn reached_slots(view: &ServiceView<'_>) -> BTreeSet<SlotId> {
 
     let updating = || slots.values().filter(|slot| slot.is_updating);
     let in_progress = updating().count();
-    // These slots wait for a broken one, which only the new revision may be able to repair.
+    // These slots wait for a broken one, which only the new revision may be able to repair. They therefore do
+    // not count against the limit for slots without a ready instance.
     let blocked = updating().filter(|slot| matches!(slot.wait, Some((WaitReason::Availability, _)))).count();
 
     let outdated: BTreeSet<_> = slots

@@ -1,4 +1,12 @@
 //! Serves a connection from a client, a container or another forwarder, and chooses its instance.
+//!
+//! [`from_client`] (a published port) and [`from_container`] (the name of a service) try instances in rounds,
+//! until one accepts or the time is over. They reach an instance on another agent through that agent's
+//! forwarder, the *peer*, where [`from_peer`] checks the route again. The streams are then copied until they
+//! end or are revoked (`revocation.rs`).
+//!
+//! Each connection needs a permit of a budget, which may evict it later (`budget.rs`). The permit counts for
+//! a *holder*: the published port, or the team of the calling container.
 
 use std::{
     hash::{BuildHasher, RandomState},
@@ -45,7 +53,7 @@ const INSTANCE_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 const ATTEMPTS_MAX: usize = 8;
 /// The slot of a destination that any instance of the service may serve.
 const ANY_SLOT: u32 = 0;
-/// First and longest pause between two such rounds.
+/// First and longest pause between two rounds of attempts to reach an instance.
 const PAUSE: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// Maximum time until a local instance accepts a connection. It is shorter than the time for which peers
@@ -248,7 +256,7 @@ pub(crate) async fn from_peer(shared: &Shared, stream: TcpStream, source: IpAddr
             _ = permit.run_until_evicted(copy_both(End { stream, socket: socket.clone() }, server.clone().into())) => {}
             () = revocation(shared, [&server, &socket], agent.as_ref(), has_route) => {}
         },
-        // A reset could overtake the reply.
+        // Close the stream in order, because a reset could overtake the reply.
         _ => {
             let _ = stream.shutdown().await;
         }
@@ -432,7 +440,7 @@ async fn open_local(shared: &Shared, request: &ConnectRequest) -> Result<Socket,
         return if container.is_running() { Ok(socket) } else { Err(DialError::NotRunning) };
     }
 
-    // Any other port belongs to another program on the agent.
+    // Allow only the instance's own ports, because any other port belongs to another program on the agent.
     let port = *instance.host_ports.get(&target).ok_or(DialError::UnknownPort(target))?;
     // Many programs trust connections from the loopback address, so the source is always the machine's own.
     let own = config.own_ip;
@@ -470,7 +478,8 @@ impl Source {
             }
         };
 
-        // A port that `bind` chooses is lost for all other connections of the machine.
+        // Let `connect` choose the port. A port that `bind` chooses is lost for all other connections of the
+        // machine.
         setsockopt(socket, IpBindAddressNoPort, &true)?;
         socket.bind((ip, 0).into())
     }

@@ -92,7 +92,8 @@ pub(crate) struct ServerContext {
     /// Start time of this process, for display only.
     pub(crate) started: WallMillis,
     pub(crate) uptime: Instant,
-    pub(crate) held: Semaphore,
+    /// Limits the number of requests that wait for the election of a leader.
+    pub(crate) leader_wait_permits: Semaphore,
     /// Limits the concurrent copies of the whole state that are written for gRPC and for state subscribers.
     pub(crate) reads: Arc<Semaphore>,
     /// The limits for request bodies. Handlers read with `RequestContext::bodies`.
@@ -100,8 +101,9 @@ pub(crate) struct ServerContext {
     /// Renders all other reads of the state.
     pub(crate) renderer: RenderPool,
     /// Limits the number of large calls that are processed concurrently.
-    pub(crate) large: BlockingPool,
-    pub(crate) holds: AtomicU64,
+    pub(crate) large_call_pool: BlockingPool,
+    /// Number of waits for a leader so far. It spreads their timeouts.
+    pub(crate) leader_wait_count: AtomicU64,
     /// Held during a change of the members.
     pub(crate) member_change: tokio::sync::Mutex<()>,
     pub(crate) reserve_shares: crate::leader::reserve_shares::ReserveShares,
@@ -147,7 +149,7 @@ pub(crate) fn state_source(handles: StateHandles, consensus: Handle<CommandResul
 
 impl ServerContext {
     /// Creates the semaphore for requests that wait for a leader.
-    pub(crate) fn held_permits() -> Semaphore {
+    pub(crate) fn leader_wait_permits() -> Semaphore {
         Semaphore::new(HELD_MAX)
     }
 
@@ -203,7 +205,7 @@ impl ServerContext {
     /// Returns the current leader. If there is none, waits for a short time until a leader is elected.
     pub(crate) async fn leadership(&self) -> Leadership {
         let current = self.leadership.borrow().clone();
-        match (&current, self.held.try_acquire()) {
+        match (&current, self.leader_wait_permits.try_acquire()) {
             (Leadership::Electing { .. }, Ok(_permit)) => {
                 Box::pin(settled(&self.leadership, self.leader_wait())).await
             }
@@ -216,7 +218,7 @@ impl ServerContext {
     fn leader_wait(&self) -> Duration {
         const STEP_MS: u64 = 37;
         let span = (HOLD_MAX - HOLD_MIN).as_millis() as u64;
-        let turn = self.holds.fetch_add(1, Ordering::Relaxed);
+        let turn = self.leader_wait_count.fetch_add(1, Ordering::Relaxed);
         HOLD_MIN + Duration::from_millis(turn.wrapping_mul(STEP_MS) % span)
     }
 }

@@ -1,9 +1,11 @@
-//! Issuers, their rules, and the users who sign in through them.
+//! Issuers, their rules, and the users who sign in through them. An *issuer* is an OpenID Connect provider
+//! whose JWTs the cluster exchanges for its own tokens. A *rule* grants a right to JWTs with certain claims.
 //!
 //! Such a user exists only while it has a token, and its rights follow from the rules that its last JWT has
 //! matched.
 //!
-//! The caller passes a copy and discards it after an error, so a method may fail after a change.
+//! `apply/security.rs` calls these methods on a copy of [`Security`], and discards the copy after an error. A
+//! method may therefore fail after a change.
 
 use std::sync::Arc;
 
@@ -104,7 +106,8 @@ impl Security {
         }
 
         // Remove earlier users of this subject, because a new e-mail address gives a new user name. Parallel
-        // CI jobs share a subject, so keep those with other rules. People sign in at issuers with a client.
+        // CI jobs share a subject, so keep those with other rules. Only an issuer for people has a `client`;
+        // CI jobs bring their own JWT.
         let is_person = self.issuers.get(&sign_in.issuer).is_some_and(|issuer| issuer.client.is_some());
         self.remove_signed_in(|other| {
             other.issuer == sign_in.issuer

@@ -1,4 +1,9 @@
-//! The tables of the agents' forwarders during one term, and what the agents report about these.
+//! The routing tables of the agents' forwarders during one term, and the faults that the agents report.
+//!
+//! An agent watches its table on a gRPC *stream* (`transport/grpc/routes.rs`), and the request that opens the
+//! stream contains its [`Report`]. `background/routes.rs` passes changed stacks to [`Router::refresh`], which
+//! wakes the streams of the affected agents. Each stream then reads its newest table, so the router queues no
+//! updates for a slow agent.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -128,7 +133,8 @@ impl Router {
         to_wake.len()
     }
 
-    /// Ends the agent's last stream. Returns `None` if it has too many.
+    /// Registers a new stream and report of the agent, and ends its previous stream. Returns `None` if the
+    /// agent has too many open streams.
     pub(crate) fn subscribe(&self, agent: &str, report: Report) -> Option<Subscription> {
         let mut watchers = self.watchers.lock();
         let streams = watchers.get(agent).map(|known| known.streams.clone());
@@ -158,7 +164,8 @@ impl Router {
         let mut faulty = self.find_reports(|report| report.has_faults().then(|| report.clone()));
         faulty.truncate(FAULTS_MAX);
 
-        // Of several agents with one address, as in `mesarch dev`, only one can have a port.
+        // Of several agents with one address, as in `mesarch dev`, only one can have a port. A port's fault
+        // is therefore left out if another agent on the host does not report it.
         let hosts: BTreeSet<_> = faulty
             .iter()
             .filter(|(_, report)| !report.ports.is_empty())

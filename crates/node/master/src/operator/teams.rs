@@ -59,7 +59,7 @@ impl Operator<'_> {
     /// Returns the team with the name `only`, or all teams.
     pub(crate) async fn teams(&self, only: Option<String>) -> Result<Vec<pb::Team>, ApiError> {
         let security = self.require_admin_and_get_security()?;
-        Ok(self.server.large.run(move || describe(&security, only.as_deref())).await?)
+        Ok(self.server.large_call_pool.run(move || describe(&security, only.as_deref())).await?)
     }
 }
 

@@ -51,8 +51,11 @@ impl CallContext<'_> {
             let command = AcceptOffers { framework, offers, launches, operations, refuse };
             Encoded::from(&Command::AcceptOffers(command))
         };
-        let encoded =
-            if is_large { self.server.large.run(validate_and_encode).await? } else { validate_and_encode() };
+        let encoded = if is_large {
+            self.server.large_call_pool.run(validate_and_encode).await?
+        } else {
+            validate_and_encode()
+        };
         self.commit_encoded(encoded).await.map(drop)
     }
 

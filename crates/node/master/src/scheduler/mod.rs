@@ -613,7 +613,7 @@ impl CallContext<'_> {
             reconcile::answer(&handles, &stream, requested.collect());
         };
         if is_large {
-            self.server.large.run(answer).await?;
+            self.server.large_call_pool.run(answer).await?;
         } else {
             answer();
         }

@@ -47,7 +47,7 @@ impl CallContext<'_> {
                 Some(statuses.into_iter().map(events::update_operation).collect())
             });
         };
-        Ok(self.server.large.run(answer).await?)
+        Ok(self.server.large_call_pool.run(answer).await?)
     }
 }
 

@@ -1,4 +1,11 @@
-//! The ports of an app, and its labels and checks, which refer to them.
+//! Converts the ports of an app, and its labels and checks, which refer to them.
+//!
+//! A port has up to three numbers. The *target* is Compose's name for the port in the container. The *host*
+//! port is on the agent of the instance. The *service* port is the one of marathon-lb, and becomes a port
+//! that is published on every agent.
+//!
+//! `network` reads the ports, but only `labels` writes them, because labels of marathon-lb can change or
+//! disable a service port.
 
 use std::ops::RangeInclusive;
 
@@ -58,7 +65,7 @@ impl<'a> Port<'a> {
     }
 
     /// Reads an item of `portDefinitions` or `ports`.
-    fn definition(item: &Field<'a>, is_required: bool) -> Self {
+    fn definition(item: &Field<'a>, requires_host_ports: bool) -> Self {
         let (number, port) = if item.value.is_object() {
             let fields = item.object();
             (fields.take("port"), Self::read(&fields))
@@ -66,7 +73,7 @@ impl<'a> Port<'a> {
             (item.clone(), Self::new(item))
         };
         let target = number.integer(PORT_MAX).unwrap_or(0);
-        if is_required {
+        if requires_host_ports {
             Self { target, host: target, ..port }
         } else {
             Self { target, service: target, ..port }
@@ -109,7 +116,7 @@ impl<'a> App<'a, '_> {
         let mappings = [container.take("portMappings"), docker.take("portMappings")];
         let definitions = self.fields.take("portDefinitions");
         let numbers = self.fields.take("ports");
-        let is_required = self.fields.take("requirePorts").is_true();
+        let requires_host_ports = self.fields.take("requirePorts").is_true();
         if has_mappings {
             self.ports = mappings.iter().flat_map(Field::items).map(|item| Port::mapping(&item)).collect();
             // Old responses repeat the service ports in these fields.
@@ -121,7 +128,8 @@ impl<'a> App<'a, '_> {
             }
             numbers.omit();
             let list = if definitions.is_set() { definitions } else { numbers };
-            self.ports = list.items().iter().map(|item| Port::definition(item, is_required)).collect();
+            self.ports =
+                list.items().iter().map(|item| Port::definition(item, requires_host_ports)).collect();
             // An app without these fields has one port.
             self.ports.extend((!list.is_set()).then(|| Port::new(&list)));
         }
@@ -137,7 +145,8 @@ impl<'a> App<'a, '_> {
         let labels = self.fields.take("labels").object();
         let entries = labels.field.entries();
         let has = |prefix| entries.iter().any(|(key, _)| key.starts_with(prefix));
-        // In a response, every port has a service port, also one that no load balancer serves.
+        // In a response of Marathon's API, which has a `version`, every port has a service port, even without
+        // a load balancer. Such an app therefore publishes ports only if it has labels of marathon-lb.
         let is_published = has("HAPROXY_") || !self.fields.field.child("version").is_set();
         let has_routers = has("traefik.http.");
         let mut disabled = Vec::new();

@@ -1,7 +1,8 @@
 //! The inputs of a stack in the cluster: stored secrets, links, volumes and privileges.
 //!
-//! Permissions are those of the caller, but the stack's team gets the result. An input of another owner
-//! therefore needs the explicit consent of the caller, who may not have written the file.
+//! A deployment is checked with the permissions of the caller, but gives the stack's team access to the
+//! inputs. The caller may not have written the file. A secret, link or volume that crosses the border of a
+//! team therefore needs the caller's explicit consent (`--allow`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,7 +50,8 @@ fn inputs<'a>(state: &'a State, stack: &str, revision: &'a Revision) -> BTreeSet
         for source in spec.template.volumes.keys() {
             let id = VolumeId::of_source(stack, source);
             let recorded = state.volume(&id).map(|volume| volume.role.top_level());
-            // The volumes of global services and of frameworks have no record.
+            // The volumes of global services and of frameworks have no record, so their name decides the
+            // owner.
             let by_name = || team::of_volume(source).filter(|team| state.security().is_or_was_team(team));
             if let Some(owner) = recorded.or_else(by_name) {
                 inputs.insert(Input { kind: "volume", name: id.to_string(), owner });
@@ -127,7 +129,7 @@ fn team_volume_of_privileged_writer<'a>(state: &State, task: &'a TaskInfo) -> Op
 }
 
 fn changes_users_of_anonymous_volumes(state: &State, stack: &Stack, name: &str, spec: &ServiceSpec) -> bool {
-    // The volumes of global services have no record.
+    // The volumes of global services have no record, so assume that they exist.
     let has_data = spec.template.may_keep_anonymous_volumes
         && (spec.is_global || state.volume(&stack.slot_volume(name)).is_some());
     if !has_data {
@@ -145,7 +147,8 @@ pub(super) fn default_user<'a>(state: &'a State, role: &Role) -> &'a str {
     state.security().teams.get(role.top_level()).map_or(USER_DEFAULT, |team| &team.unix_user)
 }
 
-/// Returns the lines of a plan. `state` and `stack` have the change that adds `revision`.
+/// Returns the lines of a plan that list inputs and privileges. `state` and `stack` must already contain
+/// `revision`.
 pub(super) fn describe(state: &State, stack: &Stack, revision: &Revision) -> Vec<String> {
     let inputs = inputs(state, &stack.name, revision);
     let mut lines: Vec<_> = inputs.iter().map(|input| format!("{} {}", input.kind, input.name)).collect();

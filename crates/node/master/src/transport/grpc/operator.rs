@@ -125,8 +125,11 @@ async fn subscribe(
 
 /// Decodes and validates a call.
 async fn parse(server: &ServerContext, bytes: Bytes) -> Result<(Box<Call>, Type), Status> {
-    let decoded =
-        server.large.decode(ContentType::Protobuf, bytes).await.map_err(|error| status(&error.into()))?;
+    let decoded = server
+        .large_call_pool
+        .decode(ContentType::Protobuf, bytes)
+        .await
+        .map_err(|error| status(&error.into()))?;
     let call: Box<Call> =
         decoded.map_err(|error| Status::invalid_argument(format!("Failed to parse the call: {error}")))?;
     let kind = call_type(&call).map_err(|error| status(&error.into()))?;

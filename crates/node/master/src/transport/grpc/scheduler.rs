@@ -113,8 +113,11 @@ async fn submit(Calls { server }: Calls, request: Request<Bytes>) -> Result<Resp
 
 /// Decodes and validates a call.
 async fn parse(server: &ServerContext, caller: &Caller, bytes: Bytes) -> Result<(Box<Call>, Type), Status> {
-    let decoded =
-        server.large.decode(ContentType::Protobuf, bytes).await.map_err(|error| status(&error.into()))?;
+    let decoded = server
+        .large_call_pool
+        .decode(ContentType::Protobuf, bytes)
+        .await
+        .map_err(|error| status(&error.into()))?;
     let call =
         decoded.map_err(|error| Status::invalid_argument(format!("Failed to parse the call: {error}")))?;
     let kind = validate(&call, caller.principal().map(|name| &**name))

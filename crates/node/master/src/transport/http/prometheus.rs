@@ -68,5 +68,5 @@ pub(super) async fn targets(server: &ServerContext) -> Response<Body> {
         node::json(&masters.chain(agents).collect::<Vec<_>>(), &Query::parse(None))
     };
 
-    server.large.run(write).await.unwrap_or_else(|error| error_response::of(&ApiError::from(error)))
+    server.large_call_pool.run(write).await.unwrap_or_else(|error| error_response::of(&ApiError::from(error)))
 }

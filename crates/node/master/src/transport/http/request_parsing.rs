@@ -39,7 +39,7 @@ pub(super) async fn call<M: ApiMessage + Send + 'static>(
     let (parts, incoming) = request.into_parts();
     let (content_type, whole) = body(bodies, &parts, &header::CONTENT_TYPE, incoming).await?;
 
-    let decoded = server.large.decode(content_type, whole.bytes.clone()).await;
+    let decoded = server.large_call_pool.decode(content_type, whole.bytes.clone()).await;
     drop(whole);
     let call = decoded
         .map_err(|error| Box::new(error_response::of(&error.into())))?
@@ -59,7 +59,7 @@ pub(super) async fn calls<M: ApiMessage + Send + 'static>(
     let (content_type, whole) = body(bodies, &parts, &MESSAGE_CONTENT_TYPE, incoming).await?;
 
     let decode = move |body: &[u8]| budget::within(MEMORY_MAX, || records(content_type, body, max));
-    let calls = server.large.read(whole.bytes.clone(), decode).await;
+    let calls = server.large_call_pool.read(whole.bytes.clone(), decode).await;
     drop(whole);
     let calls = calls.map_err(|error| Box::new(error_response::of(&error.into())))?;
     Ok((parts, calls.map_err(|(status, reason)| refuse(status, &reason))?))

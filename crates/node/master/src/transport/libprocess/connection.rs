@@ -313,7 +313,11 @@ impl Connection {
     async fn decode(&self, name: Arc<str>, body: BufferedBody) -> Result<Option<DriverMessage>, DecodeError> {
         loop {
             let name = name.clone();
-            match self.server.large.read(body.bytes.clone(), move |body| scheduler::decode(&name, body)).await
+            match self
+                .server
+                .large_call_pool
+                .read(body.bytes.clone(), move |body| scheduler::decode(&name, body))
+                .await
             {
                 Ok(decoded) => return decoded,
                 Err(PoolError::Busy) => {}
