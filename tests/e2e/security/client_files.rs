@@ -29,6 +29,15 @@ async fn masters_and_tokens_can_come_from_files() {
     settings_from_files().await.unwrap();
 }
 
+#[tokio::test]
+#[ignore = "slow"]
+async fn an_empty_token_does_not_fall_back_to_the_user_of_the_file() -> Result<()> {
+    let cluster = Cluster::start(1, 0, secure()).await?;
+    let ended = run_as(&cluster, Some(""), &["whoami"]).await?;
+    ensure!(ended.status != 0 && ended.err.contains("is empty"), "{ended:?}");
+    Ok(())
+}
+
 async fn driver_files() -> Result<()> {
     let cluster = Cluster::start(1, 0, secure()).await?;
     let dir = cluster.dir().join("driver").display().to_string();

@@ -112,7 +112,8 @@ impl Config {
     /// Lets the environment variables override the CA and the credential.
     pub fn with_environment(self) -> Self {
         let absolute = |path: String| std::path::absolute(&path).unwrap_or_else(|_| path.into());
-        let token = variable("MESARCH_TOKEN").map(Secret::from);
+        // An empty value counts too: after a failed `$(mesarch login --print)`, the file's user must not act.
+        let token = std::env::var("MESARCH_TOKEN").ok().map(Secret::from);
         let master_keys = variable("MESARCH_MASTER_KEYS").map(absolute);
         Self {
             ca: variable("MESARCH_CA_FILE").map(|path| absolute(path).display().to_string()).or(self.ca),
@@ -135,7 +136,7 @@ impl Config {
     /// Returns the configured access.
     ///
     /// # Errors
-    /// Fails if a file cannot be used, or if a token would have to be sent without TLS.
+    /// Fails if a file cannot be used, or if a token is empty or would have to be sent without TLS.
     pub fn access(&self) -> Result<Access, ResolveError> {
         let of_file = |error: mesarch_security::FileError| ResolveError::Config {
             path: error.path,
@@ -144,6 +145,10 @@ impl Config {
         if let Some(dir) = &self.master_keys {
             return Access::of_master(&self.beside(dir)).map_err(of_file);
         }
+        if self.token.as_ref().is_some_and(|token| token.expose().is_empty()) {
+            return Err(ResolveError::EmptyToken);
+        }
+
         let trust = match (self.ca_file(), &self.ca) {
             (Some(path), _) => Trust::from_file(&path).map_err(of_file)?,
             (None, Some(text)) => Trust::from_pem(text).map_err(|error| ResolveError::Config {

@@ -295,6 +295,9 @@ pub enum ResolveError {
         "a token is only sent over TLS; name the cluster's CA with MESARCH_CA_FILE or with `ca` in the configuration"
     )]
     NoCa,
+    /// A token is configured, but it is empty.
+    #[error("MESARCH_TOKEN or `token` in the configuration is empty; give it a token, or remove it")]
+    EmptyToken,
     /// The value of `token` is a password, and its user is not configured.
     #[error(
         "the value of MESARCH_TOKEN or `token` is not a token from `mesarch user add`; for a password, set MESARCH_USER or `user` in the configuration"
