@@ -3,7 +3,6 @@
 use std::process::ExitCode;
 
 use anyhow::Result;
-use clap::builder::NonEmptyStringValueParser;
 use mesarch_proto::admin::{GetWhitelistRequest, Hosts, SetWhitelistRequest};
 use mesarch_types::text::first_few;
 use serde_json::json;
@@ -42,7 +41,7 @@ enum Action {
     /// Restricts offers to the agents on these hosts
     Set {
         /// Host names. That of a registered agent needs no domain
-        #[arg(required_unless_present = "none", value_parser = NonEmptyStringValueParser::new())]
+        #[arg(required_unless_present = "none", value_parser = parse_host)]
         hosts: Vec<String>,
         /// Allow no host, which stops all offers
         #[arg(long, conflicts_with = "hosts")]
@@ -51,6 +50,14 @@ enum Action {
     /// Removes the restriction
     #[command(alias = "rm")]
     Remove,
+}
+
+/// Refuses an empty text and a list, because they match no agent and would stop all offers.
+fn parse_host(text: &str) -> Result<String, &'static str> {
+    if text.is_empty() || text.contains(',') || text.contains(char::is_whitespace) {
+        return Err("expected one host name in each argument, as in `whitelist set host1 host2`");
+    }
+    Ok(text.to_owned())
 }
 
 pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {

@@ -139,7 +139,9 @@ fn allocation_settings_change_from_the_command_line() {
     dev.bad(&["priority", "set", "prod=1000001"], 2, "1000001 is not between -1000000 and 1000000");
     dev.bad(&["priority", "set", "--framework", "x=1"], 1, "there is no framework \"x\"");
 
-    dev.bad(&["whitelist", "set", ""], 2, "HOSTS");
+    for hosts in ["", " ", "host1,host2"] {
+        dev.bad(&["whitelist", "set", hosts], 2, "HOSTS");
+    }
     dev.changes(&["whitelist", "set", "--none"], "no agents are offered\n");
     dev.changes(&["whitelist", "remove"], "agents on all hosts are offered\n");
 
