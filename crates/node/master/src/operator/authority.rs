@@ -77,7 +77,7 @@ impl Operator<'_> {
         let ca = Fingerprint::of_pem(&self.require_admin_and_get_ca()?.root)
             .map_err(|error| ApiError::Internal(error.to_string()))?;
         if !LIFETIME_MS.contains(&lifetime.0) {
-            return Err(invalid("lifetime: must be from 1 s to 366 days").into());
+            return Err(invalid("lifetime (--ttl): must be from 1 s to 366 days").into());
         }
         if uses == 0 {
             return Err(invalid("uses: must be at least 1").into());
