@@ -3,7 +3,7 @@
 #
 # `set -e` is off in a function that one of these calls. Such a function must join its checks with `&&` or `|| return`.
 
-# eventually COMMAND...: repeats a command until it succeeds, for at most $wait_seconds. Shows only the errors of the last attempt.
+# eventually COMMAND...: repeats a command until it succeeds, and starts no attempt after $wait_seconds. Shows only the errors of the last attempt.
 eventually() {
   local end=$((SECONDS + ${wait_seconds:?})) errors=${work:?}/attempt-$BASHPID.out
   until "$@" 2>"$errors" 9>/dev/null; do
@@ -25,26 +25,26 @@ prints() {
   }
 }
 
-# lacks TEXT COMMAND...: succeeds if a command succeeds, and its standard output does not have the text.
+# lacks PATTERN COMMAND...: succeeds if a command succeeds, and its standard output does not match.
 lacks() {
   local output
   output=$("${@:2}") || return
-  if [[ $output == *"$1"* ]]; then
+  if [[ $(grep --count -- "$1" <<<"$output") != 0 ]]; then
     echo "$output" >&2
     return 1
   fi
 }
 
 # prints_nothing COMMAND...: succeeds if a command succeeds, and its standard output is empty.
-prints_nothing() {
-  local output
-  output=$("$@") && [[ -z $output ]]
-}
+prints_nothing() { lacks . "$@"; }
 
 # fails_with PATTERN COMMAND...: succeeds if a command fails, and its output or errors match.
 fails_with() {
   local output
-  if output=$("${@:2}" 2>&1); then return 1; fi
+  if output=$("${@:2}" 2>&1); then
+    echo "$output" >&2
+    return 1
+  fi
   prints "$1" echo "$output"
 }
 

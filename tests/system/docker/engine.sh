@@ -8,19 +8,13 @@
 #   engine.sh large FOLDER ADDRESS NAME MB   pushes an image with so many random megabytes, without the engine
 #   engine.sh clean FOLDER     removes all containers
 #   engine.sh unmount FOLDER   unmounts what an ended engine has left
-set -euo pipefail
+source "$(dirname "$0")/../../lab/lab.sh"
 
 folder=$2
 export DOCKER_HOST=unix://$folder/docker.sock
 
 prepare() {
-  mkdir -p "$folder/root/"{bin,tmp,etc,proc,sys,dev,www}
-  cp /bin/busybox "$folder/root/bin/"
-  for name in $(/bin/busybox --list); do
-    [[ $name = busybox ]] || ln -sf busybox "$folder/root/bin/$name"
-  done
-  echo root:x:0:0::/:/bin/sh >"$folder/root/etc/passwd"
-  echo 'a page' >"$folder/root/www/index.html"
+  busybox_root "$folder/root"
   printf '#!/bin/sh\necho "the image got: $*"\n' >"$folder/root/bin/entry"
   chmod 755 "$folder/root/bin/entry"
 }
