@@ -38,7 +38,7 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts a cluster. The master with the index `i` has the node id `i + 1`.
+    /// Starts a cluster, and waits for its leader. The master with the index `i` has the node id `i + 1`.
     pub(crate) async fn start(masters: usize) -> Self {
         Self::start_with(masters, |_| {}).await
     }
@@ -79,7 +79,13 @@ impl Cluster {
             nodes.push(Some(Master::start(options.clone(), deps).await.expect("a master")));
             all.push(options);
         }
-        Self { nodes, options: all, _data: data }
+
+        // A request waits only 200 ms for a leader, and the first election can take longer on a busy disk.
+        let cluster = Self { nodes, options: all, _data: data };
+        if !cluster.options[0].initial_masters.is_empty() {
+            cluster.leader().await;
+        }
+        cluster
     }
 
     pub(crate) fn address(&self, node: usize) -> SocketAddr {
