@@ -35,6 +35,9 @@ has_no_process() {
 
 has_no_control_group() { groups=$(find /sys/fs/cgroup/mesarch -mindepth 1 -type d) && [ -z "$groups" ]; }
 
+# Under emulation, the start can take longer than `mesarch run` waits for a leader.
+eventually mesarch get agents >/data/said 2>&1
+
 run 137 --mem 48 -- sh -c 'head -c 200000000 /dev/zero | tail; sleep 1000'
 grep -q 'Memory limit exceeded: Requested: 48MB' /data/said
 
