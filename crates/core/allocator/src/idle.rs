@@ -3,7 +3,7 @@
 //! The first offer of an agent in an interval follows the policy's order alone. If it is declined, other
 //! clients get the resources at once. Clients that use what they get come first. Idle clients come last, and
 //! share a low rate limit: otherwise a thousand idle frameworks would pass every agent around between them.
-//! What they cannot get at once waits for the next tick.
+//! An offer above this limit waits for the next tick.
 
 use mesarch_types::Millis;
 

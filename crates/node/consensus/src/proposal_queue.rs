@@ -133,7 +133,7 @@ impl<O> Queue<O> {
                 if waiting.is_batch_ready(Instant::now(), wanted, &self.bounds) {
                     return;
                 }
-                waiting.due().filter(|_| wanted == BatchThreshold::AnyDue)
+                if wanted == BatchThreshold::AnyDue { waiting.due() } else { None }
             };
             match due {
                 // The queue becomes ready when this time is reached. The next iteration checks it.

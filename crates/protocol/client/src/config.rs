@@ -115,10 +115,13 @@ impl Config {
         // An empty value counts too: after a failed `$(mesarch login --print)`, the file's user must not act.
         let token = std::env::var("MESARCH_TOKEN").ok().map(Secret::from);
         let master_keys = variable("MESARCH_MASTER_KEYS").map(absolute);
+        // `access` prefers keys, so those of the file would hide a token from the environment.
+        let master_keys_of_file = if token.is_some() { None } else { self.master_keys };
+
         Self {
             ca: variable("MESARCH_CA_FILE").map(|path| absolute(path).display().to_string()).or(self.ca),
             user: variable("MESARCH_USER").or(self.user),
-            master_keys: master_keys.or(self.master_keys.filter(|_| token.is_none())),
+            master_keys: master_keys.or(master_keys_of_file),
             token: token.or(self.token),
             ..self
         }

@@ -331,9 +331,11 @@ impl World {
     }
 
     fn check_index(&mut self) {
-        let Some(leader) = self.master.leader.as_ref().filter(|_| self.master.is_leader_caught_up()) else {
+        let Some(leader) = &self.master.leader else { return };
+        if !self.master.is_leader_caught_up() {
             return;
-        };
+        }
+
         let agrees = leader.check_index(&self.master.state);
         let describe = |error| Violation::new("the allocator index matches the state", format!("{error}"));
         self.watch.note(agrees.map_err(describe));
