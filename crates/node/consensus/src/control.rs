@@ -327,7 +327,7 @@ impl RaftControl {
 
     pub(crate) fn shutdown(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            if let Err(error) = self.raft.shutdown().await {
+            if let Err(error) = self.raft.try_shutdown().await {
                 tracing::warn!(%error, "Raft did not shut down cleanly");
             }
         })

@@ -31,7 +31,7 @@ pub const LAG_ENTRIES_MAX: u64 = 1_000;
 /// if they are longer.
 const SILENCE_MIN: Duration = Duration::from_secs(2);
 /// Number of replication rounds by which the silence of a slow or distant member may be longer. Its answers
-/// wait for its disk.
+/// can wait for its disk.
 const SILENCE_ROUNDS: u64 = 4;
 /// Duration of one write to its log, in ms, after which the leader counts as unhealthy. It continues to
 /// commit through the followers, but its own disk no longer counts for a quorum.

@@ -55,8 +55,8 @@ const ENVELOPE_BYTES_MAX: usize = 64 + 8 * ENTRY_COMMANDS_MAX;
 ///
 /// The largest command that a client can cause is an ACCEPT call of 8 MiB. Its command contains each byte
 /// about three times at most: in the TaskInfo, in the ExecutorInfo within it, and in the numeric form of the
-/// resources of both. The limit is not higher, because a follower acknowledges heartbeats only after it has
-/// synced the entries before them.
+/// resources of both. The limit is not higher, because all later commands wait until a quorum has received
+/// and synced this one.
 pub const COMMAND_BYTES_MAX: usize = 24 << 20;
 /// Maximum size of any entry in bytes.
 pub(crate) const ENTRY_BYTES_MAX: usize = COMMAND_BYTES_MAX + ENVELOPE_BYTES_MAX;

@@ -40,7 +40,6 @@ use crate::network::server::{Service, serve};
 use crate::network::staleness::StalenessTracker;
 use crate::network::tcp::{AcceptedConnections, TcpListener, accept};
 use crate::network::transport::Transport;
-use crate::network::voter_log_ends::VoterLogEnds;
 use crate::node::RunningNode;
 use crate::options::{Options, OptionsError};
 use crate::pending_proposals::PendingProposals;
@@ -259,8 +258,7 @@ impl Node {
         let applier = Applier::new(machine, stored.snapshots.clone(), applied_sender, fatal.clone());
         let applier = applier.comparing(checkpoints);
         let verifier = PeerVerifier::new(stored.dir.clone());
-        let mut dialer =
-            Dialer::new(verifier.clone(), route, transport, VoterLogEnds::new(stored.log.clone()));
+        let mut dialer = Dialer::new(verifier.clone(), route, transport);
         dialer.moves = stored.moves.clone();
         let config = Arc::new(config(options)?);
         let raft = Raft::new(node, config, dialer.clone(), stored.log.clone(), applier).await;
@@ -555,12 +553,11 @@ fn config(options: &Options) -> Result<Config, StartError> {
         // The module `election` has the timers. openraft uses these three times only as the timeouts of empty
         // appends and of votes, and as an upper bound of the lease.
         enable_tick: false,
+        enable_elect: false,
         heartbeat_interval: request_timeout,
         election_timeout_min: request_timeout + 1,
         election_timeout_max: request_timeout + 2,
-        // A leader sends entries to followers before its own disk has synced them. After a crash and restart,
-        // it may lack entries that the followers have, or that are committed. If it continued to lead in the
-        // same term, it would assign the log ids of these entries to new ones.
+        // A restarted leader would otherwise run for election without a pre-vote, and disturb its successor.
         enable_leader_restore: Some(false),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(compaction.snapshot_entries),
         replication_lag_threshold: compaction.snapshot_entries.saturating_mul(2),
@@ -568,7 +565,7 @@ fn config(options: &Options) -> Result<Config, StartError> {
         purge_batch_size: 1_000.min(compaction.keep_entries.max(1)),
         max_payload_entries: 4_096,
         install_snapshot_timeout: 60_000,
-        backoff: "50ms".into(),
+        backoff: Some("50ms".into()),
         ..Config::default()
     };
     config.validate().map_err(StartError::Settings)

@@ -6,7 +6,7 @@ use openraft::EntryPayload;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::types::{Entry, LogId, Payload, Vote, log_id, vote};
+use crate::types::{Entry, LogId, Membership, Payload, Vote, log_id, vote};
 
 /// Size of the header before an entry's data: term, index and kind, in bytes.
 pub const ENTRY_HEAD_BYTES: usize = 17;
@@ -42,7 +42,7 @@ impl TryFrom<u8> for EntryKind {
 }
 
 /// Splits an entry's payload into its kind and its bytes. Does not copy commands.
-pub fn payload_parts(payload: &EntryPayload<Payload, u64, crate::NodeInfo>) -> (EntryKind, Bytes) {
+pub fn payload_parts(payload: &EntryPayload<Payload, Membership>) -> (EntryKind, Bytes) {
     match payload {
         EntryPayload::Blank => (EntryKind::Blank, Bytes::new()),
         EntryPayload::Normal(Payload(bytes)) => (EntryKind::Commands, bytes.clone()),
@@ -148,7 +148,6 @@ mod tests {
 
     use super::*;
     use crate::NodeInfo;
-    use crate::types::Membership;
 
     fn entries() -> Vec<Entry> {
         let info = NodeInfo { raft: "a:1".into(), client: "a:2".into() };

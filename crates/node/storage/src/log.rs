@@ -127,13 +127,6 @@ impl Log {
         self.memory().purged
     }
 
-    /// Returns true if the entry `id` is in the log or is the last purged entry.
-    pub fn holds(&self, id: &LogId) -> bool {
-        let memory = self.memory();
-        let entry = memory.range(id.index, id.index + 1).next();
-        entry.map(|entry| entry.log_id).or(memory.purged) == Some(*id)
-    }
-
     /// Returns true if nothing was ever stored: no vote and no entry.
     pub fn is_blank(&self) -> bool {
         let memory = self.memory();

@@ -1,8 +1,8 @@
 //! Decides when a leader is replaced, and by whom. openraft only counts the votes and replicates the log.
 //!
-//! openraft's own timers are fixed at its start. They also limit its requests, and its heartbeats wait for
-//! the disk of the follower. No setting is therefore both fast on a local network and safe with a slow disk
-//! or a long round trip. This module replaces them:
+//! openraft's own timers are fixed at its start. They also limit its requests, which can wait for the disk of
+//! the follower. No setting is therefore both fast on a local network and safe with a slow disk or a long
+//! round trip. This module replaces them:
 //!
 //! | part | task |
 //! |---|---|

@@ -12,15 +12,14 @@ use mesarch_consensus_core::digest_comparison::Checkpoint;
 use mesarch_proto::raft as pb;
 use mesarch_proto::raft::raft_client::RaftClient;
 use mesarch_storage::codec::entry_bytes;
-use mesarch_storage::types::{LogId, Vote};
+use mesarch_storage::types::Vote;
 use mesarch_storage::{NodeInfo, SnapshotFile, Types};
 use mesarch_types::{ClusterId, NodeId};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use parking_lot::Mutex;
@@ -30,15 +29,14 @@ use tonic::{Response, Status};
 
 use super::append_timeouts::InFlightAppends;
 use super::convert::{
-    MessageError, append_reply_of, digests_of, disks_of, heartbeat_of, level_of, ms_of, stream_reply_of,
-    to_append, to_digests, to_disks, to_heartbeat, to_vote, to_vote_request, vote_of, vote_reply_of,
+    MessageError, append_reply_of, digests_of, disks_of, heartbeat_of, level_of, ms_of, to_append,
+    to_digests, to_disks, to_heartbeat, to_vote, to_vote_request, vote_of, vote_reply_of,
 };
 use super::leader_lease::QuorumLease;
 use super::link::Link;
 use super::peer_verifier::{PeerVerifier, Refusal};
 use super::snapshot_transfers::{SnapshotTransfers, next_part};
 use super::transport::Transport;
-use super::voter_log_ends::VoterLogEnds;
 use super::{APPEND_DEADLINE, MESSAGE_BYTES_MAX, SNAPSHOT_DEADLINE, SNAPSHOT_RATE};
 use crate::backpressure::ApplyLagThrottle;
 use crate::election::state::Heartbeat;
@@ -50,8 +48,8 @@ use crate::status::Members;
 
 /// Pause after a stream of appends has failed.
 ///
-/// openraft waits between attempts only while it polls the stream of requests, which never happens if the
-/// connection is refused. Without this pause, a leader with one dead follower would retry in a busy loop.
+/// openraft has no backoff for the empty appends that confirm a read. Without this pause, each read would open
+/// a connection to a dead follower.
 const FAILED_STREAM_PAUSE: Duration = Duration::from_millis(50);
 
 /// Timeout for requests that are not part of the Raft protocol. It leaves time for a new connection to a
@@ -105,18 +103,12 @@ pub(crate) struct Dialer {
     /// Runs the tasks of all connections, whichever thread uses a link first.
     runtime: tokio::runtime::Handle,
     pub(crate) lease: QuorumLease,
-    voters: VoterLogEnds,
     pub(crate) transfers: SnapshotTransfers,
     pub(crate) throttle: ApplyLagThrottle,
 }
 
 impl Dialer {
-    pub(crate) fn new(
-        verifier: PeerVerifier,
-        route: Route,
-        transport: Transport,
-        voters: VoterLogEnds,
-    ) -> Self {
+    pub(crate) fn new(verifier: PeerVerifier, route: Route, transport: Transport) -> Self {
         Self {
             verifier,
             route,
@@ -126,7 +118,6 @@ impl Dialer {
             moves: Moves::default(),
             runtime: tokio::runtime::Handle::current(),
             lease: QuorumLease::default(),
-            voters,
             transfers: SnapshotTransfers::default(),
             throttle: ApplyLagThrottle::default(),
         }
@@ -186,7 +177,6 @@ impl Dialer {
             control: link.control.clone(),
             channel: channel(link),
             lease: self.lease.clone(),
-            voters: self.voters.clone(),
             transfers: self.transfers.clone(),
             throttle: self.throttle.clone(),
         }
@@ -218,7 +208,6 @@ pub(crate) struct Peer {
     /// The connection for votes.
     control: Channel,
     lease: QuorumLease,
-    voters: VoterLogEnds,
     transfers: SnapshotTransfers,
     throttle: ApplyLagThrottle,
 }
@@ -282,7 +271,7 @@ impl Peer {
         &self,
         request: &AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, CallError> {
+    ) -> Result<AppendResult<Types>, CallError> {
         let mut client = self.client();
         let message = self.verifier.request(self.id, to_append(request))?;
         let lease_request = self.lease.ask(request.vote.leader_id.term);
@@ -290,38 +279,17 @@ impl Peer {
 
         let lease = ms_of(reply.lease_ms);
         let reply = append_reply_of(reply)?;
-        if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
+        if !matches!(reply, Err(AppendError::HigherVote(_))) {
             self.lease.grant(self.id, lease_request, lease);
         }
         Ok(reply)
-    }
-
-    /// Answers the first request locally if the peer's vote contains the answer. The returned stream has all
-    /// requests, including the first one.
-    async fn first_of<S>(
-        &self,
-        requests: S,
-    ) -> (
-        Option<LogId>,
-        impl Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static + use<S>,
-    )
-    where
-        S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
-    {
-        // A stream must not be polled again after its end.
-        let mut requests = requests.fuse();
-        // Waiting for the first request delays the opening of the stream, so wait only if a local answer is
-        // possible.
-        let first = if self.voters.know(self.id) { requests.next().await } else { None };
-        let answer = first.as_ref().and_then(|first| self.voters.answer(self.id, first));
-        (answer, stream::iter(first).chain(requests))
     }
 
     async fn open_stream<S>(
         &self,
         input: S,
         option: RPCOption,
-    ) -> Result<BoxStream<'static, Result<StreamAppendResult<Types>, RPCError<Types>>>, CallError>
+    ) -> Result<BoxStream<'static, Result<AppendResult<Types>, RPCError<Types>>>, CallError>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
@@ -435,7 +403,7 @@ struct Answers {
 /// Returns the next answer to a stream of appends. The stream ends after an error.
 async fn next_reply(
     answers: Option<Answers>,
-) -> Option<(Result<StreamAppendResult<Types>, RPCError<Types>>, Option<Answers>)> {
+) -> Option<(Result<AppendResult<Types>, RPCError<Types>>, Option<Answers>)> {
     let mut answers = answers?;
     let reply = tokio::select! {
         reply = answers.replies.message() => reply.map_err(CallError::Call).transpose()?,
@@ -448,9 +416,9 @@ async fn next_reply(
     }
 
     let lease = reply.as_ref().map_or(Duration::ZERO, |reply| ms_of(reply.lease_ms));
-    match reply.and_then(|reply| Ok(stream_reply_of(reply)?)) {
+    match reply.and_then(|reply| Ok(append_reply_of(reply)?)) {
         Ok(result) => {
-            if !matches!(result, Err(StreamAppendError::HigherVote(_)))
+            if !matches!(result, Err(AppendError::HigherVote(_)))
                 && let Some(lease_request) = lease_request
             {
                 answers.lease.grant(answers.from, lease_request, lease);
@@ -471,7 +439,7 @@ impl RaftNetworkV2<Types> for Peer {
         &mut self,
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
         Ok(self.append_once(&request, option).await?)
     }
 
@@ -479,19 +447,11 @@ impl RaftNetworkV2<Types> for Peer {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<
-        's,
-        Result<BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>, RPCError<Types>>,
-    >
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>, RPCError<Types>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
-            let (answered, input) = self.first_of(input).await;
-            if let Some(common) = answered {
-                return Ok(stream::iter([Ok(Ok(Some(common)))]).boxed());
-            }
-
             match self.open_stream(input, option).await {
                 Ok(replies) => Ok(replies as BoxStream<'s, _>),
                 Err(error) => {
@@ -507,11 +467,7 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let reply = self.ask_vote(&request, option).await?;
-        if reply.vote_granted {
-            self.voters.note(self.id, request.vote.leader_id.term, reply.last_log_id);
-        }
-        Ok(reply)
+        Ok(self.ask_vote(&request, option).await?)
     }
 
     async fn full_snapshot(

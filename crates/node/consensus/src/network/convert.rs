@@ -14,8 +14,7 @@ use mesarch_storage::codec::{CodecError, EntryKind, entry_of, payload_parts};
 use mesarch_storage::types::{Entry, LogId, Types, Vote, log_id, vote};
 use mesarch_types::NodeId;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, ConflictHint, VoteRequest, VoteResponse,
 };
 
 use crate::election::state::{Claim, Heartbeat};
@@ -85,60 +84,42 @@ pub(crate) fn append_of(message: pb::AppendRequest) -> Result<AppendEntriesReque
     })
 }
 
-pub(crate) fn to_append_reply(response: &AppendEntriesResponse<Types>) -> pb::AppendReply {
-    let reply = |status: pb::AppendStatus, last: Option<&LogId>, vote: Option<&Vote>| pb::AppendReply {
-        status: status.into(),
-        last: last.map(to_log_id),
-        vote: vote.map(to_vote),
-        ..Default::default()
-    };
-    match response {
-        AppendEntriesResponse::Success => reply(pb::AppendStatus::Stored, None, None),
-        AppendEntriesResponse::PartialSuccess(last) => {
-            reply(pb::AppendStatus::PartlyStored, last.as_ref(), None)
+pub(crate) fn to_append_reply(result: &AppendResult<Types>, behind: Duration) -> pb::AppendReply {
+    let mut reply = pb::AppendReply { behind_ms: to_ms(behind), ..Default::default() };
+    match result {
+        Ok(last) => {
+            reply.set_status(pb::AppendStatus::Stored);
+            reply.last = last.as_ref().map(to_log_id);
         }
-        AppendEntriesResponse::Conflict => reply(pb::AppendStatus::Conflict, None, None),
-        AppendEntriesResponse::HigherVote(vote) => reply(pb::AppendStatus::HigherVote, None, Some(vote)),
-    }
-}
-
-pub(crate) fn append_reply_of(reply: pb::AppendReply) -> Result<AppendEntriesResponse<Types>, MessageError> {
-    match reply.status() {
-        pb::AppendStatus::Stored => Ok(AppendEntriesResponse::Success),
-        pb::AppendStatus::PartlyStored => {
-            Ok(AppendEntriesResponse::PartialSuccess(reply.last.map(log_id_of)))
+        Err(AppendError::Conflict { log_id, hint }) => {
+            reply.set_status(pb::AppendStatus::Conflict);
+            reply.last = Some(to_log_id(log_id));
+            reply.hint = hint.as_ref().map(to_hint);
         }
-        pb::AppendStatus::Conflict => Ok(AppendEntriesResponse::Conflict),
-        pb::AppendStatus::HigherVote => Ok(AppendEntriesResponse::HigherVote(vote_of(reply.vote)?)),
-        pb::AppendStatus::Unspecified => Err(MessageError::Missing("status")),
+        Err(AppendError::HigherVote(vote)) => {
+            reply.set_status(pb::AppendStatus::HigherVote);
+            reply.vote = Some(to_vote(vote));
+        }
     }
+    reply
 }
 
-/// Converts an answer in a stream of appends. Each answer contains the last log id, so that the receiver need
-/// not match answers to requests.
-pub(crate) fn to_stream_reply(result: &StreamAppendResult<Types>, behind: Duration) -> pb::AppendReply {
-    let (status, last, vote) = match result {
-        Ok(last) => (pb::AppendStatus::Stored, last.as_ref(), None),
-        Err(StreamAppendError::Conflict(last)) => (pb::AppendStatus::Conflict, Some(last), None),
-        Err(StreamAppendError::HigherVote(vote)) => (pb::AppendStatus::HigherVote, None, Some(vote)),
-    };
-    pb::AppendReply {
-        status: status.into(),
-        last: last.map(to_log_id),
-        vote: vote.map(to_vote),
-        behind_ms: to_ms(behind),
-        ..Default::default()
-    }
+fn to_hint(hint: &ConflictHint<Types>) -> pb::ConflictHint {
+    pb::ConflictHint { entries: hint.log_ids.iter().map(to_log_id).collect() }
 }
 
-pub(crate) fn stream_reply_of(reply: pb::AppendReply) -> Result<StreamAppendResult<Types>, MessageError> {
+fn hint_of(message: pb::ConflictHint) -> ConflictHint<Types> {
+    ConflictHint::new(message.entries.into_iter().map(log_id_of).collect())
+}
+
+pub(crate) fn append_reply_of(reply: pb::AppendReply) -> Result<AppendResult<Types>, MessageError> {
     match reply.status() {
-        pb::AppendStatus::Stored | pb::AppendStatus::PartlyStored => Ok(Ok(reply.last.map(log_id_of))),
+        pb::AppendStatus::Stored => Ok(Ok(reply.last.map(log_id_of))),
         pb::AppendStatus::Conflict => {
             let last = reply.last.ok_or(MessageError::Missing("last"))?;
-            Ok(Err(StreamAppendError::Conflict(log_id_of(last))))
+            Ok(Err(AppendError::Conflict { log_id: log_id_of(last), hint: reply.hint.map(hint_of) }))
         }
-        pb::AppendStatus::HigherVote => Ok(Err(StreamAppendError::HigherVote(vote_of(reply.vote)?))),
+        pb::AppendStatus::HigherVote => Ok(Err(AppendError::HigherVote(vote_of(reply.vote)?))),
         pb::AppendStatus::Unspecified => Err(MessageError::Missing("status")),
     }
 }
@@ -297,22 +278,18 @@ mod tests {
     #[test]
     fn append_answers_survive_encoding() {
         let higher = vote(9, 2, false);
-        for response in [
-            AppendEntriesResponse::Success,
-            AppendEntriesResponse::PartialSuccess(None),
-            AppendEntriesResponse::PartialSuccess(Some(log_id(1, 2))),
-            AppendEntriesResponse::Conflict,
-            AppendEntriesResponse::HigherVote(higher),
-        ] {
-            assert_eq!(append_reply_of(to_append_reply(&response)).unwrap(), response);
-        }
         for result in [
             Ok(None),
             Ok(Some(log_id(1, 2))),
-            Err(StreamAppendError::Conflict(log_id(1, 2))),
-            Err(StreamAppendError::HigherVote(higher)),
+            Err(AppendError::Conflict { log_id: log_id(1, 2), hint: None }),
+            Err(AppendError::Conflict { log_id: log_id(1, 2), hint: Some(ConflictHint::new(vec![])) }),
+            Err(AppendError::Conflict {
+                log_id: log_id(2, 9),
+                hint: Some(ConflictHint::new(vec![log_id(1, 4)])),
+            }),
+            Err(AppendError::HigherVote(higher)),
         ] {
-            assert_eq!(stream_reply_of(to_stream_reply(&result, Duration::MAX)).unwrap(), result);
+            assert_eq!(append_reply_of(to_append_reply(&result, Duration::MAX)).unwrap(), result);
         }
     }
 
@@ -367,7 +344,6 @@ mod tests {
         assert!(vote_request_of(pb::VoteRequest::default()).is_err());
         assert!(vote_reply_of(pb::VoteReply::default()).is_err());
         assert!(append_reply_of(pb::AppendReply::default()).is_err());
-        assert!(stream_reply_of(pb::AppendReply::default()).is_err());
         assert!(digests_of(pb::Digests { digests: vec![pb::StateDigest::default()] }).is_err());
         assert!(level_of(pb::KnownLevelReply::default()).is_err());
         assert!(disks_of(pb::NodeDisks { disks: vec![pb::NodeDisk::default()] }).is_err());

@@ -1,11 +1,9 @@
 //! The leader lease: tracks which requests of this leader the other voters have answered, and thus until when
 //! a quorum has accepted this node as the leader.
 //!
-//! openraft (0.10.0-alpha.37) matches answers to appends by log id. An answer therefore also counts for each
-//! later append that ends with the same entry, for example an append that only reports the commit index. A
-//! delayed answer could confirm a leader that the other nodes have already replaced, and this leader would
-//! serve stale reads. This module matches each answer to its own request. A read must pass both checks,
-//! openraft's and this one.
+//! openraft's own lease is fixed at its start, and is much longer than the time for which our voters refuse
+//! candidates. A leader that trusted it could serve stale reads. This module matches each answer to its own
+//! request, and a read must pass both checks, openraft's and this one.
 //!
 //! Each answer says for how long the voter refuses all candidates. The lease counts this time from the moment
 //! at which the request was sent, which is earlier than its arrival.

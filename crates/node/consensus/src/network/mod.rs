@@ -25,7 +25,6 @@ mod snapshot_transfers;
 pub(crate) mod staleness;
 pub(crate) mod tcp;
 pub(crate) mod transport;
-pub(crate) mod voter_log_ends;
 
 use std::time::Duration;
 

@@ -14,7 +14,7 @@ use mesarch_storage::types::Vote;
 use mesarch_storage::{Log, SnapshotFile, SnapshotStore, Types};
 use mesarch_types::NodeId;
 use openraft::async_runtime::WatchReceiver;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -24,7 +24,7 @@ use super::admission::{Admission, Sender};
 use super::connection::Connection;
 use super::convert::{
     MessageError, append_of, digests_of, disks_of, heartbeat_of, to_append_reply, to_digests, to_disks,
-    to_heartbeat, to_ms, to_stream_reply, to_vote, to_vote_reply, vote_of, vote_request_of,
+    to_heartbeat, to_ms, to_vote, to_vote_reply, vote_of, vote_request_of,
 };
 use super::handshakes::{HANDSHAKES_MAX, Handshakes};
 use super::leader_lease::LeaseTime;
@@ -194,7 +194,7 @@ impl RaftService for Service {
                 }
                 Ok(pb::AppendReply {
                     lease_ms: arrival.lease_ms,
-                    ..to_stream_reply(&result, staleness.behind())
+                    ..to_append_reply(&result, staleness.behind())
                 })
             });
         Ok(Response::new(Box::pin(replies) as Replies))
@@ -207,10 +207,10 @@ impl RaftService for Service {
 
         let Arrival { committed, at, lease_ms } = Arrival::of(&append, &self.election);
         let answer = with_deadline(self.raft.append_entries(append)).await?.map_err(unavailable)?;
-        if matches!(answer, AppendEntriesResponse::Success) {
+        if answer.is_ok() {
             self.staleness.note(committed, at);
         }
-        Ok(Response::new(pb::AppendReply { lease_ms, ..to_append_reply(&answer) }))
+        Ok(Response::new(pb::AppendReply { lease_ms, ..to_append_reply(&answer, self.staleness.behind()) }))
     }
 
     async fn vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteReply>, Status> {
@@ -226,8 +226,11 @@ impl RaftService for Service {
             return Ok(self.vote_reply(false));
         }
 
-        // The lease is checked above. The flag keeps openraft from applying its own, which is much longer.
-        vote.leadership_transfer = true;
+        // The lease is checked above. openraft has its own, which is much longer, and skips it only if the
+        // leader that this node follows has asked for the election. The metrics may still show an earlier one.
+        let followed = self.raft.with_raft_state(|state| *state.vote_ref());
+        vote.leadership_transfer_from = Some(with_deadline(followed).await?.map_err(unavailable)?);
+
         let answer = with_deadline(self.raft.vote(vote)).await?.map_err(unavailable)?;
         Ok(Response::new(to_vote_reply(&answer)))
     }

@@ -101,7 +101,7 @@ async fn the_openraft_test_suite_passes() {
 
 fn entry(
     index: u64,
-    payload: EntryPayload<mesarch_storage::Payload, u64, mesarch_storage::NodeInfo>,
+    payload: EntryPayload<mesarch_storage::Payload, mesarch_storage::types::Membership>,
 ) -> Entry {
     Entry { log_id: mesarch_storage::types::log_id(1, index), payload }
 }

@@ -94,8 +94,7 @@ async fn a_command_above_the_size_limit_is_rejected() {
 /// At this bandwidth, the longest entry takes 1.5 times the longest election timeout.
 const SLOW_BYTES_PER_SECOND: u64 = 8 << 20;
 
-/// Timeouts that are long enough for three logs on one disk to sync the longest entry. A follower
-/// acknowledges a heartbeat only after the entries before it are on its disk.
+/// Timeouts that are long enough for three logs on one disk to sync the longest entry.
 fn shared_disk(options: &mut Options) {
     let ms = Duration::from_millis;
     options.timing = Timing { heartbeat: ms(200), election_min: ms(1_000), election_max: ms(2_000) };

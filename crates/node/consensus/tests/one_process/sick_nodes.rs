@@ -55,6 +55,21 @@ async fn an_election_opens_no_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn a_node_that_is_cut_off_for_a_long_time_starts_no_term() {
+    let mut cluster = Cluster::start_wired(3, slow_timers).await;
+    let (leader, term) = settled(&cluster).await;
+    let [follower, _] = others(leader);
+
+    // openraft's own timer would start an election after its lease and its timeout, which are 15 s each.
+    cluster.connect(follower, false).await;
+    sleep(Duration::from_secs(32)).await;
+
+    assert_eq!(newest_term(&cluster), term);
+    cluster.halt_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_node_whose_connections_are_refused_starts_no_term() {
     let mut cluster = Cluster::start_wired(3, slow_timers).await;
     let (leader, term) = settled(&cluster).await;

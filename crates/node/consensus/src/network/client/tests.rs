@@ -1,11 +1,8 @@
 use std::collections::BTreeMap;
-use std::path::Path;
 
-use mesarch_storage::types::{Entry, log_id, vote};
-use mesarch_storage::{DataDir, Fatal, Log, MemoryLog};
+use mesarch_storage::DataDir;
+use mesarch_storage::types::vote;
 use mesarch_types::NodeId;
-use openraft::EntryPayload;
-use openraft::storage::{IOFlushed, RaftLogStorage};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::time::Instant;
 
@@ -23,7 +20,7 @@ fn verifier() -> (tempfile::TempDir, PeerVerifier) {
 
 fn peer(address: &str, verifier: PeerVerifier) -> Peer {
     let route = Arc::new(|info: &NodeInfo| info.raft.clone());
-    let dialer = Dialer::new(verifier, route, Transport::default(), VoterLogEnds::default());
+    let dialer = Dialer::new(verifier, route, Transport::default());
     dialer.peer(NodeId(2), &NodeInfo { raft: address.to_owned(), client: String::new() })
 }
 
@@ -94,21 +91,4 @@ async fn an_invalid_address_is_reported_as_unreachable() {
     let (_folder, verifier) = verifier();
     let mut peer = peer("not an address", verifier);
     assert!(matches!(peer.append_entries(append(), option()).await, Err(RPCError::Unreachable(_))));
-}
-
-#[tokio::test]
-async fn a_stream_is_not_polled_after_its_end() {
-    let (_folder, verifier) = verifier();
-    let log = Log::open(Path::new("/log"), Box::new(MemoryLog::default()), Fatal::default()).unwrap();
-    let entry = Entry { log_id: log_id(1, 0), payload: EntryPayload::Blank };
-    let mut writing = log.clone();
-    writing.append([entry], IOFlushed::noop()).await.unwrap();
-    let voters = VoterLogEnds::new(log);
-    voters.note(2, 2, Some(log_id(1, 0)));
-    let peer = Peer { voters, ..peer("127.0.0.1:1", verifier) };
-    // Like the streams of openraft, this stream panics if it is polled after its end.
-    let ended = Box::pin(stream::unfold((), async |()| None));
-    let (answer, mut rest) = peer.first_of(ended).await;
-    assert_eq!(answer, None);
-    assert!(rest.next().await.is_none());
 }

@@ -122,7 +122,7 @@ impl<W: Write> Listing<W> {
             EntryKind::Membership => match from_bytes::<Membership>(&data, "membership") {
                 Ok(members) => {
                     let voters: Vec<u64> = members.voter_ids().collect();
-                    let learners: Vec<u64> = members.learner_ids().collect();
+                    let learners: Vec<u64> = members.non_write_voter_ids().collect();
                     let fields = json!({ "voters": voters, "learners": learners });
                     return self.raft_entry(index, term, "Membership", &fields);
                 }
