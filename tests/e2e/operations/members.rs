@@ -134,6 +134,73 @@ async fn replacing_masters_does_not_affect_tasks() {
     grow_and_shrink().await.unwrap();
 }
 
+/// Stops a follower, and resets its data directory to a copy that lacks 20 confirmed changes.
+async fn roll_back(cluster: &mut Cluster, leader: usize, follower: usize) -> Result<()> {
+    let data_dir = cluster.data_dir(follower);
+    let copy = cluster.dir().join("copy");
+    cluster.masters[follower].terminate().await?;
+    ensure!(std::process::Command::new("cp").arg("-a").args([&data_dir, &copy]).status()?.success());
+    cluster.masters[follower].start()?;
+
+    for number in 1..=20 {
+        set_weight(cluster.masters[leader].address, "eng", number).await?;
+    }
+    let masters = cluster.masters[leader].address.to_string();
+    wait_for("the follower to confirm the changes", async || {
+        let list = good(&masters, &["members", "list", "-o", "json"]).await.ok()?;
+        let list: Value = serde_json::from_str(&list).ok()?;
+        list["members"].as_array()?.iter().all(|member| member["lag_entries"] == 0).then_some(())
+    })
+    .await?;
+
+    cluster.masters[follower].kill()?;
+    std::fs::remove_dir_all(&data_dir)?;
+    Ok(std::fs::rename(copy, data_dir)?)
+}
+
+/// Starts a master that must report lost entries, and end with this status.
+async fn reports_lost_entries(master: &mut Node, status: i32) -> Result<()> {
+    let earlier = master.log().len();
+    master.start()?;
+    let ended = wait_for("the master to stop", async || master.newly_ended()).await?;
+
+    let log = master.log().split_off(earlier);
+    ensure!(ended.code() == Some(status), "it ends with {ended}: {log}");
+    ensure!(log.contains("has lost log entries that it had confirmed"), "{log}");
+    Ok(())
+}
+
+async fn replace_rolled_back() -> Result<()> {
+    let mut cluster = Cluster::start(3, 0, Settings::default()).await?;
+    let leader = cluster.wait_for_leader().await?;
+    let follower = (leader + 1) % 3;
+    let address = cluster.masters[leader].address;
+    roll_back(&mut cluster, leader, follower).await?;
+
+    // The cluster is idle. The second start is that of systemd, which gives up at status 3.
+    reports_lost_entries(&mut cluster.masters[follower], 1).await?;
+    reports_lost_entries(&mut cluster.masters[follower], 3).await?;
+    tolerating(&cluster, 0).await?;
+
+    let masters = address.to_string();
+    let old = cluster.node_id(follower).to_string();
+    ensure!(cluster.masters[follower].log().contains(&format!("`mesarch members remove {old}`")));
+    good(&masters, &["members", "remove", &old]).await?;
+    cluster.replace_master(follower, &[])?;
+    good(&masters, &["members", "add", &cluster.member(follower)]).await?;
+    good(&masters, &["members", "promote", "4"]).await?;
+    tolerating(&cluster, 1).await?;
+
+    cluster.masters[(leader + 2) % 3].kill()?;
+    set_weight(address, "eng", 21).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_master_on_an_older_copy_of_its_disk_stops_and_is_replaced() {
+    replace_rolled_back().await.unwrap();
+}
+
 /// Number of commits while a master is away.
 const MISSED: u64 = 5;
 

@@ -235,6 +235,7 @@ async fn raft_call_as<T>(
         to: receiver.node.0,
         disk: sender.disk.0.to_vec().into(),
         to_disk: receiver.disk.0.to_vec().into(),
+        confirmed: None,
     };
     let mut request = tonic::Request::new(message);
     let header = tonic::metadata::MetadataValue::from_bytes(&prost::Message::encode_to_vec(&header));

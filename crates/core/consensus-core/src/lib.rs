@@ -4,6 +4,7 @@
 //! - [`reachability`]: decides how many voters may fail, and finds the blocked paths between them
 //! - [`election_cause`]: says why a leader was replaced
 //! - [`digest_comparison`]: decides which replica stops if the states differ
+//! - [`lost_entries`]: decides whether a master has lost log entries that it had confirmed
 //!
 //! # Invariants
 //!
@@ -13,4 +14,5 @@
 pub mod digest_comparison;
 pub mod election_cause;
 pub mod handover;
+pub mod lost_entries;
 pub mod reachability;

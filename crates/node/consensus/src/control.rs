@@ -277,16 +277,20 @@ impl RaftControl {
             return Err(refusal(format!("it serves clients at {}, not at {}", reply.client, new.client)));
         }
         let is_own = node.0 == self.metrics().id;
-        if !is_own {
-            // This request checks the cluster and the disk.
-            at_new.known_level().await.map_err(|error| refusal(error.to_string()))?;
-        }
         let is_copy = is_own && reply.process[..] != self.dialer.verifier.process
             || at_old
                 .describe()
                 .await
                 .is_ok_and(|other| other.cluster == reply.cluster && other.process != reply.process);
-        if is_copy { Err(MembershipRefusal::StillRuns { node, address: old.raft.clone() }) } else { Ok(()) }
+        if is_copy {
+            return Err(MembershipRefusal::StillRuns { node, address: old.raft.clone() });
+        }
+
+        if !is_own {
+            // This request checks the cluster and the disk, and stops an outdated copy.
+            at_new.known_level().await.map_err(|error| refusal(error.to_string()))?;
+        }
+        Ok(())
     }
 
     /// The addresses in the newest membership that this node knows to be committed.

@@ -21,8 +21,8 @@
 //! - A command is proposed only in the term that the caller specifies, and at most once. After a command may
 //!   have been appended, it is never proposed again.
 //! - Commands that one task proposes in order are applied in that order.
-//! - A node stops if its state differs from the state of a majority, if its data is corrupt, or if a write
-//!   fails ([`RunningNode::failed`]).
+//! - A node stops if its state differs from the state of a majority, if its data is corrupt, if it has lost
+//!   entries that it had confirmed, or if a write fails ([`RunningNode::failed`]).
 //! - This crate never inspects a command, and never executes the effects of a command.
 
 mod address_check;

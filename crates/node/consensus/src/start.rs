@@ -36,6 +36,7 @@ use crate::membership_health::{HealthTracker, watch_members};
 use crate::moves::{self, Moves};
 use crate::network::client::Dialer;
 use crate::network::peer_verifier::PeerVerifier;
+use crate::network::rollback_guard::{RollbackGuard, refuse_rolled_back};
 use crate::network::server::{Service, serve};
 use crate::network::staleness::StalenessTracker;
 use crate::network::tcp::{AcceptedConnections, TcpListener, accept};
@@ -136,6 +137,20 @@ pub enum StartError {
         path: PathBuf,
         /// Index of the log entry that removed the node.
         decided: u64,
+    },
+    /// The node has lost log entries that it had confirmed to a leader.
+    #[error(
+        "{}: this master has lost log entries that it had confirmed, as after a rollback of its disk, and may have \
+         forgotten a vote; replace it: run `mesarch members remove {node}`, and start a master with a new --node-id, an \
+         empty --data-dir and a token from `mesarch join-token create master` (with --insecure, run `mesarch members add` \
+         and `mesarch members promote` instead)",
+        path.display()
+    )]
+    RolledBack {
+        /// The data directory.
+        path: PathBuf,
+        /// The id of the node.
+        node: NodeId,
     },
     /// The Raft listener cannot be bound.
     #[error("cannot listen on {address}")]
@@ -398,9 +413,16 @@ impl Node {
         control: Arc<RaftControl>,
     ) -> RunningNode {
         let stop_serving = CancellationToken::new();
+        let rollback_guard = RollbackGuard::new(
+            stored.dir.clone(),
+            stored.log.clone(),
+            self.applied.clone(),
+            self.fatal.clone(),
+        );
         let service = Service {
             raft: self.raft.clone(),
             verifier: self.verifier.clone(),
+            rollback_guard,
             snapshots: stored.snapshots.clone(),
             digests: self.digests.clone(),
             staleness: self.staleness.clone(),
@@ -505,6 +527,7 @@ async fn open(options: &Options, disk: Option<Disk>, fatal: Fatal) -> Result<Ope
         require_continuity(&dir, &log, &snapshots)?;
         refuse_damage(&dir, &snapshots)?;
         refuse_removed(&dir)?;
+        refuse_rolled_back(&dir)?;
         let moves = Moves::open(&dir, &options.moved)?;
         Ok(OpenStorage { dir: Arc::new(dir), log, snapshots, moves })
     })

@@ -5,6 +5,7 @@
 //! identity    node, cluster and disk id (see Identity)
 //! damage      exists only if the node's state differed from the majority's (see Damage)
 //! removed     exists only if the node was removed from its cluster (see Removal)
+//! rolled-back exists only if the node has lost log entries that it had confirmed
 //! lock        locked by the process that uses the directory
 //! log/        the Raft log and vote
 //! snapshots/  snapshot files
@@ -208,6 +209,17 @@ impl DataDir {
         read_removal(&self.path)
     }
 
+    /// Stores that the node has lost log entries that it had confirmed, for the next start. `evidence` is for
+    /// the operator. Blocks.
+    pub fn record_rollback(&self, evidence: &str) -> Result<(), DiskError> {
+        replace(&rollback_file(&self.path), evidence.as_bytes())
+    }
+
+    /// Returns true if [`DataDir::record_rollback`] was ever called for this directory. Blocks.
+    pub fn is_rolled_back(&self) -> Result<bool, DiskError> {
+        exists(&rollback_file(&self.path))
+    }
+
     /// Stores the operator's list of new addresses, after the cluster has committed them. Blocks.
     pub fn record_committed_moves(&self, list: &str) -> Result<(), DiskError> {
         replace(&self.path.join("moved"), list.as_bytes())
@@ -359,6 +371,10 @@ fn removal_file(dir: &Path) -> PathBuf {
 pub(crate) fn read_removal(dir: &Path) -> Result<Option<RemovalMarker>, DiskError> {
     let path = removal_file(dir);
     read(&path)?.map(|bytes| RemovalMarker::decode(&path, &bytes)).transpose()
+}
+
+fn rollback_file(dir: &Path) -> PathBuf {
+    dir.join("rolled-back")
 }
 
 /// Reads a file. Returns `None` if the file does not exist.

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use mesarch_cli::exit_status::{self, STATUS_USAGE, line};
-use mesarch_consensus::StartError::{Damaged, Removed};
+use mesarch_consensus::StartError::{Damaged, Removed, RolledBack};
 use mesarch_master::{SecurityError, StartError, StopError};
 
 /// Exit status of a master or agent that can never start on its directory again. The systemd units do not
@@ -20,7 +20,7 @@ pub(crate) fn report(error: &anyhow::Error, runs_command: bool) -> ExitCode {
 /// corrupt, or a missing certificate, may be a failed read or a disk that is not mounted yet.
 fn status(error: &anyhow::Error) -> u8 {
     match error.downcast_ref() {
-        Some(StartError::Consensus(Damaged { .. } | Removed { .. })) => STATUS_REPLACE,
+        Some(StartError::Consensus(Damaged { .. } | Removed { .. } | RolledBack { .. })) => STATUS_REPLACE,
         // A restart would create the second cluster as soon as the other masters are down.
         Some(StartError::ClusterExists(_)) => STATUS_USAGE,
         _ if matches!(error.downcast_ref(), Some(StopError::Security(SecurityError::Removed(_)))) => {

@@ -17,7 +17,8 @@ use tonic::metadata::MetadataMap;
 use tonic::server::NamedService;
 
 use super::MESSAGE_BYTES_MAX;
-use super::peer_verifier::{PeerVerifier, Refusal, claimed_sender};
+use super::peer_verifier::{PeerVerifier, Refusal, claimed_confirmation, claimed_sender};
+use super::rollback_guard::RollbackGuard;
 use super::server::Service;
 use super::transport::Transport;
 use crate::election::Election;
@@ -82,6 +83,7 @@ pub(super) struct Admission {
     verifier: PeerVerifier,
     raft: Raft,
     keys: KeyCheck,
+    rollback_guard: RollbackGuard,
 }
 
 impl Admission {
@@ -89,12 +91,13 @@ impl Admission {
         let verifier = service.verifier.clone();
         let raft = service.raft.clone();
         let election = service.election.clone();
+        let rollback_guard = service.rollback_guard.clone();
         let server = RaftServer::new(service)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
 
         let keys = KeyCheck { verifier: verifier.clone(), raft: raft.clone(), transport, election };
-        Self { server, verifier, raft, keys }
+        Self { server, verifier, raft, keys, rollback_guard }
     }
 
     async fn admit(
@@ -113,6 +116,9 @@ impl Admission {
             self.keys.check(key, from)?;
         }
         let node = self.verifier.admit(metadata, members).await?;
+
+        // Only now it is certain that the sender means this cluster, this incarnation and this disk.
+        self.rollback_guard.check(node, claimed_confirmation(metadata)).await?;
         Ok(Sender { node, keyed: key.map(|key| (key, self.keys.clone())) })
     }
 

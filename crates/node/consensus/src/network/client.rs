@@ -308,7 +308,8 @@ impl Peer {
 
         let lease = self.lease.clone();
         let throttle = self.throttle.clone();
-        let answers = Answers { replies, unanswered, from: self.id, lease, throttle };
+        let verifier = self.verifier.clone();
+        let answers = Answers { replies, unanswered, from: self.id, verifier, lease, throttle };
         Ok(Box::pin(stream::unfold(Some(answers), next_reply)))
     }
 
@@ -396,6 +397,7 @@ struct Answers {
     replies: tonic::Streaming<pb::AppendReply>,
     unanswered: Arc<InFlightAppends>,
     from: u64,
+    verifier: PeerVerifier,
     lease: QuorumLease,
     throttle: ApplyLagThrottle,
 }
@@ -422,6 +424,18 @@ async fn next_reply(
                 && let Some(lease_request) = lease_request
             {
                 answers.lease.grant(answers.from, lease_request, lease);
+            }
+
+            match &result {
+                Ok(Some(stored)) => answers.verifier.record_confirmation(answers.from, *stored),
+                // The follower lacks a confirmed entry, but has no proof of a loss. openraft would repeat the
+                // same append in a busy loop.
+                Err(AppendError::Conflict { log_id, .. })
+                    if Some(*log_id) <= answers.verifier.confirmed_by(answers.from) =>
+                {
+                    tokio::time::sleep(FAILED_STREAM_PAUSE).await;
+                }
+                _ => {}
             }
             Some((Ok(result), Some(answers)))
         }

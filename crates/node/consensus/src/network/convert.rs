@@ -32,7 +32,7 @@ pub(crate) fn to_log_id(id: &LogId) -> pb::LogId {
     pb::LogId { term: id.leader_id.term, index: id.index }
 }
 
-fn log_id_of(id: pb::LogId) -> LogId {
+pub(super) fn log_id_of(id: pb::LogId) -> LogId {
     log_id(id.term, id.index)
 }
 

@@ -20,6 +20,7 @@ pub(crate) mod link;
 #[cfg(not(feature = "turmoil"))]
 mod listener;
 pub(crate) mod peer_verifier;
+pub(crate) mod rollback_guard;
 pub(crate) mod server;
 mod snapshot_transfers;
 pub(crate) mod staleness;

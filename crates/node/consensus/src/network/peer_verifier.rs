@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use mesarch_proto::raft as pb;
 use mesarch_storage::restore::TERMS_SKIPPED;
+use mesarch_storage::types::LogId;
 use mesarch_storage::{DataDir, DiskId, Identity};
 use mesarch_types::{ClusterId, NodeId};
 use parking_lot::Mutex;
@@ -25,6 +26,7 @@ use tokio::time::Instant;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Request, Status};
 
+use super::convert::{log_id_of, to_log_id};
 use crate::blocking::run_blocking;
 use crate::metrics::REFUSED_PEERS;
 
@@ -71,6 +73,8 @@ struct PeerHeader {
     disk: DiskId,
     /// The disk with which the sender has seen this node.
     to_disk: Option<DiskId>,
+    /// The newest entry that this node has confirmed to the sender.
+    confirmed: Option<LogId>,
 }
 
 /// Checks of a header against the identity of the receiving node.
@@ -119,6 +123,8 @@ pub(crate) struct PeerVerifier {
     logged: Arc<Mutex<HashMap<String, Instant>>>,
     /// Reason why this node cannot join its cluster.
     obstacle: Arc<Mutex<Option<String>>>,
+    /// The newest entry that each node has confirmed to this process, in any term.
+    confirmed: Arc<Mutex<BTreeMap<u64, LogId>>>,
     /// Random id of this process.
     pub(crate) process: [u8; 16],
 }
@@ -129,6 +135,7 @@ impl PeerVerifier {
             dir,
             logged: Arc::default(),
             obstacle: Arc::default(),
+            confirmed: Arc::default(),
             process: mesarch_storage::unique_bytes(),
         }
     }
@@ -244,6 +251,19 @@ impl PeerVerifier {
         learned.map_err(|error| Refusal::Disk(error.to_string()))
     }
 
+    /// Records that `node` has reported the entry `stored` to be on its disk. Later headers name the entry,
+    /// for the node's [`RollbackGuard`](super::rollback_guard::RollbackGuard).
+    pub(super) fn record_confirmation(&self, node: u64, stored: LogId) {
+        let mut confirmed = self.confirmed.lock();
+        let newest = confirmed.entry(node).or_insert(stored);
+        *newest = stored.max(*newest);
+    }
+
+    /// Returns the newest entry that `node` has confirmed to this process.
+    pub(super) fn confirmed_by(&self, node: u64) -> Option<LogId> {
+        self.confirmed.lock().get(&node).copied()
+    }
+
     fn write(&self, to: u64, metadata: &mut MetadataMap) -> Result<(), Refusal> {
         let identity = self.dir.identity();
         let cluster = identity.cluster.ok_or(Refusal::NoCluster)?;
@@ -254,6 +274,7 @@ impl PeerVerifier {
             to,
             disk: identity.disk.0.to_vec().into(),
             to_disk: identity.peers.get(&to).map(|disk| disk.0.to_vec().into()).unwrap_or_default(),
+            confirmed: self.confirmed_by(to).as_ref().map(to_log_id),
         };
         metadata.insert_bin(KEY, MetadataValue::from_bytes(&header.encode_to_vec()));
         Ok(())
@@ -293,15 +314,21 @@ pub(super) fn claimed_sender(metadata: &MetadataMap) -> Option<u64> {
     read(metadata).ok().map(|header| header.from)
 }
 
+/// Returns the entry that this node has confirmed, according to the sender.
+pub(super) fn claimed_confirmation(metadata: &MetadataMap) -> Option<LogId> {
+    read(metadata).ok()?.confirmed
+}
+
 fn read(metadata: &MetadataMap) -> Result<PeerHeader, Refusal> {
     let bytes = metadata.get_bin(KEY).and_then(|value| value.to_bytes().ok()).ok_or(Refusal::NoHeader)?;
     let header = pb::Header::decode(bytes).map_err(|_| Refusal::NoHeader)?;
     let cluster = ClusterId::try_from(&header.cluster[..]).map_err(|_| Refusal::NoHeader)?;
     let disk = <[u8; 16]>::try_from(&header.disk[..]).map_err(|_| Refusal::NoHeader)?;
     let to_disk = <[u8; 16]>::try_from(&header.to_disk[..]).ok().map(DiskId);
+    let confirmed = header.confirmed.map(log_id_of);
 
     let pb::Header { incarnation, from, to, .. } = header;
-    Ok(PeerHeader { cluster, incarnation, from, to, disk: DiskId(disk), to_disk })
+    Ok(PeerHeader { cluster, incarnation, from, to, disk: DiskId(disk), to_disk, confirmed })
 }
 
 #[cfg(test)]
@@ -404,6 +431,7 @@ mod tests {
             to: 1,
             disk: vec![2; 16].into(),
             to_disk: Default::default(),
+            confirmed: None,
         };
         change(&mut header);
         let mut metadata = MetadataMap::new();

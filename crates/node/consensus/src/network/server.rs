@@ -29,6 +29,7 @@ use super::convert::{
 use super::handshakes::{HANDSHAKES_MAX, Handshakes};
 use super::leader_lease::LeaseTime;
 use super::peer_verifier::{PeerVerifier, Refusal};
+use super::rollback_guard::RollbackGuard;
 use super::staleness::StalenessTracker;
 use super::tcp::{AcceptedConnections, TcpStream};
 use super::transport::Transport;
@@ -117,6 +118,7 @@ fn log_rejection(error: &io::Error) {
 pub(crate) struct Service {
     pub(crate) raft: Raft,
     pub(crate) verifier: PeerVerifier,
+    pub(crate) rollback_guard: RollbackGuard,
     pub(crate) snapshots: SnapshotStore,
     pub(crate) digests: DigestExchange,
     pub(crate) staleness: StalenessTracker,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use futures::stream;
-use mesarch_consensus::NodeId;
+use mesarch_consensus::{NodeId, StartError};
 use mesarch_proto::raft as pb;
 use mesarch_proto::raft::raft_client::RaftClient;
 use mesarch_storage::{DataDir, DiskId};
@@ -161,4 +161,30 @@ async fn no_message_can_use_up_the_terms() {
     cluster.commit(2).await;
     assert_eq!(cluster.leader().await, leader);
     cluster.halt_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_proof_of_a_lost_entry_stops_a_node_and_it_stays_stopped() {
+    let (mut cluster, headers) = start(1).await;
+    let (_, term) = cluster.leader().await;
+    let mut client = client(&cluster, 1).await;
+    let mut ask = async |header: pb::Header| {
+        let answer = client.known_level(request(&header, pb::KnownLevelRequest::default())).await;
+        answer.map(drop).map_err(|status| status.code())
+    };
+    let naming =
+        |term, index| pb::Header { confirmed: Some(pb::LogId { term, index }), ..headers[&1].clone() };
+
+    assert_eq!(ask(naming(term, 1)).await, Ok(()), "a late message");
+    assert_eq!(ask(naming(term - 1, 1_000)).await, Ok(()), "an entry that a later leader has replaced");
+    let before_restore = pb::Header { incarnation: 0, ..naming(term, 1_000) };
+    assert_eq!(ask(before_restore).await, Err(Code::FailedPrecondition));
+    assert_eq!(cluster.handle(1).fatal().reason(), None);
+
+    assert_eq!(ask(naming(term, 1_000)).await, Err(Code::DataLoss));
+    assert_eq!(ask(headers[&1].clone()).await, Err(Code::DataLoss), "it answers nobody any more");
+    let why = cluster.failed(1).await;
+    assert!(why.contains("has lost log entries that it had confirmed"), "{why}");
+    let again = cluster.start_node(1, None).await.unwrap_err();
+    assert!(matches!(again, StartError::RolledBack { .. }), "{again}");
 }
