@@ -523,7 +523,7 @@ pub const FURTHER: &[Metric] = &[
         "mesarch_raft_member_healthy",
         Kind::Gauge,
         Unit::Count,
-        "1 if a member responds to the leader and has nearly the complete log; NaN on masters that are not the leader.",
+        "1 if a member responds to the leader and keeps up with its log; NaN on masters that are not the leader.",
     ),
     metric(
         "mesarch_raft_member_stable_seconds",

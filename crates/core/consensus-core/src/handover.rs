@@ -181,7 +181,7 @@ pub struct LeaderView<'a> {
     pub term_age: Duration,
     /// The leader's vitals.
     pub own: Vitals,
-    /// The other voters that respond, the one with the longest log first.
+    /// The other voters that respond and could take over, the one with the longest log first.
     pub others: &'a [(NodeId, Vitals)],
     /// Expected time to replicate an entry to a quorum: one round trip and one sync.
     pub round: Duration,

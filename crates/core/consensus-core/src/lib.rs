@@ -2,6 +2,7 @@
 //!
 //! - [`handover`]: decides when a sick leader gives up its leadership
 //! - [`reachability`]: decides how many voters may fail, and finds the blocked paths between them
+//! - [`replication_progress`]: decides which members keep up with the leader's log
 //! - [`election_cause`]: says why a leader was replaced
 //! - [`digest_comparison`]: decides which replica stops if the states differ
 //! - [`lost_entries`]: decides whether a master has lost log entries that it had confirmed
@@ -16,3 +17,4 @@ pub mod election_cause;
 pub mod handover;
 pub mod lost_entries;
 pub mod reachability;
+pub mod replication_progress;

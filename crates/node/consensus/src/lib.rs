@@ -63,7 +63,7 @@ pub use envelope::{Envelope, Origin};
 pub use handle::{Handle, ProposalError, ProposeError, ProposeOptions, Ticket};
 pub use leadership::RaftLeadership;
 pub use machine::{Corrupt, EntryContext, LogPosition, Machine, Stamp};
-pub use membership_health::{Health, LAG_ENTRIES_MAX, MembershipRefusal};
+pub use membership_health::{Health, MembershipRefusal};
 pub use mesarch_storage::{
     DataDirError, DiskError, NodeInfo, SECURITY_FOLDER, SnapshotFile, belongs_to_cluster,
 };

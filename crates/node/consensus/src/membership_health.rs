@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesarch_consensus_core::reachability::{BlockedPath, failures_tolerated};
+use mesarch_consensus_core::replication_progress::{LogGrowth, MemberProgress};
 use mesarch_storage::NodeInfo;
 use mesarch_types::NodeId;
 use parking_lot::Mutex;
@@ -25,8 +26,6 @@ use crate::metrics::{
 use crate::options::Timing;
 use crate::status::{Members, Role, SnapshotProgress, Status};
 
-/// Maximum number of missing log entries with which a member counts as healthy.
-pub const LAG_ENTRIES_MAX: u64 = 1_000;
 /// Minimum time without a response after which a member counts as unhealthy. Four heartbeat intervals apply
 /// if they are longer.
 const SILENCE_MIN: Duration = Duration::from_secs(2);
@@ -107,8 +106,10 @@ pub enum MembershipRefusal {
         "rule \"healthy\": node {0} has not answered recently; an unavailable voter only makes a quorum harder to reach"
     )]
     Silent(NodeId),
-    /// The node is missing too many log entries.
-    #[error("rule \"caught up\": node {node} lags by {lag} entries, at most {LAG_ENTRIES_MAX} are allowed")]
+    /// The node does not keep up with the leader's log.
+    #[error(
+        "rule \"caught up\": node {node} lags by {lag} entries; wait until `mesarch members list` shows it as healthy"
+    )]
     Lags {
         /// The node.
         node: NodeId,
@@ -150,9 +151,11 @@ pub enum MembershipRefusal {
 /// Health of a member, as seen by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Health {
-    /// True if the member has responded recently and is missing at most [`LAG_ENTRIES_MAX`] log entries. The
-    /// leader is healthy unless a write to its log has been running for more than 5 s.
+    /// True if the member responds and [keeps up](mesarch_consensus_core::replication_progress) with the log.
+    /// The leader is healthy unless a write to its log has been running for more than 5 s.
     pub healthy: bool,
+    /// True if the member has responded recently.
+    pub is_responding: bool,
     /// Time in ms since `healthy` last changed under the current leader.
     pub for_ms: u64,
     /// Time in ms since the last response; `None` if the member has not responded to the current leader.
@@ -170,19 +173,29 @@ pub struct Health {
 pub(crate) struct HealthTracker {
     known: Arc<Mutex<HealthHistory>>,
     silence_max_ms: u64,
+    began: Instant,
 }
 
 #[derive(Debug, Default)]
 struct HealthHistory {
-    /// Term of the leader to which this history belongs. A new term starts a new history.
+    /// Term of the leader to which `members` belongs. A new term starts a new history.
     term: u64,
-    since: BTreeMap<NodeId, (bool, Instant)>,
+    members: BTreeMap<NodeId, MemberHistory>,
+    log: LogGrowth,
+}
+
+#[derive(Debug)]
+struct MemberHistory {
+    progress: MemberProgress,
+    healthy: bool,
+    /// Time of the last change of `healthy`, counted from the creation of the tracker.
+    since: Duration,
 }
 
 impl HealthTracker {
     pub(crate) fn new(timing: Timing) -> Self {
         let silence_max = SILENCE_MIN.max(timing.heartbeat * 4);
-        Self { known: Arc::default(), silence_max_ms: silence_max.as_millis() as u64 }
+        Self { known: Arc::default(), silence_max_ms: silence_max.as_millis() as u64, began: Instant::now() }
     }
 
     /// Returns the current health of all members. Empty if `status` is not from a leader.
@@ -191,31 +204,50 @@ impl HealthTracker {
     }
 
     fn health_at(&self, status: &Status, now: Instant) -> BTreeMap<NodeId, Health> {
+        let now = now.saturating_duration_since(self.began);
         let mut known = self.known.lock();
+        known.log.record(status.last_log.unwrap_or(0), now);
+
         if status.role != Role::Leader || known.term != status.term {
-            *known = HealthHistory { term: status.term, ..HealthHistory::default() };
+            known.term = status.term;
+            known.members.clear();
         }
         if status.role != Role::Leader {
             return BTreeMap::new();
         }
-        known.since.retain(|node, _| status.members.contains(*node));
-        let members = status.members.all().map(|(node, _)| {
-            let (silent_ms, lag) = vitals(status, *node);
-            let round_ms = status.replication.get(node).map_or(0, |replication| replication.round_ms);
-            let is_responding = silent_ms
-                .is_some_and(|silent_ms| silent_ms <= self.silence_max_ms + SILENCE_ROUNDS * round_ms);
-            let hangs = *node == status.node && status.log_write_ms > LEADER_WRITE_MS_MAX;
-            let healthy = is_responding && !hangs && lag.is_some_and(|lag| lag <= LAG_ENTRIES_MAX);
-            let (was_healthy, since) = known.since.entry(*node).or_insert((healthy, now));
-            if *was_healthy != healthy {
-                *was_healthy = healthy;
-                *since = now;
-            }
-            let for_ms = now.saturating_duration_since(*since).as_millis() as u64;
-            let snapshot = status.replication.get(node).and_then(|it| it.snapshot);
-            (*node, Health { healthy, for_ms, silent_ms, lag, snapshot })
-        });
-        members.collect()
+
+        known.members.retain(|node, _| status.members.contains(*node));
+        status.members.all().map(|(node, _)| (*node, self.update(&mut known, status, *node, now))).collect()
+    }
+
+    /// Updates the history of one member, and returns its health.
+    fn update(&self, known: &mut HealthHistory, status: &Status, node: NodeId, now: Duration) -> Health {
+        let unknown = MemberHistory { progress: MemberProgress::default(), healthy: false, since: now };
+        let member = known.members.entry(node).or_insert(unknown);
+        let replication = status.replication.get(&node);
+
+        let (silent_ms, lag) = vitals(status, node);
+        let round_ms = replication.map_or(0, |replication| replication.round_ms);
+        let is_responding =
+            silent_ms.is_some_and(|silent_ms| silent_ms <= self.silence_max_ms + SILENCE_ROUNDS * round_ms);
+
+        let keeps_up = if node == status.node {
+            status.log_write_ms <= LEADER_WRITE_MS_MAX
+        } else if let Some(matched) = replication.and_then(|replication| replication.matched) {
+            member.progress.update(&known.log, matched, Duration::from_millis(round_ms), now)
+        } else {
+            false
+        };
+
+        let healthy = is_responding && keeps_up;
+        if member.healthy != healthy {
+            member.healthy = healthy;
+            member.since = now;
+        }
+
+        let for_ms = now.saturating_sub(member.since).as_millis() as u64;
+        let snapshot = replication.and_then(|replication| replication.snapshot);
+        Health { healthy, is_responding, for_ms, silent_ms, lag, snapshot }
     }
 }
 
@@ -282,10 +314,18 @@ pub(crate) fn may_promote(
     }
     let known = health.get(&node).ok_or(MembershipRefusal::NotAMember(node))?;
     match known.lag {
-        Some(lag) if lag > LAG_ENTRIES_MAX => Err(MembershipRefusal::Lags { node, lag }),
         _ if known.healthy => Ok(()),
+        Some(lag) if known.is_responding => Err(MembershipRefusal::Lags { node, lag }),
         _ => Err(MembershipRefusal::Silent(node)),
     }
+}
+
+/// Returns false if `node` would lose an election: it misses committed entries, and will not get them soon.
+/// Missing other entries is no obstacle, because the cause may be the leader that wants to hand over.
+pub(crate) fn may_take_over(status: &Status, health: &BTreeMap<NodeId, Health>, node: NodeId) -> bool {
+    let matched = status.replication.get(&node).and_then(|replication| replication.matched);
+    let misses_committed = matched.is_some() && matched < status.committed;
+    !misses_committed || health.get(&node).is_some_and(|known| known.healthy)
 }
 
 /// Checks whether `node` can be removed without losing the quorum. Learners can always be removed.

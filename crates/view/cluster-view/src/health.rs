@@ -87,7 +87,7 @@ pub struct Member {
     pub client: String,
     /// True if the master counts for the quorum.
     pub is_voter: bool,
-    /// True if the master answers the leader and has nearly the whole log. `None` if the leader has not
+    /// True if the master answers the leader and keeps up with its log. `None` if the leader has not
     /// answered.
     pub is_healthy: Option<bool>,
     /// Time at which `is_healthy` last changed, in milliseconds since 1970.

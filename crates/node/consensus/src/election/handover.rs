@@ -15,6 +15,7 @@ use mesarch_consensus_core::handover::{
     AgentContacts, DELAY_MAX, HandoverDecision, HandoverRule, LeaderView, Trouble, Vitals,
 };
 use mesarch_consensus_core::reachability::{self, BlockedPath};
+use mesarch_consensus_core::replication_progress::StallTimer;
 use mesarch_fault_injection::{Fault, on};
 use mesarch_storage::Types;
 use mesarch_types::NodeId;
@@ -27,6 +28,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use super::Election;
 use super::state::Handover;
 use crate::control::RaftControl;
+use crate::membership_health::may_take_over;
 use crate::metrics::HANDOVERS;
 use crate::network::APPEND_RATE;
 use crate::resource_guard::ResourceExhausted;
@@ -177,7 +179,7 @@ impl RaftControl {
         paths
     }
 
-    /// Returns the other voters that respond, the one with the longest log first.
+    /// Returns the other voters that respond and could take over, the one with the longest log first.
     fn other_voters(&self) -> Vec<(NodeId, Vitals)> {
         let mut voters: Vec<_> = {
             let state = self.election.borrow();
@@ -187,6 +189,10 @@ impl RaftControl {
                 .collect()
         };
 
+        let status = self.status();
+        let health = self.health_tracker.health(&status);
+        voters.retain(|(node, _)| may_take_over(&status, &health, *node));
+
         let metrics = self.raft.metrics();
         voters.sort_by_cached_key(|(node, _)| Reverse(matched(&metrics.borrow_watched(), node.0)));
         voters
@@ -195,26 +201,6 @@ impl RaftControl {
 
 fn matched(metrics: &RaftMetrics<Types>, node: u64) -> Option<u64> {
     metrics.replication.as_ref()?.get(&node)?.map(|id| id.index)
-}
-
-/// Measures for how long work has waited while a position did not advance.
-#[derive(Default)]
-struct StallTimer(Option<(u64, Instant)>);
-
-impl StallTimer {
-    fn measure(&mut self, position: u64, goal: u64, now: Instant) -> Duration {
-        if position >= goal {
-            self.0 = None;
-            return Duration::ZERO;
-        }
-
-        let since = match self.0 {
-            Some((last_position, since)) if last_position == position => since,
-            _ => now,
-        };
-        self.0 = Some((position, since));
-        now.duration_since(since)
-    }
 }
 
 /// Measures this node's vitals, and applies the handover rule.
@@ -287,7 +273,7 @@ impl Supervisor {
             let vitals = Vitals {
                 delay: self.control.log.write_latency().max(raft_delay),
                 quorum_delay,
-                stall: self.stall(&mut timers, now).max(raft_delay),
+                stall: self.stall(&mut timers, now - began).max(raft_delay),
                 lacks_resources: self.full.borrow().is_some(),
                 agents: (self.count_agents)(),
                 is_on_probation: is_misplaced || rule.is_on_probation(now - began),
@@ -326,7 +312,7 @@ impl Supervisor {
     }
 
     /// Returns the time for which committing or applying has made no progress, although entries wait.
-    fn stall(&self, [commit, apply]: &mut [StallTimer; 2], now: Instant) -> Duration {
+    fn stall(&self, [commit, apply]: &mut [StallTimer; 2], now: Duration) -> Duration {
         let RaftControl { raft, log, applied, leadership, .. } = &*self.control;
         let committed = raft.metrics().borrow_watched().local_committed.map_or(0, |id| id.index);
         let appended = if leadership.borrow().is_self { log.last().map_or(0, |id| id.index) } else { 0 };

@@ -64,9 +64,8 @@ fn a_voter_can_be_removed_only_with_a_healthy_majority_left() {
 #[test]
 fn a_learner_is_promoted_only_if_it_answers_and_is_up_to_date() {
     let table = [
-        (4_999, 10, Ok(())),
-        (4_000, 10, Ok(())),
-        (3_999, 10, Err(MembershipRefusal::Lags { node: NodeId(4), lag: 1_001 })),
+        (5_000, 10, Ok(())),
+        (4_999, 10, Err(MembershipRefusal::Lags { node: NodeId(4), lag: 1 })),
         (5_000, 60_000, Err(MembershipRefusal::Silent(NodeId(4)))),
     ];
     for (matched, silent_ms, expect) in table {
@@ -82,6 +81,27 @@ fn a_learner_is_promoted_only_if_it_answers_and_is_up_to_date() {
         Err(MembershipRefusal::NotAMember(NodeId(5)))
     );
     assert_eq!(may_promote(&unknown.members, &health, LEADER), Ok(()), "it votes already");
+}
+
+#[test]
+fn a_voter_that_answers_but_does_not_advance_counts_for_nothing() {
+    let health_tracker = health_tracker();
+    let began = Instant::now();
+    let at = |seconds: u64| began + Duration::from_secs(seconds);
+    let uncommitted = status(members(&[1, 2, 3], &[]), &[(2, 5_000, 10), (3, 4_980, 10)]);
+    let committed = Status { committed: Some(5_000), ..uncommitted.clone() };
+    let before_election = Status { last_log: Some(4_980), ..Status::blank(LEADER) };
+    health_tracker.health_at(&before_election, at(0));
+
+    let health = health_tracker.health_at(&committed, at(1));
+    assert!(health[&NodeId(3)].healthy, "the entries are on their way");
+    assert!(may_take_over(&committed, &health, NodeId(3)));
+
+    let health = health_tracker.health_at(&committed, at(7));
+    assert!(!health[&NodeId(3)].healthy);
+    assert!(may_remove(&committed.members, &health, &[], NodeId(2)).is_err());
+    assert!(!may_take_over(&committed, &health, NodeId(3)));
+    assert!(may_take_over(&uncommitted, &health, NodeId(3)), "it could win the election");
 }
 
 #[test]
@@ -133,7 +153,14 @@ fn only_a_leader_reports_health_and_its_duration() {
 #[test]
 fn gauges_report_the_known_health_of_a_member() {
     let snapshot = Some(SnapshotProgress { sent: 3, bytes: 9 });
-    let health = Health { healthy: false, for_ms: 1_500, silent_ms: None, lag: Some(7), snapshot };
+    let health = Health {
+        healthy: false,
+        is_responding: false,
+        for_ms: 1_500,
+        silent_ms: None,
+        lag: Some(7),
+        snapshot,
+    };
     let told: Vec<_> = gauges(Some(&health)).into_iter().filter(|(_, value)| !value.is_nan()).collect();
     let expect = [
         (MEMBER_HEALTHY, 0.0),

@@ -140,6 +140,7 @@ mod tests {
         let members = Members { voters: of_three_voters(Default::default()), ..Members::default() };
         let health = of_three_voters(Health {
             healthy: true,
+            is_responding: true,
             for_ms: 0,
             silent_ms: Some(0),
             lag: Some(0),
