@@ -19,10 +19,9 @@ pub(crate) struct InFlightAppends {
 #[derive(Clone, Copy, PartialEq)]
 struct Sent {
     lease_request: LeaseRequest,
-    /// Size of the entries.
-    bytes: u64,
-    /// Deadline for the answer.
-    due: Instant,
+    timeout: Duration,
+    /// Start of the timeout: the time of sending, or that of the previous answer if it is later.
+    since: Instant,
 }
 
 impl InFlightAppends {
@@ -31,18 +30,21 @@ impl InFlightAppends {
     }
 
     /// Records that an append with `bytes` bytes of entries was sent. Its deadline includes the time to
-    /// transfer these entries and those of all unanswered appends before it.
+    /// transfer these entries.
     pub(crate) fn sent(&self, lease_request: LeaseRequest, bytes: u64) {
-        let mut sent = self.sent.lock();
-        let ahead: u64 = sent.iter().map(|sent| sent.bytes).sum();
-        let transfer = Duration::from_millis((ahead + bytes) * 1000 / APPEND_RATE);
-        sent.push_back(Sent { lease_request, bytes, due: Instant::now() + self.deadline + transfer });
+        let timeout = self.deadline + Duration::from_millis(bytes * 1000 / APPEND_RATE);
+        self.sent.lock().push_back(Sent { lease_request, timeout, since: Instant::now() });
     }
 
     /// Removes and returns the oldest unanswered append. Answers arrive in the order of the appends, so the
     /// next answer belongs to it.
     pub(crate) fn answered(&self) -> Option<LeaseRequest> {
-        self.sent.lock().pop_front().map(|sent| sent.lease_request)
+        let mut sent = self.sent.lock();
+        let answered = sent.pop_front()?;
+        if let Some(next) = sent.front_mut() {
+            next.since = Instant::now();
+        }
+        Some(answered.lease_request)
     }
 
     /// Waits until the deadline of an append has passed. Never returns while the stream is idle.
@@ -52,7 +54,7 @@ impl InFlightAppends {
             match oldest {
                 None => sleep(self.deadline).await,
                 Some(sent) => {
-                    sleep_until(sent.due).await;
+                    sleep_until(sent.since + sent.timeout).await;
                     if self.sent.lock().front() == Some(&sent) {
                         return;
                     }

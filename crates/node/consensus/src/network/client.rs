@@ -37,7 +37,7 @@ use super::link::Link;
 use super::peer_verifier::{PeerVerifier, Refusal};
 use super::snapshot_transfers::{SnapshotTransfers, next_part};
 use super::transport::Transport;
-use super::{APPEND_DEADLINE, MESSAGE_BYTES_MAX, SNAPSHOT_DEADLINE, SNAPSHOT_RATE};
+use super::{APPEND_DEADLINE, MESSAGE_BYTES_MAX, SNAPSHOT_STALL_MAX};
 use crate::backpressure::ApplyLagThrottle;
 use crate::election::state::Heartbeat;
 use crate::moves::Moves;
@@ -373,7 +373,6 @@ impl Peer {
         file: SnapshotFile,
     ) -> Result<SnapshotResponse<Types>, CallError> {
         let mut client = self.client();
-        let deadline = SNAPSHOT_DEADLINE + Duration::from_secs(file.bytes() / SNAPSHOT_RATE);
         let begin = pb::SnapshotBegin { vote: Some(to_vote(&vote)), bytes: file.bytes() };
 
         // Return an error here if the snapshot cannot be read. A later read error only ends the stream, and
@@ -387,8 +386,12 @@ impl Peer {
             stream::once(std::future::ready(begin)).chain(stream::unfold(transfer.clone(), next_part));
         let message = self.verifier.request(self.id, parts)?;
 
-        let reply = self.answer(deadline, client.install_snapshot(message)).await?;
-        Ok(SnapshotResponse::new(vote_of(reply.vote)?))
+        let response = tokio::select! {
+            response = client.install_snapshot(message) => response.map_err(CallError::Call)?,
+            () = transfer.stalled(SNAPSHOT_STALL_MAX) => return Err(CallError::Deadline),
+        };
+        self.verifier.check_reply(self.id, response.metadata()).await?;
+        Ok(SnapshotResponse::new(vote_of(response.into_inner().vote)?))
     }
 }
 

@@ -37,8 +37,8 @@ use crate::proposer::ENTRY_BYTES_MAX;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum wait for the answer to a keepalive ping. The connection is closed after it.
 const KEEPALIVE_DEADLINE: Duration = Duration::from_secs(2);
-/// Timeout for the answer to an append in a stream. The time to transfer its entries, and those sent before
-/// it, at [`APPEND_RATE`] is added. A slow disk answers within this timeout. Keepalive pings detect a dead
+/// Timeout for the next answer in a stream of appends. The time to transfer the entries of that one append at
+/// [`APPEND_RATE`] is added. A slow disk answers within this timeout. Keepalive pings detect a dead
 /// connection earlier.
 const APPEND_DEADLINE: Duration = Duration::from_secs(10);
 /// Minimum throughput that is assumed for the network and for disks, in bytes of entries per second.
@@ -46,13 +46,13 @@ const APPEND_DEADLINE: Duration = Duration::from_secs(10);
 /// A slower connection still replicates small entries, but breaks while it transfers a large one: data in the
 /// socket buffers also delays the answers to keepalive pings.
 pub(crate) const APPEND_RATE: u64 = 4 << 20;
-/// Timeout for the next part of a snapshot. It is also the timeout for a whole transfer, after adding the
-/// time that the transfer takes at [`SNAPSHOT_RATE`].
+/// Timeout of the receiver for the next part of a snapshot. A transfer that advances may take any time.
 const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(15);
-/// Minimum throughput that is assumed for snapshots, in bytes per second.
-const SNAPSHOT_RATE: u64 = 1 << 20;
+/// Time without a sent part after which the sender gives up a snapshot. After the last part, the receiver
+/// still reads a whole window and installs the snapshot. Keepalive pings detect a dead receiver earlier.
+const SNAPSHOT_STALL_MAX: Duration = Duration::from_secs(300);
 /// Size of one part of a snapshot, in bytes.
-const SNAPSHOT_PART_BYTES: usize = 1 << 20;
+const SNAPSHOT_PART_BYTES: usize = 256 << 10;
 /// Upper bound for the metadata of all entries in one request, in bytes.
 const HEADS_BYTES: usize = 1 << 20;
 /// Maximum size of a message, in bytes. A replication request contains entries of up to [`REPLICATION_BYTES`]

@@ -3,12 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
 use mesarch_proto::raft as pb;
 use mesarch_storage::SnapshotFile;
 use mesarch_types::NodeId;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::timeout;
 
 use super::SNAPSHOT_PART_BYTES;
 use crate::blocking::run_blocking;
@@ -23,12 +26,21 @@ pub(super) struct SnapshotTransfer {
     file: SnapshotFile,
     /// Number of bytes passed to the connection.
     sent: AtomicU64,
+    /// Signals each increase of `sent`.
+    advanced: Notify,
+}
+
+impl SnapshotTransfer {
+    /// Waits until the connection has taken no part for `stall_max`.
+    pub(super) async fn stalled(&self, stall_max: Duration) {
+        while timeout(stall_max, self.advanced.notified()).await.is_ok() {}
+    }
 }
 
 impl SnapshotTransfers {
     /// Registers a transfer of `file` to `node`. The transfer ends when the returned value is dropped.
     pub(super) fn begin(&self, node: u64, file: SnapshotFile) -> Arc<SnapshotTransfer> {
-        let transfer = Arc::new(SnapshotTransfer { file, sent: AtomicU64::new(0) });
+        let transfer = Arc::new(SnapshotTransfer { file, sent: AtomicU64::new(0), advanced: Notify::new() });
         self.0.lock().insert(node, Arc::downgrade(&transfer));
         transfer
     }
@@ -63,6 +75,7 @@ pub(super) async fn next_part(
     };
 
     transfer.sent.fetch_add(data.len() as u64, Ordering::Relaxed);
+    transfer.advanced.notify_one();
     Some((pb::SnapshotPart { part: Some(pb::snapshot_part::Part::Data(data)) }, transfer))
 }
 
@@ -72,6 +85,23 @@ mod tests {
     use mesarch_storage::types::SnapshotMeta;
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_transfer_times_out_only_if_it_does_not_advance() {
+        let folder = tempfile::tempdir().unwrap();
+        let store = SnapshotStore::open(folder.path()).unwrap();
+        let file = store.write(&SnapshotMeta::default(), |out| out.write_all(b"state")).unwrap();
+        let transfer = SnapshotTransfers::default().begin(2, file);
+        let stall_max = Duration::from_millis(200);
+        let mut stalled = std::pin::pin!(transfer.stalled(stall_max));
+        assert!(futures::poll!(&mut stalled).is_pending());
+
+        tokio::time::sleep(stall_max / 2).await;
+        let advanced_at = tokio::time::Instant::now();
+        assert!(next_part(transfer.clone()).await.is_some());
+        stalled.await;
+        assert!(advanced_at.elapsed() >= stall_max);
+    }
 
     #[tokio::test]
     async fn snapshot_progress_is_reported_during_the_transfer() {

@@ -87,6 +87,19 @@ async fn append_timeouts_grow_with_the_bytes_in_flight() {
 }
 
 #[tokio::test]
+async fn each_answer_restarts_the_timeout_of_the_next_append() {
+    let unanswered = InFlightAppends::new(SHORT);
+    unanswered.sent(QuorumLease::default().ask(1), 0);
+    unanswered.sent(QuorumLease::default().ask(1), 0);
+    tokio::time::sleep(SHORT / 2).await;
+
+    let answered_at = Instant::now();
+    unanswered.answered();
+    unanswered.overdue().await;
+    assert!(answered_at.elapsed() >= SHORT);
+}
+
+#[tokio::test]
 async fn an_invalid_address_is_reported_as_unreachable() {
     let (_folder, verifier) = verifier();
     let mut peer = peer("not an address", verifier);
