@@ -22,6 +22,9 @@ const DELAYS_PER_COMMIT_MAX: u32 = 8;
 /// Maximum time for a new framework to run a task, or for a backup, without delays. This is twice the time
 /// for which a silent framework may keep an offer.
 const REQUEST_WITHIN: Duration = Duration::from_secs(20);
+/// Time that is added to [`REQUEST_WITHIN`] for several silent frameworks. They have only just subscribed, so
+/// the first offer that expires may go to another one of them.
+const OFFER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of syncs or round trips that are added to [`REQUEST_WITHIN`]. A task takes about ten commits.
 const DELAYS_PER_REQUEST_MAX: u32 = 30;
 /// Time of a write from which a disk counts as slow.
@@ -261,8 +264,11 @@ impl Sickness {
 
     /// Maximum time for a new framework to run a task, or for a backup.
     pub(crate) fn request_within(&self) -> Duration {
-        let slows_commits = matches!(self.kind, Nemesis::SlowDisk | Nemesis::Distant);
-        REQUEST_WITHIN + if slows_commits { DELAYS_PER_REQUEST_MAX * self.delay } else { Duration::ZERO }
+        match (self.kind, self.target) {
+            (Nemesis::SlowDisk | Nemesis::Distant, _) => REQUEST_WITHIN + DELAYS_PER_REQUEST_MAX * self.delay,
+            (Nemesis::SilentFrameworks, Target::All) => REQUEST_WITHIN + OFFER_TIMEOUT,
+            _ => REQUEST_WITHIN,
+        }
     }
 
     /// Duration of the fault. It is long enough for the checker to see a cluster that does not commit.

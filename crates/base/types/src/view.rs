@@ -68,6 +68,8 @@ pub struct FrameworkView {
     pub capabilities: FrameworkCapabilities,
     /// True if the framework is connected and may receive offers.
     pub active: bool,
+    /// True for the framework of a stack, whose scheduler runs in the leader.
+    pub is_built_in: bool,
     /// Minimum offer sizes by role. A role without an entry uses the default of the cluster. An empty list
     /// accepts offers of any size.
     pub min_allocatable: BTreeMap<Role, Vec<Quantities>>,

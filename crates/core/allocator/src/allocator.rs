@@ -47,7 +47,7 @@ pub struct Allocator {
     pub(crate) filters: Filters,
     pub(crate) inverse: Inverse,
     pub(crate) offers: OutstandingOffers,
-    /// Agents on which an offer has expired, with the time until which they prefer frameworks that answer.
+    /// Agents that defer quiet frameworks after the expiry of an offer, with the time at which this ends.
     pub(crate) reclaimed: BTreeMap<AgentIx, Millis>,
     /// Compiled patterns of offer constraints. A pattern is compiled at its first use.
     pub(crate) patterns: RefCell<PatternCache>,
@@ -218,7 +218,7 @@ impl Allocator {
                 self.agents.waiting.set(agent_ix.0);
 
                 self.note_decline(client);
-                self.clients.note_answer(client);
+                self.clients.note_answer(self.clients.get(client).framework);
                 if self.may_offer_declined(client, now) {
                     self.agents.dirty.set(agent_ix.0);
                 }
@@ -234,7 +234,7 @@ impl Allocator {
         self.advance_interval(now);
         if let Some((client, _)) = self.pair(framework, role, agent) {
             self.note_use(client);
-            self.clients.note_answer(client);
+            self.clients.note_answer(self.clients.get(client).framework);
         }
     }
 
@@ -258,7 +258,7 @@ impl Allocator {
 
         self.hold(client, agent_ix, &to.without_allocation(), false);
         self.note_use(client);
-        self.clients.note_answer(client);
+        self.clients.note_answer(self.clients.get(client).framework);
     }
 
     /// Adds an offer filter of a framework for an agent. Has no effect if the framework does not have that
@@ -292,6 +292,7 @@ impl Allocator {
             }
         }
         self.forget_inverse_refusals(framework_ix);
+        self.clients.note_call(framework_ix);
     }
 
     /// Makes the next plan visit an agent. Needed after an offer of this agent was rejected or could not be

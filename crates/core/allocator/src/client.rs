@@ -1,9 +1,6 @@
 //! Frameworks and *clients*. A client is one framework in one of its roles.
 
-use std::{
-    cmp::Reverse,
-    collections::{BTreeMap, VecDeque},
-};
+use std::collections::{BTreeMap, VecDeque};
 
 use mesarch_types::{FrameworkCapability, FrameworkId, FrameworkView, Role};
 
@@ -11,7 +8,6 @@ use crate::{
     allocator::Allocator,
     bit_set::BitSet,
     index::{ClientIx, FrameworkIx, Index, NodeIx, QuotaIx, Slab},
-    responsiveness::Responsiveness,
     role_tree::WeightAndPriority,
 };
 
@@ -20,7 +16,10 @@ pub(crate) struct Framework {
     pub(crate) id: FrameworkId,
     /// `None` if the framework is unknown but still holds resources.
     pub(crate) view: Option<FrameworkView>,
-    pub(crate) responsiveness: Responsiveness,
+    /// Sequence number of the last call that asked for offers or answered one.
+    pub(crate) last_call: u64,
+    /// Sequence number of the last expiry of an offer; `None` if none has expired since the last answer.
+    pub(crate) last_expiry: Option<u64>,
     clients: BTreeMap<Role, ClientIx>,
 }
 
@@ -56,6 +55,8 @@ pub(crate) struct Clients {
     last_generation: u32,
     /// The last result of [`Self::next_sequence`].
     sequence: u64,
+    /// Sequence number of the newest offer whose expiry has reclaimed an agent.
+    pub(crate) quiet_before: u64,
     /// Clients that want offers.
     pub(crate) wanting: BitSet,
     /// Clients that accept revocable resources.
@@ -64,8 +65,8 @@ pub(crate) struct Clients {
     pub(crate) with_own_minimum: BitSet,
     /// Clients that decline resources and use none.
     pub(crate) idle: BitSet,
-    /// Clients whose framework has neither answered an offer nor let one expire.
-    pub(crate) untested: BitSet,
+    /// Clients whose framework is no stack and has not called since `quiet_before`.
+    pub(crate) quiet: BitSet,
     /// Clients whose framework has let an offer expire since its last answer.
     pub(crate) hoarding: BitSet,
     /// Clients that changed in a way that requires visiting all agents again.
@@ -148,7 +149,8 @@ impl Clients {
         Some(self.renewals.range(position.min(self.renewals.len())..).copied())
     }
 
-    /// Returns a number that is greater than all earlier ones.
+    /// Returns a number that is greater than all earlier ones. These numbers order calls, offers and
+    /// expiries.
     pub(crate) fn next_sequence(&mut self) -> u64 {
         self.sequence += 1;
         self.sequence
@@ -162,7 +164,8 @@ impl Clients {
         let framework = Framework {
             id: id.clone(),
             view: None,
-            responsiveness: Responsiveness::Untested(Reverse(self.next_sequence())),
+            last_call: self.next_sequence(),
+            last_expiry: None,
             clients: BTreeMap::new(),
         };
         let framework_ix = self.frameworks.insert(framework);
@@ -197,7 +200,7 @@ impl Allocator {
         });
 
         self.clients.idle.clear(client.0);
-        self.clients.index_responsiveness(client, self.clients.frameworks[framework_ix].responsiveness);
+        self.clients.index_responsiveness(client);
         if let Some(quota) = quota {
             self.quotas.add_client(quota, client);
         }
@@ -266,6 +269,9 @@ impl Allocator {
         if disconnected_or_left || unsuppressed {
             self.clients.begin_generation(client);
         }
+        if unsuppressed {
+            self.clients.note_call(self.clients.get(client).framework);
+        }
 
         let takes_revocable =
             new.is_some_and(|view| view.capabilities.has(FrameworkCapability::RevocableResources));
@@ -310,8 +316,8 @@ impl Allocator {
         self.clients.frameworks[framework_ix].clients.remove(role);
         self.clients.slots.remove(client);
         self.clients.renewed.clear(client.0);
-        // This removes the client from the sets `untested` and `hoarding`.
-        self.clients.index_responsiveness(client, Responsiveness::Answers);
+        self.clients.quiet.clear(client.0);
+        self.clients.hoarding.clear(client.0);
 
         self.release_framework(framework_ix);
     }

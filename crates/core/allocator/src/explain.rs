@@ -17,7 +17,6 @@ use crate::{
     hash::mix,
     index::{AgentIx, ClientIx},
     resource_kinds::FreeResources,
-    responsiveness::Responsiveness,
 };
 
 /// A reason for a missing offer.
@@ -234,11 +233,7 @@ impl Allocator {
             reasons.extend(self.explain_agents(&view, agent_ixs, now));
         }
 
-        let responsiveness = self
-            .clients
-            .framework(framework)
-            .map(|framework_ix| self.clients.frameworks[framework_ix].responsiveness);
-        if matches!(responsiveness, Some(Responsiveness::Hoards(_))) {
+        if self.clients.framework(framework).is_some_and(|framework_ix| self.clients.hoards(framework_ix)) {
             reasons.push(Why { role: None, agent: None, agents: 0, reason: Reason::Hoards });
         }
         reasons

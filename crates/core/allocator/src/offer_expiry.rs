@@ -44,8 +44,13 @@ pub struct IssuedOffer<'a> {
 struct OutstandingOffer {
     id: OfferId,
     client: ClientIx,
+    agent_ix: AgentIx,
     resources: Resources,
     deadline: Millis,
+    /// Sequence number at which the offer was made.
+    sequence: u64,
+    /// True if the holder already hoarded at that time, and so got only what all others had left.
+    is_leftover: bool,
 }
 
 #[derive(Debug)]
@@ -129,8 +134,15 @@ impl Allocator {
         self.offers.agent_of.insert(offer.id.clone(), agent_ix);
         let empty = AgentOffers { offers: Vec::new(), check_at: Millis::FOREVER };
         let agent = self.offers.by_agent.entry(agent_ix).or_insert(empty);
-        let resources = offer.resources.clone();
-        agent.offers.push(OutstandingOffer { id: offer.id.clone(), client, resources, deadline });
+        agent.offers.push(OutstandingOffer {
+            id: offer.id.clone(),
+            client,
+            agent_ix,
+            resources: offer.resources.clone(),
+            deadline,
+            sequence: self.clients.next_sequence(),
+            is_leftover: self.clients.hoarding.has(client.0),
+        });
 
         let check_at = agent.check_at.min(deadline);
         self.offers.schedule(agent_ix, check_at);
@@ -168,6 +180,25 @@ impl Allocator {
             }
         }
 
+        let expired = self.check_batch(now, timeout);
+
+        // Leftovers can pass between hoarders for ever. If they reclaimed their agent each time, a quiet
+        // framework could starve there.
+        let mut agents = BitSet::default();
+        let mut newest = 0;
+        for offer in expired.iter().filter(|offer| !offer.is_leftover) {
+            agents.set(offer.agent_ix.0);
+            newest = offer.sequence.max(newest);
+        }
+        if !agents.is_empty() {
+            self.reclaim(agents, newest, now.saturating_add(timeout));
+        }
+
+        expired.into_iter().map(|offer| offer.id).collect()
+    }
+
+    /// Checks a batch of the agents that are due, and returns their expired offers.
+    fn check_batch(&mut self, now: Millis, timeout: Millis) -> Vec<OutstandingOffer> {
         // A check compares an agent with every client, so more clients mean fewer agents in a batch.
         let clients = self.clients.wanting.count().max(1) as usize;
         let mut expired = Vec::new();
@@ -192,7 +223,12 @@ impl Allocator {
     }
 
     /// Adds the expired offers of an agent to `expired`. Returns the time of the agent's next check.
-    fn check_offers_of(&mut self, agent_ix: AgentIx, timeout: Millis, expired: &mut Vec<OfferId>) -> Millis {
+    fn check_offers_of(
+        &mut self,
+        agent_ix: AgentIx,
+        timeout: Millis,
+        expired: &mut Vec<OutstandingOffer>,
+    ) -> Millis {
         let now = self.now;
         let mut offers = self.offers.of_agent(agent_ix);
 
@@ -216,11 +252,10 @@ impl Allocator {
 
         // A competitor stays blocked until the tick after the end of its filter.
         self.agents.slots[agent_ix].blocked.clear_all();
-        self.reclaimed.insert(agent_ix, after_timeout);
         for offer in wanted {
             self.offers.remove(&offer.id);
             self.clients.note_expiry(offer.client);
-            expired.push(offer.id);
+            expired.push(offer);
         }
         next
     }

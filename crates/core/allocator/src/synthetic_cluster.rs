@@ -228,6 +228,7 @@ fn framework(shape: Shape, number: usize) -> FrameworkView {
         roles,
         capabilities: capabilities.into_iter().collect(),
         active: true,
+        is_built_in: false,
         min_allocatable: Default::default(),
         constraints: Default::default(),
         version: 1,

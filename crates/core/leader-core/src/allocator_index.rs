@@ -59,11 +59,6 @@ impl AllocatorIndex {
 
         for framework in state.frameworks() {
             index.allocator.set_framework(framework.view());
-            // The state does not record who answers offers. A framework with a task has accepted one, so mark
-            // it responsive.
-            if !framework.tasks.is_empty() || !framework.completed.is_empty() {
-                index.allocator.mark_responsive(&framework.id);
-            }
         }
         for agent in state.agents() {
             index.set_agent(state, agent);

@@ -3,6 +3,7 @@
 
 mod explain;
 mod fairness;
+mod hung_frameworks;
 mod laws;
 mod pacing;
 mod quota;

@@ -46,6 +46,7 @@ pub(crate) fn framework(id: &str, roles: &[&str]) -> FrameworkView {
             .with(FrameworkCapability::MultiRole)
             .with(FrameworkCapability::ReservationRefinement),
         active: true,
+        is_built_in: false,
         min_allocatable: BTreeMap::new(),
         constraints: BTreeMap::new(),
         version: 1,

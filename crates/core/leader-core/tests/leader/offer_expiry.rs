@@ -247,9 +247,11 @@ fn twenty_silent_frameworks_delay_a_worker_little_more_than_one() {
     let roles: [fn(usize) -> String; 2] = [|number| format!("role-{number:02}"), |_| "shared".to_owned()];
     for role in roles {
         let with_one = time_for_ten_tasks(1, 0, role);
-        for (before, after) in [(20, 0), (10, 10), (0, 20)] {
+        // Those that subscribe during the first offer have called since. Together they cost one more timeout.
+        for (before, after, extra) in [(20, 0, 15), (10, 10, 15), (0, 20, 5)] {
             let time = time_for_ten_tasks(before, after, role);
-            assert!(time <= with_one + 5 * SECOND, "{before}, {after}: {time} ms, with one {with_one} ms");
+            let limit = with_one + extra * SECOND;
+            assert!(time <= limit, "{before}, {after}: {time} ms, with one {with_one} ms");
         }
     }
 }
@@ -269,17 +271,17 @@ fn a_worker_does_not_wait_for_frameworks_that_have_long_been_silent() {
 }
 
 #[test]
-fn a_timer_that_revives_offers_gives_silent_frameworks_no_extra_time() {
+fn a_timer_that_revives_offers_gives_each_silent_framework_only_one_turn() {
     let mut cluster = cluster();
     let silent: Vec<_> = (0..10).map(|number| subscribe(&mut cluster, &format!("role-{number}"))).collect();
     let worker = subscribe(&mut cluster, "worker");
     let began = cluster.now.0;
     while offers(&cluster, &worker).is_empty() {
-        assert!(cluster.now.0 - began < 11 * SECOND);
+        assert!(cluster.now.0 - began < 105 * SECOND);
         for framework in &silent {
             revive(&mut cluster, framework);
         }
-        cluster.pass(SECOND / 4);
+        cluster.pass(2 * SECOND);
     }
 }
 
@@ -293,53 +295,62 @@ fn cluster_with_worker() -> (Cluster, FrameworkId) {
     (cluster, worker)
 }
 
-#[test]
-fn each_newer_silent_framework_costs_one_timeout_before_the_first_offer() {
-    let mut cluster = cluster();
-    subscribe(&mut cluster, "older");
-    let worker = subscribe(&mut cluster, "worker");
-    subscribe(&mut cluster, "newer");
-    subscribe(&mut cluster, "newest");
-    assert_eq!(seconds_until_offer(&mut cluster, &worker), 30);
-}
+/// Creates a cluster in which twenty frameworks have launched a task and now hang. One of them has the offer
+/// that a worker with a larger share has just declined.
+fn cluster_with_hung_frameworks() -> (Cluster, FrameworkId) {
+    let mut cluster = cluster_with(Config { agents_expected: Millis(600 * SECOND), ..Config::default() });
+    let mut hung = Vec::new();
+    for _ in 0..20 {
+        let framework = subscribe(&mut cluster, "shared");
+        time_until_offer(&mut cluster, &framework);
+        cluster.command(Command::Suppress(FrameworkRoles { framework: framework.clone(), roles: [].into() }));
+        launch(&mut cluster, &framework);
+        hung.push(framework);
+    }
 
-#[test]
-fn new_silent_frameworks_do_not_overtake_one_that_answers() {
-    let (mut cluster, worker) = cluster_with_worker();
-    subscribe(&mut cluster, "first");
-    decline_all(&mut cluster, &worker, 0);
-    cluster.pass(8 * SECOND);
-    subscribe(&mut cluster, "second");
-    assert_eq!(seconds_until_offer(&mut cluster, &worker), 2);
-}
+    let worker = subscribe(&mut cluster, "shared");
+    for _ in 0..2 {
+        time_until_offer(&mut cluster, &worker);
+        launch(&mut cluster, &worker);
+    }
+    time_until_offer(&mut cluster, &worker);
 
-#[test]
-fn the_rest_of_an_expired_offer_goes_to_the_newest_framework() {
-    let (mut cluster, worker) = cluster_with_worker();
-    for number in 0..20 {
-        subscribe(&mut cluster, &format!("role-{number}"));
+    for framework in &hung {
+        revive(&mut cluster, framework);
     }
     decline_all(&mut cluster, &worker, 0);
-    let newest = subscribe(&mut cluster, "work");
+    (cluster, worker)
+}
+
+#[test]
+fn twenty_frameworks_that_hang_after_a_task_cost_one_timeout() {
+    let (mut cluster, worker) = cluster_with_hung_frameworks();
     assert_eq!(seconds_until_offer(&mut cluster, &worker), 10);
-    launch(&mut cluster, &worker);
-    assert_eq!(seconds_until_offer(&mut cluster, &newest), 0);
+}
+
+#[test]
+fn the_rest_of_an_expired_offer_goes_to_the_quiet_framework_with_the_latest_call() {
+    let (mut cluster, worker) = cluster_with_hung_frameworks();
+    let new = subscribe(&mut cluster, "new");
+    assert_eq!(seconds_until_offer(&mut cluster, &new), 10);
+    launch(&mut cluster, &new);
+    assert_eq!(seconds_until_offer(&mut cluster, &worker), 0);
 }
 
 #[test]
 fn the_policy_decides_again_one_timeout_after_an_expiry() {
     for (pause, is_worker_first) in [(5 * SECOND, true), (12 * SECOND, false)] {
         let (mut cluster, worker) = cluster_with_worker();
-        subscribe(&mut cluster, "silent");
+        let others = ["one", "other"].map(|role| subscribe(&mut cluster, role));
         decline_all(&mut cluster, &worker, 0);
+        let quiet = others.iter().find(|other| offers(&cluster, other).is_empty()).expect("one offer");
         assert_eq!(seconds_until_offer(&mut cluster, &worker), 10);
         // The whitelist keeps the resources free during the pause.
         cluster.command(Command::SetWhitelist(SetWhitelist { hosts: Some(["h2".into()].into()) }));
         decline_all(&mut cluster, &worker, 0);
-        let new = subscribe(&mut cluster, "new");
         cluster.pass(pause);
         cluster.command(Command::SetWhitelist(SetWhitelist { hosts: None }));
-        let first = if is_worker_first { &worker } else { &new };
+        let first = if is_worker_first { &worker } else { quiet };
         assert!(seconds_until_offer(&mut cluster, first) <= 1, "after {pause} ms");
     }
 }
@@ -479,18 +490,15 @@ fn a_new_leader_starts_the_timeout_again() {
 }
 
 #[test]
-fn a_new_leader_knows_that_a_framework_with_a_task_answers() {
-    let mut cluster = cluster_with(Config { agents_expected: Millis(600 * SECOND), ..Config::default() });
-    let worker = subscribe(&mut cluster, "worker");
-    time_until_offer(&mut cluster, &worker);
-    launch(&mut cluster, &worker);
-    let silent: Vec<_> = (0..6).map(|_| ("silent", subscribe(&mut cluster, "silent"))).collect();
-    decline_all(&mut cluster, &worker, 0);
-    assert!(offers(&cluster, &worker).is_empty());
+fn hung_frameworks_that_resume_their_streams_cost_one_timeout_after_a_failover() {
+    let (mut cluster, worker) = cluster_with_hung_frameworks();
     cluster.fail_over();
-    for (number, (role, framework)) in [("worker", worker.clone())].into_iter().chain(silent).enumerate() {
-        let resume = Some(format!("stream-{number}").into());
-        cluster.subscribe(Subscribe { framework: Some(framework), resume, ..subscription(role, 600) });
+
+    let streams: Vec<_> =
+        cluster.state.frameworks().map(|known| (known.id.clone(), known.last_stream().cloned())).collect();
+    for (framework, resume) in streams {
+        cluster.subscribe(Subscribe { framework: Some(framework), resume, ..subscription("shared", 600) });
     }
+    revive(&mut cluster, &worker);
     assert_eq!(seconds_until_offer(&mut cluster, &worker), 10);
 }

@@ -184,6 +184,7 @@ impl Framework {
             suppressed: self.suppressed.clone(),
             capabilities: self.spec.capabilities,
             active: self.is_active(),
+            is_built_in: self.is_built_in(),
             min_allocatable: self.spec.rules.min_allocatable.clone(),
             constraints: self.spec.rules.constraints.clone(),
             version: self.version.0,

@@ -188,6 +188,7 @@ fn framework(id: &FrameworkId, wants: bool) -> FrameworkView {
         roles,
         capabilities: FrameworkCapabilities::from_iter([FrameworkCapability::MultiRole]),
         active: true,
+        is_built_in: false,
         min_allocatable: Default::default(),
         constraints: Default::default(),
         version: if wants { 1 } else { 2 },
