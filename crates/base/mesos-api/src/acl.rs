@@ -1,6 +1,6 @@
 //! The ACL file and the credentials file of Mesos.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_types::acl::{Acls, Action, Entity, Rule};
 use serde_json::{Map, Value};
@@ -195,11 +195,25 @@ fn entity(value: &Value, skip: &mut impl FnMut(String, bool)) -> Result<Entity, 
 }
 
 /// Parses the file of Mesos' flag `--credentials` or `--credential`: JSON, or lines with a principal and a
-/// secret. Returns these pairs.
+/// secret. Returns these pairs, with each principal once.
 ///
 /// # Errors
-/// The error never contains a secret.
+/// Fails if the file is malformed, or if a principal has different secrets. The error never contains a
+/// secret.
 pub fn parse_credentials(text: &str) -> Result<Vec<(String, String)>, InvalidFile> {
+    let mut secrets = BTreeMap::<String, String>::new();
+    for (principal, secret) in credential_entries(text)? {
+        if secrets.get(&principal).is_some_and(|known| *known != secret) {
+            return invalid(format!(
+                "the principal {principal:?} has different secrets; keep only the one that its clients use"
+            ));
+        }
+        secrets.insert(principal, secret);
+    }
+    Ok(secrets.into_iter().collect())
+}
+
+fn credential_entries(text: &str) -> Result<Vec<(String, String)>, InvalidFile> {
     if !text.trim_start().starts_with('{') {
         let lines = (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty());
         let pair = |(number, line): (usize, &str)| match *line.split_whitespace().collect::<Vec<_>>() {
@@ -302,6 +316,23 @@ mod tests {
         assert_eq!(parse_credentials(r#"{"principal":"alice","secret":"s1"}"#), expected);
         let error = parse_credentials("alice s1\nbob top secret").unwrap_err();
         assert_eq!(error.to_string(), "line 2: must be a principal and a secret");
+    }
+
+    #[test]
+    fn a_principal_may_be_repeated_only_with_the_same_secret() {
+        let lines = "alice s1\nbob s1\nalice REPEATED";
+        let json = r#"{"credentials": [{"principal": "alice", "secret": "s1"},
+            {"principal": "bob", "secret": "s1"}, {"principal": "alice", "secret": "REPEATED"}]}"#;
+        for file in [lines, json] {
+            let pairs = parse_credentials(&file.replace("REPEATED", "s1")).unwrap();
+            assert_eq!(pairs, ["alice", "bob"].map(|name| (name.to_owned(), "s1".to_owned())));
+
+            let error = parse_credentials(&file.replace("REPEATED", "s2")).unwrap_err();
+            assert_eq!(
+                error.to_string(),
+                r#"the principal "alice" has different secrets; keep only the one that its clients use"#
+            );
+        }
     }
 
     proptest! {
