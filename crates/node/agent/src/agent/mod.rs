@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 pub use self::errors::{RunError, StartError};
 use crate::{
     agent_info::AgentIdentity,
-    agent_loop::{AgentLoop, LoopEnd, PendingOutput, waiting_launches::WaitingLaunches},
+    agent_loop::{AgentLoop, LoopEnd, waiting_launches::WaitingLaunches},
     api::{
         authenticator::Authenticator,
         context::{HandlerContext, PortSettings, RenderMetrics},
@@ -343,7 +343,7 @@ impl Agent {
         let nonce = self.checkpoint.nonce();
         let enrollment = self.enrollment.clone();
         let encoder = LinkEncoder { identity, enrollment, nonce, process, renderer };
-        let runner = AgentLoop {
+        let mut runner = AgentLoop {
             core,
             waiting_launches: WaitingLaunches::default(),
             calls: Calls::default(),
@@ -359,7 +359,7 @@ impl Agent {
             startup_info,
             disk_use,
             link: None,
-            pending: outputs.into_iter().map(PendingOutput::early).collect(),
+            pending: Vec::new(),
             detached: Some(Instant::now()),
             origin,
             has_cleaned: false,
@@ -370,6 +370,7 @@ impl Agent {
             launch_failures: 0,
             progress,
         };
+        runner.add_outputs(outputs);
         // Running executors must be known before sandboxes are deleted.
         runner.adopt();
         if rules_unavailable.is_none() {

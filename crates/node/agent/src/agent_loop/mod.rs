@@ -110,13 +110,6 @@ pub(crate) struct PendingOutput {
     connection: Option<u64>,
 }
 
-impl PendingOutput {
-    /// Wraps an output that was created before any link or stream existed.
-    pub(crate) fn early(output: Output) -> Self {
-        Self { output, connection: None }
-    }
-}
-
 /// The newest link.
 pub(crate) struct LeaderConnection {
     number: u64,
@@ -241,7 +234,19 @@ impl AgentLoop {
     }
 
     pub(crate) fn step(&mut self, input: Input) {
-        for output in self.core.step(self.clock.now(), input) {
+        let outputs = self.core.step(self.clock.now(), input);
+        self.add_outputs(outputs);
+    }
+
+    /// Queues outputs of the core for the next flush.
+    pub(crate) fn add_outputs(&mut self, outputs: Vec<Output>) {
+        for output in outputs {
+            // The core has applied the record already. A snapshot can be taken before the flush, and must
+            // find in the history what the core has just forgotten.
+            if let Output::Persist(record) = &output {
+                self.history.apply(record);
+            }
+
             let connection = match &output {
                 Output::ToMaster(_) => self.link_number(),
                 Output::ToExecutor(run, _) => self.streams.number(run),
@@ -316,7 +321,6 @@ impl AgentLoop {
             if !records.is_empty() {
                 for record in &records {
                     self.note_outcome(record);
-                    self.history.apply(record);
                 }
                 if records.iter().any(starts_or_ends_task) {
                     self.publish_live_tasks();

@@ -21,7 +21,7 @@ use mesarch_types::{
     TaskKey, TaskState, parse_resources,
 };
 use prost::Message;
-use serde_json::Map;
+use serde_json::{Map, Value};
 use tokio::time::timeout;
 
 use super::*;
@@ -102,7 +102,7 @@ impl Driven {
             crate::model::secrets::TaskSecrets::new([1; 16]),
             clock.now().wall,
         );
-        let runner = AgentLoop {
+        let mut runner = AgentLoop {
             core,
             waiting_launches: WaitingLaunches::default(),
             calls: Calls::default(),
@@ -124,7 +124,7 @@ impl Driven {
             startup_info: Arc::new(facts),
             disk_use: Default::default(),
             link: None,
-            pending: outputs.into_iter().map(PendingOutput::early).collect(),
+            pending: Vec::new(),
             detached: None,
             origin: WorkDirOrigin::new(dir.path(), Default::default()),
             has_cleaned: false,
@@ -135,6 +135,7 @@ impl Driven {
             launch_failures: 0,
             progress: LoopProgress::default(),
         };
+        runner.add_outputs(outputs);
         Self { runner, _links: Vec::new(), launches: 0, dir }
     }
 
@@ -320,6 +321,47 @@ async fn a_container_that_an_executor_could_not_start_counts_as_a_launch_failure
     }
     driven.runner.flush().await.unwrap();
     assert_eq!(driven.runner.snapshot().launch_failures, 1);
+}
+
+/// The path of each task in `/state`, as the names of the lists that contain it.
+fn task_paths(state: &Value) -> Vec<String> {
+    let mut paths = Vec::new();
+    for (name, list) in state.as_object().into_iter().flatten() {
+        for item in list.as_array().into_iter().flatten() {
+            if name.ends_with("tasks") {
+                paths.push(name.clone());
+            } else {
+                paths.extend(task_paths(item).iter().map(|path| format!("{name}/{path}")));
+            }
+        }
+    }
+    paths
+}
+
+#[tokio::test]
+async fn a_snapshot_in_the_middle_of_a_batch_has_each_executor_and_task_once() {
+    let paths = |driven: &Driven| task_paths(&driven.runner.snapshot().render());
+    let mut driven = Driven::new();
+    let _link = driven.link(1);
+    driven.hear(1, MasterMessage::Attached("S1".into()));
+
+    driven.launch(1, "t", None);
+    assert_eq!(paths(&driven), ["frameworks/executors/queued_tasks"]);
+    driven.runner.flush().await.unwrap();
+    let _stream = driven.subscribe();
+    assert_eq!(paths(&driven), ["frameworks/executors/tasks"]);
+
+    let run = driven.runner.core.runs().next().unwrap().run;
+    driven.runner.step(Input::ExecutorExited { run, status: 0 });
+    assert_eq!(paths(&driven), ["frameworks/completed_executors/completed_tasks"]);
+
+    let (key, task) = driven.runner.core.durable().tasks.first_key_value().unwrap();
+    let acknowledged = MasterMessage::Acknowledged { key: key.clone(), uuid: task.updates[0].uuid };
+    driven.hear(1, acknowledged);
+    let completed = ["completed_frameworks/completed_executors/completed_tasks"];
+    assert_eq!(paths(&driven), completed);
+    driven.runner.flush().await.unwrap();
+    assert_eq!(paths(&driven), completed);
 }
 
 #[tokio::test]
