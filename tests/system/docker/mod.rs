@@ -307,6 +307,7 @@ async fn containers_run_and_end(task_processing: tokio::process::Command) -> Res
     a_published_port_is_reachable(&mut test).await?;
     containers_outlive_the_agent_and_the_engine(&mut test).await?;
     a_container_ends_with_its_executor(&mut test, false).await?;
+    interrupted_starts_leave_no_control_group(&mut test).await?;
     late_checks_are_killed(&mut test).await?;
     a_container_ends_with_its_executor(&mut test, true).await?;
     an_archive_cannot_choose_what_is_mounted(&mut test).await?;
@@ -465,6 +466,30 @@ async fn a_container_ends_with_its_executor(test: &mut Test, is_engine_hung: boo
     Ok(())
 }
 
+/// The engine continues a start whose executor was killed, and creates the control group of the run again.
+async fn interrupted_starts_leave_no_control_group(test: &mut Test) -> Result<()> {
+    for delay_ms in [25, 50, 100, 200, 400] {
+        let command = json!({ "value": "sleep 1000" });
+        test.launch(&format!("interrupted-{delay_ms}"), json!({}), json!({}), command).await?;
+        let status = test.update(|state| state == TaskState::TaskStarting).await?;
+        let pid =
+            status.container_status.and_then(|container| container.executor_pid).context("no process id")?;
+        let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup"))?;
+
+        // The delay only selects the step of the start that is interrupted.
+        tokio::time::sleep(std::time::Duration::from_millis(delay_ms)).await;
+        command::send(pid, rustix::process::Signal::KILL)?;
+        test.update(is_terminal).await?;
+
+        wait_for("the removal of the container", async || {
+            test.engine.docker(&["ps", "--all", "--quiet"]).ok().filter(String::is_empty)
+        })
+        .await?;
+        wait_for_group_removal(&groups).await?;
+    }
+    Ok(())
+}
+
 /// The commands of health checks run in the container. Those that take too long must not stay there.
 async fn late_checks_are_killed(test: &mut Test) -> Result<()> {
     test.health_check = Some(json!({ "type": "COMMAND", "command": { "value": "sleep 1234; true" },
@@ -491,6 +516,11 @@ async fn late_checks_are_killed(test: &mut Test) -> Result<()> {
     ensure!(groups.lines().any(|line| line.contains(":/mesarch/")), "{groups}");
     test.scheduler.calls().kill(&task, None, None).await?;
     test.update(is_terminal).await?;
+    wait_for_group_removal(&groups).await
+}
+
+/// Waits until no hierarchy has the group of a run. `groups` is the file `cgroup` of one of its processes.
+async fn wait_for_group_removal(groups: &str) -> Result<()> {
     let run = groups.split('/').find(|part| part.len() > 36).context("the group of the run")?;
     wait_for("the removal of all control groups", async || {
         let hierarchies = std::fs::read_dir("/sys/fs/cgroup").ok()?.flatten();

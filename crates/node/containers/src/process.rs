@@ -22,6 +22,9 @@ const ROUNDS_AT_ONCE: usize = 8;
 /// First and longest pause before the next search.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Pause before the next attempt to remove a control group that was in use.
+const BUSY_PAUSE: Duration = Duration::from_millis(20);
+const BUSY_TRIES: u32 = 250;
 /// The first process of the machine. All others descend from it or from process 0, which a Docker Engine also
 /// names if a process has not started yet.
 const INIT: i32 = 1;
@@ -330,6 +333,23 @@ pub async fn end_run(session: Option<i32>, group: Option<Cgroup>) {
             warn_at += WARN_EVERY;
         }
         tokio::time::sleep(pauses.next_delay()).await;
+    }
+}
+
+/// Removes the control group of an ended run. A process may have entered it after the search for processes,
+/// and is killed.
+pub(crate) async fn end_group(group: &Cgroup) -> io::Result<()> {
+    let mut tries = 0;
+    loop {
+        let removed = group.clone();
+        match tokio::task::spawn_blocking(move || removed.in_all_hierarchies().remove()).await? {
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy && tries < BUSY_TRIES => {
+                end_run(None, Some(group.clone())).await;
+                tokio::time::sleep(BUSY_PAUSE).await;
+                tries += 1;
+            }
+            other => return other,
+        }
     }
 }
 

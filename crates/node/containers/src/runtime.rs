@@ -9,8 +9,15 @@ use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo, Image, TaskInfo};
 use mesarch_types::ContainerId;
 
 use crate::{
-    Container, ContainerKind, Exec, ExecError, ExecMode, Settings, Signals, Started, cgroup::Cgroup, command,
-    docker, environment::Variables, files::runs_meta, images, usage::Usage, validation::ContainerUse,
+    Container, ContainerKind, Exec, ExecError, ExecMode, Settings, Signals, Started,
+    cgroup::{Cgroup, RunGroups},
+    command, docker,
+    environment::Variables,
+    files::runs_meta,
+    images,
+    process::end_group,
+    usage::Usage,
+    validation::ContainerUse,
 };
 
 /// All runtimes. The first one that accepts a container runs it.
@@ -71,7 +78,7 @@ pub(crate) trait Runtime: Sync {
     }
 
     /// See [`resume_removals`].
-    fn resume_removals(&self, _settings: &Settings) -> Vec<Removal> {
+    fn resume_removals(&self, _settings: &Arc<Settings>, _groups: Option<&RunGroups>) -> Vec<Removal> {
         Vec::new()
     }
 
@@ -136,8 +143,8 @@ pub async fn pull_image(settings: Arc<Settings>, task: TaskInfo) -> io::Result<(
 pub type Removal = BoxFuture<'static, ()>;
 
 /// The removals that earlier agent processes have not finished. Blocking.
-pub fn resume_removals(settings: &Settings) -> Vec<Removal> {
-    RUNTIMES.iter().flat_map(|runtime| runtime.resume_removals(settings)).collect()
+pub fn resume_removals(settings: &Arc<Settings>, groups: Option<&RunGroups>) -> Vec<Removal> {
+    RUNTIMES.iter().flat_map(|runtime| runtime.resume_removals(settings, groups)).collect()
 }
 
 /// Deletes the agent's images that no container uses, except `kept`. Blocking.
@@ -204,9 +211,11 @@ impl RunContainers {
         RUNTIMES.iter().flat_map(|runtime| runtime.written_directories(self)).collect()
     }
 
-    /// Removes the containers after the end of their executor. Returns when none of them runs. The caller
-    /// finishes the returned removals in the background.
+    /// Removes the control group and the containers after the end of their executor. Returns when none of
+    /// them runs. The caller finishes the returned removals in the background.
     pub async fn remove(&self, executor: Option<&ContainerInfo>, end: RunEnd) -> Vec<Removal> {
+        self.remove_group().await;
+
         let mut removals = Vec::new();
         for runtime in RUNTIMES {
             if let Some(removal) = runtime.remove(self, executor, end).await {
@@ -214,5 +223,14 @@ impl RunContainers {
             }
         }
         removals
+    }
+
+    /// Removes the control group of the ended run from all hierarchies, if it exists.
+    pub(crate) async fn remove_group(&self) {
+        if let Some(group) = &self.group
+            && let Err(error) = end_group(group).await
+        {
+            tracing::warn!(container = %self.id, %error, "cannot remove the control group of an ended executor");
+        }
     }
 }

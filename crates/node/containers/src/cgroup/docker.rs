@@ -57,7 +57,7 @@ impl Cgroup {
 
     /// The groups of this run in all hierarchies. A Docker Engine creates them for its container, and does
     /// not remove them.
-    pub fn in_all_hierarchies(&self) -> Self {
+    pub(crate) fn in_all_hierarchies(&self) -> Self {
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
         let root = |line: &str| match line.split(' ').collect::<Vec<_>>()[..] {
             [_, dir, "cgroup" | "cgroup2", ..] => Some(PathBuf::from(dir).join(ROOT)),

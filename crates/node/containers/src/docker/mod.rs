@@ -47,7 +47,7 @@ use self::{
 use crate::{
     Container, Exec, ExecError, ExecMode, Properties, Removal, RunContainers, RunEnd, Running, Settings,
     Signals, Started,
-    cgroup::Cgroup,
+    cgroup::{Cgroup, RunGroups},
     container::unless_killed,
     data::{
         self, Store,
@@ -199,8 +199,8 @@ impl Runtime for DockerRuntime {
         if self.accepts(executor?) { removal::remove(run, end).await } else { None }
     }
 
-    fn resume_removals(&self, settings: &Settings) -> Vec<Removal> {
-        removal::resume(settings)
+    fn resume_removals(&self, settings: &Arc<Settings>, groups: Option<&RunGroups>) -> Vec<Removal> {
+        removal::resume(settings, groups)
     }
 
     async fn collect_images(&self, settings: &Settings, headroom: f64) -> io::Result<()> {

@@ -3,10 +3,11 @@
 use std::{
     fs, io,
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
-use mesarch_types::backoff::ExponentialDelay;
+use mesarch_types::{ContainerId, backoff::ExponentialDelay};
 use rustix::process::Signal;
 use tokio::time::Instant;
 
@@ -14,7 +15,9 @@ use super::{
     DockerContainer, FIRST_PROCESS, PAUSE, PAUSE_MAX, RemovalResult, UNUSED, connect,
     container::signal_processes, name,
 };
-use crate::{Removal, RunContainers, RunEnd, Settings, process::ProcessId, users::create_private};
+use crate::{
+    Removal, RunContainers, RunEnd, Settings, cgroup::RunGroups, process::ProcessId, users::create_private,
+};
 
 /// Maximum time for the daemon to create a container although nobody waits for it any more.
 const CREATED_WITHIN: Duration = Duration::from_secs(10 * 60);
@@ -32,9 +35,8 @@ pub(super) async fn remove(run: &RunContainers, end: RunEnd) -> Option<Removal> 
         return None;
     }
 
-    let name = name(run);
     tokio::select! {
-        _ = remove_once(&run.settings.docker_socket, &name) => None,
+        _ = remove_once(run) => None,
         () = kill_without_daemon(run) => Some(record(run).await),
     }
 }
@@ -57,12 +59,17 @@ async fn kill_without_daemon(run: &RunContainers) {
 }
 
 /// The removals that earlier agent processes have recorded.
-pub(super) fn resume(settings: &Settings) -> Vec<Removal> {
-    let entries = fs::read_dir(records(settings)).into_iter().flatten().flatten();
-    entries.map(|entry| remove_recorded(settings, entry.file_name().to_string_lossy().into())).collect()
+pub(super) fn resume(settings: &Arc<Settings>, groups: Option<&RunGroups>) -> Vec<Removal> {
+    let mut removals = Vec::new();
+    for entry in fs::read_dir(records(settings)).into_iter().flatten().flatten() {
+        let id = ContainerId::from(entry.file_name().to_string_lossy().into_owned());
+        let group = groups.map(|groups| groups.of(&id));
+        removals.push(remove_recorded(RunContainers { settings: settings.clone(), id, group }));
+    }
+    removals
 }
 
-/// Directory with an empty file for each container of an ended run that is not removed yet.
+/// Directory with an empty file for each ended run whose container is not removed yet.
 fn records(settings: &Settings) -> PathBuf {
     settings.work_dir.join("meta").join("containers")
 }
@@ -70,20 +77,19 @@ fn records(settings: &Settings) -> PathBuf {
 /// Records a removal for later agent processes, and returns it.
 async fn record(run: &RunContainers) -> Removal {
     let container = name(run);
-    let file = records(&run.settings).join(&container);
+    let file = records(&run.settings).join(run.id.as_str());
     let recorded = tokio::task::spawn_blocking(move || create_synced(&file)).await;
     if let Err(error) = recorded.map_err(io::Error::other).flatten() {
         tracing::warn!(%container, %error, "cannot record a Docker container that must be removed");
     }
-    remove_recorded(&run.settings, container)
+    remove_recorded(run.clone())
 }
 
 /// Removes a container, and then its record.
-fn remove_recorded(settings: &Settings, container: String) -> Removal {
-    let socket = settings.docker_socket.clone();
-    let record = records(settings).join(&container);
+fn remove_recorded(run: RunContainers) -> Removal {
+    let record = records(&run.settings).join(run.id.as_str());
     Box::pin(async move {
-        if remove_unused(&socket, &container).await {
+        if remove_unused(&run).await {
             // If this fails, the next agent process finds that the container does not exist.
             let _ = fs::remove_file(record);
         }
@@ -93,11 +99,11 @@ fn remove_recorded(settings: &Settings, container: String) -> Removal {
 /// Removes a container with its anonymous volumes, and ends it if it is running. If the container does not
 /// exist, waits whether the daemon is still creating it. Returns false if the daemon cannot remove the ended
 /// container.
-async fn remove_unused(socket: &Path, name: &str) -> bool {
+async fn remove_unused(run: &RunContainers) -> bool {
     let began = Instant::now();
     let mut pauses = ExponentialDelay::new(PAUSE, PAUSE_MAX);
     loop {
-        match remove_once(socket, name).await {
+        match remove_once(run).await {
             RemovalResult::Missing if began.elapsed() < CREATED_WITHIN => {}
             removal => return removal != RemovalResult::Failed,
         }
@@ -105,10 +111,12 @@ async fn remove_unused(socket: &Path, name: &str) -> bool {
     }
 }
 
-async fn remove_once(socket: &Path, name: &str) -> RemovalResult {
+/// Waits until the daemon has answered a request to remove the container.
+async fn remove_once(run: &RunContainers) -> RemovalResult {
+    let name = name(run);
     let mut pauses = ExponentialDelay::new(PAUSE, PAUSE_MAX);
     let docker = loop {
-        match connect(socket) {
+        match connect(&run.settings.docker_socket) {
             Ok(docker) => break docker,
             // The daemon may not have started yet, and the container may still be running.
             Err(error) => {
@@ -117,7 +125,13 @@ async fn remove_once(socket: &Path, name: &str) -> RemovalResult {
         }
         tokio::time::sleep(pauses.next_delay()).await;
     };
-    DockerContainer { docker, name: name.to_owned() }.remove().await
+    let result = DockerContainer { docker, name }.remove().await;
+
+    // The daemon continues a start after the end of the executor. It then creates the run's control group
+    // again, as the parent of the container's group, and never removes it. The answer shows that no start is
+    // in progress any more.
+    run.remove_group().await;
+    result
 }
 
 /// Creates an empty file that survives a crash of the machine.

@@ -5,6 +5,7 @@ use std::{
     io::{self, ErrorKind},
     path::Path,
     sync::Arc,
+    time::Duration,
 };
 
 use mesarch_agent_core::{Input, Run};
@@ -17,11 +18,15 @@ use mesarch_containers::{
 use rustix::process::Signal;
 use tokio_util::sync::CancellationToken;
 
-use super::{BUSY_PAUSE, BUSY_TRIES, END_PAUSE, Inner, UNKNOWN_STATUS, end::must_end};
+use super::{END_PAUSE, Inner, UNKNOWN_STATUS, end::must_end};
 use crate::work_dir::{
     run_record::RunRecord,
     sandbox::{is_elsewhere, revoke_start, run_meta, work_dir_of},
 };
+
+/// Pause before the next attempt to read the identity of an executor that may still be starting.
+const RECORD_PAUSE: Duration = Duration::from_millis(20);
+const RECORD_TRIES: u32 = 250;
 
 impl Inner {
     pub(super) async fn watch_adopted(self: Arc<Self>, run: Run, killed: CancellationToken, rebooted: bool) {
@@ -37,7 +42,7 @@ impl Inner {
         let mut session = None;
         let memory = self.watch_memory(&run);
         let record_path = meta.join(PROCESS);
-        let record = self.identify(&run, &record_path, if rebooted { 1 } else { BUSY_TRIES }).await;
+        let record = self.identify(&run, &record_path, if rebooted { 1 } else { RECORD_TRIES }).await;
         let is_of_earlier_boot =
             record.as_ref().map_or(rebooted, |record| record.process.is_of_earlier_boot());
         let mut end = if is_of_earlier_boot { RunEnd::Rebooted } else { RunEnd::Unclean };
@@ -141,7 +146,7 @@ async fn read_record(path: &Path, tries: u32) -> io::Result<Option<RunRecord>> {
             Err(error) if [ErrorKind::NotFound, ErrorKind::NotADirectory].contains(&error.kind()) => {}
             Err(error) => return Err(error),
         }
-        tokio::time::sleep(BUSY_PAUSE).await;
+        tokio::time::sleep(RECORD_PAUSE).await;
     }
     Ok(None)
 }

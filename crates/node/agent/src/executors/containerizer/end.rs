@@ -6,12 +6,11 @@ use mesarch_agent_core::{Input, Run};
 use mesarch_containers::{
     RunEnd,
     cgroup::{Cgroup, EXECUTOR, MemoryWatch, TASKS, memory_exceeded},
-    process::end_run,
 };
 use mesarch_executor::Limitation;
 use tokio_util::sync::CancellationToken;
 
-use super::{BUSY_PAUSE, BUSY_TRIES, Inner};
+use super::Inner;
 use crate::model::requests::Request;
 
 /// Time for a team's custom executor to free the memory of its ended tasks.
@@ -59,11 +58,6 @@ impl Inner {
             let _ = self.requests.send(Request::Input(exceeded)).await;
         }
 
-        if let Some(group) = self.group(run)
-            && let Err(error) = end_group(group).await
-        {
-            tracing::warn!(executor = %run.executor, %error, "cannot remove the control group of an ended executor");
-        }
         let container = self.runs.lock().get(&run.container).and_then(|tracked| tracked.container.clone());
         self.spawn_removals(self.containers(&run.container).remove(container.as_ref(), end).await);
 
@@ -96,22 +90,5 @@ pub(super) async fn must_end(memory: Option<&MemoryWatch>, killed: &Cancellation
     tokio::select! {
         () = killed.cancelled() => {}
         () = memory_exceeded(memory) => {}
-    }
-}
-
-/// Removes the control group of an ended run. A process may have entered it after the search for processes,
-/// and is killed.
-async fn end_group(group: Cgroup) -> std::io::Result<()> {
-    let mut tries = 0;
-    loop {
-        let removed = group.clone();
-        match tokio::task::spawn_blocking(move || removed.in_all_hierarchies().remove()).await? {
-            Err(error) if error.kind() == ErrorKind::ResourceBusy && tries < BUSY_TRIES => {
-                end_run(None, Some(group.clone())).await;
-                tokio::time::sleep(BUSY_PAUSE).await;
-                tries += 1;
-            }
-            other => return other,
-        }
     }
 }

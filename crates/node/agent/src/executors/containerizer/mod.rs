@@ -40,9 +40,6 @@ use crate::{
     work_dir::{sandbox::SandboxPaths, volume_access::VolumeAccess, volumes},
 };
 
-/// Pause before the next attempt to remove a control group that was in use.
-const BUSY_PAUSE: Duration = Duration::from_millis(20);
-const BUSY_TRIES: u32 = 250;
 /// Interval between checks whether a run has ended.
 const END_PAUSE: Duration = Duration::from_millis(500);
 /// Maximum time that the end of a run waits for the last messages of its executor.
@@ -226,7 +223,7 @@ impl Containerizer {
 
     /// Removes the containers that earlier agent processes could not remove.
     pub(crate) fn resume_removals(&self) {
-        self.0.spawn_removals(resume_removals(self.settings()));
+        self.0.spawn_removals(resume_removals(self.settings(), self.groups()));
     }
 
     /// Kills a run. The task that tracks the run reports its end.

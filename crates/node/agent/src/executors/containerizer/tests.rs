@@ -83,6 +83,20 @@ async fn exited(requests: &mut mpsc::Receiver<Request>) {
     assert!(matches!(request, Some(Request::Input(Input::ExecutorExited { .. }))), "{request:?}");
 }
 
+/// Plays a Docker Engine that is asked to remove the container of the run.
+async fn answer_removal(docker: &UnixListener, status: &str) {
+    let (mut connection, _) = timeout(DEADLINE, docker.accept()).await.expect("in time").unwrap();
+    let mut request = Vec::new();
+    while !request.ends_with(b"\r\n\r\n") {
+        request.push(connection.read_u8().await.unwrap());
+    }
+    let request = String::from_utf8(request).unwrap();
+    assert!(request.starts_with("DELETE ") && request.contains("/containers/mesos-C?"), "{request}");
+
+    let answer = format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
+    connection.write_all(answer.as_bytes()).await.unwrap();
+}
+
 #[tokio::test]
 async fn an_executor_whose_identity_cannot_be_read_can_be_killed() {
     let dir = tempfile::tempdir().unwrap();
@@ -125,15 +139,7 @@ async fn a_docker_task_ends_after_a_reboot_without_docker_and_its_container_is_r
     containerizer.resume_removals();
     // At first, the engine is still creating the container.
     for answer in ["404 Not Found", "204 No Content"] {
-        let (mut connection, _) = timeout(DEADLINE, docker.accept()).await.expect("in time").unwrap();
-        let mut request = Vec::new();
-        while !request.ends_with(b"\r\n\r\n") {
-            request.push(connection.read_u8().await.unwrap());
-        }
-        let request = String::from_utf8(request).unwrap();
-        assert!(request.starts_with("DELETE ") && request.contains("/containers/mesos-C?"), "{request}");
-        let answer = format!("HTTP/1.1 {answer}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
-        connection.write_all(answer.as_bytes()).await.unwrap();
+        answer_removal(&docker, answer).await;
     }
     let removed = async {
         while fs::read_dir(dir.path().join("meta/containers")).unwrap().count() > 0 {
@@ -143,22 +149,61 @@ async fn a_docker_task_ends_after_a_reboot_without_docker_and_its_container_is_r
     timeout(DEADLINE, removed).await.expect("the container is forgotten");
 }
 
-#[tokio::test]
-async fn an_executor_that_ends_before_its_container_has_started_does_not_wait_for_docker() {
-    let dir = tempfile::tempdir().unwrap();
-    let meta = run_meta(dir.path(), &run());
-    fs::create_dir_all(&meta).unwrap();
+/// Adopts a run whose executor was killed during the start of its Docker container.
+fn adopt_interrupted_start(containerizer: &Containerizer) {
     let mut process = Command::new("sleep").arg("1000").spawn().unwrap();
     let id = ProcessId::of(process.id() as i32).unwrap();
     process.kill().unwrap();
     process.wait().unwrap();
+
+    let meta = run_meta(containerizer.work_dir(), &run());
+    fs::create_dir_all(&meta).unwrap();
     fs::write(meta.join(PROCESS), id.to_string()).unwrap();
     fs::write(meta.join("unused-container"), "").unwrap();
-    let (containerizer, mut requests) = without_groups(dir.path(), &Tasks::default());
+
     let container = ContainerInfo { r#type: container_info::Type::Docker as i32, ..Default::default() };
     containerizer.adopt(&"S".into(), run(), &executor(Some(container)), false);
+}
+
+#[tokio::test]
+async fn an_executor_that_ends_before_its_container_has_started_does_not_wait_for_docker() {
+    let dir = tempfile::tempdir().unwrap();
+    let (containerizer, mut requests) = without_groups(dir.path(), &Tasks::default());
+    adopt_interrupted_start(&containerizer);
     exited(&mut requests).await;
-    assert!(dir.path().join("meta/containers").join("mesos-C").exists(), "the container is removed later");
+    assert!(dir.path().join("meta/containers/C").exists(), "the container is removed later");
+}
+
+#[tokio::test]
+#[ignore = "system: needs control groups"]
+async fn a_control_group_that_docker_creates_after_the_end_of_its_run_is_removed() {
+    // The container is missing if the agent has died right after its removal.
+    for (restarts, answer) in [(false, "204 No Content"), (true, "204 No Content"), (true, "404 Not Found")] {
+        let dir = tempfile::tempdir().unwrap();
+        let groups = RunGroups::new(dir.path()).unwrap();
+        let group = groups.of(&run().container);
+        let tasks = Tasks::default();
+        let (mut containerizer, mut requests) = with_groups(dir.path(), &tasks, Some(groups.clone()));
+        adopt_interrupted_start(&containerizer);
+        exited(&mut requests).await;
+
+        // The engine continues the start.
+        group.create().unwrap();
+        if restarts {
+            tasks.end().await;
+            (containerizer, _) = with_groups(dir.path(), &Tasks::default(), Some(groups));
+            containerizer.resume_removals();
+        }
+        let docker = UnixListener::bind(dir.path().join("docker")).unwrap();
+        answer_removal(&docker, answer).await;
+
+        let removed = async {
+            while group.exists() {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        timeout(DEADLINE, removed).await.expect("the group is removed");
+    }
 }
 
 #[test]
