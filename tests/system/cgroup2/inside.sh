@@ -6,6 +6,7 @@ trap 'status=$?; [ $status = 0 ] && echo PASSED || { cat /data/*.log /data/said;
 step='start of the cluster'
 mesarch master --insecure --bootstrap --data-dir /data/master >/data/master.log 2>&1 &
 mesarch agent --insecure --work-dir /data/agent --docker-registry=/images --resources 'cpus:2;mem:512;disk:100' >/data/agent.log 2>&1 &
+agent=$!
 : >/data/said
 
 # Runs a task, which must end with the status $1.
@@ -53,6 +54,13 @@ run 0 --mem 64 --cpus 0.5 -- sh -c 'cd /sys/fs/cgroup$(cut -d: -f3 /proc/self/cg
 run 3 --image box --runtime runc -- sh -c 'cat /proc/1/cmdline; exit 3'
 run 137 --image box --runtime runc --mem 48 -- sh -c 'head -c 200000000 /dev/zero | tail'
 grep -q 'Memory limit exceeded: Requested: 48MB' /data/said
+
+step='the agent is protected from the OOM killer'
+[ "$(cat "/proc/$agent/oom_score_adj")" = -900 ]
+run 0 -- sh -c 'grep -qx 0 /proc/self/oom_score_adj'
+# The container lacks CAP_SYS_RESOURCE, so it cannot return to the agent's value.
+# shellcheck disable=SC2016 # The task runs the substitution.
+run 0 --image box --runtime runc -- sh -c '[ $(cat /proc/self/oom_score_adj) = 0 ] && ! echo -1 >/proc/self/oom_score_adj'
 
 step='no control group is left'
 eventually has_no_control_group

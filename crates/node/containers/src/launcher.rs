@@ -55,7 +55,7 @@ use crate::{
     fetch_cache::FetchCache,
     fetcher::Fetcher,
     files::fetch_caches,
-    inherited,
+    inherited, oom_score,
     process::{ProcessId, ProcessState},
     users,
     volumes::{Mount, Sandbox, mount_all, set_limits},
@@ -375,11 +375,12 @@ fn prepare(starter: &mut UnixStream) -> io::Result<(String, Command)> {
 }
 
 /// Moves this process into its control group and its own session, and records its identity, as far as the
-/// agent has requested this.
+/// agent has requested this. The process always loses the agent's protection from the OOM killer.
 ///
 /// The recorded identity (process id, start time, boot id) allows a later agent process to find the executor
 /// without confusing it with another process.
 pub fn enter_session() -> io::Result<()> {
+    oom_score::reset()?;
     if let Some(group) = env::var_os(CGROUP) {
         Cgroup::from_variable(&group).enter()?;
     }

@@ -44,6 +44,7 @@ pub mod files;
 pub mod inherited;
 pub mod launcher;
 pub mod nested;
+pub mod oom_score;
 pub mod process;
 pub mod usage;
 pub mod users;

@@ -16,7 +16,7 @@ use mesarch_containers::{
     Settings,
     cgroup::RunGroups,
     files::{delete_tree, fetch_caches},
-    inherited, users,
+    inherited, oom_score, users,
 };
 use mesarch_http_server::Admission;
 use mesarch_mesos_api::convert::resources_from_v1;
@@ -206,6 +206,7 @@ impl Agent {
         let startup_info =
             Arc::new(StartupInfo::new(work_dir.clone(), flags, secrets.clone(), clock.now().wall));
         let rules = settings::launch_validator(&self.options, &self.program.shown, secrets);
+        protect_from_oom_killer();
         let rules_unavailable = packet_rules::unavailable(self.options.no_packet_rules);
         let groups = (!self.options.no_limits).then(|| groups(&work_dir)).flatten();
         let packet_rules = if let Some(reason) = rules_unavailable {
@@ -491,6 +492,16 @@ fn enrollment(
     let work_dir = options.work_dir.clone();
     let token = options.join.clone();
     Ok(Some(Enrollment { identity, mode, work_dir, token, nonce, names, address: agent.address }))
+}
+
+fn protect_from_oom_killer() {
+    if let Err(error) = oom_score::protect() {
+        tracing::info!(
+            %error,
+            "the agent is not protected from the kernel's OOM killer; this needs CAP_SYS_RESOURCE, or \
+             OOMScoreAdjust= in its systemd unit"
+        );
+    }
 }
 
 /// Returns the control groups for runs, or `None` if this process cannot create groups.

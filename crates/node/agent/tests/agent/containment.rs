@@ -6,6 +6,7 @@ use mesarch_agent::Options;
 use mesarch_proto::mesos::v1::{Resource, TaskInfo, TaskState::*, task_status::Reason, value::Scalar};
 
 use crate::{
+    executor_api::custom,
     master::{AGENT, Master, status},
     process::{Process, shell, until},
 };
@@ -30,6 +31,31 @@ async fn a_task_that_exceeds_its_memory_fails_with_the_reason() {
     // The shell may exit with status 137 before the executor kills it.
     let message = last.message();
     assert!(message.starts_with("Memory limit exceeded: Requested: 48MB Maximum Used: 48MB; "), "{message}");
+}
+
+#[tokio::test]
+#[ignore = "system: needs root"]
+async fn tasks_and_executors_do_not_inherit_the_oom_score_of_the_agent() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut master = Master::leading(1).await;
+    let _agent = Process::start(dir.path(), &[&master]).await;
+    master.attach().await;
+    // The agent runs in this process. In a container, even root may be unable to set a negative value.
+    std::fs::write("/proc/self/oom_score_adj", "7").unwrap();
+    let scores = dir.path().join("scores");
+
+    // The parent of the task is the built-in executor.
+    let line = format!("cat /proc/self/oom_score_adj /proc/$PPID/oom_score_adj > {}", scores.display());
+    master.run(&shell("command", &line), 1).await;
+    master.goes_through(&[TaskStarting, TaskRunning, TaskFinished]).await;
+
+    let mut task = custom();
+    let command = task.executor.as_mut().unwrap().command.as_mut().unwrap();
+    command.value = Some(format!("cat /proc/self/oom_score_adj >> {}", scores.display()));
+    master.run(&task, 2).await;
+    assert_eq!(status(&master.update().await).state(), TaskFailed);
+
+    assert_eq!(std::fs::read_to_string(&scores).unwrap(), "0\n0\n0\n");
 }
 
 #[tokio::test]

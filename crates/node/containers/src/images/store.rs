@@ -36,6 +36,7 @@ use crate::{
     files::delete_tree,
     image_check::{Arguments, ImageCheck},
     logins::{Login, Logins},
+    oom_score,
 };
 
 /// Suffix of lock files, and pause before the next attempt to get a lock.
@@ -526,10 +527,15 @@ pub(super) fn program(name: &str) -> Command {
 /// Runs a program to its end, and returns its output. The error contains what it has printed.
 pub(super) async fn finish(mut command: Command) -> io::Result<Vec<u8>> {
     let name = command.as_std().get_program().to_string_lossy().into_owned();
-    let output = command.output().await;
-    let output = output.map_err(|error| {
+    let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().map_err(|error| {
         io::Error::new(error.kind(), format!("cannot run {name}: {error}; is it installed?"))
     })?;
+    // The agent also pulls images itself, and the image decides how much memory that takes.
+    if let Some(pid) = child.id() {
+        oom_score::reset_child(pid);
+    }
+
+    let output = child.wait_with_output().await?;
     if !output.status.success() {
         return Err(io::Error::other(message(&text(&output.stderr))));
     }
@@ -539,6 +545,16 @@ pub(super) async fn finish(mut command: Command) -> io::Result<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    #[ignore = "system: needs root"]
+    async fn programs_for_images_do_not_keep_the_oom_score_of_the_agent() {
+        fs::write("/proc/self/oom_score_adj", "7").unwrap();
+        let mut shell = program("sh");
+        shell.args(["-c", "until grep -qx 0 /proc/$$/oom_score_adj; do sleep 0.01; done"]);
+        let finished = tokio::time::timeout(Duration::from_secs(20), finish(shell)).await;
+        finished.expect("the value is reset").unwrap();
+    }
 
     #[test]
     fn images_come_from_a_directory() {
