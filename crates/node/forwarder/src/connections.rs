@@ -9,6 +9,7 @@
 //! a *holder*: the published port, or the team of the calling container.
 
 use std::{
+    collections::{BTreeMap, VecDeque},
     hash::{BuildHasher, RandomState},
     io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -17,6 +18,7 @@ use std::{
     time::Duration,
 };
 
+use futures::future::join_all;
 use mesarch_proto::forwarder::{
     ConnectReply, ConnectRequest, Destination, Instance, InstanceName, instance::State,
 };
@@ -38,7 +40,7 @@ use crate::{
     containers::Registration,
     control::{read_frame, write_frame},
     copy::{End, Socket, copy_both},
-    peers::{self, PEER_FRAME_BYTES_MAX, PeerError},
+    peers::{self, PEER_FRAME_BYTES_MAX, PeerError, USUAL_ANSWER_TIME},
     revocation::{peer_failure, revocation, wait_until_replaced},
     shared::{Config, Shared},
 };
@@ -310,6 +312,9 @@ fn admit<'a>(
     }
 }
 
+/// The instances that a connection tries in one round, the best first.
+type Candidates = VecDeque<(InstanceName, Arc<Instance>)>;
+
 /// A connection to an instance.
 struct Opened {
     server: End,
@@ -330,7 +335,8 @@ async fn open(
 
     loop {
         let table = shared.table();
-        for (name, instance) in candidates(shared, &table, &request, destination) {
+        let mut untried = candidates(shared, &table, &request, destination);
+        while let Some((name, instance)) = untried.pop_front() {
             request.target = Some(name.clone());
             if is_retry {
                 let may_attempt = shared.refusals.try_start_attempt(&request, Instant::now());
@@ -340,6 +346,7 @@ async fn open(
             }
             is_retry = true;
 
+            let began = Instant::now();
             let opened = if table.is_local(&instance) {
                 open_local(shared, &request).await.map(End::from).map_err(ForwardError::Local)
             } else {
@@ -351,6 +358,11 @@ async fn open(
                 Ok(server) => return Ok(Opened { server, target: name, instance }),
                 Err(failure) if Instant::now() >= deadline => return Err(failure),
                 Err(failure) => error = failure,
+            }
+
+            // A whole zone may be lost. A timeout at each of its agents would use up the connection's time.
+            if began.elapsed() >= USUAL_ANSWER_TIME {
+                retain_answering(shared, &table, &mut untried, began).await;
             }
         }
 
@@ -368,7 +380,7 @@ fn candidates(
     table: &Table,
     request: &ConnectRequest,
     destination: Option<&Destination>,
-) -> Vec<(InstanceName, Arc<Instance>)> {
+) -> Candidates {
     let call = request.caller.as_ref().zip(destination);
     let named = call.map(|(caller, destination)| table.services_at(&caller.service, destination));
     let routes: Vec<_> = match &named {
@@ -411,6 +423,27 @@ fn candidates(
             (InstanceName { service: service.to_string(), task: task.to_string() }, instance.clone())
         })
         .collect()
+}
+
+/// Probes all agents of the candidates at once, unless they have answered after `since`. Removes the
+/// candidates of those that stay silent.
+///
+/// Parallel attempts would be faster, but instances would then get connections that no client uses.
+async fn retain_answering(shared: &Shared, table: &Table, candidates: &mut Candidates, since: Instant) {
+    let is_answering = |instance: &Instance| {
+        table.is_local(instance) || shared.peers.has_answered_since(&instance.agent, since)
+    };
+
+    let request = ConnectRequest::default();
+    let mut probes = BTreeMap::new();
+    for (_, instance) in candidates.iter() {
+        if !is_answering(instance.as_ref()) {
+            probes.insert(instance.agent.clone(), Box::pin(peers::connect(shared, instance, &request)));
+        }
+    }
+    let _ = timeout(USUAL_ANSWER_TIME, join_all(probes.into_values())).await;
+
+    candidates.retain(|(_, instance)| is_answering(instance.as_ref()));
 }
 
 /// Connects to the target of a request, which must run on this agent.

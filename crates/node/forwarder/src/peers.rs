@@ -34,6 +34,8 @@ pub(crate) const PEER_FRAME_BYTES_MAX: usize = 2048;
 /// Maximum time until a peer has answered. It covers three round trips over a long distance, and a lost
 /// packet.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+/// Time in which a working peer usually answers: three round trips over a long distance.
+pub(crate) const USUAL_ANSWER_TIME: Duration = Duration::from_secs(1);
 /// rustls alone would read 4 KiB at a time.
 const READ_BUFFER_BYTES: usize = 32 << 10;
 /// Interval between two rounds of probes, and the maximum number of probes in each.
@@ -94,6 +96,13 @@ impl Contact {
 impl Peers {
     pub(crate) fn is_down(&self, agent: &str) -> bool {
         self.contacts.lock().get(agent).is_some_and(|contact| contact.failure.is_some())
+    }
+
+    pub(crate) fn has_answered_since(&self, agent: &str, since: Instant) -> bool {
+        self.contacts
+            .lock()
+            .get(agent)
+            .is_some_and(|contact| contact.failure.is_none() && contact.at >= since)
     }
 
     /// Returns true if the peer has failed for [`DEAD_AFTER`]. Asks for a probe, unless the peer has answered

@@ -292,6 +292,37 @@ async fn a_connection_goes_to_a_ready_instance_that_accepts_it_or_else_to_a_runn
 }
 
 #[tokio::test]
+#[ignore = "slow"]
+async fn a_connection_does_not_wait_for_each_agent_of_a_lost_zone() {
+    let authority = Authority::generate().unwrap();
+    let mut first = Agent::start("a", &authority).await;
+    let mut second = Agent::start("b", &authority).await;
+    let (listener, address) = server().await;
+    let (_silent_peer, of_silent) = server().await;
+    let public = on_agent();
+    let published = vec![public.port().into()];
+
+    // The survivor is not ready, so it is the last candidate.
+    let mut instances = vec![second.instance(State::Running, address, &published)];
+    for number in 0..7 {
+        instances.push(Instance {
+            agent: format!("lost-{number}"),
+            address: of_silent.to_string(),
+            ..second.instance(State::Ready, address, &published)
+        });
+    }
+    second.route("web", Service::default(), &instances).await;
+    first.route("web", Service { published, ..Service::default() }, &instances).await;
+
+    let mut client = connect(public).await;
+    tokio::select! {
+        biased;
+        _ = accept(&listener) => {}
+        ended = client.read_u8() => panic!("the forwarder has given up: {ended:?}"),
+    }
+}
+
+#[tokio::test]
 async fn a_connection_waits_for_an_instance_that_restarts() {
     let address = free_address().unwrap();
     let (public, _agents) = publish(&[(State::Ready, address)]).await;
