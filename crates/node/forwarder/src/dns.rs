@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use futures::{StreamExt, stream::FuturesUnordered};
 use mesarch_routes::Lookup;
 use simple_dns::{
     CLASS, Packet, PacketFlag, QTYPE, RCODE, ResourceRecord, TYPE,
@@ -34,8 +35,11 @@ use crate::{
 
 /// Maximum time for a query over UDP, and for a connection.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
-/// Maximum time for one nameserver of the machine. Docker waits 4 s for the forwarder.
+/// Maximum time for one nameserver of the machine.
 const RELAY_WITHIN: Duration = Duration::from_secs(3);
+/// Time without a reply after which the next nameserver is asked too. Docker waits 4 s for the forwarder, and
+/// the third nameserver must get its turn before that.
+const NEXT_NAMESERVER_AFTER: Duration = Duration::from_secs(1);
 /// Sizes of a reply over UDP: without EDNS, and the most with it.
 const UDP_BYTES_MIN: u16 = 512;
 const UDP_BYTES_MAX: u16 = 4096;
@@ -122,12 +126,10 @@ async fn answer(shared: &Shared, source: IpAddr, query: &[u8], transport: Transp
     if container.has_own_nameservers {
         return Some(failure(query, RCODE::Refused));
     }
-    for nameserver in nameservers(RESOLV_CONF).await {
-        if let Ok(Ok(reply)) = timeout(RELAY_WITHIN, relay((nameserver, 53).into(), query, transport)).await {
-            return Some(reply);
-        }
-    }
-    Some(failure(query, RCODE::ServerFailure))
+
+    let servers = nameservers(RESOLV_CONF).await.into_iter().map(|ip| SocketAddr::new(ip, 53)).collect();
+    let reply = relay_to_any(servers, query, transport).await;
+    Some(reply.unwrap_or_else(|| failure(query, RCODE::ServerFailure)))
 }
 
 /// Returns `None` for a name that the container's stack does not have.
@@ -198,6 +200,24 @@ fn failure(query: &[u8], code: RCODE) -> Vec<u8> {
     reply
 }
 
+/// Asks the nameservers in their order, and returns the first reply.
+async fn relay_to_any(nameservers: Vec<SocketAddr>, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
+    let mut unasked = nameservers.into_iter();
+    let mut attempts = FuturesUnordered::new();
+    loop {
+        if let Some(nameserver) = unasked.next() {
+            attempts.push(timeout(RELAY_WITHIN, relay(nameserver, query, transport)));
+        }
+
+        let Ok(ended) = timeout(NEXT_NAMESERVER_AFTER, attempts.next()).await else { continue };
+        match ended {
+            Some(Ok(Ok(reply))) => return Some(reply),
+            Some(_) => {}
+            None => return None,
+        }
+    }
+}
+
 async fn relay(nameserver: SocketAddr, query: &[u8], transport: Transport) -> io::Result<Vec<u8>> {
     if transport == Transport::Tcp {
         let mut stream = TcpStream::connect(nameserver).await?;
@@ -254,5 +274,19 @@ mod tests {
         let reply = Packet::parse(&bytes).unwrap();
         assert!(reply.has_flags(PacketFlag::RESPONSE));
         assert_eq!((reply.id(), reply.rcode(), reply.questions.len()), (7, RCODE::Refused, 1));
+    }
+
+    #[tokio::test]
+    async fn the_third_nameserver_is_asked_before_two_silent_ones_have_timed_out() {
+        let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let working = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let servers = [&silent, &silent, &working].map(|socket| socket.local_addr().unwrap());
+        let _server = tokio::spawn(async move {
+            let (_, client) = working.recv_from(&mut [0; 16]).await.unwrap();
+            working.send_to(b"reply", client).await.unwrap();
+        });
+
+        let relayed = relay_to_any(servers.to_vec(), b"query", Transport::Udp);
+        assert_eq!(timeout(Duration::from_secs(5), relayed).await.unwrap().unwrap(), b"reply");
     }
 }
