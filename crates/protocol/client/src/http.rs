@@ -167,15 +167,24 @@ pub(crate) fn request(
     builder.body(Full::new(body)).map_err(|_| TransportError::Address(address.to_owned()))
 }
 
-/// Reads a complete body of at most `bytes_max` bytes.
+/// Reads a complete body of at most `bytes_max` bytes. Fails if nothing arrives for `silence_max`.
 pub(crate) async fn read_body(
     response: Response<Incoming>,
     bytes_max: usize,
-    within: Duration,
+    silence_max: Duration,
 ) -> Result<Bytes, TransportError> {
-    let body = Limited::new(response.into_body(), bytes_max).collect();
-    let collected = timeout(within, body).await.map_err(|_| TransportError::Silent(within))?;
-    collected.map(|all| all.to_bytes()).map_err(|error| TransportError::Body(error.to_string()))
+    let mut body = Limited::new(response.into_body(), bytes_max);
+    let mut received: Vec<u8> = Vec::new();
+    loop {
+        let next =
+            timeout(silence_max, body.frame()).await.map_err(|_| TransportError::Silent(silence_max))?;
+        let Some(frame) = next else { return Ok(received.into()) };
+
+        let frame = frame.map_err(|error| TransportError::Body(error.to_string()))?;
+        if let Some(data) = frame.data_ref() {
+            received.extend_from_slice(data);
+        }
+    }
 }
 
 /// Reads the text of an error response, up to [`REASON_BYTES_MAX`]. Returns the name of the status if there
@@ -209,6 +218,8 @@ fn authority_of(location: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
     use super::*;
 
     #[test]
@@ -234,5 +245,34 @@ mod tests {
         let address = closed.local_addr().unwrap().to_string();
         let error = Connection::open(&Access::default(), MachineRole::Master, &address).await.unwrap_err();
         assert!(!error.may_have_arrived(), "{error}");
+    }
+
+    /// Reads a body of 30 bytes, of which the server sends the first `sent`, one every 50 ms.
+    async fn read_slow_body(sent: usize) -> Result<Bytes, TransportError> {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        // The handle keeps the returned stream open.
+        let _server = tokio::spawn(async move {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            stream.read_u8().await.unwrap();
+            stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 30\r\n\r\n").await.unwrap();
+            for _ in 0..sent {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+                stream.write_u8(0).await.unwrap();
+            }
+            stream
+        });
+
+        let mut connection = Connection::open(&Access::default(), MachineRole::Master, &address).await?;
+        let get = request(Method::GET, &address, "/state", &[], Bytes::new())?;
+        let response = connection.send(get, Duration::from_secs(60)).await?;
+        read_body(response, 100, Duration::from_secs(1)).await
+    }
+
+    #[tokio::test]
+    async fn a_body_may_take_any_time_while_it_advances() {
+        let (slow, stalled) = tokio::join!(read_slow_body(30), read_slow_body(1));
+        assert_eq!(slow.unwrap().len(), 30);
+        assert!(matches!(stalled, Err(TransportError::Silent(_))), "{stalled:?}");
     }
 }

@@ -28,7 +28,7 @@ pub use leader::Delivery;
 
 /// Maximum size of a response in bytes, sufficient for `/state` of a very large cluster.
 const ANSWER_BYTES_MAX: usize = 1 << 30;
-/// Timeout for the head of a response, and again for its body.
+/// Timeout for the head of a response, and again for each part of its body.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 
 /// Timeout for the name of the leader, without the time for DNS. It covers four round trips, and half a
