@@ -31,8 +31,6 @@ const TAR: [&str; 7] = [".tar", ".tgz", ".tar.gz", ".tbz2", ".tar.bz2", ".txz", 
 const EXECUTABLE: u32 = 0o755;
 /// Maximum size of each fetched or unpacked file, in bytes.
 const FILE_BYTES_MAX: u64 = 64 << 30;
-/// Maximum time for one download, in seconds.
-const DOWNLOAD_SECONDS_MAX: &str = "3600";
 
 /// A file could not be fetched.
 #[derive(Debug, thiserror::Error)]
@@ -125,7 +123,7 @@ impl Fetcher<'_> {
         // A `.curlrc` of the task's user could write the password of the proxy to a file.
         curl.args(["--disable", "--fail", "--silent", "--show-error", "--location", "--globoff"]);
         let stall = self.settings.stall_timeout.as_secs().max(1).to_string();
-        curl.args(["--max-time", DOWNLOAD_SECONDS_MAX, "--connect-timeout", &stall]);
+        curl.args(["--connect-timeout", &stall]);
         curl.args(["--speed-limit", "1", "--speed-time", &stall, "--output"]).arg(to);
         // The URI may contain a password, and every user of the machine can read arguments.
         let config = File::from(memfd_create("uri", MemfdFlags::CLOEXEC)?);
