@@ -58,7 +58,7 @@ pub struct View {
     pub tasks: Vec<TaskRow>,
     /// The usage of each role, without its subroles.
     pub role_usage: BTreeMap<Role, Usage>,
-    /// The resources of all agents except unreachable ones.
+    /// The resources of all agents that are not [removed](AgentRow::is_removed).
     pub total: Amounts,
     /// Numbers of agents by state.
     pub agent_counts: BTreeMap<AgentState, usize>,
@@ -81,7 +81,7 @@ pub struct AgentRow {
     pub state: AgentState,
     /// The start of `state` or of the drain, if it is known.
     pub since: Option<WallMillis>,
-    /// For an agent without a link: `Disconnected` or `Unreachable`, and since when.
+    /// For an agent without a link: `Disconnected`, `Unreachable`, or `Down` if it has left, and since when.
     pub(crate) absence: Option<(AgentState, WallMillis)>,
     /// `region/zone`; empty without a fault domain.
     pub zone: String,
@@ -166,7 +166,7 @@ impl AgentRow {
 
     /// Returns true if the masters have removed the agent's resources from the cluster.
     pub fn is_removed(&self) -> bool {
-        matches!(self.absence, Some((AgentState::Unreachable, _)))
+        matches!(self.absence, Some((AgentState::Unreachable | AgentState::Down, _)))
     }
 
     /// The address at which the agent answers, as `host:port`.
@@ -489,10 +489,6 @@ impl View {
             }
         }
 
-        if !matches!(absence, Some((AgentState::Unreachable, _))) {
-            self.total += total;
-        }
-
         let zone = fields::AgentInfo(&agent.spec.info)
             .fault_domain()
             .map(|(region, zone)| shortened(&format!("{region}/{zone}")))
@@ -501,7 +497,7 @@ impl View {
 
         *self.agent_counts.entry(state).or_default() += 1;
         self.agent_positions.insert(agent.id.clone(), self.agents.len());
-        self.agents.push(AgentRow {
+        let row = AgentRow {
             agent: agent.clone(),
             unrestricted_agent: unrestricted_agent.clone(),
             state,
@@ -514,7 +510,12 @@ impl View {
             tasks: 0,
             task_positions: Vec::new(),
             failures: 0,
-        });
+        };
+
+        if !row.is_removed() {
+            self.total += total;
+        }
+        self.agents.push(row);
     }
 
     fn task_row(&self, task: &Arc<Task>, framework: usize, earlier: &EarlierRows<'_>) -> TaskRow {

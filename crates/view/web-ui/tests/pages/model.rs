@@ -51,6 +51,11 @@ fn attach_again(cluster: &mut Cluster, agent: mesarch_types::AgentId) {
     }));
 }
 
+fn detach(cluster: &mut Cluster, agent: mesarch_types::AgentId, has_left: bool) {
+    let link = cluster.state.agent(&agent).expect("the agent is registered").link;
+    cluster.apply(Command::DetachAgent(DetachAgent { agent, link, has_left }));
+}
+
 fn ids(names: &[&str]) -> Vec<String> {
     names.iter().map(|name| (*name).to_owned()).collect()
 }
@@ -523,6 +528,18 @@ fn executors_that_end_at_once_make_an_agent_suspect_until_it_is_out_of_service()
     assert_eq!(codes(&view(&cluster), &healthy()), [Code::AgentFailing]);
     cluster.operate("", Command::DeactivateAgent(DeactivateAgent { agent }));
     assert_eq!(codes(&view(&cluster), &healthy()), []);
+}
+
+#[test]
+fn an_agent_that_has_left_is_not_in_the_total_of_the_cluster() {
+    let mut cluster = Cluster::new();
+    cluster.agent("stays", "z", "cpus:1");
+    let before = view(&cluster).total;
+
+    let agent = cluster.agent("leaves", "z", "cpus:8");
+    detach(&mut cluster, agent, true);
+
+    assert_eq!(view(&cluster).total, before);
 }
 
 #[test]
