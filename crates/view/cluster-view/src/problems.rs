@@ -181,15 +181,42 @@ impl View {
             ),
         };
 
-        let missing = self.agents.iter().filter(|row| is_missing(row.state)).count();
-        if is_missing(state) && missing > 1 && 2 * missing > self.agents.len() {
-            found
-                .remedy
-                .insert_str(0, "Most agents are missing, so check the network of the masters first. ");
+        if is_missing(state)
+            && let Some(advice) = self.advice_on_common_cause()
+        {
+            found.remedy.insert_str(0, &advice);
         }
 
         let since = rows.iter().filter_map(|row| row.since).max();
         Some(about(found, Kind::Agent, rows.iter().map(|row| &row.agent.id), since))
+    }
+
+    /// Says where to look first if the missing agents seem to have a common cause.
+    fn advice_on_common_cause(&self) -> Option<String> {
+        let missing: Vec<_> = self.agents.iter().filter(|row| is_missing(row.state)).collect();
+        if missing.len() < 2 {
+            return None;
+        }
+
+        // Agents that have left or were replaced say nothing about the network.
+        let answering: Vec<_> =
+            self.agents.iter().filter(|row| row.absence.is_none() && row.agent.silence.is_none()).collect();
+        let mut lost_zones: BTreeSet<&str> =
+            missing.iter().map(|row| row.zone.as_str()).filter(|zone| !zone.is_empty()).collect();
+        for row in &answering {
+            lost_zones.remove(row.zone.as_str());
+        }
+
+        if !lost_zones.is_empty() && !answering.is_empty() {
+            let zones = first_few(lost_zones);
+            return Some(format!(
+                "No agent in {zones} answers, so check the power and the network there first. "
+            ));
+        }
+        if missing.len() > answering.len() {
+            return Some("Most agents are missing, so check the network of the masters first. ".to_owned());
+        }
+        None
     }
 
     /// Finds the agents whose newest tasks have all failed.

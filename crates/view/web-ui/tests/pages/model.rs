@@ -543,6 +543,26 @@ fn an_agent_that_has_left_is_not_in_the_total_of_the_cluster() {
 }
 
 #[test]
+fn a_lost_zone_is_named_whatever_its_size() {
+    let remedy = |missing: &[&str], answering: &[&str]| {
+        let mut cluster = Cluster::new();
+        for (number, zone) in missing.iter().chain(answering).enumerate() {
+            let agent = cluster.agent(&format!("host-{number}"), zone, "cpus:1");
+            if number < missing.len() {
+                detach(&mut cluster, agent, false);
+            }
+        }
+        view(&cluster).problems(&healthy()).remove(0).remedy
+    };
+
+    assert!(remedy(&["a", "a"], &["b"]).contains("/a answers"));
+    assert!(remedy(&["a", "a"], &["b", "b", "b"]).contains("/a answers"));
+    assert!(remedy(&["a", "a"], &["a"]).starts_with("Most agents are missing"));
+    assert!(remedy(&["a", "b"], &[]).starts_with("Most agents are missing"));
+    assert!(remedy(&["a", "a"], &["a", "b"]).starts_with("Check the machine"));
+}
+
+#[test]
 fn tasks_that_a_reboot_has_ended_do_not_make_an_agent_suspect() {
     let mut cluster = Cluster::new();
     let [agent, other] = ["a", "b"].map(|host| cluster.agent(host, "z", "cpus:9;mem:999"));
