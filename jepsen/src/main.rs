@@ -35,7 +35,7 @@ mod report;
 mod run;
 mod workloads;
 
-use std::{path::PathBuf, process::ExitCode, time::Duration};
+use std::{ffi::OsString, path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::{CommandFactory, Parser, builder::PossibleValue, error::ErrorKind};
 
@@ -95,6 +95,13 @@ struct Arguments {
     history: Option<PathBuf>,
     #[command(flatten)]
     choices: sickness::Choices,
+}
+
+/// Quotes the arguments after the program's name for a shell. The report shows the arguments as they were
+/// given, so it cannot omit an option.
+fn command_line(arguments: impl Iterator<Item = OsString>) -> String {
+    let words: Vec<String> = arguments.skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
+    shlex::try_join(words.iter().map(String::as_str)).expect("the arguments of a process contain no NUL")
 }
 
 /// The name of a value on the command line.
@@ -231,6 +238,7 @@ fn main() -> ExitCode {
     };
 
     let plan = run::Plan {
+        command_line: command_line(std::env::args_os()),
         is_private,
         workload: arguments.workload,
         reads: arguments.reads,
@@ -321,6 +329,13 @@ fn print_usage(error: &clap::Error) -> ExitCode {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_reported_command_has_every_argument() {
+        let given = ["mesarch-jepsen", "--reads", "lease", "--binary", "old build/mesarch"];
+        let reported = command_line(given.into_iter().map(OsString::from));
+        assert_eq!(reported, "--reads lease --binary 'old build/mesarch'");
+    }
 
     #[test]
     fn impossible_plans_are_rejected_as_usage_errors() {

@@ -41,7 +41,6 @@ use crate::{
         sickness::Choices,
     },
     report::{CheckedProperties, Page, Verdict},
-    value_name,
     workloads::{
         commit_probe::CommitProbe,
         membership, registers, service, stacks,
@@ -66,6 +65,8 @@ const SERVES_WITHIN: Duration = Duration::from_secs(10);
 
 /// Settings of one run.
 pub(crate) struct Plan {
+    /// The arguments that repeat the run.
+    pub(crate) command_line: String,
     pub(crate) workload: Workload,
     pub(crate) reads: Reads,
     pub(crate) nemesis: Nemesis,
@@ -85,25 +86,6 @@ pub(crate) struct Plan {
     pub(crate) history: Option<PathBuf>,
     /// True if the run has its own namespaces, in which it can create a network.
     pub(crate) is_private: bool,
-}
-
-impl Plan {
-    /// The settings as flags of the command line.
-    fn title(&self) -> String {
-        let choices = self.choices.flags();
-        let insecure = if self.is_secure { "" } else { " --insecure" };
-        let faults: String = self.faults.iter().map(|fault| format!(" --fault {fault}")).collect();
-        format!(
-            "--workload {} --nemesis {}{choices} --seed {} --time {} --min-faults {} --masters {} --agents {}{insecure}{faults}",
-            value_name(self.workload),
-            value_name(self.nemesis),
-            self.seed,
-            self.time.as_secs(),
-            self.min_faults,
-            self.masters,
-            self.agents
-        )
-    }
 }
 
 /// Executes one run and returns its verdict.
@@ -276,7 +258,7 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
     }
     let verdict = Verdict::new(plan.nemesis, faults, anomalies, &entries, &checked, (&audit, &usage), kept);
     let page = Page {
-        title: plan.title(),
+        title: plan.command_line,
         verdict: verdict.summary(),
         counts: verdict.counts(),
         entries: &entries,

@@ -159,6 +159,7 @@ fn run(workload: &str, nemesis: &str, seed: u32, seconds: u32) {
     println!("{text}");
     let page = std::fs::read_to_string(history.with_extension("html")).expect("a page beside the history");
     assert!(history.is_file() && page.contains("<svg"), "no history, or no picture of it");
+    assert!(page.contains(&format!("--nemesis {nemesis} --seed {seed}")), "the page has another command");
 }
 
 /// Returns the possible values of an option of `mesarch-jepsen`.

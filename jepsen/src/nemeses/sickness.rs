@@ -80,18 +80,6 @@ pub(crate) struct Choices {
 }
 
 impl Choices {
-    /// The choices as flags of the command line, each with a leading space.
-    pub(crate) fn flags(self) -> String {
-        let flags = [
-            ("target", self.target.map(value_name)),
-            ("delay", self.delay.map(|ms| ms.to_string())),
-            ("firewall", self.firewall.map(value_name)),
-            ("then", self.then.map(value_name)),
-            ("lasts", self.lasts.map(|seconds| seconds.to_string())),
-        ];
-        flags.into_iter().filter_map(|(name, value)| Some(format!(" --{name} {}", value?))).collect()
-    }
-
     /// Returns the first flag that does not fit this nemesis.
     pub(crate) fn unused_by(self, nemesis: Nemesis) -> Option<&'static str> {
         let is_mixed = nemesis == Nemesis::Sick;
