@@ -39,7 +39,7 @@ use std::{ffi::OsString, path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::{CommandFactory, Parser, builder::PossibleValue, error::ErrorKind};
 
-use cluster::network;
+use cluster::{network, zones};
 use nemeses::{Nemesis, sickness};
 use report::Verdict;
 use workloads::{service, stacks, tasks::TaskVariant};
@@ -71,10 +71,10 @@ struct Arguments {
     /// Minimum number of faults; the run continues after --time until it has injected them
     #[arg(long, default_value_t = 0, value_name = "N")]
     min_faults: usize,
-    /// Number of masters [default: 3, or 1 for pause-single-master]
+    /// Number of masters [default: 3; 1 for pause-single-master; 5 for lose-zone]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=9))]
     masters: Option<u16>,
-    /// Number of agents [default: 2, or 3 for the workload service]
+    /// Number of agents [default: 2; 3 for the workload service; 5 for lose-zone]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=20))]
     agents: Option<u16>,
     /// Network in which the nodes run
@@ -128,7 +128,10 @@ enum Workload {
 
 impl Workload {
     /// Number of agents, unless the user chooses another number.
-    fn default_agents(self) -> u16 {
+    fn default_agents(self, nemesis: Nemesis) -> u16 {
+        if nemesis == Nemesis::LoseZone {
+            return zones::AGENTS;
+        }
         if self == Self::Service { SERVICE_AGENTS_MIN } else { 2 }
     }
 }
@@ -249,7 +252,7 @@ fn main() -> ExitCode {
         min_faults: arguments.min_faults,
         time: Duration::from_secs(arguments.time),
         masters: arguments.masters.unwrap_or(arguments.nemesis.default_masters()).into(),
-        agents: arguments.agents.unwrap_or(arguments.workload.default_agents()).into(),
+        agents: arguments.agents.unwrap_or(arguments.workload.default_agents(arguments.nemesis)).into(),
         binary: arguments.binary,
         faults: arguments.faults,
         history: arguments.history,
@@ -295,7 +298,7 @@ fn validate(arguments: Arguments) -> Result<Arguments, clap::Error> {
         "--workload: stacks allows only signals, transfers, partitions, distance and power losses of masters\n"
             .to_owned()
     } else if is_service && !service::allows(nemesis) {
-        "--workload: service allows only faults of workers, losses of the leader or the quorum, and distance\n".to_owned()
+        "--workload: service allows only faults of workers, losses of a zone, the leader or the quorum, and distance\n".to_owned()
     } else if !is_service && nemesis.needs_service() {
         "--workload: this fault needs the workload service\n".to_owned()
     } else if is_service && arguments.agents.is_some_and(|agents| agents < SERVICE_AGENTS_MIN) {
@@ -308,6 +311,8 @@ fn validate(arguments: Arguments) -> Result<Arguments, clap::Error> {
         "--insecure: this fault needs TLS and credentials\n".to_owned()
     } else if nemesis.needs_security() && arguments.workload == Workload::Membership {
         "--workload: no master may join while this fault replaces the CA\n".to_owned()
+    } else if nemesis == Nemesis::LoseZone && arguments.workload == Workload::Membership {
+        "--workload: no other master may join or leave during this fault\n".to_owned()
     } else if let Some(flag) = arguments.choices.unused_by(nemesis) {
         format!("{flag}: this fault does not allow this setting\n")
     } else {
@@ -351,6 +356,8 @@ mod tests {
             ("rolling", "2", false),
             ("kill-agent", "1", true),
             ("mix", "2", false),
+            ("lose-zone", "4", false),
+            ("lose-zone", "5", true),
             ("pause-single-master", "1", true),
             ("pause-single-master", "3", false),
         ] {

@@ -33,6 +33,7 @@ use crate::{
         engines::Engines,
         faulty_hosts::FaultyHosts,
         network::Network,
+        zones::Zones,
     },
     history::{self, Entry, Event, Kind, Recorder, TaskRunCounts},
     nemeses::{
@@ -139,6 +140,9 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
         ..settings(&plan, hosts)
     };
     settings.node_flags.extend(engines.iter().flat_map(Engines::flags));
+    if plan.nemesis == Nemesis::LoseZone {
+        settings.node_flags.extend(Zones { masters: plan.masters, agents: plan.agents }.flags());
+    }
     let mut cluster =
         Cluster::start(plan.masters, plan.agents, settings).await.context("cannot start the cluster")?;
     let admin = Admin::of(&cluster)?;
@@ -194,6 +198,7 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
         agent_disks: agent_disks.as_ref(),
         hosts: faulty_hosts.as_ref(),
         dns: dns.as_ref(),
+        workload: plan.workload,
         admin: &admin,
         commit_probe: &commit_probe,
         phase: Phase::default(),

@@ -62,6 +62,8 @@ mod long {
         #[test] fn register_bridge() { "register", "bridge", 1, 15 }
         #[test] fn stale_reads_one_way() { "stale-reads", "one-way", 13, 15 }
         #[test] fn launch_agents_only() { "launch", "agents-only", 14, 15 }
+        #[test] fn register_lose_zone() { "register", "lose-zone --target leader --min-faults 2", 112, 4 }
+        #[test] fn launch_lose_zone() { "launch", "lose-zone --min-faults 2", 113, 4 }
         #[test] fn register_flapping() { "register", "flapping", 1, 15 }
         #[test] fn register_loss() { "register", "loss", 15, 15 }
         #[test] fn register_refuse_leader() { "register", "refuse-leader", 17, 15 }
@@ -102,6 +104,8 @@ mod long {
         #[test] fn service_stop_engine() { "service", "stop-engine", 104, 4 }
         #[test] fn service_pause_engine() { "service", "pause-engine", 105, 4 }
         #[test] fn service_flush_rules() { "service", "flush-rules", 106, 4 }
+        #[test] fn service_lose_zone() { "service", "lose-zone --target follower", 114, 4 }
+        #[test] fn service_lose_zone_with_leader() { "service", "lose-zone --target leader", 115, 4 }
         // These faults must replace no instance.
         #[test] fn service_kill_leader() { "service", "kill-leader", 107, 15 }
         #[test] fn service_pause_leader() { "service", "pause-leader", 108, 15 }

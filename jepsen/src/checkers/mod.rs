@@ -100,7 +100,8 @@ pub(crate) enum Promise {
     /// Requests to a service fail only shortly after a fault of a worker, or at the port of this worker. An
     /// agent that is cut from the masters closes its port.
     ServesClients,
-    /// After a fault of a worker, all replicas of a service serve again in time.
+    /// After a fault of a worker, all replicas of a service serve again in time. After the return of the
+    /// worker, no surplus instance serves.
     RepairsService,
     /// No instance is replaced unless a fault has made it unusable.
     KeepsInstances,

@@ -32,12 +32,12 @@ pub(crate) enum Reply {
     Failed(String),
 }
 
-/// A fault of a worker.
+/// A fault of one worker, or of all workers in a zone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct WorkerFault {
     pub(crate) nemesis: Nemesis,
-    pub(crate) agent: IpAddr,
-    /// The instances on this agent before the fault.
+    pub(crate) agents: Vec<IpAddr>,
+    /// The instances on these agents before the fault.
     pub(crate) instances: Vec<Instance>,
 }
 
@@ -76,6 +76,8 @@ impl Impact {
         let (fails_for_s, own_port, replaces, repaired_within_s) = match nemesis {
             // A replacement that waits until the agent is unreachable, after 75 s, is too late.
             Nemesis::AgentPowerLoss => (10, OwnPort::Fails, true, 45),
+            // A new leader waits for 15 s. The 75 s for which a silent majority is excused are too late.
+            Nemesis::LoseZone => (10, OwnPort::Fails, true, 60),
             Nemesis::CutAgent => (0, OwnPort::Closes, true, 90),
             // The ports of a stopped agent close when its routes are outdated.
             Nemesis::TermAgent => (0, OwnPort::Fails, false, 30),
@@ -104,6 +106,8 @@ struct Period<'a> {
     own_port_closed: Option<Duration>,
     /// The instances that have served, without those that the fault must replace.
     instances: BTreeSet<&'a Instance>,
+    /// All instances that have served since the worker was back.
+    instances_since_back: BTreeSet<&'a Instance>,
     served: usize,
     failed: usize,
     /// The failed requests that the impact does not permit.
@@ -113,11 +117,13 @@ struct Period<'a> {
 impl<'a> Period<'a> {
     fn name(&self) -> String {
         let Some(fault) = self.fault else { return "no fault of a worker".to_owned() };
-        format!("{} on {} (from {:.1} s on)", value_name(fault.nemesis), fault.agent, self.from.as_secs_f64())
+        let agents: Vec<String> = fault.agents.iter().map(IpAddr::to_string).collect();
+        let agents = agents.join(", ");
+        format!("{} on {agents} (from {:.1} s on)", value_name(fault.nemesis), self.from.as_secs_f64())
     }
 
     fn has_fault(&self, agent: IpAddr) -> bool {
-        self.fault.is_some_and(|fault| fault.agent == agent)
+        self.fault.is_some_and(|fault| fault.agents.contains(&agent))
     }
 
     fn may_fail(&self, sent: Duration, through: IpAddr) -> bool {
@@ -147,6 +153,10 @@ impl<'a> Period<'a> {
 
     fn record_success(&mut self, sent: Duration, elapsed: Duration, instance: &'a Instance) {
         self.served += 1;
+        if self.back.is_some_and(|back| sent >= self.from + back) {
+            self.instances_since_back.insert(instance);
+        }
+
         let is_lost =
             self.impact.replaces && self.fault.is_some_and(|fault| fault.instances.contains(instance));
         if is_lost || sent < self.from {
@@ -184,6 +194,10 @@ impl<'a> Period<'a> {
                 Promise::KeepsInstances,
                 format!("a healthy instance was replaced: {:?}", self.instances),
             ));
+        }
+        if self.instances_since_back.len() > REPLICAS {
+            let seen = format!("a surplus instance served after the return: {:?}", self.instances_since_back);
+            found.push((Promise::RepairsService, seen));
         }
 
         found.into_iter().map(|(promise, seen)| Anomaly { promise, about: self.name(), seen }).collect()
@@ -246,8 +260,8 @@ mod tests {
     use crate::history::Kind;
 
     /// Checks a history of steps `SECOND WHAT`. The instances `a`, `b` and `c` have served before it, and the
-    /// fault hits agent 1 with `a`. WHAT is `fault`, `back`, `stuck`, an instance that serves, or `fails` or
-    /// `refused` with an agent.
+    /// fault hits agent 1 with `a`, and agent 3. WHAT is `fault`, `back`, `stuck`, an instance that serves,
+    /// or `fails` or `refused` with an agent.
     fn broken_promises(nemesis: Nemesis, steps: &str) -> Vec<Promise> {
         let agent = |number: &str| IpAddr::from([10, 0, 0, number.parse::<u8>().unwrap()]);
         let instance = |id: &str| Instance { agent: agent("1"), id: id.to_owned() };
@@ -258,7 +272,7 @@ mod tests {
             let event = match words[1] {
                 "fault" => Event::WorkerFaultBegins(WorkerFault {
                     nemesis,
-                    agent: agent("1"),
+                    agents: vec![agent("1"), agent("3")],
                     instances: vec![instance("a")],
                 }),
                 "back" => Event::WorkerFaultEnded,
@@ -293,6 +307,21 @@ mod tests {
             ("60 b", "60 stuck", Promise::ComesBack),
         ];
         assert_cases(Nemesis::AgentPowerLoss, clean, &cases);
+    }
+
+    #[test]
+    fn a_lost_zone_is_replaced_while_it_is_away_and_leaves_no_surplus() {
+        let clean = "1 fault;2 a;3 b;3 c;20 d;40 fails 1;40 fails 3;92 a;93 d;95 back;96 a;96 b;96 c";
+        let cases = [
+            ("20 d;", "", Promise::RepairsService),
+            ("92 a", "92 e", Promise::KeepsInstances),
+            ("40 fails 3", "40 fails 2", Promise::ServesClients),
+            ("96 c", "96 c;97 fails 3", Promise::ServesClients),
+            ("96 c", "96 c;97 d", Promise::RepairsService),
+        ];
+        assert_cases(Nemesis::LoseZone, clean, &cases);
+        // Either the returned instance or its replacement may stay.
+        assert_cases(Nemesis::LoseZone, &clean.replace("96 a", "96 d"), &[]);
     }
 
     #[test]

@@ -15,6 +15,7 @@
 //! | [`faulty_hosts`] | wrong clocks and slow syncs |
 //! | [`boot_ids`] | simulated reboots of the agents' machines |
 //! | [`engines`] | a Docker Engine for each agent |
+//! | [`zones`] | the zone of each master and agent |
 
 pub(crate) mod admin;
 pub(crate) mod boot_ids;
@@ -26,3 +27,4 @@ pub(crate) mod faulty_hosts;
 pub(crate) mod firewall;
 pub(crate) mod network;
 pub(crate) mod packet_proxy;
+pub(crate) mod zones;

@@ -10,7 +10,7 @@ use tokio::{
 
 use crate::{
     checkers::liveness::COMMIT_WITHIN,
-    cluster::disk::Health,
+    cluster::{disk::Health, zones},
     nemeses::{
         faults::{FaultContext, RunError, wait_for_leader},
         partition::Partition,
@@ -80,6 +80,8 @@ pub(crate) enum Nemesis {
     OneWay,
     /// Partition between all agents and all masters
     AgentsOnly,
+    /// Partition between a zone, with two of five masters and most agents, and the two other zones
+    LoseZone,
     /// Repeated short partitions between the leader and all other nodes
     Flapping,
     /// Loss of a fifth of all packets between nodes
@@ -170,8 +172,8 @@ pub(crate) enum Nemesis {
     /// A random partition or packet loss each time, chosen by the seed
     Cuts,
     /// A random fault each time, chosen by the seed from all others except `disorder`, `one-way-firewalls`
-    /// and those of disks, security, workers and sick parts; on loopback only faults that need no private
-    /// network
+    /// and those of disks, security, workers, zones and sick parts; on loopback only faults that need no
+    /// private network
     Mix,
 }
 
@@ -313,7 +315,7 @@ impl Nemesis {
         self.cuts()
             || self.is_sickness() && !needs_only_loopback
             || self.breaks_disks()
-            || self == Nemesis::OneWayFirewalls
+            || matches!(self, Nemesis::OneWayFirewalls | Nemesis::LoseZone)
             || PRIVATE.contains(&self)
             || OF_AGENT_DISKS.contains(&self)
             || self.needs_packet_proxy()
@@ -402,6 +404,7 @@ impl Nemesis {
             | Nemesis::SilentFrameworks
             | Nemesis::Sick
             | Nemesis::Mix => 3,
+            Nemesis::LoseZone => zones::MASTERS,
         }
     }
 
@@ -419,7 +422,7 @@ impl Nemesis {
 
     /// Number of masters, unless the user chooses another number.
     pub(crate) fn default_masters(self) -> u16 {
-        if self == Nemesis::PauseSingleMaster { 1 } else { 3 }
+        if self == Nemesis::PauseSingleMaster { 1 } else { self.masters_min().max(3) }
     }
 
     /// Returns true if the fault takes back changes that were acknowledged. Only the checkers for tasks allow
@@ -520,6 +523,7 @@ impl Nemesis {
                 let nodes = (context.cluster.masters.len(), context.cluster.agents.len());
                 context.cut(Partition::choose(self, nodes, leader, random)).await
             }
+            Nemesis::LoseZone => context.lose_zone(choices.target, random).await,
             Nemesis::Flapping => context.flap(leader, random).await,
             Nemesis::RefuseLeader => context.refuse(leader, random).await,
             Nemesis::OneWayFirewalls => context.block_one_way(leader, follower, random).await,

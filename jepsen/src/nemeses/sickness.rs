@@ -61,9 +61,10 @@ pub(crate) enum Then {
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 #[command(next_help_heading = "Faults of a sick part, from slow-disk to sick [default: chosen by the seed]")]
 pub(crate) struct Choices {
-    /// Nodes that the fault hits; for silent-frameworks, `all` means twenty frameworks instead of one
+    /// Nodes that the fault hits; for silent-frameworks, `all` means twenty frameworks instead of one; for
+    /// lose-zone, `leader` or `follower` says whether the leader is in the zone
     #[arg(long)]
-    target: Option<Target>,
+    pub(crate) target: Option<Target>,
     /// Additional time of each sync, DNS answer or round trip, in milliseconds
     #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(1..=20_000))]
     delay: Option<u64>,
@@ -83,8 +84,9 @@ impl Choices {
     /// Returns the first flag that does not fit this nemesis.
     pub(crate) fn unused_by(self, nemesis: Nemesis) -> Option<&'static str> {
         let is_mixed = nemesis == Nemesis::Sick;
+        let fits_zone = nemesis == Nemesis::LoseZone && self.target != Some(Target::All);
         let flags = [
-            ("--target", self.target.is_some(), nemesis.is_sickness()),
+            ("--target", self.target.is_some(), nemesis.is_sickness() || fits_zone),
             ("--delay", self.delay.is_some(), !delays_ms(nemesis).is_empty()),
             ("--firewall", self.firewall.is_some(), is_mixed || can_reject(nemesis)),
             ("--then", self.then.is_some(), is_mixed || self.then.is_some_and(|then| allows(nemesis, then))),

@@ -40,9 +40,12 @@ const AFTERMATH: Duration = Duration::from_secs(25);
 
 /// Returns true if the checker knows the effect of the fault on clients.
 pub(crate) fn allows(nemesis: Nemesis) -> bool {
-    use Nemesis::{Distant, KillAll, KillLeader, PauseLeader, Rolling};
+    use Nemesis::{Distant, KillAll, KillLeader, LoseZone, PauseLeader, Rolling};
     nemesis.needs_service()
-        || matches!(nemesis, Nemesis::None | KillLeader | KillAll | PauseLeader | Rolling | Distant)
+        || matches!(
+            nemesis,
+            Nemesis::None | KillLeader | KillAll | PauseLeader | Rolling | Distant | LoseZone
+        )
 }
 
 fn compose_file(in_containers: bool) -> String {

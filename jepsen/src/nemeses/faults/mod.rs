@@ -1,7 +1,7 @@
 //! The actions that inject faults into a cluster, and the checks that the cluster has recovered.
 //!
 //! [`FaultContext`] has one method for each fault. Methods for partitions, disks, clocks, members,
-//! security, sick parts and workers are in the submodules.
+//! security, sick parts, workers and zones are in the submodules.
 
 mod agents;
 mod bit_flips;
@@ -17,6 +17,7 @@ mod sickness;
 mod silent_frameworks;
 mod single_master;
 mod workers;
+mod zones;
 
 use std::time::Duration;
 
@@ -27,6 +28,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::{
+    Workload,
     checkers::liveness::{COMMIT_WITHIN, Phase},
     cluster::{
         admin::Admin,
@@ -76,6 +78,7 @@ pub(crate) struct FaultContext<'a> {
     pub(crate) boots: Option<&'a BootIds>,
     /// The Docker Engines; `None` if the agents have none of their own.
     pub(crate) engines: Option<&'a mut Engines>,
+    pub(crate) workload: Workload,
     pub(crate) admin: &'a Admin,
     pub(crate) recorder: &'a Recorder,
     pub(crate) commit_probe: &'a CommitProbe,

@@ -1,10 +1,10 @@
 //! The faults of the workload `service`: a lost or sick worker, and a long time without a quorum.
 
-use std::{fs, net::IpAddr, time::Duration};
+use std::{collections::BTreeSet, fs, net::IpAddr, os::unix::fs::MetadataExt, time::Duration};
 
 use anyhow::{Context, anyhow, bail, ensure};
 use futures::future::OptionFuture;
-use mesarch_testkit::lab::network;
+use mesarch_testkit::{lab::network, wait_for};
 use rand::{rngs::StdRng, seq::IteratorRandom};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::sleep;
@@ -13,7 +13,7 @@ use super::{FaultContext, RunError};
 use crate::{
     checkers::{
         diagnosis::Diagnosis,
-        service::{Impact, Instance, WorkerFault},
+        service::{Impact, Instance, REPLICAS, WorkerFault},
     },
     cluster::{engines::Engines, network::Rule},
     history::{Event, Kind},
@@ -53,10 +53,31 @@ impl FaultContext<'_> {
         self.repair_worker(nemesis, &victim).await?;
 
         self.wait_for_agents().await?;
+        self.end_worker_fault().await?;
+        Ok(format!("{} on {}", value_name(nemesis), self.cluster.agents[victim.agent].name))
+    }
+
+    /// Waits until the service is healthy, and records that no request may fail any more.
+    pub(super) async fn end_worker_fault(&self) -> Result<(), RunError> {
         service::wait_until_healthy(self.cluster).await.map_err(RunError::Cluster)?;
         self.recorder.record(Kind::Info, Event::WorkerFaultEnded);
         Diagnosis::Healthy.observe("recovery", self.admin, self.recorder).await;
-        Ok(format!("{} on {}", value_name(nemesis), self.cluster.agents[victim.agent].name))
+        Ok(())
+    }
+
+    /// Waits until the agents run exactly the replicas of the service. It counts processes, because neither
+    /// clients nor masters see an instance that the cluster has forgotten.
+    pub(super) async fn wait_until_only_replicas_run(&self) -> Result<(), RunError> {
+        let first = self.cluster.masters.len();
+        let what = format!("exactly {REPLICAS} instances to run on the agents");
+        let counted = wait_for(&what, async || {
+            let mut running = 0;
+            for node in first..first + self.cluster.agents.len() {
+                running += count_instances(node).ok()?;
+            }
+            (running == REPLICAS).then_some(())
+        });
+        counted.await.map_err(RunError::Cluster)
     }
 
     /// Kills all followers for a minute. The leader keeps running, and must not blame the agents for this
@@ -89,7 +110,8 @@ impl FaultContext<'_> {
 
     /// Injects a fault, and watches `mesarch status` while the fault lasts.
     async fn inject_and_observe(&mut self, nemesis: Nemesis, victim: &Victim) -> Result<(), RunError> {
-        let fault = WorkerFault { nemesis, agent: victim.address, instances: victim.instances.clone() };
+        let fault =
+            WorkerFault { nemesis, agents: vec![victim.address], instances: victim.instances.clone() };
         self.recorder.record(Kind::Info, Event::WorkerFaultBegins(fault));
         self.inject_into_worker(nemesis, victim).await.map_err(RunError::Harness)?;
 
@@ -175,15 +197,22 @@ fn culprit(nemesis: Nemesis, agent: IpAddr) -> Option<Diagnosis> {
     Some(Diagnosis::Culprit { code, name })
 }
 
+/// Counts the web servers on a node by their sandboxes, because a server forks for each request.
+fn count_instances(node: usize) -> anyhow::Result<usize> {
+    let servers = network::processes(node)?.into_iter().filter(|pid| has_name(*pid, WEB_SERVER));
+    let sandboxes = servers.filter_map(|pid| fs::metadata(format!("/proc/{pid}/cwd")).ok());
+    Ok(sandboxes.map(|sandbox| sandbox.ino()).collect::<BTreeSet<u64>>().len())
+}
+
+fn has_name(pid: Pid, name: &str) -> bool {
+    fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|own| own.trim_end() == name)
+}
+
 /// Sends a signal to the processes on a node that have this name, or to all. Fails if there is none.
 fn signal_processes(node: usize, name: Option<&str>, signal: Signal) -> anyhow::Result<()> {
-    let has_name = |pid: &Pid| {
-        let own = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-        name.is_none_or(|name| own.trim_end() == name)
-    };
-
     // A process may have ended since it was listed.
-    let pids = network::processes(node)?.into_iter().filter(has_name);
+    let pids =
+        network::processes(node)?.into_iter().filter(|pid| name.is_none_or(|name| has_name(*pid, name)));
     let signalled = pids.filter(|pid| kill_process(*pid, signal).is_ok()).count();
     ensure!(signalled > 0, "node {} has no process with the name {name:?}", node + 1);
     Ok(())
