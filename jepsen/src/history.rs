@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use crate::checkers::{
     diagnosis::Diagnosis,
     liveness::Phase,
+    lost_entries::ResetOutcome,
     service::{Reply, WorkerFault},
 };
 
@@ -69,6 +70,10 @@ pub(crate) enum Event {
     AgentDiskFree,
     /// All masters have ended, and others continue from a backup. They forget everything that came after it.
     Restored,
+    /// A fault changes files that this master has synced, so it may lose confirmed entries.
+    DiskAltered { master: String },
+    /// A master was started on an older copy of its disk.
+    StartedAfterReset { master: String, outcome: ResetOutcome },
     /// The cluster completed an operation; `after` is the time since the end of the fault.
     ClusterRecovered { after: Duration },
     /// The faults change, and with them the time within which the cluster must commit.
@@ -347,6 +352,10 @@ fn describe(event: &Event) -> (&'static str, String) {
         Event::AgentDiskFull => ("agent-disk-full", "nil".to_owned()),
         Event::AgentDiskFree => ("agent-disk-free", "nil".to_owned()),
         Event::Restored => ("restored", "nil".to_owned()),
+        Event::DiskAltered { master } => ("disk-altered", format!("{master:?}")),
+        Event::StartedAfterReset { master, outcome } => {
+            ("started-after-reset", format!("[{master:?} \"{outcome:?}\"]"))
+        }
         Event::MasterEnds { node } => ("ends", format!("{node:?}")),
         Event::ClusterRecovered { after } => ("serves", after.as_millis().to_string()),
         Event::Phase(Phase { name, commit_within }) => {

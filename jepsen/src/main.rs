@@ -311,7 +311,9 @@ fn validate(arguments: Arguments) -> Result<Arguments, clap::Error> {
         "--insecure: this fault needs TLS and credentials\n".to_owned()
     } else if nemesis.needs_security() && arguments.workload == Workload::Membership {
         "--workload: no master may join while this fault replaces the CA\n".to_owned()
-    } else if nemesis == Nemesis::LoseZone && arguments.workload == Workload::Membership {
+    } else if matches!(nemesis, Nemesis::LoseZone | Nemesis::ResetDisk)
+        && arguments.workload == Workload::Membership
+    {
         "--workload: no other master may join or leave during this fault\n".to_owned()
     } else if let Some(flag) = arguments.choices.unused_by(nemesis) {
         format!("{flag}: this fault does not allow this setting\n")
@@ -356,6 +358,7 @@ mod tests {
             ("rolling", "2", false),
             ("kill-agent", "1", true),
             ("mix", "2", false),
+            ("reset-disk", "2", false),
             ("lose-zone", "4", false),
             ("lose-zone", "5", true),
             ("pause-single-master", "1", true),

@@ -24,6 +24,7 @@ use crate::{
         diagnosis::{self, Diagnosis},
         disk_audit, leaks,
         liveness::{self, Phase},
+        lost_entries,
     },
     cluster::{
         admin::Admin,
@@ -239,6 +240,9 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
             anomalies.push(recovery_anomaly(&error));
         }
     }
+    for master in cluster.masters.iter().chain(&cluster.replaced) {
+        anomalies.extend(lost_entries::false_alarm(&entries, &master.name, &master.log()));
+    }
     anomalies.extend(leaks::processes(&cluster).await);
     let usage = leaks::memory(&cluster);
     let audit =
@@ -304,6 +308,7 @@ fn run_checkers(plan: &Plan, entries: &[Entry], marks: &Path) -> (Vec<Anomaly>, 
     let mut anomalies: Vec<Anomaly> = entries.iter().filter_map(late_recovery).collect();
     anomalies.extend(liveness::check(entries));
     anomalies.extend(diagnosis::check(entries));
+    anomalies.extend(lost_entries::check(entries));
 
     let checked = match plan.workload {
         Workload::Tasks(variant) => {

@@ -56,6 +56,9 @@ mod long {
         #[test] fn stale_reads_term_follower() { "stale-reads", "term-follower", 23, 15 }
         #[test] fn register_transfer() { "register", "transfer", 24, 15 }
         #[test] fn register_flip_bit() { "register", "flip-bit", 2, 15 }
+        // An unplanned election can hide a reset, so each run has several.
+        #[test] fn register_reset_disk() { "register", "reset-disk --min-faults 3", 116, 4 }
+        #[test] fn launch_reset_disk_of_five() { "launch", "reset-disk --masters 5 --min-faults 3", 117, 4 }
         #[test] fn updates_kill_agent() { "updates", "kill-agent", 25, 15 }
         #[test] fn launch_reboot_agent() { "launch", "reboot-agent", 18, 15 }
         #[test] fn register_halves() { "register", "halves", 1, 15 }

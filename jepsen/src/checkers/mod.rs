@@ -16,6 +16,7 @@
 //! | [`liveness`] | in every run: the cluster commits during faults, with few elections |
 //! | [`diagnosis`] | in every run: `mesarch status` names the sick part |
 //! | [`disk_audit`] | in every run: all masters hold the same log and state |
+//! | [`lost_entries`] | in every run: a master stops if it has lost confirmed entries, and only then |
 //! | [`leaks`] | in every run: memory and disk use are bounded, and no executor remains |
 
 pub(crate) mod diagnosis;
@@ -23,6 +24,7 @@ pub(crate) mod disk_audit;
 pub(crate) mod leaks;
 mod linearizability;
 pub(crate) mod liveness;
+pub(crate) mod lost_entries;
 pub(crate) mod membership;
 pub(crate) mod registers;
 pub(crate) mod service;
@@ -73,6 +75,9 @@ pub(crate) enum Promise {
     StaleAsItSays,
     /// The masters' disks hold the same log, with one leader in each term, and the same state at each index.
     OneLog,
+    /// A master stops permanently if it has lost entries that it had confirmed to the current leader. No
+    /// master with intact files reports such a loss.
+    DetectsLostEntries,
     /// The memory and disk use of masters is bounded, and no executor outlives its tasks.
     Bounded,
     /// The cluster recovers after every fault. Until then, only processes that the fault hits may end.

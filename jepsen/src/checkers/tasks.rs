@@ -89,6 +89,8 @@ pub(crate) fn check(entries: &[Entry], marks: &TaskRunCounts) -> Vec<Anomaly> {
             | Event::Reconcile { .. }
             | Event::Fault { .. }
             | Event::MasterEnds { .. }
+            | Event::DiskAltered { .. }
+            | Event::StartedAfterReset { .. }
             | Event::ClusterRecovered { .. }
             | Event::Phase(_)
             | Event::Committed { .. }

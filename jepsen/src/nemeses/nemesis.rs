@@ -53,6 +53,8 @@ pub(crate) enum Nemesis {
     Replace,
     /// Bit flip on the disk of a stopped master, which is replaced by a new master in the end
     FlipBit,
+    /// Reset of a follower to an older copy of its disk; it must stop, and a new master replaces it
+    ResetDisk,
     /// Jump of a node's wall clock by up to ten years, and back; the leader may be killed meanwhile
     Clocks,
     /// SIGKILL of an agent, which restarts
@@ -167,7 +169,7 @@ pub(crate) enum Nemesis {
     LoseQuorum,
     /// A random fault of a cluster with TLS and credentials each time, chosen by the seed
     Security,
-    /// A random disk fault each time, chosen by the seed
+    /// A random disk fault each time, except `flip-bit` and `reset-disk`, chosen by the seed
     Disks,
     /// A random partition or packet loss each time, chosen by the seed
     Cuts,
@@ -370,6 +372,7 @@ impl Nemesis {
             | Nemesis::Rolling
             | Nemesis::Replace
             | Nemesis::FlipBit
+            | Nemesis::ResetDisk
             | Nemesis::Clocks
             | Nemesis::KillAgentAndLeader
             | Nemesis::IsolateLeader
@@ -504,6 +507,7 @@ impl Nemesis {
                     _ => context.replace(master, random.random_bool(0.5)).await,
                 }
             }
+            Nemesis::ResetDisk => context.reset_disk(follower).await,
             Nemesis::Clocks => context.jump_clock(leader, random).await,
             Nemesis::KillAgent => context.kill_agent(agent, None).await,
             Nemesis::KillAgentAndLeader => context.kill_agent(agent, Some(leader)).await,

@@ -6,7 +6,7 @@ use mesarch_client::v1::TaskState;
 
 use crate::{
     checkers::{
-        Anomaly, disk_audit::AuditResult, leaks::PeakUsage, liveness, service::ServiceCounts,
+        Anomaly, disk_audit::AuditResult, leaks::PeakUsage, liveness, lost_entries, service::ServiceCounts,
         stacks::StackCounts,
     },
     history::{Entry, Event, Kind, Op, Step},
@@ -60,7 +60,10 @@ impl Verdict {
         let counts = Counts::of(entries);
         let inconclusive = match faults {
             0 if nemesis != Nemesis::None => Some("no fault was injected".to_owned()),
-            _ => counts.inconclusive(checked).or_else(|| liveness::inconclusive(entries)),
+            _ => counts
+                .inconclusive(checked)
+                .or_else(|| liveness::inconclusive(entries))
+                .or_else(|| lost_entries::inconclusive(entries)),
         };
 
         let mut lines = vec![format!("faults {faults}")];

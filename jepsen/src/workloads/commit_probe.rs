@@ -6,9 +6,9 @@
 use std::{sync::Arc, time::Duration};
 
 use mesarch_client::{Access, MachineRole};
-use mesarch_testkit::{Cluster, RawHttp};
+use mesarch_testkit::{Cluster, RawHttp, wait_for};
 use parking_lot::Mutex;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::{
     task::JoinSet,
     time::{sleep, timeout},
@@ -75,6 +75,20 @@ impl CommitProbe {
         record_terms(&self.shared).await;
     }
 
+    /// Commits one more change, through any master.
+    pub(crate) async fn commit(&self) -> anyhow::Result<()> {
+        let call = change();
+        wait_for("a commit", async || {
+            for master in &self.shared.masters {
+                if let client::Answer::Done(_) = client::post(&self.shared.access, master, "", &call).await {
+                    return Some(());
+                }
+            }
+            None
+        })
+        .await
+    }
+
     /// Ends the probe, and with it the last phase.
     pub(crate) async fn end(mut self) {
         self.record_terms().await;
@@ -121,13 +135,16 @@ async fn write_to(shared: Arc<Shared>, master: String) {
     }
 }
 
+/// The empty schedule is committed and audited, but affects no workload. A weight would invalidate planned
+/// offers.
+fn change() -> Value {
+    json!({ "type": "UPDATE_MAINTENANCE_SCHEDULE", "update_maintenance_schedule": { "schedule": {} } })
+}
+
 /// Sends one change, and records its commit. `idle` keeps the connection for the next request, because a TLS
 /// handshake for each one would load the machine.
 async fn write(shared: Arc<Shared>, master: String, idle: Arc<Mutex<Option<RawHttp>>>) -> anyhow::Result<()> {
-    // The empty schedule is committed and audited, but affects no workload. A weight would invalidate planned
-    // offers.
-    let call =
-        json!({ "type": "UPDATE_MAINTENANCE_SCHEDULE", "update_maintenance_schedule": { "schedule": {} } });
+    let call = change();
     let access = &shared.access;
     let sent = shared.recorder.now();
 

@@ -14,6 +14,10 @@ use rand::{Rng, rngs::StdRng};
 use tokio::time::sleep;
 
 use super::{FaultContext, RunError, wait_for_leader};
+use crate::{
+    checkers::lost_entries::reports_loss,
+    history::{Event, Kind},
+};
 
 /// Part of the message that a master prints if its data is damaged.
 const ADVICE: &str = "new id and an empty directory";
@@ -28,6 +32,7 @@ impl FaultContext<'_> {
     pub(crate) async fn flip_bit(&mut self, master: usize, random: &mut StdRng) -> Result<String, RunError> {
         self.kill(master)?;
         wait_for_leader(self.cluster, &[master]).await?;
+        self.recorder.record(Kind::Info, Event::DiskAltered { master: self.name(master) });
         let flipped = flip(&self.cluster.data_dir(master), random).map_err(RunError::Harness)?;
         self.cluster.masters[master].start().map_err(RunError::Harness)?;
 
@@ -51,7 +56,8 @@ impl FaultContext<'_> {
                 let tail = self.cluster.masters[master].log_tail();
                 let dir = self.cluster.data_dir(master);
                 let has_advice = tail.contains(&dir.display().to_string()) && tail.contains(ADVICE);
-                if status.success() || !has_advice {
+                // Damage at the end of the log may look like a torn write, which only the leader notices.
+                if status.success() || !(has_advice || reports_loss(&tail)) {
                     let error = anyhow!(
                         "{flipped}, and {name} ended with {status} without saying what to do:\n{tail}"
                     );

@@ -6,6 +6,7 @@
 mod agents;
 mod bit_flips;
 mod clocks;
+mod disk_resets;
 mod disks;
 mod members;
 mod one_way_firewalls;
