@@ -291,6 +291,56 @@ async fn an_unavailable_master_is_reported_with_silence_and_lag() {
     one_is_away().await.unwrap();
 }
 
+/// Repeats a command until the masters in the field `list` of its JSON have these states.
+async fn lists_states(master: &str, command: &[&str], list: &str, expected: &[&str]) -> Result<()> {
+    let mut last = String::new();
+    let found = wait_for(&format!("{command:?} at {master} to show {expected:?}"), async || {
+        last = run(master, command).await.ok()?.out;
+        let answer: Value = serde_json::from_str(&last).ok()?;
+        let states: Vec<&str> =
+            answer[list].as_array()?.iter().filter_map(|row| row["state"].as_str()).collect();
+        (states == expected).then_some(())
+    })
+    .await;
+    found.context(last)
+}
+
+async fn lose_three_of_five() -> Result<()> {
+    let cluster = Cluster::start(5, 0, Settings::default()).await?;
+    tolerating(&cluster, 2).await?;
+    let leader = cluster.wait_for_leader().await?;
+    let follower = (leader + 1) % 5;
+    shown(&cluster, follower, 1.0).await?;
+
+    // Like a machine without power, a paused process refuses no connection.
+    let mut expected = ["no_leader"; 5];
+    for lost in (2..5).map(|offset| (leader + offset) % 5) {
+        cluster.masters[lost].pause()?;
+        expected[lost] = "unreachable";
+    }
+
+    let addresses = cluster.addresses();
+    for master in [&addresses[leader], &addresses[follower]] {
+        lists_states(master, &["status", "-o", "json"], "masters", &expected).await?;
+        lists_states(master, &["members", "list", "-o", "json"], "members", &expected).await?;
+    }
+
+    let of_follower = format!("mesarch_raft_member_healthy{{node=\"{}\"}}", cluster.node_id(follower));
+    for name in [of_follower.as_str(), "mesarch_raft_failures_tolerated"] {
+        wait_for(&format!("{name} to be unknown"), async || {
+            metric(cluster.masters[leader].address, name).await.ok().filter(|value| value.is_nan())
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn without_a_quorum_each_master_tells_running_masters_from_lost_ones() {
+    lose_three_of_five().await.unwrap();
+}
+
 async fn elect_twice() -> Result<()> {
     let mut cluster = Cluster::start(3, 0, Settings::default()).await?;
     let masters = cluster.addresses().join(",");

@@ -377,7 +377,12 @@ pub(crate) async fn watch_members(
             _ = ticks.tick() => {}
         }
         let status = control.status();
-        show(&status, &control.health_tracker.health(&status), &mut shown);
+        let mut health = control.health_tracker.health(&status);
+        if control.is_abandoned() {
+            // Without a quorum the leader sends no appends, so running members look like dead ones.
+            health.clear();
+        }
+        show(&status, &health, &mut shown);
         let behind = throttle.behind(|node| status.members.voters.contains_key(&NodeId(node)));
         ::metrics::gauge!(NEAREST_BEHIND).set(behind.as_secs_f64());
         ::metrics::gauge!(COMMANDS_OPEN).set(proposals.open() as f64);

@@ -18,6 +18,8 @@ pub struct Health {
     pub leader: Option<u64>,
     /// Number of voters that can still fail. `None` if the leader has not answered.
     pub failures_tolerated: Option<u32>,
+    /// True while a change of the members is in progress.
+    pub is_changing_members: bool,
     /// The members, by node id.
     pub members: Vec<Member>,
     /// The directions between running voters that do not work.
@@ -96,6 +98,10 @@ pub struct Member {
     pub silent_ms: Option<u64>,
     /// Number of log entries that the master lacks.
     pub lag_entries: Option<u64>,
+    /// Number of snapshot bytes sent so far. `None` unless the leader is sending a snapshot to the master.
+    pub snapshot_sent_bytes: Option<u64>,
+    /// Size of that snapshot, in bytes.
+    pub snapshot_bytes: Option<u64>,
     /// The master's own measurements. `None` if neither its heartbeats nor its answers arrive.
     pub vitals: Option<MemberVitals>,
 }
@@ -129,9 +135,16 @@ impl Health {
         self.voters() / 2 + 1
     }
 
-    /// The members that the leader knows to be unhealthy.
+    /// The members that are unreachable, or that the leader knows to be unhealthy.
     pub fn unhealthy(&self) -> impl Iterator<Item = &Member> {
-        self.members.iter().filter(|member| member.is_healthy == Some(false))
+        let members = self.members.iter();
+        members
+            .filter(|member| member.is_healthy == Some(false) || self.state_of(member) == State::Unreachable)
+    }
+
+    /// Returns the time since the health of a member last changed, in milliseconds.
+    pub fn stable_ms(&self, member: &Member) -> Option<u64> {
+        member.health_changed_ms.map(|changed| self.now_ms.saturating_sub(changed))
     }
 
     /// Returns the member with this node id.

@@ -190,9 +190,10 @@ pub(crate) fn heartbeat_of(message: pb::Heartbeat) -> Heartbeat {
         Some(pb::heartbeat::Claim::Successor(successor)) => Claim::Resigns(successor),
     };
 
+    let reaches_quorum = message.quorum_delay_ms != u32::MAX;
     let vitals = Vitals {
         delay: ms_of(message.delay_ms),
-        quorum_delay: ms_of(message.quorum_delay_ms),
+        quorum_delay: if reaches_quorum { ms_of(message.quorum_delay_ms) } else { Duration::MAX },
         stall: ms_of(message.stall_ms),
         lacks_resources: message.lacks_resources,
         agents: AgentContacts { recent: message.recent_agents, steady: message.steady_agents },
@@ -310,6 +311,12 @@ mod tests {
             let heartbeat = Heartbeat { term: 7, claim, vitals, unreached, trouble: Some(Trouble::Stalled) };
             assert_eq!(heartbeat_of(to_heartbeat(heartbeat.clone())), heartbeat);
         }
+    }
+
+    #[test]
+    fn the_loss_of_the_quorum_survives_encoding() {
+        let vitals = Vitals { quorum_delay: Duration::MAX, ..Vitals::default() };
+        assert_eq!(heartbeat_of(to_heartbeat(Heartbeat { vitals, ..Heartbeat::default() })).vitals, vitals);
     }
 
     #[test]

@@ -1,5 +1,8 @@
 //! Collects the [`Health`] of the cluster. Followers ask the leader, and cache its answer, so the load on the
 //! leader does not grow with the number of readers.
+//!
+//! Every report on the health of the masters comes from here. Raft's own status would mislead: a leader that
+//! has lost its quorum keeps its role there, and counts all followers as silent.
 
 use std::{
     collections::BTreeMap,
@@ -11,7 +14,7 @@ use http::HeaderMap;
 use mesarch_cluster_view::{BlockedPath, Health, Member, MemberVitals};
 use mesarch_consensus::SLOW_WRITE;
 use mesarch_consensus_core::handover::{DELAY_MAX, Vitals};
-use mesarch_consensus_core::reachability::Blockage;
+use mesarch_consensus_core::reachability::{self, Blockage};
 use mesarch_security::MachineRole;
 use mesarch_types::NodeId;
 use mesarch_web_ui::Route;
@@ -21,7 +24,7 @@ use crate::security::connection::Connection;
 use crate::{
     context::ServerContext,
     leader::leadership::Leadership,
-    replica::{clock::wall_now, membership::MembershipReport},
+    replica::{clock::wall_now, membership},
 };
 
 /// Time for which an answer of the leader is used, and for which a failed request is not repeated.
@@ -62,15 +65,16 @@ async fn ask(server: &ServerContext, leader: &str) -> Option<Health> {
 
 /// Returns what this master knows by itself. That is everything if it leads.
 pub(crate) fn local(server: &ServerContext) -> Health {
-    let report = MembershipReport::of(&server.consensus);
+    let status = server.consensus.status();
     let vitals = server.consensus.vitals();
+    let blocked_paths = server.consensus.blocked_paths();
     let now = wall_now();
 
     let reaches_quorum =
-        |node: &u64| vitals.get(&NodeId(*node)).is_some_and(|leader| leader.quorum_delay != Duration::MAX);
+        |node: &NodeId| vitals.get(node).is_some_and(|leader| leader.quorum_delay != Duration::MAX);
     let (leader, allocation) = match &*server.leadership.borrow() {
-        Leadership::Leading(leader) => (report.leader, Some(leader.allocation.load_full())),
-        Leadership::Following { .. } => (report.leader.filter(reaches_quorum), None),
+        Leadership::Leading(leader) => (status.leader, Some(leader.allocation.load_full())),
+        Leadership::Following { .. } => (status.leader.filter(reaches_quorum), None),
         Leadership::Electing { .. } => (None, None),
     };
     let forwarders = match &*server.leadership.borrow() {
@@ -78,38 +82,53 @@ pub(crate) fn local(server: &ServerContext) -> Health {
         _ => Vec::new(),
     };
 
-    let blocked_paths = server.consensus.blocked_paths().into_iter().map(|path| BlockedPath {
-        from: path.from.0,
-        to: path.to.0,
-        loses_only_large_packets: path.blockage == Blockage::LargePackets,
-    });
-
     let is_leading = allocation.is_some();
-    let members = report.members.into_iter().map(|member| Member {
-        node: member.node,
-        raft: member.raft,
-        client: member.client,
-        is_voter: member.role.votes(),
-        is_healthy: if is_leading { member.healthy } else { None },
-        health_changed_ms: member.healthy_ms.map(|age| now.0.saturating_sub(age)),
-        silent_ms: member.silent_ms,
-        lag_entries: member.lag_entries,
-        vitals: vitals.get(&NodeId(member.node)).map(|own| summarize_vitals(own, &vitals)),
-    });
+    let replication = if is_leading { server.consensus.health() } else { BTreeMap::new() };
+    let failures_tolerated = if replication.is_empty() {
+        None
+    } else {
+        Some(membership::tolerated(&status.members, &replication, &blocked_paths, vitals.clone()))
+    };
+
+    let mut members = Vec::new();
+    for (node, info) in status.members.all() {
+        let health = replication.get(node);
+        let snapshot = health.and_then(|health| health.snapshot);
+        members.push(Member {
+            node: node.0,
+            raft: info.raft.clone(),
+            client: info.client.clone(),
+            is_voter: status.members.voters.contains_key(node),
+            is_healthy: health.map(|health| health.healthy),
+            health_changed_ms: health.map(|health| now.0.saturating_sub(health.for_ms)),
+            silent_ms: health.and_then(|health| health.silent_ms),
+            lag_entries: health.and_then(|health| health.lag),
+            snapshot_sent_bytes: snapshot.map(|snapshot| snapshot.sent),
+            snapshot_bytes: snapshot.map(|snapshot| snapshot.bytes),
+            vitals: vitals.get(node).map(|own| summarize_vitals(own, &vitals)),
+        });
+    }
+    members.sort_by_key(|member| member.node);
 
     let leader_has_shortage = is_leading && server.consensus.shortage().is_some();
     let mut allocation = allocation.as_deref().cloned().unwrap_or_default();
     allocation.agents.leader_has_shortage = leader_has_shortage;
     Health {
         now_ms: now.0,
-        term: report.term,
-        leader,
-        failures_tolerated: if is_leading { report.failures_tolerated } else { None },
-        members: members.collect(),
-        blocked_paths: blocked_paths.collect(),
+        term: status.term,
+        leader: leader.map(|node| node.0),
+        failures_tolerated,
+        is_changing_members: server.consensus.is_changing_members(),
+        members,
+        blocked_paths: blocked_paths.iter().map(summarize_path).collect(),
         allocation,
         forwarders,
     }
+}
+
+fn summarize_path(path: &reachability::BlockedPath) -> BlockedPath {
+    let loses_only_large_packets = path.blockage == Blockage::LargePackets;
+    BlockedPath { from: path.from.0, to: path.to.0, loses_only_large_packets }
 }
 
 /// Compares the vitals of one master with the limits, and with the vitals of all masters.

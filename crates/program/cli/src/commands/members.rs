@@ -284,6 +284,10 @@ fn role(reply: &MembersReply, member: &Member) -> &'static str {
     }
 }
 
+fn yes_or_no(is_true: bool) -> &'static str {
+    if is_true { "yes" } else { "no" }
+}
+
 fn shown(reply: &MembersReply, output: Output) -> Result<String> {
     let known = reply.members.iter().filter_map(|health| Some((health, health.member.as_ref()?)));
     if matches!(output, Output::Json) {
@@ -300,11 +304,12 @@ fn shown(reply: &MembersReply, output: Output) -> Result<String> {
         number.map_or_else(|| "-".to_owned(), |ms| format!("{}.{}s", ms / 1000, ms % 1000 / 100))
     };
     let rows = known.map(|(health, member)| {
-        let healthy = health.healthy.map_or("-", |healthy| if healthy { "yes" } else { "no" });
+        let healthy = health.healthy.map_or("-", yes_or_no);
         let since = health.healthy.map(|_| health.healthy_ms);
         vec![
             member.node.to_string(),
-            role(reply, member).to_owned(),
+            health.state().to_string().replace('_', " "),
+            yes_or_no(member.voter).to_owned(),
             healthy.to_owned(),
             ms(since),
             ms(health.silent_ms),
@@ -313,8 +318,8 @@ fn shown(reply: &MembersReply, output: Output) -> Result<String> {
             member.raft.clone(),
         ]
     });
-    let titles = ["NODE", "ROLE", "HEALTHY", "FOR", "CONTACT", "LAG", "CLIENT", "RAFT"];
-    let mut page = table(&titles, &[0, 3, 4, 5], &rows.collect::<Vec<_>>());
+    let titles = ["NODE", "ROLE", "VOTES", "HEALTHY", "FOR", "CONTACT", "LAG", "CLIENT", "RAFT"];
+    let mut page = table(&titles, &[0, 4, 5, 6], &rows.collect::<Vec<_>>());
 
     for member in reply.members.iter().filter_map(|health| health.member.as_ref()) {
         let progress = progress_in(reply, member.node);
@@ -334,6 +339,7 @@ fn shown(reply: &MembersReply, output: Output) -> Result<String> {
 fn row(reply: &MembersReply, health: &MemberHealth, member: &Member) -> Value {
     json!({
         "node": member.node, "role": role(reply, member), "client": member.client, "raft": member.raft,
+        "state": health.state().to_string(),
         "healthy": health.healthy, "healthy_ms": health.healthy.map(|_| health.healthy_ms),
         "silent_ms": health.silent_ms, "lag_entries": health.lag,
         "snapshot_sent_bytes": health.snapshot_sent, "snapshot_bytes": health.snapshot_bytes,
@@ -342,6 +348,8 @@ fn row(reply: &MembersReply, health: &MemberHealth, member: &Member) -> Value {
 
 #[cfg(test)]
 mod tests {
+    use mesarch_proto::cluster::master::State;
+
     use super::*;
 
     fn member(node: u64, voter: bool) -> Option<Member> {
@@ -386,13 +394,18 @@ mod tests {
     fn members_are_shown_with_their_health_or_without() {
         let well = MemberHealth {
             member: member(1, true),
+            state: State::Leader.into(),
             healthy: Some(true),
             healthy_ms: 61_250,
             silent_ms: Some(0),
             lag: Some(0),
             ..MemberHealth::default()
         };
-        let unknown = MemberHealth { member: member(2, false), ..MemberHealth::default() };
+        let unknown = MemberHealth {
+            member: member(2, false),
+            state: State::Unreachable.into(),
+            ..MemberHealth::default()
+        };
         let new = MemberHealth {
             member: member(3, false),
             healthy: Some(false),
@@ -410,8 +423,8 @@ mod tests {
         };
         let text = shown(&reply, Output::Table).unwrap();
         let lines: Vec<Vec<&str>> = text.lines().map(|line| line.split_whitespace().collect()).collect();
-        assert_eq!(lines[1], ["1", "leader", "yes", "61.2s", "0.0s", "0", "m1:1", "m1:2"]);
-        assert_eq!(lines[2], ["2", "learner", "-", "-", "-", "-", "m2:1", "m2:2"]);
+        assert_eq!(lines[1], ["1", "leader", "yes", "yes", "61.2s", "0.0s", "0", "m1:1", "m1:2"]);
+        assert_eq!(lines[2], ["2", "unreachable", "no", "-", "-", "-", "-", "m2:1", "m2:2"]);
         assert_eq!(lines[4].join(" "), "Master 3 was sent 45.0 of 120.0 MB of a snapshot.");
         assert_eq!(lines[5].join(" "), "Tolerated failures: 0.");
         let json: Value = serde_json::from_str(&shown(&reply, Output::Json).unwrap()).unwrap();

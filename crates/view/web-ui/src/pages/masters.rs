@@ -1,6 +1,7 @@
 //! The masters and their health.
 
 use maud::{Markup, html};
+use mesarch_proto::cluster::master::State;
 
 use crate::{
     ActionKind, Member, PageContext,
@@ -80,6 +81,16 @@ impl PageContext {
         }
     }
 
+    fn member_status(&self, member: &Member) -> Markup {
+        match (self.masters.state_of(member), member.is_healthy) {
+            (State::Unreachable, _) => status(Tone::Bad, "Unreachable"),
+            (State::NoLeader, _) => status(Tone::Warn, "Runs, without a leader"),
+            (_, Some(true)) => status(Tone::Run, "Healthy"),
+            (_, Some(false)) => status(Tone::Bad, "Not healthy"),
+            (_, None) => status(Tone::Off, "Unknown"),
+        }
+    }
+
     fn member_row(&self, member: &Member) -> Markup {
         let node = member.node.to_string();
         let is_leader = self.masters.leader == Some(member.node);
@@ -90,13 +101,7 @@ impl PageContext {
             tr id={ "master-" (node) } {
                 td.key { "Master " (node) @if member.node == self.own_node { " " small.p2 { "serves this page" } } }
                 td.p2 { @if is_leader { b { "Leader" } } @else if member.is_voter { "Voter" } @else { "Learner" } }
-                td data-offline="Unknown" {
-                    @match member.is_healthy {
-                        Some(true) => (status(Tone::Run, "Healthy")),
-                        Some(false) => (status(Tone::Bad, "Not healthy")),
-                        None => (status(Tone::Off, "Unknown")),
-                    }
-                }
+                td data-offline="Unknown" { (self.member_status(member)) }
                 td.addr.p2 { a href={ "//" (member.client) "/ui/masters" } { (member.client) } }
                 td.addr.p3 { (member.raft) }
                 td.n.p3 { @if let Some(entries) = member.lag_entries { (count(entries)) } }

@@ -232,9 +232,7 @@ impl Cluster {
                 leader: Some(1),
                 failures_tolerated: Some(1),
                 members,
-                blocked_paths: Vec::new(),
-                allocation: Default::default(),
-                forwarders: Vec::new(),
+                ..Health::default()
             }),
             own_node: 1,
             staleness_ms: Some(0),

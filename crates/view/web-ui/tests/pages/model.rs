@@ -187,6 +187,19 @@ fn running_master(node: u64) -> Member {
 }
 
 #[test]
+fn without_a_quorum_the_page_tells_running_masters_from_lost_ones() {
+    let running = |node| Member { is_healthy: None, ..running_master(node) };
+    let lost = |node| Member { vitals: None, ..running(node) };
+    let members = vec![running(1), running(2), lost(3), lost(4), lost(5)];
+    let mut browser = Cluster::new().browser(None);
+    browser.context.masters = Health { members, ..Health::default() }.into();
+
+    let html = browser.open("/ui/masters").html;
+    assert_eq!(html.matches(">Runs, without a leader<").count(), 2, "{html}");
+    assert_eq!(html.matches(">Unreachable<").count(), 3, "{html}");
+}
+
+#[test]
 fn a_blocked_path_is_named_with_both_ends_instead_of_an_unreachable_master() {
     let cluster = Cluster::new();
     let path = BlockedPath { from: 1, to: 2, loses_only_large_packets: false };

@@ -3,6 +3,7 @@
 mod body;
 mod cluster;
 mod error_response;
+mod members;
 mod operator;
 mod prometheus;
 mod relay;

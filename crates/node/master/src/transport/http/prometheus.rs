@@ -8,8 +8,10 @@ use serde::Serialize;
 
 use super::error_response;
 use crate::{
-    context::ServerContext, leader::leadership::Leadership, metrics, operator::ApiError,
-    replica::membership::MembershipReport,
+    context::ServerContext,
+    leader::leadership::Leadership,
+    metrics,
+    operator::{ApiError, health},
 };
 
 /// One entry of Prometheus' HTTP service discovery.
@@ -35,7 +37,7 @@ pub(super) fn metrics(server: &ServerContext) -> Response<Body> {
     node::prometheus(server.exporter.as_ref().map(|exporter| {
         || {
             metrics::maintenance(&server.newest().state);
-            metrics::failures_tolerated(MembershipReport::of(&server.consensus).failures_tolerated);
+            metrics::failures_tolerated(health::local(server).failures_tolerated);
 
             let mut text = exporter.render();
             if let Leadership::Leading(leader) = &*server.leadership.borrow() {
@@ -49,7 +51,7 @@ pub(super) fn metrics(server: &ServerContext) -> Response<Body> {
 /// Lists the members and the agents, except unreachable ones. Every master answers from its own state, so
 /// that monitoring works without a leader.
 pub(super) async fn targets(server: &ServerContext) -> Response<Body> {
-    let members = MembershipReport::of(&server.consensus).members;
+    let members = health::local(server).members;
     let published = server.newest();
 
     let write = move || {

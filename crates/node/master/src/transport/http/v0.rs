@@ -29,6 +29,7 @@ use serde_json::value::RawValue;
 
 use super::{
     error_response::{self, Target},
+    members,
     operator::{accepts_gzip, state_response},
     prometheus,
     routes::{self, Change, Endpoint, Local},
@@ -37,11 +38,10 @@ use crate::{
     context::ServerContext,
     leader::leadership::Leadership,
     operator::{
-        ApiError, Invalid, Operator,
+        ApiError, Invalid, Operator, health,
         reads::{self, ReadSource},
         validation::invalid,
     },
-    replica::membership::MembershipReport,
     transport::{
         metrics_snapshot,
         operator_calls::{Reply, execute, no_files},
@@ -82,9 +82,11 @@ pub(super) async fn answer_locally(
             Ok(()) => node::json(&metrics_snapshot::gather(server), query),
             Err(refused) => *refused,
         },
-        // Every master knows the members, but only the leader knows their health.
         Local::Members => match ReadSource::of(server, context).await {
-            Ok(_) => node::json(&MembershipReport::of(&server.consensus), query),
+            Ok(_) => {
+                let health = health::current(server).await;
+                node::json(&members::report(&health), query)
+            }
             Err(error) => target.failure(server, &error).await,
         },
         Local::Flags => node::flags(&server.options.mesos_flags(&server.identity), query),

@@ -27,8 +27,8 @@ use super::{context, status};
 use crate::{
     context::ServerContext,
     leader::leadership::Leadership,
-    operator::{self, ApiError, Invalid, MemberChange, Operator, reads::ReadSource},
-    replica::{clock::wall_now, membership::MembershipReport},
+    operator::{self, ApiError, Invalid, MemberChange, Operator, health, reads::ReadSource},
+    replica::clock::wall_now,
 };
 
 /// The gRPC service for administrators.
@@ -113,7 +113,8 @@ impl Admin for Service {
     }
 
     async fn members(&self, _: Request<MembersRequest>) -> Result<Response<MembersReply>, Status> {
-        Ok(Response::new(reply::members(&MembershipReport::of(&self.server.consensus))))
+        let health = health::current(&self.server).await;
+        Ok(Response::new(reply::members(&health)))
     }
 
     async fn add_member(

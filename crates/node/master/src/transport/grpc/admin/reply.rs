@@ -1,5 +1,6 @@
 //! Builds responses for administrators.
 
+use mesarch_cluster_view::Health;
 use mesarch_leader_core::Why;
 use mesarch_proto::admin::{
     self, ExplainReply, FrameworkPriority, GetPrioritiesReply, GetQuotaReply, GetWeightsReply,
@@ -9,8 +10,6 @@ use mesarch_proto::admin::{
 use mesarch_state::State;
 use mesarch_types::Quantities;
 use tonic::Status;
-
-use crate::replica::membership::MembershipReport;
 
 pub(super) fn weights(state: &State) -> GetWeightsReply {
     let weights = state.weights();
@@ -65,16 +64,17 @@ pub(super) fn explanation(state: &State, reasons: &[Why]) -> Result<ExplainReply
     Ok(ExplainReply { why })
 }
 
-pub(super) fn members(report: &MembershipReport) -> MembersReply {
-    let members = report.members.iter().map(|member| MemberHealth {
+pub(super) fn members(health: &Health) -> MembersReply {
+    let members = health.members.iter().map(|member| MemberHealth {
         member: Some(Member {
             node: member.node,
             raft: member.raft.clone(),
             client: member.client.clone(),
-            voter: member.role.votes(),
+            voter: member.is_voter,
         }),
-        healthy: member.healthy,
-        healthy_ms: member.healthy_ms.unwrap_or(0),
+        state: health.state_of(member).into(),
+        healthy: member.is_healthy,
+        healthy_ms: health.stable_ms(member).unwrap_or(0),
         silent_ms: member.silent_ms,
         lag: member.lag_entries,
         snapshot_sent: member.snapshot_sent_bytes,
@@ -82,9 +82,9 @@ pub(super) fn members(report: &MembershipReport) -> MembersReply {
     });
     MembersReply {
         members: members.collect(),
-        term: report.term,
-        leader: report.leader.unwrap_or(0),
-        changing: report.changing,
-        failures_tolerated: report.failures_tolerated,
+        term: health.term,
+        leader: health.leader.unwrap_or(0),
+        changing: health.is_changing_members,
+        failures_tolerated: health.failures_tolerated,
     }
 }
