@@ -341,6 +341,27 @@ async fn without_a_quorum_each_master_tells_running_masters_from_lost_ones() {
     lose_three_of_five().await.unwrap();
 }
 
+async fn lose_one_of_three_zones() -> Result<()> {
+    let flags = (1..=3).map(|node| (format!("master-{node}"), format!("--domain=eu/z{node}")));
+    let settings = Settings { node_flags: flags.collect(), ..Settings::default() };
+    let mut cluster = Cluster::start(3, 0, settings).await?;
+    let addresses = cluster.addresses();
+    for master in &addresses {
+        prints(master, "status", "eu/z1, 1 voter; the cluster survives its loss").await?;
+    }
+
+    cluster.masters[2].kill()?;
+    let at_risk = "eu/z1, 1 voter; its loss stops the cluster. Repair or replace master 3";
+    prints(&addresses[0], "status", at_risk).await?;
+    prints(&addresses[1], "status", "eu/z3, 1 voter; the cluster survives its loss").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn status_says_whether_the_cluster_survives_the_loss_of_each_zone() {
+    lose_one_of_three_zones().await.unwrap();
+}
+
 async fn elect_twice() -> Result<()> {
     let mut cluster = Cluster::start(3, 0, Settings::default()).await?;
     let masters = cluster.addresses().join(",");

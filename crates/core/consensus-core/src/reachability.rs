@@ -72,8 +72,24 @@ pub fn failures_tolerated(voters: usize, healthy: &BTreeSet<NodeId>, blocked: &[
 /// Returns how many of the voters with these vitals may fail, so that one is left that agents and clients
 /// reach, and that accepts new work.
 pub fn spare_leaders(voters: &[Vitals]) -> u32 {
-    let is_reached = |own: &&Vitals| !own.is_misplaced && !voters.iter().any(|other| own.is_cut_off(other));
-    voters.iter().filter(is_reached).filter(|own| !own.lacks_resources).count().saturating_sub(1) as u32
+    voters.iter().filter(|own| can_lead(own, voters.iter())).count().saturating_sub(1) as u32
+}
+
+/// Returns true if the `healthy` voters still elect a leader that can work after those in `lost` have failed.
+/// `voters` is the number of all voters.
+pub fn survives_loss(
+    voters: usize,
+    healthy: &BTreeMap<NodeId, Vitals>,
+    blocked: &[BlockedPath],
+    lost: &BTreeSet<NodeId>,
+) -> bool {
+    let left: BTreeSet<NodeId> = healthy.keys().copied().filter(|node| !lost.contains(node)).collect();
+    let has_leader = left.iter().any(|node| can_lead(&healthy[node], healthy.values()));
+    has_leader && failures_tolerated(voters, &left, blocked).is_some()
+}
+
+fn can_lead<'a>(own: &Vitals, mut voters: impl Iterator<Item = &'a Vitals>) -> bool {
+    !own.is_misplaced && !own.lacks_resources && !voters.any(|other| own.is_cut_off(other))
 }
 
 /// Counts the members of `group` that `candidate` reaches, including itself.
@@ -125,6 +141,21 @@ mod tests {
     fn a_voter_that_lacks_resources_is_no_spare_leader() {
         let full = Vitals { lacks_resources: true, ..Vitals::default() };
         assert_eq!(spare_leaders(&[Vitals::default(), full, full]), 0);
+    }
+
+    #[test]
+    fn a_loss_is_survived_if_the_others_elect_a_leader_that_can_work() {
+        let healthy = |count, vitals: Vitals| -> BTreeMap<NodeId, Vitals> {
+            nodes(count).into_iter().map(|node| (node, vitals)).collect()
+        };
+        let good = Vitals::default();
+        let full = Vitals { lacks_resources: true, ..good };
+
+        assert!(survives_loss(5, &healthy(5, good), &[], &nodes(2)));
+        assert!(!survives_loss(5, &healthy(5, good), &[], &nodes(3)));
+        assert!(!survives_loss(5, &healthy(4, good), &[], &nodes(2)));
+        assert!(!survives_loss(5, &healthy(5, good), &[path(3, 4)], &nodes(2)));
+        assert!(!survives_loss(5, &healthy(5, full), &[], &nodes(2)));
     }
 
     /// Applies the rule of Raft: returns true if one of `running` wins, in whichever order their logs are.

@@ -24,7 +24,7 @@ use crate::network::staleness::StalenessTracker;
 use crate::proposal_queue::Queued;
 use crate::proposer::COMMAND_BYTES_MAX;
 use crate::resource_guard::{ReserveUse, ResourceExhausted};
-use crate::status::{Members, Status};
+use crate::status::{Annotations, Members, Status};
 
 /// Maximum time that a proposal waits for a free slot in the queue.
 pub(crate) const QUEUE_WAIT: Duration = Duration::from_secs(1);
@@ -268,6 +268,17 @@ impl<O: Send + 'static> Handle<O> {
     /// Returns the vitals of this node and of the members whose heartbeats or answers it gets.
     pub fn vitals(&self) -> BTreeMap<NodeId, mesarch_consensus_core::handover::Vitals> {
         self.shared.control.vitals()
+    }
+
+    /// Changes the annotations that this node sends to the other members.
+    pub fn annotate(&self, change: impl FnOnce(&mut Annotations)) {
+        self.shared.control.election.send_modify(|state| change(&mut state.annotations));
+    }
+
+    /// Returns the last known annotations of a member. They are empty if the member has been silent since the
+    /// start of this process.
+    pub fn annotations(&self, node: NodeId) -> Annotations {
+        self.shared.control.election.borrow().annotations_of(node.0).cloned().unwrap_or_default()
     }
 
     /// Returns the blocked paths between running voters. A path appears after about 3 s, or 5 s if only large

@@ -74,4 +74,4 @@ pub use options::{Compaction, Options, OptionsError, Reserve, Timing};
 pub use proposer::{COMMAND_BYTES_MAX, PACKED_BYTES_MAX};
 pub use resource_guard::{ReserveUse, Resource, ResourceExhausted};
 pub use start::{Clock, Consensus, Deps, Disk, Route, StartError};
-pub use status::{Members, Replication, Role, SnapshotProgress, Status};
+pub use status::{Annotations, Members, Replication, Role, SnapshotProgress, Status};

@@ -1,6 +1,7 @@
 //! Status of a node, for operators.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use mesarch_storage::{NodeInfo, Types};
 use mesarch_types::{ClusterId, NodeId};
@@ -36,6 +37,13 @@ impl Members {
         let (voters, learners) = named.partition(|(id, _)| voters.contains(&id.0));
         Self { voters, learners }
     }
+}
+
+/// Facts for operators that a node sends in its heartbeats. No decision of consensus depends on them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Annotations {
+    /// The fault domain, as `region/zone`.
+    pub domain: Option<Arc<str>>,
 }
 
 /// The Raft role of a node.

@@ -269,6 +269,10 @@ impl Master {
             effect_executor,
         };
 
+        if let Some(domain) = &options.domain {
+            handle.annotate(|own| own.domain = Some(domain.to_string().into()));
+        }
+
         let bodies = BodyReader::new(options.port.body_limits());
         let source = state_source(handles.clone(), handle.clone());
         let started = wall_now();

@@ -18,6 +18,8 @@ pub struct Health {
     pub leader: Option<u64>,
     /// Number of voters that can still fail. `None` if the leader has not answered.
     pub failures_tolerated: Option<u32>,
+    /// The zones of which any one can still fail. Empty if the leader has not answered.
+    pub zones_tolerated: BTreeSet<String>,
     /// True while a change of the members is in progress.
     pub is_changing_members: bool,
     /// The members, by node id.
@@ -87,6 +89,8 @@ pub struct Member {
     pub raft: String,
     /// Address for clients.
     pub client: String,
+    /// The last known fault domain, as `region/zone`.
+    pub domain: Option<String>,
     /// True if the master counts for the quorum.
     pub is_voter: bool,
     /// True if the master answers the leader and keeps up with its log. `None` if the leader has not
@@ -180,6 +184,7 @@ impl Health {
             address: member.client.clone(),
             state: self.state_of(member).into(),
             is_voter: member.is_voter,
+            domain: member.domain.clone().unwrap_or_default(),
         })
     }
 }

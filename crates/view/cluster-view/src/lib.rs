@@ -22,6 +22,7 @@ pub mod format;
 mod health;
 mod list;
 mod lookup;
+mod master_zones;
 mod messages;
 mod problems;
 pub mod reports;

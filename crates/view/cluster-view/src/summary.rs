@@ -126,6 +126,7 @@ impl View {
             source: None,
             masters: health.masters().collect(),
             failures_tolerated: health.failures_tolerated,
+            master_zones: health.zones(),
             agents: self
                 .agent_counts
                 .iter()

@@ -87,7 +87,7 @@ impl PageContext {
             (problem.code, &problem.ids).hash(&mut hasher);
         }
         for member in &masters.members {
-            (member.node, member.is_voter, member.is_healthy).hash(&mut hasher);
+            (member.node, member.is_voter, member.is_healthy, &member.domain).hash(&mut hasher);
         }
         format!("W/\"{:016x}\"", hasher.finish())
     }

@@ -21,6 +21,7 @@ use tokio::time::Instant;
 
 use super::peers::{Answer, Peers, Voters, is_quorum, lowest_of_quorum};
 use crate::options::Timing;
+use crate::status::Annotations;
 
 /// Longest lease that a voter promises. A voter refuses all candidates for this time after its start, so that
 /// the promises of its last process hold even if its settings have changed.
@@ -73,6 +74,7 @@ pub(crate) struct Heartbeat {
     pub(crate) unreached: Unreached,
     /// See [`ElectionState::trouble`].
     pub(crate) trouble: Option<Trouble>,
+    pub(crate) annotations: Annotations,
 }
 
 /// The part of Raft's state that elections depend on.
@@ -124,6 +126,7 @@ pub(crate) struct ElectionState {
     detects_crashes: bool,
     pub(crate) peers: Peers,
     pub(crate) vitals: Vitals,
+    pub(crate) annotations: Annotations,
     /// True if this process runs at other addresses than those in the membership, so that agents and clients
     /// would not find it. It still runs for election as the last resort, because only a leader can change the
     /// addresses.
@@ -179,6 +182,7 @@ impl ElectionState {
             detects_crashes,
             peers: Peers::default(),
             vitals: Vitals::default(),
+            annotations: Annotations::default(),
             is_misplaced: false,
             trouble: None,
             election_cause: ElectionCause::default(),
@@ -299,6 +303,7 @@ impl ElectionState {
             vitals: self.vitals,
             unreached: self.unreached(now),
             trouble: self.trouble,
+            annotations: self.annotations.clone(),
         }
     }
 
@@ -602,6 +607,14 @@ impl ElectionState {
 
         let (at, heartbeat) = self.peers.newest(node)?;
         if self.is_current(node, *at, now) { Some(heartbeat.clone()) } else { None }
+    }
+
+    /// Returns the annotations of this node, or the last ones that a member has sent.
+    pub(crate) fn annotations_of(&self, node: u64) -> Option<&Annotations> {
+        if node == self.me {
+            return Some(&self.annotations);
+        }
+        self.peers.newest(node).map(|(_, heartbeat)| &heartbeat.annotations)
     }
 
     /// Returns true if a message that arrived at the time `at` shows that the member still runs.

@@ -18,6 +18,7 @@ use openraft::raft::{
 };
 
 use crate::election::state::{Claim, Heartbeat};
+use crate::status::Annotations;
 
 /// Error for a message that a master of this version never sends.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -155,7 +156,7 @@ pub(crate) fn ms_of(ms: u32) -> Duration {
 }
 
 pub(crate) fn to_heartbeat(
-    Heartbeat { term, claim, vitals, unreached, trouble }: Heartbeat,
+    Heartbeat { term, claim, vitals, unreached, trouble, annotations }: Heartbeat,
 ) -> pb::Heartbeat {
     let nodes_with = |wanted: Blockage| -> Vec<u64> {
         unreached.iter().filter(|(_, blockage)| **blockage == wanted).map(|(node, _)| node.0).collect()
@@ -180,6 +181,7 @@ pub(crate) fn to_heartbeat(
         unreached: nodes_with(Blockage::All),
         unreached_by_large_packets: nodes_with(Blockage::LargePackets),
         trouble: trouble.map(Trouble::label).unwrap_or_default().to_owned(),
+        domain: annotations.domain.as_deref().map(str::to_owned),
     }
 }
 
@@ -205,7 +207,10 @@ pub(crate) fn heartbeat_of(message: pb::Heartbeat) -> Heartbeat {
     let by_large =
         message.unreached_by_large_packets.iter().map(|node| (NodeId(*node), Blockage::LargePackets));
     let unreached = by_all.chain(by_large).collect();
-    Heartbeat { term: message.term, claim, vitals, unreached, trouble: Trouble::from_label(&message.trouble) }
+
+    let trouble = Trouble::from_label(&message.trouble);
+    let annotations = Annotations { domain: message.domain.map(Into::into) };
+    Heartbeat { term: message.term, claim, vitals, unreached, trouble, annotations }
 }
 
 pub(crate) fn to_digests(checkpoints: &[Checkpoint]) -> pb::Digests {
@@ -308,7 +313,9 @@ mod tests {
         };
         for claim in [Claim::None, Claim::Leads, Claim::Resigns(2)] {
             let unreached = [(NodeId(2), Blockage::All), (NodeId(3), Blockage::LargePackets)].into();
-            let heartbeat = Heartbeat { term: 7, claim, vitals, unreached, trouble: Some(Trouble::Stalled) };
+            let annotations = Annotations { domain: Some("eu/a".into()) };
+            let heartbeat =
+                Heartbeat { term: 7, claim, vitals, unreached, trouble: Some(Trouble::Stalled), annotations };
             assert_eq!(heartbeat_of(to_heartbeat(heartbeat.clone())), heartbeat);
         }
     }

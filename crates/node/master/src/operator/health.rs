@@ -94,10 +94,12 @@ pub(crate) fn local(server: &ServerContext) -> Health {
     for (node, info) in status.members.all() {
         let health = replication.get(node);
         let snapshot = health.and_then(|health| health.snapshot);
+        let annotations = server.consensus.annotations(*node);
         members.push(Member {
             node: node.0,
             raft: info.raft.clone(),
             client: info.client.clone(),
+            domain: annotations.domain.as_deref().map(str::to_owned),
             is_voter: status.members.voters.contains_key(node),
             is_healthy: health.map(|health| health.healthy),
             health_changed_ms: health.map(|health| now.0.saturating_sub(health.for_ms)),
@@ -118,6 +120,7 @@ pub(crate) fn local(server: &ServerContext) -> Health {
         term: status.term,
         leader: leader.map(|node| node.0),
         failures_tolerated,
+        zones_tolerated: membership::zones_tolerated(&members, &blocked_paths, vitals),
         is_changing_members: server.consensus.is_changing_members(),
         members,
         blocked_paths: blocked_paths.iter().map(summarize_path).collect(),

@@ -1,5 +1,6 @@
 //! Computes which failures the masters survive, from the leader's measurements.
 
+use mesarch_cluster_view::Member;
 use mesarch_consensus::{Health, Members};
 use mesarch_consensus_core::{
     handover::Vitals,
@@ -21,6 +22,25 @@ pub(crate) fn tolerated(
     vitals.retain(|node, _| healthy.contains(node));
     let vitals: Vec<_> = vitals.into_values().collect();
     for_election.unwrap_or(0).min(reachability::spare_leaders(&vitals))
+}
+
+/// Returns the zones of which any one may fail. A voter without a zone may be in each of them.
+pub(crate) fn zones_tolerated(
+    members: &[Member],
+    blocked_paths: &[BlockedPath],
+    mut vitals: BTreeMap<NodeId, Vitals>,
+) -> BTreeSet<String> {
+    let voters: Vec<&Member> = members.iter().filter(|member| member.is_voter).collect();
+    vitals
+        .retain(|node, _| voters.iter().any(|voter| voter.node == node.0 && voter.is_healthy == Some(true)));
+
+    let mut zones: BTreeSet<String> = voters.iter().filter_map(|voter| voter.domain.clone()).collect();
+    zones.retain(|zone| {
+        let inside = voters.iter().filter(|voter| voter.domain.as_ref().is_none_or(|own| own == zone));
+        let lost = inside.map(|voter| NodeId(voter.node)).collect();
+        reachability::survives_loss(voters.len(), &vitals, blocked_paths, &lost)
+    });
+    zones
 }
 
 #[cfg(test)]
@@ -49,5 +69,26 @@ mod tests {
 
         assert_eq!(tolerated(&members, &health, &[], vitals.clone()), 1);
         assert_eq!(tolerated(&members, &health, &[blocked], vitals), 0);
+    }
+
+    #[test]
+    fn only_healthy_voters_with_another_zone_outlive_a_zone() {
+        let voter = |node, zone: &str| Member {
+            node,
+            is_voter: true,
+            is_healthy: Some(true),
+            domain: Some(zone.to_owned()),
+            ..Member::default()
+        };
+        let with_third = |third: Member| -> Vec<String> {
+            let members = [voter(1, "a"), voter(2, "b"), third];
+            zones_tolerated(&members, &[], of_three_voters(Vitals::default())).into_iter().collect()
+        };
+
+        assert_eq!(with_third(voter(3, "c")), ["a", "b", "c"]);
+        assert_eq!(with_third(voter(3, "a")), ["b"]);
+        assert_eq!(with_third(Member { is_healthy: Some(false), ..voter(3, "c") }), ["c"]);
+        assert!(with_third(Member { domain: None, ..voter(3, "c") }).is_empty());
+        assert!(with_third(Member { is_voter: false, ..voter(3, "c") }).is_empty());
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use anyhow::Result;
-use mesarch_proto::cluster::{Capacity, Problem, Summary, SummaryRequest, master};
+use mesarch_proto::cluster::{Capacity, MasterZone, Problem, Summary, SummaryRequest, master};
 use serde::Serialize;
 
 use crate::admin_request::{Output, Target};
@@ -90,6 +90,15 @@ fn show_counts(screen: Screen, counts: &Counts) -> String {
     if parts.is_empty() { "none".to_owned() } else { parts.join(", ") }
 }
 
+fn zone_line(zone: &MasterZone) -> String {
+    let verdict = match zone.may_fail {
+        Some(true) => "; the cluster survives its loss".to_owned(),
+        Some(false) => format!("; its loss stops the cluster. {}", printable(&zone.remedy)),
+        None => String::new(),
+    };
+    format!("Zone        {}, {}{verdict}\n", printable(&zone.domain), count(zone.voters.len(), "voter"))
+}
+
 impl Status {
     fn show(&self, screen: Screen) -> String {
         let Summary { masters, failures_tolerated, problems, source, .. } = &self.summary;
@@ -100,6 +109,7 @@ impl Status {
             (None, _) => screen.state("no leader"),
         };
         let mut text = format!("Cluster     {}\nMasters     {}, {leadership}\n", self.cluster, masters.len());
+        text.extend(self.summary.master_zones.iter().map(zone_line));
 
         // A terminal that is watched shows only the first lines, so the load comes last.
         let warnings = staleness(source.as_ref()).into_iter().chain(self.warnings.iter().cloned());

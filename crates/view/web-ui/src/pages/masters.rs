@@ -65,6 +65,11 @@ impl PageContext {
 
         html! {
             (status_head(&title, &self.health_summary(), self.button(&ActionKind::AddMaster.on(""), "Add a master", "")))
+            @for zone in masters.zones() {
+                @if zone.may_fail == Some(false) {
+                    p.note.warn { b { "The loss of zone " (zone.domain) " stops the cluster. " } (zone.remedy) "." }
+                }
+            }
             dl.facts {
                 (fact("Term", count(masters.term)))
                 @if masters.leader.is_some() && state.term() == masters.term {
