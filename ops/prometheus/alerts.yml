@@ -77,6 +77,13 @@ groups:
           summary: 'The masters of {{ $labels.job }} have different states'
           runbook: ops/docs/reference/alerts.md#mesarchstatediverged
 
+      - alert: MesarchStateInvalid
+        expr: max by (job) (max_over_time(mesarch_cluster_problems{code="state_invalid"}[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: 'The state of {{ $labels.job }} violates an invariant'
+          runbook: ops/docs/reference/alerts.md#mesarchstateinvalid
+
       - alert: MesarchLeaderChanges
         expr: sum by (job) (increase(mesarch_master_terms_begun_total[15m])) >= 5
         labels: {severity: warning}

@@ -75,6 +75,14 @@ tests:
     promql_expr_test:
       - {expr: 'count(ALERTS{alertname="MesarchStateDiverged",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
 
+  - name: MesarchStateInvalid
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_cluster_problems{job="m",instance="a",code="state_invalid"}', values: 0x59 1x2 0x120}
+    alert_rule_test: [{alertname: MesarchStateInvalid, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchStateInvalid",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+
   - name: MesarchLeaderChanges
     interval: 1m
     input_series:

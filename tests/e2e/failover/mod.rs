@@ -10,4 +10,5 @@ mod slow_disk_clock_skew;
 mod slow_network;
 mod snapshot_transfer;
 pub(crate) mod state_divergence;
+pub(crate) mod state_invariants;
 mod terms;

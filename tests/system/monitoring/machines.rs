@@ -9,7 +9,7 @@ use mesarch_testkit::{Cluster, FaultyHost, Settings};
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 
 use super::prometheus::Prometheus;
-use crate::e2e::failover::state_divergence;
+use crate::e2e::failover::{state_divergence, state_invariants};
 use crate::support::admin::set_weight;
 use crate::support::command::{Running, mesarch};
 
@@ -140,4 +140,13 @@ async fn an_alert_reports_a_damaged_state() {
     let prometheus = Prometheus::watching(&cluster).await.unwrap();
     let damage = state_divergence::stop_the_damaged(&mut cluster);
     prometheus.expect(&["MesarchStateDiverged"], damage).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system: needs root and Prometheus"]
+async fn an_alert_reports_a_violated_invariant() {
+    let mut cluster = state_invariants::start(1).await.unwrap();
+    let prometheus = Prometheus::watching(&cluster).await.unwrap();
+    let damage = state_invariants::damage_all(&mut cluster);
+    prometheus.expect(&["MesarchStateInvalid"], damage).await.unwrap();
 }

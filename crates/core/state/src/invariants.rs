@@ -1,6 +1,10 @@
 //! Invariants that hold in every state, after any sequence of commands.
 
-use std::{collections::BTreeSet, fmt::Debug};
+use std::{
+    collections::BTreeSet,
+    fmt::Debug,
+    io::{Cursor, Write},
+};
 
 use imbl::OrdMap;
 use mesarch_types::resource::Resources;
@@ -13,6 +17,10 @@ use crate::{
         Undelivered,
     },
 };
+
+/// Maximum length of the description of an entity, in bytes. The rest is cut off: a framework with its
+/// history could take gigabytes.
+const DESCRIPTION_BYTES_MAX: usize = 64 * 1024;
 
 /// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -84,7 +92,7 @@ fn same<K: Ord + Debug, V: PartialEq + Debug>(
     let differs = actual.iter().zip(expected.iter()).find(|(actual, expected)| actual != expected);
     match differs {
         Some((actual, expected)) => {
-            Err(Violation { rule, subject: format!("{actual:?} is not {expected:?}") })
+            Err(Violation { rule, subject: format!("{} is not {}", describe(&actual), describe(&expected)) })
         }
         None => require(actual.len() == expected.len(), rule, "count"),
     }
@@ -148,7 +156,9 @@ fn check_group(state: &State, group: &TaskGroup) -> Result<(), Violation> {
     )?;
     let agents: BTreeSet<_> = state.tasks_of_group(group).map(|task| &task.agent).collect();
     require(agents.len() == 1, "a group is on one agent", id)?;
-    let own = state.tasks_of_group(group).all(|task| state.group_of(task) == Some(group));
+    let own = state
+        .tasks_of_group(group)
+        .all(|task| state.group_of(task).is_some_and(|found| found.launch == group.launch));
     require(own, "a task belongs to the group it was launched with", id)
 }
 
@@ -257,5 +267,27 @@ fn check_stacks(state: &State) -> Result<(), Violation> {
 }
 
 fn require(holds: bool, rule: &'static str, subject: impl Debug) -> Result<(), Violation> {
-    if holds { Ok(()) } else { Err(Violation { rule, subject: format!("{subject:?}") }) }
+    if holds { Ok(()) } else { Err(Violation { rule, subject: describe(&subject) }) }
+}
+
+fn describe(entity: &dyn Debug) -> String {
+    let mut buffer = vec![0_u8; DESCRIPTION_BYTES_MAX];
+    let mut cursor = Cursor::new(buffer.as_mut_slice());
+    // The write fails when the buffer is full.
+    let _ = write!(cursor, "{entity:?}");
+
+    let length = cursor.position() as usize;
+    String::from_utf8_lossy(&buffer[..length]).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_subject_of_a_violation_is_bounded() {
+        assert_eq!(require(false, "rule", 7).unwrap_err().subject, "7");
+        let large = "x".repeat(2 * DESCRIPTION_BYTES_MAX);
+        assert_eq!(require(false, "rule", large).unwrap_err().subject.len(), DESCRIPTION_BYTES_MAX);
+    }
 }

@@ -37,10 +37,7 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
 ///
 /// # Errors
 /// The thread cannot be created, or the work panicked.
-pub(crate) async fn run<T: Send + 'static>(
-    name: &str,
-    work: impl FnOnce() -> T + Send + 'static,
-) -> io::Result<T> {
+pub async fn run<T: Send + 'static>(name: &str, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     if cfg!(feature = "turmoil") {
         return Ok(work());
     }

@@ -56,7 +56,7 @@ mod state_machine;
 mod status;
 
 pub use address_check::address_mismatch;
-pub use blocking::lower_thread_priority;
+pub use blocking::{lower_thread_priority, run as run_with_low_priority};
 pub use control::{MembershipError, ReadError, SnapshotError};
 pub use election::handover::{CountAgents, SLOW_WRITE, TransferError};
 pub use envelope::{Envelope, Origin};

@@ -44,6 +44,8 @@ impl Members {
 pub struct Annotations {
     /// The fault domain, as `region/zone`.
     pub domain: Option<Arc<str>>,
+    /// The invariant that the node's state violated at its last check.
+    pub violated_invariant: Option<Arc<str>>,
 }
 
 /// The Raft role of a node.

@@ -108,6 +108,8 @@ pub struct Member {
     pub snapshot_bytes: Option<u64>,
     /// The master's own measurements. `None` if neither its heartbeats nor its answers arrive.
     pub vitals: Option<MemberVitals>,
+    /// The invariant that the master's state violated at its last check. The text names no object.
+    pub violated_invariant: Option<String>,
 }
 
 /// The measurements in the heartbeats of a master.

@@ -80,6 +80,7 @@ impl View {
         problems.extend(health.members.iter().filter_map(|member| of_master(health, member)));
         let paths = health.blocked_paths.iter().filter_map(|path| of_blocked_path(health, path));
         problems.extend(paths.take(SAME_CODE_MAX));
+        problems.extend(invalid_state(health));
 
         problems.extend(self.frequent_elections(health.now_ms));
         problems.extend(held_removals(health));
@@ -522,6 +523,20 @@ pub(crate) fn of_master(health: &Health, member: &Member) -> Option<Problem> {
     let is_critical = found.is_critical || (is_unhealthy && member.is_voter);
     let since = if is_unhealthy { member.health_changed_ms.map(WallMillis) } else { None };
     Some(about(Problem { is_critical, ..found }, Kind::Master, [member.node], since))
+}
+
+/// Returns one problem for all masters, because they have the same state.
+fn invalid_state(health: &Health) -> Option<Problem> {
+    let invariant = health.members.iter().find_map(|member| member.violated_invariant.as_ref())?;
+    let found = problem(
+        Code::StateInvalid,
+        format!("The state of the masters violates the invariant \"{invariant}\""),
+        "This is a bug in Mesarch. The cluster keeps running, but may decide wrongly",
+        "Keep your older backups, save a new one with `mesarch snapshot save`, and report the bug",
+    );
+
+    let reporters = health.members.iter().filter(|member| member.violated_invariant.is_some());
+    Some(about(found, Kind::Master, reporters.map(|member| member.node), None))
 }
 
 fn of_blocked_path(health: &Health, path: &BlockedPath) -> Option<Problem> {

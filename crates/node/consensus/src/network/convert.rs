@@ -182,6 +182,7 @@ pub(crate) fn to_heartbeat(
         unreached_by_large_packets: nodes_with(Blockage::LargePackets),
         trouble: trouble.map(Trouble::label).unwrap_or_default().to_owned(),
         domain: annotations.domain.as_deref().map(str::to_owned),
+        violated_invariant: annotations.violated_invariant.as_deref().map(str::to_owned),
     }
 }
 
@@ -209,7 +210,10 @@ pub(crate) fn heartbeat_of(message: pb::Heartbeat) -> Heartbeat {
     let unreached = by_all.chain(by_large).collect();
 
     let trouble = Trouble::from_label(&message.trouble);
-    let annotations = Annotations { domain: message.domain.map(Into::into) };
+    let annotations = Annotations {
+        domain: message.domain.map(Into::into),
+        violated_invariant: message.violated_invariant.map(Into::into),
+    };
     Heartbeat { term: message.term, claim, vitals, unreached, trouble, annotations }
 }
 
@@ -313,7 +317,8 @@ mod tests {
         };
         for claim in [Claim::None, Claim::Leads, Claim::Resigns(2)] {
             let unreached = [(NodeId(2), Blockage::All), (NodeId(3), Blockage::LargePackets)].into();
-            let annotations = Annotations { domain: Some("eu/a".into()) };
+            let annotations =
+                Annotations { domain: Some("eu/a".into()), violated_invariant: Some("rule".into()) };
             let heartbeat =
                 Heartbeat { term: 7, claim, vitals, unreached, trouble: Some(Trouble::Stalled), annotations };
             assert_eq!(heartbeat_of(to_heartbeat(heartbeat.clone())), heartbeat);

@@ -1,7 +1,7 @@
 //! Work that runs beside the requests, and may use everything that a request may.
 //!
-//! Every master keeps its [`certificates`] up to date. The leader also runs periodic jobs, which share one
-//! driver:
+//! Every master keeps its [`certificates`] up to date, and followers run the [`state_check`]. The leader runs
+//! periodic jobs, which share one driver:
 //!
 //! - A job is one pass over the state, and returns the pause before its next pass. It keeps no list of work,
 //!   so a lost proposal or a change of the leader needs no repair: the next pass finds the same work again.
@@ -21,6 +21,7 @@ mod revocation;
 mod routes;
 mod sign_ins;
 mod stacks;
+mod state_check;
 
 use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
 
@@ -37,6 +38,7 @@ use crate::{
 pub(crate) async fn run(server: Arc<ServerContext>) -> Result<Infallible, SecurityError> {
     tokio::select! {
         ended = certificates::run(&server) => ended,
+        never = state_check::run(&server) => match never {},
         never = follow_leadership(&server) => match never {},
     }
 }

@@ -108,6 +108,7 @@ pub(crate) fn local(server: &ServerContext) -> Health {
             snapshot_sent_bytes: snapshot.map(|snapshot| snapshot.sent),
             snapshot_bytes: snapshot.map(|snapshot| snapshot.bytes),
             vitals: vitals.get(node).map(|own| summarize_vitals(own, &vitals)),
+            violated_invariant: annotations.violated_invariant.as_deref().map(str::to_owned),
         });
     }
     members.sort_by_key(|member| member.node);
