@@ -164,7 +164,7 @@ impl RemovalLimiter {
     }
 
     fn awaits_agents(&self, context: &StepContext<'_>) -> bool {
-        !self.detached.is_empty() || context.state.awaits_unknown_agents()
+        !self.detached.is_empty() || !self.silent.is_empty() || context.state.awaits_unknown_agents()
     }
 
     /// Marks agents unreachable, as far as the percentage limit and the rate limit allow.

@@ -31,6 +31,7 @@ mod leader;
 mod links;
 mod message;
 mod offer_planner;
+mod outage;
 mod proposals;
 mod silence;
 mod step_context;

@@ -522,7 +522,7 @@ impl Links {
             *answered = *sent;
             *answered_at = context.now;
             removals.alive(context, agent);
-            silence.heard(context, agent);
+            silence.heard(context, agent, pause);
             context.timers.at(context.after(pause), Timer::Ping(link));
         }
     }

@@ -3,16 +3,20 @@
 //! An agent becomes a *suspect* when it misses a ping or is detached. The time of a suspect advances by
 //! ticks, and not with the clock: a leader that was frozen could not have heard the agent.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use mesarch_state::{
     Command,
     command::{Link, SetSilence},
-    model::{Agent, Attachment, Silence},
+    model::{Agent, Attachment, Excuse, Silence},
 };
 use mesarch_types::{AgentId, Millis};
 
-use crate::{step_context::StepContext, timers::Timer};
+use crate::{
+    outage::{Census, Contact},
+    step_context::StepContext,
+    timers::Timer,
+};
 
 /// An agent that has not been heard lately.
 #[derive(Debug)]
@@ -26,12 +30,43 @@ struct Suspect {
     silence: Option<Silence>,
 }
 
+impl Suspect {
+    /// Returns the present excuse for a silence that began at `since`.
+    fn excuse(
+        &self,
+        since: Millis,
+        census: &Census,
+        has_contact: bool,
+        refuses_clients: bool,
+    ) -> Option<Excuse> {
+        let earlier = self.silence.and_then(|silence| silence.excuse);
+        // The last agents that return from a common outage are no longer a majority.
+        let is_of_majority = census.is_majority_silent || earlier == Some(Excuse::Majority);
+        let was_unexcused = self.silence.is_some() && earlier.is_none();
+
+        if earlier.is_some_and(Excuse::is_known_cause) {
+            earlier
+        } else if self.has_announced_restart {
+            Some(Excuse::Restart)
+        } else if refuses_clients {
+            Some(Excuse::Refusal)
+        } else if is_of_majority && census.may_be_fault_of_masters(since) {
+            Some(Excuse::Majority)
+        } else if !has_contact && !was_unexcused {
+            Some(Excuse::NoContact)
+        } else {
+            None
+        }
+    }
+}
+
 /// Tracks the suspects, and keeps the state in line with them.
 #[derive(Debug, Default)]
 pub(crate) struct SilenceDetector {
     suspects: BTreeMap<AgentId, Suspect>,
-    /// The agents that are silent in the state.
-    silent: BTreeSet<AgentId>,
+    contact: Contact,
+    /// Cache for the ticks of one interval, because a census reads all agents.
+    census: Option<Census>,
 }
 
 impl SilenceDetector {
@@ -43,12 +78,6 @@ impl SilenceDetector {
         agent: &Agent,
         last_seen: Option<Millis>,
     ) {
-        if agent.silence.is_some() {
-            self.silent.insert(agent.id.clone());
-        } else {
-            self.silent.remove(&agent.id);
-        }
-
         if self.suspects.get(&agent.id).is_some_and(|suspect| suspect.link != agent.link) {
             self.suspects.remove(&agent.id);
         }
@@ -69,7 +98,6 @@ impl SilenceDetector {
     /// Forgets an agent that has left the agent table.
     pub(crate) fn forget(&mut self, agent: &AgentId) {
         self.suspects.remove(agent);
-        self.silent.remove(agent);
     }
 
     /// Handles a ping that is still unanswered when the next one is due.
@@ -86,8 +114,12 @@ impl SilenceDetector {
         self.suspect(context, agent, Millis::ZERO).has_announced_restart = true;
     }
 
-    /// Handles an answer to a ping.
-    pub(crate) fn heard(&mut self, context: &mut StepContext<'_>, id: &AgentId) {
+    /// Handles an answer to a ping. The agent gets its next ping after `pause`.
+    pub(crate) fn heard(&mut self, context: &mut StepContext<'_>, id: &AgentId, pause: Millis) {
+        // One late answer is no break.
+        let gap_max = pause.saturating_add(Millis(2 * context.config.ping_interval().0));
+        self.contact.record_answer(context.now, gap_max);
+
         if self.suspects.remove(id).is_some()
             && let Some(agent) = context.state.agent(id)
         {
@@ -102,24 +134,20 @@ impl SilenceDetector {
         let Some(suspect) = self.suspects.get_mut(id) else { return };
 
         let limit = context.config.unresponsive_after;
+        let interval = context.config.ping_interval();
+        let now = context.now;
         let earlier = suspect.silence;
         if earlier.is_some() || suspect.unheard_for >= limit {
-            // The masters' own network is then the more likely cause.
-            let is_majority_silent = 2 * self.silent.len() > context.state.counts().agents;
-            let was_excused = earlier.is_some_and(|silence| silence.is_excused);
-            suspect.silence = Some(Silence {
-                since: earlier.map_or(context.now.saturating_sub(limit), |silence| silence.since),
-                is_excused: was_excused
-                    || suspect.has_announced_restart
-                    || is_majority_silent
-                    || refuses_clients,
-            });
+            self.census.take_if(|census| census.taken_at.saturating_add(interval) <= now);
+            let census = self.census.get_or_insert_with(|| Census::take(context.state, &self.contact, now));
+            let since = earlier.map_or(now.saturating_sub(limit), |silence| silence.since);
+            let excuse = suspect.excuse(since, census, self.contact.is_steady(now), refuses_clients);
+            suspect.silence = Some(Silence { since, excuse });
         }
 
-        // An excused silence stays excused, so it needs no further ticks.
-        let interval = context.config.ping_interval();
+        // A silence with a known cause stays excused, so it needs no further ticks.
         suspect.unheard_for = suspect.unheard_for.saturating_add(interval);
-        if !suspect.silence.is_some_and(|silence| silence.is_excused) {
+        if !suspect.silence.and_then(|silence| silence.excuse).is_some_and(Excuse::is_known_cause) {
             context.timers.at(context.after(interval), Timer::Silence(id.clone()));
         }
 

@@ -15,6 +15,10 @@ use mesarch_types::{AgentId, ConditionsByAgent, Millis, PatternCache, TaskId, Wa
 /// ten seconds.
 const RETURN_TIME: Millis = Millis::from_secs(15);
 
+/// Time in which agents follow the first one out of a common outage. Their networks may return 15 s apart,
+/// and each agent then needs [`RETURN_TIME`].
+const COMMON_RETURN_TIME: Millis = Millis::from_secs(30);
+
 /// The inputs of a decision that are not in the state.
 #[derive(Clone, Copy, Debug)]
 pub struct Inputs<'a> {
@@ -93,7 +97,7 @@ impl<'a> Context<'a> {
     /// Cluster time shortly after the last return of an excused agent. Other excused agents may have been
     /// silent for the same reason, and return by then.
     pub(crate) fn excused_agents_back_at(&self) -> Option<Millis> {
-        self.state.last_excused_return().map(|at| at.saturating_add(RETURN_TIME))
+        self.state.last_excused_return().map(|at| at.saturating_add(COMMON_RETURN_TIME))
     }
 
     /// Returns true while the masters lack disk space or memory.

@@ -4,7 +4,7 @@
 use mesarch_state::{
     State,
     model::{
-        Agent,
+        Agent, Excuse,
         stack::{Location, SlotId, Stack, VolumeUse, WaitReason},
     },
 };
@@ -238,10 +238,17 @@ fn silent_agent(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
         "its slot stays until the agent is unreachable"
     } else if view.spec.restart.replace_after.is_none() && data::is_only_shared_writer(view, instance) {
         "the instance is not replaced, because it may still write shared data"
-    } else if agent.silence?.is_excused {
-        "it restarts, or the fault may be at the masters, so nothing is replaced until it is unreachable"
     } else {
-        "the instance is replaced after `x-mesarch.replace_after`"
+        match agent.silence?.excuse {
+            Some(Excuse::Restart | Excuse::Refusal) => {
+                "it restarts, or the fault may be at the masters, so nothing is replaced until it is unreachable"
+            }
+            Some(Excuse::Majority) => {
+                "the fault may be at the masters, so nothing is replaced until other agents have answered for 75 s"
+            }
+            Some(Excuse::NoContact) => "the instance is replaced after other agents have answered for 15 s",
+            None => "the instance is replaced after `x-mesarch.replace_after`",
+        }
     };
     Some(format!("{} does not answer; {outlook}", agent.spec.hostname))
 }

@@ -42,7 +42,7 @@ pub(crate) fn awaited_until(view: &ServiceView<'_>, instance: &Instance) -> Mill
 
     // The agent is silent, but not yet marked unreachable.
     if let Some(silence) = context.state.agent(&instance.agent).and_then(|agent| agent.silence) {
-        if silence.is_excused || binding != Binding::Free {
+        if silence.excuse.is_some() || binding != Binding::Free {
             return Millis::FOREVER;
         }
         let replace_at = silence.since.saturating_add(delay.unwrap_or(REPLACE_AFTER));
@@ -51,7 +51,7 @@ pub(crate) fn awaited_until(view: &ServiceView<'_>, instance: &Instance) -> Mill
 
     let unreachable = context.state.unreachable_agent(&instance.agent);
     let silence = unreachable.and_then(|unreachable| unreachable.agent.silence);
-    if silence.is_some_and(|silence| silence.is_excused)
+    if silence.is_some_and(|silence| silence.excuse.is_some())
         && let Some(back_at) = context.excused_agents_back_at()
         && !context.is_due(back_at)
     {

@@ -17,8 +17,8 @@ mod task_history;
 mod term;
 
 pub use agent::{
-    Administration, Agent, AgentEvent, AgentEventKind, Attachment, Converted, Drain, DrainState,
-    ForgettingKey, GoneAgent, Silence, UnreachableAgent,
+    Administration, Agent, AgentEvent, AgentEventKind, Attachment, Converted, Drain, DrainState, Excuse,
+    ForgettingKey, GoneAgent, Silence, UnreachableAgent, Zone,
 };
 pub use audit::{
     AUDIT_RECORDS_MAX, AUDIT_RECORDS_OF_USERS_MAX, AUDIT_RECORDS_PER_USER_MAX, AuditRecord, EXEC_ACTION,

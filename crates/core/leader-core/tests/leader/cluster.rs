@@ -220,7 +220,7 @@ impl Cluster {
         self.register_spec(nonce, agent_spec(&format!("h{nonce}"), total))
     }
 
-    fn register_spec(&mut self, nonce: u8, spec: AgentSpec) -> (AgentId, Link) {
+    pub(crate) fn register_spec(&mut self, nonce: u8, spec: AgentSpec) -> (AgentId, Link) {
         let link = self.link();
         let hello = LinkHandshake::Register { nonce: [nonce; 16], spec, process: next_link() };
         self.input(Input::LinkOpened { link, hello });

@@ -7,6 +7,7 @@ mod cluster;
 mod copies;
 mod frameworks;
 mod offer_expiry;
+mod outages;
 mod planning;
 mod players;
 mod properties;

@@ -27,11 +27,11 @@ fn unresponsive(cluster: &Cluster) -> Vec<AgentId> {
 
 /// Returns `None` if the agent is not silent.
 fn is_excused(cluster: &Cluster, agent: &AgentId) -> Option<bool> {
-    cluster.state.agent(agent).expect("the agent is known").silence.map(|silence| silence.is_excused)
+    cluster.state.agent(agent).expect("the agent is known").silence.map(|silence| silence.excuse.is_some())
 }
 
 /// Advances the time. Only the agents on the links in `answering` answer their pings.
-fn pass(cluster: &mut Cluster, secs: u64, answering: &[Link]) {
+pub(crate) fn pass(cluster: &mut Cluster, secs: u64, answering: &[Link]) {
     for _ in 0..secs {
         cluster.pass(SECOND);
         for output in cluster.take_outputs() {
@@ -100,6 +100,7 @@ fn an_agent_without_a_link_is_silent_after_five_seconds_and_excused_if_it_restar
     for announces in [false, true] {
         let (mut cluster, crowd) = crowd(Config::default(), 2);
         let (agent, link) = crowd[0].clone();
+        pass(&mut cluster, 20, &[link, crowd[1].1]);
         if announces {
             cluster.input(Input::FromAgent { link, message: FromAgent::Restart });
         }
@@ -115,10 +116,11 @@ fn an_agent_without_a_link_is_silent_after_five_seconds_and_excused_if_it_restar
 }
 
 #[test]
-fn a_silent_majority_is_excused_until_each_agent_returns() {
+fn a_silent_majority_stays_excused_while_its_agents_return() {
     let (mut cluster, crowd) = crowd(Config::default(), 4);
     let links: Vec<_> = crowd.iter().map(|(_, link)| *link).collect();
     let first = &crowd[0].0;
+    pass(&mut cluster, 20, &links);
     pass(&mut cluster, 7, &links[2..]);
     assert_eq!(is_excused(&cluster, first), Some(false), "half is no majority");
     pass(&mut cluster, 7, &links[3..]);
@@ -132,7 +134,7 @@ fn a_silent_majority_is_excused_until_each_agent_returns() {
 fn an_agent_is_excused_while_the_leader_refuses_connections() {
     let (mut cluster, crowd) = crowd(Config::default(), 2);
     cluster.input(Input::ClientsRefused { only_frameworks: false });
-    pass(&mut cluster, 7, &[crowd[1].1]);
+    pass(&mut cluster, 30, &[crowd[1].1]);
     assert_eq!(is_excused(&cluster, &crowd[0].0), Some(true));
 }
 
@@ -153,7 +155,7 @@ fn each_change_of_faults_is_one_event() {
 fn a_late_record_of_silence_is_corrected() {
     let (mut cluster, crowd) = crowd(Config::default(), 1);
     let (agent, link) = crowd[0].clone();
-    let silence = Some(Silence { since: Millis::ZERO, is_excused: false });
+    let silence = Some(Silence { since: Millis::ZERO, excuse: None });
     cluster.command(Command::SetSilence(SetSilence { agent, link, silence }));
     assert_eq!(unresponsive(&cluster), []);
 }

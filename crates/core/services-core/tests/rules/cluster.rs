@@ -10,7 +10,7 @@ use mesarch_services_core::{Simulation, carry_over, compile, framework_spec};
 use mesarch_state::{
     Command, Outcome, State,
     command::*,
-    model::{Silence, Task, stack::*},
+    model::{Excuse, Silence, Task, stack::*},
     snapshot,
 };
 use mesarch_types::{
@@ -194,7 +194,8 @@ impl Cluster {
     /// Records that an agent has not been heard for five seconds.
     pub(crate) fn silence(&mut self, agent: &AgentId, is_excused: bool) -> &mut Self {
         let since = self.simulation.now.saturating_sub(Millis::from_secs(5));
-        self.set_silence(agent, Some(Silence { since, is_excused }))
+        let excuse = if is_excused { Some(Excuse::Majority) } else { None };
+        self.set_silence(agent, Some(Silence { since, excuse }))
     }
 
     pub(crate) fn set_silence(&mut self, agent: &AgentId, silence: Option<Silence>) -> &mut Self {

@@ -95,7 +95,7 @@ fn rule_11_the_first_agent_that_returns_from_a_common_outage_waits_for_the_other
     cluster.attach(&agents[0], first);
     assert!(cluster.run(12).is_empty());
     cluster.attach(&agents[1], second);
-    assert_eq!(cluster.run(60), ["15 +web.3 v1"]);
+    assert_eq!(cluster.run(60), ["30 +web.3 v1"]);
 }
 
 #[test]

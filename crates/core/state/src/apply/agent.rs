@@ -90,7 +90,7 @@ impl ApplyContext<'_> {
         let kind = match (before, after) {
             (None, Some(_)) => AgentEventKind::Silent,
             (Some(silence), None) => {
-                if silence.is_excused {
+                if silence.excuse.is_some() {
                     self.state.meta.last_excused_return = Some(at.now);
                 }
                 AgentEventKind::Returned
@@ -99,6 +99,9 @@ impl ApplyContext<'_> {
         };
         if let Some(agent) = self.agent_mut(id) {
             agent.record_event(at.wall, kind);
+            if kind == AgentEventKind::Returned {
+                agent.answers_since = at.now;
+            }
         }
     }
 

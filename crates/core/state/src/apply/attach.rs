@@ -248,6 +248,7 @@ impl ApplyContext<'_> {
             silence: None,
             events: Vec::new(),
             recorded_conditions: 0,
+            answers_since: self.at.now,
         };
 
         self.state.agents.insert(id.clone(), Arc::new(agent));

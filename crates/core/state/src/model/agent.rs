@@ -118,6 +118,18 @@ pub struct Agent {
     /// The bits of the conditions that were recorded last. Decisions use the leader's newer knowledge.
     #[n(21)]
     pub recorded_conditions: u32,
+    /// Cluster time of the end of the last silence, or else of the registration.
+    #[n(22)]
+    pub answers_since: Millis,
+}
+
+/// The fault domain of an agent, borrowed from its description.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Zone<'a> {
+    /// Name of the region.
+    pub region: &'a str,
+    /// Name of the zone within its region.
+    pub name: &'a str,
 }
 
 /// Number of events that an agent keeps. A further one replaces the oldest.
@@ -158,10 +170,38 @@ pub struct Silence {
     /// Cluster time of the last sign of life.
     #[n(0)]
     pub since: Millis,
-    /// True if the agent's tasks probably still run: it has announced a restart, most agents are silent too,
-    /// or the leader has refused connections. Stacks then replace nothing until the agent is unreachable.
+    /// Stacks replace nothing while there is an excuse, until the agent is unreachable.
     #[n(1)]
-    pub is_excused: bool,
+    pub excuse: Option<Excuse>,
+}
+
+/// A reason to assume that the tasks of a silent agent still run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
+#[cbor(index_only)]
+pub enum Excuse {
+    /// The agent has announced a restart.
+    #[n(0)]
+    Restart,
+    /// The leader has refused connections.
+    #[n(1)]
+    Refusal,
+    /// Most agents are or were silent too, so the masters' own network may have failed.
+    #[n(2)]
+    Majority,
+    /// The leader hears no agent at all, or has only just begun to hear some.
+    #[n(3)]
+    NoContact,
+}
+
+impl Excuse {
+    /// Returns true if the excuse names a cause of the silence, and therefore lasts as long as the silence.
+    /// The others are guesses, which the answers of other agents can refute.
+    pub fn is_known_cause(self) -> bool {
+        match self {
+            Self::Restart | Self::Refusal => true,
+            Self::Majority | Self::NoContact => false,
+        }
+    }
 }
 
 /// Drain and deactivation of one agent by operators.
@@ -349,10 +389,15 @@ impl Agent {
         self.stores_resources() && self.stored != self.converted_at
     }
 
+    /// The agent's zone; `None` if it was started without a domain.
+    pub fn zone(&self) -> Option<Zone<'_>> {
+        let (region, name) = fields::AgentInfo(&self.spec.info).fault_domain()?;
+        Some(Zone { region, name })
+    }
+
     /// The agent's data for the allocator.
     pub fn view(&self) -> AgentView {
-        let domain = fields::AgentInfo(&self.spec.info).fault_domain();
-        let (region, zone) = domain.map(|(region, zone)| (region.into(), zone.into())).unzip();
+        let (region, zone) = self.zone().map(|zone| (zone.region.into(), zone.name.into())).unzip();
         AgentView {
             id: self.id.clone(),
             hostname: self.spec.hostname.clone(),

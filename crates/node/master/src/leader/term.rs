@@ -447,7 +447,7 @@ fn log_silence(command: &mesarch_state::Command) {
     match command.silence {
         Some(silence) => tracing::warn!(
             %agent,
-            is_excused = silence.is_excused,
+            excuse = ?silence.excuse,
             "an agent does not answer; its resources are not offered, and its instances are not ready"
         ),
         None => tracing::info!(%agent, "a silent agent answers again"),

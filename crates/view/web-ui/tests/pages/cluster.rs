@@ -86,7 +86,7 @@ impl Cluster {
 
     pub(crate) fn silence(&mut self, agent: &AgentId) {
         let link = self.state.agent(agent).expect("the agent is known").link;
-        let silence = Some(mesarch_state::model::Silence { since: self.at.now, is_excused: false });
+        let silence = Some(mesarch_state::model::Silence { since: self.at.now, excuse: None });
         self.apply(Command::SetSilence(mesarch_state::command::SetSilence {
             agent: agent.clone(),
             link,

@@ -149,7 +149,7 @@ impl Driver {
 
     pub(super) fn set_silence(&self, a: u8, b: u8) -> Command {
         let DetachAgent { agent, link, .. } = self.detach(a, b);
-        let silence = mesarch_state::model::Silence { since: self.state.now(), is_excused: false };
+        let silence = mesarch_state::model::Silence { since: self.state.now(), excuse: None };
         let silence = b.is_multiple_of(2).then_some(silence);
         Command::SetSilence(mesarch_state::command::SetSilence { agent, link, silence })
     }
