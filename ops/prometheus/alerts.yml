@@ -355,7 +355,7 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: 'All replicas of a service of the stack {{ $labels.stack }} run on one agent'
+          summary: 'All replicas of a service of the stack {{ $labels.stack }} run on one agent or in one zone'
           runbook: ops/docs/reference/alerts.md#mesarchredundancylost
 
       - alert: MesarchForwarderFault

@@ -9,6 +9,7 @@ mod no_fault_injection;
 mod settings;
 mod stack_commands;
 mod without_root;
+mod zones;
 
 use anyhow::{Result, ensure};
 

@@ -1,11 +1,13 @@
-//! Finds what each slot of a service needs, without regard to the other slots.
+//! Finds what each slot of a service needs, without regard to the needs of the other slots.
 //!
 //! The best instance of a slot stays, and the others are surplus. If the best one has a defect too, it needs
 //! a successor.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use mesarch_fault_injection::{Fault, on};
 use mesarch_state::model::stack::{Instance, Place, Slot, StopReason, WaitReason};
-use mesarch_types::Millis;
+use mesarch_types::{Millis, TaskId};
 
 use crate::{
     agents::filter,
@@ -13,6 +15,7 @@ use crate::{
     data,
     orders::Retirement,
     replacement::{must_return, restart_time, stops_first},
+    spread::Spread,
     unknown,
 };
 
@@ -38,7 +41,47 @@ pub(crate) enum Need<'a> {
     Stop(Retirement<'a>),
 }
 
-pub(crate) fn classify<'a>(view: &ServiceView<'a>, target: Target<'a>) -> Diagnosis<'a> {
+pub(crate) fn classify<'a>(view: &ServiceView<'a>, targets: &[Target<'a>]) -> Vec<Diagnosis<'a>> {
+    let preferred = best_spreading(view, targets);
+    targets.iter().map(|target| diagnose(view, *target, &preferred)).collect()
+}
+
+/// Returns the instance that spreads best for each slot that has several good ones, as after the return of an
+/// agent.
+fn best_spreading<'a>(view: &ServiceView<'a>, targets: &[Target<'a>]) -> BTreeSet<&'a TaskId> {
+    let mut choices = BTreeMap::new();
+    for target in targets.iter().filter(|target| view.members(target.id).count() > 1) {
+        // A slot that stops first cannot keep both instances until the returned one is stable.
+        let good = view.members(target.id).filter(|Member { instance, .. }| {
+            instance.is_ready() && !stops_first(view, instance) && defect(view, *target, instance).is_none()
+        });
+        let good: Vec<_> = good
+            .filter_map(|member| Some((member, view.context.state.agent(&member.instance.agent)?)))
+            .collect();
+        if good.len() > 1 {
+            choices.insert(target.id, good);
+        }
+    }
+    if choices.is_empty() {
+        return BTreeSet::new();
+    }
+
+    // Each slot sees the earlier choices. Otherwise all slots would choose the zone that has returned.
+    let mut spread = Spread::without(view, &choices.keys().copied().collect());
+    let mut preferred = BTreeSet::new();
+    for (slot, good) in choices {
+        let best = good
+            .into_iter()
+            .min_by_key(|&(member, agent)| (spread.crowding(agent), member.instance.ready_since));
+        if let Some((member, agent)) = best {
+            spread.add(slot, agent);
+            preferred.insert(member.task);
+        }
+    }
+    preferred
+}
+
+fn diagnose<'a>(view: &ServiceView<'a>, target: Target<'a>, preferred: &BTreeSet<&TaskId>) -> Diagnosis<'a> {
     if unknown::conflict(view, target).is_some() {
         return Diagnosis { target, surplus: Vec::new(), need: Need::Wait(WaitReason::VolumeCopies) };
     }
@@ -48,7 +91,8 @@ pub(crate) fn classify<'a>(view: &ServiceView<'a>, target: Target<'a>) -> Diagno
     let mut ranked: Vec<_> =
         in_service.map(|member| (defect(view, target, member.instance), member)).collect();
     ranked.sort_by_key(|(defect, member)| {
-        (defect.is_some(), member.instance.ready_since.unwrap_or(Millis::FOREVER))
+        let ready_since = member.instance.ready_since.unwrap_or(Millis::FOREVER);
+        (defect.is_some(), !preferred.contains(member.task), ready_since)
     });
     let Some((&(defect_of_best, best), others)) = ranked.split_first() else {
         return Diagnosis { target, surplus: Vec::new(), need: need_of_empty_slot(view, target) };

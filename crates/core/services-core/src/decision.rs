@@ -128,10 +128,9 @@ fn slot_orders<'a>(view: &ServiceView<'a>) -> Orders<'a> {
     // A slot that the rollout reaches now gets a new target, so the next decision classifies it.
     let reached = rollout::reached_slots(view);
     let open = view.service.slots.iter().filter(|(id, slot)| !slot.is_complete && !reached.contains(id));
-    let diagnoses =
-        open.filter_map(|(id, _)| view.target(*id)).map(|target| classify(view, target)).collect();
+    let targets: Vec<_> = open.filter_map(|(id, _)| view.target(*id)).collect();
 
-    let mut orders = budget(view, diagnoses);
+    let mut orders = budget(view, classify(view, &targets));
     orders.actions.extend(rollout::completed_slots(view).into_iter().map(ServiceAction::CompleteSlot));
     orders.actions.extend(reached.into_iter().map(ServiceAction::UpdateSlot));
     orders

@@ -9,8 +9,8 @@ use mesarch_state::{
     },
 };
 use mesarch_types::{
-    AgentId, ConditionsByAgent, Constraint, Millis, Predicate, Quantities, Resources, Scalar, Selector,
-    WallMillis, text::first_few,
+    AgentId, ConditionsByAgent, Constraint, FaultDomain, Millis, Predicate, Quantities, Resources, Scalar,
+    Selector, WallMillis, text::first_few,
 };
 
 use crate::{
@@ -39,28 +39,56 @@ pub fn explain(
     with_view(state, conditions, stack, service, |view| explain_wait(view, slot))
 }
 
-/// Returns the agent that has all replicas of a service, if there are several, and if another agent could
-/// take some of them.
+/// A part of the cluster whose failure would end all replicas of a service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SinglePoint {
+    /// One agent.
+    Agent(AgentId),
+    /// Several agents in one zone.
+    Zone(FaultDomain),
+}
+
+/// Returns the agent or zone that has all replicas of a service, if there are several, and if another one
+/// could take some of them.
 pub fn single_point_of_failure(
     state: &State,
     conditions: &ConditionsByAgent,
     stack: &Stack,
     service: &str,
-) -> Option<AgentId> {
+) -> Option<SinglePoint> {
     let record = stack.services.get(service)?;
-    let mut instances = record.instances.values().filter(|instance| instance.is_ready());
-    let first = instances.next()?;
+    let last_slot = *record.slots.keys().next_back()?;
     let is_settled = !record.rollout.phase.is_active() && record.ready() >= record.desired().max(2);
-    if !is_settled || first.slot.run > 0 || instances.any(|other| other.agent != first.agent) {
+    if !is_settled || last_slot.run > 0 {
         return None;
     }
 
-    with_view(state, conditions, stack, service, |view| {
-        let target = view.target(*record.slots.keys().next_back()?)?;
+    let ready = record.instances.values().filter(|instance| instance.is_ready());
+    let used: Vec<_> = ready.filter_map(|instance| state.agent(&instance.agent)).collect();
+    let first = used.first()?;
+    let point = if used.iter().all(|agent| agent.id == first.id) {
+        SinglePoint::Agent(first.id.clone())
+    } else if let Some(zone) = first.zone()
+        && used.iter().all(|agent| agent.zone() == Some(zone))
+    {
+        SinglePoint::Zone(FaultDomain { region: zone.region.into(), zone: zone.name.into() })
+    } else {
+        return None;
+    };
+
+    let is_outside = |agent: &Agent| match &point {
+        SinglePoint::Agent(_) => agent.id != first.id,
+        // Stacks may get no offers from other regions.
+        SinglePoint::Zone(own) => {
+            agent.zone().is_some_and(|zone| *zone.region == *own.region && *zone.name != *own.zone)
+        }
+    };
+    let is_avoidable = with_view(state, conditions, stack, service, |view| {
+        let target = view.target(last_slot)?;
         let agents = filter::eligible(view, target, &Planned::new()).ok()?;
-        let has_other = agents.iter().any(|agent| agent.id != first.agent && could_fit(view, target, agent));
-        if has_other { Some(first.agent.clone()) } else { None }
-    })
+        Some(agents.iter().any(|agent| is_outside(agent) && could_fit(view, target, agent)))
+    })?;
+    if is_avoidable { Some(point) } else { None }
 }
 
 /// Looks at a service outside of a decision.

@@ -30,7 +30,7 @@
 //! | restores | `unknown.rs` | When may the tasks stop that a restored backup lacks? |
 //! | reasons | `explain.rs` | Why does a slot wait? |
 //! | 1. transition | `rollout.rs`, `job.rs`, `transition.rs` | Does a rollout, run or slot begin or end? |
-//! | 2. classify | `classify.rs` | What does each slot need? |
+//! | 2. classify | `spread.rs`, `classify.rs` | What does each slot need? |
 //! | 3. budget | `budget.rs` | Which starts and stops keep the service available? |
 //! | 4. place | `placement/score.rs`, `placement/supply.rs`, `placement/mod.rs` | Which agent is the best? |
 //! | 5. survey | `survey.rs` | Which volumes must the agents look for? |
@@ -75,6 +75,7 @@ mod rollout;
 mod routes;
 mod schedule;
 mod simulation;
+mod spread;
 mod survey;
 mod task;
 mod template;
@@ -89,7 +90,7 @@ pub use decision::{Decision, decide};
 pub use decompile::decompile;
 pub use definition::{carry_over, compile, framework_spec, is_stack_name, reserve_memory_limit};
 pub use discovery::{Endpoint, ready_instances};
-pub use explain::{explain, single_point_of_failure};
+pub use explain::{SinglePoint, explain, single_point_of_failure};
 pub use plan::plan;
 pub use replacement::restart_time;
 pub use routes::{Affected, RouteFeed, RouteIndex, StackRoutes, overfull_networks};

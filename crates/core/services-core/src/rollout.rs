@@ -275,7 +275,7 @@ pub(crate) fn next_slot_at(view: &ServiceView<'_>) -> Millis {
 }
 
 /// Returns true if a slot has an old template, and the rollout has yet to reach it.
-fn awaits_update(view: &ServiceView<'_>, slot: &Slot) -> bool {
+pub(crate) fn awaits_update(view: &ServiceView<'_>, slot: &Slot) -> bool {
     !slot.is_updating
         && !is_deferred(view, slot)
         && slot.revision.is_some()

@@ -7,7 +7,10 @@ use bytes::Bytes;
 use mesarch_agent_core::{self as agent, MasterMessage};
 use mesarch_leader_core::{Attach, FromAgent, LinkHandshake, ToAgent};
 use mesarch_mesos_api::convert::resources_from_v1;
-use mesarch_proto::mesos::v1::{TaskInfo, TaskStatus};
+use mesarch_proto::mesos::v1::{
+    AgentInfo, DomainInfo, TaskInfo, TaskStatus,
+    domain_info::{FaultDomain, fault_domain},
+};
 use mesarch_state::{
     Effect, State,
     command::{
@@ -109,8 +112,11 @@ fn read_executor(info: &Bytes) -> ExecutorSpec {
 }
 
 pub(crate) fn agent_spec(number: usize) -> AgentSpec {
+    let region = fault_domain::RegionInfo { name: "region".into() };
+    let zone = fault_domain::ZoneInfo { name: format!("zone-{}", number % 2) };
+    let domain = Some(DomainInfo { fault_domain: Some(FaultDomain { region, zone }) });
     AgentSpec {
-        info: format!("agent {number}").into(),
+        info: AgentInfo { domain, ..AgentInfo::default() }.encode_to_vec().into(),
         hostname: format!("host-{number}").into(),
         port: 5051,
         total: resources("cpus:4;mem:4096;disk:1000"),

@@ -27,8 +27,10 @@ use crate::{
     context::{ServiceView, Target},
     data,
     orders::{ACTIONS_MAX, LAUNCHES_MAX, Orders, Request},
-    placement::{score::Spread, supply::Supply},
-    pull, task, unknown,
+    placement::supply::Supply,
+    pull,
+    spread::Spread,
+    task, unknown,
 };
 
 /// Maximum number of a service's slots for which one step chooses an agent: its launches, and those of the
@@ -76,7 +78,7 @@ impl<'a> Chosen<'a> {
     fn new(view: &ServiceView<'a>, requests: &[Request<'a>]) -> Self {
         Self {
             count: 0,
-            spread: Spread::new(view, requests),
+            spread: Spread::without(view, &requests.iter().map(|request| request.target.id).collect()),
             added: BTreeMap::new(),
             eligible: BTreeMap::new(),
             blocked: BTreeMap::new(),
@@ -193,7 +195,7 @@ fn record_choice<'a>(
         chosen.resolving.push(target.revision);
     }
 
-    chosen.spread.add(agent);
+    chosen.spread.add(target.id, agent);
     supply.choose_ports(agent, &target.spec.template);
 
     // A vacant place, or a predecessor that stops first, already counts for the limit per agent.

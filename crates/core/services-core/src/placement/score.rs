@@ -1,15 +1,12 @@
 //! Ranks the agents that can take an instance.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use mesarch_state::model::{Agent, stack::Slot};
-use mesarch_types::{AgentId, AttributeValue};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::{
     agents::filter::drawback,
     context::{ServiceView, Target},
-    orders::Request,
+    spread::{Crowding, Spread},
 };
 
 /// Number of failures in a row after which a slot may leave its place.
@@ -24,9 +21,7 @@ struct Score {
     is_avoided: bool,
     /// Agents that cannot run the service are the emptiest ones, so every second move goes anywhere.
     shuffled: Option<u64>,
-    /// The numbers of instances that share each attribute of `spread` with the agent.
-    sharing_attributes: Vec<u32>,
-    instances: u32,
+    crowding: Crowding,
     /// An instance stays on its reservation, but does not take the one that is meant for another service.
     leaves_reservation: bool,
     lacks_offer: bool,
@@ -36,53 +31,6 @@ struct Score {
     is_offered_to_others: bool,
     /// Different services prefer different agents, so that they do not wait for the same offer.
     tie_breaker: u64,
-}
-
-/// The numbers of a service's instances, including those that this step has placed.
-pub(super) struct Spread<'a> {
-    attributes: &'a [String],
-    by_value: BTreeMap<(&'a str, Option<&'a AttributeValue>), u32>,
-    by_agent: BTreeMap<&'a AgentId, u32>,
-}
-
-impl<'a> Spread<'a> {
-    /// Counts the places of the slots that do not look for one.
-    pub(super) fn new(view: &ServiceView<'a>, requests: &[Request<'_>]) -> Self {
-        let mut spread = Self {
-            attributes: &view.spec.placement.spread,
-            by_value: BTreeMap::new(),
-            by_agent: BTreeMap::new(),
-        };
-
-        let looking: BTreeSet<_> = requests.iter().map(|request| request.target.id).collect();
-        let places = view
-            .service
-            .slots
-            .iter()
-            .filter(|(id, _)| !looking.contains(id))
-            .flat_map(|(_, slot)| &slot.place);
-        for agent in places.filter_map(|place| view.context.state.agent(&place.agent)) {
-            spread.add(agent);
-        }
-        spread
-    }
-
-    fn values(
-        &self,
-        agent: &'a Agent,
-    ) -> impl Iterator<Item = (&'a str, Option<&'a AttributeValue>)> + use<'a> {
-        let value = move |name: &str| {
-            agent.spec.attributes.iter().find(|attribute| *attribute.name == *name).map(|found| &found.value)
-        };
-        self.attributes.iter().map(move |name| (name.as_str(), value(name)))
-    }
-
-    pub(super) fn add(&mut self, agent: &'a Agent) {
-        for value in self.values(agent) {
-            *self.by_value.entry(value).or_default() += 1;
-        }
-        *self.by_agent.entry(&agent.id).or_default() += 1;
-    }
 }
 
 /// Returns true if the cause of a slot's failures may be its agent, or another program on one of its ports.
@@ -115,11 +63,7 @@ pub(super) fn rank<'a>(
             has_drawback: drawback(view, target, agent).is_some(),
             is_avoided: is_avoided(agent),
             shuffled: if ignores_spread { Some(hash(seed ^ u64::from(slot.failures))) } else { None },
-            sharing_attributes: spread
-                .values(agent)
-                .map(|value| spread.by_value.get(&value).copied().unwrap_or_default())
-                .collect(),
-            instances: spread.by_agent.get(&agent.id).copied().unwrap_or_default(),
+            crowding: spread.crowding(agent),
             leaves_reservation: !has_reservation,
             lacks_offer: !has_offer(agent),
             has_gpus: agent.spec.total.size_of("gpus").0 > 0,

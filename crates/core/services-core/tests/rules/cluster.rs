@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use mesarch_proto::{
-    mesos::v1::{TaskInfo, TaskStatus},
+    mesos::v1::{AgentInfo, TaskInfo, TaskStatus},
     stack as pb,
 };
 use mesarch_services_core::{Simulation, carry_over, compile, framework_spec};
@@ -140,9 +140,19 @@ impl Cluster {
     }
 
     pub(crate) fn add_agent_at(&mut self, hostname: &str, resources: &str) {
+        self.register(hostname, resources, Vec::new());
+    }
+
+    pub(crate) fn add_agent_in(&mut self, zone: char) {
+        let domain = json!({"fault_domain": {"region": {"name": "eu"}, "zone": {"name": zone}}});
+        let info = AgentInfo { domain: serde_json::from_value(domain).unwrap(), ..AgentInfo::default() };
+        self.register(&format!("node{}", self.agents.len()), "cpus:4;mem:4096", info.encode_to_vec());
+    }
+
+    fn register(&mut self, hostname: &str, resources: &str, info: Vec<u8>) {
         let number = self.agents.len() as u8;
         let spec = AgentSpec {
-            info: Default::default(),
+            info: info.into(),
             hostname: hostname.into(),
             port: 5051,
             total: parse_resources(resources, &Role::any()).unwrap(),

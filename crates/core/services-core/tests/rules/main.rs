@@ -17,3 +17,4 @@ mod rollouts;
 mod silence;
 mod stale_steps;
 mod volumes;
+mod zones;

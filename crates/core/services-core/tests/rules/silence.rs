@@ -1,7 +1,7 @@
 //! Instances on agents that are silent, but not yet unreachable for frameworks.
 
 use mesarch_proto::stack as pb;
-use mesarch_services_core::{explain, ready_instances, single_point_of_failure};
+use mesarch_services_core::{SinglePoint, explain, ready_instances, single_point_of_failure};
 use mesarch_state::{
     Command,
     command::ReactivateAgent,
@@ -38,7 +38,7 @@ fn rule_11_an_instance_is_not_ready_after_5_seconds_and_replaced_after_10() {
     assert_eq!(ready(&cluster, "web"), 3);
 
     assert_eq!(cluster.set_silence(&old.agent, None).run(60).len(), 1, "the surplus is retired");
-    assert!(cluster.tasks("web").iter().all(|task| task.spec.id != old.spec.id));
+    assert_eq!(cluster.task("web.1").spec.id, old.spec.id, "its successor shared an agent");
     assert_eq!(ready(&cluster, "web"), 3);
 }
 
@@ -174,7 +174,7 @@ fn replicas_on_one_agent_are_reported_if_a_rollout_can_spread_them() {
     cluster.drain(&agent).run(60);
     assert_eq!(only_agent(&cluster), None, "no other agent is active");
     cluster.apply(Command::ReactivateAgent(ReactivateAgent { agent }));
-    assert_eq!(only_agent(&cluster), Some(cluster.agents[1].clone()));
+    assert_eq!(only_agent(&cluster), Some(SinglePoint::Agent(cluster.agents[1].clone())));
     cluster.deploy(&[service("web", "v2", 2)]).run(120);
     assert_eq!(only_agent(&cluster), None);
 }

@@ -13,7 +13,7 @@ use mesarch_proto::{
     cluster::{Kind, stack_service::Rollout},
     fields,
 };
-use mesarch_services_core::single_point_of_failure;
+use mesarch_services_core::{SinglePoint, single_point_of_failure};
 use mesarch_state::model::stack::{
     Instance, Phase, Run, RunState, Service, ServiceSpec, Slot, SlotId, Stack, WaitReason,
 };
@@ -57,8 +57,8 @@ pub struct ServiceRow {
     ready: usize,
     /// The slots for which [`View::is_missing`] holds.
     missing: Vec<SlotId>,
-    /// True if the service has a [`single_point_of_failure`].
-    lacks_redundancy: bool,
+    /// The result of [`single_point_of_failure`].
+    single_point: Option<SinglePoint>,
 }
 
 impl StackRow {
@@ -240,7 +240,7 @@ impl View {
             desired: 0,
             ready: 0,
             missing: Vec::new(),
-            lacks_redundancy: false,
+            single_point: None,
         };
         if rollout == Rollout::Removing {
             return row;
@@ -249,7 +249,7 @@ impl View {
         if record.revision.is_none() && !row.is_job() && !row.spec.is_global && !record.is_stopped {
             row.desired = record.replicas as usize;
         }
-        row.lacks_redundancy = single_point_of_failure(&self.state, &self.conditions, stack, name).is_some();
+        row.single_point = single_point_of_failure(&self.state, &self.conditions, stack, name);
         let by_slot = instances_by_slot(record);
         for (id, slot) in record.slots.iter().filter(|(_, slot)| !slot.is_complete) {
             let instances = by_slot.get(id).map_or(&[][..], Vec::as_slice);

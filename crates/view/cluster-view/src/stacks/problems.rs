@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use mesarch_proto::cluster::{Kind, Problem, problem::Code};
+use mesarch_services_core::SinglePoint;
 use mesarch_state::model::stack::{Pause, Phase};
 use mesarch_types::text::{first_few, reports_full_disk};
 
@@ -43,7 +44,7 @@ impl StackRow {
             Code::InstancesMissing => service.lacks_instances(),
             Code::RolloutFailed => service.failed_rollout().is_some(),
             Code::RunFailed => service.failed_run().is_some(),
-            Code::RedundancyLost => service.lacks_redundancy,
+            Code::RedundancyLost => service.single_point.is_some(),
             _ => service.missed_run().is_some(),
         })
     }
@@ -138,7 +139,7 @@ impl View {
                 };
                 (problem(code, cause, row.with_detail(result, reason), remedy), Some(rollout.since))
             }
-            Code::RedundancyLost => (lost_redundancy(&name, service), None),
+            Code::RedundancyLost => (lost_redundancy(&name, service, service.single_point.as_ref()?), None),
             _ => {
                 let (run, verb) = if code == Code::RunFailed {
                     (service.failed_run()?, "failed")
@@ -162,9 +163,14 @@ impl View {
     }
 }
 
-fn lost_redundancy(name: &str, service: &ServiceRow) -> Problem {
+fn lost_redundancy(name: &str, service: &ServiceRow, point: &SinglePoint) -> Problem {
     let replicas = service.desired;
-    let cause = format!("All {} of service {name} run on one agent", counted(replicas, "instance"));
+    let (location, part) = match point {
+        SinglePoint::Agent(_) => ("on one agent".to_owned(), "machine"),
+        SinglePoint::Zone(zone) => (format!("in the zone {zone}"), "zone"),
+    };
+    let cause = format!("All {} of service {name} run {location}", counted(replicas, "instance"));
+
     // An instance that stops first keeps its place in a restart.
     let remedy = if service.spec.is_always_stop_first() {
         format!(
@@ -173,7 +179,12 @@ fn lost_redundancy(name: &str, service: &ServiceRow) -> Problem {
     } else {
         format!("`mesarch service restart {name}` spreads them")
     };
-    problem(Code::RedundancyLost, cause, "The service is down if that machine fails", remedy)
+    problem(
+        Code::RedundancyLost,
+        cause,
+        format!("The service is down if that {part} fails"),
+        format!("{remedy}, if another {part} has room"),
+    )
 }
 
 fn of_pause(rows: &[StackRow], pause: Pause) -> Option<Problem> {
