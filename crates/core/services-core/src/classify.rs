@@ -14,7 +14,7 @@ use crate::{
     context::{Member, ServiceView, Target},
     data,
     orders::Retirement,
-    replacement::{must_return, restart_time, stops_first},
+    replacement::{is_in_stall_delay, must_return, restart_time, stops_first},
     spread::Spread,
     unknown,
 };
@@ -147,6 +147,8 @@ fn need_of_defect<'a>(view: &ServiceView<'a>, target: Target<'a>, old: Retiremen
     let is_useless = !instance.is_ready() && !old.reason.is_drawback();
     if is_useless || must_leave(view, target.slot, instance) {
         Need::Stop(old)
+    } else if is_in_stall_delay(view, target) {
+        Need::Wait(WaitReason::Stalls)
     } else if stops_first(view, instance)
         || !instance.is_ready()
         || filter::lacks_spare_agent(view, target, instance)
@@ -160,6 +162,9 @@ fn need_of_defect<'a>(view: &ServiceView<'a>, target: Target<'a>, old: Retiremen
 }
 
 fn need_of_empty_slot<'a>(view: &ServiceView<'a>, target: Target<'a>) -> Need<'a> {
+    if is_in_stall_delay(view, target) {
+        return Need::Wait(WaitReason::Stalls);
+    }
     if awaits_return(view, target) {
         return Need::Wait(WaitReason::Unreachable);
     }

@@ -14,7 +14,7 @@ use crate::{
     agents::filter,
     context::{Context, Member, ServiceView},
     data, job, placement,
-    replacement::{awaited_until, restart_time},
+    replacement::{awaited_until, restart_time, stall_delay_end},
     rollout,
     schedule::Schedule,
     survey, transition,
@@ -121,6 +121,9 @@ impl Wakeup {
             if reason == WaitReason::RestartDelay {
                 self.wake_at(restart_time(&view.spec.restart, slot));
             }
+            if let Some(end) = view.target(*id).and_then(stall_delay_end) {
+                self.wake_at(end);
+            }
             if let Some(deadline) = placement::best_offer_deadline(slot) {
                 self.wake_at(deadline);
             }
@@ -218,6 +221,7 @@ fn depends_on_agents(view: &ServiceView<'_>, slot: SlotId, reason: WaitReason) -
         // decide whether the slot's instance stops first.
         WaitReason::OtherSlots
         | WaitReason::RestartDelay
+        | WaitReason::Stalls
         | WaitReason::Predecessor
         | WaitReason::Unreachable
         | WaitReason::Availability => view.spec.limit_per_agent().is_some() && view.has_ready_instance(slot),

@@ -185,8 +185,13 @@ impl World {
         let version = format!("version-{}", self.fresh());
         let Some(stack) = self.master.state.stack(SHOP) else { return self.deploy(&version) };
         let has_failed = stack.services.values().any(|service| service.rollout.failure.is_some());
+        // The delay after repeated stalls would outlast the run.
+        let slots = stack.services.values().flat_map(|service| service.slots.values());
+        let has_stalled = slots.filter_map(|slot| slot.stalls).any(|stalls| stalls.count > 1);
         match self.rng.between(0, 100) {
-            _ if self.calm && (has_failed || self.watch.stacks.command == BROKEN) => self.deploy(&version),
+            _ if self.calm && (has_failed || has_stalled || self.watch.stacks.command == BROKEN) => {
+                self.deploy(&version)
+            }
             _ if stack.pause.is_some() => self.change_stack(SHOP, StackChange::Resume),
             _ if self.calm => {}
             0..35 => self.deploy(&version),

@@ -16,5 +16,6 @@ mod properties;
 mod rollouts;
 mod silence;
 mod stale_steps;
+mod stalls;
 mod volumes;
 mod zones;

@@ -263,7 +263,7 @@ impl View {
     }
 
     /// Returns true if a slot lacks a ready instance, and no normal start is under way. An instance that may
-    /// have the wrong copy of its data does not count.
+    /// have the wrong copy of its data, or whose successors stall machines, does not count.
     fn is_missing(
         &self,
         stack: &Stack,
@@ -276,7 +276,7 @@ impl View {
         if service.is_job() {
             return instances.iter().any(|(_, instance)| !instance.is_reachable);
         }
-        if has_several_copies(slot) {
+        if has_several_copies(slot) || stalls_machines(slot) {
             return true;
         }
         let age_ms = |since: Millis| self.built.0.saturating_sub(self.wall_time(since).0);
@@ -288,7 +288,7 @@ impl View {
             return is_crashing && age_ms(since) < policy.monitor.0;
         }
         let is_blocked = slot.wait.is_some_and(|(reason, since)| match reason {
-            Unreachable | NoAgent | Constraints | Volume | Full | TeamShare => true,
+            Unreachable | NoAgent | Constraints | Volume | Full | TeamShare | Stalls => true,
             VolumeMissing | VolumeCopies | VolumesApart => true,
             NoEngine | NoUserNamespace | EngineDown | EngineDiskFull => true,
             LimitPerAgent | Resources | Ports | Quota => !slot.is_updating || age_ms(since) > OFFER_WAIT_MS,
@@ -311,6 +311,10 @@ impl View {
 
 fn has_several_copies(slot: &Slot) -> bool {
     matches!(slot.wait, Some((WaitReason::VolumeCopies, _)))
+}
+
+fn stalls_machines(slot: &Slot) -> bool {
+    matches!(slot.wait, Some((WaitReason::Stalls, _)))
 }
 
 #[cfg(test)]

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use mesarch_proto::cluster::{Kind, Problem, problem::Code};
 use mesarch_services_core::SinglePoint;
-use mesarch_state::model::stack::{Pause, Phase};
+use mesarch_state::model::stack::{Pause, Phase, WaitReason};
 use mesarch_types::text::{first_few, reports_full_disk};
 
-use super::{ServiceRow, StackRow};
+use super::{ServiceRow, StackRow, stalls_machines};
 use crate::{
     AgentState, ForwarderFault, View,
     format::{count, counted},
@@ -96,6 +96,13 @@ impl View {
 
     fn of_services(&self, row: &StackRow, code: Code) -> Option<Problem> {
         let service = row.services_with(code).next()?;
+        // Stalled machines are the probable cause if other instances are missing too.
+        if code == Code::InstancesMissing
+            && let Some(found) = of_stalls(row)
+        {
+            return Some(found);
+        }
+
         let stack = &row.stack.name;
         let name = format!("{}/{}", row.stack.name, service.name);
         let (mut found, since) = match code {
@@ -161,6 +168,28 @@ impl View {
         }
         Some(about(found, Kind::Stack, [stack], since))
     }
+}
+
+/// Names the slots of a stack that wait because they may stall their machines.
+fn of_stalls(row: &StackRow) -> Option<Problem> {
+    let stack = &row.stack.name;
+    let mut names = Vec::new();
+    for service in &row.services {
+        let slots = service.record.slots.iter().filter(|(_, slot)| stalls_machines(slot));
+        names.extend(slots.map(|(id, _)| format!("{stack}/{}.{}", service.name, id.number)));
+    }
+
+    let (cause, subject) = match &names[..] {
+        [] => return None,
+        [name] => (format!("Slot {name} may stall its machines"), "It"),
+        _ => (format!("Slots {} may stall their machines", first_few(&names)), "Each"),
+    };
+    let consequence = format!("{subject} {}", WaitReason::Stalls);
+    let remedy = format!(
+        "Deploy a fix, such as a memory limit. If the agents failed for another reason, \
+         `mesarch service restart {stack}/SERVICE` ends the wait"
+    );
+    Some(about(problem(Code::InstancesMissing, cause, consequence, remedy), Kind::Stack, [stack], None))
 }
 
 fn lost_redundancy(name: &str, service: &ServiceRow, point: &SinglePoint) -> Problem {

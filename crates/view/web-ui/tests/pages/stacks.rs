@@ -253,6 +253,16 @@ fn a_start_is_a_problem_only_if_it_takes_too_long() {
 }
 
 #[test]
+fn a_slot_that_stalls_its_machines_is_named_even_beside_a_ready_instance() {
+    let mut shop = Shop::new(service(1), false);
+    let task = shop.launch(None);
+    shop.report(&task, Some(true));
+    shop.act([SetWait(SLOT, Some(WaitReason::Stalls))]);
+    assert_eq!(shop.problems_after(0), MISSING);
+    assert_contains(&shop.view_after(0).problems(&healthy())[0].cause, "Slot shop/web.1 may stall");
+}
+
+#[test]
 fn a_slot_without_an_agent_says_what_it_needs() {
     let mut spec = service(1);
     spec.template.volumes.clear();

@@ -10,13 +10,14 @@ use mesarch_types::{
     IMAGE_DIGEST_LABEL, Millis, Reason, TaskState, data::ANONYMOUS_VOLUMES_LABEL,
 };
 
+use super::stalls;
 use crate::{
     apply_context::ApplyContext,
     change::Change,
     command::{AcknowledgeUpdates, Acknowledgement},
     machine::State,
     model::{
-        Task, TaskKey,
+        Silence, Task, TaskKey,
         stack::{EventKind, Instance, InstanceEnd, Service, ServiceSpec, SlotId, SlotKey, Stack, StopReason},
     },
 };
@@ -97,6 +98,7 @@ impl ApplyContext<'_> {
 
         let service = stack.service_mut(name)?;
         service.reset_backoff(at, &instance);
+        service.reset_stalls(at.now, &instance);
         Arc::make_mut(service.instances.get_mut(task)?).ready_since = instance.ready_since.map(|_| at.now);
         Some(())
     }
@@ -115,12 +117,13 @@ impl ApplyContext<'_> {
         };
 
         let at = self.at;
-        let is_responsive = self.state.agent(&task.agent).is_some_and(|agent| agent.silence.is_none());
-        let is_reachable = is_responsive && self.state.tasks.contains_key(key);
+        let agent = self.state.agent(&task.agent);
+        let silence = agent.and_then(|agent| agent.silence);
+        let is_reachable = agent.is_some() && silence.is_none() && self.state.tasks.contains_key(key);
         let host = self.state.host_of(&task.agent).to_owned();
         self.record_start(&task);
         if let Some(stack) = self.stack_mut_of(&task.framework) {
-            stack.update_instance(at, &task, is_reachable, &host);
+            stack.update_instance(at, &task, is_reachable, silence, &host);
         }
 
         if let Some(uuid) = task.pending().and_then(|update| update.uuid) {
@@ -162,6 +165,7 @@ impl ApplyContext<'_> {
 
         let instance = Arc::make_mut(stack.service_mut(name)?.instances.get_mut(&task.spec.id)?);
         instance.has_run = true;
+        instance.started_at = Some(at.now);
         instance.has_anonymous_volumes = paths.is_some();
         instance.keeps_anonymous_volumes &= paths.is_some();
         Some(())
@@ -199,6 +203,7 @@ impl Stack {
         at: CommandStamp,
         task: &Task,
         is_reachable: bool,
+        silence: Option<Silence>,
         host: &str,
     ) -> Option<()> {
         let id = &task.spec.id;
@@ -218,6 +223,13 @@ impl Stack {
 
         let service = self.service_mut(name)?;
         service.reset_backoff(at, &before);
+        let is_stall = silence.is_some_and(|silence| stalls::is_stall(&before, silence));
+        if is_stall {
+            service.count_stall(at.now, &before);
+        } else {
+            service.reset_stalls(at.now, &before);
+        }
+
         let ready_since = if is_ready { before.ready_since.or(Some(at.now)) } else { None };
         service.instances.insert(
             id.clone(),
@@ -226,6 +238,7 @@ impl Stack {
                 is_healthy,
                 unhealthy_since,
                 ready_since,
+                has_stalled: before.has_stalled || is_stall,
                 ..Instance::clone(&before)
             }),
         );
@@ -265,6 +278,7 @@ impl Stack {
         let service = self.service_mut(name)?;
         service.instances.remove(id);
         service.reset_backoff(at, &instance);
+        service.reset_stalls(at.now, &instance);
         if let Some(run) = service.runs.iter_mut().find(|run| run.number == instance.slot.run) {
             run.last_task = Some(id.clone());
         }

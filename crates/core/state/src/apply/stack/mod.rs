@@ -7,6 +7,7 @@ mod instances;
 mod limits;
 mod one_off;
 mod places;
+mod stalls;
 mod step;
 mod volumes;
 

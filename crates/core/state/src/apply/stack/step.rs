@@ -353,6 +353,8 @@ impl ApplyContext<'_> {
             has_anonymous_volumes: false,
             has_run: false,
             unhealthy_since: None,
+            started_at: None,
+            has_stalled: false,
         };
 
         let service = stack.service_mut(&name).ok_or(UNKNOWN)?;

@@ -27,7 +27,7 @@ pub use definition::{
 };
 pub use run_request::RunRequest;
 pub use service::{
-    Instance, InstanceEnd, Phase, Place, Rollout, Run, RunState, Service, Slot, SlotId, StopReason,
+    Instance, InstanceEnd, Phase, Place, Rollout, Run, RunState, Service, Slot, SlotId, Stalls, StopReason,
     WaitReason,
 };
 pub use volume::{Location, Volume};

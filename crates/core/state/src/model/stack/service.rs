@@ -119,6 +119,24 @@ pub struct Slot {
     /// slot.
     #[n(8)]
     pub place: Option<Place>,
+    /// Set from a stall until an instance of the same template has run for a minute.
+    #[n(9)]
+    pub stalls: Option<Stalls>,
+}
+
+/// The consecutive instances of a slot whose agents fell silent within a minute of their start. Their program
+/// may stall its machine.
+#[derive(Clone, Copy, Debug, PartialEq, Encode, Decode)]
+pub struct Stalls {
+    /// Hash of their template.
+    #[n(0)]
+    pub fingerprint: Fingerprint,
+    /// Number of instances.
+    #[n(1)]
+    pub count: u32,
+    /// Cluster time at which the last silence was recorded.
+    #[n(2)]
+    pub last_at: Millis,
 }
 
 /// The resources that a slot holds on an agent, with or without an instance. The tasks of the slot on that
@@ -202,6 +220,12 @@ pub struct Instance {
     /// ports never sets it.
     #[n(12)]
     pub unhealthy_since: Option<Millis>,
+    /// Cluster time of the first TASK_RUNNING. The pull of an image can delay it for minutes.
+    #[n(13)]
+    pub started_at: Option<Millis>,
+    /// True if the instance was counted in the [`Stalls`] of its slot.
+    #[n(14)]
+    pub has_stalled: bool,
 }
 
 impl Instance {
@@ -476,6 +500,9 @@ pub enum WaitReason {
     #[error("the descriptions of the team's tasks have reached their size limit")]
     #[n(20)]
     TeamShare,
+    #[error("waits five minutes, because twice in a row its agent fell silent within a minute of its start")]
+    #[n(26)]
+    Stalls,
 }
 
 impl WaitReason {
@@ -489,6 +516,7 @@ impl WaitReason {
             | Self::Digest
             | Self::Pull => true,
             Self::Unreachable
+            | Self::Stalls
             | Self::Availability
             | Self::DrainOrder
             | Self::Survey
@@ -521,6 +549,7 @@ impl WaitReason {
             | Self::Digest
             | Self::Pull
             | Self::Unreachable
+            | Self::Stalls
             | Self::Availability
             | Self::DrainOrder
             | Self::Survey => false,
@@ -553,6 +582,7 @@ impl WaitReason {
             | Self::Digest
             | Self::Pull
             | Self::Unreachable
+            | Self::Stalls
             | Self::Availability
             | Self::DrainOrder
             | Self::Survey
@@ -605,6 +635,7 @@ impl WaitReason {
             Self::Ports => 23,
             Self::Quota => 24,
             Self::TeamShare => 25,
+            Self::Stalls => 26,
         }
     }
 }
