@@ -607,7 +607,8 @@ fn held_removals(health: &Health) -> Option<Problem> {
             counted(held, "agent") + agreeing(held, " is", " are")
         ),
         "Their tasks seem to run, because too many agents are disconnected at once",
-        "Check the network of the masters, or raise --agent-removal-limit-percent",
+        "Bring the agents back. If they stay away, raise --agent-removal-limit-percent, so that frameworks \
+         learn of the loss",
     );
     Some(about(found, Kind::Agent, [""; 0], None))
 }

@@ -576,6 +576,15 @@ fn a_lost_zone_is_named_whatever_its_size() {
 }
 
 #[test]
+fn held_removals_leave_the_cause_to_the_problem_of_the_agents() {
+    let mut health = healthy();
+    health.allocation.removals_held = 11;
+    let found = view(&Cluster::new()).problems(&health).remove(0);
+    assert_eq!(found.code(), Code::RemovalsHeld);
+    assert!(!found.remedy.contains("masters"), "{}", found.remedy);
+}
+
+#[test]
 fn tasks_that_a_reboot_has_ended_do_not_make_an_agent_suspect() {
     let mut cluster = Cluster::new();
     let [agent, other] = ["a", "b"].map(|host| cluster.agent(host, "z", "cpus:9;mem:999"));
