@@ -64,6 +64,9 @@ const LEASE: Duration = Duration::from_millis(600);
 /// Maximum time after the end of a fault until the cluster completes an operation. This is far longer than an
 /// election, because the tests also run on small, busy machines.
 const SERVES_WITHIN: Duration = Duration::from_secs(10);
+/// A slot waits five minutes if it twice loses an instance in its first minute. The other faults that silence
+/// workers last long enough for a replacement to pass that age.
+const BETWEEN_POWER_LOSSES: Duration = Duration::from_secs(60);
 
 /// Settings of one run.
 pub(crate) struct Plan {
@@ -396,6 +399,9 @@ async fn inject_faults(
         }
         if plan.workload == Workload::Stacks {
             stacks::aim_at_schedule(begun).await;
+        }
+        if plan.nemesis == Nemesis::AgentPowerLoss && *faults > 0 {
+            sleep(BETWEEN_POWER_LOSSES).await;
         }
 
         context.recorder.record(Kind::Info, Event::Fault { what: "begins".to_owned() });

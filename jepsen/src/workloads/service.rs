@@ -48,6 +48,8 @@ pub(crate) fn allows(nemesis: Nemesis) -> bool {
         )
 }
 
+/// A rebooted agent may attach before it reports the end of its instances. Without `monitor`, they would be
+/// stable at once, and displace their replacements.
 fn compose_file(in_containers: bool) -> String {
     let container = if in_containers { format!("image: {IMAGE}\n    init: true") } else { String::new() };
     let port = if in_containers { TARGET_PORT.to_string() } else { "$$PORT0".to_owned() };
@@ -63,7 +65,7 @@ services:
       - -c
       - read id </proc/sys/kernel/random/uuid; echo $$MESARCH_HOST $$id >index.html; exec {BUSYBOX} httpd -f -p {port}
     ports: ['{PUBLISHED_PORT}:{TARGET_PORT}']
-    deploy: {{ replicas: {REPLICAS}, update_config: {{ monitor: 0s }} }}
+    deploy: {{ replicas: {REPLICAS}, update_config: {{ monitor: 5s }} }}
     x-mesarch: {{ check: {{ http: / }} }}
 "
     )

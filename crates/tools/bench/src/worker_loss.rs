@@ -27,7 +27,7 @@ use crate::{
 /// Options of the benchmark.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Number of power losses. Each takes half a minute.
+    /// Number of power losses. Each takes a minute and a half.
     #[arg(long, default_value_t = 5)]
     losses: usize,
 }
@@ -39,8 +39,8 @@ const STACK: &str = "shop";
 const PUBLISHED_PORT: u16 = 8080;
 /// Maximum time for each step.
 const DEADLINE: Duration = Duration::from_secs(120);
-/// Pause before each loss. A new leader replaces nothing in its first 15 s.
-const CALM: Duration = Duration::from_secs(15);
+/// Pause before each loss. A slot waits five minutes if it twice loses an instance in its first minute.
+const CALM: Duration = Duration::from_secs(65);
 /// Maximum time for a request. A longer wait for the dead machine would hide the start of the replacement.
 const REPLY_WITHIN: Duration = Duration::from_millis(250);
 
