@@ -14,6 +14,9 @@ use super::leader_lease::LeaseTime;
 
 /// Commit indexes that arrive within this time are stored as one.
 const SAME_TIME: Duration = Duration::from_millis(10);
+/// Maximum number of stored commit indexes. Further ones join the last, which overestimates the staleness.
+/// A node whose disk hangs still receives them with each empty append.
+const OPEN_MAX: usize = 10_000;
 
 /// Tracks the commit indexes that the leader reported, and when they arrived. Clones share their data.
 #[derive(Clone, Debug)]
@@ -63,8 +66,9 @@ impl StalenessTracker {
         }
 
         memory.highest = committed;
+        let is_full = memory.open.len() >= OPEN_MAX;
         match memory.open.back_mut() {
-            Some((last, since)) if at.since(*since) < SAME_TIME => *last = committed,
+            Some((last, since)) if is_full || at.since(*since) < SAME_TIME => *last = committed,
             _ => memory.open.push_back((committed, at)),
         }
 
@@ -106,6 +110,16 @@ impl StalenessTracker {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_node_that_applies_nothing_keeps_a_bounded_history() {
+        let staleness = StalenessTracker::new(watch::channel(0).1);
+        let began = LeaseTime::now();
+        for index in 1..=2 * OPEN_MAX as u64 {
+            staleness.note(index, began.after(Duration::from_secs(index), Duration::ZERO));
+        }
+        assert_eq!(staleness.0.memory.lock().open.len(), OPEN_MAX);
+    }
 
     #[test]
     fn staleness_counts_from_the_newest_fully_applied_message() {
