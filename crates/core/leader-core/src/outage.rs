@@ -14,14 +14,19 @@ use mesarch_types::Millis;
 
 /// Time for which some agent must answer before a silent majority counts as lost.
 const MAJORITY_WAIT: Millis = Millis::from_secs(75);
-/// Time after the first answer in which the other agents may still be returning from the same outage.
-const CONTACT_WAIT: Millis = Millis::from_secs(15);
+/// Time after the first answer to a new leader in which the other agents may still be looking for it.
+const FIRST_CONTACT_WAIT: Millis = Millis::from_secs(15);
+/// Time after the end of a break in which the other agents may still be returning. Their networks may return
+/// 15 s later, and the backoff of their connections can take as long again.
+const RENEWED_CONTACT_WAIT: Millis = Millis::from_secs(30);
 
 /// The newest period in which this leader has received answers from any agents without a break.
 #[derive(Debug, Default)]
 pub(crate) struct Contact {
     first_answer: Millis,
     last_answer: Millis,
+    /// By this time, all living agents have returned.
+    steady_at: Millis,
     /// The period ends at this time, unless another answer arrives.
     expires_at: Millis,
 }
@@ -30,7 +35,10 @@ impl Contact {
     /// Records an answer to a ping. The next one must arrive within `gap_max`.
     pub(crate) fn record_answer(&mut self, now: Millis, gap_max: Millis) {
         if now >= self.expires_at {
+            let is_first = self.expires_at == Millis::ZERO;
+            let wait = if is_first { FIRST_CONTACT_WAIT } else { RENEWED_CONTACT_WAIT };
             self.first_answer = now;
+            self.steady_at = now.saturating_add(wait);
         }
         self.last_answer = now;
         self.expires_at = now.saturating_add(gap_max);
@@ -38,7 +46,7 @@ impl Contact {
 
     /// Returns true if the contact has lasted long enough for all living agents to return.
     pub(crate) fn is_steady(&self, now: Millis) -> bool {
-        now < self.expires_at && self.last_answer.saturating_sub(self.first_answer) > CONTACT_WAIT
+        now < self.expires_at && self.last_answer > self.steady_at
     }
 }
 

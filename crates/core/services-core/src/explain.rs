@@ -274,7 +274,9 @@ fn silent_agent(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
             Some(Excuse::Majority) => {
                 "the fault may be at the masters, so nothing is replaced until other agents have answered for 75 s"
             }
-            Some(Excuse::NoContact) => "the instance is replaced after other agents have answered for 15 s",
+            Some(Excuse::NoContact) => {
+                "the instance is replaced when other agents have answered for 15 to 30 s"
+            }
             None => "the instance is replaced after `x-mesarch.replace_after`",
         }
     };

@@ -153,3 +153,10 @@ fn agents_that_return_within_15_seconds_of_each_other_are_never_lost() {
         }
     }
 }
+
+#[test]
+fn agents_have_time_to_reconnect_after_a_short_cut() {
+    let mut site = Site::new(NO_ZONES);
+    assert_eq!(site.pass(3, NOBODY).pass(28, MAJORITY).lost(), 0);
+    assert_eq!(site.pass(6, MAJORITY).lost(), 10);
+}
