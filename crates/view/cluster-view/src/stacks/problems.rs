@@ -173,6 +173,11 @@ impl View {
 /// Names the slots of a stack that wait because they may stall their machines.
 fn of_stalls(row: &StackRow) -> Option<Problem> {
     let stack = &row.stack.name;
+    let first = row
+        .services
+        .iter()
+        .find(|service| service.record.slots.values().any(|slot| stalls_machines(slot)))?;
+
     let mut names = Vec::new();
     for service in &row.services {
         let slots = service.record.slots.iter().filter(|(_, slot)| stalls_machines(slot));
@@ -180,14 +185,14 @@ fn of_stalls(row: &StackRow) -> Option<Problem> {
     }
 
     let (cause, subject) = match &names[..] {
-        [] => return None,
         [name] => (format!("Slot {name} may stall its machines"), "It"),
         _ => (format!("Slots {} may stall their machines", first_few(&names)), "Each"),
     };
     let consequence = format!("{subject} {}", WaitReason::Stalls);
     let remedy = format!(
         "Deploy a fix, such as a memory limit. If the agents failed for another reason, \
-         `mesarch service restart {stack}/SERVICE` ends the wait"
+         `mesarch service restart {stack}/{}` ends the wait",
+        first.name
     );
     Some(about(problem(Code::InstancesMissing, cause, consequence, remedy), Kind::Stack, [stack], None))
 }

@@ -259,7 +259,10 @@ fn a_slot_that_stalls_its_machines_is_named_even_beside_a_ready_instance() {
     shop.report(&task, Some(true));
     shop.act([SetWait(SLOT, Some(WaitReason::Stalls))]);
     assert_eq!(shop.problems_after(0), MISSING);
-    assert_contains(&shop.view_after(0).problems(&healthy())[0].cause, "Slot shop/web.1 may stall");
+
+    let problem = shop.view_after(0).problems(&healthy()).remove(0);
+    assert_contains(&problem.cause, "Slot shop/web.1 may stall");
+    assert_contains(&problem.remedy, "`mesarch service restart shop/web`");
 }
 
 #[test]
