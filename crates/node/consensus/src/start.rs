@@ -141,7 +141,7 @@ pub enum StartError {
     /// The node has lost log entries that it had confirmed to a leader.
     #[error(
         "{}: this master has lost log entries that it had confirmed, as after a rollback of its disk, and may have \
-         forgotten a vote; replace it: run `mesarch members remove {node}`, and start a master with a new --node-id, an \
+         forgotten a vote; replace it: run `mesarch members remove {node}`, and start it again with a new --node-id, an \
          empty --data-dir and a token from `mesarch join-token create master` (with --insecure, run `mesarch members add` \
          and `mesarch members promote` instead)",
         path.display()
