@@ -48,8 +48,8 @@ use crate::status::Members;
 
 /// Pause after a stream of appends has failed.
 ///
-/// openraft has no backoff for the empty appends that confirm a read. Without this pause, each read would open
-/// a connection to a dead follower.
+/// openraft has no backoff for the empty appends that confirm a read. Without this pause, each read would
+/// open a connection to a dead follower.
 const FAILED_STREAM_PAUSE: Duration = Duration::from_millis(50);
 
 /// Timeout for requests that are not part of the Raft protocol. It leaves time for a new connection to a

@@ -229,7 +229,7 @@ impl RaftService for Service {
         }
 
         // The lease is checked above. openraft has its own, which is much longer, and skips it only if the
-        // leader that this node follows has asked for the election. The metrics may still show an earlier one.
+        // leader that this node follows has asked for the election. The metrics may show an earlier one.
         let followed = self.raft.with_raft_state(|state| *state.vote_ref());
         vote.leadership_transfer_from = Some(with_deadline(followed).await?.map_err(unavailable)?);
 
