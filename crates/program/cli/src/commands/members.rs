@@ -32,7 +32,9 @@ master with a new number and a join token. At the old address, it also removes t
 
 /// Time to search for a leader before the members are read from another master.
 const LEADER_WITHIN: Duration = Duration::from_secs(2);
-/// Polling interval for a master that is catching up.
+/// Maximum time from a transfer until the successor is ready to lead.
+const SUCCESSOR_WITHIN: Duration = Duration::from_secs(30);
+/// Polling interval for a master that is catching up or taking over.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval between two progress messages.
 const REPORT_EVERY: Duration = Duration::from_secs(2);
@@ -254,11 +256,24 @@ async fn transfer(target: &Target, to: Option<u64>) -> Result<()> {
     let request = TransferLeaderRequest { to: to.unwrap_or(0) };
     change(target, async |mut client| client.transfer_leader(request).await).await?;
 
-    let leader = members(target).await?.leader;
+    let leader = wait_for_leader(target).await?;
     if let Some(to) = to.filter(|to| *to != leader) {
         bail!("master {leader} won the election, not master {to}; try again when master {to} is healthy");
     }
     print(&format!("master {leader} is the leader\n"))
+}
+
+/// Returns the node id of the leader. The masters name the winner of an election only when it can work.
+async fn wait_for_leader(target: &Target) -> Result<u64> {
+    let deadline = Instant::now() + SUCCESSOR_WITHIN;
+    while Instant::now() < deadline {
+        let leader = members(target).await?.leader;
+        if leader != 0 {
+            return Ok(leader);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    bail!("the leader has handed over, but no master leads yet; see `mesarch status`")
 }
 
 /// Parses one master as `number=host:raftport/clientport`. `flag` is the argument's name for errors.
