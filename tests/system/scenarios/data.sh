@@ -40,7 +40,7 @@ set_up() {
   await_agents 1 2
 }
 
-deploy() { VERSION=$1 mesarch stack deploy shop.yml --yes --timeout=2m; }
+deploy() { VERSION=$1 mesarch stack deploy shop.yml --yes --timeout=2m "${@:2}"; }
 sql() { mesarch exec --no-stdin "shop_$1.1" psql --username=postgres --quiet --no-align --tuples-only --command="$2"; }
 # A running server has this file, with the time of its start.
 lock_files() { find disk1 a1 docker1/volumes -ignore_readdir_race -name postmaster.pid -exec head --lines=3 {} +; }
@@ -111,9 +111,7 @@ check_volume_list() {
 }
 
 check_second_stack_is_refused() {
-  if VERSION=2 mesarch stack deploy shop.yml --name=second --detach </dev/null >second.log 2>&1; then false; fi
-  prints 'warning: the stack shop also writes /srv/db' cat second.log
-  prints 'data of another stack; confirm with --yes' cat second.log
+  fails_with 'the stack shop.*add --allow data:second:/srv/db' deploy 2 --name=second
 }
 
 # Removes the stack and these volumes.
@@ -174,6 +172,49 @@ END
   check_second_stack_is_refused
   mapfile -t volumes < <(awk '/node1/ { print $1 }' volumes)
   check_deletion "${volumes[@]}"
+}
+
+# Writes a stack whose database has the volume $1.
+write_stack_with_volume() {
+  write_stack <<END
+services:
+  db: { <<: *database, volumes: ["$1:/var/lib/postgresql/data"] }
+volumes: { $1: {} }
+END
+}
+
+case_a_change_that_puts_rows_at_risk_needs_consent() {
+  set_up
+  write_stack_with_volume db_data
+  create_databases db
+  mesarch snapshot save backup
+
+  : A second server, a forgotten mount and a renamed volume are refused.
+  fails_with 'add --allow data:shop_db_data' mesarch service scale shop/db 2 --yes
+  write_stack <<<'services: { db: { <<: *database } }'
+  fails_with 'add --allow data:shop_db_data' deploy 1
+  write_stack_with_volume db-data
+  fails_with 'add --allow data:shop_db_data' deploy 1
+  [[ $(slots) == "$(<slots.seen)" ]]
+
+  : Neither a rollback nor a restore returns to the old volume by itself.
+  mesarch deactivate node2
+  deploy 2 --allow data:shop_db_data
+  sql db "CREATE TABLE steps (name text); INSERT INTO steps VALUES ('renamed')"
+  fails_with 'add --allow data:shop_db-data' mesarch stack rollback shop --yes
+  slots >slots.now
+  restore_backup
+  fails_with 'add --allow data:shop_db-data' mesarch stack resume shop --yes
+  deploy 2
+  eventually prints '^renamed$' sql db 'SELECT name FROM steps'
+  mesarch stack rollback shop 1 --allow data:shop_db-data --timeout=2m
+  eventually prints '^deploy$' sql db 'SELECT name FROM steps'
+
+  : The file of a team does not get the files of the machine from an administrator.
+  mesarch team add blog
+  echo '{ name: blog, services: { db: { image: "postgres:17", volumes: ["/:/host:ro"] } } }' >blog.yml
+  fails_with 'add --allow privilege:volumes=/:ro' mesarch stack deploy blog.yml --team=blog --yes
+  lacks blog mesarch stack list
 }
 
 case_a_database_without_its_volume_waits_for_the_operator() {

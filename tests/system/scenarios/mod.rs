@@ -104,6 +104,7 @@ cases! {
     data:
     postgres_keeps_its_rows_with_each_kind_of_local_data,
     a_database_without_its_volume_waits_for_the_operator,
+    a_change_that_puts_rows_at_risk_needs_consent,
 }
 
 cases! {

@@ -167,7 +167,7 @@ case_a_member_does_not_become_root_on_the_agent() {
 
   : A member cannot enter a privileged container that an administrator has deployed for the team.
   box host "volumes: [\"$work/root:/host:ro\"]"
-  mesarch stack deploy --team blog host.yml --yes
+  mesarch stack deploy --team blog host.yml --allow "privilege:volumes=$work/root:ro"
   prints '^ *0  *0 ' mesarch exec --no-stdin host_box.1 cat /proc/self/uid_map
   prints 'the container is privileged' bob exec --no-stdin host_box.1 id
 

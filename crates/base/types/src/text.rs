@@ -11,6 +11,16 @@ pub fn first_few(items: impl IntoIterator<Item = impl ToString>) -> String {
     }
 }
 
+/// Quotes a text for a shell, if necessary. `quote` in the web UI's `app.js` does the same.
+pub fn shell_word(text: &str) -> String {
+    let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-+=:,./@".contains(&byte));
+    if is_plain && !text.is_empty() {
+        return text.to_owned();
+    }
+
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
+
 /// Returns the first `chars_max` characters, and marks a cut with `…`.
 pub fn shortened(mut chars: impl Iterator<Item = char>, chars_max: usize) -> String {
     let mut text: String = chars.by_ref().take(chars_max).collect();

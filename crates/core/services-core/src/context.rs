@@ -9,7 +9,10 @@ use mesarch_state::{
         stack::{Instance, Phase, Service, ServiceSpec, Slot, SlotId, Stack},
     },
 };
-use mesarch_types::{AgentId, ConditionsByAgent, Millis, PatternCache, TaskId, WallMillis};
+use mesarch_types::{
+    AgentId, ConditionsByAgent, Millis, PatternCache, TaskId, WallMillis,
+    data::{VolumeId, VolumeKind},
+};
 
 /// Time in which agents return to a new leader. After a time without any master, they try to connect every
 /// ten seconds.
@@ -57,19 +60,25 @@ pub(crate) struct Context<'a> {
     pub(crate) inputs: Inputs<'a>,
     /// See [`State::unknown_instances`].
     pub(crate) unknown: Vec<&'a Task>,
+    /// The unknown tasks that wait for a consent, each with one of its [`Stack::stranded_volumes`].
+    pub(crate) stranded: BTreeMap<TaskId, VolumeId>,
     /// Cache of the compiled regular expressions of constraints.
     pub(crate) patterns: RefCell<PatternCache>,
 }
 
 impl<'a> Context<'a> {
     pub(crate) fn new(state: &'a State, stack: &'a Stack, inputs: Inputs<'a>) -> Self {
-        Self {
-            state,
-            stack,
-            inputs,
-            unknown: state.unknown_instances(stack).collect(),
-            patterns: RefCell::default(),
+        let unknown: Vec<_> = state.unknown_instances(stack).collect();
+        let mut stranded = BTreeMap::new();
+        for task in &unknown {
+            // The labels name anonymous volumes even if the image has none.
+            let mut volumes = stack.stranded_volumes(task).into_iter();
+            if let Some(id) = volumes.find(|id| id.kind() != VolumeKind::Slot) {
+                stranded.insert(task.spec.id.clone(), id);
+            }
         }
+
+        Self { state, stack, inputs, unknown, stranded, patterns: RefCell::default() }
     }
 
     /// Returns true if this cluster time has come. `wakeup.rs` must list each time for which a stage waits.

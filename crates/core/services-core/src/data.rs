@@ -200,6 +200,10 @@ pub(crate) fn awaits_handover(view: &ServiceView<'_>, target: Target<'_>) -> boo
         return false;
     }
 
+    if awaits_former_writer(view, target) {
+        return true;
+    }
+
     stack.services.iter().filter(|(name, _)| *name != view.name).any(|(name, service)| {
         let next = if stack.is_removing_service(name) { None } else { service.next.or(service.revision) };
         let next = next.and_then(|revision| stack.spec(name, revision));
@@ -210,4 +214,29 @@ pub(crate) fn awaits_handover(view: &ServiceView<'_>, target: Target<'_>) -> boo
             running.filter(|spec| spec.template.writes_data).flat_map(|spec| spec.template.volumes.keys());
         written.any(|volume| volumes.contains_key(volume) && gives_up(volume))
     })
+}
+
+/// Returns true if a slot begins to write a volume that another service still writes against the newest
+/// revision. That service may be about to only read it, or its rollout was cancelled.
+fn awaits_former_writer(view: &ServiceView<'_>, target: Target<'_>) -> bool {
+    let stack = view.context.stack;
+    let template = &target.spec.template;
+    let writes = |name: &str, revision: u32, source: &str| {
+        stack.spec(name, revision).is_some_and(|spec| spec.template.writes(source))
+    };
+
+    for source in template.volumes.keys().map(String::as_str).filter(|source| template.writes(source)) {
+        if view.service.one_off.is_some()
+            || view.service.completed.is_some_and(|completed| writes(view.name, completed, source))
+        {
+            continue;
+        }
+        for (name, other) in stack.services.iter().filter(|(name, _)| *name != view.name) {
+            let is_writing = other.instances.values().any(|instance| writes(name, instance.revision, source));
+            if is_writing && !writes(name, stack.revision(), source) {
+                return true;
+            }
+        }
+    }
+    false
 }

@@ -86,6 +86,7 @@ fn of_template(template: &Template, is_job: bool, role: &Role) -> pb::Service {
         networks,
         may_keep_anonymous_volumes,
         writes_data: _,
+        mounts: _,
         pulled_in: _,
         restarted_in: _,
         fingerprint: _,

@@ -600,6 +600,7 @@ impl Compiler<'_> {
             resources,
             ports,
             volumes,
+            mounts: mounts::by_container_path(service),
             writes_data: mounts::writes_data(service),
             may_keep_anonymous_volumes: image_bytes > 0 && service.job.is_none() && !service.is_ephemeral,
             needs_user_namespace: needs_user_namespace(&task),

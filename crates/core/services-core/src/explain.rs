@@ -285,6 +285,14 @@ fn silent_agent(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
 
 fn conflict(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
     let Context { state, stack, .. } = view.context;
+    if let Some(volume) = unknown::stranded_volume(view, target) {
+        return Some(format!(
+            "an instance that the backup lacks uses {volume}, and no successor would get it; deploy the \
+             newest file, or give up that data with `mesarch stack resume {} --allow data:{volume}`",
+            stack.name
+        ));
+    }
+
     let Conflict { volume, writer, other } = unknown::conflict(view, target)?;
     Some(format!(
         "an instance from before the restore still uses its data {volume} on {}, and another copy is on {}; \

@@ -8,7 +8,7 @@ use std::{
 
 use mesarch_mesos_api::convert::driver_option;
 use mesarch_proto::{mesos::v1, stack as pb};
-use mesarch_state::model::stack::{Template, VolumeUse};
+use mesarch_state::model::stack::{self, Template, VolumeUse};
 use mesarch_types::{
     archive::ARCHIVE_LABEL_PREFIX,
     data::{Storage, bound_directory, is_system_path, is_volume_name},
@@ -168,15 +168,18 @@ pub(crate) fn seeded(template: &Template) -> Vec<String> {
     filled.filter_map(|volume| mount(volume, &[])).map(|mount| mount.source).collect()
 }
 
-/// The named volumes, host paths and directories of network file systems that a template writes.
-pub(crate) fn written(template: &Template) -> BTreeSet<String> {
-    if !template.writes_data {
-        return BTreeSet::new();
+/// The named volumes and host paths of a service, by their path in the container.
+pub(crate) fn by_container_path(service: &pb::Service) -> BTreeMap<String, stack::Mount> {
+    let mut mounts = BTreeMap::new();
+    for volume in
+        service.task.iter().flat_map(|task| &task.container).flat_map(|container| &container.volumes)
+    {
+        if let Some(Mount { source, is_writable, remote, .. }) = mount(volume, &service.external_volumes) {
+            let path = volume.container_path.trim_end_matches('/').to_owned();
+            mounts.insert(path, stack::Mount { source, is_writable, remote });
+        }
     }
-
-    let volumes = template_task(template).container.unwrap_or_default().volumes;
-    let writable = volumes.iter().filter_map(|volume| mount(volume, &[])).filter(|mount| mount.is_writable);
-    writable.map(|mount| mount.remote.unwrap_or(mount.source)).collect()
+    mounts
 }
 
 /// Returns true if a service writes to a named volume or a host path.

@@ -1,10 +1,7 @@
 //! Predicts the effect of a change by running the scheduler on a [`Simulation`]. The time of day stands
 //! still, so no schedule comes due.
 
-use std::{
-    cell::LazyCell,
-    collections::{BTreeMap, BTreeSet},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_mesos_api::privileges::is_confined;
 use mesarch_proto::cluster::{ServicePlan, StackPlan, service_plan::Change};
@@ -15,11 +12,7 @@ use mesarch_state::{
         Instance, Location, RunState, Service, ServiceSpec, SlotId, Stack, StopReason, VolumeUse,
     },
 };
-use mesarch_types::{
-    AgentCondition,
-    data::{VolumeId, VolumeKind},
-    text::first_few,
-};
+use mesarch_types::{AgentCondition, data::VolumeKind, text::first_few};
 
 use crate::{
     data,
@@ -33,7 +26,6 @@ use crate::{
     simulation::Simulation,
     template::{is_memory_limited, template_task},
     traefik, unknown,
-    users::{Writers, only_agent},
 };
 
 /// Limits the time of a plan. Each decision counts as the number of the stack's slots and of the agents, plus
@@ -76,7 +68,6 @@ pub fn plan(before: Option<&Stack>, mut simulation: Simulation, name: &str) -> S
     let is_complete = recorder.simulate(&mut simulation, name);
 
     let names: BTreeSet<_> = changed.services.keys().chain(recorder.traces.keys()).cloned().collect();
-    let mut conflicts = conflicts(before, &changed, &simulation.state);
     let networks = ExternalNetworks::around(&start.state, name, &changed.role);
 
     let mut services = Vec::new();
@@ -93,15 +84,12 @@ pub fn plan(before: Option<&Stack>, mut simulation: Simulation, name: &str) -> S
         }
 
         let mut notes = Vec::new();
-        if let Some(spec) = target(&changed, service) {
+        if let Some(spec) = changed.target_spec(service) {
             notes.extend(rollout_notes(&start, &changed, spec, &trace));
-            notes.extend(late_pull(before.and_then(|before| target(before, service)), spec, &trace));
+            notes.extend(late_pull(before.and_then(|before| before.target_spec(service)), spec, &trace));
             notes.extend(data_notes(&start, &simulation.state, &changed, service, spec));
             notes.extend(traefik::warning(service, spec));
             notes.extend(spec.template.networks.iter().map(|network| networks.describe(network)));
-        }
-        if let Some(before) = before {
-            notes.extend(unused_data(&start.state, before, &changed, service));
         }
 
         services.push(ServicePlan {
@@ -112,7 +100,6 @@ pub fn plan(before: Option<&Stack>, mut simulation: Simulation, name: &str) -> S
             obstacles,
             starts: trace.starts,
             stops: trace.stops,
-            conflicts: conflicts.remove(service).unwrap_or_default(),
         });
     }
     add_notes_about_users(&start, &changed, &mut services);
@@ -122,13 +109,15 @@ pub fn plan(before: Option<&Stack>, mut simulation: Simulation, name: &str) -> S
         steps: recorder.lines,
         is_complete,
         role: changed.role.to_string(),
+        consents: Vec::new(),
         inputs: Vec::new(),
         kept_images: kept_images(&changed),
     }
 }
 
 fn kept_images(stack: &Stack) -> Vec<String> {
-    let templates = stack.services.keys().filter_map(|name| target(stack, name)).map(|spec| &spec.template);
+    let templates =
+        stack.services.keys().filter_map(|name| stack.target_spec(name)).map(|spec| &spec.template);
     let pinned = templates.filter(|template| !template.always_pulls()).filter_map(|template| {
         Some(format!("{}@{}", template.tag()?, stack.digests.get(&template.image_key)?.as_ref()?))
     });
@@ -237,21 +226,12 @@ impl Recorder {
     }
 }
 
-/// The definition that a service has or is about to get.
-fn target<'a>(stack: &'a Stack, name: &str) -> Option<&'a ServiceSpec> {
-    if stack.is_removing_service(name) {
-        return None;
-    }
-    let service = stack.services.get(name)?;
-    stack.spec(name, service.next.or(service.revision)?).map(|spec| &**spec)
-}
-
 fn compare(before: Option<&Stack>, after: &Stack, name: &str) -> (Change, Vec<String>) {
     if after.is_removing_service(name) {
         return (Change::Removed, Vec::new());
     }
-    let Some(new) = target(after, name) else { return (Change::Unchanged, Vec::new()) };
-    let Some((before, old)) = before.and_then(|before| Some((before, target(before, name)?))) else {
+    let Some(new) = after.target_spec(name) else { return (Change::Unchanged, Vec::new()) };
+    let Some((before, old)) = before.and_then(|before| Some((before, before.target_spec(name)?))) else {
         return (Change::Added, Vec::new());
     };
 
@@ -365,7 +345,8 @@ fn late_pull(old: Option<&ServiceSpec>, new: &ServiceSpec, trace: &ServiceTrace)
 fn add_notes_about_users(simulation: &Simulation, stack: &Stack, services: &mut [ServicePlan]) {
     let mut by_note = BTreeMap::<String, Vec<&mut ServicePlan>>::new();
     for service in services {
-        if let Some(note) = target(stack, &service.name).and_then(|spec| user_in_container(simulation, spec))
+        if let Some(note) =
+            stack.target_spec(&service.name).and_then(|spec| user_in_container(simulation, spec))
         {
             by_note.entry(note).or_default().push(service);
         }
@@ -441,50 +422,6 @@ fn data_notes(start: &Simulation, end: &State, stack: &Stack, name: &str, spec: 
         });
     }
     notes
-}
-
-/// Names the local data of a service that no service uses after the change. A new name of a service or volume
-/// may be the cause.
-fn unused_data(state: &State, before: &Stack, after: &Stack, name: &str) -> Vec<String> {
-    let is_used = |id: &VolumeId| {
-        after.services.keys().any(|name| {
-            target(after, name).is_some_and(|spec| after.volumes_of(name, spec).any(|used| used == *id))
-        })
-    };
-    let earlier = target(before, name).into_iter().flat_map(|spec| before.volumes_of(name, spec));
-
-    let mut notes = Vec::new();
-    for id in earlier.filter(|id| !is_used(id)) {
-        if let Some(agent) = state.volume(&id).and_then(|volume| volume.location.agent()) {
-            let host = state.host_of(agent);
-            notes.push(format!("its data {id} stays on {host}, and no service uses it any more"));
-        }
-    }
-    notes
-}
-
-/// Names, by service, the data that a stack begins to write although other stacks write it. `end` has the
-/// agents of that data.
-fn conflicts(before: Option<&Stack>, after: &Stack, end: &State) -> BTreeMap<String, Vec<String>> {
-    let earlier_specs = before
-        .into_iter()
-        .flat_map(|before| before.services.keys().filter_map(move |name| target(before, name)));
-    let earlier: BTreeSet<_> = earlier_specs.flat_map(|spec| mounts::written(&spec.template)).collect();
-    let writers = LazyCell::new(|| Writers::of(end));
-
-    let mut conflicts = BTreeMap::<String, Vec<String>>::new();
-    for name in after.services.keys() {
-        let Some(spec) = target(after, name) else { continue };
-        for source in mounts::written(&spec.template).difference(&earlier) {
-            let mut others = writers.on(source, only_agent(end, after, spec, source));
-            others.remove(&*after.name);
-            if !others.is_empty() {
-                let conflict = format!("the stack {} also writes {source}", first_few(others));
-                conflicts.entry(name.clone()).or_default().push(conflict);
-            }
-        }
-    }
-    conflicts
 }
 
 fn order(spec: &ServiceSpec, trace: &ServiceTrace) -> &'static str {

@@ -4,25 +4,22 @@
 //! evidence: **the scheduler stops the task only if a successor would get the same data.** Until then it
 //! runs, and the agents are asked for its volumes. If the masters have one of them on another agent, only
 //! `stack volume assign` ends the conflict.
+//! If the definition lacks one of them, only a request that names it does.
 //!
 //! The revision that the backup records for a slot may be older than that data. So a rollout reaches all
 //! vacant slots of the task's service at once, and the task runs until it has.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesarch_proto::fields;
 use mesarch_state::{
     State,
     command::StepStack,
     model::{
         Task,
-        stack::{Location, SlotId, Stack, VolumeUse},
+        stack::{Location, SlotId, Stack, VolumeUse, volumes_of_task},
     },
 };
-use mesarch_types::{
-    AgentId, TaskId,
-    data::{EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, VolumeId},
-};
+use mesarch_types::{AgentId, TaskId, data::VolumeId};
 
 use crate::{
     agents::conditions,
@@ -31,22 +28,14 @@ use crate::{
     orders::empty_step,
 };
 
-/// The volumes of a task, with those that its image may lack.
-fn volumes_of(task: &Task) -> impl Iterator<Item = VolumeId> {
-    let labels = fields::TaskInfo(&task.spec.info).labels();
-    labels
-        .filter(|(key, _)| [LOCAL_LABEL, EXTERNAL_LABEL, SHARED_LABEL].contains(key))
-        .map(|(_, value)| VolumeId::from(value))
-}
-
 /// Returns true if a task may keep data.
 pub(crate) fn has_data(task: &Task) -> bool {
-    volumes_of(task).next().is_some()
+    volumes_of_task(task).next().is_some()
 }
 
 /// Returns true if a task uses a volume, and nobody has asked it to stop.
 pub(crate) fn keeps_using(task: &Task, id: &VolumeId) -> bool {
-    task.kill.is_none() && volumes_of(task).any(|own| own == *id)
+    task.kill.is_none() && volumes_of_task(task).any(|own| own == *id)
 }
 
 /// The tasks without a record that should stop.
@@ -66,7 +55,9 @@ pub(crate) fn replaced_tasks<'a>(context: &'a Context<'a>) -> Vec<&'a TaskId> {
     let mut replaced = Vec::new();
     for task in context.unknown.iter().copied().filter(|task| task.kill.is_none()) {
         let name = service_of(task).unwrap_or_default();
-        let is_needed = if has_data(task) {
+        let is_needed = if context.stranded.contains_key(&task.spec.id) {
+            true
+        } else if has_data(task) {
             let is_scaled_to_zero = stack.services.get(name).is_some_and(|service| service.replicas == 0);
             outdated.contains(name) || (!is_scaled_to_zero && !can_hand_over(context, &volumes, task))
         } else {
@@ -129,7 +120,7 @@ fn will_use(stack: &Stack, name: &str, id: &VolumeId) -> bool {
 /// Returns true if a successor would get the data of a task. `volumes` are those that the stack needs.
 fn can_hand_over(context: &Context<'_>, volumes: &BTreeMap<VolumeId, VolumeUse>, task: &Task) -> bool {
     let Context { state, stack, .. } = context;
-    volumes_of(task).all(|id| {
+    volumes_of_task(task).all(|id| {
         let Some(&usage) = volumes.get(&id) else { return true };
         let is_reached = match state.volume(&id).map(|volume| &volume.location) {
             Some(Location::Planned(agent) | Location::Local(agent)) => *agent == task.agent,
@@ -160,11 +151,25 @@ fn is_predecessor(view: &ServiceView<'_>, target: Target<'_>, task: &Task) -> bo
         return true;
     }
 
-    volumes_of(task).any(|id| {
+    volumes_of_task(task).any(|id| {
         let is_needed = stack.volumes_of(view.name, target.spec).any(|own| own == id);
         // Another service that shares the volume may wait for this one, and its task runs until then.
         is_needed && (is_own || !will_use(stack, owner, &id))
     })
+}
+
+/// Returns the stranded volume for which a slot waits. A task of a service that the stack lacks may be the
+/// predecessor of any service with data.
+pub(crate) fn stranded_volume<'a>(view: &ServiceView<'a>, target: Target<'_>) -> Option<&'a VolumeId> {
+    let context = view.context;
+    for (task, volume) in &context.stranded {
+        let (name, ..) = context.stack.parse_task_id(task)?;
+        let may_be_renamed = context.stack.target_spec(name).is_none() && target.spec.template.writes_data;
+        if name == view.name || may_be_renamed {
+            return Some(volume);
+        }
+    }
+    None
 }
 
 /// A local volume that a task without a record uses on one agent, while it is also on another.

@@ -1,9 +1,6 @@
 //! The stacks that use the same files. For a deletion all mounts count, also those that only read.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::Path,
-};
+use std::{collections::BTreeSet, path::Path};
 
 use mesarch_state::{
     State,
@@ -50,46 +47,6 @@ pub fn future_users<'a>(state: &'a State, id: &VolumeId, agent: &AgentId) -> BTr
         }
     }
     users
-}
-
-/// The stacks that write each named volume, host path or directory of a network file system, each with the
-/// only agent on which it does so.
-pub(crate) struct Writers<'a>(BTreeMap<String, BTreeSet<(&'a str, Option<&'a AgentId>)>>);
-
-impl<'a> Writers<'a> {
-    pub(crate) fn of(state: &'a State) -> Self {
-        let mut writers = BTreeMap::<_, BTreeSet<_>>::new();
-        for stack in state.stacks().filter(|stack| !stack.is_ended_run()) {
-            for spec in stack.services.keys().filter_map(|service| stack.current_spec(service)) {
-                for source in mounts::written(&spec.template) {
-                    let agent = only_agent(state, stack, spec, &source);
-                    writers.entry(source).or_default().insert((&*stack.name, agent));
-                }
-            }
-        }
-        Self(writers)
-    }
-
-    /// Returns the names of the stacks that write a source on an agent, or on any agent for `None`.
-    pub(crate) fn on(&self, source: &str, agent: Option<&AgentId>) -> BTreeSet<&'a str> {
-        let writers = self.0.get(source).into_iter().flatten();
-        let colliding =
-            writers.filter(|(_, other)| agent.zip(*other).is_none_or(|(own, other)| own == other));
-        colliding.map(|(stack, _)| *stack).collect()
-    }
-}
-
-/// The agent to which a definition is bound by a source; `None` if it may use the source on several agents.
-pub(crate) fn only_agent<'a>(
-    state: &'a State,
-    stack: &Stack,
-    spec: &ServiceSpec,
-    source: &str,
-) -> Option<&'a AgentId> {
-    if spec.is_global {
-        return None;
-    }
-    state.volume(&VolumeId::of_source(&stack.name, source))?.location.agent()
 }
 
 /// The ids under which a definition mounts a named volume, a host path, or a path below it.

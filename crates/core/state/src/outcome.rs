@@ -8,7 +8,7 @@ use crate::{
     allocation_policy::ENTRIES_MAX,
     model::{
         FRAMEWORK_BYTES_PER_USER_MAX, FRAMEWORKS_PER_USER_MAX, MachineId,
-        stack::{Pause, Receipt},
+        stack::{Consent, Pause, Receipt},
     },
 };
 
@@ -103,6 +103,8 @@ pub enum StackError {
     Outdated,
     #[error("the stack is being removed; try again when it is gone")]
     Removing,
+    #[error("the change puts data at risk that the request does not name")]
+    NeedsConsent(Vec<Consent>),
     #[error("the stack is {0}; `mesarch stack resume` continues it")]
     Paused(Pause),
     #[error("the stack has no {0} {1:?}")]

@@ -28,12 +28,17 @@ impl Confirmation {
         if self.yes {
             return Ok(());
         }
-        write!(io::stderr(), "This {consequence}. Continue? [y/N] ")?;
-        let mut answer = String::new();
-        io::stdin().read_line(&mut answer)?;
-        if !matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
-            bail!("nothing was changed");
-        }
-        Ok(())
+        ask_terminal(&format!("This {consequence}. Continue?"))
     }
+}
+
+/// Fails unless the user answers with yes.
+pub(super) fn ask_terminal(question: &str) -> Result<()> {
+    write!(io::stderr(), "{} [y/N] ", printable(question))?;
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer)?;
+    if !matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
+        bail!("nothing was changed");
+    }
+    Ok(())
 }

@@ -231,6 +231,8 @@ impl World {
             stack,
             framework,
             base,
+            // The database has up to two replicas.
+            allow: ["data:data".to_owned()].into(),
             idempotency_key: String::new(),
             change,
         }));

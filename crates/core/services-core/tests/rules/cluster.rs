@@ -11,6 +11,7 @@ use mesarch_state::{
     Command, Outcome, State,
     command::*,
     model::{Excuse, Silence, Task, stack::*},
+    outcome::{OperatorError, StackError},
     snapshot,
 };
 use mesarch_types::{
@@ -266,12 +267,29 @@ impl Cluster {
         self.tasks(prefix).iter().map(program).collect()
     }
 
+    /// The command for a change, with all consents that it needs now.
     pub(crate) fn command(&self, name: &str, change: StackChange) -> ChangeStack {
         let (framework, base) = match self.state().stack(name) {
             Some(stack) => (stack.framework.clone(), stack.revision()),
             None => (format!("{name}-{}", self.state().counts().removed_frameworks).into(), 0),
         };
-        ChangeStack { stack: name.into(), framework, base, idempotency_key: String::new(), change }
+        let command = ChangeStack {
+            stack: name.into(),
+            framework,
+            base,
+            allow: [].into(),
+            idempotency_key: String::new(),
+            change,
+        };
+        let allow = self.missing_consents(&command).into_iter().map(|consent| consent.name).collect();
+        ChangeStack { allow, ..command }
+    }
+
+    pub(crate) fn missing_consents(&self, command: &ChangeStack) -> Vec<Consent> {
+        match self.simulation.clone().apply(Command::ChangeStack(command.clone())) {
+            Outcome::Denied(OperatorError::Stack(StackError::NeedsConsent(missing))) => missing,
+            _ => Vec::new(),
+        }
     }
 
     pub(crate) fn try_change(&mut self, change: StackChange) -> Outcome {

@@ -13,7 +13,7 @@ use mesarch_state::{
     command::{
         AgentForgot, ChangeStack, DeactivateAgent, ForgetVolume, Inventory, MarkAgentGone, StackChange,
     },
-    model::stack::{Location, Revision, WaitReason},
+    model::stack::{Location, WaitReason},
 };
 use mesarch_types::{
     AgentId, TaskState,
@@ -446,79 +446,6 @@ fn the_plan_says_if_an_instance_stops_before_the_pull() {
             assert!(is_retired(&cluster));
         }
     }
-}
-
-/// Creates the stack `stag` with one service, and returns the conflicts in its plan.
-fn conflicts_of_second_stack(cluster: &mut Cluster, service: pb::Service) -> Vec<String> {
-    let services = compile(&[service], |_, _| Ok(())).unwrap();
-    let create = StackChange::Create {
-        framework: framework_spec("stag", &SHOP.into(), "nobody"),
-        revision: Revision { services, ..Revision::default() },
-        is_detached_run: false,
-    };
-    cluster.apply(Command::ChangeStack(cluster.command("stag", create)));
-    plan(None, cluster.simulation.clone(), "stag").services.remove(0).conflicts
-}
-
-#[test]
-fn the_plan_names_another_stack_that_writes_the_same_path_on_the_same_agent() {
-    let conflicts = |mode: &str, agent: usize| {
-        let mut cluster = Cluster::new(2);
-        cluster.finds(PATH, 0, files()).deploy(&[with_path("RW", "/srv/db", db("v1"))]).run(60);
-        cluster.finds("stag:/srv/db", agent, files());
-        conflicts_of_second_stack(&mut cluster, with_path(mode, "/srv/db/", db("v1")))
-    };
-    assert_eq!(conflicts("RW", 0), ["the stack shop also writes /srv/db"]);
-    assert!(conflicts("RO", 0).is_empty());
-    assert!(conflicts("RW", 1).is_empty());
-}
-
-#[test]
-fn the_plan_names_a_second_writer_of_a_volume_only_when_it_is_added() {
-    let mut cluster = Cluster::with(&[with_volume(db("v1"))]);
-    let external = pb::Service { external_volumes: vec!["data".into()], ..with_volume(db("v1")) };
-    assert_eq!(conflicts_of_second_stack(&mut cluster, external), ["the stack shop also writes data"]);
-    let before = cluster.stack().clone();
-    cluster.deploy(&[with_volume(db("v2"))]);
-    assert!(plan(Some(&before), cluster.simulation.clone(), SHOP).services[0].conflicts.is_empty());
-}
-
-#[test]
-fn the_plan_recognizes_a_network_file_system_under_another_name() {
-    let with_share = |name: &str, flags: &str| {
-        let options = [("type", "nfs"), ("o", flags), ("device", ":/dumps")];
-        let options = options.map(|(key, value)| json!({"key": key, "value": value}));
-        let source = json!({"docker_volume": {"name": name, "driver_options": {"parameter": options}}});
-        in_docker(db("v1"), json!([{"mode": "RW", "container_path": "/data", "source": source}]))
-    };
-    let conflicts = |flags: &str| {
-        let mut cluster = Cluster::with(&[with_share("shop_dumps", "addr=nas")]);
-        conflicts_of_second_stack(&mut cluster, with_share("stag_dumps", flags))
-    };
-    assert_eq!(conflicts("soft,addr=nas"), ["the stack shop also writes nas:/dumps"]);
-    assert!(conflicts("addr=other").is_empty());
-}
-
-#[test]
-fn the_plan_names_data_that_loses_its_last_user() {
-    let mut cluster = Cluster::with(&[in_docker(db("mute"), json!([]))]);
-    cluster.start_with_image_volume();
-    let before = cluster.stack().clone();
-    cluster.deploy(&[in_docker(service("renamed", "mute", 1), json!([]))]);
-    let notes = plan(Some(&before), cluster.simulation.clone(), SHOP).services.remove(0).notes;
-    assert!(notes[0].ends_with("and no service uses it any more"), "{notes:?}");
-}
-
-#[test]
-fn scaling_up_says_that_the_instances_share_their_volumes() {
-    let warns = |service: pb::Service, replicas: u32| {
-        let mut cluster = Cluster::with(&[service]);
-        cluster.change(StackChange::Scale("db".into(), replicas));
-        cluster.stack().events.iter().any(|event| event.message.contains("write to the same volumes"))
-    };
-    assert!(warns(with_volume(db("v1")), 2));
-    assert!(!warns(with_volume(db("v1")), 1));
-    assert!(!warns(db("v1"), 2));
 }
 
 #[test]

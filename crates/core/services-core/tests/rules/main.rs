@@ -6,6 +6,7 @@
 mod agents;
 mod cluster;
 mod conditions;
+mod consent;
 mod data;
 mod definitions;
 mod health;

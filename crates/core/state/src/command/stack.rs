@@ -1,5 +1,7 @@
 //! Changes of stacks by users, and the steps of their scheduler.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use mesarch_proto::mesos::v1::TaskInfo;
 use mesarch_types::{
@@ -32,6 +34,10 @@ pub struct ChangeStack {
     /// The change.
     #[n(4)]
     pub change: StackChange,
+    /// The names of the consents that the request gives.
+    #[cbor(n(5), default, skip_if = "cbor::is_default")]
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub allow: BTreeSet<String>,
 }
 
 /// One change of a stack.
@@ -101,6 +107,15 @@ pub struct ForgetVolume {
 }
 
 impl StackChange {
+    /// Returns true if the rule of consent applies. The other changes keep the mounts and replicas of all
+    /// services, remove the stack, or run a command from the caller's own command line.
+    pub fn may_need_consent(&self) -> bool {
+        matches!(
+            self,
+            Self::Create { is_detached_run: false, .. } | Self::Deploy(_) | Self::Resume | Self::Scale(..)
+        )
+    }
+
     /// The definition that the change adds.
     pub fn revision(&self) -> Option<&Revision> {
         match self {

@@ -364,6 +364,7 @@ fn after_panic(stack: &Stack) -> Next {
         stack: stack.name.to_string(),
         framework: stack.framework.clone(),
         base: stack.revision(),
+        allow: [].into(),
         idempotency_key: String::new(),
         change: StackChange::Pause(Pause::Panic),
     })))
@@ -406,6 +407,7 @@ mod tests {
             stack: "shop".into(),
             framework: "f".into(),
             base: 0,
+            allow: [].into(),
             idempotency_key: String::new(),
             change,
         }));
@@ -434,6 +436,7 @@ mod tests {
             stack: "shop".into(),
             framework: "f".into(),
             base: 1,
+            allow: [].into(),
             idempotency_key: String::new(),
             change: StackChange::Remove,
         }));

@@ -474,7 +474,7 @@ fn mounts_host_data(task: &TaskInfo) -> bool {
 
 /// Returns true if the container could pose as one of another stack. The leader adds these labels after the
 /// check.
-fn has_compose_label(task: &TaskInfo) -> bool {
+pub(crate) fn has_compose_label(task: &TaskInfo) -> bool {
     let dockers = containers(task).filter_map(|container| container.docker.as_ref());
     let mut parameters = dockers.flat_map(|docker| &docker.parameters);
     parameters.any(|parameter| parameter.key == "label" && parameter.value.starts_with(COMPOSE_LABEL_PREFIX))

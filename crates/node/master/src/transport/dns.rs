@@ -379,6 +379,7 @@ mod tests {
             stack: "shop".into(),
             framework: "f".into(),
             base: 0,
+            allow: [].into(),
             idempotency_key: String::new(),
             change: StackChange::Create {
                 framework: framework_spec("shop", &Role::any(), ""),

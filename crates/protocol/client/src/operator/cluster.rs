@@ -153,8 +153,18 @@ impl Operator {
 
     /// Changes a stack at most once, also if the leader changes. Returns when the change is committed.
     pub async fn change_stack(&self, stack: &str, change: Change) -> Result<ChangeReply, OperatorError> {
+        self.change_stack_allowing(stack, change, Vec::new()).await
+    }
+
+    /// Like [`Self::change_stack`], with consents such as `data:shop_data`.
+    pub async fn change_stack_allowing(
+        &self,
+        stack: &str,
+        change: Change,
+        allow: Vec<String>,
+    ) -> Result<ChangeReply, OperatorError> {
         let idempotency_key = uuid::Uuid::new_v4().to_string();
-        let request = ChangeRequest { stack: stack.to_owned(), idempotency_key, change: Some(change) };
+        let request = ChangeRequest { stack: stack.to_owned(), idempotency_key, change: Some(change), allow };
         let call = async |channel| StacksClient::new(channel).change(request.clone()).await;
         self.ask_leader(Delivery::Repeatable, call).await
     }
@@ -164,9 +174,10 @@ impl Operator {
         &self,
         stack: &str,
         change: Option<Change>,
+        allow: Vec<String>,
         without_agents: Vec<String>,
     ) -> Result<StackPlan, OperatorError> {
-        let change = ChangeRequest { stack: stack.to_owned(), idempotency_key: String::new(), change };
+        let change = ChangeRequest { stack: stack.to_owned(), idempotency_key: String::new(), change, allow };
         let request = PlanRequest { request: Some(change), without_agents };
         let call = async |channel| StacksClient::new(channel).plan(request.clone()).await;
         self.ask_leader(Delivery::Repeatable, call).await

@@ -72,7 +72,7 @@ pub(super) const TARGETS: &[Target] = &[
         group: "core",
         name: "services-core",
         programs: &["--test=rules"],
-        tests: &["agents::", "conditions::", "data::", "health::", "silence::", "volumes::"],
+        tests: &["agents::", "conditions::", "consent::", "data::", "health::", "silence::", "volumes::"],
         functions: &[
             ("agents/filter.rs", "agents_with_data"),
             ("classify.rs", "must_leave awaits_return start excludes_successor"),

@@ -262,7 +262,7 @@ pub(super) const TARGETS: &[Target] = &[
             ),
             (
                 "operator/stacks/inputs.rs",
-                "inputs refusals team_volume_of_privileged_writer changes_users_of_anonymous_volumes",
+                "inputs consents team_volume_of_privileged_writer changes_users_of_anonymous_volumes",
             ),
             ("operator/stacks/request.rs", "owner"),
             ("leader/operator_streams.rs", "check_share"),

@@ -9,7 +9,7 @@ use super::{
     Action, ActionKind,
     form::{Form, last_argument, shell_word},
     operation::quota_text,
-    stack::plan_section,
+    stack::{consent_fields, plan_section},
 };
 use crate::{
     FailedAttempt, PageContext, Problem, ProblemKind, Section,
@@ -57,6 +57,10 @@ impl PageContext {
 
         let obstacle = self.obstacle(action, plan);
         let shown_plan = if obstacle.is_none() { plan } else { None };
+        let consents = match shown_plan {
+            Some(Ok(plan)) => plan.consents.as_slice(),
+            _ => &[],
+        };
         let name_to_type = action.name_to_type(&self.view);
         // A host name can mean another agent by the time of the answer.
         let path = if action.kind.section() == Section::Agents
@@ -83,6 +87,7 @@ impl PageContext {
                     div.acts { a.btn href=(action.result_path()) data-close { "Close" } }
                 } @else {
                     (question.fields)
+                    (consent_fields(consents))
                     @if let Some(name) = &name_to_type {
                         label { span { "Type " b { (name) } " to confirm" } input name="confirm" data-expect=(name) required autocomplete="off"; }
                     }

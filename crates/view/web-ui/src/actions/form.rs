@@ -1,18 +1,9 @@
 //! The fields of a confirmation, and the parts of the equivalent command that depend on them.
 
 use maud::{Markup, html};
+pub(crate) use mesarch_types::text::shell_word;
 
 use crate::Parameters;
-
-/// Quotes a text for a shell, if necessary. `quote` in `app.js` does the same.
-pub(crate) fn shell_word(text: &str) -> String {
-    let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-+=:,./@".contains(&byte));
-    if is_plain && !text.is_empty() {
-        return text.to_owned();
-    }
-
-    format!("'{}'", text.replace('\'', r"'\''"))
-}
 
 /// Like [`shell_word`], for a name at the end of a command, where it could be taken for a flag.
 pub(crate) fn last_argument(text: &str) -> String {

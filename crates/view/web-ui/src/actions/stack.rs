@@ -3,7 +3,7 @@
 
 use maud::{Markup, html};
 use mesarch_proto::{
-    cluster::{ServicePlan, StackPlan},
+    cluster::{Consent, ServicePlan, StackPlan},
     stack::{ChangeRequest, Run, Scale, change_request::Change},
 };
 use mesarch_state::model::stack::{REPLICAS_MAX, Stack};
@@ -58,7 +58,7 @@ impl Action {
             ActionKind::Resume => Change::SetPaused(false),
             _ => return Err(FormError("This action changes no stack.".to_owned())),
         };
-        Ok(ChangeRequest { stack: stack.to_owned(), idempotency_key: String::new(), change: Some(change) })
+        Ok(ChangeRequest { stack: stack.to_owned(), change: Some(change), ..ChangeRequest::default() })
     }
 
     pub(super) fn confirmed_stack_request(
@@ -76,7 +76,9 @@ impl Action {
             ));
         }
 
-        Ok(ChangeRequest { idempotency_key: form.get("key").to_owned(), ..request })
+        let checked = (0..).map(|index| form.get(&consent_field(index)).to_owned());
+        let allow = checked.take_while(|name| !name.is_empty()).collect();
+        Ok(ChangeRequest { idempotency_key: form.get("key").to_owned(), allow, ..request })
     }
 }
 
@@ -171,6 +173,22 @@ impl PageContext {
     }
 }
 
+fn consent_field(index: usize) -> String {
+    format!("allow-{index}")
+}
+
+/// Writes a box for each consent, which the user must check.
+pub(super) fn consent_fields(consents: &[Consent]) -> Markup {
+    html! {
+        @for (index, consent) in consents.iter().enumerate() {
+            label.check {
+                input type="checkbox" name=(consent_field(index)) value=(consent.name) required;
+                span { b { "Allow " (consent.name) ": " } (consent.reason) }
+            }
+        }
+    }
+}
+
 pub(super) fn plan_section(plan: &Result<StackPlan, Problem>, view: &View) -> Markup {
     let plan = match plan {
         Ok(plan) => plan,
@@ -201,7 +219,7 @@ fn service_plan(service: &ServicePlan, view: &View) -> Markup {
         @if service.starts > 0 || service.stops > 0 { ": " (service.starts) " to start, " (service.stops) " to stop" }
         (lines(&service.differences, service.differences.len(), view))
         (lines(&service.notes, service.notes.len(), view))
-        @for warning in service.conflicts.iter().chain(&service.obstacles) {
+        @for warning in &service.obstacles {
             p.note.warn { b { "Warning: " } (view.with_short_names(warning)) }
         }
     }

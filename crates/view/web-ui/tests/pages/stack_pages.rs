@@ -2,7 +2,7 @@
 
 use mesarch_cluster_view::QueryError;
 use mesarch_proto::{
-    cluster::{RevisionRequest, ServicePlan, StackPlan},
+    cluster::{Consent, RevisionRequest, ServicePlan, StackPlan},
     mesos::v1,
     stack::{Run, Scale, change_request::Change},
 };
@@ -55,9 +55,9 @@ fn text(browser: &Browser, revision: u32, base: Option<u32>) -> Result<String, Q
     browser.context.view.revision_text(&request).map(|found| found.text)
 }
 
-/// Submits the hidden fields of a confirmation to a master with the view of `later`.
+/// Checks all boxes of a confirmation, and submits it to a master with the view of `later`.
 fn confirm(browser: &Browser, url: &str, later: &Browser) -> Result<Operation, String> {
-    let html = browser.open(url).html;
+    let html = browser.open(url).html.replace("type=\"checkbox\"", "type=\"hidden\"");
     let fields = html.split("<input type=\"hidden\" name=\"").skip(1).map(|rest| {
         let (name, rest) = rest.split_once("\" value=\"").expect("a value");
         format!("{name}={}", rest.split('"').next().unwrap_or_default())
@@ -151,6 +151,19 @@ fn each_confirmation_submits_its_change() {
         assert_contains(&browser.open(url).html, "method=\"get\"");
         assert_contains(&confirm(&browser, url, &browser).unwrap_err(), "Instances:");
     }
+}
+
+#[test]
+fn a_confirmation_asks_for_each_consent() {
+    let mut browser = three_revisions().cluster.browser(None);
+    let names = ["data:a", "data:b"];
+    let consents = names.map(|name| Consent { name: name.into(), reason: "at risk".into() }).into();
+    browser.plan = Ok(StackPlan { consents, ..Default::default() });
+    let url = "/ui/stacks/shop/rollback";
+    assert_contains(&browser.open(url).html, "type=\"checkbox\" name=\"allow-0\" value=\"data:a\" required>");
+
+    let Ok(Operation::ChangeStack(request)) = confirm(&browser, url, &browser) else { panic!("no change") };
+    assert_eq!(request.allow, names);
 }
 
 #[test]

@@ -121,6 +121,7 @@ impl Shop {
             stack: "shop".into(),
             framework: FRAMEWORK.into(),
             base,
+            allow: [].into(),
             idempotency_key: String::new(),
             change,
         };

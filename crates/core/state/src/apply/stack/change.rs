@@ -1,6 +1,9 @@
 //! Changes of stacks by users.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use mesarch_types::{CommandStamp, FrameworkId, Millis, Role, text::service_of_one_off};
 
@@ -58,6 +61,8 @@ impl ApplyContext<'_> {
         let is_new = stack.revisions.is_empty();
         let first_event = stack.next_event();
         let mut run = 0;
+        let may_need_consent = c.change.may_need_consent();
+        let only_scales = matches!(c.change, StackChange::Scale(..));
         let may_grow = match &c.change {
             StackChange::Scale(..) | StackChange::Resume | StackChange::RunOnce(_) => true,
             StackChange::RunJob(request) => request.changes_task(),
@@ -70,7 +75,7 @@ impl ApplyContext<'_> {
             StackChange::Restart(service, revision) => stack.restart(at, &service, revision)?,
             StackChange::Pause(pause) => stack.pause(at, pause),
             StackChange::Resume => stack.resume(at),
-            StackChange::Remove => stack.is_removing = true,
+            StackChange::Remove => self.begin_removal(&mut stack),
             StackChange::Scale(service, replicas) => stack.scale(at, &service, replicas)?,
             StackChange::Stop(service) => stack.stop(at, &service)?,
             StackChange::Start(service) => {
@@ -87,6 +92,9 @@ impl ApplyContext<'_> {
 
         if may_grow {
             self.fit_into_limits(&mut stack)?;
+        }
+        if may_need_consent {
+            self.check_consent(&mut stack, &c.allow, only_scales)?;
         }
 
         let receipt = Receipt { revision: stack.revision(), run, first_event };
@@ -182,6 +190,7 @@ impl ApplyContext<'_> {
             events: Vec::new(),
             receipts: Vec::new(),
             bytes: 0,
+            released: BTreeSet::new(),
             digests: BTreeMap::new(),
             unlocated: BTreeMap::new(),
         })
@@ -335,15 +344,7 @@ impl Stack {
         }
         self.start(at, name);
         self.resize(name);
-
-        let shares_data =
-            replicas > 1 && self.current_spec(name).is_some_and(|spec| spec.template.writes_data);
-        let warning = if shares_data {
-            "; its instances write to the same volumes, which can destroy a database"
-        } else {
-            ""
-        };
-        self.record_progress(at, name, &format!("scaled to {replicas}{warning}"));
+        self.record_progress(at, name, &format!("scaled to {replicas}"));
         Ok(())
     }
 
@@ -461,6 +462,7 @@ impl State {
                 continue;
             };
 
+            stack.released.clear();
             stack.pause(at, Pause::Restore);
             stack.unlocated.clear();
             for service in stack.services.values_mut().map(Arc::make_mut) {

@@ -3,6 +3,7 @@
 //! has the operations on records that they share.
 
 mod change;
+mod consent;
 mod instances;
 mod limits;
 mod one_off;

@@ -94,8 +94,12 @@ impl ApplyContext<'_> {
         match action {
             ServiceAction::BeginRollout => stack.begin_rollout(at, name).ok_or(UNKNOWN)?,
             ServiceAction::CompleteRollout => stack.complete_rollout(at, name).ok_or(UNKNOWN)?,
-            ServiceAction::RollBack(reason) => stack.roll_back(at, name, reason).ok_or(UNKNOWN)?,
-            ServiceAction::FailRollout(reason) => stack.fail_rollout(at, name, reason).ok_or(UNKNOWN)?,
+            ServiceAction::RollBack(reason) => {
+                self.end_failed_rollout(stack, name, reason, true).ok_or(UNKNOWN)?
+            }
+            ServiceAction::FailRollout(reason) => {
+                self.end_failed_rollout(stack, name, reason, false).ok_or(UNKNOWN)?
+            }
             ServiceAction::CancelRollout(reason) => stack.cancel_rollout(at, name, reason).ok_or(UNKNOWN)?,
             ServiceAction::UpdateSlot(id) => {
                 let slot = service.slot_mut(id).ok_or(UNKNOWN)?;
@@ -151,6 +155,37 @@ impl ApplyContext<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Rolls back or stops a rollout. Nobody is there to consent, so it also stops if the rollback would put
+    /// data at risk.
+    fn end_failed_rollout(
+        &self,
+        stack: &mut Stack,
+        name: &str,
+        reason: String,
+        rolls_back: bool,
+    ) -> Option<()> {
+        let Some(risk) = self.state.rollback_risk(stack, name) else {
+            return if rolls_back {
+                stack.roll_back(self.at, name, reason)
+            } else {
+                stack.fail_rollout(self.at, name, reason)
+            };
+        };
+
+        // Neither repairs nor later rollouts may return to the earlier revision.
+        let service = stack.service_mut(name)?;
+        service.completed = None;
+        for slot in service.slots_mut().filter(|slot| slot.is_updating) {
+            slot.revision = None;
+        }
+        let reason = format!(
+            "{reason}; the rollout is paused, because in a rollback {risk}; deploy a corrected file, or run \
+             `mesarch stack rollback {}`",
+            stack.name
+        );
+        stack.fail_rollout(self.at, name, reason)
     }
 
     /// Takes an instance out of service. An instance that has ended meanwhile is ignored.
@@ -476,11 +511,15 @@ impl Stack {
         Some(())
     }
 
-    /// Marks a revision as failed, and undoes its change of a service's replicas.
+    /// Marks a revision as failed, and undoes its change of a service's replicas. Only a request gives data a
+    /// second writer again.
     fn give_up(&mut self, name: &str, revision: u32) {
         self.mark_failed(name, revision);
+        let writes_data = self.current_spec(name).is_some_and(|spec| spec.template.writes_data);
         if let Some(service) = self.service_mut(name).filter(|service| service.next.is_none()) {
-            service.replicas = service.earlier_replicas.take().unwrap_or(service.replicas);
+            let earlier = service.earlier_replicas.take().unwrap_or(service.replicas);
+            let is_unshared = writes_data && service.replicas <= 1;
+            service.replicas = if is_unshared { earlier.min(service.replicas) } else { earlier };
         }
         self.resize(name);
     }

@@ -19,6 +19,7 @@ impl ApplyContext<'_> {
                 location,
                 stack: stack.name.to_string(),
                 role: stack.role.clone(),
+                awaits_stack: false,
                 since,
                 must_exist: false,
             },

@@ -106,6 +106,9 @@ pub struct Template {
     /// True if `task` writes to a named volume or a host path, even if that data may be lost.
     #[n(4)]
     pub writes_data: bool,
+    /// The named volumes and host paths in `task`, with or without data, by their path in the container.
+    #[cbor(n(22), default, skip_if = "cbor::is_default")]
+    pub mounts: BTreeMap<String, Mount>,
     /// The revision that has asked to pull the image again, or 0.
     #[n(5)]
     pub pulled_in: u32,
@@ -136,6 +139,20 @@ pub struct Template {
     /// that adds the first service to call thus replaces them.
     #[cbor(n(13), default, skip_if = "cbor::is_default")]
     pub lacks_names: bool,
+}
+
+/// A named volume, or a host path that is no system path.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
+pub struct Mount {
+    /// A name, or an absolute path without redundant parts.
+    #[n(0)]
+    pub source: String,
+    /// False for a read-only mount.
+    #[n(1)]
+    pub is_writable: bool,
+    /// The server and the directory of a network file system. Volumes with different names may share them.
+    #[n(2)]
+    pub remote: Option<String>,
 }
 
 /// The kind of a mount that has data.
@@ -197,6 +214,11 @@ impl Template {
         let Some(container) = &mut task.container else { return self.clone() };
         container.volumes.retain(|volume| !volume.container_path.starts_with(SEED_PATH_PREFIX));
         Self { task: task.encode_to_vec().into(), ..self.clone() }
+    }
+
+    /// Returns true if the instances can write to this named volume or host path.
+    pub fn writes(&self, source: &str) -> bool {
+        self.mounts.values().any(|mount| mount.is_writable && mount.source == source)
     }
 
     /// The name of the image, if the instances have one.

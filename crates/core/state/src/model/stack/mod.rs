@@ -5,6 +5,7 @@
 //! stack's tasks, and acknowledges their updates. Only the first two raise [`Stack::version`], so a stream of
 //! updates cannot keep the scheduler's steps from applying.
 
+mod consent;
 mod definition;
 mod run_request;
 mod service;
@@ -21,8 +22,10 @@ use mesarch_types::{
 use minicbor::{Decode, Encode};
 use serde::Serialize;
 
+pub(crate) use consent::Risks;
+pub use consent::{Consent, volumes_of_task};
 pub use definition::{
-    Condition, Fingerprint, JobSpec, Overlap, Placement, Port, RestartPolicy, Revision, ServiceLink,
+    Condition, Fingerprint, JobSpec, Mount, Overlap, Placement, Port, RestartPolicy, Revision, ServiceLink,
     ServiceSpec, Template, UpdatePolicy, VolumeUse,
 };
 pub use run_request::RunRequest;
@@ -98,6 +101,10 @@ pub struct Stack {
     /// Size of the revisions, and a fixed amount for each slot.
     #[n(14)]
     pub bytes: u64,
+    /// The data whose loss requests have allowed since the last restore. Tasks without a record may stop
+    /// although they use it.
+    #[cbor(n(22), default, skip_if = "cbor::is_default")]
+    pub released: BTreeSet<VolumeId>,
     /// The digest that the first instance has reported, by [`Template::image_key`]. Local images have none.
     #[n(15)]
     pub digests: BTreeMap<Fingerprint, Option<String>>,

@@ -17,7 +17,7 @@ pub struct Service {
     /// The revision whose rollout waits to begin.
     #[n(1)]
     pub next: Option<u32>,
-    /// The last revision whose rollout has completed.
+    /// The last revision whose rollout has completed; `None` if a return to it would put data at risk.
     #[n(2)]
     pub completed: Option<u32>,
     /// Number of slots of the service or of each run, unless the service is global.
@@ -61,6 +61,14 @@ impl Service {
     /// Number of ready instances.
     pub fn ready(&self) -> usize {
         self.instances.values().filter(|instance| instance.is_ready()).count()
+    }
+
+    /// Returns true if a program of the service has been started.
+    pub(super) fn has_started(&self) -> bool {
+        let mut ends = self.slots.values().filter_map(|slot| slot.last_end.as_ref());
+        self.completed.is_some()
+            || self.instances.values().any(|instance| instance.has_run)
+            || ends.any(|end| end.has_run)
     }
 
     /// The runs that have not ended.

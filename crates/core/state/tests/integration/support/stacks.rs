@@ -127,6 +127,7 @@ impl Driver {
             stack: name,
             framework: if b < 16 { self.framework(b) } else { format!("stack-{}", self.serial).into() },
             base: 0,
+            allow: [].into(),
             idempotency_key: String::new(),
             change: StackChange::Create { framework, revision: revision(a, b), is_detached_run: a < 32 },
         })
@@ -159,6 +160,7 @@ impl Driver {
             stack: stack.name.to_string(),
             framework: stack.framework.clone(),
             base: stack.revision() - u32::from(c > 245),
+            allow: [].into(),
             idempotency_key: if a < 64 { (b % 4).to_string() } else { String::new() },
             change,
         })

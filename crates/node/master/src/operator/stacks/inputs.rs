@@ -2,23 +2,30 @@
 //!
 //! A deployment is checked with the permissions of the caller, but gives the stack's team access to the
 //! inputs. The caller may not have written the file. A secret, link or volume that crosses the border of a
-//! team therefore needs the caller's explicit consent (`--allow`).
+//! team therefore needs the caller's explicit consent (`--allow`), and so does a privilege that the team
+//! lacks. The stack keeps a consent for as long as it keeps the input.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_mesos_api::{
     privileges::{is_confined, privileged_values},
+    secrets::commands,
     team,
 };
 use mesarch_proto::mesos::v1::{TaskInfo, volume::Mode};
 use mesarch_services_core::template_task;
 use mesarch_state::{
     State,
-    model::stack::{Revision, ServiceSpec, Stack},
+    model::stack::{Consent, Revision, ServiceSpec, Stack},
 };
-use mesarch_types::{Role, data::VolumeId, team::team_of_secret, text::first_few};
+use mesarch_types::{
+    Role,
+    data::VolumeId,
+    team::{Team, team_of_secret},
+    text::first_few,
+};
 
-use crate::security::stacks::publications;
+use crate::security::{authorization::has_compose_label, stacks::publications};
 
 /// The user of a stack outside of teams.
 const USER_DEFAULT: &str = "nobody";
@@ -61,27 +68,92 @@ fn inputs<'a>(state: &'a State, stack: &str, revision: &'a Revision) -> BTreeSet
     inputs
 }
 
-/// Returns an error for each input that crosses the border of a team, unless `allowed` names it.
-pub(super) fn refusals(
+/// Returns the consents for the inputs and privileges that a revision adds to the stack with this name, role
+/// and Unix user.
+pub(super) fn consents(
     state: &State,
     stack: &str,
-    role: &Role,
+    (role, user): (&Role, &str),
     revision: &Revision,
-    allowed: &[String],
-) -> Vec<String> {
+) -> Vec<Consent> {
     let security = state.security();
     let is_of_team = security.is_or_was_team(role.top_level());
-    let allowed: BTreeSet<_> = allowed.iter().collect();
+    let present = state.stack(stack).map(|stack| present_revisions(stack)).unwrap_or_default();
 
-    let mut errors = Vec::new();
-    for Input { kind, name, owner } in inputs(state, stack, revision) {
-        let is_foreign = owner != role.top_level() && (is_of_team || security.is_or_was_team(owner));
-        let item = format!("{kind}:{name}");
-        if is_foreign && !allowed.contains(&item) {
-            errors.push(format!("a {kind} does not belong to the stack's role {role}; if the stack may have it, add --allow {item}"));
+    let mut consents = Vec::new();
+    let taken: BTreeSet<_> = present.iter().flat_map(|old| inputs(state, stack, old)).collect();
+    for Input { kind, name, owner } in inputs(state, stack, revision).difference(&taken) {
+        if *owner != role.top_level() && (is_of_team || security.is_or_was_team(owner)) {
+            let reason = format!("the {kind} {name} does not belong to the stack's role {role}");
+            consents.push(Consent { name: format!("{kind}:{name}"), reason });
         }
     }
-    errors
+
+    let Some(team) = security.teams.get(role.top_level()) else { return consents };
+    let granted: BTreeSet<_> =
+        present.iter().flat_map(|old| lacking_privileges(team, user, old).into_keys()).collect();
+    for (name, services) in lacking_privileges(team, user, revision) {
+        let may_write = name.strip_suffix(":ro").is_some_and(|writable| granted.contains(writable));
+        if !granted.contains(&name) && !may_write {
+            let reason =
+                format!("{} would get a privilege that the team {} lacks", first_few(services), team.name);
+            consents.push(Consent { name: format!("privilege:{name}"), reason });
+        }
+    }
+    consents
+}
+
+/// The newest revision, and those to which failed updates have returned.
+fn present_revisions(stack: &Stack) -> Vec<&Revision> {
+    let failed = stack.services.values().filter(|service| service.rollout.failure.is_some());
+    let numbers: BTreeSet<_> =
+        failed.filter_map(|service| service.revision).chain([stack.revision()]).collect();
+    numbers.iter().filter_map(|number| stack.revisions.get(number)).map(|revision| &**revision).collect()
+}
+
+/// The names of the privileges in a revision that membership in a team does not give, each with its services.
+fn lacking_privileges<'a>(
+    team: &Team,
+    stack_user: &str,
+    revision: &'a Revision,
+) -> BTreeMap<String, Vec<&'a String>> {
+    let mut privileges = BTreeMap::<_, Vec<_>>::new();
+    for (service, spec) in &revision.services {
+        let task = template_task(&spec.template);
+        let mut values = privileged_values(&task);
+        if !team.may_publish {
+            values.extend(publications(spec));
+        }
+        if has_compose_label(&task) {
+            values.insert("labels of Compose".to_owned());
+        }
+        for user in commands(&task).map(|command| command.user()).chain([stack_user]) {
+            if !user.is_empty() && user != team.unix_user {
+                values.insert(format!("user ({user})"));
+            }
+        }
+
+        for value in values {
+            privileges.entry(privilege_name(&value, &task)).or_default().push(service);
+        }
+    }
+    privileges
+}
+
+/// Turns a description such as `cap_add (MKNOD)` into the word `cap_add=MKNOD`. A mount that the task only
+/// reads ends with `:ro`, so that writing needs a consent of its own.
+fn privilege_name(description: &str, task: &TaskInfo) -> String {
+    let Some((field, value)) = description.strip_suffix(')').and_then(|text| text.split_once(" (")) else {
+        return description.replace(' ', "-");
+    };
+
+    let mut volumes = task.container.iter().flat_map(|container| &container.volumes);
+    let is_written = volumes.any(|volume| {
+        let named = volume.source.as_ref().and_then(|source| source.docker_volume.as_ref());
+        volume.mode() != Mode::Ro && named.map_or(volume.host_path(), |named| named.name.as_str()) == value
+    });
+    let suffix = if field == "volumes" && !is_written { ":ro" } else { "" };
+    format!("{field}={value}{suffix}")
 }
 
 /// Returns an error for each service that would write the same data with and without the confinement of a

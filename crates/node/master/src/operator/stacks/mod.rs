@@ -10,7 +10,7 @@ mod volumes;
 use std::time::Duration;
 
 use mesarch_proto::{
-    cluster::StackPlan,
+    cluster::{Consent, StackPlan},
     stack::{ChangeReply, ChangeRequest, PlanRequest, change_request::Change},
 };
 use mesarch_services_core::{Simulation, Survey, plan, unlocated_volumes};
@@ -24,7 +24,7 @@ use mesarch_types::{AgentId, cbor};
 
 use super::{ApiError, Operator, validation::invalid};
 use crate::{replica::clock::wall_now, security::authorization::check_not_revoked};
-use request::{Prepared, Translator};
+use request::{Prepared, Translator, check_consents};
 
 /// Number of attempts of a change while other requests change the same stack.
 const ATTEMPTS_MAX: usize = 5;
@@ -42,7 +42,10 @@ impl Operator<'_> {
 
         for _ in 0..ATTEMPTS_MAX {
             let (published, mut change) = match self.prepare(request.clone()).await? {
-                (translator, Prepared::Command(change)) => (translator.published, *change),
+                (translator, Prepared::Command(change, missing)) => {
+                    check_consents(&missing)?;
+                    (translator.published, *change)
+                }
                 (translator, Prepared::Repeated(receipt)) => {
                     return Ok(reply(receipt, translator.published.index));
                 }
@@ -89,8 +92,9 @@ impl Operator<'_> {
                     }
                     return Ok(reply(receipt, result.index));
                 }
-                // Another request has changed the stack since `prepare`, so try again.
-                Outcome::Denied(OperatorError::Stack(StackError::Outdated)) => {}
+                // The stack or the users of its data have changed since `prepare`, so try again.
+                Outcome::Denied(OperatorError::Stack(StackError::Outdated | StackError::NeedsConsent(_))) => {
+                }
                 Outcome::Denied(denial) => return Err(ApiError::FailedPrecondition(denial)),
                 other => return Err(ApiError::Internal(format!("unexpected outcome {other}"))),
             }
@@ -110,9 +114,9 @@ impl Operator<'_> {
         let name = change.stack.clone();
         let (Translator { published, now, wall, .. }, prepared) = self.prepare(change).await?;
 
-        let revision = match &prepared {
-            Prepared::Command(command) => command.change.revision().cloned(),
-            Prepared::Repeated(_) | Prepared::Nothing => None,
+        let (revision, missing) = match &prepared {
+            Prepared::Command(command, missing) => (command.change.revision().cloned(), missing.clone()),
+            Prepared::Repeated(_) | Prepared::Nothing => (None, Vec::new()),
         };
         let conditions = self.leader.allocation.load().agents.conditions.clone();
         let mut simulation = Simulation {
@@ -144,6 +148,10 @@ impl Operator<'_> {
                 described.map(|(stack, revision)| inputs::describe(&simulation.state, stack, revision));
             let mut plan = plan(state.stack(&name).map(|stack| &**stack), simulation, &name);
             plan.inputs = inputs.unwrap_or_default();
+            plan.consents = missing
+                .into_iter()
+                .map(|consent| Consent { name: consent.name, reason: consent.reason })
+                .collect();
             if let Some(stack) = &changed {
                 network_plan::add_limits(&mut plan, state, stack, &leader.router);
             }
@@ -197,7 +205,7 @@ fn reply(receipt: Receipt, index: u64) -> ChangeReply {
     ChangeReply { revision, run, first_event, index }
 }
 
-/// Makes the agents `without` unreachable, and applies the change of a plan.
+/// Makes the agents `without` unreachable, and applies the change of a plan as if it had all consents.
 fn apply_change(
     simulation: &mut Simulation,
     without: Vec<String>,
@@ -212,9 +220,9 @@ fn apply_change(
     }
     simulation.apply(Command::MarkUnreachable(MarkUnreachable { agents }));
 
-    if let Prepared::Command(command) = prepared
-        && let Outcome::Denied(denial) = simulation.apply(Command::ChangeStack(*command))
-    {
+    let Prepared::Command(mut command, missing) = prepared else { return Ok(()) };
+    command.allow.extend(missing.into_iter().map(|consent| consent.name));
+    if let Outcome::Denied(denial) = simulation.apply(Command::ChangeStack(*command)) {
         return Err(ApiError::FailedPrecondition(denial));
     }
     Ok(())

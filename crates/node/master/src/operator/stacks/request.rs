@@ -12,18 +12,22 @@ use mesarch_proto::{
     stack::{ChangeRequest, Definition, Service, change_request::Change},
 };
 use mesarch_services_core::{
-    carry_over, compile, framework_spec, is_memory_limited, is_stack_name, overfull_networks,
+    Simulation, carry_over, compile, framework_spec, is_memory_limited, is_stack_name, overfull_networks,
     reserve_memory_limit,
 };
 use mesarch_state::{
-    Published, State, Viewer,
+    Command, Outcome, Published, State, Viewer,
     command::{ChangeStack, StackChange},
-    model::stack::{Location, Pause, Receipt, Revision, ServiceSpec, Stack},
-    outcome::StackError,
+    model::stack::{Consent, Location, Pause, Receipt, Revision, ServiceSpec, Stack},
+    outcome::{OperatorError, StackError},
 };
 use mesarch_types::{
-    FrameworkId, Millis, Resource, Role, WallMillis, acl::Permissions, data::VolumeId, resource::Value,
-    text::first_few, valid_text_id,
+    FrameworkId, Millis, Resource, Role, WallMillis,
+    acl::Permissions,
+    data::VolumeId,
+    resource::Value,
+    text::{first_few, shell_word},
+    valid_text_id,
 };
 
 use super::{inputs, run::run_request};
@@ -47,7 +51,8 @@ const COPIED_BYTES_MAX: usize = 1 << 20;
 
 /// The result of the checks.
 pub(super) enum Prepared {
-    Command(Box<ChangeStack>),
+    /// The command, and the consents that the request lacks for it.
+    Command(Box<ChangeStack>, Vec<Consent>),
     /// An earlier request with the same key has made the change.
     Repeated(Receipt),
     /// The request has no change.
@@ -86,7 +91,7 @@ impl Translator {
     }
 
     pub(super) fn translate(&self, request: ChangeRequest) -> Result<Prepared, ApiError> {
-        let ChangeRequest { stack: name, idempotency_key, change } = request;
+        let ChangeRequest { stack: name, idempotency_key, change, allow } = request;
         if !is_stack_name(&name) {
             return Err(
                 invalid("name: must have at most 63 lower-case letters, digits and inner hyphens").into()
@@ -99,10 +104,6 @@ impl Translator {
         let stack = self.state().stack(&name).map(|stack| &**stack);
         let definition = if let Some(Change::Deploy(definition)) = &change { Some(definition) } else { None };
         let owner = self.owner(&name, stack, definition)?;
-        // A run comes from the caller's own command line, and not from a file.
-        let allowed_inputs = definition
-            .filter(|definition| !definition.is_run)
-            .map(|definition| definition.allowed_inputs.clone());
 
         if let Some(receipt) = stack.and_then(|stack| stack.receipt(&idempotency_key)) {
             return Ok(Prepared::Repeated(receipt));
@@ -126,15 +127,11 @@ impl Translator {
             &change,
         )?;
 
-        // After the permissions, so that no error reveals what others have. A rollback takes no new inputs,
-        // and a restart changes nothing.
+        // After the permissions, so that no error reveals what others have. A restart changes nothing.
         if let Some(revision) = change.revision()
             && !matches!(change, StackChange::Restart(..))
         {
-            let mut errors = allowed_inputs
-                .map(|allowed| inputs::refusals(self.state(), &name, &owner.role, revision, &allowed))
-                .unwrap_or_default();
-            errors.extend(inputs::changes_of_file_owners(self.state(), stack, revision));
+            let mut errors = inputs::changes_of_file_owners(self.state(), stack, revision);
             errors.extend(overfull_networks(self.state(), &name, &owner.role, revision));
             if !errors.is_empty() {
                 return Err(invalid(error_lines(&errors)).into());
@@ -152,13 +149,48 @@ impl Translator {
         }
 
         let base = stack.map_or(0, Stack::revision);
-        Ok(Prepared::Command(Box::new(ChangeStack {
-            stack: name,
-            framework: owner.framework,
-            base,
-            idempotency_key,
-            change,
-        })))
+        let framework = owner.framework.clone();
+        let mut command =
+            ChangeStack { stack: name, framework, base, idempotency_key, change, allow: BTreeSet::new() };
+
+        // Only the consents that the change needs reach the log.
+        let allow: BTreeSet<_> = allow.into_iter().collect();
+        let (given, missing): (Vec<_>, Vec<_>) =
+            self.consents(&command, &owner).into_iter().partition(|consent| allow.contains(&consent.name));
+        command.allow.extend(given.into_iter().map(|consent| consent.name));
+        Ok(Prepared::Command(Box::new(command), missing))
+    }
+
+    /// Returns the consents that a command needs. A trial on a copy of the state finds those for data.
+    fn consents(&self, command: &ChangeStack, owner: &Owner) -> Vec<Consent> {
+        if !command.change.may_need_consent() {
+            return Vec::new();
+        }
+
+        let mut consents = match self.simulation().apply(Command::ChangeStack(command.clone())) {
+            Outcome::Denied(OperatorError::Stack(StackError::NeedsConsent(consents))) => consents,
+            _ => Vec::new(),
+        };
+        if let Some(revision) = command.change.revision() {
+            consents.extend(inputs::consents(
+                self.state(),
+                &command.stack,
+                (&owner.role, &*owner.user),
+                revision,
+            ));
+        }
+        consents
+    }
+
+    fn simulation(&self) -> Simulation {
+        Simulation {
+            state: self.state().clone(),
+            index: self.published.index,
+            conditions: Default::default(),
+            now: self.now,
+            wall: self.wall,
+            survey: Default::default(),
+        }
     }
 
     /// Returns the owner of an existing or new stack, if the caller may manage it.
@@ -532,6 +564,17 @@ impl Translator {
         }
         Ok(())
     }
+}
+
+/// Refuses a request that lacks consents, and names their flags.
+pub(super) fn check_consents(missing: &[Consent]) -> Result<(), ApiError> {
+    let lines: Vec<_> = missing
+        .iter()
+        .map(|Consent { name, reason }| {
+            format!("{reason}; if you want that, add --allow {}", shell_word(name))
+        })
+        .collect();
+    if lines.is_empty() { Ok(()) } else { Err(invalid(error_lines(&lines)).into()) }
 }
 
 fn contains_port(resource: &Resource, port: u16) -> bool {

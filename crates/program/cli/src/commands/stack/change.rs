@@ -5,16 +5,15 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use mesarch_client::{OperatorError, operator::Operator};
 use mesarch_compose::{ComposeFile, Deployer, Diagnostic, Project};
-use mesarch_proto::cluster::{ErrorCode, StackPlan, SummaryRequest, problem::Code, service_plan};
+use mesarch_proto::cluster::{ErrorCode, StackPlan, SummaryRequest, problem::Code};
 use mesarch_proto::stack::change_request::Change;
 use mesarch_security::UserToken;
-use mesarch_types::text::first_few;
 
+use super::consent::ConsentFlags;
 use super::follower::{Follower, Goal, Wait};
 use super::pages;
 use crate::admin_request::Target;
 use crate::commands::status::sentence;
-use crate::confirmation::Confirmation;
 use crate::exit_status::usage;
 use crate::format::count;
 use crate::messages::eprint;
@@ -41,18 +40,8 @@ pub(super) struct FileFlags {
     /// Pull the images again, and replace the instances that have one
     #[arg(long)]
     pull: bool,
-    /// Let the stack take something that is not its own: file:PATH (also a folder), variable:NAME,
-    /// secret:NAME, link:STACK/SERVICE or volume:NAME; may be repeated
-    #[arg(long, value_name = "KIND:NAME", value_parser = parse_input)]
-    allow: Vec<String>,
-}
-
-fn parse_input(text: &str) -> Result<String, String> {
-    const KINDS: [&str; 5] = ["file", "variable", "secret", "link", "volume"];
-    match text.split_once(':') {
-        Some((kind, name)) if KINDS.contains(&kind) && !name.is_empty() => Ok(text.to_owned()),
-        _ => Err(format!("expected KIND:NAME with one of these kinds: {}", KINDS.join(", "))),
-    }
+    #[command(flatten)]
+    consent: ConsentFlags,
 }
 
 impl FileFlags {
@@ -77,11 +66,11 @@ impl FileFlags {
         let environment = std::env::vars_os()
             .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
         let home = std::env::home_dir().and_then(|home| home.canonicalize().ok());
-        let files = self.allow.iter().filter_map(|input| input.strip_prefix("file:"));
+        let files = self.consent.allow.iter().filter_map(|input| input.strip_prefix("file:"));
         let canonical = |path: &str| {
             Path::new(path).canonicalize().map_err(|error| usage(format!("--allow file:{path}: {error}")))
         };
-        let variables = self.allow.iter().filter_map(|input| input.strip_prefix("variable:"));
+        let variables = self.consent.allow.iter().filter_map(|input| input.strip_prefix("variable:"));
         Ok(Deployer {
             environment: environment.collect(),
             home: home.unwrap_or_else(|| PathBuf::from("/")),
@@ -97,14 +86,12 @@ pub(super) struct Request {
     stack: String,
     change: Change,
     file: Option<ComposeFile>,
-    /// True if the name of the stack is that of the file's folder.
-    is_name_implicit: bool,
-    confirmation: Confirmation,
+    consent: ConsentFlags,
 }
 
 impl Request {
     pub(super) fn new(stack: String, change: Change) -> Self {
-        Self { stack, change, file: None, is_name_implicit: false, confirmation: Confirmation::default() }
+        Self { stack, change, file: None, consent: ConsentFlags::default() }
     }
 
     /// Reads a Compose file, and prints its errors or warnings.
@@ -117,50 +104,28 @@ impl Request {
 
         let mut definition = file.definition.clone();
         definition.pull = flags.pull;
-        definition.allowed_inputs.clone_from(&flags.allow);
         definition.role = flags.team.clone().unwrap_or_default();
         let request = Self::new(file.name.clone(), Change::Deploy(definition));
-        Ok(Self { is_name_implicit: !file.has_name(), file: Some(file), ..request })
+        Ok(Self { consent: flags.consent.clone(), file: Some(file), ..request })
     }
 
-    pub(super) fn with_confirmation(self, confirmation: Confirmation) -> Self {
-        Self { confirmation, ..self }
+    pub(super) fn with_consent(self, consent: ConsentFlags) -> Self {
+        Self { consent, ..self }
     }
 
-    /// Asks before a file replaces all services of its stack, or some if only the folder names the stack. The
-    /// file is then probably another application.
-    fn confirm_replacement(&self, target: &Target, plan: &StackPlan) -> Result<()> {
-        let Change::Deploy(definition) = &self.change else { return Ok(()) };
-        let with = |change| plan.services.iter().filter(move |service| service.change() == change);
-        let removed = first_few(with(service_plan::Change::Removed).map(|service| &service.name));
-        let added = with(service_plan::Change::Added).count();
-        let replaces_all = added >= definition.services.len();
-        let may_be_other_application = replaces_all || self.is_name_implicit && added > 0;
-        if removed.is_empty() || !may_be_other_application {
+    /// Asks for the consents of a change that prints no plan. If the plan fails, the commit reports why.
+    pub(super) async fn ask_for_consents(&mut self, operator: &Operator) -> Result<()> {
+        if !self.consent.can_ask() {
             return Ok(());
         }
 
-        let stack = &self.stack;
-        let which = if replaces_all { "all services" } else { "services" };
-        self.confirmation.ask(
-            target,
-            &format!("removes {which} of the stack {stack} ({removed}), unless you choose another --name"),
-        )
-    }
-
-    /// Asks before a file adds a writer to the data of another stack. A warning alone would come too late.
-    fn confirm_conflicts(&self, target: &Target, plan: &StackPlan) -> Result<()> {
-        let has_conflicts = plan.services.iter().any(|service| !service.conflicts.is_empty());
-        if !has_conflicts || self.file.is_none() {
-            return Ok(());
-        }
-        self.confirmation
-            .ask(target, &format!("lets the stack {} write the data of another stack", self.stack))
+        let plan = self.plan(operator, Vec::new()).await.unwrap_or_default();
+        self.consent.ask(&plan.consents)
     }
 
     pub(super) async fn plan(&self, operator: &Operator, without_agents: Vec<String>) -> Result<StackPlan> {
         let mut plan = operator
-            .plan_stack(&self.stack, Some(self.change.clone()), without_agents)
+            .plan_stack(&self.stack, Some(self.change.clone()), self.consent.allow.clone(), without_agents)
             .await
             .map_err(|error| self.locate(error))?;
 
@@ -175,13 +140,13 @@ impl Request {
     }
 
     /// Prints the plan, commits the change, and waits for the rollouts.
-    pub(super) async fn roll_out(&self, target: &Target, wait: &Wait) -> Result<()> {
+    pub(super) async fn roll_out(mut self, target: &Target, wait: &Wait) -> Result<()> {
         target.announce_change()?;
-        match self.plan(&target.operator()?, Vec::new()).await {
+        let plan = self.plan(&target.operator()?, Vec::new()).await;
+        match plan {
             Ok(plan) => {
                 print(&pages::plan(&plan))?;
-                self.confirm_replacement(target, &plan)?;
-                self.confirm_conflicts(target, &plan)?;
+                self.consent.ask(&plan.consents)?;
             }
             // A master that is too busy for a simulation must not prevent a rollback.
             Err(error)
@@ -205,7 +170,8 @@ impl Request {
 
     pub(super) async fn commit(&self, target: &Target, wait: &Wait, goal: Goal<'_>) -> Result<()> {
         let operator = target.operator()?;
-        let reply = match operator.change_stack(&self.stack, self.change.clone()).await {
+        let allow = self.consent.allow.clone();
+        let reply = match operator.change_stack_allowing(&self.stack, self.change.clone(), allow).await {
             // The request was repeated after a change of the leader, or another user was faster.
             Err(error) if goal == Goal::Removed && error.code() == Some(ErrorCode::NotFound) => {
                 Default::default()

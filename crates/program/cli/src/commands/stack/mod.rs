@@ -1,6 +1,7 @@
 //! `mesarch stack`, `service` and `job`: deploy a Compose file, and manage what it describes.
 
 mod change;
+mod consent;
 mod convert;
 pub(super) mod follower;
 pub(crate) mod job;
@@ -31,6 +32,7 @@ use crate::model::{self, first, named, warn_if_stale};
 use crate::process::{command_runtime, print, print_line};
 use crate::watch::watch;
 use change::{FileFlags, Request};
+use consent::ConsentFlags;
 use follower::{Goal, Wait};
 
 const EXAMPLES: &str = "\
@@ -65,7 +67,7 @@ A first file, which needs no Docker:
       deploy: { replicas: 2 }
 
 An equal file changes nothing, and a failed update rolls back by itself. The exit status is 0 if every rollout is done, 2 if
-the file is invalid, and else 1. Ctrl-C ends only the waiting.";
+the file is invalid or needs --allow, and else 1. Ctrl-C ends only the waiting.";
 
 /// Deploys Compose files, and keeps their services running
 #[derive(clap::Args)]
@@ -94,8 +96,6 @@ enum Action {
         file: Option<PathBuf>,
         #[command(flatten)]
         flags: FileFlags,
-        #[command(flatten)]
-        confirmation: Confirmation,
         #[command(flatten)]
         wait: Wait,
     },
@@ -168,6 +168,8 @@ enum Action {
         #[arg(value_parser = clap::value_parser!(u32).range(1..))]
         revision: Option<u32>,
         #[command(flatten)]
+        consent: ConsentFlags,
+        #[command(flatten)]
         wait: Wait,
     },
     /// Starts and stops no instances until `resume`; the running ones stay
@@ -176,6 +178,8 @@ enum Action {
     Resume {
         #[command(flatten)]
         stack: StackName,
+        #[command(flatten)]
+        consent: ConsentFlags,
         #[command(flatten)]
         wait: Wait,
     },
@@ -218,11 +222,8 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
 
 async fn execute(target: &Target, action: Action) -> Result<()> {
     match action {
-        Action::Deploy { file, flags, confirmation, wait } => {
-            Request::of_file(file.as_deref(), &flags)?
-                .with_confirmation(confirmation)
-                .roll_out(target, &wait)
-                .await
+        Action::Deploy { file, flags, wait } => {
+            Request::of_file(file.as_deref(), &flags)?.roll_out(target, &wait).await
         }
         Action::Convert(arguments) => convert::run(&arguments),
         Action::Plan(arguments) => plan(target, &arguments).await,
@@ -247,8 +248,11 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
         Action::Diff { stack, old, new } => {
             print_revision(target, stack.name, new, Some(old.unwrap_or(0))).await
         }
-        Action::Rollback { stack, revision, wait } => {
-            Request::new(stack.name, Change::Rollback(revision.unwrap_or(0))).roll_out(target, &wait).await
+        Action::Rollback { stack, revision, consent, wait } => {
+            Request::new(stack.name, Change::Rollback(revision.unwrap_or(0)))
+                .with_consent(consent)
+                .roll_out(target, &wait)
+                .await
         }
         Action::Pause(StackName { name }) => {
             target.announce_change()?;
@@ -257,8 +261,11 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
                 "{name} is paused; not even failed instances start until `mesarch stack resume {name}`"
             ))
         }
-        Action::Resume { stack, wait } => {
-            Request::new(stack.name, Change::SetPaused(false)).roll_out(target, &wait).await
+        Action::Resume { stack, consent, wait } => {
+            Request::new(stack.name, Change::SetPaused(false))
+                .with_consent(consent)
+                .roll_out(target, &wait)
+                .await
         }
         Action::Rm { stack, confirmation, wait } => remove(target, &stack.name, &confirmation, &wait).await,
         Action::Volume(action) => volume::execute(target, action).await,
@@ -290,7 +297,7 @@ async fn plan(target: &Target, arguments: &PlanArguments) -> Result<()> {
 
     let plan = match request {
         Some(request) => request.plan(&operator, agents).await?,
-        None => operator.plan_stack(stack.unwrap_or_default(), None, agents).await?,
+        None => operator.plan_stack(stack.unwrap_or_default(), None, Vec::new(), agents).await?,
     };
     print(&match output {
         Output::Json => pages::json(&plan)?,

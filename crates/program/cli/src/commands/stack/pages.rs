@@ -5,6 +5,7 @@ use mesarch_proto::cluster::{
     ServicePlan, Stack, StackPlan, StackRevision, StackRun, StackService, StackSlot, VolumeCopy,
     service_plan::Change, stack_slot,
 };
+use mesarch_types::text::shell_word;
 use serde::Serialize;
 
 use super::lookup::{label, revision};
@@ -61,7 +62,13 @@ pub(super) fn plan(plan: &StackPlan) -> String {
         "These images keep their digests; `stack deploy --pull` resolves the tags again",
         plan.kept_images.iter().cloned(),
     );
-    table([("", Exact); 2], rows) + remark + &images + &inputs
+    let consents = section(
+        "The change needs your consent",
+        plan.consents
+            .iter()
+            .map(|consent| format!("--allow {}: {}", shell_word(&consent.name), consent.reason)),
+    );
+    table([("", Exact); 2], rows) + remark + &images + &inputs + &consents
 }
 
 fn plan_lines(service: &ServicePlan) -> Vec<String> {
@@ -71,12 +78,6 @@ fn plan_lines(service: &ServicePlan) -> Vec<String> {
     }
     lines.extend_from_slice(&service.notes);
 
-    for conflict in &service.conflicts {
-        lines.push(format!(
-            "warning: {conflict}; two writers can destroy the data, so choose another path or volume, or \
-             remove it there first"
-        ));
-    }
     for obstacle in &service.obstacles {
         lines.push(format!("warning: {obstacle}"));
     }

@@ -9,6 +9,7 @@ use mesarch_types::data::{VolumeId, VolumeKind};
 use mesarch_types::text::one_off_name;
 
 use super::change::Request;
+use super::consent::ConsentFlags;
 use super::follower::{Goal, Wait};
 use super::logs::{self, LogFlags};
 use super::lookup::{self, Scope};
@@ -57,6 +58,8 @@ enum Action {
         /// Number of instances, at most 1000
         #[arg(value_parser = clap::value_parser!(u32).range(..=1000))]
         replicas: u32,
+        #[command(flatten)]
+        consent: ConsentFlags,
         #[command(flatten)]
         wait: Wait,
     },
@@ -114,13 +117,13 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
 
 async fn execute(target: &Target, action: Action) -> Result<()> {
     match action {
-        Action::Scale { service, replicas, wait } => {
+        Action::Scale { service, replicas, consent, wait } => {
             let (stack, service) = lookup::service(&target.operator()?, &service.name).await?;
             target.announce_change()?;
             let change = Change::Scale(Scale { service: service.name.clone(), replicas });
-            Request::new(stack.name, change)
-                .commit(target, &wait, Goal::Scaled { service: &service.name, replicas })
-                .await
+            let mut request = Request::new(stack.name, change).with_consent(consent);
+            request.ask_for_consents(&target.operator()?).await?;
+            request.commit(target, &wait, Goal::Scaled { service: &service.name, replicas }).await
         }
         Action::Restart { service, wait } => {
             let (stack, service) = lookup::service(&target.operator()?, &service.name).await?;

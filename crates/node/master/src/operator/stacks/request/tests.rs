@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 
 use crate::operator::stacks::{
     inputs::describe,
-    request::{Prepared, Translator},
+    request::{Prepared, Translator, check_consents},
     volume_list::merge,
     volumes::{check_has_files, check_unused},
 };
@@ -107,8 +107,13 @@ impl Cluster {
         )
     }
 
-    /// Applies a change. Returns the error of the checks, or an empty text.
-    fn change(&mut self, permissions: &Arc<Permissions>, stack: &str, change: Change) -> String {
+    fn prepare(
+        &self,
+        permissions: &Arc<Permissions>,
+        stack: &str,
+        change: Change,
+        allow: &[&str],
+    ) -> Result<Prepared, String> {
         let published = Arc::new(Published { state: self.0.state.clone(), index: self.0.index });
         let translator = Translator {
             master_ports: [5050].into(),
@@ -119,14 +124,33 @@ impl Cluster {
             wall: self.0.wall,
             now: self.0.now,
         };
-        match translator.translate(ChangeRequest {
+        let allow = allow.iter().copied().map(String::from).collect();
+        let request = ChangeRequest {
             stack: stack.into(),
             idempotency_key: String::new(),
             change: Some(change),
-        }) {
-            Ok(Prepared::Command(command)) => drop(self.0.apply(Command::ChangeStack(*command))),
+            allow,
+        };
+        translator.translate(request).map_err(|error| error.to_string())
+    }
+
+    /// The values of `--allow` that the refusal of an administrator's change names.
+    fn missing(&self, stack: &str, change: Change, allow: &[&str]) -> Vec<String> {
+        let prepared = self.prepare(&Permissions::all(), stack, change, allow).unwrap();
+        let Prepared::Command(_, missing) = prepared else { panic!("no command") };
+        let Err(refusal) = check_consents(&missing) else { return Vec::new() };
+        refusal.to_string().lines().map(|line| line.split_once("--allow ").unwrap().1.to_owned()).collect()
+    }
+
+    /// Applies a change with all consents. Returns the error of the other checks, or an empty text.
+    fn change(&mut self, permissions: &Arc<Permissions>, stack: &str, change: Change) -> String {
+        match self.prepare(permissions, stack, change, &[]) {
+            Ok(Prepared::Command(mut command, missing)) => {
+                command.allow.extend(missing.into_iter().map(|consent| consent.name));
+                self.0.apply(Command::ChangeStack(*command));
+            }
             Ok(_) => panic!("no command"),
-            Err(error) => return error.to_string(),
+            Err(error) => return error,
         }
         self.0.step(stack);
         String::new()
@@ -565,8 +589,43 @@ fn secrets_are_copied_and_sealed_and_only_a_new_value_makes_a_revision() {
     assert_eq!(cluster.revision("a"), 3);
 }
 
-fn allowing(input: &str, definition: Definition) -> Change {
-    Change::Deploy(Definition { allowed_inputs: vec![input.to_owned()], ..definition })
+#[test]
+fn a_privilege_that_the_team_lacks_needs_consent_once() {
+    let mut cluster = Cluster::new();
+    let admin = Permissions::all();
+    let file = |role: &str, mode: &str| {
+        let mut task = with_host_path();
+        task["container"]["volumes"][0] = json!({"mode": mode, "container_path": "/host", "host_path": "/"});
+        deploy(role, task)
+    };
+    let reading = ["privilege:volumes=/:ro"];
+    assert!(cluster.missing("a", file("*", "RO"), &[]).is_empty());
+    assert_eq!(cluster.missing("a", file("shop", "RO"), &[]), reading);
+    assert!(cluster.missing("a", file("shop", "RO"), &reading).is_empty());
+    assert!(cluster.prepare(&cluster.user(&["shop"], &[]), "a", file("shop", "RO"), &reading).is_err());
+
+    cluster.expect(&admin, "a", file("shop", "RO"), "");
+    assert!(cluster.missing("a", file("shop", "RO"), &[]).is_empty());
+    assert_eq!(cluster.missing("a", file("shop", "RW"), &[]), ["privilege:volumes=/"]);
+
+    cluster.expect(&admin, "a", deploy("shop", Value::Null), "");
+    assert_eq!(cluster.missing("a", Change::Rollback(1), &[]), reading);
+
+    let as_root = Definition { user: "root".into(), ..definition("shop", Value::Null) };
+    assert_eq!(cluster.missing("b", Change::Deploy(as_root), &[]), ["privilege:user=root"]);
+}
+
+#[test]
+fn a_refusal_names_the_flag_for_data() {
+    let mut cluster = Cluster::new();
+    let agent = cluster.0.state.agents().next().unwrap().id.to_string();
+    let assign = AssignVolume { volume: "data".into(), agent, accepts_empty: true };
+    cluster.expect(&Permissions::all(), "a", deploy("", with_volume()), "");
+    cluster.expect(&Permissions::all(), "a", Change::AssignVolume(assign), "");
+
+    let scale = Change::Scale(Scale { service: "web".into(), replicas: 2 });
+    assert_eq!(cluster.missing("a", scale.clone(), &["data:other"]), ["data:data"]);
+    assert!(cluster.missing("a", scale, &["data:data"]).is_empty());
 }
 
 #[test]
@@ -584,18 +643,20 @@ fn a_secret_crosses_the_border_of_a_team_only_with_consent() {
     ] {
         let mut cluster = Cluster::new();
         cluster.set_secret(secret, "swordfish");
-        let file = definition(role, with_secret(secret));
-        let error = if is_foreign { format!("--allow secret:{secret}") } else { String::new() };
-        cluster.expect(&admin, "a", allowing("secret:another", file.clone()), &error);
-        cluster.expect(&admin, "a", allowing(&format!("secret:{secret}"), file.clone()), "");
-        cluster.expect(&admin, "a", Change::Deploy(file), &error);
-        cluster.expect(&admin, "a", Change::Rollback(1), "");
+        let file = deploy(role, with_secret(secret));
+        let name = format!("secret:{secret}");
+        assert_eq!(cluster.missing("a", file.clone(), &["secret:another"]).contains(&name), is_foreign);
+        assert!(cluster.missing("a", file.clone(), &[name.as_str()]).is_empty());
+
+        cluster.expect(&admin, "a", file.clone(), "");
+        assert!(cluster.missing("a", file, &[]).is_empty());
     }
 
     let mut cluster = Cluster::new();
     cluster.set_secret("blog/key", "swordfish");
-    let theft = allowing("secret:blog/key", definition("", with_secret("blog/key")));
-    cluster.expect(&cluster.user(&["shop"], &[]), "a", theft, "use_secrets");
+    let theft = deploy("", with_secret("blog/key"));
+    let result = cluster.prepare(&cluster.user(&["shop"], &[]), "a", theft, &["secret:blog/key"]);
+    assert!(result.is_err_and(|error| error.contains("use_secrets")));
 }
 
 #[test]
@@ -610,12 +671,14 @@ fn a_stack_with_the_name_of_a_removed_one_gets_the_data_of_another_team_only_wit
     cluster.expect(&admin, "a", Change::Remove(Remove {}), "");
     assert_eq!(cluster.0.apply(Command::Secure(SecurityChange::RemoveTeam("shop".into()))), Outcome::Done);
     for role in ["blog", "*"] {
-        cluster.expect(&admin, "a", deploy(role, task.clone()), "--allow volume:a:/srv");
+        assert_eq!(
+            cluster.missing("a", deploy(role, task.clone()), &["privilege:volumes=/srv"]),
+            ["volume:a:/srv"]
+        );
     }
     // This volume has no record.
-    cluster.expect(&admin, "a", deploy_external("shop.data"), "--allow volume:shop.data");
-    cluster.expect(&admin, "b", deploy_external("other.data"), "");
-    cluster.expect(&admin, "a", allowing("volume:a:/srv", definition("blog", task)), "");
+    assert_eq!(cluster.missing("a", deploy_external("shop.data"), &[]), ["volume:shop.data"]);
+    assert!(cluster.missing("b", deploy_external("other.data"), &[]).is_empty());
 }
 
 #[test]
@@ -810,9 +873,9 @@ fn a_link_needs_the_right_to_change_its_stack() {
 
     let Change::Deploy(definition) = linking("data/web") else { panic!("a deploy") };
     let of_blog = Definition { role: "blog".into(), ..definition };
-    cluster.expect(&Permissions::all(), "b", Change::Deploy(of_blog.clone()), "--allow link:data/web");
-    cluster.expect(&bob, "b", allowing("link:data/web", of_blog.clone()), "may not change its stack");
-    cluster.expect(&Permissions::all(), "b", allowing("link:data/web", of_blog), "");
+    assert_eq!(cluster.missing("b", Change::Deploy(of_blog.clone()), &[]), ["link:data/web"]);
+    cluster.expect(&bob, "b", Change::Deploy(of_blog.clone()), "may not change its stack");
+    cluster.expect(&Permissions::all(), "b", Change::Deploy(of_blog), "");
     cluster.expect(&bob, "b", deploy_container(|_| {}), "");
     cluster.expect(&bob, "b", Change::Rollback(1), "may not change its stack");
 }

@@ -1,0 +1,281 @@
+//! A request names the data that it takes from a service, leaves without a user, or gives a second writer.
+
+use mesarch_proto::stack as pb;
+use mesarch_services_core::{Finding, compile, framework_spec};
+use mesarch_state::{
+    Command, Outcome,
+    command::{ChangeStack, StackChange},
+    model::stack::{Consent, Phase, Revision, WaitReason},
+};
+use serde_json::{Value, json};
+
+use crate::{
+    agents::{restore, restore_without_agents},
+    cluster::*,
+    data::{db, files},
+};
+
+const NOTHING: [&str; 0] = [];
+
+/// Adds mounts in the short form of Compose. The volumes `nfs-…` are the same directory of a server.
+fn mounting(mounts: &str, service: pb::Service) -> pb::Service {
+    in_docker(service, mounts.split_whitespace().map(volume).collect())
+}
+
+fn volume(mount: &str) -> Value {
+    let parts: Vec<_> = mount.split(':').collect();
+    let mode = if mount.ends_with(":ro") { "RO" } else { "RW" };
+    if mount.starts_with('/') {
+        return json!({"mode": mode, "container_path": parts[1], "host_path": parts[0]});
+    }
+
+    let mut named = json!({"name": parts[0]});
+    if mount.starts_with("nfs-") {
+        let options = json!([{"key": "type", "value": "nfs"}, {"key": "device", "value": "nas:/db"}]);
+        named["driver_options"] = json!({"parameter": options});
+    }
+    json!({"mode": mode, "container_path": parts[1], "source": {"docker_volume": named}})
+}
+
+fn database(mounts: &str) -> pb::Service {
+    mounting(mounts, db("v1"))
+}
+
+fn other(mounts: &str) -> pb::Service {
+    mounting(mounts, service("other", "v1", 1))
+}
+
+fn scale(replicas: u32) -> StackChange {
+    StackChange::Scale("db".into(), replicas)
+}
+
+impl Cluster {
+    fn needs(&self, change: StackChange) -> Vec<String> {
+        self.command(SHOP, change).allow.into_iter().collect()
+    }
+
+    fn deploy_needs(&self, services: &[pb::Service]) -> Vec<String> {
+        self.needs(self.deployment(services, false))
+    }
+
+    fn second_stack_needs(&self, role: &str, mounts: &str) -> Vec<Consent> {
+        let services = compile(&[database(mounts)], |_, _| Ok(())).unwrap();
+        let create = StackChange::Create {
+            framework: framework_spec("stag", &role.into(), "nobody"),
+            revision: Revision { services, ..Revision::default() },
+            is_detached_run: false,
+        };
+        self.missing_consents(&ChangeStack { allow: [].into(), ..self.command("stag", create) })
+    }
+}
+
+#[test]
+fn a_week_of_normal_work_needs_no_consent() {
+    let file = |image: &str, program: &str, replicas: u32| {
+        let mut services = [
+            mounting("data:/data", db(program)),
+            mounting("uploads:/uploads", service("web", program, replicas)),
+            mounting("uploads:/uploads", job("migrate", "exit", pb::Job::default())),
+            mounting("data:/data:ro", job("backup", "exit", pb::Job::default())),
+        ];
+        for task in services.iter_mut().flat_map(|service| &mut service.task) {
+            task.container.as_mut().unwrap().docker.as_mut().unwrap().image = image.into();
+        }
+        services
+    };
+    let mut cluster = Cluster::new(0);
+    cluster.add_agent_with("cpus:16;mem:4096");
+
+    for (services, phase) in [
+        (&file("app:1", "v1", 2)[..2], Phase::Done),
+        (&file("app:2", "v1", 2)[..], Phase::Done),
+        (&file("app:2", "v2", 3)[..], Phase::Done),
+        (&file("app:3", "crash", 3)[..], Phase::RolledBack),
+        (&file("app:2", "v2", 3)[..2], Phase::Done),
+    ] {
+        assert_eq!(cluster.deploy_needs(services), NOTHING);
+        cluster.deploy(services).run(300);
+        assert_eq!(cluster.phase("db"), phase);
+    }
+    for change in [
+        StackChange::Scale("web".into(), 4),
+        StackChange::Stop("web".into()),
+        StackChange::Start("web".into()),
+        StackChange::RunOnce("db".into()),
+        scale(0),
+        scale(1),
+        StackChange::Resume,
+    ] {
+        assert_eq!(cluster.needs(change.clone()), NOTHING);
+        cluster.change(change).run(60);
+    }
+}
+
+#[test]
+fn only_the_second_replica_needs_consent() {
+    let mut cluster = Cluster::with(&[database("a:/a")]);
+    for (replicas, is_second) in [(0, false), (2, true), (3, false), (1, false), (2, true)] {
+        assert_eq!(cluster.needs(scale(replicas)) == ["data:a"], is_second, "{replicas}");
+        cluster.change(scale(replicas)).run(60);
+    }
+}
+
+#[test]
+fn two_requests_at_once_do_not_add_up_to_a_second_writer() {
+    let mut cluster = Cluster::with(&[database("a:/a"), mounting("a:/a", service("other", "v1", 0))]);
+    cluster.change(scale(0)).run(60);
+    let late = cluster.command(SHOP, scale(1));
+
+    cluster.change(StackChange::Scale("other".into(), 1));
+    assert!(matches!(cluster.apply(Command::ChangeStack(late)), Outcome::Denied(_)));
+    assert_eq!(cluster.stack().services["db"].replicas, 0);
+}
+
+#[test]
+fn an_edit_needs_consent_once_for_the_data_that_it_puts_at_risk() {
+    let same = || database("a:/a b:/b");
+    let backup = |mounts| mounting(mounts, job("backup", "exit", pb::Job::default()));
+    let cluster = Cluster::with(&[same()]);
+    for (services, expected) in [
+        (vec![database("a:/a/ b:/b c:/c")], ""),
+        (vec![database("c:/a b:/b")], "data:a"),
+        (vec![database("b:/b")], "data:a"),
+        (vec![database("a:/c b:/b")], "data:a"),
+        (vec![database("a:/b b:/a")], "data:a data:b"),
+        (vec![database("b:/b"), other("a:/a")], "data:a"),
+        (vec![pb::Service { is_ephemeral: true, ..same() }], "data:a data:b"),
+        (vec![pb::Service { replicas: Some(2), ..same() }], "data:a data:b"),
+        (vec![other("a:/a b:/b")], ""),
+        (vec![other("a:/c b:/b")], "data:a"),
+        (vec![other("b:/b"), backup("a:/a:ro")], "data:a"),
+        (vec![same(), other("a:/a:ro")], ""),
+        (vec![same(), other("a:/a")], "data:a"),
+        (vec![same(), backup("a:/a")], "data:a"),
+    ] {
+        assert_eq!(cluster.deploy_needs(&services).join(" "), expected, "{services:?}");
+        assert_eq!(cluster.clone().deploy(&services).deploy_needs(&services), NOTHING);
+    }
+}
+
+#[test]
+fn a_job_that_writes_does_not_make_a_second_server_harmless() {
+    let prepare = mounting("a:/a", job("prepare", "exit", pb::Job::default()));
+    assert_eq!(Cluster::with(&[database("a:/a"), prepare]).needs(scale(2)), ["data:a"]);
+}
+
+#[test]
+fn a_reader_becomes_the_writer_only_after_the_former_one_has_ended() {
+    let slow = |mounts| pb::Service { shutdown_delay_ms: Some(20_000), ..database(mounts) };
+    let mut cluster = Cluster::with(&[slow("a:/a"), other("a:/a:ro")]);
+    assert_eq!(cluster.deploy_needs(&[slow("a:/a"), other("a:/a")]), ["data:a"]);
+
+    let log = cluster.deploy(&[slow("a:/a:ro"), other("a:/a")]).run(120);
+    let position = |line: &str| log.iter().position(|own| own.ends_with(line)).unwrap();
+    assert!(position("-db.1 v1") < position("+other.1 v1"), "{log:?}");
+}
+
+#[test]
+fn a_writer_of_another_stack_needs_consent_and_learns_no_names_of_other_teams() {
+    let cluster = Cluster::with(&[database("a:/a /srv/db:/b nfs-shop:/c")]);
+    for (mounts, expected) in [
+        ("a:/a", "data:a"),
+        ("/srv/db/:/a", "data:stag:/srv/db"),
+        ("/srv/db/wal:/a", "data:stag:/srv/db/wal"),
+        ("/srv:/a", "data:stag:/srv"),
+        ("nfs-stag:/a", "data:nfs-stag"),
+    ] {
+        for role in [SHOP, "blog"] {
+            let consent = cluster.second_stack_needs(role, mounts).remove(0);
+            assert_eq!(consent.name, expected);
+            assert_eq!(consent.reason.contains(SHOP), role == SHOP, "{consent:?}");
+        }
+    }
+    assert!(cluster.second_stack_needs(SHOP, "a:/a:ro /srv/db2:/b").is_empty());
+}
+
+#[test]
+fn anonymous_volumes_and_data_without_a_record_need_consent_too() {
+    let mut anonymous = Cluster::with(&[mounting("", db("mute"))]);
+    anonymous.start_with_image_volume();
+    assert_eq!(
+        anonymous.deploy_needs(&[other("")]),
+        [format!("data:{}", anonymous.stack().slot_volume("db"))]
+    );
+
+    let everywhere = Cluster::with(&[global(database("a:/a"))]);
+    assert_eq!(everywhere.deploy_needs(&[global(database("b:/a"))]), ["data:a"]);
+
+    let remote = Cluster::with(&[database("nfs-a:/a")]);
+    assert_eq!(remote.needs(scale(2)), ["data:nfs-a"]);
+    assert_eq!(remote.deploy_needs(&[database("")]), ["data:nfs-a"]);
+}
+
+#[test]
+fn the_removal_of_a_stack_gives_no_consent_for_its_next_deploy() {
+    let mut cluster = Cluster::with(&[database("old:/a")]);
+    cluster.deploy(&[database("a:/a")]).run(60);
+    cluster.change(StackChange::Remove).run(60);
+
+    assert_eq!(cluster.deploy_needs(&[database("a:/a")]), NOTHING);
+    assert_eq!(cluster.deploy_needs(&[mounting("a:/a", service("db", "v1", 2))]), ["data:a"]);
+    let renamed = [database("b:/a")];
+    assert_eq!(cluster.deploy_needs(&renamed), ["data:a"]);
+    assert_eq!(cluster.deploy(&renamed).deploy_needs(&renamed), NOTHING);
+}
+
+#[test]
+fn an_automatic_rollback_drops_a_new_mount_but_does_not_switch_to_other_data() {
+    let mut cluster = Cluster::with(&[database("a:/a")]);
+    cluster.deploy(&[mounting("a:/a b:/b", db("sick"))]).run(700);
+    assert_eq!(cluster.phase("db"), Phase::RolledBack);
+
+    let log = cluster.deploy(&[mounting("c:/a", db("sick"))]).run(700);
+    assert_eq!(cluster.phase("db"), Phase::Failed);
+    assert!(!log.iter().any(|line| line.ends_with("+db.1 v1")), "{log:?}");
+    assert_eq!(cluster.needs(StackChange::Resume), NOTHING);
+    assert_eq!(cluster.deploy_needs(&[database("a:/a")]), ["data:c"]);
+}
+
+#[test]
+fn an_automatic_rollback_does_not_bring_back_a_second_writer() {
+    let mut cluster = Cluster::with(&[mounting("a:/a", service("db", "v1", 2))]);
+    cluster.deploy(&[mounting("a:/a", db("crash"))]).run(300);
+    assert_eq!(cluster.programs("db"), ["v1"]);
+}
+
+/// Returns a backup with the volume `a` on the first agent, and the cluster with `b` on the second one.
+fn renamed_after_backup() -> [Cluster; 2] {
+    let mut backup = Cluster::new(2);
+    backup.finds("a", 0, files()).finds("b", 1, Finding { is_in_use: true, ..files() });
+    backup.deploy(&[database("a:/a")]).run(60);
+    let mut present = backup.clone();
+    present.deploy(&[mounting("b:/a", db("v2"))]).run(60);
+    [backup, present]
+}
+
+#[test]
+fn after_a_restore_the_data_of_the_running_instance_counts() {
+    let [backup, present] = renamed_after_backup();
+    let mut cluster = restore(backup, &present);
+    cluster.run(60);
+
+    assert_eq!(cluster.needs(StackChange::Resume), ["data:b"]);
+    assert_eq!(cluster.deploy_needs(&[database("a:/a b:/b")]), ["data:b"]);
+    assert_eq!(cluster.deploy_needs(&[database("b:/a")]), NOTHING);
+}
+
+#[test]
+fn a_late_instance_with_other_data_runs_until_a_request_names_that_data() {
+    let [backup, present] = renamed_after_backup();
+    let mut cluster = restore_without_agents(backup, &present);
+    cluster.attach(&present.agents[0], present.inventory(&present.agents[0]));
+    assert_eq!(cluster.change(StackChange::Resume).run(60), NOTHING);
+
+    cluster.attach(&present.agents[1], present.inventory(&present.agents[1]));
+    assert_eq!(cluster.run(60), NOTHING);
+    assert_eq!(cluster.waits("db"), [WaitReason::VolumeCopies]);
+
+    assert_eq!(cluster.needs(StackChange::Resume), ["data:b"]);
+    cluster.change(StackChange::Resume).run(60);
+    assert_eq!(cluster.programs("db"), ["v1"]);
+}

@@ -1,0 +1,431 @@
+//! The rule of consent: **a request must name the existing data that it takes from a service, leaves without
+//! a user, or gives a second writer.**
+//!
+//! The rule compares the *uses* of data in a stack before and after a change, so it knows nothing of deploys,
+//! rollbacks or scaling. A service counts with the definition that it has or is about to get, so a request
+//! names only what is new. The state machine applies the rule at the commit, because two changes that are
+//! harmless alone can add up to a second writer.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
+
+use mesarch_proto::{fields, mesos::v1::TaskInfo};
+use mesarch_types::{
+    AgentId,
+    data::{EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, VolumeId, VolumeKind},
+    text::first_few,
+};
+use prost::Message;
+
+use super::{Location, Phase, Service, ServiceSpec, Stack, VolumeUse};
+use crate::{machine::State, model::Task};
+
+/// An effect of a change that its request must name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Consent {
+    /// The value of `--allow`, such as `data:shop_data`.
+    pub name: String,
+    /// The effect, for people. It names nothing of other teams.
+    pub reason: String,
+}
+
+impl Consent {
+    pub(crate) fn for_data(id: &VolumeId, reason: &str) -> Self {
+        Self { name: format!("data:{id}"), reason: reason.to_owned() }
+    }
+}
+
+/// The data that a change puts at risk, each with a reason.
+pub(crate) type Risks = BTreeMap<VolumeId, String>;
+
+/// One mount of a service, or its anonymous volumes.
+struct Use<'a> {
+    stack: &'a Stack,
+    service: &'a str,
+    id: VolumeId,
+    /// The path in the container; empty for anonymous volumes.
+    path: &'a str,
+    /// The name of the files in all stacks; `None` for anonymous volumes, which nothing shares.
+    files: Option<&'a str>,
+    /// The only agent with the files, if it is known.
+    agent: Option<&'a AgentId>,
+    /// `None` if the files are no data, or may be lost.
+    usage: Option<VolumeUse>,
+    /// True for data that an instance may have written.
+    exists: bool,
+    is_writable: bool,
+    is_job: bool,
+    /// Number of instances that share the files. A stopped service counts, so that it can always start.
+    instances: u32,
+}
+
+impl Use<'_> {
+    /// Returns true if `other` keeps the same data at the same path.
+    fn is_continued_by(&self, other: &Use<'_>) -> bool {
+        other.usage.is_some() && self.id == other.id && self.path == other.path
+    }
+
+    fn is_writing_service(&self) -> bool {
+        self.is_writable && !self.is_job
+    }
+
+    /// Names the service for the users of `stack`.
+    fn describe(&self, stack: &Stack) -> String {
+        if self.stack.role != stack.role {
+            "another stack".to_owned()
+        } else if self.stack.name != stack.name {
+            format!("the stack {}", self.stack.name)
+        } else if self.instances > 1 {
+            format!("several instances of {}", self.service)
+        } else {
+            self.service.to_owned()
+        }
+    }
+}
+
+/// The writable mounts, by the name of their files.
+struct Writers<'a>(BTreeMap<&'a Path, Vec<&'a Use<'a>>>);
+
+impl<'a> Writers<'a> {
+    fn of(uses: &'a [Use<'a>]) -> Self {
+        let mut writers = BTreeMap::<_, Vec<_>>::new();
+        for writer in uses.iter().filter(|writer| writer.is_writable) {
+            if let Some(files) = writer.files {
+                writers.entry(Path::new(files)).or_default().push(writer);
+            }
+        }
+        Self(writers)
+    }
+
+    /// The mounts of these files, and of the directories above them.
+    fn reaching(&self, files: &'a Path) -> Vec<&'a Use<'a>> {
+        files.ancestors().filter_map(|above| self.0.get(&above)).flatten().copied().collect()
+    }
+}
+
+/// The writers of the same files, ordered by risk. Jobs write only at times, so the job that prepares the
+/// volume of a database does not make a second server harmless.
+#[derive(PartialEq, PartialOrd)]
+enum Sharing {
+    None,
+    WithJobs,
+    AmongServices,
+}
+
+impl Sharing {
+    fn of(writers: &[&Use<'_>]) -> Self {
+        // A service may mount the same files twice.
+        let distinct: BTreeMap<_, _> =
+            writers.iter().map(|writer| ((&writer.stack.name, writer.service), writer)).collect();
+        let services = distinct.values().filter(|writer| !writer.is_job);
+
+        if services.map(|writer| writer.instances).sum::<u32>() > 1 {
+            Self::AmongServices
+        } else if distinct.values().map(|writer| writer.instances).sum::<u32>() > 1 {
+            Self::WithJobs
+        } else {
+            Self::None
+        }
+    }
+}
+
+impl State {
+    /// Returns the data that a change takes from a service or leaves without a user. `before` is `None` for a
+    /// new stack.
+    pub(crate) fn lost_data(&self, before: Option<&Stack>, after: &Stack) -> Risks {
+        let old = before.map(|before| self.uses(before)).unwrap_or_default();
+        let mut users = BTreeMap::<_, Vec<_>>::new();
+        for user in self.uses(after).into_iter().chain(self.uses_of_others(after)) {
+            if user.usage.is_some() {
+                users.entry(user.id.clone()).or_default().push(user);
+            }
+        }
+
+        let mut risks = Risks::new();
+        let superseded = self.superseded_services(after);
+        for lost in old.iter().filter(|own| own.exists && !superseded.contains(own.service)) {
+            let remaining = users.get(&lost.id).map(Vec::as_slice).unwrap_or_default();
+            if let Some(reason) = loss(lost, remaining, after) {
+                risks.insert(lost.id.clone(), reason);
+            }
+        }
+
+        for (id, volume) in self.volumes() {
+            if volume.awaits(after) && !users.contains_key(id) {
+                risks.insert(id.clone(), format!("no service would use the data {id} of the removed stack"));
+            }
+        }
+
+        for task in self.unknown_instances(after) {
+            for id in after.stranded_volumes(task) {
+                let reason =
+                    format!("an instance that the backup lacks uses {id}, and no successor would get it");
+                risks.insert(id, reason);
+            }
+        }
+        risks
+    }
+
+    /// The services that have only instances without a record. After a restore, these show which data the
+    /// service uses, and the definition from the backup does not.
+    fn superseded_services<'a>(&'a self, stack: &'a Stack) -> BTreeSet<&'a str> {
+        let running = self.unknown_instances(stack).filter(|task| task.kill.is_none());
+        let names = running.filter_map(|task| stack.parse_task_id(&task.spec.id)).map(|(name, ..)| name);
+        names.filter(|name| stack.services.get(*name).is_some_and(|own| own.instances.is_empty())).collect()
+    }
+
+    /// Returns the data to which a change gives a second writer.
+    pub(crate) fn newly_shared_data(&self, before: Option<&Stack>, after: &Stack) -> Risks {
+        let new_uses = self.concurrent_uses(after);
+        let new = Writers::of(&new_uses);
+        if new.0.is_empty() {
+            return Risks::new();
+        }
+        let old_uses = before.map(|before| self.concurrent_uses(before)).unwrap_or_default();
+        let old = Writers::of(&old_uses);
+        let other_uses = self.uses_of_others(after);
+        let others = Writers::of(&other_uses);
+
+        let mut risks = Risks::new();
+        for files in new.0.keys().chain(others.0.keys()).copied() {
+            let own = new.reaching(files);
+            let Some(named) = own.iter().find(|writer| writer.exists).or(own.first()) else { continue };
+            let mut foreign = others.reaching(files);
+            foreign.retain(|other| named.agent.zip(other.agent).is_none_or(|(here, there)| here == there));
+
+            let earlier: Vec<_> = old.reaching(files).into_iter().chain(foreign.iter().copied()).collect();
+            let writers: Vec<_> = own.iter().chain(&foreign).copied().collect();
+            // Only the stack that creates data may share it from the start.
+            let exists = named.exists
+                || named.usage == Some(VolumeUse::External)
+                || earlier.iter().any(|writer| writer.exists)
+                || foreign.iter().any(|other| other.usage.is_some());
+
+            if exists && Sharing::of(&writers) > Sharing::of(&earlier) {
+                let names: BTreeSet<_> = writers.iter().map(|writer| writer.describe(after)).collect();
+                let reason = format!(
+                    "{} would get a second writer ({}), which can destroy a database",
+                    named.id,
+                    first_few(names)
+                );
+                risks.insert(named.id.clone(), reason);
+            }
+        }
+        risks
+    }
+
+    /// Returns the reason why a service must not return to its last completed revision without a request. It
+    /// may drop a mount that the failed revision has added.
+    pub(crate) fn rollback_risk(&self, stack: &Stack, name: &str) -> Option<String> {
+        let service = stack.services.get(name)?;
+        let failed = self.uses_in(stack, name, stack.spec(name, service.revision?)?);
+        let completed = self.uses_in(stack, name, stack.spec(name, service.completed?)?);
+
+        let gained = discontinued(&completed, &failed);
+        for lost in discontinued(&failed, &completed).into_iter().filter(|lost| lost.exists) {
+            if let Some(other) = gained.iter().find(|other| other.id != lost.id) {
+                return Some(format!("{name} would switch from the data {} to {}", lost.id, other.id));
+            }
+        }
+
+        let returned = Service {
+            revision: service.completed,
+            next: None,
+            replicas: service.earlier_replicas.unwrap_or(service.replicas).min(service.replicas),
+            ..Service::clone(service)
+        };
+        let mut after = stack.clone();
+        after.services.insert(name.to_owned(), returned.into());
+        self.newly_shared_data(Some(stack), &after).into_values().next()
+    }
+
+    /// The existing data that the services of a stack use.
+    pub(crate) fn data_in_use(&self, stack: &Stack) -> Vec<VolumeId> {
+        self.uses(stack).into_iter().filter(|own| own.exists).map(|own| own.id).collect()
+    }
+
+    fn uses<'a>(&'a self, stack: &'a Stack) -> Vec<Use<'a>> {
+        stack.target_specs().flat_map(|(name, spec)| self.uses_in(stack, name, spec)).collect()
+    }
+
+    fn uses_of_others<'a>(&'a self, stack: &Stack) -> Vec<Use<'a>> {
+        let others = self.stacks().filter(|other| other.name != stack.name && !other.is_detached_run);
+        others.flat_map(|other| self.uses(other)).collect()
+    }
+
+    /// Also has the definitions with which further replicas start before a rollout, or after its failure.
+    fn concurrent_uses<'a>(&'a self, stack: &'a Stack) -> Vec<Use<'a>> {
+        let mut uses = self.uses(stack);
+        for (name, service) in stack.services.iter().filter(|(_, service)| service.replicas > 1) {
+            let fallback = if service.rollout.phase == Phase::Failed { service.completed } else { None };
+            if !stack.is_removing_service(name)
+                && let Some(spec) =
+                    fallback.or(service.revision).and_then(|revision| stack.spec(name, revision))
+            {
+                uses.extend(self.uses_in(stack, name, spec));
+            }
+        }
+        uses
+    }
+
+    fn uses_in<'a>(&'a self, stack: &'a Stack, name: &'a str, spec: &'a ServiceSpec) -> Vec<Use<'a>> {
+        let Some(service) = stack.services.get(name) else { return Vec::new() };
+        let has_run = service.has_started();
+
+        let mut uses = Vec::new();
+        for (path, mount) in &spec.template.mounts {
+            let id = VolumeId::of_source(&stack.name, &mount.source);
+            let location = self.volume(&id).map(|volume| &volume.location);
+            let declared = spec.template.volumes.get(&mount.source).copied();
+            let is_shared =
+                declared == Some(VolumeUse::Shared) || matches!(location, Some(Location::Shared(_)));
+            let usage = declared.filter(|usage| is_shared || usage.binds());
+
+            let is_written = match location {
+                Some(Location::Planned(_)) => false,
+                Some(_) => true,
+                // Such data never gets a record.
+                None => (spec.is_global || is_shared) && has_run && stack.has_mounted(name, &mount.source),
+            };
+            let instances = match (spec.is_global, is_shared) {
+                (false, _) => service.replicas,
+                (true, false) => 1,
+                // A second agent may join at any time.
+                (true, true) => 2,
+            };
+            uses.push(Use {
+                stack,
+                service: name,
+                id,
+                path,
+                files: Some(mount.remote.as_deref().unwrap_or(&mount.source)),
+                agent: if spec.is_global { None } else { location.and_then(Location::agent) },
+                usage,
+                exists: usage.is_some() && is_written,
+                is_writable: mount.is_writable,
+                is_job: spec.job.is_some(),
+                instances,
+            });
+        }
+
+        if spec.template.may_keep_anonymous_volumes {
+            let id = stack.slot_volume(name);
+            let exists = self.volume(&id).is_some()
+                || (spec.is_global && service.instances.values().any(|own| own.has_anonymous_volumes));
+            uses.push(Use {
+                stack,
+                service: name,
+                id,
+                path: "",
+                files: None,
+                agent: None,
+                usage: Some(VolumeUse::Own),
+                exists,
+                is_writable: true,
+                is_job: spec.job.is_some(),
+                instances: 1,
+            });
+        }
+        uses
+    }
+}
+
+/// The uses of data in `old` that `new` does not continue.
+fn discontinued<'a>(old: &'a [Use<'a>], new: &[Use<'_>]) -> Vec<&'a Use<'a>> {
+    let with_data = old.iter().filter(|own| own.usage.is_some());
+    with_data.filter(|own| !new.iter().any(|other| own.is_continued_by(other))).collect()
+}
+
+/// Describes the end of a use, unless one of the `remaining` users of its data continues it.
+fn loss(old: &Use<'_>, remaining: &[Use<'_>], after: &Stack) -> Option<String> {
+    let Use { service, id, path, .. } = old;
+    if after.target_spec(service).is_some() {
+        let mut own = remaining.iter().filter(|new| new.stack.name == after.name && new.service == *service);
+        if own.any(|new| old.is_continued_by(new)) {
+            return None;
+        }
+        let place = if path.is_empty() { "its anonymous volumes" } else { *path };
+        return Some(format!("{service} would no longer keep the data {id} in {place}"));
+    }
+
+    // A new service may be the removed one under another name, so it needs the data at the same path. A
+    // reader or a job, such as a backup, does not replace a server.
+    let has_successor = remaining.iter().any(|new| {
+        let is_added = new.stack.services.get(new.service).is_some_and(|own| own.revision.is_none());
+        (!is_added || old.is_continued_by(new)) && (new.is_writing_service() || !old.is_writing_service())
+    });
+    if has_successor {
+        None
+    } else {
+        Some(format!("no service would take over the data {id} from {service}"))
+    }
+}
+
+/// The volumes in the labels of a task, with the anonymous ones that its image may lack.
+pub fn volumes_of_task(task: &Task) -> impl Iterator<Item = VolumeId> {
+    let labels = fields::TaskInfo(&task.spec.info).labels();
+    labels
+        .filter(|(key, _)| [LOCAL_LABEL, EXTERNAL_LABEL, SHARED_LABEL].contains(key))
+        .map(|(_, value)| VolumeId::from(value))
+}
+
+/// The container path at which a task mounts a named volume or a host path.
+fn mount_path(task: &Task, source: &str) -> Option<String> {
+    let volumes = TaskInfo::decode(task.spec.info.clone()).ok()?.container?.volumes;
+    let mounted = volumes.into_iter().find(|volume| {
+        let named = volume.source.as_ref().and_then(|source| source.docker_volume.as_ref());
+        named.map_or(volume.host_path(), |named| named.name.as_str()) == source
+    });
+    Some(mounted?.container_path)
+}
+
+impl Stack {
+    /// The definition that a service has or is about to get.
+    pub fn target_spec(&self, name: &str) -> Option<&ServiceSpec> {
+        if self.is_removing_service(name) {
+            return None;
+        }
+        let service = self.services.get(name)?;
+        self.spec(name, service.next.or(service.revision)?).map(|spec| &**spec)
+    }
+
+    /// Leaves out the commands of `service run`.
+    fn target_specs(&self) -> impl Iterator<Item = (&str, &ServiceSpec)> {
+        let deployed = self.services.iter().filter(|(_, service)| service.one_off.is_none());
+        deployed.filter_map(|(name, _)| Some((name.as_str(), self.target_spec(name)?)))
+    }
+
+    /// Returns true if the definition in force of a service has this data.
+    fn has_mounted(&self, name: &str, source: &str) -> bool {
+        self.current_spec(name).is_some_and(|spec| spec.template.volumes.contains_key(source))
+    }
+
+    /// The volumes of a task without a record that no successor would get, and that no request has named.
+    pub fn stranded_volumes(&self, task: &Task) -> Vec<VolumeId> {
+        let Some((name, ..)) = self.parse_task_id(&task.spec.id) else { return Vec::new() };
+        if self.is_removing || task.kill.is_some() {
+            return Vec::new();
+        }
+
+        let unnamed = volumes_of_task(task).filter(|id| !self.released.contains(id));
+        unnamed.filter(|id| !self.has_successor(name, task, id)).collect()
+    }
+
+    fn has_successor(&self, name: &str, task: &Task, id: &VolumeId) -> bool {
+        let own = self.target_spec(name);
+        let (VolumeKind::Named(source) | VolumeKind::Path(source)) = id.kind() else {
+            return own.is_some_and(|spec| spec.template.may_keep_anonymous_volumes);
+        };
+        let Some(own) = own else {
+            return self.target_specs().any(|(_, spec)| spec.template.volumes.contains_key(source));
+        };
+
+        let template = &own.template;
+        template.volumes.contains_key(source)
+            && mount_path(task, source).is_none_or(|path| {
+                template.mounts.get(path.trim_end_matches('/')).is_some_and(|mount| mount.source == source)
+            })
+    }
+}

@@ -1,0 +1,48 @@
+//! Collects the consents for a change. The masters decide which ones it needs.
+
+use std::io::{self, IsTerminal};
+
+use anyhow::Result;
+use mesarch_proto::cluster::Consent;
+
+use crate::confirmation::ask_terminal;
+
+/// Flags that give consents in advance.
+#[derive(clap::Args, Clone, Default, PartialEq)]
+pub(super) struct ConsentFlags {
+    /// Accept a risk for data:NAME, or let the stack take something that is not its own: file:PATH (also a
+    /// folder), variable:NAME, secret:NAME, link:STACK/SERVICE, volume:NAME or privilege:NAME; may be
+    /// repeated
+    #[arg(long, value_name = "KIND:NAME", value_parser = parse_name)]
+    pub(super) allow: Vec<String>,
+    /// Ask no questions. A change that needs --allow is then refused
+    #[arg(long, short)]
+    yes: bool,
+}
+
+fn parse_name(text: &str) -> Result<String, String> {
+    const KINDS: [&str; 7] = ["data", "file", "variable", "secret", "link", "volume", "privilege"];
+    match text.split_once(':') {
+        Some((kind, name)) if KINDS.contains(&kind) && !name.is_empty() => Ok(text.to_owned()),
+        _ => Err(format!("expected KIND:NAME with one of these kinds: {}", KINDS.join(", "))),
+    }
+}
+
+impl ConsentFlags {
+    pub(super) fn can_ask(&self) -> bool {
+        !self.yes && io::stdin().is_terminal()
+    }
+
+    /// Asks for each missing consent. Without a terminal, the refusal of the masters names the flags.
+    pub(super) fn ask(&mut self, missing: &[Consent]) -> Result<()> {
+        if !self.can_ask() {
+            return Ok(());
+        }
+
+        for Consent { name, reason } in missing {
+            ask_terminal(&format!("{reason}. Allow {name}?"))?;
+            self.allow.push(name.clone());
+        }
+        Ok(())
+    }
+}
