@@ -226,6 +226,16 @@ volumes: { docker-data: {} }
 END
   create_databases named
 
+  # A restored folder has files, but only the operator knows that they are the right ones.
+  mesarch service scale shop/named 0
+  folder=docker1/volumes/shop_docker-data/_data
+  mv "$folder" original
+  cp --recursive --preserve=mode,ownership original "$folder"
+  mesarch service scale shop/named 1 --detach
+  eventually prints 'shop_docker-data is not the folder' mesarch stack status shop
+  mesarch stack volume assign shop shop_docker-data node1 --yes
+  survived assignment
+
   mesarch service scale shop/named 0
   eventually engine 1 volume rm shop_docker-data
   mesarch service scale shop/named 1 --detach

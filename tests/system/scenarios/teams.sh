@@ -111,7 +111,7 @@ case_a_member_deploys_the_shop_with_a_private_image_and_owns_its_data() {
   alice service scale shop/db 0
   find "$(docker volume inspect --format '{{.Mountpoint}}' shop.shop_data)" -mindepth 1 -delete
   alice service scale shop/db 1 --detach
-  eventually prints 'the data of shop.shop_data is missing or empty' alice stack status shop
+  eventually prints 'shop.shop_data had files at its last use' alice stack status shop
   alice stack rm shop --yes
   eventually alice stack volume rm shop data --yes
   lacks shop_data docker volume ls --quiet

@@ -13,6 +13,7 @@ use std::{
 use mesarch_types::backoff::ExponentialDelay;
 use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use rustix::process::{Pid, PidfdFlags, Signal, WaitOptions, kill_process, kill_process_group, pidfd_open};
+use serde::{Deserialize, Serialize};
 use tokio::{io::unix::AsyncFd, time::Instant};
 
 use super::cgroup::Cgroup;
@@ -36,7 +37,7 @@ const ORPHANS_EVERY: Duration = Duration::from_secs(5);
 const WARN_EVERY: Duration = Duration::from_secs(5);
 
 /// Identifies a process uniquely, although the kernel reuses process ids.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessId {
     /// The process id.
     pub pid: i32,

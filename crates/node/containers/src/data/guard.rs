@@ -16,7 +16,7 @@ use mesarch_types::data::{
 
 use super::{
     anonymous, blocking_at, directory, host_path, labels,
-    mark::{HeldPath, Mark},
+    mark::{HeldPath, Loss, Mark, MarkedSource},
     named_volume, needs_docker,
     source::{AgentVolumes, Content, Source, Store},
     watch::DataWatch,
@@ -310,6 +310,7 @@ fn refusal(
 ) -> Option<String> {
     let id = shown(mount.id.as_str());
     let assign = assign_command(stack, &mount.id);
+    let loss = mark.find(&mount.source).and_then(|marked| marked.loss(content));
     match (mount.scope, &mount.source) {
         _ if has_other_options(mount, content) => Some(format!(
             "the volume {id} exists with another `driver` or other `driver_opts`, which Docker cannot change; give the volume \
@@ -328,10 +329,7 @@ fn refusal(
         (Scope::External, _) if !content.exists => Some(format!(
             "the external volume {id} does not exist on this agent; create it, or name another agent with `{assign}`"
         )),
-        _ if is_lost(mark, &mount.source, content) => Some(format!(
-            "the data of {id} is missing or empty; mount its disk, or accept an empty one with `{assign} --empty`, or name \
-             another agent there"
-        )),
+        _ if loss.is_some() => loss.map(|loss| describe_loss(loss, &id, &assign)),
         (_, Source::Named(store, name)) if !content.has_files => {
             let (other, location) = match store {
                 Store::Docker => {
@@ -339,7 +337,7 @@ fn refusal(
                 }
                 Store::WorkDir => (Store::Docker, "Docker".to_owned()),
             };
-            mark.find(&Source::Named(other, name.clone())).is_some_and(|marked| marked.had_files).then(|| {
+            mark.find(&Source::Named(other, name.clone())).is_some_and(MarkedSource::may_have_files).then(|| {
                 format!(
                     "the data of {id} is in {location}, which this runtime does not use; return to the earlier runtime, or \
                      delete the data with `mesarch stack volume rm`"
@@ -355,12 +353,21 @@ fn assign_command(stack: &str, id: &VolumeId) -> String {
     format!("mesarch stack volume assign {stack} {argument} HOST")
 }
 
-/// Returns true if a source had files, and has lost them.
-fn is_lost(mark: &Mark, source: &Source, content: &Content) -> bool {
-    let Some(marked) = mark.find(source).filter(|marked| marked.had_files) else { return false };
-    let times = marked.created_at.as_ref().zip(content.created_at.as_ref());
-    let is_replaced = content.path.is_none() && times.is_some_and(|(earlier, now)| earlier != now);
-    !content.has_files || is_replaced
+fn describe_loss(loss: Loss, id: &str, assign: &str) -> String {
+    match loss {
+        Loss::Missing => format!(
+            "the data of {id} is missing or empty; mount its disk, or accept an empty one with \
+             `{assign} --empty`, or name another agent there"
+        ),
+        Loss::Replaced => format!(
+            "{id} is not the folder that its last instance used; mount its disk, or if you have restored \
+             these files, accept them with `{assign}` and this host"
+        ),
+        Loss::Emptied => format!(
+            "{id} had files at its last use, and is empty now; put them back, or start without them by \
+             `{assign} --empty`"
+        ),
+    }
 }
 
 /// Shortens a text to [`SHOWN_BYTES_MAX`].
@@ -435,8 +442,7 @@ async fn record(
         let is_new = mark.find(&source).is_none();
         let marked = mark.entry(source);
         marked.began_empty |= is_new && !content.has_files;
-        marked.had_files |= content.has_files;
-        marked.created_at = content.created_at;
+        marked.record_content(content);
     };
     volumes.marks.update(&mount.id, change).await
 }

@@ -13,8 +13,16 @@ use std::{
 use mesarch_types::data::VolumeId;
 use serde::{Deserialize, Serialize};
 
-use super::{DATA, blocking_at, create_private_directory, hash, source::Source};
-use crate::users::create_private;
+use super::{
+    DATA, blocking_at, create_private_directory,
+    folder_id::FolderId,
+    hash,
+    source::{Content, Source},
+};
+use crate::{
+    process::{ProcessId, ProcessState},
+    users::create_private,
+};
 
 const MARK: &str = "mark.json";
 /// Number of directories from that of a mark up to the work directory. All of them may be new.
@@ -46,11 +54,129 @@ pub(super) struct HeldPath {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct MarkedSource {
     pub(super) source: Source,
+    /// The folder that is the data.
+    pub(super) folder: Option<FolderId>,
+    /// True if the source had files at the last end of an instance, or at a later start.
     pub(super) had_files: bool,
+    /// The executors whose tasks have started on the folder, and whose end is not recorded.
+    pub(super) executors: Vec<ProcessId>,
     /// Reveals a new Docker volume with the same name, if the agent cannot look into it.
     pub(super) created_at: Option<String>,
     /// True if the source had no files when an instance first used it. Other host paths are never deleted.
     pub(super) began_empty: bool,
+}
+
+/// The reason why the content of a source is not its data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Loss {
+    /// There are no files, and the folder is gone or was never identified.
+    Missing,
+    /// Another folder with files has taken the place of the data.
+    Replaced,
+    /// The folder has lost its files while no instance used it.
+    Emptied,
+}
+
+/// A moment at which an executor looks at the sources of its task.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TaskEvent {
+    Started,
+    Ended,
+}
+
+impl MarkedSource {
+    /// Returns the reason why this content is not the data, if any.
+    pub(super) fn loss(&self, content: &Content) -> Option<Loss> {
+        if self.is_replaced(content) {
+            return Some(if content.has_files { Loss::Replaced } else { Loss::Missing });
+        }
+        if content.has_files || !self.had_files {
+            return None;
+        }
+
+        if self.folder.is_none() {
+            Some(Loss::Missing)
+        } else if self.executors.is_empty() {
+            Some(Loss::Emptied)
+        } else {
+            None
+        }
+    }
+
+    /// Returns true if the source is known to lead to something else than before, or to nothing.
+    pub(super) fn is_replaced(&self, content: &Content) -> bool {
+        let is_opaque = content.exists && content.path.is_none();
+        if is_opaque || content.is_shared {
+            let times = self.created_at.as_ref().zip(content.created_at.as_ref());
+            return self.had_files && times.is_some_and(|(earlier, now)| earlier != now);
+        }
+
+        let Some(folder) = self.folder else { return false };
+        content.folder.is_none_or(|present| !folder.matches(&present))
+    }
+
+    /// Returns true if the data has files, or if an instance may have written some since the last look.
+    pub(super) fn may_have_files(&self) -> bool {
+        self.had_files || !self.executors.is_empty()
+    }
+
+    /// Returns true if the source should have files, whether or not this content has them.
+    pub(super) fn expects_files(&self, content: &Content) -> bool {
+        self.may_have_files() && (content.has_files || self.loss(content).is_some())
+    }
+
+    /// Takes this content for the data, and forgets the earlier one. Blocking.
+    pub(super) fn accept(&mut self, content: Content) {
+        self.folder = None;
+        self.had_files = false;
+        self.forget_lost_executors();
+        self.record_content(content);
+    }
+
+    /// Records the content on which a task may start.
+    pub(super) fn record_content(&mut self, content: Content) {
+        if let Some(present) = content.local_folder() {
+            let is_new = match self.folder {
+                // A seed may still replace an empty folder, so that is identified after the start.
+                None => content.has_files,
+                // A copy takes over. A new tag alone is not written, because the disk may be full.
+                Some(folder) => folder.matches(&present) && !folder.has_inode_of(&present),
+            };
+            if is_new {
+                self.folder = Some(present);
+            }
+        }
+        self.had_files |= content.has_files;
+        self.created_at = content.created_at;
+    }
+
+    /// Records the start or the end of an executor's task. `renewed` is the new id of the folder. Blocking.
+    pub(super) fn record_event(
+        &mut self,
+        event: TaskEvent,
+        executor: ProcessId,
+        has_files: bool,
+        renewed: Option<FolderId>,
+    ) {
+        // Only in a folder that is recognized is it certain that the program has removed the files.
+        if event == TaskEvent::Ended && self.folder.is_some() {
+            self.had_files = has_files;
+        } else {
+            self.had_files |= has_files;
+        }
+        self.folder = renewed.or(self.folder);
+
+        self.forget_lost_executors();
+        if event == TaskEvent::Started {
+            self.executors.push(executor);
+        } else if let Some(position) = self.executors.iter().position(|other| *other == executor) {
+            self.executors.remove(position);
+        }
+    }
+
+    fn forget_lost_executors(&mut self) {
+        self.executors.retain(|executor| matches!(executor.read_state(), Ok(ProcessState::Runs) | Err(_)));
+    }
 }
 
 impl Mark {
@@ -70,7 +196,9 @@ impl Mark {
         if position == self.sources.len() {
             self.sources.push(MarkedSource {
                 source,
+                folder: None,
                 had_files: false,
+                executors: Vec::new(),
                 created_at: None,
                 began_empty: false,
             });

@@ -5,14 +5,18 @@
 //! database starts in it and is "ready". Only the agent can tell the two apart, and only if it remembers what
 //! it has seen.
 //!
-//! The agent therefore keeps a *mark* for each volume that an instance has used here. The mark records
-//! whether the volume had files. A start fails if these files are gone, until an operator accepts the present
-//! content. Executors write the marks, because they continue while the agent is down, and because a volume
-//! must have its mark before a power failure.
+//! The agent therefore keeps a *mark* for each volume that an instance has used here. Executors write the
+//! marks, because they continue while the agent is down. A start fails in two cases, until an operator
+//! accepts the present content:
 //!
-//! The rule is about files, and not about the identity of a directory. An inode stays the same after
-//! `rm -rf dir/*`, and it changes when an operator restores a good copy. Only files that outlast their
-//! program count, because a clean stop removes sockets and lock files.
+//! - The path leads to another folder than before, or to none. Files prove nothing, because there may be old
+//!   ones below a mount point.
+//! - The folder had files when its last instance ended, and is empty. A program may empty its own folder, so
+//!   this does not hold while an instance runs, or if its end was never recorded. Sockets and lock files do
+//!   not count.
+//!
+//! A single file, a network file system, and a folder that the agent cannot read are not identified. Once
+//! they have had files, they must have some.
 //!
 //! The files of shared data are not marked, because its next user may start on an agent that has never seen
 //! it. The masters tell the agent that it was used, and it must then exist.
@@ -27,10 +31,11 @@
 //! | file | content |
 //! |---|---|
 //! | `source.rs` | the three kinds of sources, and a look at their content |
-//! | `mark.rs` | the marks and their locks |
+//! | `folder_id.rs` | the identity of a folder |
+//! | `mark.rs` | the marks, their comparison with the content, and their locks |
 //! | `guard.rs` | the rules before a start |
 //! | `seed.rs` | the first files of a volume that stands for a relative folder |
-//! | `watch.rs` | the updates of the marks while a task runs, and at its end |
+//! | `watch.rs` | the updates of the marks at the start and the end of a task |
 //! | `anonymous.rs` | the paths and names of anonymous volumes |
 //! | `directory.rs` | named volumes without Docker |
 //! | `host_path.rs` | shared paths, and the deletion of host paths |
@@ -38,13 +43,14 @@
 //!
 //! # Invariants
 //!
-//! - Everything is below `data` in the work directory, except that a volume records its own seed. Only
-//!   [`AgentVolumes::delete`] deletes anything there.
+//! - Everything is below `data` in the work directory, except that a volume records its own seed and tag.
+//!   Only [`AgentVolumes::delete`] deletes anything there.
 //! - A refused start creates no volume and no host path.
 //! - An error of a file system or of Docker is never taken for an empty volume.
 
 pub(crate) mod anonymous;
 pub(crate) mod directory;
+mod folder_id;
 mod guard;
 mod host_path;
 mod mark;

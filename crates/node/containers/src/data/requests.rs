@@ -73,9 +73,7 @@ impl AgentVolumes {
             mark.held.clear();
             for (source, content) in sources.into_iter().zip(contents) {
                 if content.has_files || mark.find(&source).is_some() {
-                    let marked = mark.entry(source);
-                    marked.had_files = content.has_files;
-                    marked.created_at = content.created_at;
+                    mark.entry(source).accept(content);
                 }
             }
         };
@@ -109,7 +107,7 @@ impl AgentVolumes {
         for (marked, content) in mark.sources.iter().zip(&contents) {
             match &marked.source {
                 // Without its socket, Docker seems to have no volumes. The mark must then stay.
-                Source::Named(Store::Docker, name) if content.exists || marked.had_files => {
+                Source::Named(Store::Docker, name) if content.exists || marked.may_have_files() => {
                     self.required_docker().await?.delete(name).await?;
                 }
                 Source::Named(Store::WorkDir, name) => {
@@ -120,6 +118,12 @@ impl AgentVolumes {
                     return Err(io::Error::other(
                         "it had files before an instance used it; if nothing needs them, delete them on the machine, and repeat \
                          this command",
+                    ));
+                }
+                Source::HostPath(_) if content.has_files && marked.is_replaced(content) => {
+                    return Err(io::Error::other(
+                        "it is not the folder that its last instance used; mount its disk, or delete these \
+                         files on the machine, and repeat this command",
                     ));
                 }
                 Source::HostPath(path) if content.exists => {
@@ -217,6 +221,7 @@ async fn while_locked(
     .await?
 }
 
+/// `contents` begins with those of the marked sources, in their order.
 fn describe(mark: &Mark, contents: &[Content]) -> VolumeInfo {
     let identified = contents.iter().filter(|content| !content.identity.is_empty());
     let main = identified.max_by_key(|content| (content.has_files, content.identity.clone()));
@@ -225,7 +230,7 @@ fn describe(mark: &Mark, contents: &[Content]) -> VolumeInfo {
         id: mark.id.to_string(),
         exists: contents.iter().any(|content| content.exists),
         has_files: contents.iter().any(|content| content.has_files),
-        had_files: mark.sources.iter().any(|marked| marked.had_files),
+        had_files: mark.sources.iter().zip(contents).any(|(marked, content)| marked.expects_files(content)),
         is_shared: contents.iter().any(|content| content.is_shared),
         identity: identity.unwrap_or_default(),
         ..VolumeInfo::default()

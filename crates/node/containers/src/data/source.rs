@@ -13,7 +13,7 @@ use mesarch_types::data::{Storage, is_volume_name};
 use serde::{Deserialize, Serialize};
 use tokio::sync::OnceCell;
 
-use super::{blocking_at, directory, host_path, mark::Marks};
+use super::{blocking_at, directory, folder_id::FolderId, host_path, mark::Marks};
 use crate::{Settings, docker::volumes::DockerVolumes};
 
 /// A directory that every new ext4 file system has.
@@ -45,6 +45,8 @@ pub(super) struct Content {
     pub(super) is_shared: bool,
     /// The path at which the agent sees the files, if it can.
     pub(super) path: Option<PathBuf>,
+    /// Set for a directory that the agent can read. Editors replace a single file whenever they save it.
+    pub(super) folder: Option<FolderId>,
     /// Differs between the directories of one machine. Empty if unknown.
     pub(super) identity: String,
     /// The time at which Docker has created the volume.
@@ -64,6 +66,11 @@ impl Content {
         Self { exists: true, has_files: true, ..Self::default() }
     }
 
+    /// The id of the folder, unless other machines reach it too.
+    pub(super) fn local_folder(&self) -> Option<FolderId> {
+        if self.is_shared { None } else { self.folder }
+    }
+
     fn read(path: &Path) -> io::Result<Self> {
         let missing = Self { path: Some(path.to_owned()), ..Self::default() };
         let metadata = match fs::metadata(path) {
@@ -72,11 +79,18 @@ impl Content {
             metadata => metadata?,
         };
         let identity = format!("{}:{}", metadata.dev(), metadata.ino());
-        match if metadata.is_dir() { has_files(path) } else { Ok(metadata.is_file()) } {
+        if !metadata.is_dir() {
+            return Ok(Self { exists: true, has_files: metadata.is_file(), identity, ..missing });
+        }
+
+        match has_files(path).and_then(|has_files| Ok((has_files, FolderId::read(path)?))) {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
                 Ok(Self { identity, ..Self::opaque() })
             }
-            has_files => Ok(Self { exists: true, has_files: has_files?, identity, ..missing }),
+            Err(error) => Err(error),
+            Ok((has_files, folder)) => {
+                Ok(Self { exists: true, has_files, folder: Some(folder), identity, ..missing })
+            }
         }
     }
 }
@@ -88,7 +102,12 @@ fn has_files(directory: &Path) -> io::Result<bool> {
     let mut unread = vec![directory.to_owned()];
     for _ in 0..DIRECTORIES_READ_MAX {
         let Some(directory) = unread.pop() else { return Ok(false) };
-        for entry in fs::read_dir(directory)? {
+        let entries = match fs::read_dir(directory) {
+            // A running program has removed it.
+            Err(error) if error.kind() == ErrorKind::NotFound => continue,
+            entries => entries?,
+        };
+        for entry in entries {
             let entry = entry?;
             let kind = entry.file_type()?;
             let is_lock =

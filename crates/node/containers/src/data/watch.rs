@@ -1,21 +1,20 @@
-//! Updates the marks while a task runs, and at its end.
+//! Records the start and the end of a task in the marks, and holds the locks of its volumes in between.
 
-use std::{convert::Infallible, fs::File, io, path::PathBuf, time::Duration};
+use std::{convert::Infallible, fs::File, future::pending, io, path::PathBuf, time::Duration};
 
 use futures::future::join_all;
 use mesarch_types::data::VolumeId;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::{
-    mark::Marks,
+    blocking_at,
+    mark::{Mark, Marks, TaskEvent},
     source::{Content, Source},
 };
-use crate::Started;
+use crate::{Started, process::ProcessId};
 
-/// Interval between two looks at a volume without files. The mark must be on the disk soon after the first
-/// file, because the machine can lose power.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum time by which the last look delays the end of a task. Then the mark stays as it is.
+/// Maximum time by which the last look delays the end of a task. Then the marks stay as they are, as after a
+/// power failure.
 const LAST_LOOK_WITHIN: Duration = Duration::from_secs(5);
 
 /// The marked volumes of a task that is about to start.
@@ -30,7 +29,7 @@ struct WatchedSource {
     id: VolumeId,
     source: Source,
     path: PathBuf,
-    had_files: bool,
+    is_shared: bool,
 }
 
 impl DataWatch {
@@ -42,67 +41,73 @@ impl DataWatch {
         self.locks.push(lock);
     }
 
-    /// Adds a source with its content before the start. A source that has files, or into which the agent
-    /// cannot look, needs no updates.
+    /// Adds a source with its content before the start, unless the agent cannot look into it.
     pub(super) fn add(&mut self, id: VolumeId, source: Source, content: Content) {
-        let Content { path: Some(path), has_files: false, .. } = content else { return };
-        self.sources.push(WatchedSource { id, source, path, had_files: false });
+        let Content { path: Some(path), is_shared, .. } = content else { return };
+        self.sources.push(WatchedSource { id, source, path, is_shared });
     }
 
-    /// Watches the volumes until the container has ended.
-    pub(crate) fn attach(mut self, Started { running, wait }: Started) -> Started {
+    /// Records that the container has started, and later that it has ended.
+    pub(crate) fn attach(self, Started { running, wait }: Started) -> Started {
         let wait = Box::pin(async move {
+            // A file system that hangs must not keep signals from the container.
+            let record_start = async {
+                self.record(TaskEvent::Started).await;
+                pending::<Infallible>().await
+            };
             let ending = tokio::select! {
                 ending = wait => ending,
-                never = self.poll() => match never {},
+                never = record_start => match never {},
             };
-            self.finish().await;
+
+            if timeout(LAST_LOOK_WITHIN, self.record(TaskEvent::Ended)).await.is_err() {
+                tracing::warn!("cannot record whether the volumes have files: a disk does not answer");
+            }
             ending
         });
         Started { running, wait }
     }
 
-    async fn poll(&mut self) -> Infallible {
-        let mut polls = Vec::new();
-        for source in &mut self.sources {
-            polls.push(source.poll(&self.marks));
-        }
-        join_all(polls).await;
-        std::future::pending().await
-    }
-
-    async fn finish(mut self) {
+    async fn record(&self, event: TaskEvent) {
         let mut looks = Vec::new();
-        for source in &mut self.sources {
-            looks.push(timeout(LAST_LOOK_WITHIN, source.look(&self.marks)));
+        for source in &self.sources {
+            looks.push(source.look(&self.marks, event));
         }
-        for result in join_all(looks).await {
-            if let Err(error) = result.map_err(io::Error::from).flatten() {
-                tracing::warn!(%error, "cannot record whether a volume has files");
-            }
+        for error in join_all(looks).await.into_iter().filter_map(Result::err) {
+            tracing::warn!(%error, ?event, "cannot record the use of a volume");
         }
     }
 }
 
 impl WatchedSource {
-    async fn poll(&mut self, marks: &Marks) {
-        let mut has_warned = false;
-        while !self.had_files {
-            if let Err(error) = self.look(marks).await
-                && !std::mem::replace(&mut has_warned, true)
-            {
-                tracing::warn!(volume = %self.id, %error, "cannot record whether a volume has files; trying again");
-            }
-            sleep(POLL_INTERVAL).await;
+    /// Renews the id of the source's folder, and records the event together with the present content.
+    async fn look(&self, marks: &Marks, event: TaskEvent) -> io::Result<()> {
+        let executor = ProcessId::own()?;
+        let own = marks.get(&self.id).await?;
+        let content = Content { is_shared: self.is_shared, ..Content::at(&self.path).await? };
+        if own.find(&self.source).is_some_and(|marked| marked.is_replaced(&content)) {
+            return Err(io::Error::other(format!("{} no longer leads to the data", self.path.display())));
         }
-    }
 
-    /// Records that the source has files.
-    async fn look(&mut self, marks: &Marks) -> io::Result<()> {
-        if !self.had_files && Content::at(&self.path).await?.has_files {
-            let source = self.source.clone();
-            marks.update(&self.id, move |mark| mark.entry(source).had_files = true).await?;
-            self.had_files = true;
+        let renewed = match content.local_folder() {
+            Some(folder) => Some(blocking_at(&self.path, move |path| folder.renew(path)).await?),
+            None => None,
+        };
+        let source = self.source.clone();
+        let change = move |mark: &mut Mark| {
+            if mark.find(&source).is_some_and(|marked| !marked.is_replaced(&content)) {
+                mark.entry(source).record_event(event, executor, content.has_files, renewed);
+            }
+        };
+        marks.update(&self.id, change.clone()).await?;
+
+        // Each stack has its own mark for a host path, and one stack may consume the files of another.
+        if matches!(self.source, Source::HostPath(_)) {
+            for other in marks.all().await? {
+                if other.id != self.id && other.find(&self.source).is_some() {
+                    marks.update(&other.id, change.clone()).await?;
+                }
+            }
         }
         Ok(())
     }

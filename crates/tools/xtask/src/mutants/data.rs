@@ -114,9 +114,10 @@ pub(super) const TARGETS: &[Target] = &[
             ("data/anonymous.rs", "slot"),
             (
                 "data/guard.rs",
-                "prepare check_shared_roots check check_other_agents has_other_options refusal is_lost \
-                 record",
+                "prepare check_shared_roots check check_other_agents has_other_options refusal record",
             ),
+            ("data/folder_id.rs", "matches has_inode_of"),
+            ("data/mark.rs", "loss is_replaced accept record_event"),
             ("data/host_path.rs", "overlaps is_mounted deletion_refusal delete"),
             ("data/requests.rs", "accept delete delete_host_path shares_files"),
             ("data/seed.rs", "fill_once"),

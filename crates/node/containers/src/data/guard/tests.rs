@@ -20,15 +20,17 @@ use mesarch_types::data::{
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
-use super::{DataMount, Scope, has_other_options, is_lost, refusal};
+use super::{DataMount, Scope, has_other_options, refusal};
 use crate::data::{
     AgentVolumes, Store, anonymous, directory,
-    mark::{Mark, MarkedSource},
+    mark::{Loss, Mark, MarkedSource},
     prepare,
     source::{Content, Source},
     watch::DataWatch,
 };
 use crate::{Container, ContainerKind, Ending, RunContainers, Running, Settings, Started};
+
+mod folders;
 
 struct Machine {
     _dir: tempfile::TempDir,
@@ -148,34 +150,6 @@ async fn accepted_files_must_stay_and_a_long_path_leaves_room_for_the_way_out() 
     machine.volumes.accept(&id).await.unwrap();
     fs::remove_dir_all(&path).unwrap();
     assert!(machine.refusal(LOCAL_LABEL, &id).await.unwrap().len() < 380);
-}
-
-#[tokio::test]
-async fn files_are_recorded_while_the_task_runs() {
-    let machine = Machine::new();
-    let (id, path) = machine.host_path("db");
-    let watch = machine.start(&[(LOCAL_LABEL, &id)]).await.unwrap();
-    let started =
-        watch.attach(Started { running: Running::default(), wait: Box::pin(std::future::pending()) });
-    let _task = tokio::spawn(started.wait);
-    fs::write(path.join("rows"), "1").unwrap();
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !machine.volumes.inspect(&id).await.unwrap().had_files {
-        assert!(Instant::now() < deadline, "the file is not recorded");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    assert!(machine.volumes.delete(&id, &BTreeSet::new()).await.is_err(), "the task holds its lock");
-}
-
-#[tokio::test]
-async fn a_program_that_exits_in_an_emptied_directory_does_not_start_again() {
-    let machine = Machine::new();
-    let (id, path) = machine.host_path("db");
-    machine.write(&id, &path).await;
-    let watch = machine.start(&[(LOCAL_LABEL, &id)]).await.unwrap();
-    fs::remove_file(path.join("rows")).unwrap();
-    end(watch, 0).await;
-    assert!(machine.refusal(LOCAL_LABEL, &id).await.is_some());
 }
 
 #[tokio::test]
@@ -445,23 +419,17 @@ fn a_volume_must_have_its_declared_options_unless_it_is_external() {
 
 #[test]
 fn a_volume_that_the_agent_cannot_read_is_recognized_by_its_time() {
-    let source = Source::Named(Store::Docker, "data".into());
     let marked = MarkedSource {
-        source: source.clone(),
+        source: Source::Named(Store::Docker, "data".into()),
+        folder: None,
         had_files: true,
+        executors: Vec::new(),
         created_at: Some("1".into()),
         began_empty: true,
     };
-    let mark = Mark {
-        id: "data".into(),
-        stack: "s".into(),
-        role: "r".into(),
-        sources: vec![marked],
-        held: Vec::new(),
-    };
     let created_at = |time: &str| Content { created_at: Some(time.into()), ..Content::opaque() };
-    assert!(!is_lost(&mark, &source, &created_at("1")));
-    assert!(is_lost(&mark, &source, &created_at("2")));
+    assert_eq!(marked.loss(&created_at("1")), None);
+    assert_eq!(marked.loss(&created_at("2")), Some(Loss::Replaced));
     let restored = Content { path: Some("/volume".into()), ..created_at("2") };
-    assert!(!is_lost(&mark, &source, &restored));
+    assert_eq!(marked.loss(&restored), None);
 }
