@@ -114,6 +114,18 @@ check_second_stack_is_refused() {
   fails_with 'the stack shop.*add --allow data:second:/srv/db' deploy 2 --name=second
 }
 
+check_read_only_path() {
+  write_stack <<'END'
+services:
+  reader: { <<: *database, volumes: ["/srv/site:/site:ro"] }
+END
+  VERSION=1 mesarch stack deploy shop.yml --yes --detach
+  eventually prints '/srv/site does not exist' mesarch stack status shop
+  mkdir disk2/site
+  eventually prints 'reader ready node2' slots
+  [[ ! -e disk1/site ]]
+}
+
 # Removes the stack and these volumes.
 check_deletion() {
   fails_with 'is in use on node1' mesarch stack volume rm shop shop_docker-data --yes
@@ -256,6 +268,7 @@ END
   prints 'relation "steps" does not exist' sql named 'TABLE steps'
 
   check_deletion shop_docker-data
+  check_read_only_path
 }
 
 run_case "$@"

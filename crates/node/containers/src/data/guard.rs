@@ -8,8 +8,11 @@ use std::{
     sync::Arc,
 };
 
-use mesarch_mesos_api::convert::driver_option;
-use mesarch_proto::mesos::v1::{Volume, volume::source::DockerVolume};
+use mesarch_mesos_api::{convert::driver_option, privileges::TIME_ZONE_FILES};
+use mesarch_proto::mesos::v1::{
+    Volume,
+    volume::{Mode, source::DockerVolume},
+};
 use mesarch_types::data::{
     EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, STACK_LABEL, USED_LABEL, VolumeId, VolumeKind, bound_directory,
 };
@@ -65,6 +68,7 @@ pub(crate) async fn prepare(
     let mounts = data_mounts(container, store, anonymous)?;
     let stack = labels(container, STACK_LABEL).first().copied().unwrap_or("STACK").to_owned();
     check_shared_roots(container).await?;
+    check_read_only_paths(container, &mounts).await?;
     let mut watch = DataWatch::new(volumes.marks.clone());
     let mut contents = Vec::new();
     let mut gets_empty_volume = false;
@@ -156,6 +160,30 @@ fn binds(volume: &DockerVolume, path: &str) -> bool {
 
 fn mounted_host_path(volume: &Volume) -> Option<&String> {
     volume.host_path.as_ref().or_else(|| Some(&volume.source.as_ref()?.host_path.as_ref()?.path))
+}
+
+/// Fails if a host path that the task only reads is missing. Docker would create an empty directory there.
+async fn check_read_only_paths(container: &Container, mounts: &[DataMount]) -> io::Result<()> {
+    for volume in task_volumes(container) {
+        let Some(path) = mounted_host_path(volume) else { continue };
+        // The runtimes deal with paths in the sandbox, and with missing time zone files.
+        if volume.mode() != Mode::Ro || !path.starts_with('/') || TIME_ZONE_FILES.contains(&path.as_str()) {
+            continue;
+        }
+
+        // The stack's own data is created at its first use, even if a reader starts before the writer.
+        let has_data = mounts
+            .iter()
+            .any(|mount| matches!(&mount.source, Source::HostPath(data) if data.starts_with(path)));
+        if !has_data && blocking_at(Path::new(path), host_path::is_missing).await? {
+            return Err(io::Error::other(format!(
+                "the read-only host path {} does not exist on this agent; create it, correct the mount, or \
+                 add a constraint for the agents that have it",
+                shown(path)
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Fails if the task mounts a path of a shared file system that is not mounted. This holds for all tasks,

@@ -34,6 +34,14 @@ pub(super) fn is_mounted(root: &Path) -> io::Result<bool> {
     }
 }
 
+/// Returns true if a path is known not to exist. Docker may reach a path that the agent cannot. Blocking.
+pub(super) fn is_missing(path: &Path) -> io::Result<bool> {
+    match path.try_exists() {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(false),
+        exists => Ok(!exists?),
+    }
+}
+
 /// Creates a directory for a task with this user and group. Blocking.
 pub(super) fn create(path: &Path, owner: Option<(u32, u32)>) -> io::Result<()> {
     fs::create_dir_all(path)?;

@@ -314,7 +314,7 @@ fn volume(field: &Field, runtime: Runtime, declarations: &Declarations) -> Optio
 /// Checks the mount of a path of the agent, and returns its options.
 fn host_options(field: &Field, item: &Item, path: &str, runtime: Runtime) -> Option<Vec<&'static str>> {
     if item.must_exist {
-        return field.fail("agents create a missing path; remove `create_host_path`");
+        return field.fail("agents create a missing path only if it is written; remove `create_host_path`");
     }
     let options: Vec<_> = item.options.iter().copied().filter(|option| *option != "nocopy").collect();
     if let Some(option) = options.first().filter(|_| runtime != Runtime::Docker) {

@@ -153,6 +153,24 @@ async fn accepted_files_must_stay_and_a_long_path_leaves_room_for_the_way_out() 
 }
 
 #[tokio::test]
+async fn a_read_only_host_path_must_exist_unless_the_stack_writes_it() {
+    let machine = Machine::new();
+    let (id, path) = machine.host_path("site");
+    let start = async |key: &str, store: Store| {
+        let mut container = machine.container(&[(key, &id)]);
+        container.task.container.as_mut().unwrap().volumes[0].set_mode(super::Mode::Ro);
+        prepare(&Arc::new(container), store, &[], &[]).await.map(drop).map_err(|error| error.to_string())
+    };
+    for store in [Store::Docker, Store::WorkDir] {
+        assert!(start("no data", store).await.unwrap_err().contains("/site does not exist"));
+        assert!(!path.exists());
+    }
+
+    assert_eq!(start(LOCAL_LABEL, Store::WorkDir).await, Ok(()));
+    assert_eq!(start("no data", Store::Docker).await, Ok(()));
+}
+
+#[tokio::test]
 async fn external_and_shared_volumes_must_exist() {
     let machine = Machine::new();
     let id = VolumeId::from("data");
