@@ -19,6 +19,9 @@ struct Score {
     /// True for the agent of a slot that should leave it, and for all other agents of a slot that should
     /// stay.
     is_avoided: bool,
+    /// The position among the agents that could not start the program. All others come first, because perhaps
+    /// only one agent has a host path or a device.
+    tried: Option<usize>,
     /// Agents that cannot run the service are the emptiest ones, so every second move goes anywhere.
     shuffled: Option<u64>,
     crowding: Crowding,
@@ -62,6 +65,7 @@ pub(super) fn rank<'a>(
         Score {
             has_drawback: drawback(view, target, agent).is_some(),
             is_avoided: is_avoided(agent),
+            tried: slot.tried_agents().iter().position(|tried| *tried == agent.id),
             shuffled: if ignores_spread { Some(hash(seed ^ u64::from(slot.failures))) } else { None },
             crowding: spread.crowding(agent),
             leaves_reservation: !has_reservation,

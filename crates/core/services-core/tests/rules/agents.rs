@@ -26,6 +26,21 @@ pub(crate) fn in_rack(rack: &str, service: pb::Service) -> pb::Service {
 }
 
 #[test]
+fn a_program_that_cannot_be_started_is_tried_on_each_agent_in_turn() {
+    let mut cluster = Cluster::new(6);
+    cluster.deploy(&[service("web", "mute", 1)]).run(60);
+
+    let mut tried = Vec::new();
+    for _ in 0..6 {
+        let agent = cluster.task("web").agent;
+        assert!(!tried.contains(&agent), "{agent} is among {tried:?}");
+        tried.push(agent);
+        cluster.crash("web").run(200);
+    }
+    assert_eq!(cluster.task("web").agent, tried[0]);
+}
+
+#[test]
 fn rule_11_an_unreachable_instance_is_replaced_and_retired_when_it_returns() {
     let mut cluster = Cluster::with(&[web("v1")]);
     let agent = cluster.task("web.1").agent;

@@ -27,6 +27,8 @@ const BACKOFF_RESET: Millis = Millis::from_secs(600);
 /// Number of a slot's first instances that use no attempt if their program cannot be started. Their agent may
 /// be broken.
 const FREE_STARTS: u32 = 2;
+/// Maximum number of agents that a slot remembers for their failed starts. It then forgets the oldest.
+const TRIED_AGENTS_MAX: usize = 16;
 /// Maximum length of an agent's message in an event, in bytes.
 const MESSAGE_BYTES_MAX: usize = 500;
 const DIGEST_ADVICE: &str =
@@ -296,6 +298,8 @@ impl Stack {
         };
 
         let message = retirement.map_or(failure, |reason| reason.to_string());
+        let tried_agents =
+            if instance.has_run { Vec::new() } else { with_latest(slot.tried_agents(), &task.agent) };
         slot.last_end = Some(InstanceEnd {
             task: id.clone(),
             agent: task.agent.clone(),
@@ -303,6 +307,7 @@ impl Stack {
             was_unhealthy,
             message: message.clone(),
             has_run: instance.has_run,
+            tried_agents,
         });
         service.count_result(&spec, &instance, task, &message)
     }
@@ -373,6 +378,16 @@ impl Service {
 fn is_failed_start(instance: &Instance, task: &Task) -> bool {
     let was_stranded = !instance.has_run && matches!(instance.retirement, Some((StopReason::Stranded, _)));
     was_stranded || task.forwarded().is_some_and(|last| last.reason == Some(Reason::ContainerLaunchFailed))
+}
+
+/// Puts an agent at the end of the agents that a slot has tried.
+fn with_latest(tried: &[AgentId], latest: &AgentId) -> Vec<AgentId> {
+    let mut agents: Vec<_> = tried.iter().filter(|agent| *agent != latest).cloned().collect();
+    if agents.len() >= TRIED_AGENTS_MAX {
+        agents.remove(0);
+    }
+    agents.push(latest.clone());
+    agents
 }
 
 /// The slots whose tasks may use more or less of their places after a change.

@@ -180,6 +180,19 @@ pub struct InstanceEnd {
     /// False if the agent has not started the program.
     #[n(5)]
     pub has_run: bool,
+    /// The agents of the slot's consecutive failed starts up to this one, the latest last.
+    #[n(6)]
+    pub tried_agents: Vec<AgentId>,
+}
+
+impl Slot {
+    /// The agents that could not start the program since it last ran, the latest last.
+    pub fn tried_agents(&self) -> &[AgentId] {
+        match &self.last_end {
+            Some(end) if self.failures > 0 => &end.tried_agents,
+            _ => &[],
+        }
+    }
 }
 
 /// The task in a slot.
