@@ -23,6 +23,9 @@ pub const EXTERNAL_LABEL: &str = "mesarch.data.external";
 pub const SHARED_LABEL: &str = "mesarch.data.shared";
 /// Key of the task labels with the ids of shared volumes that an instance has used, perhaps on another agent.
 pub const USED_LABEL: &str = "mesarch.data.used";
+/// Key of the task label with the id of a slot whose anonymous volumes do not bind it to an agent. The agent
+/// keeps them, but refuses no start because of their content: the slot may leave them behind at any time.
+pub const UNBOUND_LABEL: &str = "mesarch.data.unbound";
 /// Key of the task labels with the container paths of anonymous volumes. Each works like a VOLUME of the
 /// image.
 pub const ANONYMOUS_VOLUME_LABEL: &str = "mesarch.anonymous_volume";

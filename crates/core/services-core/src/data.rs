@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mesarch_proto::fields;
 use mesarch_state::{
     State,
     model::{
@@ -9,7 +10,7 @@ use mesarch_state::{
         stack::{Instance, Location, ServiceSpec, SlotId, Stack, VolumeUse},
     },
 };
-use mesarch_types::data::{VolumeId, VolumeKind};
+use mesarch_types::data::{LOCAL_LABEL, UNBOUND_LABEL, VolumeId, VolumeKind};
 
 use crate::context::{ServiceView, Target};
 
@@ -27,7 +28,7 @@ pub(crate) fn located_volumes(
     stack: &Stack,
     service: &str,
     spec: &ServiceSpec,
-    keeps_anonymous: bool,
+    with_anonymous: bool,
 ) -> Vec<(VolumeId, VolumeUse)> {
     if spec.is_global {
         return Vec::new();
@@ -39,15 +40,20 @@ pub(crate) fn located_volumes(
         VolumeUse::Ephemeral => state.volume(id).is_none_or(|volume| volume.location.agent().is_none()),
     });
     let mut volumes: Vec<_> = mounted.collect();
-    if keeps_anonymous {
+    if with_anonymous {
         volumes.push((stack.slot_volume(service), VolumeUse::Own));
     }
     volumes
 }
 
-/// Returns true if the anonymous volumes of a slot outlast its instances. The first slot keeps its data if
-/// replicas are added.
-pub(crate) fn keeps_anonymous_volumes(
+/// Returns true if the anonymous volumes of a slot outlast its instances.
+pub(crate) fn keeps_anonymous_volumes(spec: &ServiceSpec, slot: u32) -> bool {
+    spec.template.may_keep_anonymous_volumes && (spec.is_global || slot == 1)
+}
+
+/// Returns true if a slot may start only where its anonymous volumes are. That holds for the first slot once
+/// its service has had a single replica.
+pub(crate) fn needs_anonymous_volumes(
     state: &State,
     stack: &Stack,
     service: &str,
@@ -55,19 +61,25 @@ pub(crate) fn keeps_anonymous_volumes(
     slot: u32,
 ) -> bool {
     let is_single = || stack.services.get(service).is_some_and(|service| service.replicas == 1);
-    let has_data = || state.volume(&stack.slot_volume(service)).is_some();
-    spec.template.may_keep_anonymous_volumes && (spec.is_global || (slot == 1 && (is_single() || has_data())))
+    let has_record = || state.volume(&stack.slot_volume(service)).is_some();
+    keeps_anonymous_volumes(spec, slot) && (spec.is_global || is_single() || has_record())
 }
 
-/// Returns true if the next instance of a slot keeps its anonymous volumes.
-pub(crate) fn slot_keeps_anonymous_volumes(view: &ServiceView<'_>, target: Target<'_>) -> bool {
-    keeps_anonymous_volumes(view.context.state, view.context.stack, view.name, target.spec, target.id.number)
+/// Returns true if the next instance of a slot may start only where its anonymous volumes are.
+pub(crate) fn slot_needs_anonymous_volumes(view: &ServiceView<'_>, target: Target<'_>) -> bool {
+    needs_anonymous_volumes(view.context.state, view.context.stack, view.name, target.spec, target.id.number)
+}
+
+/// Returns true if an agent has the newest copy of anonymous volumes that a slot keeps, but does not need.
+pub(crate) fn has_unbound_copy(view: &ServiceView<'_>, target: Target<'_>, agent: &Agent) -> bool {
+    keeps_anonymous_volumes(target.spec, target.id.number)
+        && view.service.unbound_copy.as_ref().and_then(Location::agent) == Some(&agent.id)
 }
 
 /// The volumes with a location that the next instance of a slot uses.
 pub(crate) fn slot_volumes(view: &ServiceView<'_>, target: Target<'_>) -> Vec<(VolumeId, VolumeUse)> {
-    let keeps_anonymous = slot_keeps_anonymous_volumes(view, target);
-    located_volumes(view.context.state, view.context.stack, view.name, target.spec, keeps_anonymous)
+    let needs_anonymous = slot_needs_anonymous_volumes(view, target);
+    located_volumes(view.context.state, view.context.stack, view.name, target.spec, needs_anonymous)
 }
 
 fn locations<'a>(state: &'a State, stack: &Stack, service: &str, instance: &Instance) -> Vec<&'a Location> {
@@ -120,14 +132,14 @@ fn used_volumes(
     spec: &ServiceSpec,
     slot: u32,
 ) -> Vec<(VolumeId, VolumeUse)> {
-    let keeps_anonymous = keeps_anonymous_volumes(state, stack, service, spec, slot);
+    let needs_anonymous = needs_anonymous_volumes(state, stack, service, spec, slot);
     let shared = stack.mounted_volumes(spec).filter(|(_, usage)| *usage == VolumeUse::Shared);
-    shared.chain(located_volumes(state, stack, service, spec, keeps_anonymous)).collect()
+    shared.chain(located_volumes(state, stack, service, spec, needs_anonymous)).collect()
 }
 
 /// The volumes that the services of a stack use in any of their revisions.
 pub(crate) fn stack_volumes(state: &State, stack: &Stack) -> BTreeMap<VolumeId, VolumeUse> {
-    let mut volumes = BTreeMap::new();
+    let mut volumes = bound_since_backup(state, stack);
     for (name, service) in stack.services.iter().filter(|(name, _)| !stack.is_removing_service(name)) {
         let revisions: BTreeSet<_> = service.revisions_in_use().collect();
         let specs = revisions.into_iter().filter_map(|revision| stack.spec(name, revision));
@@ -136,6 +148,26 @@ pub(crate) fn stack_volumes(state: &State, stack: &Stack) -> BTreeMap<VolumeId, 
             if usage.binds() || !volumes.contains_key(&id) {
                 volumes.insert(id, usage);
             }
+        }
+    }
+    volumes
+}
+
+/// The anonymous volumes that bind a task without a record. Its service has had a single replica, even if the
+/// restored backup does not say so.
+fn bound_since_backup(state: &State, stack: &Stack) -> BTreeMap<VolumeId, VolumeUse> {
+    let mut volumes = BTreeMap::new();
+    for task in state.unknown_instances(stack).filter(|task| task.kill.is_none()) {
+        let Some((name, ..)) = stack.parse_task_id(&task.spec.id) else { continue };
+        let Some(spec) = stack.current_spec(name) else { continue };
+        if stack.is_removing_service(name) || spec.is_global || !spec.template.may_keep_anonymous_volumes {
+            continue;
+        }
+
+        let id = stack.slot_volume(name);
+        let labels: Vec<_> = fields::TaskInfo(&task.spec.info).labels().collect();
+        if labels.contains(&(LOCAL_LABEL, id.as_str())) && !labels.contains(&(UNBOUND_LABEL, id.as_str())) {
+            volumes.insert(id.clone(), VolumeUse::Own);
         }
     }
     volumes

@@ -392,12 +392,12 @@ fn user_in_container(simulation: &Simulation, spec: &ServiceSpec) -> Option<Stri
 
 /// Says where each volume of a service is, or will be at the `end` of the simulation.
 fn data_notes(start: &Simulation, end: &State, stack: &Stack, name: &str, spec: &ServiceSpec) -> Vec<String> {
-    let keeps_anonymous = data::keeps_anonymous_volumes(end, stack, name, spec, 1);
+    let needs_anonymous = data::needs_anonymous_volumes(end, stack, name, spec, 1);
     let silent = first_few(start.survey.silent.iter().map(|agent| start.state.host_of(agent)));
     let seeded = mounts::seeded(&spec.template);
 
     let mut notes = Vec::new();
-    for (id, usage) in data::located_volumes(end, stack, name, spec, keeps_anonymous) {
+    for (id, usage) in data::located_volumes(end, stack, name, spec, needs_anonymous) {
         let before = start.state.volume(&id).map(|volume| &volume.location);
         let mut findings = start.survey.findings.get(&id).into_iter().flat_map(BTreeMap::values);
         let is_new = before.is_none() && !findings.any(|finding| finding.has_data);
@@ -425,7 +425,10 @@ fn data_notes(start: &Simulation, end: &State, stack: &Stack, name: &str, spec: 
 }
 
 fn order(spec: &ServiceSpec, trace: &ServiceTrace) -> &'static str {
-    if spec.template.writes_data || trace.keeps_anonymous_volumes {
+    let others_start_first = trace.replaced > 1 && !spec.is_global && !spec.is_always_stop_first();
+    if trace.keeps_anonymous_volumes && others_start_first {
+        "stop first in the first slot because of its anonymous volumes"
+    } else if spec.template.writes_data || trace.keeps_anonymous_volumes {
         "stop first because of its volumes"
     } else if spec.update.stop_first && stops_first_by_default(spec.is_global, spec.replicas, &spec.template)
     {

@@ -17,13 +17,14 @@ use mesarch_state::{
 use mesarch_types::{
     CHECK_PORTS_LABEL, COMPOSE_LABEL_PREFIX, HOST_VARIABLE, SERVICE_LABEL, SLOT_VARIABLE,
     TASK_INDEX_VARIABLE,
-    data::{EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, STACK_LABEL, USED_LABEL},
+    data::{EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, STACK_LABEL, UNBOUND_LABEL, USED_LABEL},
     text::service_of_one_off,
 };
 use prost::Message;
 
 use crate::{
     context::Context,
+    data,
     template::{has_own_network, is_memory_limited, template_task, uses_service_dns},
 };
 
@@ -149,7 +150,11 @@ fn data_labels(context: &Context<'_>, spec: &ServiceSpec, launch: &InstanceLaunc
         labels.push(label(key, id));
     }
     if launch.keeps_anonymous_volumes {
-        labels.push(label(LOCAL_LABEL, stack.slot_volume(&launch.service)));
+        let id = stack.slot_volume(&launch.service);
+        labels.push(label(LOCAL_LABEL, &id));
+        if !data::needs_anonymous_volumes(context.state, stack, &launch.service, spec, launch.slot.number) {
+            labels.push(label(UNBOUND_LABEL, id));
+        }
     }
 
     let ids = stack.mounted_volumes(spec).map(|(id, _)| id);

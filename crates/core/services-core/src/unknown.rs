@@ -19,7 +19,10 @@ use mesarch_state::{
         stack::{Location, SlotId, Stack, VolumeUse, volumes_of_task},
     },
 };
-use mesarch_types::{AgentId, TaskId, data::VolumeId};
+use mesarch_types::{
+    AgentId, TaskId,
+    data::{VolumeId, VolumeKind},
+};
 
 use crate::{
     agents::conditions,
@@ -137,7 +140,7 @@ fn can_hand_over(context: &Context<'_>, volumes: &BTreeMap<VolumeId, VolumeUse>,
 pub(crate) fn has_writer(view: &ServiceView<'_>, target: Target<'_>) -> bool {
     let context = view.context;
     let uses_data =
-        !target.spec.template.volumes.is_empty() || data::slot_keeps_anonymous_volumes(view, target);
+        !target.spec.template.volumes.is_empty() || data::slot_needs_anonymous_volumes(view, target);
     context.unknown.iter().any(|task| is_predecessor(view, target, task))
         || (uses_data && context.awaits_agents())
 }
@@ -151,7 +154,8 @@ fn is_predecessor(view: &ServiceView<'_>, target: Target<'_>, task: &Task) -> bo
         return true;
     }
 
-    volumes_of_task(task).any(|id| {
+    let keeps_anonymous = data::keeps_anonymous_volumes(target.spec, target.id.number);
+    volumes_of_task(task).filter(|id| keeps_anonymous || id.kind() != VolumeKind::Slot).any(|id| {
         let is_needed = stack.volumes_of(view.name, target.spec).any(|own| own == id);
         // Another service that shares the volume may wait for this one, and its task runs until then.
         is_needed && (is_own || !will_use(stack, owner, &id))

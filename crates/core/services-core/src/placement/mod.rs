@@ -128,7 +128,7 @@ pub(crate) fn place<'a>(
 fn is_interchangeable(view: &ServiceView<'_>, target: Target<'_>) -> bool {
     target.slot.place.is_none()
         && target.slot.agent.is_none()
-        && !data::slot_keeps_anonymous_volumes(view, target)
+        && !data::slot_needs_anonymous_volumes(view, target)
 }
 
 /// Fails if the results of earlier requests make a slot wait.
@@ -283,7 +283,8 @@ fn best_fit<'a>(
     moves: bool,
 ) -> Result<Fit<'a>, WaitReason> {
     let target = request.target;
-    let is_avoided = |agent: &Agent| is_own(view, request, agent) == moves;
+    let is_home = |agent: &Agent| is_own(view, request, agent) || data::has_unbound_copy(view, target, agent);
+    let is_avoided = |agent: &Agent| is_home(agent) == moves;
     score::rank(view, target, spread, agents, is_avoided, |agent| supply.has_offer(agent));
 
     let mut nearest = WaitReason::Resources;
@@ -418,7 +419,7 @@ fn launch(
         resources: allocation.resources.allocated_to(&view.context.stack.role),
         ports: allocation.ports,
         overlay: Default::default(),
-        keeps_anonymous_volumes: data::slot_keeps_anonymous_volumes(view, target),
+        keeps_anonymous_volumes: data::keeps_anonymous_volumes(target.spec, target.id.number),
     };
 
     let position = u8::try_from(position).expect("a step has at most 100 launches");

@@ -237,13 +237,9 @@ fn rule_12_the_volume_of_an_image_binds_a_single_replica_and_outlasts_its_stack(
 }
 
 #[test]
-fn rule_12_the_volume_of_an_image_is_ephemeral_in_replicas_runs_and_caches() {
+fn rule_12_the_volume_of_an_image_is_ephemeral_in_runs_and_caches() {
     let image = |service| in_docker(service, json!([]));
-    for service in [
-        service("db", "mute", 2),
-        pb::Service { is_ephemeral: true, ..db("mute") },
-        job("db", "mute", pb::Job::default()),
-    ] {
+    for service in [pb::Service { is_ephemeral: true, ..db("mute") }, job("db", "mute", pb::Job::default())] {
         let mut cluster = Cluster::with(&[image(service)]);
         cluster.start_with_image_volume();
         assert!(cluster.data_labels("db").is_empty() && cluster.state().volumes().next().is_none());
@@ -446,15 +442,6 @@ fn the_plan_says_if_an_instance_stops_before_the_pull() {
             assert!(is_retired(&cluster));
         }
     }
-}
-
-#[test]
-fn scaling_down_to_one_says_that_the_remaining_instance_keeps_no_data() {
-    let mut cluster = Cluster::with(&[in_docker(service("db", "mute", 2), json!([]))]);
-    cluster.start_with_image_volume();
-    cluster.start_with_image_volume();
-    cluster.change(StackChange::Scale("db".into(), 1)).run(60);
-    assert!(cluster.stack().events.iter().any(|event| event.message.contains("began as one of several")));
 }
 
 /// Restores a backup. One agent becomes unreachable without an answer, and the others report what they run in

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
 mod agents;
+mod anonymous_volumes;
 mod cluster;
 mod conditions;
 mod consent;

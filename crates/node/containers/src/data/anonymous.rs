@@ -5,7 +5,7 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use mesarch_types::data::{ANONYMOUS_VOLUME_LABEL, LOCAL_LABEL, VolumeId, VolumeKind};
+use mesarch_types::data::{ANONYMOUS_VOLUME_LABEL, LOCAL_LABEL, UNBOUND_LABEL, VolumeId, VolumeKind};
 
 use super::{hash, labels};
 use crate::Container;
@@ -30,6 +30,11 @@ pub(crate) fn declared(container: &Container) -> Vec<String> {
 /// The id of the slot that keeps the anonymous volumes; `None` if they end with the task.
 pub(crate) fn slot(container: &Container) -> Option<VolumeId> {
     labels(container, LOCAL_LABEL).into_iter().map(VolumeId::from).find(|id| id.kind() == VolumeKind::Slot)
+}
+
+/// The id of the task's slot, if the task may start without the content of its anonymous volumes.
+pub(super) fn unbound_slot(container: &Container) -> Option<VolumeId> {
+    labels(container, UNBOUND_LABEL).first().copied().map(VolumeId::from)
 }
 
 /// The name of the volume that a slot keeps for a container path, such as `shop_db_var_lib_data-1f0c…`.

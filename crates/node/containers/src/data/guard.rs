@@ -72,6 +72,7 @@ pub(crate) async fn prepare(
     let mut watch = DataWatch::new(volumes.marks.clone());
     let mut contents = Vec::new();
     let mut gets_empty_volume = false;
+    let unbound_slot = anonymous::unbound_slot(container);
     for mount in &mounts {
         if mount.scope != Scope::Shared {
             let lock = volumes.marks.try_lock(&mount.id, File::try_lock_shared).await?;
@@ -81,13 +82,16 @@ pub(crate) async fn prepare(
         let mark = volumes.marks.get(&mount.id).await?;
         let content = volumes.content(&mount.source).await?;
         if let Some(reason) = refusal(&volumes.settings, &stack, mount, &mark, &content) {
-            return Err(io::Error::other(reason));
+            if unbound_slot.as_ref() != Some(&mount.id) {
+                return Err(io::Error::other(reason));
+            }
+            volumes.accept(&mount.id).await?;
         }
         gets_empty_volume |= !content.has_files && mark.find(&mount.source).is_none();
         contents.push(content);
     }
     let layout = Layout::of(container, &mounts, anonymous, of_image);
-    if gets_empty_volume {
+    if gets_empty_volume && unbound_slot.is_none() {
         layout.check(&volumes, &stack).await?;
     }
     if store == Store::Docker {

@@ -56,12 +56,13 @@ pub(super) const TARGETS: &[Target] = &[
             "volumes::",
         ],
         functions: &[
+            ("apply/stack/anonymous.rs", "settle_anonymous_volumes newest_unbound_copy"),
             ("apply/stack/instances.rs", "is_failed_start"),
             ("apply/stack/step.rs", "add_instance"),
             (
                 "apply/stack/volumes.rs",
                 "assign_volume forget_volume record_survey plan_volumes may_use_on planned_volumes \
-                 confirm_volumes record_use unplan_volumes record_anonymous_volumes is_bound_by",
+                 confirm_volumes record_use unplan_volumes is_bound_by",
             ),
             ("model/stack/definition.rs", "is_always_stop_first"),
             ("model/stack/volume.rs", "admits"),
@@ -80,7 +81,7 @@ pub(super) const TARGETS: &[Target] = &[
                 "data.rs",
                 "located_volumes keeps_anonymous_volumes binding has_moved is_only_shared_writer \
                  used_volumes stack_volumes possible_user may_be_bound_by_image awaited_agent \
-                 may_start_elsewhere awaits_handover slot_keeps_anonymous_volumes is_bound",
+                 may_start_elsewhere awaits_handover needs_anonymous_volumes is_bound",
             ),
             ("mounts.rs", "mount host_path of used_by writes_data"),
             ("placement/mod.rs", "check_other_writers"),

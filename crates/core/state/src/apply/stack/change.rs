@@ -466,6 +466,9 @@ impl State {
             stack.pause(at, Pause::Restore);
             stack.unlocated.clear();
             for service in stack.services.values_mut().map(Arc::make_mut) {
+                if let Some(Location::Local(agent)) = &service.unbound_copy {
+                    service.unbound_copy = Some(Location::Restored(agent.clone()));
+                }
                 // A slot of a run may have had its attempts since the backup.
                 for slot in service.slots_mut() {
                     slot.attempts = u32::MAX;

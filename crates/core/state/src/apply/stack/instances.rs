@@ -105,7 +105,7 @@ impl ApplyContext<'_> {
         Some(())
     }
 
-    fn stack_mut_of(&mut self, framework: &FrameworkId) -> Option<&mut Stack> {
+    pub(super) fn stack_mut_of(&mut self, framework: &FrameworkId) -> Option<&mut Stack> {
         let name = self.state.stack_of(framework)?.name.clone();
         self.state.stacks.get_mut(&name).map(Arc::make_mut)
     }
@@ -144,23 +144,19 @@ impl ApplyContext<'_> {
         let status = fields::TaskStatus(&report.status);
         let paths = status.label(ANONYMOUS_VOLUMES_LABEL).map(short_line);
         self.record_use(&stack, name, instance);
-        let notice = match &paths {
-            Some(paths) => self.record_anonymous_volumes(&stack, name, instance, paths),
-            None => None,
-        };
         let announces_check = status.label(CHOSEN_CHECK_LABEL) == Some(CHECK_OF_IMAGE)
             && stack.services.get(name)?.is_first_start(instance);
         let image = stack.spec(name, instance.revision)?.template.image_key;
         // Otherwise the change would copy the stack.
         drop(stack);
+        if let Some(paths) = &paths {
+            self.record_anonymous_volumes(task, paths);
+        }
 
         let at = self.at;
         let stack = self.stack_mut_of(&task.framework)?;
         let digest = status.label(IMAGE_DIGEST_LABEL).filter(|digest| is_digest(digest));
         stack.digests.entry(image).or_insert_with(|| digest.map(str::to_owned));
-        if let Some(notice) = &notice {
-            stack.record_progress(at, name, notice);
-        }
         if announces_check {
             stack.record_progress(at, name, IMAGE_CHECK_NOTICE);
         }
@@ -168,7 +164,6 @@ impl ApplyContext<'_> {
         let instance = Arc::make_mut(stack.service_mut(name)?.instances.get_mut(&task.spec.id)?);
         instance.has_run = true;
         instance.started_at = Some(at.now);
-        instance.has_anonymous_volumes = paths.is_some();
         instance.keeps_anonymous_volumes &= paths.is_some();
         Some(())
     }

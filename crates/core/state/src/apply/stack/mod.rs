@@ -1,7 +1,8 @@
 //! Stacks: changes by users (`change.rs`), steps of the scheduler (`step.rs`), and the effects of other
-//! commands on their instances (`instances.rs`), places (`places.rs`) and volumes (`volumes.rs`). This file
-//! has the operations on records that they share.
+//! commands on their instances (`instances.rs`), places (`places.rs`) and volumes (`volumes.rs`,
+//! `anonymous.rs`). This file has the operations on records that they share.
 
+mod anonymous;
 mod change;
 mod consent;
 mod instances;
@@ -47,6 +48,7 @@ impl ApplyContext<'_> {
 
     /// Stores a stack after a change or a step.
     fn put_stack(&mut self, mut stack: Stack) {
+        self.settle_anonymous_volumes(&mut stack);
         stack.version = self.epoch();
         let name = stack.name.clone();
         self.state.stacks.insert(name.clone(), Arc::new(stack));

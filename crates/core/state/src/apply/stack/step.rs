@@ -213,10 +213,6 @@ impl ApplyContext<'_> {
             Some(spec) if was_ready && !is_overdue => spec.shutdown_delay,
             _ => Millis::ZERO,
         };
-        if reason == StopReason::ScaledDown && instance.slot.number == 2 {
-            stack.warn_of_ephemeral_survivor(self.at, name);
-        }
-
         let kill_at = self.at.now.saturating_add(delay);
         let service = stack.service_mut(name).ok_or(UNKNOWN)?;
         Arc::make_mut(service.instances.get_mut(task).ok_or(UNKNOWN)?).retirement = Some((reason, kill_at));
@@ -385,7 +381,6 @@ impl ApplyContext<'_> {
             retirement: None,
             launched_at: self.at.now,
             keeps_anonymous_volumes,
-            has_anonymous_volumes: false,
             has_run: false,
             unhealthy_since: None,
             started_at: None,

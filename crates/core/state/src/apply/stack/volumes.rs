@@ -1,6 +1,6 @@
 //! Records where the volumes of stacks are.
 
-use mesarch_types::{AgentId, CommandStamp, data::VolumeId};
+use mesarch_types::{AgentId, data::VolumeId};
 
 use crate::{
     apply_context::ApplyContext,
@@ -152,39 +152,6 @@ impl ApplyContext<'_> {
             }
         }
     }
-
-    /// Records that an instance runs with anonymous volumes at `paths`. Returns a notice about the
-    /// consequences, unless the user has already received one.
-    pub(super) fn record_anonymous_volumes(
-        &mut self,
-        stack: &Stack,
-        service: &str,
-        instance: &Instance,
-        paths: &str,
-    ) -> Option<String> {
-        let spec =
-            stack.spec(service, instance.revision).filter(|spec| spec.template.may_keep_anonymous_volumes)?;
-        let id = stack.slot_volume(service);
-        if instance.keeps_anonymous_volumes && !spec.is_global && self.location(&id).is_none() {
-            self.set_location(stack, id, Location::Local(instance.agent.clone()));
-            let host = self.state.host_of(&instance.agent);
-            return Some(format!(
-                "keeps {paths} on {host}, so it stays there and stops first; `x-mesarch.ephemeral: true` lets it move without this data"
-            ));
-        }
-
-        let slot = stack.services.get(service)?.slots.get(&instance.slot)?;
-        let is_first = slot.revision.is_none() && slot.failures == 0;
-        match (instance.keeps_anonymous_volumes, instance.slot.number) {
-            (true, 1) if is_first && spec.is_global => {
-                Some(format!("keeps {paths} on each agent, so it stops first"))
-            }
-            (false, 2) if is_first => Some(format!(
-                "with several replicas, {paths} ends with each instance; mount a named volume to keep this data"
-            )),
-            _ => None,
-        }
-    }
 }
 
 impl Stack {
@@ -192,22 +159,5 @@ impl Stack {
     fn is_bound_by(&self, id: &VolumeId) -> bool {
         let specs = self.services.keys().filter_map(|name| self.current_spec(name));
         specs.flat_map(|spec| self.mounted_volumes(spec)).any(|(own, usage)| own == *id && usage.binds())
-    }
-
-    /// Adds an event if the instance that remains after scaling down has anonymous volumes that it does not
-    /// keep.
-    pub(super) fn warn_of_ephemeral_survivor(&mut self, at: CommandStamp, name: &str) {
-        let Some((service, spec)) = self.services.get(name).zip(self.current_spec(name)) else { return };
-        let loses_data = service.instances.values().any(|instance| {
-            instance.slot.number == 1 && instance.has_anonymous_volumes && !instance.keeps_anonymous_volumes
-        });
-        if loses_data && service.replicas == 1 && spec.template.may_keep_anonymous_volumes {
-            let text = format!(
-                "the remaining instance began as one of several, so its anonymous volumes end with it; \
-                 `mesarch service restart {}/{name}` starts one that keeps them",
-                self.name
-            );
-            self.record_progress(at, name, &text);
-        }
     }
 }

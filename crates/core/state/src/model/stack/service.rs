@@ -6,7 +6,7 @@ use mesarch_types::{AgentId, Millis, Resources, TaskId, WallMillis, cbor};
 use minicbor::{Decode, Encode};
 use serde::Serialize;
 
-use super::{Fingerprint, RunRequest, ServiceSpec};
+use super::{Fingerprint, Location, RunRequest, ServiceSpec};
 
 /// A service or job. The record outlasts its definition until its instances have ended.
 #[derive(Clone, Debug, Default, PartialEq, Encode, Decode)]
@@ -50,6 +50,9 @@ pub struct Service {
     /// The definition of a job that runs one command of `service run`. No revision has such a job.
     #[cbor(n(21), with = "cbor")]
     pub one_off: Option<Arc<ServiceSpec>>,
+    /// The newest copy of the first slot's anonymous volumes, as long as they do not bind it to an agent.
+    #[n(24)]
+    pub unbound_copy: Option<Location>,
 }
 
 impl Service {
@@ -231,9 +234,6 @@ pub struct Instance {
     /// True if its anonymous volumes outlast it. It becomes false when the instance reports that it has none.
     #[n(10)]
     pub keeps_anonymous_volumes: bool,
-    /// True if it has reported anonymous volumes.
-    #[n(20)]
-    pub has_anonymous_volumes: bool,
     /// True if the agent has reported TASK_RUNNING.
     #[n(11)]
     pub has_run: bool,

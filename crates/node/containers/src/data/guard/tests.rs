@@ -31,6 +31,7 @@ use crate::data::{
 use crate::{Container, ContainerKind, Ending, RunContainers, Running, Settings, Started};
 
 mod folders;
+mod slots;
 
 struct Machine {
     _dir: tempfile::TempDir,

@@ -1,0 +1,48 @@
+//! Tests of the anonymous volumes that a slot keeps from one instance to the next.
+
+use std::{fs, path::PathBuf, sync::Arc};
+
+use mesarch_types::data::{LOCAL_LABEL, UNBOUND_LABEL, VolumeId};
+
+use super::Machine;
+use crate::data::{Store, anonymous, directory, prepare};
+
+const BOUND: &[&str] = &[LOCAL_LABEL];
+const UNBOUND: &[&str] = &[LOCAL_LABEL, UNBOUND_LABEL];
+
+fn slot() -> VolumeId {
+    VolumeId::of_slot("shop", "db", 7)
+}
+
+/// The folder of the slot's volume at `/data`.
+fn folder(machine: &Machine) -> PathBuf {
+    directory::content(&directory::of_volume(&machine.settings, &anonymous::name(&slot(), "/data")))
+}
+
+/// Prepares a task with these labels, whose image has these VOLUMEs. Returns its anonymous volumes.
+async fn start(machine: &Machine, keys: &[&str], of_image: &[&str]) -> Result<Vec<String>, String> {
+    let slot = slot();
+    let labels: Vec<_> = keys.iter().map(|key| (*key, &slot)).collect();
+    let container = Arc::new(machine.container(&labels));
+    let of_image: Vec<_> = of_image.iter().map(ToString::to_string).collect();
+
+    let paths = anonymous::paths(&container, &of_image, &[]);
+    prepare(&container, Store::WorkDir, &paths, &of_image).await.map_err(|error| error.to_string())?;
+    Ok(paths)
+}
+
+#[tokio::test]
+async fn an_unbound_slot_starts_without_its_data() {
+    let machine = Machine::new();
+    machine.write(&slot(), &folder(&machine)).await;
+    fs::remove_dir_all(folder(&machine)).unwrap();
+
+    start(&machine, BOUND, &["/data"]).await.unwrap_err();
+    start(&machine, UNBOUND, &["/data"]).await.unwrap();
+    // The loss must not return as a refusal when the slot gets bound.
+    machine.write(&slot(), &folder(&machine)).await;
+
+    start(&machine, BOUND, &["/new"]).await.unwrap_err();
+    assert_eq!(start(&machine, UNBOUND, &["/new"]).await.unwrap(), ["/new"]);
+    assert!(folder(&machine).join("rows").exists());
+}
