@@ -229,6 +229,33 @@ case_a_change_that_puts_rows_at_risk_needs_consent() {
   lacks blog mesarch stack list
 }
 
+case_anonymous_volumes_outlast_scaling_down_and_an_image_without_them() {
+  set_up
+  busybox_root notes
+  mkdir notes/data
+  tar -C notes -c . | import_image 1 notes:1 'VOLUME /data'
+  tar -C notes -c . | import_image 1 notes:2
+  for version in 1 2; do engine 1 save --output "images/notes:$version.tar" "notes:$version"; done
+  write_stack <<'END'
+services:
+  docker: &notes
+    image: notes:${VERSION}
+    command: [sleep, "1000"]
+    restart: always
+    stop_grace_period: 1s
+    deploy: { replicas: 2, update_config: { monitor: 0s } }
+  runc: { <<: *notes, x-mesarch: { runtime: runc } }
+END
+  mesarch deactivate node2
+  deploy 1
+  mesarch reactivate node2
+  for service in docker runc; do mesarch exec --no-stdin "shop_$service.1" sh -c 'echo first >/data/note'; done
+
+  sed --in-place 's/replicas: 2/replicas: 1/' shop.yml
+  deploy 2
+  for service in docker runc; do prints first mesarch exec --no-stdin "shop_$service.1" cat /data/note; done
+}
+
 case_a_database_without_its_volume_waits_for_the_operator() {
   set_up
   write_stack <<'END'

@@ -212,6 +212,8 @@ async fn check_shared_roots(container: &Container) -> io::Result<()> {
 struct Layout {
     /// See [`HeldPath::user`].
     users: Vec<String>,
+    /// See [`Mark::volume_paths`].
+    volume_paths: Vec<String>,
     held: BTreeMap<VolumeId, Vec<(String, Source)>>,
 }
 
@@ -229,7 +231,7 @@ impl Layout {
         }
         let mut users = vec![slot.to_string()];
         users.extend(image_name(container).map(str::to_owned));
-        Self { users, held }
+        Self { users, volume_paths, held }
     }
 
     /// Fails if a source with files no longer holds its VOLUME. The caller has found a new, empty volume that
@@ -258,7 +260,11 @@ impl Layout {
     async fn record(self, volumes: &AgentVolumes) -> io::Result<()> {
         for (id, held) in self.held {
             let users = self.users.clone();
+            let volume_paths = self.volume_paths.clone();
             let change = move |mark: &mut Mark| {
+                if mark.id.kind() == VolumeKind::Slot {
+                    mark.volume_paths = volume_paths.into_iter().collect();
+                }
                 mark.held.retain(|earlier| !users.contains(&earlier.user));
                 for user in users {
                     let entry = |(path, source)| HeldPath { user: user.clone(), path, source };

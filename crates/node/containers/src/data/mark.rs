@@ -5,6 +5,7 @@
 //! make.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File, TryLockError},
     io::{self, ErrorKind, Write},
     path::{Path, PathBuf},
@@ -38,6 +39,8 @@ pub(super) struct Mark {
     pub(super) sources: Vec<MarkedSource>,
     /// The VOLUMEs that the volume held at the last start of each user. An operator's acceptance clears them.
     pub(super) held: Vec<HeldPath>,
+    /// For a slot, all VOLUMEs and anonymous volumes at its last start. They outlast an acceptance.
+    pub(super) volume_paths: BTreeSet<String>,
 }
 
 /// A container path at which a source has held a VOLUME.
@@ -182,7 +185,14 @@ impl MarkedSource {
 impl Mark {
     /// The mark of an unused volume. It has no sources.
     fn new(id: VolumeId) -> Self {
-        Self { id, stack: String::new(), role: String::new(), sources: Vec::new(), held: Vec::new() }
+        Self {
+            id,
+            stack: String::new(),
+            role: String::new(),
+            sources: Vec::new(),
+            held: Vec::new(),
+            volume_paths: BTreeSet::new(),
+        }
     }
 
     pub(super) fn find(&self, source: &Source) -> Option<&MarkedSource> {

@@ -23,7 +23,8 @@
 //!
 //! Files that are still there can be bypassed: a new image has its VOLUME at another path, or a mount has
 //! moved. The mark of every volume therefore also records the VOLUMEs that it holds. A start fails if it
-//! loses one with files, and gets a new, empty volume.
+//! loses one with files, and gets a new, empty volume. An image that only drops a VOLUME counts as still
+//! having it.
 //!
 //! One volume has several *sources* if it stands for the anonymous volumes of a slot, if a named volume binds
 //! its host path, or if its service has changed its runtime.

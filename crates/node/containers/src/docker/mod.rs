@@ -50,7 +50,7 @@ use crate::{
     cgroup::{Cgroup, RunGroups},
     container::unless_killed,
     data::{
-        self, Store,
+        self, Store, anonymous,
         seed::{self, SeedOwner},
     },
     environment::NVIDIA_DEVICES,
@@ -312,6 +312,8 @@ async fn start(
     volumes::add_agent_label(&mut request, description);
     let image_volumes =
         image_info.config.as_ref().and_then(|config| config.volumes.clone()).unwrap_or_default();
+    let image_volumes =
+        unless_killed(&mut signals, anonymous::with_earlier(description, &image_volumes)).await?;
     let anonymous_volumes = volumes::add_anonymous(&mut request, description, &image_volumes);
     let data_watch = unless_killed(
         &mut signals,

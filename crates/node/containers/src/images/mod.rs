@@ -118,10 +118,12 @@ impl Runtime for ImageRuntime {
             pulled.map_err(|error| with_advice(error, &container, name(image).unwrap_or_default()))?;
         let image_digest = image.digest.clone();
         let image_check = image.check.clone().map(Box::new);
-        let anonymous_volumes = anonymous_paths(&container, &image.config.volumes);
+        let image_volumes =
+            unless_killed(&mut signals, anonymous::with_earlier(&container, &image.config.volumes)).await?;
+        let anonymous_volumes = anonymous_paths(&container, &image_volumes);
         let watch = unless_killed(
             &mut signals,
-            data::prepare(&container, Store::WorkDir, &anonymous_volumes, &image.config.volumes),
+            data::prepare(&container, Store::WorkDir, &anonymous_volumes, &image_volumes),
         )
         .await?;
         let filled = async {

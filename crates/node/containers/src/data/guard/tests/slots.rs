@@ -5,7 +5,7 @@ use std::{fs, path::PathBuf, sync::Arc};
 use mesarch_types::data::{LOCAL_LABEL, UNBOUND_LABEL, VolumeId};
 
 use super::Machine;
-use crate::data::{Store, anonymous, directory, prepare};
+use crate::data::{Store, anonymous, directory, prepare, source::Source};
 
 const BOUND: &[&str] = &[LOCAL_LABEL];
 const UNBOUND: &[&str] = &[LOCAL_LABEL, UNBOUND_LABEL];
@@ -26,6 +26,7 @@ async fn start(machine: &Machine, keys: &[&str], of_image: &[&str]) -> Result<Ve
     let container = Arc::new(machine.container(&labels));
     let of_image: Vec<_> = of_image.iter().map(ToString::to_string).collect();
 
+    let of_image = anonymous::with_earlier(&container, &of_image).await.map_err(|error| error.to_string())?;
     let paths = anonymous::paths(&container, &of_image, &[]);
     prepare(&container, Store::WorkDir, &paths, &of_image).await.map_err(|error| error.to_string())?;
     Ok(paths)
@@ -45,4 +46,31 @@ async fn an_unbound_slot_starts_without_its_data() {
     start(&machine, BOUND, &["/new"]).await.unwrap_err();
     assert_eq!(start(&machine, UNBOUND, &["/new"]).await.unwrap(), ["/new"]);
     assert!(folder(&machine).join("rows").exists());
+}
+
+#[tokio::test]
+async fn an_image_without_a_volume_gets_the_data_until_it_is_deleted() {
+    let machine = Machine::new();
+    machine.write(&slot(), &folder(&machine)).await;
+    assert_eq!(start(&machine, BOUND, &[]).await.unwrap(), ["/data"]);
+
+    // An update to a VOLUME at another path fails, and is rolled back.
+    assert!(start(&machine, BOUND, &["/new"]).await.unwrap_err().contains("its data at /data"));
+    assert_eq!(start(&machine, BOUND, &[]).await.unwrap(), ["/data"]);
+
+    machine.volumes.accept(&slot()).await.unwrap();
+    assert_eq!(start(&machine, BOUND, &[]).await.unwrap(), ["/data"]);
+    assert!(start(&machine, &[], &[]).await.unwrap().is_empty(), "other slots and runs get nothing");
+
+    machine.delete(&slot()).await.unwrap();
+    assert!(start(&machine, BOUND, &[]).await.unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn data_that_was_copied_to_the_agent_needs_a_path() {
+    let machine = Machine::new();
+    let source = Source::Named(Store::WorkDir, anonymous::name(&slot(), "/data"));
+    machine.volumes.marks.update(&slot(), |mark| mark.entry(source).began_empty = false).await.unwrap();
+
+    assert!(start(&machine, BOUND, &[]).await.unwrap_err().contains("add their paths"));
 }
