@@ -317,7 +317,10 @@ pub enum CloseReason {
     TooLarge,
     #[error("the agent belongs to another cluster")]
     ForeignCluster,
-    #[error("the agent id belongs to another work directory; start with an empty one to join as a new agent")]
+    #[error(
+        "the agent id belongs to another work directory; to join as a new agent, choose \
+         another work directory, and keep this one, which may hold volumes"
+    )]
     WrongNonce,
     #[error("the agent already follows a newer leader")]
     StaleLeader,

@@ -159,7 +159,10 @@ pub enum SecurityError {
     LastAdmin,
     #[error("at most {max} {what} can exist; remove others first")]
     Full { what: &'static str, max: usize },
-    #[error("the key belongs to another agent; to join as a new one, empty the work directory")]
+    #[error(
+        "the key belongs to another agent; to join as a new one, choose \
+         another work directory, and keep this one, which may hold volumes"
+    )]
     KeyInUse,
     #[error(
         "the join token is wrong, was removed or has expired; `mesarch join-token create` prints a new one"

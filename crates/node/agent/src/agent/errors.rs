@@ -76,7 +76,7 @@ pub enum RunError {
     /// The masters at the configured addresses belong to another cluster than the work directory.
     #[error(
         "{work_dir} belongs to an agent of another cluster than the one at {masters}; use the masters of its own \
-         cluster, or an empty work directory to join this cluster as a new agent"
+         cluster, or join as a new agent with another work directory, and keep this one, which may hold volumes"
     )]
     OtherCluster {
         /// The work directory of this agent.
@@ -87,7 +87,8 @@ pub enum RunError {
     /// Another process runs as the same agent, because the work directory was copied.
     #[error(
         "{leader}, and this is {own}, whose work directory {work_dir} holds the same agent: one of them is a copy. Stop the \
-         copy; to have its machine join as a new agent, start it with an empty work directory"
+         copy; to have its machine join as a new agent, start it with \
+         another work directory, and keep this one, which may hold volumes"
     )]
     Copied {
         /// The work directory of this process, which is either the copy or the original.
@@ -105,8 +106,8 @@ pub enum RunError {
     ShutDown(Arc<str>),
     /// Same as [`RunError::ShutDown`], and the masters never accept this agent again.
     #[error(
-        "the masters shut this agent down: {0}. To have this machine join as a new agent, choose another work directory and give it a new \
-         token"
+        "the masters shut this agent down: {0}. To have this machine join as a new agent, give it a new token and \
+         another work directory, and keep this one, which may hold volumes"
     )]
     Gone(Arc<str>),
     /// The HTTP server failed.

@@ -80,7 +80,7 @@ async fn an_agent_of_another_cluster_ends_with_instructions() {
     });
     let text = agent.end().await.expect_err("it ends by itself").to_string();
     away.abort();
-    for part in [&*dir.path().display().to_string(), &address, "empty work directory"] {
+    for part in [&*dir.path().display().to_string(), &address, "may hold volumes"] {
         assert!(text.contains(part), "{part} in {text}");
     }
 }
@@ -98,7 +98,7 @@ async fn a_copied_agent_ends_with_instructions() {
     assert!(first.id == second.id && first.link < second.link, "{first:?} {second:?}");
     master.send_away(Status::already_exists("the same agent runs on node-7, port 5051")).await;
     let text = agent.end().await.expect_err("it ends by itself").to_string();
-    for part in [&*dir.path().display().to_string(), "node-7", "127.0.0.1, port", "empty work directory"] {
+    for part in [&*dir.path().display().to_string(), "node-7", "127.0.0.1, port", "may hold volumes"] {
         assert!(text.contains(part), "{part} in {text}");
     }
 }

@@ -135,7 +135,8 @@ pub enum CheckpointError {
     },
     /// The file is damaged.
     #[error(
-        "{path}: corrupt at byte {offset}: {what}; restore it, or remove the work directory to start as a new agent"
+        "{path}: corrupt at byte {offset}: {what}; restore it, or start a new agent with \
+         another work directory, and keep this one, which may hold volumes"
     )]
     Corrupt {
         /// Path of the file.
