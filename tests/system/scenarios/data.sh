@@ -263,6 +263,16 @@ services:
   named: { <<: *database, volumes: ["docker-data:/var/lib/postgresql/data"] }
 volumes: { docker-data: {} }
 END
+
+  : An engine without its socket may have the volume.
+  eventually test -e a2/meta/docker-engine
+  mv docker2.sock hidden.sock
+  mesarch deactivate node2
+  VERSION=1 mesarch stack deploy shop.yml --yes --detach
+  eventually prints 'node2 may have its data shop_docker-data' mesarch stack status shop
+  mv hidden.sock docker2.sock
+  eventually prints 'named ready node1' slots
+  mesarch reactivate node2
   create_databases named
 
   # A restored folder has files, but only the operator knows that they are the right ones.

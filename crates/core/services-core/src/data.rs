@@ -10,7 +10,10 @@ use mesarch_state::{
         stack::{Instance, Location, ServiceSpec, SlotId, Stack, VolumeUse},
     },
 };
-use mesarch_types::data::{LOCAL_LABEL, UNBOUND_LABEL, VolumeId, VolumeKind};
+use mesarch_types::{
+    AgentId,
+    data::{LOCAL_LABEL, UNBOUND_LABEL, VolumeId, VolumeKind},
+};
 
 use crate::context::{ServiceView, Target};
 
@@ -204,6 +207,19 @@ fn may_be_bound_by_image(stack: &Stack, name: &str) -> bool {
 
     let has_run = template(stable).is_some_and(|old| old.image_key == new.image_key);
     !has_run && !new.volumes.values().any(|usage| usage.binds())
+}
+
+/// Returns true if an agent does not answer, and a later one has its address.
+pub(crate) fn is_replaced(state: &State, id: &AgentId) -> bool {
+    let is_away = state.agent(id).is_none_or(|agent| !agent.is_present() || agent.silence.is_some());
+    if !is_away {
+        return false;
+    }
+
+    let Some(old) = state.remembered_agent(id) else { return false };
+    let has_same_address =
+        |new: &Agent| new.spec.hostname == old.spec.hostname && new.spec.port == old.spec.port;
+    state.agents().any(|new| has_same_address(new) && new.registered > old.registered)
 }
 
 /// Returns the agent for which the data of a slot waits after a restore.

@@ -115,6 +115,7 @@ pub(crate) fn explain_wait(view: &ServiceView<'_>, slot: SlotId) -> Option<Strin
         WaitReason::Unreachable => unheard_agent(view, target)
             .or_else(|| absent_data(view, target))
             .or_else(|| silent_agent(view, target)),
+        WaitReason::Survey => unanswered_survey(view, target),
         WaitReason::Volume => absent_data(view, target),
         WaitReason::VolumeMissing | WaitReason::VolumeCopies | WaitReason::VolumesApart => {
             conflict(view, target).or_else(|| unclear_data(view, target, reason))
@@ -220,7 +221,7 @@ fn absent_data(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
         format!("`mesarch stack volume assign {stack} {id} HOST` names another agent, but moves no data");
     // The advice to choose another agent would lose the data of an agent that can return.
     let problem = match state.agent(home) {
-        _ if is_replaced(state, home) => format!(
+        _ if data::is_replaced(state, home) => format!(
             "has a new agent; start the agent with its earlier work directory, or end the old instances on that machine and run \
              `mesarch stack volume assign {stack} {id} {}`",
             state.host_of(home)
@@ -237,17 +238,16 @@ fn absent_data(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
     Some(format!("its data {id} is on {}, which {problem}", state.host_of(home)))
 }
 
-/// Returns true if an agent does not answer, and a later one has its address.
-fn is_replaced(state: &State, id: &AgentId) -> bool {
-    let is_away = state.agent(id).is_none_or(|agent| !agent.is_present() || agent.silence.is_some());
-    if !is_away {
-        return false;
-    }
-
-    let Some(old) = state.remembered_agent(id) else { return false };
-    let has_same_address =
-        |new: &Agent| new.spec.hostname == old.spec.hostname && new.spec.port == old.spec.port;
-    state.agents().any(|new| has_same_address(new) && new.registered > old.registered)
+fn unanswered_survey(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
+    let Context { state, stack, .. } = view.context;
+    let volumes = data::slot_volumes(view, target);
+    let (id, agent) = volumes.iter().find_map(|(id, _)| stack.unanswered.get_key_value(id))?;
+    Some(format!(
+        "{} may have its data {id}, but that agent, its disk or its Docker Engine does not answer; repair \
+         it, or choose an agent with `mesarch stack volume assign {} {id} HOST`, and `--empty` for new data",
+        state.host_of(agent),
+        stack.name
+    ))
 }
 
 fn unheard_agent(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {

@@ -393,7 +393,6 @@ fn user_in_container(simulation: &Simulation, spec: &ServiceSpec) -> Option<Stri
 /// Says where each volume of a service is, or will be at the `end` of the simulation.
 fn data_notes(start: &Simulation, end: &State, stack: &Stack, name: &str, spec: &ServiceSpec) -> Vec<String> {
     let needs_anonymous = data::needs_anonymous_volumes(end, stack, name, spec, 1);
-    let silent = first_few(start.survey.silent.iter().map(|agent| start.state.host_of(agent)));
     let seeded = mounts::seeded(&spec.template);
 
     let mut notes = Vec::new();
@@ -413,6 +412,8 @@ fn data_notes(start: &Simulation, end: &State, stack: &Stack, name: &str, spec: 
             None => format!("its data {id} has no agent yet"),
         };
 
+        let silent =
+            first_few(start.survey.unanswered(&id).into_iter().map(|agent| start.state.host_of(agent)));
         let is_certain =
             silent.is_empty() || matches!(before, Some(Location::Local(_) | Location::Shared(_)));
         notes.push(if is_certain {

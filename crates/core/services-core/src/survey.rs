@@ -1,5 +1,8 @@
 //! Finds the data of volumes by asking the agents: before the first use, because it may be there from Docker
 //! Compose, and after a restore, because it may have moved since the backup.
+//!
+//! An agent that could not look may have the data, so the survey has no result without it. Only declared or
+//! known data waits for that: most images have no VOLUME, and one sick agent must not hold up their services.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,11 +11,14 @@ use mesarch_state::{
     command::{StepStack, SurveyResult},
     model::stack::{Location, Pause, Service, Stack, VolumeUse, WaitReason},
 };
-use mesarch_types::{AgentId, data::VolumeId};
+use mesarch_types::{
+    AgentId,
+    data::{VolumeId, VolumeKind},
+};
 
 use crate::{
     context::Context,
-    data::{possible_user, stack_volumes},
+    data::{is_replaced, possible_user, stack_volumes},
     orders::empty_step,
     unknown,
 };
@@ -39,6 +45,16 @@ pub struct Finding {
     pub is_in_use: bool,
     /// Equal for agents on one machine that see the same directory. May be empty.
     pub identity: String,
+    /// True if the agent could not look. The other fields then tell only what it remembers.
+    pub has_failed: bool,
+}
+
+impl Survey {
+    /// The agents that could not look for a volume.
+    pub(crate) fn unanswered(&self, id: &VolumeId) -> BTreeSet<&AgentId> {
+        let failed = self.findings.get(id).into_iter().flatten().filter(|(_, finding)| finding.has_failed);
+        self.silent.iter().chain(failed.map(|(agent, _)| agent)).collect()
+    }
 }
 
 /// The volumes of a stack that have no certain agent. Shared ones are among them, because further agents may
@@ -116,10 +132,11 @@ pub fn locate(state: &State, stack: &Stack, survey: &Survey) -> Option<StepStack
         }
 
         let known = location(state, &id);
-        let Some(result) = judge(state, known, usage, findings, &survey.silent) else { continue };
+        let result = judge(state, &id, usage, findings, &survey.unanswered(&id));
         let is_new = match &result {
             SurveyResult::Located(location) => known != Some(location),
             SurveyResult::Copies(agents) => stack.unlocated.get(&id) != Some(agents),
+            SurveyResult::Unanswered(agent) => stack.unanswered.get(&id) != Some(agent),
         };
         if is_new {
             volumes.push((id, result));
@@ -129,58 +146,71 @@ pub fn locate(state: &State, stack: &Stack, survey: &Survey) -> Option<StepStack
     if volumes.is_empty() { None } else { Some(StepStack { volumes, ..empty_step(stack) }) }
 }
 
-/// Derives the location of one volume from the findings.
-/// Returns `None` if the answer that matters is missing.
+/// Derives the location of one volume from the findings. The `silent` agents could not look for it.
 fn judge(
     state: &State,
-    known: Option<&Location>,
+    id: &VolumeId,
     usage: VolumeUse,
     findings: &BTreeMap<AgentId, Finding>,
-    silent: &BTreeSet<AgentId>,
-) -> Option<SurveyResult> {
+    silent: &BTreeSet<&AgentId>,
+) -> SurveyResult {
+    let known = location(state, id);
     let is_silent = |agent: &AgentId| silent.contains(agent) || state.unreachable_agent(agent).is_some();
     let sharing = findings.iter().filter(|(_, finding)| finding.is_shared);
     let mut shared: BTreeSet<_> = sharing.map(|(agent, _)| agent.clone()).collect();
     if let Some(Location::Shared(earlier)) = known {
         shared.extend(earlier.iter().filter(|agent| is_silent(agent)).cloned());
-        return Some(SurveyResult::Located(Location::Shared(shared)));
+        return SurveyResult::Located(Location::Shared(shared));
     }
 
     if usage == VolumeUse::Ephemeral {
         let is_local = shared.is_empty();
-        return Some(if is_local {
+        return if is_local {
             SurveyResult::Copies(Vec::new())
         } else {
             SurveyResult::Located(Location::Shared(shared))
-        });
+        };
     }
 
     let earlier = known.and_then(Location::agent);
     let copies = |test: fn(&Finding) -> bool| distinct_copies(state, findings, earlier, test);
-    let local = |agent: &AgentId| Some(SurveyResult::Located(Location::Local(agent.clone())));
+    let local = |agent: &AgentId| SurveyResult::Located(Location::Local(agent.clone()));
     // The copy that a task writes is the newest one.
     if let [agent] = &copies(|finding| finding.exists && finding.is_in_use)[..] {
         return local(agent);
     }
-    if earlier.is_some_and(is_silent) {
-        return None;
+    if let Some(agent) = earlier
+        && is_silent(agent)
+    {
+        return SurveyResult::Unanswered(agent.clone());
     }
 
     let mut with_data = copies(|finding| finding.has_data);
+    let is_data = id.kind() != VolumeKind::Slot || known.is_some() || !with_data.is_empty();
+    // A new agent on the same machine looks in place of the old one.
+    let may_answer = |agent: &AgentId| state.remembered_agent(agent).is_some() && !is_replaced(state, agent);
+    // Several copies need a choice, whatever further agents have.
+    if is_data
+        && with_data.len() < 2
+        && let Some(agent) = silent.iter().copied().find(|agent| may_answer(agent))
+    {
+        return SurveyResult::Unanswered(agent.clone());
+    }
+
     match (&with_data[..], shared.first()) {
-        ([], Some(_)) => Some(SurveyResult::Located(Location::Shared(shared))),
+        ([], Some(_)) => SurveyResult::Located(Location::Shared(shared)),
         ([agent], None) => local(agent),
         ([], None) => {
             let empty = copies(|finding| finding.exists);
             match (earlier, empty.first()) {
                 (Some(agent), _) if empty.contains(agent) => local(agent),
                 (_, Some(agent)) if usage == VolumeUse::External => local(agent),
-                _ => Some(SurveyResult::Copies(Vec::new())),
+                _ => SurveyResult::Copies(Vec::new()),
             }
         }
         (_, first_shared) => {
             with_data.extend(first_shared.cloned());
-            Some(SurveyResult::Copies(with_data))
+            SurveyResult::Copies(with_data)
         }
     }
 }

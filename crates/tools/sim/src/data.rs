@@ -80,7 +80,7 @@ impl World {
         let file_system = if is_shared { &self.shared_data } else { &host.data };
         let exists = file_system.contains_key(volume);
         let is_in_use = !host.writers(volume).is_empty();
-        let finding = Finding { exists, has_data: exists, is_shared, is_in_use, identity: String::new() };
+        let finding = Finding { exists, has_data: exists, is_shared, is_in_use, ..Finding::default() };
         (exists || is_shared).then_some(finding)
     }
 }

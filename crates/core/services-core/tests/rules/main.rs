@@ -19,5 +19,6 @@ mod rollouts;
 mod silence;
 mod stale_steps;
 mod stalls;
+mod surveys;
 mod volumes;
 mod zones;

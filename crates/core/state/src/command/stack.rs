@@ -172,6 +172,9 @@ pub enum SurveyResult {
     /// No agent or several agents have a copy.
     #[n(1)]
     Copies(#[n(0)] Vec<AgentId>),
+    /// This agent could not look, and may have the data.
+    #[n(2)]
+    Unanswered(#[n(0)] AgentId),
 }
 
 /// Moves, resizes or releases the place of a slot.

@@ -14,7 +14,10 @@ use std::{
     time::Duration,
 };
 
-use mesarch_containers::probe::{self, EngineUnreachable, PacketRules};
+use mesarch_containers::{
+    data::ENGINE_FILE,
+    probe::{self, EngineUnreachable, PacketRules},
+};
 use mesarch_types::AgentCondition::{
     self, EngineDiskFull, EngineHangs, EngineStopped, NoEngine, PacketRulesMissing, RemapsUsers,
 };
@@ -38,8 +41,6 @@ const ENGINE_PAUSE: Duration = Duration::from_secs(1);
 const THOROUGH_INTERVAL: Duration = Duration::from_secs(10);
 /// Pause between two probes of the packet rules.
 const RULES_PAUSE: Duration = Duration::from_secs(3);
-/// File that exists if an engine has ever answered. The remedy in `mesarch status` names it.
-const ENGINE_FILE: &str = "meta/docker-engine";
 /// File with the id of the last network whose packet rules the agent has seen.
 const RULES_FILE: &str = "meta/docker-packet-rules";
 

@@ -119,15 +119,16 @@ async fn answer(
     let volumes = AgentVolumes::new(snapshot.settings.clone());
     drop(snapshot);
 
-    let mut infos = if action == Action::List { volumes.list().await? } else { Vec::new() };
-    for text in &request.volumes {
-        let id = VolumeId::from(text.as_str());
+    let ids: Vec<_> = request.volumes.iter().map(|text| VolumeId::from(text.as_str())).collect();
+    let mut infos = match action {
+        Action::Inspect => volumes.survey(&ids).await?,
+        Action::List => volumes.list().await?,
+        Action::Accept | Action::Delete | Action::Pull => Vec::new(),
+    };
+    for id in ids {
         let failed = |verb: &str, error: io::Error| io::Error::other(format!("cannot {verb} {id}: {error}"));
         match action {
-            Action::Inspect => {
-                infos.push(volumes.inspect(&id).await.map_err(|error| failed("inspect", error))?)
-            }
-            Action::List | Action::Pull => {}
+            Action::Inspect | Action::List | Action::Pull => {}
             Action::Accept => {
                 volumes.accept(&id).await.map_err(|error| failed("accept", error))?;
                 tracing::info!(volume = %id, "accepted the present content of a volume as its data");
@@ -143,7 +144,8 @@ async fn answer(
         info.is_in_use = in_use.contains(&VolumeId::from(info.id.as_str()));
     }
     infos.retain(|info| {
-        action == Action::List || info.exists || info.had_files || info.is_shared || info.is_in_use
+        let has_trace = info.exists || info.had_files || info.is_shared || info.is_in_use;
+        action != Action::Inspect || has_trace || !info.error.is_empty()
     });
     Ok(infos)
 }

@@ -78,6 +78,9 @@ pub use self::source::AgentVolumes;
 pub(crate) use self::{guard::prepare, source::Store};
 use crate::{Container, ContainerKind};
 
+/// File in the work directory that exists if a Docker Engine has ever answered the agent. The remedy in
+/// `mesarch status` names it.
+pub const ENGINE_FILE: &str = "meta/docker-engine";
 /// Directory in the work directory with the marks, and with the named volumes without Docker.
 const DATA: &str = "data";
 /// Length of the hashes in names, in bytes.

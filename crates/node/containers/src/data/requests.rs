@@ -25,12 +25,13 @@ use crate::{
     process::boot,
 };
 
-/// Time for the looks at all volumes of a list. A volume that does not answer counts as one into which the
-/// agent cannot look.
+/// Time for the looks at all volumes of a survey.
+const SURVEY_WITHIN: Duration = Duration::from_millis(1200);
+/// Time for the looks at all volumes of a list.
 const LOOK_WITHIN: Duration = Duration::from_secs(2);
 /// Time for a whole list. Sizes that are not known by then are omitted.
 const MEASURE_WITHIN: Duration = Duration::from_millis(4500);
-/// Maximum number of volumes that a list reads at the same time.
+/// Maximum number of volumes that a request reads at the same time.
 const PARALLEL_MAX: usize = 16;
 
 impl AgentVolumes {
@@ -42,6 +43,20 @@ impl AgentVolumes {
         let mark = self.marks.get(id).await?;
         let contents = self.contents(&self.possible_sources(&mark).await?).await?;
         Ok(describe(&mark, &contents))
+    }
+
+    /// Describes volumes like [`inspect`](Self::inspect), but with an error for each failed look. A stopped
+    /// engine thus hides neither the host paths nor the marks.
+    ///
+    /// # Errors
+    /// Returns an error if the marks cannot be read.
+    pub async fn survey(&self, ids: &[VolumeId]) -> io::Result<Vec<VolumeInfo>> {
+        let deadline = Instant::now() + SURVEY_WITHIN;
+        let mut looks = Vec::new();
+        for id in ids {
+            looks.push(self.inspect_until(self.marks.get(id).await?, deadline));
+        }
+        Ok(stream::iter(looks).buffered(PARALLEL_MAX).collect().await)
     }
 
     /// Describes all volumes that instances have used here, with their sizes.
@@ -190,11 +205,21 @@ impl AgentVolumes {
         Ok(contents)
     }
 
-    async fn look_until(&self, mark: Mark, deadline: Instant) -> (Mark, Vec<Content>) {
-        let sources = marked_sources(&mark);
-        let contents = timeout_at(deadline.into(), self.contents(&sources)).await;
-        (mark, contents.ok().and_then(Result::ok).unwrap_or_else(|| vec![Content::opaque()]))
+    async fn inspect_until(&self, mark: Mark, deadline: Instant) -> VolumeInfo {
+        let info = until(deadline, self.inspect(&mark.id)).await;
+        info.unwrap_or_else(|error| describe_failure(&mark, &error))
     }
+
+    async fn look_until(&self, mark: Mark, deadline: Instant) -> (Mark, io::Result<Vec<Content>>) {
+        let sources = marked_sources(&mark);
+        let contents = until(deadline, self.contents(&sources)).await;
+        (mark, contents)
+    }
+}
+
+async fn until<T>(deadline: Instant, look: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    let result = timeout_at(deadline.into(), look).await;
+    result.map_err(|_| io::Error::other("a disk or the Docker Engine does not answer"))?
 }
 
 fn marked_sources(mark: &Mark) -> Vec<Source> {
@@ -237,7 +262,25 @@ fn describe(mark: &Mark, contents: &[Content]) -> VolumeInfo {
     }
 }
 
-async fn describe_with_size(mark: Mark, contents: Vec<Content>, deadline: Instant) -> VolumeInfo {
+/// Describes a volume by its mark alone.
+fn describe_failure(mark: &Mark, error: &io::Error) -> VolumeInfo {
+    let was_used = !mark.sources.is_empty();
+    VolumeInfo {
+        exists: was_used,
+        has_files: was_used,
+        stack: mark.stack.clone(),
+        role: mark.role.clone(),
+        error: error.to_string(),
+        ..describe(mark, &[])
+    }
+}
+
+async fn describe_with_size(mark: Mark, contents: io::Result<Vec<Content>>, deadline: Instant) -> VolumeInfo {
+    let contents = match contents {
+        Ok(contents) => contents,
+        Err(error) => return describe_failure(&mark, &error),
+    };
+
     let info = describe(&mark, &contents);
     let measured = timeout_at(deadline.into(), spawn_blocking(move || bytes(&contents, deadline))).await;
     let bytes = measured.ok().and_then(Result::ok).flatten();
@@ -255,4 +298,32 @@ fn bytes(contents: &[Content], deadline: Instant) -> Option<u64> {
         sum += if metadata.is_dir() { bytes_below(path, Some(deadline))? } else { metadata.len() };
     }
     Some(sum)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Settings, data::ENGINE_FILE};
+
+    #[tokio::test]
+    async fn an_engine_without_its_socket_may_have_volumes_if_it_has_ever_answered() {
+        let folder = tempfile::tempdir().unwrap();
+        let root = folder.path();
+        let settings = Settings {
+            work_dir: root.into(),
+            docker_socket: root.join("docker.sock"),
+            ..Settings::default()
+        };
+        let volumes = AgentVolumes::new(Arc::new(settings));
+        let named = VolumeId::from("data");
+        assert!(!volumes.inspect(&named).await.unwrap().exists);
+
+        fs::create_dir(root.join("meta")).unwrap();
+        fs::write(root.join(ENGINE_FILE), "").unwrap();
+        assert!(volumes.accept(&named).await.is_err());
+        assert_ne!(volumes.survey(&[named]).await.unwrap()[0].error, "");
+
+        let path = VolumeId::of_source("shop", root.to_str().unwrap());
+        assert!(volumes.inspect(&path).await.unwrap().exists);
+    }
 }

@@ -136,18 +136,41 @@ impl AgentVolumes {
         Self { marks: Marks::new(&settings.work_dir), settings, docker: OnceCell::new() }
     }
 
-    /// The connection to Docker; `None` if this agent has no Docker.
+    /// The connection to Docker; `None` if this agent has never had one.
     pub(super) async fn docker(&self) -> io::Result<Option<&DockerVolumes>> {
         let connect = || DockerVolumes::connect(&self.settings.docker_socket);
-        Ok(self.docker.get_or_try_init(connect).await?.as_ref())
+        let docker = self.docker.get_or_try_init(connect).await?.as_ref();
+
+        // A stopped engine removes its socket, but keeps its volumes.
+        let engine_file = self.settings.work_dir.join(super::ENGINE_FILE);
+        if docker.is_none() && blocking_at(&engine_file, Path::try_exists).await? {
+            return Err(self.unreachable_engine());
+        }
+        Ok(docker)
     }
 
     /// The connection to Docker, for a change.
     pub(super) async fn required_docker(&self) -> io::Result<&DockerVolumes> {
-        let socket = self.settings.docker_socket.display().to_string();
-        let missing =
-            || io::Error::other(format!("cannot reach the Docker Engine of this agent at {socket}"));
-        self.docker().await?.ok_or_else(missing)
+        self.docker().await?.ok_or_else(|| self.unreachable_engine())
+    }
+
+    fn unreachable_engine(&self) -> io::Error {
+        let socket = self.settings.docker_socket.display();
+        io::Error::other(format!("cannot reach the Docker Engine of this agent at {socket}"))
+    }
+
+    /// Fails if Docker's default directory has a volume. Its engine may have been stopped since before the
+    /// first start of this agent.
+    async fn check_no_trace(&self, name: &str) -> io::Result<()> {
+        if !self.settings.docker_socket.ends_with("run/docker.sock") {
+            return Ok(());
+        }
+
+        let directory = Path::new("/var/lib/docker/volumes").join(name);
+        if blocking_at(&directory, |directory| Ok(directory.exists())).await? {
+            return Err(self.unreachable_engine());
+        }
+        Ok(())
     }
 
     /// Looks at a source.
@@ -168,7 +191,10 @@ impl AgentVolumes {
     }
 
     async fn docker_content(&self, name: &str) -> io::Result<Content> {
-        let Some(docker) = self.docker().await? else { return Ok(Content::default()) };
+        let Some(docker) = self.docker().await? else {
+            self.check_no_trace(name).await?;
+            return Ok(Content::default());
+        };
         let Some(volume) = docker.find(name).await? else { return Ok(Content::default()) };
         let mut content = Content::opaque();
         // The paths of a remote daemon do not exist here.

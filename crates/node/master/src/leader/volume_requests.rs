@@ -116,6 +116,7 @@ impl<'a> VolumeClient<'a> {
                     is_shared: info.is_shared,
                     is_in_use: info.is_in_use,
                     identity: info.identity,
+                    has_failed: !info.error.is_empty(),
                 };
                 survey.findings.entry(volume).or_default().insert(agent.clone(), finding);
             }
@@ -234,8 +235,9 @@ fn validate(
 
     let mut infos = VolumeInfos::new();
     let mut bytes = 0;
-    for info in volumes {
-        let texts = [&info.identity, &info.stack, &info.role].map(String::len);
+    for mut info in volumes {
+        info.error = info.error[..info.error.floor_char_boundary(TEXT_BYTES_MAX)].to_owned();
+        let texts = [&info.identity, &info.stack, &info.role, &info.error].map(String::len);
         bytes += size_of::<VolumeInfo>() + info.id.len() + texts.iter().sum::<usize>();
         let has_long_text = texts.iter().any(|length| *length > TEXT_BYTES_MAX);
         if bytes > REPLY_BYTES_MAX || info.id.len() > VOLUME_ID_BYTES_MAX || has_long_text {

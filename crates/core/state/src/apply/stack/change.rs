@@ -193,6 +193,7 @@ impl ApplyContext<'_> {
             released: BTreeSet::new(),
             digests: BTreeMap::new(),
             unlocated: BTreeMap::new(),
+            unanswered: BTreeMap::new(),
         })
     }
 }
@@ -202,6 +203,7 @@ impl Stack {
         self.end_pause(at);
         // The user may have copied data to an agent.
         self.unlocated.clear();
+        self.unanswered.clear();
 
         let services = revision.services.clone();
         let is_rollback = revision.is_rollback;
@@ -465,6 +467,7 @@ impl State {
             stack.released.clear();
             stack.pause(at, Pause::Restore);
             stack.unlocated.clear();
+            stack.unanswered.clear();
             for service in stack.services.values_mut().map(Arc::make_mut) {
                 if let Some(Location::Local(agent)) = &service.unbound_copy {
                     service.unbound_copy = Some(Location::Restored(agent.clone()));

@@ -50,6 +50,7 @@ impl ApplyContext<'_> {
         let host = location.agent().map_or("the agents that share it", |agent| self.state.host_of(agent));
         stack.record_progress(self.at, "", &format!("volume {id} assigned to {host}"));
         stack.unlocated.remove(&id);
+        stack.unanswered.remove(&id);
         if let Some(volume) = self.state.volumes.get_mut(&id) {
             volume.must_exist = false;
         }
@@ -69,10 +70,15 @@ impl ApplyContext<'_> {
 
     /// Ignores the result for a volume that has got an agent meanwhile.
     pub(super) fn record_survey(&mut self, stack: &mut Stack, id: VolumeId, result: SurveyResult) {
+        stack.unanswered.remove(&id);
         match (self.location(&id), result) {
             (Some(Location::Planned(_) | Location::Local(_)), _) => {}
             (_, SurveyResult::Copies(agents)) => {
                 stack.unlocated.insert(id, agents);
+            }
+            (_, SurveyResult::Unanswered(agent)) => {
+                stack.unlocated.remove(&id);
+                stack.unanswered.insert(id, agent);
             }
             (_, SurveyResult::Located(location)) => {
                 stack.unlocated.remove(&id);

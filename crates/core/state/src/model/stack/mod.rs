@@ -112,6 +112,9 @@ pub struct Stack {
     /// copy: none or several.
     #[n(16)]
     pub unlocated: BTreeMap<VolumeId, Vec<AgentId>>,
+    /// The volumes whose survey has no result yet, each with an agent that could not look.
+    #[cbor(n(30), default, skip_if = "cbor::is_default")]
+    pub unanswered: BTreeMap<VolumeId, AgentId>,
 }
 
 /// Identifies a slot in the cluster: the names of its stack and of its service, and its id.

@@ -147,7 +147,9 @@ fn known_copies<'a>(
 }
 
 fn reported_state(info: &VolumeInfo) -> CopyState {
-    if info.had_files && !info.has_files {
+    if !info.error.is_empty() {
+        CopyState::NoAnswer
+    } else if info.had_files && !info.has_files {
         CopyState::Missing
     } else if info.is_shared {
         CopyState::Shared

@@ -193,6 +193,11 @@ pub(super) fn check_has_files(
     info: Option<&VolumeInfo>,
     accepts_empty: bool,
 ) -> Result<(), ApiError> {
+    if let Some(VolumeInfo { error, .. }) = info
+        && !error.is_empty()
+    {
+        return Err(ApiError::Conflict(format!("cannot assign {id}: {host} reports: {error}")));
+    }
     if !accepts_empty && !info.is_some_and(|info| info.has_files) {
         return Err(ApiError::Conflict(format!(
             "{id} has no files on {host}; copy the data there first, or add --empty to start without it"

@@ -39,7 +39,7 @@ States:
   missing       it had files, and has none now; no instance starts until they return, or until `assign --empty`
   shared        several agents reach it
   not created   no instance has used it yet
-  no answer     its agent does not answer
+  no answer     its agent, the disk or the Docker Engine does not answer
   agent gone    its agent was removed for good";
 
 const ASSIGN_EXAMPLES: &str = "\
@@ -241,7 +241,8 @@ fn check_removable(copy: &VolumeCopy) -> Result<()> {
             "{name} is in use on {hostname}; remove its services or scale them to 0, or choose another copy with --agent"
         ),
         State::NoAnswer => bail!(
-            "{name} is on {hostname}, which does not answer; wait for the agent, or give it up with `mesarch gone`"
+            "{name} is on {hostname}, whose agent, disk or Docker Engine does not answer; repair that, or give \
+             up the agent with `mesarch gone`"
         ),
         _ if copy.agent_id.is_empty() => bail!("no instance has used {name} yet"),
         _ => Ok(()),
