@@ -34,6 +34,10 @@ pub const ANONYMOUS_VOLUME_LABEL: &str = "mesarch.anonymous_volume";
 /// absent if there are none.
 pub const ANONYMOUS_VOLUMES_LABEL: &str = "mesarch.anonymous_volumes";
 
+/// The command that an agent names when it refuses a start to protect data. The masters tell such a refusal
+/// from other failed starts by this text.
+pub const ASSIGN_COMMAND: &str = "mesarch stack volume assign";
+
 /// The host paths that belong to the machine, with everything below them.
 const SYSTEM_PATHS: [&str; 14] = [
     "/dev",

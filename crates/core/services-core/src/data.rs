@@ -127,6 +127,23 @@ pub(crate) fn is_only_shared_writer(view: &ServiceView<'_>, instance: &Instance)
     is_single && spec.template.writes_data && has_shared_data
 }
 
+/// Returns the agent that has refused a slot whose data is all shared, and one of these volumes. The slot
+/// stays there, because an agent that has never seen the data would start it without the data.
+pub(crate) fn refusal<'a>(view: &ServiceView<'a>, target: Target<'_>) -> Option<(&'a AgentId, VolumeId)> {
+    let agent = view.service.refused_by.as_ref()?;
+    let location = |id: &VolumeId| view.context.state.volume(id).map(|volume| &volume.location);
+    let has_local_data =
+        slot_volumes(view, target).iter().any(|(id, _)| location(id).and_then(Location::agent).is_some());
+    if target.id.number != 1 || has_local_data {
+        return None;
+    }
+
+    let (id, _) = view.context.stack.mounted_volumes(target.spec).find(|(id, usage)| {
+        *usage == VolumeUse::Shared || matches!(location(id), Some(Location::Shared(_)))
+    })?;
+    Some((agent, id))
+}
+
 /// The volumes with a location, and those of network file systems, that a slot uses.
 fn used_volumes(
     state: &State,

@@ -116,7 +116,7 @@ pub(crate) fn explain_wait(view: &ServiceView<'_>, slot: SlotId) -> Option<Strin
             .or_else(|| absent_data(view, target))
             .or_else(|| silent_agent(view, target)),
         WaitReason::Survey => unanswered_survey(view, target),
-        WaitReason::Volume => absent_data(view, target),
+        WaitReason::Volume => refused_data(view, target).or_else(|| absent_data(view, target)),
         WaitReason::VolumeMissing | WaitReason::VolumeCopies | WaitReason::VolumesApart => {
             conflict(view, target).or_else(|| unclear_data(view, target, reason))
         }
@@ -236,6 +236,16 @@ fn absent_data(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
         _ => absence(state, home).unwrap_or_else(|| "offers nothing to the role of the stack".to_owned()),
     };
     Some(format!("its data {id} is on {}, which {problem}", state.host_of(home)))
+}
+
+fn refused_data(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
+    let (agent, id) = data::refusal(view, target)?;
+    Some(format!(
+        "{} has refused to start it without its data, and cannot check again now; correct the cause in the \
+         events, and allow other agents with `mesarch stack volume assign {} {id} HOST`",
+        view.context.state.host_of(agent),
+        view.context.stack.name
+    ))
 }
 
 fn unanswered_survey(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {

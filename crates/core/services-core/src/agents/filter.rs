@@ -103,6 +103,11 @@ fn agents_with_data<'p>(
         allowed = Some(agents);
     }
 
+    if let Some((agent, _)) = data::refusal(view, target) {
+        let reaches_data = allowed.is_none_or(|allowed| allowed.contains(agent));
+        return if reaches_data { Ok(Some(BTreeSet::from([agent]))) } else { Err(WaitReason::Volume) };
+    }
+
     // A new volume goes to the agent that has the data of a companion.
     let companion_agent = companions
         .iter()

@@ -129,6 +129,7 @@ fn is_interchangeable(view: &ServiceView<'_>, target: Target<'_>) -> bool {
     target.slot.place.is_none()
         && target.slot.agent.is_none()
         && !data::slot_needs_anonymous_volumes(view, target)
+        && data::refusal(view, target).is_none()
 }
 
 /// Fails if the results of earlier requests make a slot wait.
@@ -332,7 +333,8 @@ fn candidates<'a>(
 ) -> Result<Vec<&'a Agent>, WaitReason> {
     let target = request.target;
     let eligible = || filter::eligible(view, target, &supply.planned);
-    let agents = if target.slot.agent.is_none() && data::slot_volumes(view, target).is_empty() {
+    let has_agent = target.slot.agent.is_some() || data::refusal(view, target).is_some();
+    let agents = if !has_agent && data::slot_volumes(view, target).is_empty() {
         chosen.eligible.entry(target.revision).or_insert_with(eligible).clone()?
     } else {
         eligible()?

@@ -1,16 +1,20 @@
 //! Agents that cannot look for data, that refuse it, or that have a further copy.
 
+use mesarch_proto::mesos::v1::TaskStatus;
 use mesarch_services_core::Finding;
 use mesarch_state::{
     Command,
-    command::{MarkAgentGone, StackChange},
+    command::{MarkAgentGone, RecordUpdates, StackChange, StatusUpdate},
+    model::stack::Location,
 };
+use mesarch_types::{Reason, Source, TaskState, UpdateUuid, data::ASSIGN_COMMAND};
+use prost::Message;
 use serde_json::json;
 
 use crate::{
     agents::restore,
     cluster::*,
-    data::{db, files, moved_after_backup},
+    data::{PATH, db, files, moved_after_backup, shared, with_path},
 };
 
 fn failed() -> Finding {
@@ -59,4 +63,50 @@ fn rule_19_the_copy_in_the_backup_does_not_win_against_an_agent_that_could_not_l
 
     assert_eq!(cluster.change(StackChange::Resume).run(60), [""; 0]);
     assert_eq!(cluster.stack().unanswered[&"data".into()], cluster.agents[1]);
+}
+
+/// Fails the start of `db` with a message, and runs until the next attempt.
+fn fail_start(cluster: &mut Cluster, message: &str) {
+    let task = cluster.task("db");
+    let status = TaskStatus { message: Some(message.to_owned()), ..TaskStatus::default() };
+    let update = StatusUpdate {
+        framework: task.framework,
+        task: task.spec.id,
+        launch: task.launch,
+        status: status.encode_to_vec().into(),
+        state: TaskState::Failed,
+        latest: TaskState::Failed,
+        uuid: UpdateUuid([1; 16]),
+        source: Source::Executor,
+        reason: Some(Reason::ContainerLaunchFailed),
+    };
+    cluster.apply(Command::RecordUpdates(RecordUpdates { agent: task.agent, updates: vec![update] }));
+    cluster.run(30);
+}
+
+#[test]
+fn rule_12_after_a_refusal_the_agents_are_asked_again() {
+    let mut cluster = Cluster::new(2);
+    cluster.deploy(&[with_volume(db("mute"))]).run(1);
+    let host = cluster.host_of("db");
+
+    fail_start(cluster.finds("data", host, files()), ASSIGN_COMMAND);
+    assert_eq!(cluster.host_of("db"), host);
+}
+
+#[test]
+fn rule_12_a_slot_with_shared_data_stays_on_the_agent_that_refused_it_until_an_assignment() {
+    let mut cluster = Cluster::new(2);
+    cluster.finds(PATH, 0, shared()).finds(PATH, 1, shared());
+    cluster.deploy(&[with_path("RW", "/srv/db", db("mute"))]).run(1);
+    let host = cluster.host_of("db");
+
+    for message in [ASSIGN_COMMAND, "the registry is down"] {
+        fail_start(&mut cluster, message);
+        assert_eq!(cluster.host_of("db"), host);
+    }
+
+    let everywhere = Location::Shared(cluster.agents.iter().cloned().collect());
+    fail_start(cluster.change(StackChange::AssignVolume(PATH.into(), everywhere)), "the registry is down");
+    assert_ne!(cluster.host_of("db"), host);
 }

@@ -388,7 +388,7 @@ fn refusal(
 
 fn assign_command(stack: &str, id: &VolumeId) -> String {
     let argument = if id.as_str().len() <= SHOWN_BYTES_MAX { id.as_str() } else { "VOLUME" };
-    format!("mesarch stack volume assign {stack} {argument} HOST")
+    format!("{} {stack} {argument} HOST", mesarch_types::data::ASSIGN_COMMAND)
 }
 
 fn describe_loss(loss: Loss, id: &str, assign: &str) -> String {

@@ -53,6 +53,7 @@ pub(super) const TARGETS: &[Target] = &[
             "jobs::a_one_off",
             "places::rule_4_a_rollback",
             "stale_steps::",
+            "surveys::",
             "volumes::",
         ],
         functions: &[
@@ -62,7 +63,8 @@ pub(super) const TARGETS: &[Target] = &[
             (
                 "apply/stack/volumes.rs",
                 "assign_volume forget_volume record_survey plan_volumes may_use_on planned_volumes \
-                 confirm_volumes record_use unplan_volumes is_bound_by",
+                 confirm_volumes record_use unplan_volumes is_bound_by \
+                 record_refusal",
             ),
             ("model/stack/definition.rs", "is_always_stop_first"),
             ("model/stack/volume.rs", "admits"),
@@ -73,7 +75,7 @@ pub(super) const TARGETS: &[Target] = &[
         group: "core",
         name: "services-core",
         programs: &["--test=rules"],
-        tests: &["agents::", "conditions::", "consent::", "data::", "health::", "silence::", "volumes::"],
+        tests: &["agents::", "conditions::", "consent::", "data::", "health::", "silence::", "surveys::", "volumes::"],
         functions: &[
             ("agents/filter.rs", "agents_with_data"),
             ("classify.rs", "must_leave awaits_return start excludes_successor"),

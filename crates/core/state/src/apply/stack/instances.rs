@@ -7,7 +7,8 @@ use std::{collections::BTreeSet, sync::Arc};
 use mesarch_proto::fields;
 use mesarch_types::{
     AgentId, CHECK_OF_IMAGE, CHECK_OF_PORTS, CHOSEN_CHECK_LABEL, CommandStamp, FrameworkId,
-    IMAGE_DIGEST_LABEL, Millis, Reason, TaskState, data::ANONYMOUS_VOLUMES_LABEL,
+    IMAGE_DIGEST_LABEL, Millis, Reason, TaskState,
+    data::{ANONYMOUS_VOLUMES_LABEL, ASSIGN_COMMAND},
 };
 
 use super::stalls;
@@ -146,6 +147,7 @@ impl ApplyContext<'_> {
         self.record_use(&stack, name, instance);
         let announces_check = status.label(CHOSEN_CHECK_LABEL) == Some(CHECK_OF_IMAGE)
             && stack.services.get(name)?.is_first_start(instance);
+        let is_first_slot = instance.slot == SlotId { run: 0, number: 1 };
         let image = stack.spec(name, instance.revision)?.template.image_key;
         // Otherwise the change would copy the stack.
         drop(stack);
@@ -157,6 +159,9 @@ impl ApplyContext<'_> {
         let stack = self.stack_mut_of(&task.framework)?;
         let digest = status.label(IMAGE_DIGEST_LABEL).filter(|digest| is_digest(digest));
         stack.digests.entry(image).or_insert_with(|| digest.map(str::to_owned));
+        if is_first_slot {
+            stack.service_mut(name)?.refused_by = None;
+        }
         if announces_check {
             stack.record_progress(at, name, IMAGE_CHECK_NOTICE);
         }
@@ -271,6 +276,9 @@ impl Stack {
         let (name, instance) = self.instance(id).map(|(name, instance)| (name, instance.clone()))?;
         let spec = self.current_spec(name).cloned();
         let failure = self.describe_failure(name, &instance, task);
+        if is_failed_start(&instance, task) && failure.contains(ASSIGN_COMMAND) {
+            self.record_refusal(name, &instance);
+        }
 
         let service = self.service_mut(name)?;
         service.instances.remove(id);

@@ -6,7 +6,7 @@ use crate::{
     apply_context::ApplyContext,
     change::Change,
     command::{ForgetVolume, SurveyResult},
-    model::stack::{Instance, Location, ServiceSpec, Stack, Volume, VolumeUse},
+    model::stack::{Instance, Location, ServiceSpec, SlotId, Stack, Volume, VolumeUse},
     outcome::{Outcome, StackError},
 };
 
@@ -37,10 +37,11 @@ impl ApplyContext<'_> {
         id: VolumeId,
         location: Location,
     ) -> Result<(), StackError> {
-        let is_used = stack.services.keys().any(|name| {
+        let mut users: Vec<_> = stack.services.keys().cloned().collect();
+        users.retain(|name| {
             stack.current_spec(name).is_some_and(|spec| stack.volumes_of(name, spec).any(|own| own == id))
         });
-        if !is_used {
+        if users.is_empty() {
             return Err(StackError::Unknown("volume", id.to_string()));
         }
         if let Some(agent) = location.agent().filter(|agent| self.state.agent(agent).is_none()) {
@@ -55,6 +56,11 @@ impl ApplyContext<'_> {
             volume.must_exist = false;
         }
         self.set_location(stack, id, location);
+        for name in users {
+            if let Some(service) = stack.service_mut(&name) {
+                service.refused_by = None;
+            }
+        }
 
         // Other stacks may use the volume too.
         self.changes.extend(self.state.stacks.keys().cloned().map(Change::Stack));
@@ -161,6 +167,19 @@ impl ApplyContext<'_> {
 }
 
 impl Stack {
+    /// Records that an agent has refused an instance to protect data. That agent knows more than the last
+    /// survey has found, so the next start needs a new one.
+    pub(super) fn record_refusal(&mut self, name: &str, instance: &Instance) {
+        let spec = self.spec(name, instance.revision);
+        let volumes: Vec<_> = spec.into_iter().flat_map(|spec| self.volumes_of(name, spec)).collect();
+        self.unlocated.retain(|id, _| !volumes.contains(id));
+
+        let is_first_slot = instance.slot == SlotId { run: 0, number: 1 };
+        if is_first_slot && let Some(service) = self.service_mut(name) {
+            service.refused_by = Some(instance.agent.clone());
+        }
+    }
+
     /// Returns true if a definition in force needs the local data of a volume.
     fn is_bound_by(&self, id: &VolumeId) -> bool {
         let specs = self.services.keys().filter_map(|name| self.current_spec(name));

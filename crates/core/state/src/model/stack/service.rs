@@ -44,6 +44,10 @@ pub struct Service {
     /// The newest templates with which a run has succeeded. The last one needs no further run.
     #[n(10)]
     pub succeeded: Vec<Fingerprint>,
+    /// The agent that has refused to start the first slot, in order to protect data. A start of that slot or
+    /// an assignment clears it.
+    #[n(30)]
+    pub refused_by: Option<AgentId>,
     /// True after `service stop`. The service then has no slots.
     #[cbor(n(20), default, skip_if = "cbor::is_default")]
     pub is_stopped: bool,

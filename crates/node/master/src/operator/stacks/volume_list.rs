@@ -27,7 +27,14 @@ pub(super) struct VolumeUser<'a> {
 impl VolumeUser<'_> {
     /// Returns true if the masters choose the agents on which this service finds the data.
     pub(super) fn needs_location(&self) -> bool {
-        !self.is_global && self.usage != Some(VolumeUse::Shared)
+        let is_refused =
+            self.stack.services.get(self.service).is_some_and(|service| service.refused_by.is_some());
+        !self.is_global && (is_refused || !self.declares_shared())
+    }
+
+    /// Returns true if the definition itself names a network file system or a driver.
+    pub(super) fn declares_shared(&self) -> bool {
+        self.usage == Some(VolumeUse::Shared)
     }
 
     /// Returns the name of the service, with its stack unless that is the `owner` of the volume.
@@ -101,7 +108,7 @@ pub(super) fn merge(
         let is_elsewhere = matches!(location, Some(Location::Local(recorded)) if Some(recorded) != agent);
         let own_users: Vec<_> = all_users.iter().filter(|user| user.is_global || !is_elsewhere).collect();
         let is_shared = matches!(location, Some(Location::Shared(_)))
-            || all_users.iter().any(|user| user.usage == Some(VolumeUse::Shared));
+            || all_users.iter().any(VolumeUser::declares_shared);
         let copy_state = match (agent, info) {
             (_, Some(info)) if is_elsewhere && own_users.is_empty() && !info.is_in_use => CopyState::OldCopy,
             (_, Some(info)) => reported_state(info),

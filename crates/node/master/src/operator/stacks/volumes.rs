@@ -72,8 +72,7 @@ impl Operator<'_> {
         accepts_empty: bool,
     ) -> Result<Option<Location>, ApiError> {
         let name = &stack.name;
-        let users = volume_users([stack]).remove(id);
-        let Some(needs_location) = users.map(|users| users.iter().any(VolumeUser::needs_location)) else {
+        let Some(users) = volume_users([stack]).remove(id) else {
             return Err(ApiError::NotFound(format!("no service of {name} uses the volume {id}")));
         };
 
@@ -87,7 +86,7 @@ impl Operator<'_> {
 
         check_not_revoked(&self.context.caller)?;
         self.volume_client().ask(agent, Action::Accept, &volumes).await.map_err(failed)?;
-        if !needs_location {
+        if !users.iter().any(VolumeUser::needs_location) {
             self.note("accept_volume", format!("{id} on {host}"), Default::default()).await;
             return Ok(None);
         }
@@ -96,7 +95,8 @@ impl Operator<'_> {
             Some(Location::Shared(agents)) => agents.clone(),
             _ => BTreeSet::new(),
         };
-        let is_shared = info.map_or(sharing.contains(agent), |info| info.is_shared);
+        let is_shared = users.iter().any(VolumeUser::declares_shared)
+            || info.map_or(sharing.contains(agent), |info| info.is_shared);
         if !is_shared {
             return Ok(Some(Location::Local(agent.clone())));
         }
