@@ -350,6 +350,14 @@ groups:
           summary: 'A job of the stack {{ $labels.stack }} did not start at its scheduled time'
           runbook: ops/docs/reference/alerts.md#mesarchrunmissed
 
+      - alert: MesarchDataConflict
+        expr: max by (job, stack, role) (max_over_time(mesarch_cluster_stack_problem{code="data_conflict"}[1m]))
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Data of the stack {{ $labels.stack }} has several copies, and needs a choice'
+          runbook: ops/docs/reference/alerts.md#mesarchdataconflict
+
       - alert: MesarchRedundancyLost
         expr: max by (job, stack, role) (max_over_time(mesarch_cluster_stack_problem{code="redundancy_lost"}[1m]))
         for: 30m

@@ -390,6 +390,15 @@ tests:
     promql_expr_test:
       - {expr: 'count(ALERTS{alertname="MesarchRunMissed",alertstate="firing"})', eval_time: 60m, exp_samples: [{value: 1}]}
 
+  - name: MesarchDataConflict
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_cluster_stack_problem{job="m",instance="a",stack="s",role="r",code="data_conflict"}', values: _x60 1x120}
+      - {series: 'mesarch_cluster_stack_problem{job="m",instance="a",stack="t",role="r",code="other"}', values: 1x180}
+    alert_rule_test: [{alertname: MesarchDataConflict, eval_time: 61m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchDataConflict",alertstate="firing"})', eval_time: 62m, exp_samples: [{value: 1}]}
+
   - name: MesarchRedundancyLost
     interval: 1m
     input_series:

@@ -1,6 +1,6 @@
 //! Alerts about stacks.
 
-use std::{fs, time::UNIX_EPOCH};
+use std::{fs, os::unix::fs::symlink, time::UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use mesarch_testkit::{Cluster, FaultyHost, Settings};
@@ -78,6 +78,45 @@ async fn alerts_name_the_stacks_that_fail_miss_a_run_or_were_restored() -> Resul
         cluster.restore_master(0, &backup)
     };
     prometheus.expect(&[r#"MesarchStackPaused,stack="good""#], restore).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system: needs Prometheus"]
+async fn an_alert_names_the_stack_whose_data_has_a_further_copy() -> Result<()> {
+    let cluster = Cluster::start(1, 2, Settings::default()).await?;
+    let prometheus = Prometheus::watching(&cluster).await?;
+    let master = &cluster.addresses()[0];
+    let agents = run(master, &["get", "agents", "-o", "name"]).await?.out;
+    let chosen = agents.lines().next().context("no agent is listed")?;
+    let assign = ["stack", "volume", "assign", "shop", "data", chosen, "--yes"];
+    let list = ["stack", "volume", "list"];
+
+    let file = cluster.dir().join("compose.yml");
+    let service = "image: db, volumes: ['data:/data'], deploy: { replicas: 0 }";
+    fs::write(&file, format!("name: shop\nservices:\n  db: {{ {service} }}\nvolumes:\n  data:\n"))?;
+    let deployed = run(master, &["stack", "deploy", &file.display().to_string()]).await?;
+    ensure!(deployed.status == 0, "{deployed:?}");
+
+    for index in [0, 1] {
+        let content = cluster.work_dir(index).join("data/volumes/shop_data/content");
+        fs::create_dir_all(&content)?;
+        fs::write(content.join("rows"), "1")?;
+    }
+    let assigned = run(master, &assign).await?;
+    ensure!(assigned.status == 0, "{assigned:?}");
+
+    // With the marks of the chosen agent, the other one seems to have used its copy too.
+    let cause = async {
+        let mut marks = [0, 1].map(|index| cluster.work_dir(index).join("data/marks"));
+        marks.sort_by_key(|path| path.exists());
+        anyhow::Ok(symlink(&marks[1], &marks[0])?)
+    };
+    prometheus.expect(&[r#"MesarchDataConflict,stack="shop""#], cause).await?;
+    ensure!(run(master, &list).await?.out.contains("conflict"));
+
+    run(master, &assign).await?;
+    ensure!(run(master, &list).await?.out.contains("old copy"));
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -4,7 +4,8 @@
 //!
 //! - [`compile`] checks a definition, and fills in its defaults. [`decompile()`] is its inverse.
 //! - [`decide`] returns the next step of one stack. [`explain()`] says why a slot waits.
-//! - [`locate`] turns the answers of agents into the locations of volumes.
+//! - [`locate`] turns the answers of agents into the locations of volumes, and [`find_conflicts`] into their
+//!   further copies.
 //! - [`plan()`] repeats `decide` on a [`Simulation`] to predict the effect of a change.
 //! - [`RouteIndex`] has the table of each agent's forwarder. [`ready_instances`] and [`traefik`] serve
 //!   discovery.
@@ -96,7 +97,7 @@ pub use replacement::restart_time;
 pub use routes::{Affected, RouteFeed, RouteIndex, StackRoutes, overfull_networks};
 pub use schedule::next_run;
 pub use simulation::Simulation;
-pub use survey::{Finding, Survey, locate, unlocated_volumes};
+pub use survey::{Finding, Survey, find_conflicts, locate, unlocated_volumes};
 pub use task::pull_task;
 pub use template::{has_own_network, is_memory_limited, template_task, uses_service_dns};
 pub use unknown::end_conflict;

@@ -137,6 +137,7 @@ pub fn locate(state: &State, stack: &Stack, survey: &Survey) -> Option<StepStack
             SurveyResult::Located(location) => known != Some(location),
             SurveyResult::Copies(agents) => stack.unlocated.get(&id) != Some(agents),
             SurveyResult::Unanswered(agent) => stack.unanswered.get(&id) != Some(agent),
+            SurveyResult::Conflicts(_) => true,
         };
         if is_new {
             volumes.push((id, result));
@@ -144,6 +145,39 @@ pub fn locate(state: &State, stack: &Stack, survey: &Survey) -> Option<StepStack
     }
 
     if volumes.is_empty() { None } else { Some(StepStack { volumes, ..empty_step(stack) }) }
+}
+
+/// Returns the step that records the further copies of located volumes; `None` if they are not new. `used`
+/// has a finding for each copy that an instance has used.
+pub fn find_conflicts(state: &State, stack: &Stack, used: &Survey) -> Option<StepStack> {
+    let mut volumes = Vec::new();
+    for id in stack_volumes(state, stack).into_keys() {
+        let Some(volume) = state.volume(&id) else { continue };
+        if !matches!(volume.location, Location::Local(_)) {
+            continue;
+        }
+
+        let reported = used.findings.get(&id).into_iter().flat_map(BTreeMap::keys);
+        let copies = reported.chain(volume.conflicts.intersection(&used.silent));
+        let mut conflicts: BTreeSet<_> =
+            copies.filter(|agent| volume.conflicts_with(agent)).cloned().collect();
+        if !conflicts.is_empty() && has_global_user(state, &id) {
+            conflicts.clear();
+        }
+        if conflicts != volume.conflicts {
+            volumes.push((id, SurveyResult::Conflicts(conflicts.into_iter().collect())));
+        }
+    }
+
+    if volumes.is_empty() { None } else { Some(StepStack { volumes, ..empty_step(stack) }) }
+}
+
+/// Returns true if a service has a copy of its own on each agent.
+fn has_global_user(state: &State, id: &VolumeId) -> bool {
+    state.stacks().any(|stack| {
+        let specs = stack.services.keys().filter_map(|name| stack.current_spec(name));
+        specs.filter(|spec| spec.is_global).any(|spec| stack.mounted_volumes(spec).any(|(own, _)| own == *id))
+    })
 }
 
 /// Derives the location of one volume from the findings. The `silent` agents could not look for it.

@@ -1,7 +1,7 @@
 //! Agents that cannot look for data, that refuse it, or that have a further copy.
 
 use mesarch_proto::mesos::v1::TaskStatus;
-use mesarch_services_core::Finding;
+use mesarch_services_core::{Finding, find_conflicts};
 use mesarch_state::{
     Command,
     command::{MarkAgentGone, RecordUpdates, StackChange, StatusUpdate},
@@ -109,4 +109,37 @@ fn rule_12_a_slot_with_shared_data_stays_on_the_agent_that_refused_it_until_an_a
     let everywhere = Location::Shared(cluster.agents.iter().cloned().collect());
     fail_start(cluster.change(StackChange::AssignVolume(PATH.into(), everywhere)), "the registry is down");
     assert_ne!(cluster.host_of("db"), host);
+}
+
+/// Records the conflicts of `data`, and returns the numbers of their agents.
+fn conflicts(cluster: &mut Cluster) -> Vec<usize> {
+    if let Some(step) = find_conflicts(cluster.state(), cluster.stack(), &cluster.simulation.survey) {
+        cluster.apply(Command::StepStack(step));
+    }
+    let volume = cluster.state().volume(&"data".into()).unwrap();
+    (0..cluster.agents.len()).filter(|agent| volume.conflicts.contains(&cluster.agents[*agent])).collect()
+}
+
+#[test]
+fn rule_12_only_an_assignment_makes_a_copy_old() {
+    let [_, mut cluster] = moved_after_backup();
+    assert!(conflicts(cluster.finds("data", 1, files())).is_empty());
+    assert_eq!(conflicts(cluster.finds("data", 2, files())), [2]);
+
+    let mut silent = cluster.clone();
+    silent.simulation.survey.findings.clear();
+    silent.simulation.survey.silent = [cluster.agents[2].clone()].into();
+    assert_eq!(conflicts(&mut silent), [2]);
+
+    assert!(conflicts(cluster.assign("data", 1)).is_empty());
+}
+
+#[test]
+fn rule_19_a_copy_that_was_old_in_the_backup_is_a_conflict() {
+    let [_, mut present] = moved_after_backup();
+    present.finds("data", 1, Finding { is_in_use: true, ..files() });
+    let mut cluster = restore(present.clone(), &present);
+
+    cluster.change(StackChange::Resume).run(60);
+    assert_eq!(conflicts(&mut cluster), [0]);
 }

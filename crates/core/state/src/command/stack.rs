@@ -175,6 +175,9 @@ pub enum SurveyResult {
     /// This agent could not look, and may have the data.
     #[n(2)]
     Unanswered(#[n(0)] AgentId),
+    /// The volume has an agent, and these agents have further copies that are not old.
+    #[n(3)]
+    Conflicts(#[n(0)] Vec<AgentId>),
 }
 
 /// Moves, resizes or releases the place of a slot.

@@ -78,7 +78,7 @@ impl VolumeRequests {
         let main_loop = self.main_loop.clone();
         running.spawn(async move {
             let longest = match request.action() {
-                Action::Inspect => INSPECT_WITHIN,
+                Action::Inspect | Action::ListIds => INSPECT_WITHIN,
                 Action::List => LIST_WITHIN,
                 Action::Accept => ACCEPT_WITHIN,
                 Action::Delete => DELETE_WITHIN,
@@ -123,12 +123,13 @@ async fn answer(
     let mut infos = match action {
         Action::Inspect => volumes.survey(&ids).await?,
         Action::List => volumes.list().await?,
+        Action::ListIds => volumes.list_ids().await?,
         Action::Accept | Action::Delete | Action::Pull => Vec::new(),
     };
     for id in ids {
         let failed = |verb: &str, error: io::Error| io::Error::other(format!("cannot {verb} {id}: {error}"));
         match action {
-            Action::Inspect | Action::List | Action::Pull => {}
+            Action::Inspect | Action::List | Action::ListIds | Action::Pull => {}
             Action::Accept => {
                 volumes.accept(&id).await.map_err(|error| failed("accept", error))?;
                 tracing::info!(volume = %id, "accepted the present content of a volume as its data");

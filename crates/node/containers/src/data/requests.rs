@@ -59,6 +59,15 @@ impl AgentVolumes {
         Ok(stream::iter(looks).buffered(PARALLEL_MAX).collect().await)
     }
 
+    /// Names all volumes that instances have used here, without a look at them.
+    ///
+    /// # Errors
+    /// Returns an error if the marks cannot be read.
+    pub async fn list_ids(&self) -> io::Result<Vec<VolumeInfo>> {
+        let used = self.marks.all().await?.into_iter().filter(|mark| !mark.sources.is_empty());
+        Ok(used.map(|mark| VolumeInfo { id: mark.id.to_string(), ..VolumeInfo::default() }).collect())
+    }
+
     /// Describes all volumes that instances have used here, with their sizes.
     ///
     /// # Errors

@@ -22,6 +22,7 @@ mod routes;
 mod sign_ins;
 mod stacks;
 mod state_check;
+mod volume_conflicts;
 
 use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
 
@@ -69,6 +70,7 @@ async fn run_jobs(server: &ServerContext, leader: &Arc<LeaderHandle>) -> Infalli
         drive("feature_level", Duration::ZERO, || feature_level::raise(server, leader, &logged_levels)),
         drive("master_keys", Duration::ZERO, || master_keys::bind(server, leader)),
         drive("sign_ins", Duration::ZERO, || sign_ins::prune(server, leader)),
+        drive("volume_conflicts", volume_conflicts::PAUSE_MIN, || volume_conflicts::record(server, leader)),
         drive("cluster_metrics", cluster_metrics::PAUSE_MIN, || cluster_metrics::refresh(server, leader)),
     );
     jobs.0

@@ -15,8 +15,8 @@ use futures::{
 use mesarch_proto::link::{
     RunTask, VolumeInfo, VolumeReply, VolumeRequest, to_agent::Kind, volume_request::Action,
 };
-use mesarch_services_core::{Finding, Survey};
-use mesarch_state::{command::Link, model::Attachment};
+use mesarch_services_core::{Finding, Survey, find_conflicts};
+use mesarch_state::{Command, command::Link, model::Attachment};
 use mesarch_types::{AgentId, data::VolumeId};
 use parking_lot::Mutex;
 use tokio::{
@@ -39,6 +39,8 @@ const LINK_POLL: Duration = Duration::from_secs(1);
 const ATTACH_POLL: Duration = Duration::from_millis(50);
 /// Maximum number of agents that one caller asks at the same time.
 const CONCURRENT_REQUESTS_MAX: usize = 256;
+/// Number of attempts to record the conflicts of a stack. A step of its scheduler may come first.
+const RECORD_ATTEMPTS_MAX: usize = 3;
 /// Maximum length of a volume's id, in bytes: the name of a stack, and a path.
 pub(crate) const VOLUME_ID_BYTES_MAX: usize = 64 + 4096;
 /// Maximum length of each other text in a reply, in bytes.
@@ -124,6 +126,40 @@ impl<'a> VolumeClient<'a> {
         survey
     }
 
+    /// Asks all agents which of the recorded volumes instances have used there.
+    pub(crate) async fn used_copies(self) -> Survey {
+        let mut used = Survey::default();
+        let no_volumes = BTreeSet::new();
+        let mut replies = self.ask_all(Action::ListIds, &no_volumes);
+        while let Some((agent, reply)) = replies.next().await {
+            let Ok(infos) = reply else {
+                used.silent.insert(agent);
+                continue;
+            };
+            let published = self.leader.handles.newest();
+            for id in infos.into_keys().filter(|id| published.state.volume(id).is_some()) {
+                used.findings.entry(id).or_default().insert(agent.clone(), Finding::default());
+            }
+        }
+        used
+    }
+
+    /// Commits the conflicts among the `used` copies of a stack's volumes. After a failure, the next call
+    /// finds them again.
+    pub(crate) async fn record_conflicts(self, name: &str, used: &Survey) {
+        for _ in 0..RECORD_ATTEMPTS_MAX {
+            let published = self.leader.handles.newest();
+            let state = &published.state;
+            let Some(step) = state.stack(name).and_then(|stack| find_conflicts(state, stack, used)) else {
+                return;
+            };
+            let Ok(proposed) = self.leader.propose_own(&Command::StepStack(step)).await else { return };
+            if proposed.resolved().await.is_err() {
+                return;
+            }
+        }
+    }
+
     /// Returns one result for each known agent, also for unreachable ones.
     pub(crate) fn ask_all(
         self,
@@ -154,7 +190,7 @@ impl<'a> VolumeClient<'a> {
         let request = VolumeRequest { action: action.into(), volumes: ids, ..VolumeRequest::default() };
         let reply = self.exchange(link, request).await?;
 
-        let requested = if action == Action::List { None } else { Some(volumes) };
+        let requested = if matches!(action, Action::List | Action::ListIds) { None } else { Some(volumes) };
         validate(reply, requested)
     }
 
@@ -194,7 +230,7 @@ impl<'a> VolumeClient<'a> {
         self.links.send(link, fenced(&self.leader.handles.newest().state, self.leader.term, request));
 
         let limit = match action {
-            Action::Inspect => INSPECT_TIMEOUT,
+            Action::Inspect | Action::ListIds => INSPECT_TIMEOUT,
             Action::List => LIST_TIMEOUT,
             Action::Accept => ACCEPT_TIMEOUT,
             Action::Delete => DELETE_TIMEOUT,

@@ -88,7 +88,7 @@ pub(super) const TARGETS: &[Target] = &[
             ("mounts.rs", "mount host_path of used_by writes_data"),
             ("placement/mod.rs", "check_other_writers"),
             ("replacement.rs", "stops_first must_return awaited_until"),
-            ("survey.rs", "locate judge distinct_copies"),
+            ("survey.rs", "locate find_conflicts judge distinct_copies"),
             ("task.rs", "data_labels"),
             ("transition.rs", "awaited remove"),
             (

@@ -20,6 +20,7 @@ use mesarch_state::model::stack::{
 use mesarch_types::{
     Millis, TaskId,
     acl::{Action, effective_user},
+    data::VolumeId,
 };
 
 use crate::{QueryError, StackState, TaskRow, View, format::MINUTE_MS};
@@ -59,6 +60,8 @@ pub struct ServiceRow {
     missing: Vec<SlotId>,
     /// The result of [`single_point_of_failure`].
     single_point: Option<SinglePoint>,
+    /// The first volume with copies between which the user must choose.
+    conflict: Option<VolumeId>,
 }
 
 impl StackRow {
@@ -241,6 +244,7 @@ impl View {
             ready: 0,
             missing: Vec::new(),
             single_point: None,
+            conflict: None,
         };
         if rollout == Rollout::Removing {
             return row;
@@ -250,6 +254,11 @@ impl View {
             row.desired = record.replicas as usize;
         }
         row.single_point = single_point_of_failure(&self.state, &self.conditions, stack, name);
+        if !row.spec.is_global {
+            let has_conflict =
+                |id: &VolumeId| self.state.volume(id).is_some_and(|volume| !volume.conflicts.is_empty());
+            row.conflict = stack.volumes_of(name, &row.spec).find(has_conflict);
+        }
         let by_slot = instances_by_slot(record);
         for (id, slot) in record.slots.iter().filter(|(_, slot)| !slot.is_complete) {
             let instances = by_slot.get(id).map_or(&[][..], Vec::as_slice);

@@ -15,8 +15,14 @@ use crate::{
 };
 
 /// The problems that a service or job can have.
-const SERVICE_CODES: [Code; 5] =
-    [Code::InstancesMissing, Code::RolloutFailed, Code::RunFailed, Code::RunMissed, Code::RedundancyLost];
+const SERVICE_CODES: [Code; 6] = [
+    Code::DataConflict,
+    Code::InstancesMissing,
+    Code::RolloutFailed,
+    Code::RunFailed,
+    Code::RunMissed,
+    Code::RedundancyLost,
+];
 
 impl StackRow {
     /// Returns the codes of the stack's problems.
@@ -44,6 +50,7 @@ impl StackRow {
             Code::InstancesMissing => service.lacks_instances(),
             Code::RolloutFailed => service.failed_rollout().is_some(),
             Code::RunFailed => service.failed_run().is_some(),
+            Code::DataConflict => service.conflict.is_some(),
             Code::RedundancyLost => service.single_point.is_some(),
             _ => service.missed_run().is_some(),
         })
@@ -145,6 +152,19 @@ impl View {
                     }
                 };
                 (problem(code, cause, row.with_detail(result, reason), remedy), Some(rollout.since))
+            }
+            Code::DataConflict => {
+                let id = service.conflict.as_ref()?;
+                let volume = self.state.volume(id)?;
+                let own = self.state.host_of(volume.location.agent()?);
+                let others = first_few(volume.conflicts.iter().map(|agent| self.state.host_of(agent)));
+                let hosts = format!("it uses the copy on {own}, not that on {others}");
+
+                let cause = format!("The data {id} of {name} has several copies");
+                let remedy = format!(
+                    "Compare them, and choose one with `mesarch stack volume assign {stack} {id} HOST`"
+                );
+                (problem(code, cause, row.with_detail("It may run on the wrong data", &hosts), remedy), None)
             }
             Code::RedundancyLost => (lost_redundancy(&name, service, service.single_point.as_ref()?), None),
             _ => {

@@ -452,6 +452,9 @@ impl State {
                 && let Some(agent) = volume.location.agent()
             {
                 volume.location = Location::Restored(agent.clone());
+                // The data may have moved back since the backup.
+                volume.old_copies.clear();
+                volume.conflicts.clear();
             }
         }
 

@@ -1,5 +1,7 @@
 //! Records where the volumes of stacks are.
 
+use std::collections::BTreeSet;
+
 use mesarch_types::{AgentId, data::VolumeId};
 
 use crate::{
@@ -17,6 +19,8 @@ impl ApplyContext<'_> {
             Some(known) => Volume { location, since, ..known },
             None => Volume {
                 location,
+                old_copies: BTreeSet::new(),
+                conflicts: BTreeSet::new(),
                 stack: stack.name.to_string(),
                 role: stack.role.clone(),
                 awaits_stack: false,
@@ -50,12 +54,21 @@ impl ApplyContext<'_> {
 
         let host = location.agent().map_or("the agents that share it", |agent| self.state.host_of(agent));
         stack.record_progress(self.at, "", &format!("volume {id} assigned to {host}"));
-        stack.unlocated.remove(&id);
         stack.unanswered.remove(&id);
+
+        // The user has chosen among the known copies. A copy that appears later is a conflict.
+        let mut known = stack.unlocated.remove(&id).unwrap_or_default();
+        if let Some(Location::Local(earlier)) = self.location(&id) {
+            known.push(earlier.clone());
+        }
+        self.set_location(stack, id.clone(), location);
         if let Some(volume) = self.state.volumes.get_mut(&id) {
             volume.must_exist = false;
+            volume.old_copies.extend(known);
+            volume.old_copies.append(&mut volume.conflicts);
+            volume.old_copies.retain(|agent| !volume.location.admits(agent));
         }
-        self.set_location(stack, id, location);
+
         for name in users {
             if let Some(service) = stack.service_mut(&name) {
                 service.refused_by = None;
@@ -70,14 +83,23 @@ impl ApplyContext<'_> {
     pub(crate) fn forget_volume(&mut self, c: &ForgetVolume) -> Outcome {
         if self.location(&c.volume).and_then(Location::agent) == Some(&c.agent) {
             self.state.volumes.remove(&c.volume);
+        } else if let Some(volume) = self.state.volumes.get_mut(&c.volume) {
+            volume.old_copies.remove(&c.agent);
+            volume.conflicts.remove(&c.agent);
         }
         Outcome::Done
     }
 
-    /// Ignores the result for a volume that has got an agent meanwhile.
+    /// Ignores a location for a volume that has got an agent meanwhile.
     pub(super) fn record_survey(&mut self, stack: &mut Stack, id: VolumeId, result: SurveyResult) {
         stack.unanswered.remove(&id);
         match (self.location(&id), result) {
+            (_, SurveyResult::Conflicts(agents)) => {
+                if let Some(volume) = self.state.volumes.get_mut(&id) {
+                    volume.conflicts =
+                        agents.into_iter().filter(|agent| volume.conflicts_with(agent)).collect();
+                }
+            }
             (Some(Location::Planned(_) | Location::Local(_)), _) => {}
             (_, SurveyResult::Copies(agents)) => {
                 stack.unlocated.insert(id, agents);

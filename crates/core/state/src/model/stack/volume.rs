@@ -16,6 +16,12 @@ pub struct Volume {
     /// The agents that reach the data.
     #[n(0)]
     pub location: Location,
+    /// The agents whose copies an assignment has superseded. Nothing else makes a copy old.
+    #[cbor(n(10), default, skip_if = "cbor::is_default")]
+    pub old_copies: BTreeSet<AgentId>,
+    /// The agents with any further copy that an instance has used. Each may be the real data.
+    #[cbor(n(11), default, skip_if = "cbor::is_default")]
+    pub conflicts: BTreeSet<AgentId>,
     /// The first stack that used the volume.
     #[n(1)]
     pub stack: String,
@@ -32,6 +38,13 @@ pub struct Volume {
     /// again.
     #[cbor(n(4), default, skip_if = "cbor::is_default")]
     pub must_exist: bool,
+}
+
+impl Volume {
+    /// Returns true if a copy on this agent is neither the recorded one nor an old one.
+    pub fn conflicts_with(&self, agent: &AgentId) -> bool {
+        self.location.agent().is_some_and(|own| own != agent) && !self.old_copies.contains(agent)
+    }
 }
 
 /// The agents that reach the data of a volume.

@@ -110,6 +110,7 @@ pub(super) fn merge(
         let is_shared = matches!(location, Some(Location::Shared(_)))
             || all_users.iter().any(VolumeUser::declares_shared);
         let copy_state = match (agent, info) {
+            (Some(agent), Some(_)) if is_conflict(state, id, agent, all_users) => CopyState::Conflict,
             (_, Some(info)) if is_elsewhere && own_users.is_empty() && !info.is_in_use => CopyState::OldCopy,
             (_, Some(info)) => reported_state(info),
             (None, None) if is_shared => CopyState::Shared,
@@ -132,6 +133,20 @@ pub(super) fn merge(
         });
     }
     copies
+}
+
+/// Returns true if the copy on an agent is one of several, and no assignment has decided about it.
+fn is_conflict(state: &State, id: &VolumeId, agent: &AgentId, users: &[VolumeUser<'_>]) -> bool {
+    if users.iter().any(|user| user.is_global) {
+        return false;
+    }
+
+    match state.volume(id) {
+        Some(volume) => volume.conflicts_with(agent),
+        None => {
+            users.iter().filter_map(|user| user.stack.unlocated.get(id)).any(|copies| copies.contains(agent))
+        }
+    }
 }
 
 /// Returns each volume with each agent that has reported it or is recorded for it, or else once without an

@@ -84,6 +84,10 @@ impl Operator<'_> {
             self.volume_client().ask(agent, Action::Inspect, &volumes).await.map_err(failed)?.remove(id);
         check_has_files(id, host, info.as_ref(), accepts_empty)?;
 
+        // The assignment settles only recorded conflicts, and the caller may have seen newer ones in a list.
+        let used = self.volume_client().used_copies().await;
+        self.volume_client().record_conflicts(name, &used).await;
+
         check_not_revoked(&self.context.caller)?;
         self.volume_client().ask(agent, Action::Accept, &volumes).await.map_err(failed)?;
         if !users.iter().any(VolumeUser::needs_location) {

@@ -21,7 +21,7 @@ Examples:
   mesarch stack volume list                             all data of stacks, with its agents and sizes
   mesarch stack volume assign shop data node2           use the copy that you have made on node2
   mesarch stack volume assign shop data node2 --empty   start there without the data
-  mesarch stack volume rm shop data --agent node1       delete the old copy
+  mesarch stack volume rm shop data --agent node1       delete the copy that `assign` has made old
   mesarch stack volume rm shop /srv/db                  delete all copies
 
 A volume is a named volume, a writable host path, or all anonymous volumes of a service. Name it as `list` does, or by its key in
@@ -35,7 +35,8 @@ Examples:
 States:
   in use        an instance mounts it
   unused        no instance mounts it now
-  old copy      its services use the copy on another agent
+  old copy      `assign` has chosen the copy on another agent
+  conflict      one of several copies, which may be the real data; compare them, and choose one with `assign`
   missing       it had files, and has none now; no instance starts until they return, or until `assign --empty`
   shared        several agents reach it
   not created   no instance has used it yet
@@ -127,6 +128,9 @@ pub(super) async fn print_remaining(operator: &Operator, stack: &str) -> Result<
     if remaining.is_empty() {
         return Ok(());
     }
+    if copies.iter().any(|copy| copy.state() == State::Conflict) {
+        return print_line(&format!("this data stays, with copies that may differ: {remaining}"));
+    }
     print_line(&format!("this data stays: {remaining}; `mesarch stack volume rm {stack} VOLUME` deletes it"))
 }
 
@@ -179,14 +183,18 @@ async fn assign(
     let operator = target.operator()?;
     let stack = &name.stack.name;
     let agent = model::agent(&operator, agent).await?;
-    let (id, _) = name.select(list(&operator, stack).await?)?;
+    let (id, copies) = name.select(list(&operator, stack).await?)?;
 
     let label = agent_label(&agent);
     let even = if accepts_empty { ", even if it is empty" } else { "" };
-    confirmation.ask(
-        target,
-        &format!("lets the users of {id} run with the copy on {label}{even}, and moves no data"),
-    )?;
+    let mut consequence =
+        format!("lets the users of {id} run with the copy on {label}{even}, and moves no data");
+    let rejected = copies.iter().filter(|copy| copy.state() == State::Conflict && copy.agent_id != agent.id);
+    let rejected = first_few(rejected.map(describe));
+    if !rejected.is_empty() {
+        consequence += &format!("; it decides against {rejected}");
+    }
+    confirmation.ask(target, &consequence)?;
 
     let assign = AssignVolume { volume: id.clone(), agent: agent.id, accepts_empty };
     operator.change_stack(stack, Change::AssignVolume(assign)).await?;

@@ -540,7 +540,7 @@ fn the_list_of_volumes_trusts_an_agent_only_without_a_record() {
         let copies = merge(&cluster.0.state, permissions, "", &reports);
         copies.into_iter().map(|copy| (copy.state(), copy.name)).collect::<BTreeMap<_, _>>()
     };
-    let of_shop = [CopyState::OldCopy, CopyState::NoAnswer].map(|state| (state, "shop.data".to_owned()));
+    let of_shop = [CopyState::Conflict, CopyState::NoAnswer].map(|state| (state, "shop.data".to_owned()));
     assert_eq!(list(&alice), BTreeMap::from(of_shop));
     assert_eq!(list(&bob), BTreeMap::from([(CopyState::Unused, "b_logs".to_owned())]));
 }
