@@ -107,13 +107,13 @@ case_a_member_deploys_the_shop_with_a_private_image_and_owns_its_data() {
 
   check_refusals
 
-  : The agent notices that the data of a team is lost, and the team can delete the volume by its key.
+  : The agent notices that the data of a team is lost, and the team can delete the volume.
   alice service scale shop/db 0
   find "$(docker volume inspect --format '{{.Mountpoint}}' shop.shop_data)" -mindepth 1 -delete
   alice service scale shop/db 1 --detach
   eventually prints 'shop.shop_data had files at its last use' alice stack status shop
   alice stack rm shop --yes
-  eventually alice stack volume rm shop data --yes
+  eventually alice stack volume rm shop shop.shop_data --yes
   lacks shop_data docker volume ls --quiet
 }
 

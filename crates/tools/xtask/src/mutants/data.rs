@@ -175,7 +175,7 @@ pub(super) const TARGETS: &[Target] = &[
         name: "cli",
         programs: &["--lib"],
         tests: &["stack::volume::"],
-        functions: &[("commands/stack/volume.rs", "select")],
+        functions: &[("commands/stack/volume.rs", "select select_for_removal")],
         accepted: &[],
     },
     Target {

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, bail};
 use mesarch_client::operator::Operator;
-use mesarch_proto::cluster::{VolumeCopy, volume_copy::State};
+use mesarch_proto::cluster::{VolumeCopies, VolumeCopy, volume_copy::State};
 use mesarch_proto::stack::{AssignVolume, change_request::Change};
 use mesarch_types::text::first_few;
 
@@ -21,11 +21,11 @@ Examples:
   mesarch stack volume list                             all data of stacks, with its agents and sizes
   mesarch stack volume assign shop data node2           use the copy that you have made on node2
   mesarch stack volume assign shop data node2 --empty   start there without the data
-  mesarch stack volume rm shop data --agent node1       delete the copy that `assign` has made old
-  mesarch stack volume rm shop /srv/db                  delete all copies
+  mesarch stack volume rm shop shop_data --agent node1  delete the copy that `assign` has made old
+  mesarch stack volume rm shop shop:/srv/db             delete all copies
 
-A volume is a named volume, a writable host path, or all anonymous volumes of a service. Name it as `list` does, or by its key in
-the file, its host path or its service. Its data stays on the agent of its first use, also after `mesarch stack rm`.";
+A volume is a named volume, a writable host path, or all anonymous volumes of a service. Name it as `list` does; `assign` also takes its
+key in the file, its host path or its service. Its data stays on the agent of its first use, also after `mesarch stack rm`.";
 
 const LIST_EXAMPLES: &str = "\
 Examples:
@@ -54,8 +54,8 @@ To move data, scale its services to 0, copy the files, assign the volume, and sc
 
 const RM_EXAMPLES: &str = "\
 Examples:
-  mesarch stack volume rm shop data                 all copies, also after `mesarch stack rm shop`
-  mesarch stack volume rm shop data --agent node1   only the copy on node1
+  mesarch stack volume rm shop shop_data                 all copies, also after `mesarch stack rm shop`
+  mesarch stack volume rm shop shop_data --agent node1   only the copy on node1
 
 A service that still has the volume in its file starts with an empty one. If the agent is gone, only the record is dropped.";
 
@@ -89,8 +89,10 @@ pub(super) enum Action {
     #[command(alias = "remove", after_help = RM_EXAMPLES)]
     Rm {
         #[command(flatten)]
-        volume: VolumeName,
-        /// Delete only the copy on this agent
+        stack: StackName,
+        /// Exact name of the volume, as `list` prints it
+        volume: String,
+        /// Delete only the copy on the agent with exactly this host name or id
         #[arg(long, value_name = "HOST", add = completion::agents())]
         agent: Option<String>,
         #[command(flatten)]
@@ -109,14 +111,14 @@ pub(super) struct VolumeName {
 pub(super) async fn execute(target: &Target, action: Action) -> Result<()> {
     match action {
         Action::List { stack, output } => {
-            let copies = list(&target.operator()?, stack.as_deref().unwrap_or_default()).await?;
+            let copies = list(&target.operator()?, stack.as_deref().unwrap_or_default()).await?.copies;
             pages::print_list(&copies, output, pages::volumes)
         }
         Action::Assign { volume, agent, empty, confirmation } => {
             assign(target, &volume, &agent, empty, &confirmation).await
         }
-        Action::Rm { volume, agent, confirmation } => {
-            remove(target, &volume, agent.as_deref(), &confirmation).await
+        Action::Rm { stack, volume, agent, confirmation } => {
+            remove(target, &stack.name, &volume, agent.as_deref(), &confirmation).await
         }
     }
 }
@@ -135,13 +137,13 @@ pub(super) async fn print_remaining(operator: &Operator, stack: &str) -> Result<
 }
 
 /// Returns the copies of a stack's volumes, and warns if the list may be incomplete.
-async fn list(operator: &Operator, stack: &str) -> Result<Vec<VolumeCopy>> {
+async fn list(operator: &Operator, stack: &str) -> Result<VolumeCopies> {
     let listed = operator.list_volumes(stack).await?;
     if !listed.silent_hosts.is_empty() {
         let hosts = printable(&first_few(&listed.silent_hosts));
         eprint(&format!("warning: no answer from {hosts}; there may be more data"));
     }
-    Ok(listed.copies)
+    Ok(listed)
 }
 
 impl VolumeName {
@@ -183,7 +185,7 @@ async fn assign(
     let operator = target.operator()?;
     let stack = &name.stack.name;
     let agent = model::agent(&operator, agent).await?;
-    let (id, copies) = name.select(list(&operator, stack).await?)?;
+    let (id, copies) = name.select(list(&operator, stack).await?.copies)?;
 
     let label = agent_label(&agent);
     let even = if accepts_empty { ", even if it is empty" } else { "" };
@@ -203,42 +205,76 @@ async fn assign(
 
 async fn remove(
     target: &Target,
-    name: &VolumeName,
+    stack: &str,
+    id: &str,
     agent: Option<&str>,
     confirmation: &Confirmation,
 ) -> Result<()> {
     let operator = target.operator()?;
-    let (id, mut copies) = name.select(list(&operator, &name.stack.name).await?)?;
-    if let Some(agent) = agent {
-        // The masters cannot resolve the name of an agent that is gone.
-        let by_id =
-            copies.iter().find(|copy| copy.agent_id == agent || without_cluster(&copy.agent_id) == agent);
-        let agent_id = match by_id {
-            Some(copy) => copy.agent_id.clone(),
-            None => model::agent(&operator, agent).await?.id,
-        };
-        copies.retain(|copy| copy.agent_id == agent_id);
-        if copies.is_empty() {
-            return Err(usage(format!("{id} has no copy on {agent}")));
-        }
-    }
+    let copies = select_for_removal(list(&operator, stack).await?, stack, id, agent)?;
 
     // The masters check each copy, but a refusal should not come after the deletion of another one.
     for copy in &copies {
         check_removable(copy)?;
     }
     let all: Vec<String> = copies.iter().map(describe).collect();
-    confirmation.ask(target, &format!("deletes all files of {} for good", all.join(", ")))?;
+    let mut consequence = format!("deletes all files of {} for good", all.join(", "));
+    if copies.iter().any(|copy| copy.state() == State::Conflict) {
+        consequence += ", although this copy may be the real data";
+    }
+    confirmation.ask(target, &consequence)?;
 
     for copy in &copies {
         let hostname = &copy.hostname;
-        if operator.remove_volume(&id, &copy.agent_id).await?.is_deleted {
+        if operator.remove_volume(id, &copy.agent_id).await?.is_deleted {
             print_line(&format!("deleted {id} on {hostname}"))?;
         } else {
             print_line(&format!("dropped the record of {id} on {hostname}; no files were deleted"))?;
         }
     }
     Ok(())
+}
+
+/// Returns the copies that `rm` deletes. Names must be exact: after a deletion, a short name could match
+/// something else, which a repetition would delete too.
+fn select_for_removal(
+    listed: VolumeCopies,
+    stack: &str,
+    id: &str,
+    agent: Option<&str>,
+) -> Result<Vec<VolumeCopy>> {
+    let mut copies = listed.copies;
+    copies.retain(|copy| copy.name == id);
+    if copies.is_empty() {
+        return Err(usage(format!(
+            "{stack} has no volume {id:?}; use the exact name from `mesarch stack volume list {stack}`"
+        )));
+    }
+
+    let Some(agent) = agent else {
+        if !listed.silent_hosts.is_empty() {
+            bail!("not all copies of {id} are known while agents do not answer; name one with --agent");
+        }
+        if copies.iter().any(|copy| copy.state() == State::Conflict) {
+            bail!(
+                "each copy of {id} may be the real data; choose one with `mesarch stack volume assign`, or \
+                 name the one to delete with --agent"
+            );
+        }
+        return Ok(copies);
+    };
+
+    copies.retain(|copy| {
+        copy.hostname == agent || copy.agent_id == agent || without_cluster(&copy.agent_id) == agent
+    });
+    match copies.len() {
+        0 => Err(usage(format!("{id} has no copy on {agent}"))),
+        1 => Ok(copies),
+        _ => {
+            let ids = first_few(copies.iter().map(|copy| &copy.agent_id));
+            Err(usage(format!("{agent} stands for several agents with a copy of {id}; name one of {ids}")))
+        }
+    }
 }
 
 fn check_removable(copy: &VolumeCopy) -> Result<()> {
@@ -282,6 +318,32 @@ mod tests {
         assert_eq!(ids.map(select), ids);
         assert_eq!(["data", "/srv/db/", "db", "outside"].map(select), ids);
         assert_eq!(select("d"), "");
+    }
+
+    #[test]
+    fn a_removal_takes_only_exact_names_and_no_doubtful_copy_by_itself() {
+        let id = "shop_db@1f0c9a27";
+        let copy = VolumeCopy { name: id.into(), hostname: "node10".into(), ..Default::default() };
+        let conflict = VolumeCopy { state: State::Conflict.into(), ..copy.clone() };
+        let list = |copies| VolumeCopies { copies, silent_hosts: Vec::new() };
+        let one = list(vec![copy.clone()]);
+        let incomplete = VolumeCopies { silent_hosts: vec!["node2".into()], ..one.clone() };
+
+        for (listed, name, agent, is_selected) in [
+            (one.clone(), id, None, true),
+            (one.clone(), "db", None, false),
+            (one, id, Some("node1"), false),
+            (incomplete.clone(), id, None, false),
+            (incomplete, id, Some("node10"), true),
+            (list(vec![conflict]), id, None, false),
+            (list(vec![copy; 2]), id, Some("node10"), false),
+        ] {
+            assert_eq!(
+                select_for_removal(listed, "shop", name, agent).is_ok(),
+                is_selected,
+                "{name} {agent:?}"
+            );
+        }
     }
 
     #[test]
