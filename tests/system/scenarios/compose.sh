@@ -245,6 +245,22 @@ END
   # shellcheck disable=SC2016 # The container expands the variable.
   prints 'has build 1' mesarch exec --no-stdin swarm_pinned.1 sh -c 'echo has build $BUILD'
 
+  : A version that listens on its exposed port only at loopback does not become ready.
+  cat >site.yml <<END
+name: site
+services:
+  web:
+    image: $registry/box
+    init: true
+    command: httpd -f -p \${ADDRESS}:8000
+    expose: ["8000"]
+    healthcheck: { start_period: 0s, interval: 1s }
+    deploy: { update_config: { monitor: 0s } }
+END
+  ADDRESS=127.0.0.1 mesarch stack deploy site.yml --detach
+  eventually prints unhealthy mesarch stack status site -o json
+  ADDRESS=0.0.0.0 mesarch stack deploy site.yml --timeout=1m
+
   : A wrong tag leaves the old container running.
   before=$(containers)
   [[ $before ]]

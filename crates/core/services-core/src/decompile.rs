@@ -13,8 +13,8 @@ use mesarch_proto::{
     stack as pb,
 };
 use mesarch_state::model::stack::{
-    Condition, JobSpec, Overlap, Placement, Port, REPLICAS_MAX, RestartPolicy, ServiceSpec, Template,
-    UpdatePolicy, VolumeUse,
+    Condition, JobSpec, Overlap, Placement, Port, PortRange, REPLICAS_MAX, RestartPolicy, ServiceSpec,
+    Template, UpdatePolicy, VolumeUse,
 };
 use mesarch_types::{Constraint, Constraints, Resource, Role, START_INTERVAL_LABEL};
 
@@ -81,6 +81,7 @@ fn of_template(template: &Template, is_job: bool, role: &Role) -> pb::Service {
         task: _,
         resources,
         ports,
+        exposed_ports,
         volumes,
         links,
         networks,
@@ -118,6 +119,7 @@ fn of_template(template: &Template, is_job: bool, role: &Role) -> pb::Service {
     let external = volumes.iter().filter(|(_, usage)| **usage == VolumeUse::External);
     pb::Service {
         task: Some(task),
+        exposed_ports: exposed_ports.iter().copied().map(port_range).collect(),
         disable_check,
         start_interval_ms,
         is_ephemeral: (has_image && !is_job && !*may_keep_anonymous_volumes)
@@ -167,6 +169,10 @@ fn ports(ports: &[Port], published: &BTreeMap<u16, u16>, addresses: &BTreeMap<u1
 
     all.extend(unjoined.into_iter().map(on_every_agent));
     all
+}
+
+fn port_range(PortRange { first, last, is_udp }: PortRange) -> pb::PortRange {
+    pb::PortRange { first: first.into(), last: last.into(), is_udp }
 }
 
 fn condition(condition: Condition) -> pb::Condition {

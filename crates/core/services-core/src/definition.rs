@@ -26,8 +26,8 @@ use mesarch_proto::{
 use mesarch_state::{
     command::FrameworkSpec,
     model::stack::{
-        Condition, JobSpec, Overlap, PRINCIPAL_PREFIX, Placement, Port, REPLICAS_MAX, RestartPolicy,
-        ServiceLink, ServiceSpec, Stack, Template, UpdatePolicy,
+        Condition, JobSpec, Overlap, PRINCIPAL_PREFIX, Placement, Port, PortRange, REPLICAS_MAX,
+        RestartPolicy, ServiceLink, ServiceSpec, Stack, Template, UpdatePolicy,
     },
 };
 use mesarch_types::{
@@ -40,7 +40,7 @@ use crate::{
     diff::duration,
     mounts::{self, StackData},
     schedule::Schedule,
-    template::has_own_network,
+    template::{has_own_network, has_reachable_port},
     traefik,
 };
 
@@ -273,7 +273,7 @@ fn last_pull(stack: &Stack, image: &str) -> Option<u32> {
 /// at another address.
 pub(crate) fn stops_first_by_default(is_global: bool, replicas: Option<u32>, template: &Template) -> bool {
     let is_single = !is_global && replicas.is_none_or(|replicas| replicas <= 1);
-    is_single && (template.ports.is_empty() || template.ports.iter().any(|port| port.host.is_some()))
+    is_single && (!has_reachable_port(template) || template.ports.iter().any(|port| port.host.is_some()))
 }
 
 fn pattern(constraint: &v1::scheduler::AttributeConstraint) -> Option<&str> {
@@ -426,7 +426,7 @@ impl Compiler<'_> {
 
         let template = self.template(prepare);
         let update = self.update(stops_first_by_default(service.is_global, service.replicas, &template));
-        let gets_requests = !template.ports.is_empty() && service.job.is_none();
+        let gets_requests = has_reachable_port(&template) && service.job.is_none();
         let shutdown_delay = service.shutdown_delay_ms.unwrap_or(if gets_requests { 10 * SECOND } else { 0 });
 
         ServiceSpec {
@@ -578,7 +578,8 @@ impl Compiler<'_> {
             "it and the name of the task must have at most 1024 bytes",
         );
 
-        let ports = self.ports();
+        let exposed_ports = self.exposed_ports();
+        let ports = self.ports(&exposed_ports);
         let resources = self.resources(&mut task);
         self.complete_check(&mut task, &ports, image_bytes > 0);
         if let Err(error) = prepare(&self.service.name, &mut task) {
@@ -599,6 +600,7 @@ impl Compiler<'_> {
             task: task.encode_to_vec().into(),
             resources,
             ports,
+            exposed_ports,
             volumes,
             mounts: mounts::by_container_path(service),
             writes_data: mounts::writes_data(service),
@@ -612,7 +614,23 @@ impl Compiler<'_> {
         template
     }
 
-    fn ports(&mut self) -> Vec<Port> {
+    fn exposed_ports(&mut self) -> Vec<PortRange> {
+        let given = &self.service.exposed_ports;
+        self.at_most("expose", given.len(), PORTS_MAX);
+
+        let mut ranges = Vec::new();
+        for range in given.iter().take(PORTS_MAX) {
+            match (u16::try_from(range.first), u16::try_from(range.last)) {
+                (Ok(first @ 1..), Ok(last)) if first <= last => {
+                    ranges.push(PortRange { first, last, is_udp: range.is_udp });
+                }
+                _ => self.fail("expose: must be ports from 1 to 65535, with the lower end of a range first"),
+            }
+        }
+        ranges
+    }
+
+    fn ports(&mut self, exposed: &[PortRange]) -> Vec<Port> {
         let mut ports = Vec::new();
         let mut fixed = BTreeSet::new();
         let count = self.service.ports.len();
@@ -639,7 +657,7 @@ impl Compiler<'_> {
             ports.push(Port { target, host, is_udp: port.is_udp, address: host_address(port) });
         }
 
-        for target in self.traefik_ports(&ports) {
+        for target in self.traefik_ports(&ports, exposed) {
             if !ports.iter().any(|port| !port.is_udp && port.target == Some(target) && !port.is_on_loopback())
             {
                 ports.push(Port { target: Some(target), host: None, is_udp: false, address: None });
@@ -649,15 +667,23 @@ impl Compiler<'_> {
     }
 
     /// Returns the targets that the labels for Traefik name. The plan warns of invalid labels.
-    fn traefik_ports(&mut self, ports: &[Port]) -> Vec<u16> {
+    fn traefik_ports(&mut self, ports: &[Port], exposed: &[PortRange]) -> Vec<u16> {
         const FIELD: &str = "deploy.labels";
         let service = self.service;
         if !self.at_most(FIELD, service.labels.len(), LABELS_MAX) {
             return Vec::new();
         }
 
-        let config = traefik::Config::parse(&service.name, &service.labels, ports, service.job.is_some());
-        let targets: Vec<_> = config.unwrap_or_default().targets().collect();
+        // Labels without a port mean the first TCP port, which may be an exposed one.
+        let first_exposed = exposed.iter().find(|range| !range.is_udp).map(|range| range.first);
+        let mut candidates = ports.to_vec();
+        candidates.push(Port { target: first_exposed, host: None, is_udp: false, address: None });
+        let config =
+            traefik::Config::parse(&service.name, &service.labels, &candidates, service.job.is_some());
+
+        // That port must stay the first one when the targets are added to the template.
+        let mut targets: Vec<_> = config.unwrap_or_default().targets().collect();
+        targets.sort_by_key(|target| Some(*target) != first_exposed);
         if !targets.is_empty() {
             self.at_most("ports", ports.len().max(targets.len()), PORTS_MAX);
         }

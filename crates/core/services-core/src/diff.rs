@@ -134,6 +134,9 @@ impl Fields {
         self.show("image", template.image().unwrap_or("none"));
         let ports: Vec<_> = template.ports.iter().map(port).collect();
         self.show("ports", format!("[{}]", ports.join(", ")));
+        if !template.exposed_ports.is_empty() {
+            self.hide("expose", &template.exposed_ports);
+        }
         for (name, amount) in template.resources.iter() {
             self.show(&format!("reservation of {name}"), amount);
         }

@@ -99,6 +99,8 @@ pub use schedule::next_run;
 pub use simulation::Simulation;
 pub use survey::{Finding, Survey, find_conflicts, locate, unlocated_volumes};
 pub use task::pull_task;
-pub use template::{has_own_network, is_memory_limited, template_task, uses_service_dns};
+pub use template::{
+    checked_exposed_ports, has_own_network, is_memory_limited, template_task, uses_service_dns,
+};
 pub use unknown::end_conflict;
 pub use users::{future_users, running_users};

@@ -25,7 +25,7 @@ use prost::Message;
 use crate::{
     context::Context,
     data,
-    template::{has_own_network, is_memory_limited, template_task, uses_service_dns},
+    template::{checked_exposed_ports, has_own_network, is_memory_limited, template_task, uses_service_dns},
 };
 
 /// Encodes the overlay of the launch at this position in its step. Merging appends to lists, and replaces
@@ -53,7 +53,7 @@ pub(crate) fn overlay(
         labels.push(ports_label(&host_ports));
     }
     if base.health_check.as_ref().is_some_and(|check| check.r#type.is_none()) {
-        labels.push(check_ports_label(&ports, is_mapped));
+        labels.push(check_ports_label(template, &ports, is_mapped));
     }
 
     let needs_newest_image = spec.job.is_some() && template.always_pulls();
@@ -195,9 +195,10 @@ fn listening_port((port, host): &(Port, u16), is_mapped: bool) -> u16 {
     if is_mapped { port.target.unwrap_or(*host) } else { *host }
 }
 
-fn check_ports_label(ports: &[(Port, u16)], is_mapped: bool) -> v1::Label {
+fn check_ports_label(template: &Template, ports: &[(Port, u16)], is_mapped: bool) -> v1::Label {
     let tcp = ports.iter().filter(|(port, _)| !port.is_udp);
-    let numbers: Vec<_> = tcp.map(|port| listening_port(port, is_mapped).to_string()).collect();
+    let checked = tcp.map(|port| listening_port(port, is_mapped)).chain(checked_exposed_ports(template));
+    let numbers: Vec<_> = checked.map(|port| port.to_string()).collect();
     label(CHECK_PORTS_LABEL, numbers.join(" "))
 }
 

@@ -8,6 +8,9 @@ use mesarch_state::{
 use mesarch_types::Role;
 use prost::Message;
 
+/// Maximum number of exposed ports that a check tries. The ends of the longest ranges are left out.
+const CHECKED_PORTS_MAX: usize = 512;
+
 /// Decodes the task of a template.
 pub fn template_task(template: &Template) -> TaskInfo {
     TaskInfo::decode(template.task.clone()).expect("`compile` has encoded it")
@@ -22,6 +25,26 @@ pub fn is_memory_limited(state: &State, role: &Role) -> bool {
 pub fn has_own_network(task: &TaskInfo) -> bool {
     let docker = task.container.as_ref().and_then(|container| container.docker.as_ref());
     docker.is_some_and(|docker| !matches!(docker.network(), Network::Host | Network::None))
+}
+
+/// The exposed ports that the default check tries.
+///
+/// One open port passes the check, so they must not hide that the TCP `ports` are closed. On the agent's
+/// network, an open port may belong to any program.
+pub fn checked_exposed_ports(template: &Template) -> Vec<u16> {
+    let mut ranges: Vec<_> = template.exposed_ports.iter().filter(|range| !range.is_udp).collect();
+    let has_tcp_port = template.ports.iter().any(|port| !port.is_udp);
+    if ranges.is_empty() || has_tcp_port || !has_own_network(&template_task(template)) {
+        return Vec::new();
+    }
+
+    ranges.sort_by_key(|range| range.last.saturating_sub(range.first));
+    ranges.into_iter().flat_map(|range| range.first..=range.last).take(CHECKED_PORTS_MAX).collect()
+}
+
+/// Returns true if the instances have a port at which clients can reach them.
+pub(crate) fn has_reachable_port(template: &Template) -> bool {
+    !template.ports.is_empty() || !checked_exposed_ports(template).is_empty()
 }
 
 /// Returns true if the instances of a service are containers with their own network, and have a service to

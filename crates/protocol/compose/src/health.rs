@@ -117,7 +117,10 @@ pub(crate) fn finish(
         let timing = COMPOSE_TIMING.fill(timing);
         return Some(HealthCheck { r#type: Some(Type::Command.into()), command: check.command, ..timing });
     }
-    let first_port = service.ports.iter().find(|port| !port.is_udp).map(|port| port.target);
+    let mut first_port = service.ports.iter().find(|port| !port.is_udp).map(|port| port.target);
+    if first_port.is_none() && runtime == Runtime::Docker {
+        first_port = service.exposed_ports.iter().find(|range| !range.is_udp).map(|range| range.first);
+    }
     let is_job = service.job.is_some();
     if extension.is_set() {
         let defaults = if is_job { COMPOSE_TIMING } else { SERVICE_TIMING };

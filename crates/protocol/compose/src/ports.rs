@@ -1,10 +1,10 @@
-//! The ports of a service. Ranges become single ports.
+//! The ports of a service. The ranges in `ports` become single ports.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
 use mesarch_proto::mesos::v1::container_info::docker_info::Network;
-use mesarch_proto::stack::Port;
+use mesarch_proto::stack::{Port, PortRange};
 
 use crate::container::Runtime;
 use crate::field::Field;
@@ -56,6 +56,22 @@ pub(crate) fn read(field: &Field, draft: &mut Draft) {
         return;
     }
     draft.service.ports = items.iter().flat_map(Item::ports).collect();
+}
+
+/// Some files repeat the items of `ports` here, so only the target of an item counts.
+pub(crate) fn expose(field: &Field, draft: &mut Draft) {
+    for entry in field.items() {
+        let Some(item) = entry.parse("a port such as 3000, 53/udp or 70-79", short_item) else { continue };
+        let Range { first, last } = item.target;
+        let range = PortRange { first: first.into(), last: last.into(), is_udp: item.is_udp };
+        if !draft.service.exposed_ports.contains(&range) {
+            draft.service.exposed_ports.push(range);
+        }
+        if draft.service.exposed_ports.len() > PORTS_MAX {
+            field.error(format!("has more than {PORTS_MAX} items; join them to ranges such as 70-79"));
+            return;
+        }
+    }
 }
 
 fn item(field: &Field) -> Option<Item> {
@@ -144,6 +160,10 @@ pub(crate) fn finish(service: &Field, draft: &mut Draft) {
     if has_mode(Network::None) {
         field.refuse("conflicts with `network_mode: none`; remove one of them");
     }
+    if draft.runtime != Runtime::Docker || is_on_host || has_mode(Network::None) {
+        service.get("expose").remark("gives a check only on Docker's bridge; use `ports` or `healthcheck`");
+    }
+
     let mut published = BTreeSet::new();
     for mut port in std::mem::take(&mut draft.service.ports) {
         // The program listens on this port itself, so no forwarder can.

@@ -99,7 +99,7 @@ pub(crate) const SERVICE: &[Row] = &[
     Row::elsewhere("entrypoint"),
     Row::elsewhere("env_file"),
     Row::elsewhere("environment"),
-    Row::ignored("expose", HARMLESS),
+    Row::read("expose", ports::expose),
     Row::read("external_links", network::external_links),
     Row::read("extra_hosts", |field, draft| draft.pass(field, "add-host", container::hosts(field))),
     Row::read("gpus", resources::gpus),

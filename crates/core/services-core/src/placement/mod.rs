@@ -30,7 +30,9 @@ use crate::{
     placement::supply::Supply,
     pull,
     spread::Spread,
-    task, unknown,
+    task,
+    template::checked_exposed_ports,
+    unknown,
 };
 
 /// Maximum number of a service's slots for which one step chooses an agent: its launches, and those of the
@@ -227,7 +229,8 @@ fn choose<'a>(
     check_other_writers(view, request)?;
     let mut agents = candidates(view, request, chosen, supply)?;
 
-    let task_bytes = template.task.len() + TASK_OVERHEAD_BYTES + template.ports.len() * PORT_OVERHEAD_BYTES;
+    let port_count = template.ports.len() + checked_exposed_ports(template).len();
+    let task_bytes = template.task.len() + TASK_OVERHEAD_BYTES + port_count * PORT_OVERHEAD_BYTES;
     supply.free_task_bytes = supply.free_task_bytes.checked_sub(task_bytes).ok_or(WaitReason::TeamShare)?;
 
     let takes_any = takes_any_offer(view, request);

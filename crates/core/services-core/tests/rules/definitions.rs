@@ -47,6 +47,7 @@ fn each_error_names_its_field() {
         (Service { ports: vec![Port { address: "lo".into(), ..Port::default() }], ..good() }, "lo is no IP address"),
         (Service { ports: vec![Port { target: 65_536, ..Port::default() }], ..good() }, "ports: must be"),
         (Service { ports: vec![Port::default(); 513], ..good() }, "513 exceed the limit of 512; with `network_mode: host`"),
+        (Service { exposed_ports: vec![Default::default()], ..good() }, "expose: must be ports"),
         (Service { aliases: vec!["a..b".into()], ..good() }, "aliases: a..b is no host name"),
         (Service { aliases: vec!["a".into(); 33], ..good() }, "aliases: 33 exceed"),
         (Service { networks: vec!["a/b".into()], ..good() }, "networks: a/b is no name"),

@@ -117,6 +117,44 @@ fn only_services_with_an_image_or_a_tcp_port_get_a_check() {
     }
 }
 
+fn exposing(ranges: &[(u32, u32, bool)]) -> pb::Service {
+    let exposed_ports =
+        ranges.iter().map(|&(first, last, is_udp)| pb::PortRange { first, last, is_udp }).collect();
+    pb::Service {
+        exposed_ports,
+        update: None,
+        ..in_docker(without_check(service("web", "v1", 1)), json!([]))
+    }
+}
+
+fn checked_ports(service: pb::Service) -> String {
+    let labels = info(&Cluster::with(&[service]).task("web")).labels.unwrap().labels;
+    labels.into_iter().find(|label| label.key == CHECK_PORTS_LABEL).unwrap().value.unwrap()
+}
+
+#[test]
+fn exposed_tcp_ports_give_the_default_check() {
+    let ranges = [(70, 72, false), (53, 53, true), (8000, 8000, false)];
+    assert_eq!(checked_ports(exposing(&ranges)), "8000 70 71 72");
+    assert_eq!(checked_ports(exposing(&[(1, 65_535, false)])).split(' ').count(), 512);
+
+    let ports = vec![pb::Port { target: 81, ..Default::default() }];
+    assert_eq!(checked_ports(pb::Service { ports, ..exposing(&ranges) }), "81");
+}
+
+#[test]
+fn an_exposed_port_starts_first_and_gets_a_port_on_the_agent_only_for_traefik() {
+    let plain = exposing(&[(8000, 8000, false)]);
+    let labels = [("traefik.http.routers.web.rule".to_owned(), "Host(`a`)".to_owned())].into();
+    let routed = pb::Service { labels, ..plain.clone() };
+    for (service, expected) in [(plain, None), (routed, Some(8000))] {
+        let cluster = Cluster::with(&[service]);
+        let spec = cluster.stack().current_spec("web").unwrap();
+        assert!(!spec.update.stop_first);
+        assert_eq!(spec.template.ports.first().and_then(|port| port.target), expected);
+    }
+}
+
 #[test]
 fn the_executor_learns_all_tcp_ports_on_which_the_program_may_listen() {
     let port = |target, host, is_udp| pb::Port { target, host, is_udp, ..Default::default() };

@@ -22,6 +22,9 @@ const CASES: &str = "
     depends_on.required: false in depends_on: { absent: { @ } } => depends_on: {}
     env_file: variables => name: OF_FILE
     environment: [A=1] => name: A
+    expose: [7, 7/tcp] => exposed_ports: [PortRange { first: 7, last: 7, is_udp: false }]
+    expose: [10000-20000/udp] => first: 10000, last: 20000, is_udp: true
+    expose: [53/udp, 7] in x-mesarch: { check: { tcp: true } }, @ => port: 7
     external_links: ['x/db:old'] => links: {old: x/db}
     gpus: all => name: gpus
     gpus.count: 2 in gpus: [{ @ }] => value: 2.0

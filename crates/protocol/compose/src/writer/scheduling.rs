@@ -5,7 +5,7 @@ use std::mem::take;
 use mesarch_proto::mesos::v1::scheduler::AttributeConstraint;
 use mesarch_proto::mesos::v1::scheduler::attribute_constraint::predicate::Predicate;
 use mesarch_proto::mesos::v1::scheduler::attribute_constraint::selector::{PseudoattributeType, Selector};
-use mesarch_proto::stack::{Condition, Job, Port, Service, Update, job::Overlap};
+use mesarch_proto::stack::{Condition, Job, Port, PortRange, Service, Update, job::Overlap};
 use serde_json::{Value, json};
 
 use super::{Draft, duration, non_empty};
@@ -90,6 +90,7 @@ impl Draft<'_> {
 
     pub(super) fn network(&mut self, service: &mut Service) {
         self.set("ports", take(&mut service.ports).into_iter().map(port).collect::<Vec<_>>());
+        self.set("expose", take(&mut service.exposed_ports).into_iter().map(port_range).collect::<Vec<_>>());
         let aliases = take(&mut service.aliases);
         let mut keys = Vec::new();
         for name in take(&mut service.networks) {
@@ -130,6 +131,11 @@ fn comparison(constraint: &AttributeConstraint) -> Option<String> {
         Predicate::TextNotEquals(text) => Some(format!("{name} != {}", text.value)),
         _ => None,
     }
+}
+
+fn port_range(PortRange { first, last, is_udp }: PortRange) -> String {
+    let protocol = if is_udp { "/udp" } else { "" };
+    if first == last { format!("{first}{protocol}") } else { format!("{first}-{last}{protocol}") }
 }
 
 fn port(port: Port) -> Value {

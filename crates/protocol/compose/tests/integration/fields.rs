@@ -123,10 +123,11 @@ fn a_limit_reserves_nothing_and_zero_is_no_limit() {
 
 #[test]
 fn harmless_fields_of_all_services_share_one_warning() {
-    let services = "a: { image: i, expose: [1], attach: false }, b: { image: i, expose: [2], ports: [{ target: 1, name: n }] }";
+    let services =
+        "a: { image: i, attach: false }, b: { image: i, attach: true, ports: [{ target: 1, name: n }] }";
     assert_eq!(
         warnings(&read(services, "networks: { back: { driver: bridge, external: false } }")),
-        ["attach, expose, ports.name: ignored, because they cannot matter in a cluster"]
+        ["attach, ports.name: ignored, because they cannot matter in a cluster"]
     );
 }
 
@@ -150,6 +151,7 @@ fn a_difference_from_compose_causes_a_warning() {
         gpus: [{ device_ids: [0] }] => only their number
         gpus: [{ count: 1, capabilities: [gpu, video] }] => NVIDIA_DRIVER_CAPABILITIES
         ports: ['70-79:80'] => only its first port
+        expose: [80], network_mode: host => only on Docker's bridge
         ports: ['70:80'], network_mode: host => $PORT0
         deploy: { update_config: { failure_action: continue } } => means `pause`
         deploy: { placement: { constraints: [node.role == manager] } } => node.role is ignored";

@@ -57,7 +57,7 @@ services:
     volumes: ["data:/data", "/srv:/srv:ro"]
     secrets: [{ source: key, uid: 7, mode: 0440 }]
     ulimits: { nofile: { soft: 1, hard: 2 } }
-    expose: [1]
+    attach: false
     mem_limit: 1.5g
     x-mesarch: { check: { http: /up } }
   report:

@@ -11,12 +11,14 @@ use mesarch_proto::{
     fields,
     mesos::v1::container_info::docker_info::Network,
 };
-use mesarch_services_core::{explain, next_run, restart_time, template_task};
+use mesarch_services_core::{checked_exposed_ports, explain, next_run, restart_time, template_task};
 use mesarch_state::model::stack::{
     Event, EventKind, Instance, Revision, Run, RunState, Slot, SlotId, Template, VolumeUse, WaitReason,
 };
 use mesarch_types::{
-    AgentCondition, AgentId, TaskId, TaskState, WallMillis, data::VolumeId, text::first_few,
+    AgentCondition, AgentId, TaskId, TaskState, WallMillis,
+    data::VolumeId,
+    text::{first_few, port_ranges},
 };
 
 use super::{ServiceRow, StackRow, instances_by_slot};
@@ -482,7 +484,9 @@ fn check_text(template: &Template) -> String {
         return "runs, but its health check has not passed".to_owned();
     }
     let addresses = tcp_ports().map(|(index, port)| address(Some(index), port.target.unwrap_or(0).into()));
-    let addresses = addresses.collect::<Vec<_>>().join(" or ");
+    let exposed =
+        port_ranges(checked_exposed_ports(template)).into_iter().map(|ports| format!("0.0.0.0:{ports}"));
+    let addresses = addresses.chain(exposed).collect::<Vec<_>>().join(" or ");
     let demand = if template.image().is_none() {
         format!("answer on {addresses}")
     } else if addresses.is_empty() {

@@ -71,6 +71,7 @@ fn one_off_spec(spec: &ServiceSpec) -> Option<ServiceSpec> {
     let template = Template {
         task: task.encode_to_vec().into(),
         ports: Vec::new(),
+        exposed_ports: Vec::new(),
         may_keep_anonymous_volumes: false,
         ..spec.template.clone()
     };

@@ -139,6 +139,9 @@ pub struct Template {
     /// that adds the first service to call thus replaces them.
     #[cbor(n(13), default, skip_if = "cbor::is_default")]
     pub lacks_names: bool,
+    /// The ports on which the program listens for other services. They get no port on the agent.
+    #[cbor(n(14), default, skip_if = "cbor::is_default")]
+    pub exposed_ports: Vec<PortRange>,
 }
 
 /// A named volume, or a host path that is no system path.
@@ -282,6 +285,20 @@ impl Port {
     pub fn is_on_loopback(&self) -> bool {
         self.address.is_some_and(|address| address.is_loopback())
     }
+}
+
+/// Consecutive ports in a container.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
+pub struct PortRange {
+    /// The lowest port.
+    #[n(0)]
+    pub first: u16,
+    /// The highest port.
+    #[n(1)]
+    pub last: u16,
+    /// False for TCP.
+    #[n(2)]
+    pub is_udp: bool,
 }
 
 /// The state that a dependency must reach.

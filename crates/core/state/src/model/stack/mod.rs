@@ -25,8 +25,8 @@ use serde::Serialize;
 pub(crate) use consent::Risks;
 pub use consent::{Consent, volumes_of_task};
 pub use definition::{
-    Condition, Fingerprint, JobSpec, Mount, Overlap, Placement, Port, RestartPolicy, Revision, ServiceLink,
-    ServiceSpec, Template, UpdatePolicy, VolumeUse,
+    Condition, Fingerprint, JobSpec, Mount, Overlap, Placement, Port, PortRange, RestartPolicy, Revision,
+    ServiceLink, ServiceSpec, Template, UpdatePolicy, VolumeUse,
 };
 pub use run_request::RunRequest;
 pub use service::{
