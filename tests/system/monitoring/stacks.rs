@@ -46,7 +46,7 @@ async fn alerts_name_the_stacks_that_fail_miss_a_run_or_were_restored() -> Resul
         deploy(&cluster, "late", &late, 0).await?;
         host.set(0, 3600)?;
         deploy(&cluster, "good", &good, 0).await?;
-        deploy(&cluster, "job", "command: 'false', restart: 'no'", 1).await?;
+        deploy(&cluster, "job", "command: 'false', deploy: { mode: replicated-job }", 1).await?;
         deploy(
             &cluster,
             "crash",

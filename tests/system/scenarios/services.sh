@@ -185,7 +185,7 @@ check_links() {
 name: blog
 services:
   site: { image: shop:1, command: httpd -f -p 8080 -h /www, init: true, deploy: { update_config: { monitor: 1s } } }
-  reader: { image: shop:1, command: wget -q -O - site:8080, restart: "no", depends_on: [site] }
+  reader: { image: shop:1, command: wget -q -O - site:8080, deploy: { mode: replicated-job }, depends_on: [site] }
 END
   bob stack deploy blog.yml
   prints 'a page' bob service logs blog/reader

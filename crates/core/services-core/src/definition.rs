@@ -276,6 +276,14 @@ pub(crate) fn stops_first_by_default(is_global: bool, replicas: Option<u32>, tem
     is_single && (!has_reachable_port(template) || template.ports.iter().any(|port| port.host.is_some()))
 }
 
+/// Returns true for a service with ports or a check of its own. Its exit status 0 completes nothing.
+///
+/// The HEALTHCHECK of an image does not count, because scripts often use the image of their server.
+fn is_server(service: &pb::Service, template: &Template) -> bool {
+    let has_check = service.task.as_ref().is_some_and(|task| task.health_check.is_some());
+    has_check || !template.ports.is_empty() || !template.exposed_ports.is_empty()
+}
+
 fn pattern(constraint: &v1::scheduler::AttributeConstraint) -> Option<&str> {
     use v1::scheduler::attribute_constraint::predicate::Predicate::{TextMatches, TextNotMatches};
     match constraint.predicate.predicate.as_ref()? {
@@ -426,6 +434,7 @@ impl Compiler<'_> {
 
         let template = self.template(prepare);
         let update = self.update(stops_first_by_default(service.is_global, service.replicas, &template));
+        let may_complete = service.restart_only_on_failure && !is_server(service, &template);
         let gets_requests = has_reachable_port(&template) && service.job.is_none();
         let shutdown_delay = service.shutdown_delay_ms.unwrap_or(if gets_requests { 10 * SECOND } else { 0 });
 
@@ -444,14 +453,14 @@ impl Compiler<'_> {
                 .collect(),
             placement: self.placement(),
             update,
-            restart: self.restart(gets_requests),
+            restart: self.restart(may_complete),
             shutdown_delay: self.duration("x-mesarch.shutdown_delay", shutdown_delay, 0, 3600 * SECOND),
             job: service.job.as_ref().map(|job| self.job(job)),
             labels: service.labels.clone(),
         }
     }
 
-    fn restart(&mut self, gets_requests: bool) -> RestartPolicy {
+    fn restart(&mut self, may_complete: bool) -> RestartPolicy {
         let service = self.service;
         RestartPolicy {
             delay: self.duration(
@@ -467,8 +476,7 @@ impl Compiler<'_> {
                 SECOND,
                 DURATION_MAX,
             ),
-            // A server that exits with 0 has not completed anything.
-            only_on_failure: service.restart_only_on_failure && !gets_requests,
+            only_on_failure: may_complete,
             replace_after: service
                 .replace_after_ms
                 .map(|millis| self.duration_or_never("x-mesarch.replace_after", millis)),

@@ -16,8 +16,6 @@ pub(crate) struct Relations {
     dependencies: BTreeMap<String, Dependency>,
     /// Another service waits until this one has completed.
     pub(crate) is_awaited: bool,
-    /// Another service waits until this one runs.
-    pub(crate) is_used: bool,
 }
 
 #[derive(Default)]
@@ -73,7 +71,6 @@ pub(crate) fn resolve(fields: &BTreeMap<&str, Field>, drafts: &mut BTreeMap<Stri
         };
         target.service.aliases.extend(dependency.aliases);
         target.relations.is_awaited |= dependency.condition == Condition::Completed;
-        target.relations.is_used |= dependency.condition != Condition::Completed;
         if let Some(draft) = drafts.get_mut(&name) {
             draft.service.depends_on.insert(other, dependency.condition.into());
         }

@@ -16,6 +16,7 @@ const CONSTRAINTS_MAX: usize = 32;
 const PREFERENCES_MAX: usize = 8;
 /// Attempts of a job that only a dependency makes one. Their delays give a database 15 s to start.
 const AWAITED_ATTEMPTS: u32 = 5;
+const JOB_ADVICE: &str = "`deploy.mode: replicated-job` makes one";
 /// The attributes that every agent has. Files name all others as `node.labels.NAME`.
 pub(crate) const BUILT_IN_ATTRIBUTES: [&str; 3] = ["node.id", "node.platform.os", "node.platform.arch"];
 
@@ -113,7 +114,8 @@ fn failure_action(field: &Field, draft: &mut Draft) {
     draft.update().pause_on_failure = pauses == Some(true);
 }
 
-/// Decides between a service and a job.
+/// Makes a job of a service that the file declares or awaits as one. Nothing else does, because a job loses
+/// its anonymous volumes.
 pub(crate) fn finish(field: &Field, draft: &mut Draft) {
     if draft.service.is_global && draft.service.replicas.is_some() {
         field.error("a global service has one instance on every agent; remove `replicas` and `scale`");
@@ -124,40 +126,42 @@ pub(crate) fn finish(field: &Field, draft: &mut Draft) {
             field.get(path).refuse("needs `schedule`");
         }
     }
+
     let is_declared = draft.has_job_mode || has_schedule;
-    // As a service, a migration would count as rolled out while it still runs, and a rollback would repeat an
-    // old one.
+    // As a service, a migration would count as rolled out while it still runs.
     let is_awaited = draft.relations.is_awaited && draft.restart != Some(Restart::Always);
     if is_awaited && !is_declared && draft.restart != Some(Restart::Never) {
         draft.job.max_attempts.get_or_insert(AWAITED_ATTEMPTS);
     }
-    if is_declared || is_awaited || (draft.restart == Some(Restart::Never) && !is_server(draft)) {
-        if draft.restart == Some(Restart::Always) {
-            field
-                .get("restart")
-                .error("a job ends after its success; write on-failure, or remove this field");
-        }
-        draft.service.job = Some(draft.job.clone());
-        return;
+
+    if is_declared || is_awaited {
+        finish_job(field, draft);
+    } else {
+        finish_service(field, draft);
     }
-    field
-        .get("x-mesarch.timeout")
-        .refuse("only a job has a timeout; `deploy.mode: replicated-job` makes one");
-    if draft.restart == Some(Restart::Never) || draft.job.max_attempts.is_some() {
-        for path in ["restart", "deploy.restart_policy"] {
-            field.get(path).remark("a service that fails is always restarted; only a job gives up");
-        }
-    }
-    // Without `restart`, Compose restarts nothing, and Swarm everything. `deploy` suggests a file for Swarm.
-    let may_be_script = !field.get("deploy").is_set() && draft.service.ports.is_empty();
-    draft.service.restart_only_on_failure =
-        draft.restart.map_or(may_be_script, |restart| restart != Restart::Always);
 }
 
-/// Files for development give `restart: "no"` to servers too. As jobs, they would get no requests.
-fn is_server(draft: &Draft) -> bool {
-    let is_published = draft.service.ports.iter().any(|port| port.published != 0 || port.host != 0);
-    is_published || draft.relations.is_used
+fn finish_job(field: &Field, draft: &mut Draft) {
+    if draft.restart == Some(Restart::Always) {
+        field.get("restart").error("a job ends after its success; write on-failure, or remove this field");
+    }
+    draft.service.job = Some(draft.job.clone());
+}
+
+/// Passes on the restart policy of the file. The masters decide whether the service can complete.
+fn finish_service(field: &Field, draft: &mut Draft) {
+    field.get("x-mesarch.timeout").refuse(format!("only a job has a timeout; {JOB_ADVICE}"));
+    if draft.restart == Some(Restart::Never) || draft.job.max_attempts.is_some() {
+        let message =
+            format!("a service that fails is always restarted, and only a job gives up; {JOB_ADVICE}");
+        for path in ["restart", "deploy.restart_policy"] {
+            field.get(path).remark(&message);
+        }
+    }
+
+    // These are the defaults of `condition` and of `restart` in the Compose Specification.
+    let default = if field.get("deploy.restart_policy").is_set() { Restart::Always } else { Restart::Never };
+    draft.service.restart_only_on_failure = draft.restart.unwrap_or(default) != Restart::Always;
 }
 
 fn attribute(name: &str) -> Option<String> {

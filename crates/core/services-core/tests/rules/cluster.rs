@@ -54,6 +54,12 @@ pub(crate) fn job(name: &str, program: &str, job: pb::Job) -> pb::Service {
     pb::Service { job: Some(job), ..service(name, program, 1) }
 }
 
+/// Removes the check of a service, and lets the exit status 0 complete its slots.
+pub(crate) fn script(mut service: pb::Service) -> pb::Service {
+    service.task.as_mut().unwrap().health_check = None;
+    pb::Service { restart_only_on_failure: true, ..service }
+}
+
 pub(crate) fn global(service: pb::Service) -> pb::Service {
     pb::Service { is_global: true, replicas: None, ..service }
 }

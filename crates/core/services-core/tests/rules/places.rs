@@ -325,7 +325,7 @@ fn rule_4_a_rollback_finds_the_room_that_a_smaller_successor_has_left() {
 
 #[test]
 fn rule_4_completed_and_removed_slots_hold_nothing() {
-    let once = pb::Service { restart_only_on_failure: true, ..service("once", "exit", 1) };
+    let once = script(service("once", "exit", 1));
     let report = job("report", "crash", pb::Job::default());
     let mut cluster = Cluster::new(1);
     cluster.deploy(&[once, report, service("web", "crash", 1)]).run(60);

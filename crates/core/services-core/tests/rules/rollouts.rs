@@ -300,7 +300,7 @@ fn rule_18_the_first_instance_fixes_the_digest() {
 
 #[test]
 fn a_successful_exit_completes_a_slot_only_with_on_failure() {
-    let mut cluster = Cluster::with(&[pb::Service { restart_only_on_failure: true, ..web("exit") }]);
+    let mut cluster = Cluster::with(&[script(web("exit"))]);
     assert_eq!((cluster.log.len(), cluster.phase("web")), (3, Phase::Done));
     assert!(cluster.deploy(&[web("exit")]).run(5).len() > 3);
 }
@@ -347,10 +347,7 @@ fn rule_7_new_slots_do_not_get_a_revision_that_has_failed() {
 fn rule_3_a_successor_that_exits_at_once_has_failed_even_with_on_failure() {
     for stop_first in [false, true] {
         let web = |program| {
-            [pb::Service {
-                restart_only_on_failure: true,
-                ..updating(program, Update { stop_first: Some(stop_first), ..Update::default() })
-            }]
+            [script(updating(program, Update { stop_first: Some(stop_first), ..Update::default() }))]
         };
         let mut cluster = Cluster::with(&web("v1"));
         cluster.deploy(&web("exit")).run(60);
@@ -502,10 +499,28 @@ fn at_the_limit_of_bytes_a_stack_drops_its_history() {
 }
 
 #[test]
-fn a_service_with_ports_is_restarted_after_a_successful_exit() {
-    let ports = vec![pb::Port::default()];
-    let mut cluster = Cluster::with(&[pb::Service { restart_only_on_failure: true, ports, ..web("v1") }]);
-    assert_eq!(cluster.report(&cluster.task("web.1"), TaskState::Finished, None).run(5), ["1 +web.1 v1"]);
+fn a_service_with_ports_or_a_check_is_restarted_after_a_successful_exit() {
+    let exposed_ports = vec![pb::PortRange { first: 53, last: 53, is_udp: true }];
+    for server in [
+        pb::Service { ports: vec![pb::Port::default()], ..script(web("v1")) },
+        pb::Service { exposed_ports, ..script(web("v1")) },
+        pb::Service { restart_only_on_failure: true, ..web("v1") },
+    ] {
+        let mut cluster = Cluster::with(&[server]);
+        assert_eq!(cluster.report(&cluster.task("web.1"), TaskState::Finished, None).run(5), ["1 +web.1 v1"]);
+    }
+}
+
+#[test]
+fn a_failing_script_does_not_repeat_its_completed_predecessor() {
+    let seed = |program| [script(service("seed", program, 1))];
+    let mut cluster = Cluster::with(&seed("exit"));
+    let log = cluster.deploy(&seed("crash")).run(700);
+    assert!(log.iter().all(|line| line.ends_with("crash")), "{log:?}");
+    assert_eq!(cluster.phase("seed"), Phase::Failed);
+
+    assert_eq!(cluster.deploy(&seed("exit")).run(120).len(), 1);
+    assert_eq!(cluster.phase("seed"), Phase::Done);
 }
 
 #[test]

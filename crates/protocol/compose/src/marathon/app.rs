@@ -219,6 +219,7 @@ impl App<'_, '_> {
         service["deploy"]["replicas"] = instances.into();
         service["deploy"]["update_config"] =
             update_config(&fields.take("upgradeStrategy"), instances.max(1).into());
+        service["restart"] = "always".into();
         let delay = fields.take("backoffSeconds").seconds().filter(|seconds| *seconds != 1);
         service["deploy"]["restart_policy"]["delay"] = delay.map(duration).into();
         service["x-mesarch"]["backoff_max"] =

@@ -23,24 +23,25 @@ fn rows(table: &str) -> impl Iterator<Item = (&str, &str)> {
 }
 
 #[test]
-fn restart_and_the_dependents_decide_whether_a_service_completes() {
+fn only_a_declared_or_awaited_service_is_a_job() {
     let table = "
-        init: true; service_started => completes
-        ports: [80]; service_started => restarts
-        deploy: { replicas: 1 }; service_started => restarts
+        init: true; service_started => on-failure
+        deploy: { replicas: 1 }; service_started => on-failure
+        deploy: { restart_policy: { delay: 1s } }; service_started => always
         deploy: { replicas: 1 }; service_completed_successfully => job of 5
         ports: [80]; service_completed_successfully => job of 5
         restart: on-failure:1; service_completed_successfully => job of 2
-        restart: always; service_started => restarts
-        restart: always; service_completed_successfully => restarts
-        restart: ''; service_started => completes
-        restart: on-failure; service_started => completes
-        restart: on-failure:3; service_started => completes with a warning
-        restart: 'no', deploy: { restart_policy: { condition: any } }; nobody => restarts
-        restart: 'no'; nobody => job of 1
+        restart: always; service_started => always
+        restart: always; service_completed_successfully => always
+        restart: ''; service_started => on-failure
+        restart: on-failure; service_started => on-failure
+        restart: on-failure:3; service_started => on-failure with a warning
+        restart: 'no', deploy: { restart_policy: { condition: any } }; nobody => always
+        restart: 'no'; nobody => on-failure with a warning
+        restart: 'no', deploy: { mode: replicated-job }; nobody => job of 1
         restart: 'no'; service_completed_successfully => job of 1
-        restart: 'no'; service_healthy => completes with a warning
-        restart: 'no', ports: ['80:80']; nobody => completes with a warning";
+        restart: 'no'; service_healthy => on-failure with a warning
+        restart: 'no', ports: [5432]; nobody => on-failure with a warning";
     for (input, expected) in rows(table) {
         let (fields, condition) = input.split_once("; ").unwrap();
         let dependency =
@@ -52,8 +53,8 @@ fn restart_and_the_dependents_decide_whether_a_service_completes() {
         let service = &file.definition.services[0];
         let kind = match &service.job {
             Some(job) => format!("job of {}", job.max_attempts.unwrap_or(1)),
-            None if service.restart_only_on_failure => "completes".to_owned(),
-            None => "restarts".to_owned(),
+            None if service.restart_only_on_failure => "on-failure".to_owned(),
+            None => "always".to_owned(),
         };
         let remark = if file.warnings.is_empty() { "" } else { " with a warning" };
         assert_eq!(format!("{kind}{remark}"), expected, "{input}");

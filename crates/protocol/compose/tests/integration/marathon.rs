@@ -60,6 +60,7 @@ services:
           memory: 1024M
         reservations:
           cpus: 1.0
+    restart: always
     x-mesarch:
       replace_after: never
       secret_env:
@@ -93,6 +94,7 @@ services:
         parallelism: 2
       labels:
         tier: "1"
+    restart: always
     ulimits:
       nofile:
         soft: 1
@@ -145,7 +147,7 @@ fn fields_are_converted() {
         "constraints": [["rack", "UNLIKE", "(a|b\\.c)"], ["hostname", "LIKE", "n1"]] => - node.labels.rack != a - node.labels.rack != b.c - node.hostname == n1
         "constraints": [["os", "IS", "x"], ["rack", "GROUP_BY"], ["hostname", "MAX_PER", "2"]] => - node.labels.os == x max_replicas_per_node: 2 preferences: - spread: node.labels.rack
         "instances": 10, "upgradeStrategy": {"maximumOverCapacity": 0.2} => order: start-first parallelism: 2
-        "backoffSeconds": 5, "maxLaunchDelaySeconds": 90, "taskKillGracePeriodSeconds": 7 => delay: 5s stop_grace_period: 7s x-mesarch: backoff_max: 90s
+        "backoffSeconds": 5, "maxLaunchDelaySeconds": 90, "taskKillGracePeriodSeconds": 7 => delay: 5s restart: always stop_grace_period: 7s x-mesarch: backoff_max: 90s
         "uris": ["http://h/a"], "fetch": [{"uri": "http://h/a"}, {"uri": "http://h/b"}] => fetch: - http://h/a - http://h/b
         "gpus": 2, "resourceLimits": {"cpus": 2, "mem": "unlimited"} => limits: cpus: 2.0 reservations: cpus: 1.0 devices: - capabilities: - gpu count: 2 memory: 128M
         "unreachableStrategy": {"inactiveAfterSeconds": 300, "expungeAfterSeconds": 600} => replace_after: 300s

@@ -79,6 +79,21 @@ impl StackRow {
         }
     }
 
+    /// Describes the completed slots of a service. Its dependents may have expected a server.
+    fn completion_text(&self, service: &ServiceRow) -> Option<String> {
+        let completed = service.record.slots.len() - service.record.desired();
+        if completed == 0 || service.is_job() {
+            return None;
+        }
+
+        let dependents =
+            self.services.iter().filter(|other| other.spec.depends_on.contains_key(&service.name));
+        let names = first_few(dependents.map(|other| &other.name));
+        let remark = if names.is_empty() { String::new() } else { format!(" (needed by {names})") };
+        let instances = counted(completed, "instance");
+        Some(format!("{instances} exited with status 0{remark}; `mesarch service restart` starts new ones"))
+    }
+
     fn failure_text(&self, slot: &Slot) -> Option<String> {
         let end = slot.last_end.as_ref().filter(|_| slot.failures > 0)?;
         let times = if slot.failures > 1 { format!(" {} times", slot.failures) } else { String::new() };
@@ -221,12 +236,7 @@ impl View {
         let active = record.active_runs().last();
         parts.extend(active.map(|run| format!("run {} started {}", run.number, self.ago(run.start_time))));
         parts.extend(self.obstacle(row, service));
-        let completed = record.slots.len() - record.desired();
-        if completed > 0 && !service.is_job() {
-            let instances = counted(completed, "instance");
-            parts
-                .push(format!("{instances} exited with status 0; `mesarch service restart` starts new ones"));
-        }
+        parts.extend(row.completion_text(service));
         if parts.is_empty() && !spec.published.is_empty() {
             let noun = agreeing(spec.published.len(), "port", "ports");
             parts.push(format!("{noun} {} on every agent", first_few(spec.published.keys())));

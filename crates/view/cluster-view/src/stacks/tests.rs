@@ -103,7 +103,7 @@ services:
     image: shop/web:42
     entrypoint: [bin/tool]
     command: [migrate]
-    restart: "no"
+    deploy: { mode: replicated-job }
     x-mesarch: { runtime: runc, timeout: 10m }
   report:
     command: echo $$MESARCH_SLOT

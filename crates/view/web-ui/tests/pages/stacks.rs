@@ -15,8 +15,8 @@ use mesarch_state::{
     Command, Outcome,
     command::{ServiceAction::*, *},
     model::stack::{
-        JobSpec, Overlap, Pause, Port, Revision, RunState, ServiceSpec, SlotId, StopReason, VolumeUse,
-        WaitReason,
+        Condition, JobSpec, Overlap, Pause, Port, Revision, RunState, ServiceSpec, SlotId, StopReason,
+        VolumeUse, WaitReason,
     },
 };
 use mesarch_types::{
@@ -709,9 +709,16 @@ fn an_instance_whose_program_has_not_started_says_so() {
 fn a_service_says_how_its_completed_slots_start_again() {
     let mut spec = service(1);
     spec.restart.only_on_failure = true;
-    let mut shop = Shop::new(spec, false);
+    let mut shop = Shop::new(spec.clone(), false);
     let task = shop.launch(Some(true));
     shop.act([CompleteSlot(SLOT), CompleteRollout]);
     shop.cluster.update(&FRAMEWORK.into(), task.as_str(), TaskState::Finished, &Default::default());
     assert_contains(&shop.web().summary, "mesarch service restart");
+
+    let worker =
+        ServiceSpec { depends_on: [("web".to_owned(), Condition::Started)].into(), ..ServiceSpec::default() };
+    let mut with_dependent = revision(spec);
+    with_dependent.services.insert("worker".to_owned(), Arc::new(worker));
+    shop.change(StackChange::Deploy(with_dependent));
+    assert_contains(&shop.web().summary, "status 0 (needed by worker)");
 }

@@ -469,6 +469,10 @@ impl Stack {
                 old.template.fingerprint != new.template.fingerprint || !new.restart.only_on_failure
             });
         if restarts_completed {
+            // Nothing runs that a rollback could bring back. It would only repeat an old script.
+            if !service.slots.is_empty() && service.desired() == 0 {
+                service.completed = None;
+            }
             for slot in service.slots_mut().filter(|slot| slot.is_complete) {
                 slot.is_complete = false;
                 slot.revision = None;

@@ -26,7 +26,7 @@ Examples:
   mesarch job stop shop/report              stop its active runs; the schedule stays
   mesarch service logs shop/report          the output of its runs
 
-A job is a service of a Compose file with `restart: \"no\"`, or with a schedule:
+A job is a service of a Compose file with `deploy.mode: replicated-job`, or with a schedule:
   report:
     command: bin/report
     x-mesarch: { schedule: \"30 2 * * *\", time_zone: Europe/Berlin }";
