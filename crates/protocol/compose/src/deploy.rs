@@ -9,7 +9,6 @@ use mesarch_proto::mesos::v1::scheduler::{AttributeConstraint, attribute_constra
 use crate::field::Field;
 use crate::resources;
 use crate::service::{Draft, Row};
-use crate::table::HARMLESS;
 
 const REPLICAS_MAX: u32 = 1000;
 const CONSTRAINTS_MAX: usize = 32;
@@ -59,7 +58,7 @@ const RESTART_POLICY: &[Row] = &[
     Row::read("max_attempts", |field, draft| {
         draft.job.max_attempts = field.number(0..=u32::MAX).filter(|attempts| *attempts > 0);
     }),
-    Row::ignored("window", HARMLESS),
+    Row::ignored("window", "the restart delay resets after ten ready minutes"),
 ];
 
 const UPDATE_CONFIG: &[Row] = &[
@@ -145,6 +144,7 @@ fn finish_job(field: &Field, draft: &mut Draft) {
     if draft.restart == Some(Restart::Always) {
         field.get("restart").error("a job ends after its success; write on-failure, or remove this field");
     }
+    field.get("x-mesarch.replace_unhealthy_after").ignore("the check of a job stops nothing; use `timeout`");
     draft.service.job = Some(draft.job.clone());
 }
 

@@ -13,6 +13,8 @@ use crate::stack::NAME_BYTES_MAX;
 use crate::table::{self, HARMLESS};
 
 pub(crate) const NO_ADDRESSES: &str = "the agents choose the addresses; use the names of the services";
+const NO_OPTIONS: &str = "the agents set up the network, including its MTU, encryption and isolation";
+const ONE_INTERFACE: &str = "a container has one interface, eth0, for all its networks";
 
 /// The network of a service that names none.
 const DEFAULT: &str = "default";
@@ -28,10 +30,10 @@ struct Declaration {
 
 /// An entry of `networks` at the top level.
 const NETWORK: &[table::Row<Declaration>] = &[
-    table::Row::ignored("attachable", HARMLESS),
+    table::Row::ignored("attachable", "containers outside of stacks cannot join; use `mesarch service run`"),
     table::Row::text("driver", driver),
-    table::Row::ignored("driver_opts", HARMLESS),
-    table::Row::ignored("enable_ipv4", HARMLESS),
+    table::Row::read("driver_opts", driver_options),
+    table::Row::ignored("enable_ipv4", NO_ADDRESSES),
     table::Row::ignored("enable_ipv6", NO_ADDRESSES),
     table::Row::read("external", external),
     table::Row::read("internal", internal),
@@ -43,14 +45,14 @@ const NETWORK: &[table::Row<Declaration>] = &[
 /// An entry of `networks` in a service.
 pub(crate) const ATTACHMENT: &[Row] = &[
     Row::read("aliases", |field, draft| draft.service.aliases.extend(field.texts())),
-    Row::ignored("driver_opts", HARMLESS),
-    Row::ignored("gw_priority", HARMLESS),
-    Row::ignored("interface_name", HARMLESS),
+    Row::ignored("driver_opts", NO_OPTIONS),
+    Row::ignored("gw_priority", ONE_INTERFACE),
+    Row::ignored("interface_name", ONE_INTERFACE),
     Row::ignored("ipv4_address", NO_ADDRESSES),
     Row::ignored("ipv6_address", NO_ADDRESSES),
     Row::ignored("link_local_ips", NO_ADDRESSES),
     Row::ignored("mac_address", NO_ADDRESSES),
-    Row::ignored("priority", HARMLESS),
+    Row::ignored("priority", ONE_INTERFACE),
 ];
 
 pub(crate) fn declarations(field: &Field) -> ExternalNetworks {
@@ -77,6 +79,17 @@ pub(crate) fn declarations(field: &Field) -> ExternalNetworks {
 fn driver(field: &Field, _: &mut Declaration) {
     if field.text().is_some_and(|driver| driver != "bridge" && driver != "overlay") {
         field.ignore("all containers are on a bridge; `network_mode: host` gives them the agent's network");
+    }
+}
+
+fn driver_options(field: &Field, _: &mut Declaration) {
+    // Ignoring this option would open private ports at all addresses.
+    let options = field.labels();
+    match options.get("com.docker.network.bridge.host_binding_ipv4") {
+        Some(address) if address != "0.0.0.0" => field.error(format!(
+            "a network has no `host_binding_ipv4`; write the address in `ports`, as in {address:.64}:80:3000"
+        )),
+        _ => field.ignore(NO_OPTIONS),
     }
 }
 

@@ -8,7 +8,7 @@ use mesarch_types::PIDS_MAX;
 use crate::container;
 use crate::field::Field;
 use crate::service::{Draft, Row};
-use crate::table::{self, HARMLESS};
+use crate::table;
 
 const COUNT_MAX: u32 = 1000;
 const MEGABYTE: u64 = 1 << 20;
@@ -46,7 +46,7 @@ pub(crate) const DEVICE: &[table::Row<Option<u32>>] = &[
     table::Row::read("count", count),
     table::Row::read("device_ids", device_ids),
     table::Row::text("driver", driver),
-    table::Row::ignored("options", HARMLESS),
+    table::Row::ignored("options", "the driver of a GPU gets no options; use the variables NVIDIA_…"),
 ];
 
 pub(crate) fn cpu_limit(field: &Field, draft: &mut Draft) {

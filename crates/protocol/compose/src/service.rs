@@ -59,6 +59,8 @@ impl Draft {
 }
 
 const NO_REAL_TIME: &str = "instances cannot have real-time scheduling; reserve `cpus` in `deploy.resources`";
+const WINDOWS_CPUS: &str = "only Windows has these limits; use `cpus`";
+const NO_WINDOWS: &str = "agents run no containers for Windows";
 const NO_HOOKS: &str = "there are no hooks; run the command in the `entrypoint`";
 pub(crate) const NO_MODELS: &str = "Mesarch runs no models; run the model's server as a service";
 
@@ -67,7 +69,7 @@ pub(crate) const NO_MODELS: &str = "Mesarch runs no models; run the model's serv
 pub(crate) const SERVICE: &[Row] = &[
     Row::read("image", container::image),
     Row::section("x-mesarch", EXTENSION),
-    Row::ignored("annotations", HARMLESS),
+    Row::ignored("annotations", "the runtime of a container gets none; other tools can read `labels`"),
     Row::ignored("attach", HARMLESS),
     Row::refused("blkio_config", "agents do not limit the use of disks; remove this field"),
     Row::ignored("build", "Mesarch builds no images; the agents pull `image` from its registry"),
@@ -78,8 +80,8 @@ pub(crate) const SERVICE: &[Row] = &[
     Row::elsewhere("command"),
     Row::elsewhere("configs"),
     Row::text("container_name", network::host_name),
-    Row::ignored("cpu_count", HARMLESS),
-    Row::ignored("cpu_percent", HARMLESS),
+    Row::ignored("cpu_count", WINDOWS_CPUS),
+    Row::ignored("cpu_percent", WINDOWS_CPUS),
     Row::read("cpu_period", |field, draft| draft.pass(field, "cpu-period", container::integer(field))),
     Row::read("cpu_quota", |field, draft| draft.pass(field, "cpu-quota", container::integer(field))),
     Row::refused("cpu_rt_period", NO_REAL_TIME),
@@ -87,7 +89,7 @@ pub(crate) const SERVICE: &[Row] = &[
     Row::read("cpu_shares", |field, draft| draft.pass(field, "cpu-shares", container::integer(field))),
     Row::read("cpus", resources::cpu_limit),
     Row::text("cpuset", |field, draft| draft.pass(field, "cpuset-cpus", field.text())),
-    Row::ignored("credential_spec", HARMLESS),
+    Row::ignored("credential_spec", NO_WINDOWS),
     Row::read("depends_on", dependencies::depends_on),
     Row::ignored("develop", HARMLESS),
     Row::read("device_cgroup_rules", |field, draft| draft.pass(field, "device-cgroup-rule", field.texts())),
@@ -111,7 +113,7 @@ pub(crate) const SERVICE: &[Row] = &[
     }),
     Row::read("init", |field, draft| draft.pass(field, "init", field.boolean())),
     Row::text("ipc", |field, draft| draft.pass(field, "ipc", container::namespace(field))),
-    Row::ignored("isolation", HARMLESS),
+    Row::ignored("isolation", NO_WINDOWS),
     Row::read("label_file", |field, draft| {
         draft.add_labels(field, env_file::read_field(field, &BTreeMap::new()))
     }),
@@ -138,7 +140,7 @@ pub(crate) const SERVICE: &[Row] = &[
     Row::read("privileged", container::privileged),
     Row::refused("provider", "Mesarch runs no plugins of Compose; create the resource before you deploy"),
     Row::text("pull_policy", container::pull_policy),
-    Row::ignored("pull_refresh_after", HARMLESS),
+    Row::ignored("pull_refresh_after", "only `pull_policy: always` and `deploy --pull` resolve a tag again"),
     Row::read("read_only", |field, draft| draft.pass(field, "read-only", field.boolean())),
     Row::text("restart", deploy::restart),
     Row::text("runtime", |field, draft| draft.pass(field, "runtime", field.text())),

@@ -10,7 +10,7 @@ use mesarch_types::data::is_volume_name;
 use prost::Message;
 
 use super::local::{FileCopy, LocalPaths};
-use super::{inline_secret, stored_secret};
+use super::{NO_LABELS, inline_secret, stored_secret};
 use crate::field::{Field, Mapping};
 use crate::table::{HARMLESS, Row};
 
@@ -51,7 +51,7 @@ const VOLUME: &[Row<Draft>] = &[
         }
         draft.options = field.labels();
     }),
-    Row::ignored("labels", HARMLESS),
+    Row::ignored("labels", NO_LABELS),
 ];
 
 const NO_DRIVERS: &str =

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use mesarch_types::file_targets::MOUNT_OPTIONS;
 
+use super::NO_LABELS;
 use crate::field::Field;
 use crate::table::{HARMLESS, Row};
 
@@ -67,7 +68,7 @@ const TMPFS: &[Row<Item>] = &[
 
 const VOLUME: &[Row<Item>] = &[
     Row::read("nocopy", |field, item| item.options.extend(field.is_true().then_some("nocopy"))),
-    Row::ignored("labels", HARMLESS),
+    Row::ignored("labels", NO_LABELS),
     Row::refused("subpath", "only a whole volume can be mounted; declare a volume for this part"),
 ];
 

@@ -23,6 +23,8 @@ use crate::container::{NEEDS_DOCKER, Runtime};
 use crate::field::{Field, Mapping};
 use crate::table::Row;
 
+const NO_LABELS: &str = "volumes get no labels; a backup tool must select them by name";
+
 /// Maximum number of items of `volumes`, of `configs` and of `secrets`.
 const MOUNTS_MAX: usize = 256;
 
@@ -305,7 +307,7 @@ fn volume(field: &Field, runtime: Runtime, declarations: &Declarations) -> Optio
     };
     for option in item.options.iter().filter(|option| !used.contains(option)) {
         field.remark(&format!(
-            "the option {option} is ignored, because it cannot matter for this kind of mount"
+            "the option {option} is ignored, because nocopy needs a named volume, and the others an absolute path"
         ));
     }
     Some((item.target, mount))

@@ -145,6 +145,11 @@ fn a_difference_from_compose_causes_a_warning() {
         tty: true, stdin_open: true => is no terminal
         volumes: ['/var/run/docker.sock:/var/run/docker.sock:ro'] => /v1/discovery/traefik
         platform: wasi/wasm => its own processor
+        cpu_count: 2 => use `cpus`
+        annotations: { a: b } => can read `labels`
+        networks: { default: { interface_name: lan } } => one interface
+        volumes: [{ type: volume, target: /a, volume: { labels: [backup] } }] => backup tool
+        x-mesarch: { schedule: s, replace_unhealthy_after: 1s } => stops nothing
         pids_limit: -1 => 10000 processes
         pull_policy: build => means `missing`
         pull_policy: daily => means `always`
@@ -161,6 +166,8 @@ fn a_difference_from_compose_causes_a_warning() {
         a: { name: b } => `external: true`
         a: { external: true, name: host } => `network_mode: host`
         a: { internal: true } => reaches the outside
+        a: { driver_opts: { encrypted: 'true' } } => encryption
+        a: { attachable: true } => cannot join
         a: { driver: macvlan } => on a bridge
         a: { ipam: { driver: default } } => choose the addresses";
     let services =

@@ -294,6 +294,11 @@ fn invalid_files_are_refused() {
         ("", "empty"),
         ("\0", "UTF-8"),
         ("services:", "at least one"),
+        (
+            "services: { a: { image: i } }\n\
+             networks: { n: { driver_opts: { com.docker.network.bridge.host_binding_ipv4: 127.0.0.1 } } }",
+            "write the address in `ports`",
+        ),
         ("services: { a+b: { image: i } }", "a name has at most"),
         (
             "services: { a.b: { image: i } }",
