@@ -18,6 +18,7 @@ const AWAITED_ATTEMPTS: u32 = 5;
 const JOB_ADVICE: &str = "`deploy.mode: replicated-job` makes one";
 /// The attributes that every agent has. Files name all others as `node.labels.NAME`.
 pub(crate) const BUILT_IN_ATTRIBUTES: [&str; 3] = ["node.id", "node.platform.os", "node.platform.arch"];
+const LABEL_PREFIXES: [&str; 2] = ["node.labels.", "engine.labels."];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Restart {
@@ -164,25 +165,35 @@ fn finish_service(field: &Field, draft: &mut Draft) {
     draft.service.restart_only_on_failure = draft.restart.unwrap_or(default) != Restart::Always;
 }
 
+/// Swarm ignores the case of a key such as `node.Labels.Disk`, except in the name of the label.
+fn normalize_key(key: &str) -> String {
+    let key = key.trim();
+    let lower = key.to_ascii_lowercase();
+    match LABEL_PREFIXES.into_iter().find(|prefix| lower.starts_with(*prefix)) {
+        Some(prefix) => format!("{prefix}{}", &key[prefix.len()..]),
+        None => lower,
+    }
+}
+
 fn attribute(name: &str) -> Option<String> {
     if BUILT_IN_ATTRIBUTES.contains(&name) {
         return Some(name.to_owned());
     }
-    let label = name.strip_prefix("node.labels.").or(name.strip_prefix("engine.labels."));
+    let label = LABEL_PREFIXES.into_iter().find_map(|prefix| name.strip_prefix(prefix));
     label.filter(|label| !label.is_empty()).map(str::to_owned)
 }
 
 fn spread(item: &Field) -> Option<String> {
     let field = item.mapping().require("spread");
     // Instances are always spread over the agents.
-    if ["node.id", "node.hostname"].contains(&field.text()?.as_str()) {
+    if ["node.id", "node.hostname"].contains(&normalize_key(&field.text()?).as_str()) {
         return None;
     }
-    field.parse("node.labels.NAME", attribute)
+    field.parse("node.labels.NAME", |key| attribute(&normalize_key(key)))
 }
 
 fn constraint(item: &Field) -> Option<AttributeConstraint> {
-    if item.text()?.split([' ', '=', '!']).next() == Some("node.role") {
+    if item.text()?.split(['=', '!']).next().is_some_and(|key| normalize_key(key) == "node.role") {
         item.remark("node.role is ignored, because only agents run tasks");
         return None;
     }
@@ -199,7 +210,7 @@ fn parse_constraint(text: &str) -> Option<AttributeConstraint> {
     } else {
         Predicate::TextNotEquals(TextNotEquals { value })
     };
-    let selector = match name.trim() {
+    let selector = match normalize_key(name).as_str() {
         "node.hostname" => Selector::PseudoattributeType(PseudoattributeType::Hostname.into()),
         name => Selector::AttributeName(attribute(name)?),
     };

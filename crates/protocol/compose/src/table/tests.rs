@@ -74,6 +74,9 @@ const CASES: &str = "
     deploy.placement.constraints: [node.hostname == n1] => PseudoattributeType(
     deploy.placement.constraints: [node.id == S1] => AttributeName(node.id
     deploy.placement.constraints: [node.platform.os == linux] => AttributeName(node.platform.os
+    deploy.placement.constraints: [node.Labels.Disk == ssd] => AttributeName(Disk
+    deploy.placement.constraints: [Node.Role == manager, Node.Hostname == n1] => PseudoattributeType(
+    deploy.placement.preferences: [{ spread: node.ID }, { spread: Engine.Labels.Rack }] => spread: [Rack]
     deploy.placement.max_replicas_per_node: 2 => max_replicas_per_node: 2
     deploy.placement.preferences: [{ spread: node.id }, { spread: node.labels.rack }] => spread: [rack]
     deploy.replicas: 3 => replicas: 3
