@@ -20,8 +20,12 @@ async fn the_name_of_a_service_means_only_its_instances() -> Result<()> {
     let (cluster, shell) = cluster(1, 1, &[]).await?;
     // An ended task does not hide the service.
     shell.out("run --name web true").await?;
-    deploy(&cluster, &shell, "shop", "web: { command: 'echo page; sleep 600', deploy: { replicas: 2 } }")
-        .await?;
+    let services = "web: { command: 'echo page; sleep 600', deploy: { replicas: 2 } }, \
+                    web.v8.1: { command: 'echo dots; sleep 600' }";
+    deploy(&cluster, &shell, "shop", services).await?;
+    for line in ["logs shop/web.v8.1", "logs shop/web.v8.1.1", "service logs web.v8.1"] {
+        shell.shows(line, &["dots"]).await?;
+    }
     deploy(&cluster, &shell, "webshop", "db: { command: 'echo row; sleep 600' }").await?;
     shell.shows("logs webshop/db", &["row"]).await?;
     for line in ["logs web", "logs shop_web"] {

@@ -36,10 +36,22 @@ pub fn reports_full_disk(message: &str) -> bool {
     phrases.iter().any(|phrase| message.contains(phrase))
 }
 
-/// Splits `SERVICE.SLOT` into its parts. A name that does not end with a dot and a number has no slot.
-pub fn split_slot(name: &str) -> (&str, Option<u32>) {
+/// Splits `SERVICE.SLOT` into its parts. A name has no slot if it does not end with a dot and a number, or if
+/// all of it names a service, as `php8.1` may.
+pub fn split_slot(name: &str, is_service: impl FnOnce(&str) -> bool) -> (&str, Option<u32>) {
+    if is_service(name) {
+        return (name, None);
+    }
+
     let parts = name.rsplit_once('.').and_then(|(service, slot)| Some((service, Some(slot.parse().ok()?))));
     parts.unwrap_or((name, None))
+}
+
+/// Splits the id `NAME.SLOT.SUFFIX` of an instance into its parts. Only the name can have further dots.
+pub fn split_instance_id(id: &str) -> Option<(&str, u32, &str)> {
+    let (rest, suffix) = id.rsplit_once('.')?;
+    let (name, slot) = rest.rsplit_once('.')?;
+    Some((name, slot.parse().ok()?, suffix))
 }
 
 /// Separates the name of a service from the number of a one-off command. No service has it in its name.
@@ -73,6 +85,13 @@ mod tests {
     #[test]
     fn neighboring_ports_form_a_range() {
         assert_eq!(port_ranges([65_535, 82, 80, 81, 53, 53]), ["53", "80-82", "65535"]);
+    }
+
+    #[test]
+    fn the_name_of_a_service_may_end_like_a_slot() {
+        let parts = ["php8.1", "php8.1.2"].map(|name| split_slot(name, |whole| whole == "php8.1"));
+        assert_eq!(parts, [("php8.1", None), ("php8.1", Some(2))]);
+        assert_eq!(split_instance_id("shop_php8.1.2.1f00-ab"), Some(("shop_php8.1", 2, "1f00-ab")));
     }
 
     #[test]

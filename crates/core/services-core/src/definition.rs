@@ -32,7 +32,7 @@ use mesarch_state::{
 };
 use mesarch_types::{
     FrameworkCapabilities, FrameworkCapability, Millis, Quantities, Resource, Resources, Role,
-    START_INTERVAL_LABEL, Scalar, cbor,
+    START_INTERVAL_LABEL, Scalar, cbor, text::split_slot,
 };
 use prost::Message;
 
@@ -76,12 +76,17 @@ const RESERVATION_DEFAULT: [(&str, Scalar); 2] = [("cpus", Scalar(100)), ("mem",
 
 /// Returns true for a DNS label in lower case.
 pub fn is_stack_name(name: &str) -> bool {
-    is_service_name(name)
+    is_label(name)
         && !name.ends_with('-')
         && !name.contains(|letter: char| letter == '_' || letter.is_ascii_uppercase())
 }
 
 fn is_service_name(name: &str) -> bool {
+    name.len() <= NAME_BYTES_MAX && name.split('.').all(is_label)
+}
+
+/// Returns true for a part of a host name between two dots.
+fn is_label(name: &str) -> bool {
     name.len() <= NAME_BYTES_MAX
         && name.starts_with(|letter: char| letter.is_ascii_alphanumeric())
         && name.chars().all(|letter| letter.is_ascii_alphanumeric() || matches!(letter, '-' | '_'))
@@ -150,11 +155,16 @@ pub fn compile(
         compiler.require(
             is_service_name(&service.name),
             "name",
-            format_args!("must have at most {NAME_BYTES_MAX} letters, digits, - and _"),
+            format_args!("must have at most {NAME_BYTES_MAX} letters, digits, -, _ and dots; each part between dots begins with a letter or digit"),
         );
         // Host names ignore the case.
         let is_new = !compiled.keys().any(|other| other.eq_ignore_ascii_case(&service.name));
         compiler.require(is_new, "name", "is used twice, perhaps in another case");
+        if let (stem, Some(slot)) = split_slot(&service.name, |_| false)
+            && services.iter().any(|other| other.name == stem)
+        {
+            compiler.fail(format_args!("name: also means slot {slot} of {stem:.64}; rename one of them"));
+        }
         compiler.check_dependencies(services);
 
         let mut spec = compiler.spec(&mut prepare);
@@ -722,7 +732,7 @@ impl Compiler<'_> {
         self.at_most(FIELD, aliases.len(), ALIASES_MAX);
         for alias in aliases.iter().take(ALIASES_MAX) {
             self.require(
-                alias.len() <= HOST_NAME_BYTES_MAX && alias.split('.').all(is_service_name),
+                alias.len() <= HOST_NAME_BYTES_MAX && alias.split('.').all(is_label),
                 FIELD,
                 format_args!(
                     "{alias:.64} is no host name: its parts between dots have at most {NAME_BYTES_MAX} letters, digits, - and _"
@@ -738,7 +748,7 @@ impl Compiler<'_> {
         self.at_most(FIELD, networks.len(), NETWORKS_MAX);
         for name in networks.iter().take(NETWORKS_MAX) {
             self.require(
-                name.len() <= HOST_NAME_BYTES_MAX && name.split('.').all(is_service_name),
+                name.len() <= HOST_NAME_BYTES_MAX && name.split('.').all(is_label),
                 FIELD,
                 format_args!(
                     "{name:.64} is no name of a network: its parts between dots have at most {NAME_BYTES_MAX} letters, digits, - and _"
@@ -761,8 +771,7 @@ impl Compiler<'_> {
 
         let mut checked = BTreeMap::new();
         for (alias, service) in links.iter().take(LINKS_MAX) {
-            let is_valid = alias.len() <= NAME_BYTES_MAX
-                && alias.split('.').all(is_service_name)
+            let is_valid = is_service_name(alias)
                 && service
                     .split_once('/')
                     .is_some_and(|(stack, name)| is_stack_name(stack) && is_service_name(name));

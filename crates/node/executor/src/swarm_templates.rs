@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, env::consts};
 
 use mesarch_proto::mesos::v1::TaskInfo;
-use mesarch_types::{HOST_VARIABLE, SLOT_VARIABLE};
+use mesarch_types::{HOST_VARIABLE, SLOT_VARIABLE, text::split_instance_id};
 
 /// The value of each template, by the text between its braces.
 type Values = BTreeMap<&'static str, String>;
@@ -36,7 +36,7 @@ fn values(task: &TaskInfo) -> Option<Values> {
     let variable = |name: &str| variables.iter().rfind(|variable| variable.name == name)?.value.clone();
     let id = &task.task_id.value;
     // The id begins with `STACK_SERVICE.SLOT.`, like the name of a task in Swarm.
-    let (service, _) = id.split_once('.')?;
+    let (service, ..) = split_instance_id(id)?;
     Some(Values::from([
         (".Task.Slot", variable(SLOT_VARIABLE)?),
         (".Task.ID", id.clone()),
@@ -76,7 +76,7 @@ mod tests {
             ..Variable::default()
         };
         let mut task = TaskInfo::default();
-        task.task_id.value = "shop_web.2.1f00-ab".to_owned();
+        task.task_id.value = "shop_web.eu.2.1f00-ab".to_owned();
         let variables =
             [("A", text), (HOST_VARIABLE, "node1"), (if is_instance { SLOT_VARIABLE } else { "B" }, "2")];
         task.command.get_or_insert_default().environment.get_or_insert_default().variables =
@@ -91,8 +91,8 @@ mod tests {
     #[test]
     fn only_the_templates_of_swarm_are_filled_in_and_only_in_stacks() {
         for (text, expected) in [
-            ("{{.Service.Name}}-{{ .Task.Slot }}@{{.Node.Hostname}}", "shop_web-2@node1"),
-            (r#"{"id":{{.Task.ID}}}"#, r#"{"id":shop_web.2.1f00-ab}"#),
+            ("{{.Service.Name}}-{{ .Task.Slot }}@{{.Node.Hostname}}", "shop_web.eu-2@node1"),
+            (r#"{"id":{{.Task.ID}}}"#, r#"{"id":shop_web.eu.2.1f00-ab}"#),
             ("{{ .Name }} }} {{ {{.Task.Slot}} {{", "{{ .Name }} }} {{ 2 {{"),
         ] {
             assert_eq!(expanded(text, true), [expected; 2]);

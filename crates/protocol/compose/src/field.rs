@@ -20,6 +20,8 @@ const DURATION_DAYS_MAX: u64 = 366;
 pub(crate) struct Field<'a> {
     pub(crate) reader: &'a Reader,
     path: String,
+    /// The length of `services.NAME.` in the path, or 0. The name may have dots.
+    service_prefix_bytes: usize,
     pub(crate) place: &'a Place,
     value: &'a Value,
 }
@@ -68,12 +70,14 @@ impl Drop for Mapping<'_> {
 
 impl<'a> Field<'a> {
     pub(crate) fn root(reader: &'a Reader, node: &'a Node) -> Self {
-        Self { reader, path: String::new(), place: &node.place, value: &node.value }
+        Self { reader, path: String::new(), service_prefix_bytes: 0, place: &node.place, value: &node.value }
     }
 
     fn child(&self, key: &str, place: &'a Place, value: &'a Value) -> Self {
         let path = if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) };
-        Self { reader: self.reader, path, place, value }
+        let service_prefix_bytes =
+            if self.path == "services" { path.len() + 1 } else { self.service_prefix_bytes };
+        Self { reader: self.reader, path, service_prefix_bytes, place, value }
     }
 
     /// Returns a node at this path of its file.
@@ -137,8 +141,7 @@ impl<'a> Field<'a> {
     /// Warns if the field is set. All fields with the same message share one warning.
     pub(crate) fn remark(&self, message: &str) {
         if self.is_set() {
-            let in_service = self.path.strip_prefix("services.").and_then(|path| path.split_once('.'));
-            self.reader.remark(in_service.map_or(self.path.as_str(), |(_, name)| name), message);
+            self.reader.remark(self.path.get(self.service_prefix_bytes..).unwrap_or(&self.path), message);
         }
     }
 

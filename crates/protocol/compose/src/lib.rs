@@ -119,7 +119,12 @@ impl ComposeFile {
         let suffix = format!(".{field}");
         let fields =
             self.lines.iter().filter(|(path, _)| path.starts_with(&prefix) && path.ends_with(&suffix));
+
+        // The paths of a service `web.api` also begin like those of `web`.
+        let prefixes = self.definition.services.iter().map(|other| format!("services.{}.", other.name));
+        let longer: Vec<_> = prefixes.filter(|other| other.len() > prefix.len()).collect();
         let location = fields
+            .filter(|(path, _)| !longer.iter().any(|other| path.starts_with(other.as_str())))
             .min_by_key(|(path, _)| path.len())
             .map(|(_, location)| location)
             .or(self.lines.get(service));

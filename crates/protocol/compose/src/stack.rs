@@ -54,15 +54,9 @@ fn read_services(
     let mut mappings = Vec::new();
     let mut drafts = BTreeMap::new();
     for (name, entry) in entries.iter().take(SERVICES_MAX) {
-        let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "-_".contains(letter);
-        if name.contains('.') {
-            // Task ids and names such as `web.2` and `tasks.web` use the dot as their separator.
-            entry.error(format!(
-                "a name has no dots; call the service {}, and keep its host name with `networks: {{ default: {{ aliases: [{name}] }} }}`",
-                name.replace('.', "-")
-            ));
-        } else if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.chars().all(is_allowed) {
-            entry.error(format!("a name has at most {NAME_BYTES_MAX} letters, digits, `-` and `_`"));
+        let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
+        if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.chars().all(is_allowed) {
+            entry.error(format!("a name has at most {NAME_BYTES_MAX} letters, digits, `-`, `_` and `.`"));
         }
         let mut fields = entry.mapping();
         let mut draft = Draft::default();

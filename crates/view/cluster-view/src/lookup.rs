@@ -14,7 +14,7 @@ use mesarch_types::{
     TASK_ID_BYTES,
     host_name::{self, ShortHosts},
     suggestion::closest,
-    text::{first_few, split_slot},
+    text::{first_few, split_instance_id, split_slot},
 };
 
 use crate::{
@@ -181,10 +181,18 @@ impl View {
         let matches_id = |row: &TaskRow| row.id_hash == hash && row.id() == name;
         let matches_name = |row: &TaskRow| row.name_hash == hash && row.name() == name;
         let is_named = |row: &TaskRow| matches_id(row) || matches_name(row);
-        let prefixes = self.id_prefixes(name);
-        let has_prefix = |row: &TaskRow| prefixes.iter().any(|prefix| row.id().starts_with(prefix));
+        // The name of a service means only its instances: `web` must not find the tasks of a stack `webshop`,
+        // or those of a service `web.api`.
+        let services = self.services_named(name);
+        let is_service = !services.is_empty();
+        let has_prefix = |row: &TaskRow| {
+            if is_service {
+                split_instance_id(row.id()).is_some_and(|(service, ..)| services.contains(service))
+            } else {
+                row.id().starts_with(name)
+            }
+        };
         let mut found = first_matches(rows, &[&is_named, &has_prefix]);
-        let is_service = prefixes != [name];
         let is_hidden = |row: &&TaskRow| row.state.is_terminal() && row.id() != name;
         if is_service
             && found.iter().all(is_hidden)
@@ -210,8 +218,9 @@ impl View {
     /// without such a stack.
     pub(crate) fn instances_named(&self, name: &str) -> Option<Vec<&TaskRow>> {
         let (stack, rest) = name.split_once('/')?;
-        let (service, slot) = split_slot(rest);
-        Some(self.instances(self.find_stack(stack).ok()?, Some(service), slot))
+        let row = self.find_stack(stack).ok()?;
+        let (service, slot) = split_slot(rest, |whole| row.stack.services.contains_key(whole));
+        Some(self.instances(row, Some(service), slot))
     }
 
     /// If the name is that of one service, chooses among its instances: a ready one of the lowest slot, else
@@ -221,7 +230,8 @@ impl View {
         let stack = self.state.stack_of(&first.task.framework).filter(|stack| !stack.is_detached_run)?;
         let (service, ..) = stack.parse_task_id(&first.task.spec.id)?;
         let without_stack = name.strip_prefix(&*stack.name).and_then(|rest| rest.strip_prefix(['/', '_']));
-        let is_named = name == service || without_stack.is_some_and(|rest| split_slot(rest).0 == service);
+        let is_named = name == service
+            || without_stack.is_some_and(|rest| split_slot(rest, |whole| whole == service).0 == service);
         let rank = |row: &&TaskRow| {
             let instance = stack.instance(&row.task.spec.id).map(|(_, instance)| instance);
             let of_live =
@@ -232,18 +242,17 @@ impl View {
         found.iter().copied().max_by_key(rank).filter(|_| is_named && is_one_stack)
     }
 
-    /// Returns the beginnings of ids that a text means. The name of a service means only its instances: `web`
-    /// must not find the tasks of a stack `webshop`.
-    fn id_prefixes(&self, text: &str) -> Vec<String> {
-        let mut prefixes = Vec::new();
+    /// Returns the services that a text means, as `STACK_SERVICE`.
+    fn services_named(&self, text: &str) -> BTreeSet<String> {
+        let mut services = BTreeSet::new();
         for row in self.stacks().iter().filter(|row| !row.stack.is_detached_run) {
             let stack = &*row.stack.name;
             let without_stack = text.strip_prefix(stack).and_then(|rest| rest.strip_prefix('_'));
             let names = row.services.iter().map(|service| &*service.name);
             let meant = names.filter(|name| *name == text || Some(*name) == without_stack);
-            prefixes.extend(meant.map(|name| format!("{stack}_{name}.")));
+            services.extend(meant.map(|name| format!("{stack}_{name}")));
         }
-        if prefixes.is_empty() { vec![text.to_owned()] } else { prefixes }
+        services
     }
 
     /// Returns the name of the task that the pages of a stack call `SERVICE.SLOT`.

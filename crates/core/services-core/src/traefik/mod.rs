@@ -246,7 +246,8 @@ impl Config {
             let services = self.0.keys().filter(|[other, kind, _]| other == protocol && kind == "services");
             let names: Vec<_> = services.map(|[.., name]| name.as_str()).collect();
             let service = match names[..] {
-                [] => own.to_owned(),
+                // Traefik separates the parts of its keys with dots.
+                [] => own.replace('.', "-"),
                 [only] => only.to_owned(),
                 _ => {
                     return Err(format!("{key}.service: is missing, and the labels define several services"));

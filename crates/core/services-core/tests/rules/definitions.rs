@@ -30,7 +30,8 @@ fn each_error_names_its_field() {
         Service { task: serde_json::from_value(task).unwrap(), ..good() }
     };
     for (service, expected) in [
-        (service("a.b", "v1", 1), "services.a.b: name: must"),
+        (service("a..b", "v1", 1), "services.a..b: name: must"),
+        (service("db.2", "v1", 1), "name: also means slot 2 of db"),
         (service("db", "v1", 1), "name: is used twice"),
         (service("web", "v1", 1_000_000), "services.web: deploy.replicas: 1000000 exceed the limit of 1000"),
         (Service { is_global: true, ..good() }, "deploy.replicas: is not possible"),

@@ -507,6 +507,14 @@ fn an_invalid_label_causes_a_warning_and_leaves_out_all_objects_of_its_service()
 }
 
 #[test]
+fn a_service_with_dots_rolls_out_and_has_none_in_traefik() {
+    let php = published(service("php8.1", "run", 1), 0, 3000);
+    let cluster = Cluster::with(&[labelled(php, "http.routers.a.rule=x")]);
+    assert_eq!(cluster.stack().services["php8.1"].ready(), 1);
+    assert_eq!(document(&cluster)["http"]["routers"]["shop_a"]["service"], "shop_php8-1");
+}
+
+#[test]
 fn labels_become_the_document_for_traefik() {
     let labels = "enable=true
         docker.network=proxy

@@ -16,7 +16,7 @@ use std::{
 
 use futures::{FutureExt, StreamExt, future::abortable, stream::FuturesUnordered};
 use mesarch_services_core::{Endpoint, ready_instances};
-use mesarch_state::State;
+use mesarch_state::{State, model::stack::Stack};
 use simple_dns::{
     CLASS, Name, OPCODE, Packet, PacketFlag, QCLASS, QTYPE, RCODE, ResourceRecord, TYPE,
     rdata::{OPT, RData, SOA, SRV},
@@ -226,8 +226,30 @@ fn address_label(address: IpAddr) -> String {
 fn lookup(state: &State, labels: &[&str]) -> Option<Records> {
     let Some((stack, labels)) = labels.split_last() else { return Some(Records::default()) };
     let stack = state.stack(stack)?;
-    let Some((label, labels)) = labels.split_last() else { return Some(Records::default()) };
-    let service = stack.services.keys().find(|service| service.eq_ignore_ascii_case(label))?;
+    if labels.is_empty() {
+        return Some(Records::default());
+    }
+
+    // The name of a service may have several labels. The longest name wins.
+    for start in 0..labels.len() {
+        let (inner, name) = labels.split_at(start);
+        let name = name.join(".");
+        if let Some(service) = stack.services.keys().find(|service| service.eq_ignore_ascii_case(&name))
+            && let Some(records) = service_records(state, stack, service, inner)
+        {
+            return Some(records);
+        }
+    }
+
+    // If `eu` did not exist, resolvers would not ask for `web.eu`.
+    let suffix = format!(".{}", labels.join("."));
+    let is_parent = stack.services.keys().any(|service| service.to_ascii_lowercase().ends_with(&suffix));
+    is_parent.then(Records::default)
+}
+
+/// Like [`lookup`], for the labels before the name of a service.
+fn service_records(state: &State, stack: &Stack, service: &str, labels: &[&str]) -> Option<Records> {
+    let host = service.to_ascii_lowercase();
     let address = |endpoint: &Endpoint<'_>| endpoint.agent.host().parse::<IpAddr>().ok();
 
     let ready = ready_instances(state, stack, service);
@@ -246,7 +268,7 @@ fn lookup(state: &State, labels: &[&str]) -> Option<Records> {
                 let port = endpoint.host_port(target, *protocol == "_udp")?;
                 let address = address(&endpoint);
                 let name = match address {
-                    Some(ip) => format!("{}.{label}.{}.{ZONE}", address_label(ip), stack.name),
+                    Some(ip) => format!("{}.{host}.{}.{ZONE}", address_label(ip), stack.name),
                     None => endpoint.agent.hostname.to_string(),
                 };
                 Some(SrvTarget { name, port, address })
@@ -331,7 +353,8 @@ mod tests {
 
     use super::*;
 
-    /// A cluster in which `shop/Web` has these ready instances on the agent at 10.0.0.7.
+    /// A cluster in which `shop/Web` has these ready instances on the agent at 10.0.0.7. `shop/api.eu` has
+    /// one.
     fn state(replicas: u32) -> State {
         let (now, wall) = Default::default();
         let mut cluster = Simulation {
@@ -374,7 +397,9 @@ mod tests {
         });
         let ports = vec![Port { target: 3000, ..Port::default() }];
         let web = Service { name: "Web".into(), task, ports, replicas: Some(replicas), ..Service::default() };
-        let revision = Revision { services: compile(&[web], |_, _| Ok(())).unwrap(), ..Revision::default() };
+        let api = Service { name: "api.eu".into(), replicas: Some(1), ..web.clone() };
+        let revision =
+            Revision { services: compile(&[web, api], |_, _| Ok(())).unwrap(), ..Revision::default() };
         cluster.apply(Command::ChangeStack(ChangeStack {
             stack: "shop".into(),
             framework: "f".into(),
@@ -408,6 +433,9 @@ mod tests {
             ("_3000._udp.web.shop.mesarch", TYPE::SRV, RCODE::NoError, 0),
             ("10-0-0-7.web.shop.mesarch", TYPE::A, RCODE::NoError, 1),
             ("10-0-0-8.web.shop.mesarch", TYPE::A, RCODE::NameError, 0),
+            ("api.eu.shop.mesarch", TYPE::A, RCODE::NoError, 1),
+            ("_3000._tcp.api.eu.shop.mesarch", TYPE::SRV, RCODE::NoError, 1),
+            ("eu.shop.mesarch", TYPE::A, RCODE::NoError, 0),
             ("shop.mesarch", TYPE::A, RCODE::NoError, 0),
             ("db.shop.mesarch", TYPE::A, RCODE::NameError, 0),
             ("example.org", TYPE::A, RCODE::Refused, 0),

@@ -101,6 +101,16 @@ fn a_file_becomes_a_definition() {
 }
 
 #[test]
+fn messages_tell_a_name_with_dots_from_its_fields() {
+    let text = "services:\n  web: { image: i }\n  web.api: { image: i, ports: [80], attach: false }";
+    let file = read_with(text, &[]).unwrap();
+    assert!(file.warnings[0].to_string().contains(": attach: ignored"), "{file:?}");
+    for (error, line) in [("services.web: ports: bad", 2), ("services.web.api: ports: bad", 3)] {
+        assert!(file.locate(error).to_string().ends_with(&format!("c.yml:{line}: {error}")));
+    }
+}
+
+#[test]
 fn plain_commands_use_the_shell_and_the_sandbox() {
     let plain = task("command: echo $$PORT0, configs: [c]", &[]);
     let command = plain.command.unwrap();
@@ -300,10 +310,6 @@ fn invalid_files_are_refused() {
             "write the address in `ports`",
         ),
         ("services: { a+b: { image: i } }", "a name has at most"),
-        (
-            "services: { a.b: { image: i } }",
-            "a-b, and keep its host name with `networks: { default: { aliases: [a.b] } }`",
-        ),
     ] {
         assert_refused(text, &[], expected);
     }

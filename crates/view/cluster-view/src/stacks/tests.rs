@@ -112,7 +112,7 @@ services:
     x-mesarch: { schedule: "30 2 * * *", time_zone: Europe/Berlin, overlap: replace, start_within: 2h, fetch: ["https://example.org/a"] }
   http: { command: [serve, -v], ports: [8000], x-mesarch: { check: { http: /health } } }
   tcp: { command: serve, ports: [8000], x-mesarch: { check: { tcp: true } } }
-  exposed: { image: a, expose: [8000, 70-79, 10000-20000/udp] }
+  exposed.eu: { image: a, expose: [8000, 70-79, 10000-20000/udp] }
   routed: { image: a, expose: [8000], labels: [traefik.http.routers.routed.rule=x] }
   timings: { image: a, networks: [back], healthcheck: { interval: 2s } }
   worker: { command: work, healthcheck: { test: test -e ready }, deploy: { update_config: { order: start-first } }, restart: on-failure }

@@ -33,6 +33,8 @@ impl State {
             .tasks
             .range((stack.framework.clone(), TaskId::from(prefix.as_str()))..)
             .take_while(|(framework, id)| *framework == stack.framework && id.as_str().starts_with(&prefix))
+            // The prefix of the slot `web.1` also fits a service `web.1.eu`.
+            .filter(|(_, id)| stack.parse_task_id(id).is_none_or(|(name, ..)| name == service))
             // The ids of tasks do not tell the runs of a job apart.
             .filter(|(_, id)| stack.instance(id).is_none_or(|(_, instance)| instance.slot == slot))
             .filter_map(|key| self.tasks.get(key).filter(|task| !task.state.is_terminal()));

@@ -18,6 +18,7 @@ use std::{
 
 use mesarch_types::{
     AgentId, Epoch, FrameworkId, Millis, Resources, Role, TaskId, WallMillis, cbor, data::VolumeId,
+    text::split_instance_id,
 };
 use minicbor::{Decode, Encode};
 use serde::Serialize;
@@ -320,11 +321,11 @@ impl Stack {
 
     /// Returns the service, the number of the slot and the fingerprint in the id of a task.
     pub fn parse_task_id<'a>(&self, id: &'a TaskId) -> Option<(&'a str, u32, Fingerprint)> {
-        let (service, rest) = id.as_str().strip_prefix(&*self.name)?.strip_prefix('_')?.split_once('.')?;
-        let (slot, rest) = rest.split_once('.')?;
-        let (_, digits) = rest.split_once('-')?;
+        let (service, slot, suffix) =
+            split_instance_id(id.as_str().strip_prefix(&*self.name)?.strip_prefix('_')?)?;
+        let (_, digits) = suffix.split_once('-')?;
         let fingerprint = u32::from_str_radix(digits, 16).ok()?;
-        Some((service, slot.parse().ok()?, Fingerprint(fingerprint)))
+        Some((service, slot, Fingerprint(fingerprint)))
     }
 
     /// The name of a task's service, and its record.

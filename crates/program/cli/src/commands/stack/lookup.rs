@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail};
 use mesarch_client::operator::Operator;
 use mesarch_proto::cluster::{Kind, ListRequest, Stack, StackService, Task};
 use mesarch_types::suggestion::closest;
-use mesarch_types::text::{first_few, split_slot};
+use mesarch_types::text::{first_few, split_instance_id, split_slot};
 
 use crate::admin_request::Target;
 use crate::exit_status::usage;
@@ -22,7 +22,7 @@ pub(crate) struct Scope {
 impl Scope {
     /// Finds a stack, or else any name of a service.
     pub(crate) async fn of_stack_or_service(operator: &Operator, name: &str) -> Result<Self> {
-        if name.contains('/') || means_service(&all_stacks(operator).await?, split_slot(name).0) {
+        if name.contains('/') || means_service(&all_stacks(operator).await?, name) {
             return Self::of_service(operator, name).await;
         }
         Ok(Self { stack: model::stack(operator, name).await?, service: None, slot: None })
@@ -31,14 +31,16 @@ impl Scope {
     /// Finds any name of a service, with or without `.SLOT`. The tasks of a removed service keep its full
     /// name.
     pub(crate) async fn of_service(operator: &Operator, name: &str) -> Result<Self> {
-        let (name, slot) = split_slot(name);
         let Some((stack, name)) = name.split_once('/') else {
+            let stacks = all_stacks(operator).await?;
+            let (name, slot) = split_slot(name, |whole| is_service(&stacks, whole));
             let (stack, found) = service(operator, name).await?;
             return Ok(Self { stack, service: Some(found.name), slot });
         };
 
-        let scope =
-            Self { stack: model::stack(operator, stack).await?, service: Some(name.to_owned()), slot };
+        let stack = model::stack(operator, stack).await?;
+        let (name, slot) = split_slot(name, |whole| service_of(&stack, whole).is_ok());
+        let scope = Self { stack, service: Some(name.to_owned()), slot };
         if let Err(unknown) = service_of(&scope.stack, name).map(drop)
             && scope.tasks(operator).await?.is_empty()
         {
@@ -147,11 +149,15 @@ pub(crate) async fn service(operator: &Operator, name: &str) -> Result<(Stack, S
     Ok((stack, service))
 }
 
-/// Returns true if `SERVICE` or `STACK_SERVICE` exists, and no stack has this name.
+/// Returns true if `SERVICE` or `STACK_SERVICE` exists.
+fn is_service(stacks: &[Stack], name: &str) -> bool {
+    stacks.iter().any(|stack| service_of(stack, name).is_ok()) || split_task_prefix(stacks, name).is_some()
+}
+
+/// Returns true for the name of a service, with or without `.SLOT`, unless a stack has this name.
 fn means_service(stacks: &[Stack], name: &str) -> bool {
-    let is_service = stacks.iter().any(|stack| service_of(stack, name).is_ok())
-        || split_task_prefix(stacks, name).is_some();
-    is_service && stacks.iter().all(|stack| stack.name != name)
+    let (name, _) = split_slot(name, |whole| is_service(stacks, whole));
+    is_service(stacks, name) && stacks.iter().all(|stack| stack.name != name)
 }
 
 /// Splits `STACK_SERVICE`, unless a service has this whole name.
@@ -198,8 +204,8 @@ pub(crate) fn is_instance_of(task: &Task, name: &str) -> bool {
 }
 
 fn parse_task_id<'a>(stack: &str, id: &'a str) -> Option<(&'a str, u32)> {
-    let mut parts = id.strip_prefix(stack)?.strip_prefix('_')?.split('.');
-    Some((parts.next()?, parts.next()?.parse().ok()?))
+    let (service, slot, _) = split_instance_id(id.strip_prefix(stack)?.strip_prefix('_')?)?;
+    Some((service, slot))
 }
 
 /// Says why the instances among the live tasks of an agent have not left it yet.
