@@ -94,6 +94,8 @@ pub const CHECK_OF_IMAGE: &str = "image";
 /// Value of [`CHOSEN_CHECK_LABEL`] for connections to the ports. Nobody wrote this check, so it never stops
 /// an instance.
 pub const CHECK_OF_PORTS: &str = "ports";
+/// Key of the status label that marks an end as caused by the machine or its Docker Engine.
+pub const INTERRUPTED_LABEL: &str = "mesarch.interrupted";
 /// Beginning of the key of a task label with the owner and mode of a file, which is a volume with the source
 /// SECRET. The `container_path` follows. The value is `UID:GID:MODE` with an octal mode; each part may be
 /// empty.

@@ -10,6 +10,7 @@ use mesarch_state::{
 use mesarch_types::{AgentId, Millis, Resources, TaskId, data::VolumeId};
 
 use crate::{
+    agent_faults,
     budget::budget,
     classify::classify,
     context::{Context, Inputs, Pull, ServiceView},
@@ -133,6 +134,7 @@ fn slot_orders<'a>(view: &ServiceView<'a>) -> Orders<'a> {
     let mut orders = budget(view, classify(view, &targets));
     orders.actions.extend(rollout::completed_slots(view).into_iter().map(ServiceAction::CompleteSlot));
     orders.actions.extend(reached.into_iter().map(ServiceAction::UpdateSlot));
+    orders.actions.extend(agent_faults::update_blocked(view));
     orders
 }
 

@@ -30,6 +30,7 @@
 //! | agents | `agents/conditions.rs`, `agents/resources.rs`, `agents/filter.rs`, `agents/mod.rs` | Which agents suit it? |
 //! | restores | `unknown.rs` | When may the tasks stop that a restored backup lacks? |
 //! | reasons | `explain.rs` | Why does a slot wait? |
+//! | faults | `agent_faults.rs` | Is an agent the reason why a rollout makes no progress? |
 //! | 1. transition | `rollout.rs`, `job.rs`, `transition.rs` | Does a rollout, run or slot begin or end? |
 //! | 2. classify | `spread.rs`, `classify.rs` | What does each slot need? |
 //! | 3. budget | `budget.rs` | Which starts and stops keep the service available? |
@@ -54,6 +55,7 @@
 //!   failover only repeats pulls.
 //! - A stack with nothing to do returns no step, and so writes nothing to the log.
 
+mod agent_faults;
 mod agents;
 mod budget;
 mod classify;

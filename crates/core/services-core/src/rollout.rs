@@ -26,9 +26,6 @@ use crate::{
     pull, unknown,
 };
 
-/// Number of failed new instances after which an update fails.
-const FAILURES_MAX: u32 = 3;
-
 /// The state of a dependency.
 enum Dependency {
     Satisfied,
@@ -110,7 +107,7 @@ fn dependency(view: &ServiceView<'_>, name: &str, condition: Condition) -> Depen
 /// The new and updated slots that have only a stable, current instance, and perhaps its predecessor in its
 /// shutdown delay.
 pub(crate) fn completed_slots(view: &ServiceView<'_>) -> Vec<SlotId> {
-    let open = view.service.slots.iter().filter(|(_, slot)| slot.is_updating || slot.revision.is_none());
+    let open = view.service.slots.iter().filter(|(_, slot)| slot.is_unproven());
     let done = open.filter(|(id, slot)| {
         let mut counted =
             view.members(**id).map(|member| member.instance).filter(|instance| view.counts(instance));
@@ -165,10 +162,11 @@ fn failure(view: &ServiceView<'_>) -> Option<String> {
 
     let rollout = &view.service.rollout;
     // One slot must fail repeatedly, because several slots may have failed once on the same broken agent.
-    let keeps_failing = rollout.failures >= FAILURES_MAX
-        && view.service.slots.values().any(|slot| slot.failures >= FAILURES_MAX);
-    let problem = if (is_update(view) || rollout.phase == Phase::RollingBack) && keeps_failing {
-        format!("{} new instances have failed", rollout.failures)
+    let failing = view.service.slots.values().find(|slot| slot.is_unproven() && slot.keeps_failing());
+    let problem = if let Some(slot) = failing
+        && (is_update(view) || rollout.phase == Phase::RollingBack)
+    {
+        format!("{} new instances have failed", slot.own_failures)
     } else if view.context.is_due(progress_deadline(view)) {
         format!("no new stable instance for {}", duration(view.spec.update.deadline))
     } else {
@@ -183,6 +181,10 @@ fn failure(view: &ServiceView<'_>) -> Option<String> {
 
 /// The cluster time at which the active rollout fails unless it makes progress.
 pub(crate) fn progress_deadline(view: &ServiceView<'_>) -> Millis {
+    if view.service.rollout.blocked_since.is_some() {
+        return Millis::FOREVER;
+    }
+
     view.deadline_after(view.service.rollout.progress_at.saturating_add(intended_pause(view)))
 }
 

@@ -11,6 +11,7 @@ use mesarch_state::{
 use mesarch_types::{AgentId, Millis, TaskState};
 
 use crate::{
+    agent_faults,
     agents::{conditions, filter},
     context::{Member, ServiceView},
     data::{self, Binding},
@@ -32,6 +33,7 @@ const OF_SERVICE: &[Transition] = &[
     follow_agents,
     retire_without_successor,
     retire_unhealthy,
+    agent_faults::excuse_failures,
     rollout::end,
 ];
 const OF_JOB: &[Transition] = &[

@@ -102,6 +102,12 @@ impl Wakeup {
         if is_active && view.spec.job.is_none() {
             self.wake_at(rollout::next_slot_at(view));
             self.wake_at(rollout::progress_deadline(view));
+
+            // An agent may block the rollout, or recover.
+            let awaits_instance = view.reachable().any(|member| !member.instance.is_ready());
+            if awaits_instance || view.service.rollout.blocked_since.is_some() {
+                self.poll_in(AGENTS_POLL);
+            }
         }
     }
 
@@ -206,8 +212,7 @@ impl Wakeup {
 /// Returns true if a rollout, or the stop of another task, waits for a stable instance in this slot. A timer
 /// for every instance would use up the work limit of a plan.
 fn awaits_stability(view: &ServiceView<'_>, id: SlotId) -> bool {
-    let is_incomplete =
-        view.service.slots.get(&id).is_some_and(|slot| slot.is_updating || slot.revision.is_none());
+    let is_incomplete = view.service.slots.get(&id).is_some_and(|slot| slot.is_unproven());
     let has_several_instances = view.members(id).count() > 1;
     (view.spec.job.is_none() && is_incomplete) || has_several_instances || !view.context.unknown.is_empty()
 }

@@ -11,7 +11,9 @@ use mesarch_proto::mesos::v1::{
     network_info::{IpAddress, Protocol},
     task_status::Reason,
 };
-use mesarch_types::{CHOSEN_CHECK_LABEL, IMAGE_DIGEST_LABEL, data::ANONYMOUS_VOLUMES_LABEL};
+use mesarch_types::{
+    CHOSEN_CHECK_LABEL, IMAGE_DIGEST_LABEL, INTERRUPTED_LABEL, data::ANONYMOUS_VOLUMES_LABEL,
+};
 use rustix::process::Signal;
 use tokio::{sync::mpsc, task::JoinSet, time::Instant};
 
@@ -212,7 +214,12 @@ impl Task {
         };
 
         let reason = reason.map(|reason| reason as i32);
-        TaskStatus { reason, limitation, ..self.status(state, Some(message)) }
+        let mut status = TaskStatus { reason, limitation, ..self.status(state, Some(message)) };
+        if ending.is_ok_and(|ending| ending.circumstances.is_some()) {
+            let label = Label { key: INTERRUPTED_LABEL.to_owned(), value: Some("true".to_owned()) };
+            status.labels.get_or_insert_default().labels.push(label);
+        }
+        status
     }
 
     /// The labels with the facts that are known only from the image.

@@ -58,10 +58,11 @@ pub(crate) fn lacks_packet_rules(view: &ServiceView<'_>, agent: &AgentId, templa
 /// A full disk strands nothing. The start itself may have filled it, and then deletes old images or fails
 /// with the true cause.
 pub(crate) fn is_stranded(view: &ServiceView<'_>, instance: &Instance) -> bool {
-    if instance.has_run {
-        return false;
-    }
+    !instance.has_run && is_engine_down(view, instance)
+}
 
+/// Returns true if an instance needs an engine that does not answer.
+pub(crate) fn is_engine_down(view: &ServiceView<'_>, instance: &Instance) -> bool {
     let conditions = of_agent(view, &instance.agent);
     obstacles(&view.spec_in(instance.revision).template)
         .iter()

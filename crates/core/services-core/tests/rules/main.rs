@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
+mod agent_faults;
 mod agents;
 mod anonymous_volumes;
 mod cluster;

@@ -259,6 +259,12 @@ pub enum ServiceAction {
     /// Drops the records of a removed service. A stack that is being removed ends with its last service.
     #[n(15)]
     Remove,
+    /// Records that the rollout waits only for faulty agents, or no longer does.
+    #[n(16)]
+    SetBlocked(#[n(0)] bool),
+    /// Records that the failures of a slot say nothing about its template.
+    #[n(17)]
+    ExcuseFailures(#[n(0)] SlotId),
 }
 
 /// The launch of one instance.

@@ -11,7 +11,7 @@ use mesarch_types::{
     data::{ANONYMOUS_VOLUMES_LABEL, ASSIGN_COMMAND},
 };
 
-use super::stalls;
+use super::{interruptions, stalls};
 use crate::{
     apply_context::ApplyContext,
     change::Change,
@@ -250,6 +250,10 @@ impl Stack {
             self.record_instance(at, EventKind::Ready, id, host, text);
         } else if before.is_reachable && !is_reachable {
             self.record_instance(at, EventKind::Progress, id, host, "its agent does not answer");
+            // With more time, a program that stalls machines would reach more of them.
+            if !is_stall {
+                self.record_interruption(at.now, name, &before);
+            }
         } else if is_healthy == Some(false) && before.is_healthy != is_healthy {
             let text = format!("unhealthy: {}", last_message(task));
             self.record_instance(at, EventKind::Progress, id, host, &text);
@@ -278,6 +282,9 @@ impl Stack {
         let failure = self.describe_failure(name, &instance, task);
         if is_failed_start(&instance, task) && failure.contains(ASSIGN_COMMAND) {
             self.record_refusal(name, &instance);
+        }
+        if instance.is_reachable && interruptions::is_interruption(&instance, task) {
+            self.record_interruption(at.now, name, &instance);
         }
 
         let service = self.service_mut(name)?;
@@ -348,23 +355,18 @@ impl Service {
         if !is_free {
             slot.attempts = slot.attempts.saturating_add(1);
         }
-        let times = if slot.failures > 1 { format!(" {} times", slot.failures) } else { String::new() };
-
-        // A lost agent or a kill by a user says nothing about the revision.
-        let is_own_fault = instance.retirement.is_some()
-            || matches!(state, TaskState::Failed | TaskState::Finished | TaskState::Error);
-        let is_in_rollout = slot.is_updating || slot.revision.is_none();
-        if is_own_fault && is_current && is_in_rollout {
-            self.rollout.failures = self.rollout.failures.saturating_add(1);
+        if is_current && interruptions::is_own_failure(instance, task) {
+            slot.own_failures = slot.own_failures.saturating_add(1);
         }
+
+        let times = if slot.failures > 1 { format!(" {} times", slot.failures) } else { String::new() };
         Some((EventKind::Failed, format!("failed{times}: {message}")))
     }
 
     /// Returns true if an instance that has not run yet is the first of its rollout to start.
     fn is_first_start(&self, instance: &Instance) -> bool {
         let slot = self.slots.get(&instance.slot);
-        let is_first_attempt =
-            slot.is_some_and(|slot| (slot.is_updating || slot.revision.is_none()) && slot.failures == 0);
+        let is_first_attempt = slot.is_some_and(|slot| slot.is_unproven() && slot.failures == 0);
         let mut started = self.instances.values().filter(|other| other.has_run);
         is_first_attempt && !started.any(|other| other.fingerprint == instance.fingerprint)
     }
@@ -373,7 +375,7 @@ impl Service {
         if instance.ready_since.is_some_and(|since| at.now.saturating_sub(since) >= BACKOFF_RESET)
             && let Some(slot) = self.slot_mut(instance.slot)
         {
-            slot.failures = 0;
+            slot.reset_failures();
         }
     }
 }

@@ -6,6 +6,7 @@ mod anonymous;
 mod change;
 mod consent;
 mod instances;
+mod interruptions;
 mod limits;
 mod one_off;
 mod places;
@@ -253,7 +254,7 @@ impl Service {
         self.rollout.first_run = self.next_run();
         for slot in self.slots_mut() {
             if phase.is_active() {
-                slot.failures = 0;
+                slot.reset_failures();
             } else {
                 slot.is_updating = false;
             }

@@ -101,16 +101,18 @@ impl ApplyContext<'_> {
                 self.end_failed_rollout(stack, name, reason, false).ok_or(UNKNOWN)?
             }
             ServiceAction::CancelRollout(reason) => stack.cancel_rollout(at, name, reason).ok_or(UNKNOWN)?,
+            ServiceAction::SetBlocked(is_blocked) => service.rollout.set_blocked(at.now, is_blocked),
+            ServiceAction::ExcuseFailures(id) => service.slot_mut(id).ok_or(UNKNOWN)?.own_failures = 0,
             ServiceAction::UpdateSlot(id) => {
                 let slot = service.slot_mut(id).ok_or(UNKNOWN)?;
                 slot.is_updating = true;
-                slot.failures = 0;
+                slot.reset_failures();
             }
             ServiceAction::CompleteSlot(id) => {
                 let rollout = &mut service.rollout;
                 rollout.progress_at = rollout.progress_at.max(at.now);
                 rollout.slot_completed_at = Some(at.now);
-                rollout.failures = 0;
+                rollout.interruptions = 0;
 
                 let revision = service.revision;
                 let slot = service.slot_mut(id).ok_or(UNKNOWN)?;

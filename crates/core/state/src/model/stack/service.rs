@@ -137,6 +137,29 @@ pub struct Slot {
     /// Set from a stall until an instance of the same template has run for a minute.
     #[n(9)]
     pub stalls: Option<Stalls>,
+    /// The part of `failures` that the template in force has caused, and not an agent or a user.
+    #[n(10)]
+    pub own_failures: u32,
+}
+
+impl Slot {
+    /// Number of `own_failures` from which a template counts as broken.
+    const OWN_FAILURES_MAX: u32 = 3;
+
+    /// Returns true if the slot is new or being updated, and so waits for a stable instance.
+    pub fn is_unproven(&self) -> bool {
+        self.is_updating || self.revision.is_none()
+    }
+
+    /// Returns true if the template in force has failed here so often that it counts as broken.
+    pub fn keeps_failing(&self) -> bool {
+        self.own_failures >= Self::OWN_FAILURES_MAX
+    }
+
+    pub(crate) fn reset_failures(&mut self) {
+        self.failures = 0;
+        self.own_failures = 0;
+    }
 }
 
 /// The consecutive instances of a slot whose agents fell silent within a minute of their start. Their program
@@ -275,15 +298,18 @@ pub struct Rollout {
     /// Cluster time at which the update of a slot last ended. The delay starts here.
     #[n(3)]
     pub slot_completed_at: Option<Millis>,
-    /// Number of new instances that have failed since then.
+    /// Number of times since then that the loss of a new instance has restarted the deadline.
     #[n(4)]
-    pub failures: u32,
+    pub interruptions: u32,
     /// The revision that has failed, and the reason.
     #[n(5)]
     pub failure: Option<(u32, String)>,
     /// In a job, the runs from this number on decide the rollout.
     #[n(6)]
     pub first_run: u32,
+    /// Cluster time since which the rollout waits only for faulty agents. The deadline does not run then.
+    #[n(7)]
+    pub blocked_since: Option<Millis>,
 }
 
 /// Phase of a rollout.
