@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use mesarch_proto::fields;
 use mesarch_state::{
     command::ServiceAction,
-    model::stack::{Condition, Phase, Slot, SlotId, WaitReason},
+    model::stack::{Condition, Instance, Phase, Slot, SlotId, WaitReason},
 };
 use mesarch_types::{Millis, TaskState};
 
@@ -152,6 +152,21 @@ pub(crate) fn end(view: &ServiceView<'_>) -> Vec<ServiceAction> {
 /// Returns true if the last completed rollout had another template.
 fn is_update(view: &ServiceView<'_>) -> bool {
     view.service.completed.is_some() && !view.has_current_template(view.service.completed)
+}
+
+/// Returns true if an instance tries a new release in an unfinished update, and has never been ready.
+pub(crate) fn is_trial(view: &ServiceView<'_>, instance: &Instance) -> bool {
+    let service = view.service;
+    let Some(slot) = service.slots.get(&instance.slot) else { return false };
+    let Some((revision, completed)) = service.revision.zip(service.completed) else { return false };
+
+    let is_rollback = view.context.stack.revisions.get(&revision).is_some_and(|record| record.is_rollback);
+    let is_new_release = service.rollout.phase == Phase::Updating
+        && !is_rollback
+        && !view.spec.template.runs_like(&view.spec_in(completed).template);
+    let follows_interruption = slot.failures > 0 && slot.own_failures == 0;
+    let is_repair = !slot.is_unproven() || follows_interruption;
+    is_new_release && !is_repair && view.is_current(instance) && !instance.has_been_ready
 }
 
 /// Returns the reason why the active rollout has failed.

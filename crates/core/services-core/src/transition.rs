@@ -32,6 +32,7 @@ const OF_SERVICE: &[Transition] = &[
     retire_hanging,
     follow_agents,
     retire_without_successor,
+    retire_failed_trials,
     retire_unhealthy,
     agent_faults::excuse_failures,
     rollout::end,
@@ -249,6 +250,19 @@ fn is_next_in_drain(view: &ServiceView<'_>, instance: &Instance) -> bool {
         let Some(stack) = state.stack_of(&task.framework) else { return false };
         let Some((name, other)) = stack.instance(&task.spec.id) else { return false };
         data::binding(state, stack, name, other) >= own
+    })
+}
+
+/// Retires the [trials](rollout::is_trial) of an update as soon as they are unhealthy, because the service
+/// may be down until the rollback. All other instances get time: they may be databases that recover.
+fn retire_failed_trials(view: &ServiceView<'_>) -> Vec<ServiceAction> {
+    if view.spec.restart.replace_unhealthy_after == Millis::FOREVER {
+        return Vec::new();
+    }
+
+    retire_where(view, |Member { instance, .. }| {
+        let has_failed = instance.unhealthy_since.is_some() && rollout::is_trial(view, instance);
+        if has_failed { Some(StopReason::Unhealthy) } else { None }
     })
 }
 

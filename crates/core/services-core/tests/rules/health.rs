@@ -5,6 +5,7 @@ use mesarch_proto::{
     mesos::v1::{Label, Labels, TaskStatus},
     stack as pb,
 };
+use mesarch_state::{command::StackChange, model::stack::Revision};
 use mesarch_types::{CHECK_OF_IMAGE, CHECK_OF_PORTS, CHECK_PORTS_LABEL, CHOSEN_CHECK_LABEL, TaskState};
 use serde_json::json;
 
@@ -55,6 +56,39 @@ fn rule_10_the_delay_begins_again_after_a_recovery_and_after_a_failover() {
         cluster.attach(&agent, cluster.inventory(&agent));
     }
     assert_eq!(cluster.run(600), ["120 -web.1 v1", "121 +web.1 v1"]);
+}
+
+/// A service with a volume and the default delay.
+fn with_data(program: &str) -> [pb::Service; 1] {
+    [with_volume(pb::Service { replace_unhealthy_after_ms: None, ..service("web", program, 1) })]
+}
+
+#[test]
+fn rule_10_a_release_that_never_passes_its_check_gets_no_delay() {
+    let log = Cluster::with(&with_data("v1")).deploy(&with_data("sick")).run(600);
+    assert_eq!(log.last().unwrap(), "3 +web.1 v1", "{log:?}");
+}
+
+#[test]
+fn rule_10_an_instance_that_may_be_recovering_keeps_the_delay() {
+    let first_start = Cluster::with(&with_data("hang"));
+    let mut updating = Cluster::with(&with_data("v1"));
+
+    let mut rollback = updating.clone();
+    let StackChange::Deploy(revision) = rollback.deployment(&with_data("hang"), false) else { panic!() };
+    rollback.change(StackChange::Deploy(Revision { is_rollback: true, ..revision })).run(5);
+
+    updating.deploy(&with_data("hang")).run(5);
+    let mut once_ready = updating.clone();
+    set_health(&mut once_ready, true).run(1);
+    let mut repair = updating.clone();
+    repair.report(&repair.task("web"), TaskState::Gone, None).run(5);
+
+    for (case, mut cluster) in
+        [("first start", first_start), ("rollback", rollback), ("once ready", once_ready), ("repair", repair)]
+    {
+        assert_eq!(set_health(&mut cluster, false).run(120), ["120 -web.1 hang"], "{case}");
+    }
 }
 
 #[test]

@@ -241,6 +241,7 @@ impl Stack {
                 unhealthy_since,
                 ready_since,
                 has_stalled: before.has_stalled || is_stall,
+                has_been_ready: before.has_been_ready || is_ready,
                 ..Instance::clone(&before)
             }),
         );

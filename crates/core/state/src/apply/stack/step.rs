@@ -387,6 +387,7 @@ impl ApplyContext<'_> {
             unhealthy_since: None,
             started_at: None,
             has_stalled: false,
+            has_been_ready: false,
         };
 
         let service = stack.service_mut(&name).ok_or(UNKNOWN)?;

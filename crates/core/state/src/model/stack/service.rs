@@ -274,6 +274,9 @@ pub struct Instance {
     /// True if the instance was counted in the [`Stalls`] of its slot.
     #[n(14)]
     pub has_stalled: bool,
+    /// True if the instance is ready, or was at some time.
+    #[n(15)]
+    pub has_been_ready: bool,
 }
 
 impl Instance {
