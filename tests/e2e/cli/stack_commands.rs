@@ -97,6 +97,20 @@ async fn life_of_a_stack() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_deploy_does_not_succeed_while_a_service_is_down() -> Result<()> {
+    let (cluster, shell) = cluster(1, 1, &[]).await?;
+    let path = cluster.dir().join("shop.yml");
+    let deploy = "{ mode: global, placement: { constraints: [node.hostname == nowhere] } }";
+    let file = format!("name: shop\nservices:\n  log:\n    command: sleep 600\n    deploy: {deploy}\n");
+    std::fs::write(&path, file)?;
+
+    let ended = shell.exits(1, &format!("stack deploy {} --timeout 3s", path.display()), "").await?;
+    ensure!(ended.err.contains("the change stays in force"), "{ended:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stack_is_deployed_updated_scaled_and_removed() {
     life_of_a_stack().await.unwrap();
 }

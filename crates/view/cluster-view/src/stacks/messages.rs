@@ -212,6 +212,10 @@ impl View {
             runs: record.runs.iter().map(|run| row.run_message(run)).collect(),
             slots: Vec::new(),
             is_stopped: record.is_stopped,
+            is_degraded: service.lacks_instances(),
+            keeps_failing: service.keeps_failing(),
+            is_blocked: record.rollout.blocked_since.is_some(),
+            outdated: service.outdated() as u32,
             published_ports: spec.published.keys().map(|port| u32::from(*port)).collect(),
             // Labels may contain substituted variables, such as a proxy's password hashes.
             labels: if row.shows_instances { spec.labels.clone() } else { BTreeMap::new() },

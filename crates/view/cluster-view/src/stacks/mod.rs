@@ -120,6 +120,17 @@ impl ServiceRow {
         !self.missing.is_empty() || self.lacks_agents() && !self.is_updating()
     }
 
+    /// An update never gets here, because it fails before the slot begins to wait.
+    fn keeps_failing(&self) -> bool {
+        let mut slots = self.record.slots.values();
+        slots.any(|slot| slot.keeps_failing() && matches!(slot.wait, Some((WaitReason::RestartDelay, _))))
+    }
+
+    fn outdated(&self) -> usize {
+        let ready = self.record.instances.values().filter(|instance| instance.is_ready());
+        ready.filter(|instance| instance.fingerprint != self.spec.template.fingerprint).count()
+    }
+
     /// The revision that has failed and the reason, until the next deploy. The failure of a run is not
     /// reported twice.
     fn failed_rollout(&self) -> Option<&(u32, String)> {

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::lookup::{label, lacks_agents, revision, service_of};
 use super::progress::Progress;
+use super::readiness::{WaitLimits, is_ready};
 use crate::commands::status::sentence;
 use crate::duration::Span;
 use crate::messages::eprint;
@@ -24,10 +25,9 @@ use crate::process::print_line;
 const INTERVAL: Duration = Duration::from_millis(100);
 /// Time without an answer of a leader after which the command fails.
 const OUTAGE_MAX: Duration = Duration::from_secs(300);
-/// Scaling is no rollout, so the masters never fail it. The command fails after this time, or these failures
-/// of a slot.
+/// Scaling is no rollout, so the masters never fail it. The command fails after this time at the latest.
 const SCALING_TIMEOUT: Span = Span(Duration::from_secs(600));
-const FAILURES_MAX: u32 = 3;
+const UNKNOWN_STATE: &str = "has a state that this program does not know; use the version of the masters";
 
 /// Returns the states of a stack, one after another.
 pub(crate) struct Follower<'a> {
@@ -149,6 +149,7 @@ impl Wait {
         }
 
         let mut progress = Progress::new(reply.first_event);
+        let mut limits = WaitLimits::default();
         let waiting = async {
             loop {
                 let stack = if goal == Goal::Removed {
@@ -161,6 +162,7 @@ impl Wait {
                 if let Some(result) = goal.result(&stack, reply.revision)? {
                     return print_line(&result);
                 }
+                limits.check(name, goal.services(&stack)?, Instant::now())?;
             }
         };
 
@@ -192,14 +194,29 @@ pub(super) enum Goal<'a> {
 }
 
 impl Goal<'_> {
+    /// The services that must become ready.
+    fn services(self, stack: &Stack) -> Result<&[StackService]> {
+        match self {
+            Self::RolledOut => Ok(stack.services.as_slice()),
+            Self::Restarted { service } | Self::Scaled { service, .. } | Self::Started { service } => {
+                service_of(stack, service).map(std::slice::from_ref)
+            }
+            Self::Stopped { .. } | Self::RunsEnded { .. } | Self::Removed => Ok(&[]),
+        }
+    }
+
     /// Returns the last line of the command, or `None` while it has to wait. Fails if the goal cannot be
     /// reached.
     fn result(self, stack: &Stack, own_revision: u32) -> Result<Option<String>> {
         match self {
             Self::Removed => Ok(None),
-            Self::RolledOut => rollout_result(stack, &stack.services, own_revision),
-            Self::Restarted { service } => {
-                rollout_result(stack, std::slice::from_ref(service_of(stack, service)?), own_revision)
+            Self::Restarted { service } | Self::Started { service }
+                if service_of(stack, service)?.is_stopped =>
+            {
+                bail!("another change has stopped {service} again")
+            }
+            Self::RolledOut | Self::Restarted { .. } => {
+                rollout_result(stack, self.services(stack)?, own_revision)
             }
             Self::Scaled { service, replicas } => {
                 check_active(stack)?;
@@ -213,20 +230,7 @@ impl Goal<'_> {
                     );
                 }
 
-                let result = scaling_result(service, replicas);
-                let mut waiting =
-                    service.slots.iter().filter(|slot| slot.state() == stack_slot::State::Waiting);
-                if result.is_none()
-                    && let Some(slot) = waiting.find(|slot| slot.failures >= FAILURES_MAX)
-                {
-                    bail!(
-                        "{}.{} has failed {} times; the change stays in force",
-                        service.name,
-                        slot.slot,
-                        slot.failures
-                    );
-                }
-                Ok(result)
+                Ok(scaling_result(service, replicas))
             }
             Self::Stopped { service } => {
                 let result = Self::Scaled { service, replicas: 0 }.result(stack, own_revision)?;
@@ -234,9 +238,6 @@ impl Goal<'_> {
             }
             Self::Started { service } => {
                 let found = service_of(stack, service)?;
-                if found.is_stopped {
-                    bail!("another change has stopped {service} again");
-                }
                 // The scheduler adds the slots of a global service.
                 if lacks_agents(found) {
                     return Ok(None);
@@ -266,7 +267,8 @@ impl Goal<'_> {
 /// Fails if the stack starts no instances.
 pub(crate) fn check_active(stack: &Stack) -> Result<()> {
     let Stack { name, reason, .. } = stack;
-    match stack.state() {
+    let Ok(state) = State::try_from(stack.state) else { bail!("the stack {name} {UNKNOWN_STATE}") };
+    match state {
         State::Paused => {
             bail!("the stack {name} is paused ({reason}); `mesarch stack resume {name}` continues")
         }
@@ -287,7 +289,11 @@ fn rollout_result(stack: &Stack, services: &[StackService], own_revision: u32) -
 
     let mut failures = Vec::new();
     for service in services {
-        match service.rollout() {
+        // The accessor would read an unknown value as `Done`.
+        let Ok(rollout) = Rollout::try_from(service.rollout) else {
+            bail!("{} {UNKNOWN_STATE}", service.name)
+        };
+        match rollout {
             Rollout::Done => {}
             Rollout::RolledBack | Rollout::Failed => {
                 failures.push(format!("{} ({})", service.name, service.summary))
@@ -308,25 +314,15 @@ fn rollout_result(stack: &Stack, services: &[StackService], own_revision: u32) -
         }
     }
 
-    let lacking = first_few(services.iter().filter(|service| !service.is_job).filter_map(describe_shortfall));
-    // A start that is blocked, fails or takes too long changes the state.
-    if !lacking.is_empty() && stack.state() == State::Running {
+    if !services.iter().all(|service| service.is_job || is_ready(service)) {
         return Ok(None);
     }
 
-    let separator = if lacking.is_empty() { "" } else { ", but " };
-    Ok(Some(format!("{}: revision {own_revision} is deployed{separator}{lacking}", label(stack))))
-}
-
-fn describe_shortfall(service: &StackService) -> Option<String> {
-    let StackService { name, ready, desired, .. } = service;
-    if lacks_agents(service) {
-        Some(format!("{name} runs on no agent"))
-    } else if ready < desired {
-        Some(format!("{name} has {ready} of {desired} ready"))
-    } else {
-        None
-    }
+    // `stack resume` starts no stopped service.
+    let stopped =
+        first_few(services.iter().filter(|service| service.is_stopped).map(|service| &service.name));
+    let separator = if stopped.is_empty() { "" } else { "; stopped by `mesarch service stop`: " };
+    Ok(Some(format!("{}: revision {own_revision} is deployed{separator}{stopped}", label(stack))))
 }
 
 fn scaling_result(service: &StackService, replicas: u32) -> Option<String> {
@@ -335,6 +331,12 @@ fn scaling_result(service: &StackService, replicas: u32) -> Option<String> {
         return Some(format!("{}: scaled to {replicas}", service.name));
     }
     if service.slots.iter().any(|slot| slot.is_awaited) {
+        return None;
+    }
+
+    // An instance without a check is ready until it crashes, so new slots must be stable, as in a rollout.
+    let has_one_revision = matches!(service.rollout(), Rollout::Done | Rollout::RolledBack);
+    if service.is_degraded || (has_one_revision && service.updated < service.desired) {
         return None;
     }
 
@@ -439,9 +441,11 @@ mod tests {
     }
 
     #[test]
-    fn a_deploy_reports_a_global_service_without_agents() {
-        let service = StackService { is_global: true, ..Default::default() };
-        assert!(result_of(Goal::RolledOut, State::Degraded, &[service]).contains("runs on no agent"));
+    fn an_unknown_state_is_no_success() {
+        let services = vec![StackService { rollout: 99, ..Default::default() }];
+        for stack in [Stack { services, ..Stack::default() }, Stack { state: 99, ..Stack::default() }] {
+            assert!(Goal::RolledOut.result(&stack, 0).is_err());
+        }
     }
 
     #[test]
@@ -452,17 +456,10 @@ mod tests {
     }
 
     #[test]
-    fn scaling_fails_in_a_crash_loop() {
-        for (failures, expected) in [(2, "Ok(None)"), (3, "failed 3 times")] {
-            let service = StackService {
-                desired: 1,
-                slots: vec![StackSlot { failures, ..Default::default() }],
-                ..Default::default()
-            };
-            assert!(
-                result_of(Goal::Scaled { service: "", replicas: 1 }, State::Failed, &[service])
-                    .contains(expected)
-            );
+    fn scaling_waits_until_the_instances_are_stable() {
+        for (updated, is_degraded, is_done) in [(1, false, true), (0, false, false), (1, true, false)] {
+            let service = StackService { desired: 1, ready: 1, updated, is_degraded, ..Default::default() };
+            assert_eq!(scaling_result(&service, 1).is_some(), is_done);
         }
     }
 
@@ -481,9 +478,15 @@ mod tests {
     }
 
     #[test]
-    fn a_deploy_waits_for_repairs_until_they_are_a_problem() {
-        let services = [StackService { desired: 1, ..Default::default() }];
-        assert_eq!(result_of(Goal::RolledOut, State::Running, &services), "Ok(None)");
-        assert!(result_of(Goal::RolledOut, State::Degraded, &services).contains("0 of 1 ready"));
+    fn a_deploy_succeeds_only_if_everything_is_ready() {
+        let ready = StackService { desired: 1, ready: 1, ..Default::default() };
+        for service in [
+            StackService { ready: 0, ..ready.clone() },
+            StackService { is_degraded: true, ..ready.clone() },
+            StackService { outdated: 1, ..ready.clone() },
+        ] {
+            assert_eq!(result_of(Goal::RolledOut, State::Degraded, &[service]), "Ok(None)");
+        }
+        assert!(result_of(Goal::RolledOut, State::Running, &[ready]).contains("is deployed"));
     }
 }

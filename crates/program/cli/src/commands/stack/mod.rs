@@ -10,6 +10,7 @@ pub(super) mod lookup;
 mod output;
 mod pages;
 pub(super) mod progress;
+mod readiness;
 mod run;
 pub(crate) mod service;
 mod volume;
@@ -66,7 +67,7 @@ A first file, which needs no Docker:
       ports: [8000]
       deploy: { replicas: 2 }
 
-An equal file changes nothing, and a failed update rolls back by itself. The exit status is 0 if every rollout is done, 2 if
+An equal file changes nothing, and a failed update rolls back by itself. The exit status is 0 if everything is ready, 2 if
 the file is invalid or needs --allow, and else 1. Ctrl-C ends only the waiting.";
 
 /// Deploys Compose files, and keeps their services running
