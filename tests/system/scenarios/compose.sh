@@ -261,9 +261,20 @@ END
   eventually prints unhealthy mesarch stack status site -o json
   ADDRESS=0.0.0.0 mesarch stack deploy site.yml --timeout=1m
 
-  : A wrong tag leaves the old container running.
+  : Only a tag that has moved replaces a container.
+  mesarch stack deploy swarm.yml --pull --timeout=1m
+  eventually prints 'has build 2' mesarch service logs swarm/pinned
   before=$(containers)
   [[ $before ]]
+  prints 'No service changes' mesarch stack deploy swarm.yml --pull --timeout=1m
+  [[ $(containers) == "$before" ]]
+
+  : Without the registry, such a deploy changes nothing.
+  kill_server registry
+  fails_with 'cannot tell whether the tag' mesarch stack deploy swarm.yml --timeout=1m
+  start_registry
+
+  : A wrong tag leaves the old container running.
   sed --in-place "s|image: $registry/box|&:mistyped|" swarm.yml
   if mesarch stack deploy swarm.yml --timeout=1m >deploy.log 2>&1; then false; fi
   prints "cannot pull the image $registry/box:mistyped" cat deploy.log

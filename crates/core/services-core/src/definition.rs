@@ -242,10 +242,9 @@ pub(crate) fn compile_unchecked(service: &pb::Service) -> ServiceSpec {
     Compiler { service, data: &StackData::of(&[]), errors: &mut Vec::new() }.spec(|_, _| Ok(()))
 }
 
-/// Keeps earlier restarts and pulls from making an equal template look new. With `pull`, all templates with
-/// an image are new. So are those with `pull_policy: always`, because only the agents can tell whether a tag
-/// has moved.
-pub fn carry_over(stack: Option<&Stack>, services: &mut Services, pull: bool) {
+/// Keeps earlier restarts and pulls from making an equal template look new. The services in `pulled`
+/// get new templates, which pull their images again.
+pub fn carry_over(stack: Option<&Stack>, services: &mut Services, pulled: &BTreeSet<String>) {
     for (name, spec) in services {
         let template = &mut Arc::make_mut(spec).template;
         let known = stack.and_then(|stack| {
@@ -253,9 +252,8 @@ pub fn carry_over(stack: Option<&Stack>, services: &mut Services, pull: bool) {
             Some(&stack.spec(name, service.next.or(service.revision)?)?.template)
         });
 
-        let is_resolved_again = template.always_pulls() || (pull && template.image().is_some());
         template.pulled_in = match known {
-            _ if is_resolved_again => stack.map_or(0, Stack::revision) + 1,
+            _ if pulled.contains(name) => stack.map_or(0, Stack::revision) + 1,
             Some(known) if known.image() == template.image() => known.pulled_in,
             _ => stack.and_then(|stack| last_pull(stack, template.image()?)).unwrap_or_default(),
         };

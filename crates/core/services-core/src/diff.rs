@@ -42,12 +42,7 @@ pub(crate) fn differences(old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
     }
 
     if new.template.pulled_in > old.template.pulled_in {
-        let cause = if new.template.always_pulls() {
-            ", as at each deploy with this `pull_policy`; `missing` keeps the instances"
-        } else {
-            ""
-        };
-        lines.push(format!("the image is pulled again{cause}"));
+        lines.push("the image is pulled again, because its tag has a new or unknown digest".to_owned());
     } else if lines.is_empty() && old.template != new.template {
         lines.push(
             if old.template.task == new.template.task { "restarted" } else { "the task changed" }.to_owned(),

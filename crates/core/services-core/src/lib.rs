@@ -28,6 +28,7 @@
 //! | shared data | `context.rs`, `orders.rs` | What do the stages read and pass on? |
 //! | instances | `data.rs`, `replacement.rs`, `pull.rs`, `task.rs` | What does a new instance need? |
 //! | agents | `agents/conditions.rs`, `agents/resources.rs`, `agents/filter.rs`, `agents/mod.rs` | Which agents suit it? |
+//! | images | `tags.rs` | Which images does a deploy pull again? |
 //! | restores | `unknown.rs` | When may the tasks stop that a restored backup lacks? |
 //! | reasons | `explain.rs` | Why does a slot wait? |
 //! | faults | `agent_faults.rs` | Is an agent the reason why a rollout makes no progress? |
@@ -80,6 +81,7 @@ mod schedule;
 mod simulation;
 mod spread;
 mod survey;
+mod tags;
 mod task;
 mod template;
 pub mod traefik;
@@ -100,6 +102,7 @@ pub use routes::{Affected, RouteFeed, RouteIndex, StackRoutes, overfull_networks
 pub use schedule::next_run;
 pub use simulation::Simulation;
 pub use survey::{Finding, Survey, find_conflicts, locate, unlocated_volumes};
+pub use tags::{TagCheck, TagQuery, check_tags};
 pub use task::pull_task;
 pub use template::{
     checked_exposed_ports, has_own_network, is_memory_limited, template_task, uses_service_dns,

@@ -118,9 +118,9 @@ pub fn plan(before: Option<&Stack>, mut simulation: Simulation, name: &str) -> S
 fn kept_images(stack: &Stack) -> Vec<String> {
     let templates =
         stack.services.keys().filter_map(|name| stack.target_spec(name)).map(|spec| &spec.template);
-    let pinned = templates.filter(|template| !template.always_pulls()).filter_map(|template| {
-        Some(format!("{}@{}", template.tag()?, stack.digests.get(&template.image_key)?.as_ref()?))
-    });
+    let pinned = templates
+        .filter(|template| !template.always_pulls())
+        .filter_map(|template| Some(format!("{}@{}", template.tag()?, stack.digest(template)?)));
     let distinct: BTreeSet<_> = pinned.collect();
     distinct.into_iter().collect()
 }

@@ -58,7 +58,7 @@ pub use fetcher::refusal as refusal_of_uris;
 pub use image_check::ImageCheck;
 pub use runtime::{
     Properties, Removal, RunContainers, RunEnd, collect_images, properties, prune_images, pull_image,
-    resume_removals,
+    resolve_image, resume_removals,
 };
 pub use settings::Settings;
 pub use validation::{GPUS, gpu_count, refusal};

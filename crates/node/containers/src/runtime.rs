@@ -48,6 +48,11 @@ pub(crate) trait Runtime: Sync {
         Ok(())
     }
 
+    /// See [`resolve_image`].
+    async fn resolve(&self, _container: &Container) -> io::Result<Vec<String>> {
+        Ok(Vec::new())
+    }
+
     /// See [`Container::exec`].
     async fn exec(
         &self,
@@ -123,7 +128,23 @@ pub fn properties(info: Option<&ContainerInfo>) -> Properties {
 /// # Errors
 /// Returns the error with which the start would fail.
 pub async fn pull_image(settings: Arc<Settings>, task: TaskInfo) -> io::Result<()> {
-    let container = Container {
+    let container = without_sandbox(settings, task);
+    select(container.task.container.as_ref()).pull(&container).await
+}
+
+/// Returns the digests of the image that a pull would give a task now. Downloads no layers. An image that
+/// comes from no registry has no digest.
+///
+/// # Errors
+/// Returns an error if the runtime or the registry gives no answer.
+pub async fn resolve_image(settings: Arc<Settings>, task: TaskInfo) -> io::Result<Vec<String>> {
+    let container = without_sandbox(settings, task);
+    select(container.task.container.as_ref()).resolve(&container).await
+}
+
+/// Describes a container that never starts, for the access to its image.
+fn without_sandbox(settings: Arc<Settings>, task: TaskInfo) -> Container {
+    Container {
         run: RunContainers { settings, id: "pull".into(), group: None },
         kind: ContainerKind::Task,
         task,
@@ -132,10 +153,7 @@ pub async fn pull_image(settings: Arc<Settings>, task: TaskInfo) -> io::Result<(
         default_user: None,
         executor_variables: Variables::default(),
         process: None,
-    };
-
-    let runtime = select(container.task.container.as_ref());
-    runtime.pull(&container).await
+    }
 }
 
 /// The removal of a container that does not run any more. It may take arbitrarily long, and

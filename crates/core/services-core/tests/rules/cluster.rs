@@ -6,7 +6,7 @@ use mesarch_proto::{
     mesos::v1::{AgentInfo, TaskInfo, TaskStatus},
     stack as pb,
 };
-use mesarch_services_core::{Simulation, carry_over, compile, framework_spec};
+use mesarch_services_core::{Inputs, Simulation, carry_over, check_tags, compile, framework_spec};
 use mesarch_state::{
     Command, Outcome, State,
     command::*,
@@ -308,9 +308,30 @@ impl Cluster {
         self
     }
 
+    /// Returns a deploy for which every tag has moved.
     pub(crate) fn deployment(&self, services: &[pb::Service], pull: bool) -> StackChange {
-        let (stack, mut services) = (self.state().stack(SHOP), compile(services, |_, _| Ok(())).unwrap());
-        carry_over(stack.map(|stack| &**stack), &mut services, pull);
+        self.deployment_with_digest(services, pull, "moved")
+    }
+
+    /// Returns a deploy for which the registry names `digest` for every tag.
+    pub(crate) fn deployment_with_digest(
+        &self,
+        services: &[pb::Service],
+        pull: bool,
+        digest: &str,
+    ) -> StackChange {
+        let stack = self.state().stack(SHOP).map(|stack| &**stack);
+        let mut services = compile(services, |_, _| Ok(())).unwrap();
+        carry_over(stack, &mut services, &Default::default());
+
+        let Simulation { now, wall, conditions, .. } = &self.simulation;
+        let inputs = Inputs { now: *now, wall: *wall, conditions, last_shortage: None, pulls: None };
+        let mut check = check_tags(self.state(), stack, inputs, &services, pull);
+        for query in check.queries.into_values() {
+            check.pulled.extend(query.outdated::<()>(Ok(vec![digest.to_owned()])).unwrap());
+        }
+        carry_over(stack, &mut services, &check.pulled);
+
         let revision = Revision { services, ..Revision::default() };
         match stack {
             Some(_) => StackChange::Deploy(revision),

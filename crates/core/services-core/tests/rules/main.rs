@@ -12,6 +12,7 @@ mod consent;
 mod data;
 mod definitions;
 mod health;
+mod images;
 mod jobs;
 mod network;
 mod places;

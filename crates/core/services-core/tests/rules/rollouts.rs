@@ -448,7 +448,7 @@ fn rule_18_with_always_each_deploy_resolves_the_tag_again() {
     }
     let before = cluster.stack().clone();
     let plan = plan(Some(&before), cluster.deploy(&always_pulling("mute")).simulation.clone(), SHOP);
-    assert!(format!("{plan:?}").contains("`pull_policy`"), "{plan:?}");
+    assert!(format!("{plan:?}").contains("is pulled again"), "{plan:?}");
 }
 
 #[test]

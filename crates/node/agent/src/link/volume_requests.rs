@@ -5,11 +5,11 @@ use std::{collections::BTreeSet, io, time::Duration};
 
 use mesarch_containers::{
     data::{AgentVolumes, volumes_of},
-    pull_image,
+    pull_image, resolve_image,
 };
 use mesarch_mesos_api::registry::set_login;
 use mesarch_proto::{
-    link::{FromAgent, VolumeInfo, VolumeReply, VolumeRequest, from_agent, volume_request::Action},
+    link::{FromAgent, VolumeReply, VolumeRequest, from_agent, volume_request::Action},
     mesos::v1::TaskInfo,
 };
 use mesarch_types::{FencingToken, data::VolumeId};
@@ -27,11 +27,14 @@ const RUNNING_MAX: usize = 64;
 /// Maximum number of unanswered pulls. Further ones succeed at once, and leave the pull to the start of the
 /// task.
 const PULLS_MAX: usize = 64;
+/// Maximum number of unanswered requests for digests. Further ones fail at once.
+const RESOLVES_MAX: usize = 64;
 /// Maximum times for the actions. Then the reply is an error.
 const INSPECT_WITHIN: Duration = Duration::from_millis(1500);
 const LIST_WITHIN: Duration = Duration::from_secs(5);
 const ACCEPT_WITHIN: Duration = Duration::from_secs(5);
 const DELETE_WITHIN: Duration = Duration::from_secs(600);
+const RESOLVE_WITHIN: Duration = Duration::from_secs(16);
 const PULL_WITHIN: Duration = Duration::from_secs(3600);
 
 /// The unanswered requests of one link. They end with it.
@@ -39,6 +42,8 @@ pub(super) struct VolumeRequests {
     running: JoinSet<()>,
     /// Pulls take long, so they must not use up the limit of the other requests.
     pulls: JoinSet<()>,
+    /// So do requests to a registry that hangs.
+    resolves: JoinSet<()>,
     main_loop: mpsc::Sender<Request>,
     /// The fence with which the leader has attached this link.
     pub(super) attached: Option<FencingToken>,
@@ -46,7 +51,13 @@ pub(super) struct VolumeRequests {
 
 impl VolumeRequests {
     pub(super) fn new(main_loop: mpsc::Sender<Request>) -> Self {
-        Self { running: JoinSet::new(), pulls: JoinSet::new(), main_loop, attached: None }
+        Self {
+            running: JoinSet::new(),
+            pulls: JoinSet::new(),
+            resolves: JoinSet::new(),
+            main_loop,
+            attached: None,
+        }
     }
 
     /// Starts to answer a request that has arrived with `fence`.
@@ -57,18 +68,22 @@ impl VolumeRequests {
         link: mpsc::WeakSender<FromAgent>,
     ) {
         let is_pull = request.action() == Action::Pull;
-        let running = if is_pull { &mut self.pulls } else { &mut self.running };
+        let (running, limit) = match request.action() {
+            Action::Pull => (&mut self.pulls, PULLS_MAX),
+            Action::Resolve => (&mut self.resolves, RESOLVES_MAX),
+            _ => (&mut self.running, RUNNING_MAX),
+        };
         while running.try_join_next().is_some() {}
 
         let number = request.number;
-        if is_pull && running.len() >= PULLS_MAX {
+        if is_pull && running.len() >= limit {
             tracing::warn!(
                 "{PULLS_MAX} pulls are in progress, so an instance stops before its new image is pulled"
             );
-            return reply(&link, number, Ok(Vec::new()));
+            return reply(&link, number, Ok(VolumeReply::default()));
         }
-        if !is_pull && running.len() >= RUNNING_MAX {
-            let error = format!("the agent has {RUNNING_MAX} unanswered requests about volumes; retry later");
+        if running.len() >= limit {
+            let error = format!("the agent has {limit} unanswered requests of this kind; retry later");
             return reply(&link, number, Err(io::Error::other(error)));
         }
 
@@ -83,10 +98,12 @@ impl VolumeRequests {
                 Action::Accept => ACCEPT_WITHIN,
                 Action::Delete => DELETE_WITHIN,
                 Action::Pull => PULL_WITHIN,
+                Action::Resolve => RESOLVE_WITHIN,
             };
+            let awaited = if request.pull.is_some() { "the registry" } else { "a disk" };
             let result = timeout(longest, answer(request, fence, main_loop)).await.unwrap_or_else(|_| {
                 Err(io::Error::other(format!(
-                    "a disk or the Docker Engine has not answered within {longest:?}"
+                    "{awaited} or the Docker Engine has not answered within {longest:?}"
                 )))
             });
             reply(&link, number, result);
@@ -99,7 +116,7 @@ async fn answer(
     request: VolumeRequest,
     fence: Option<FencingToken>,
     main_loop: mpsc::Sender<Request>,
-) -> io::Result<Vec<VolumeInfo>> {
+) -> io::Result<VolumeReply> {
     let action = Action::try_from(request.action).map_err(|_| io::Error::other("the action is unknown"))?;
     let (reply, snapshot) = oneshot::channel();
     // Both fail only if the main loop has ended.
@@ -111,7 +128,11 @@ async fn answer(
         drop(snapshot);
         let mut task = TaskInfo::decode(pull.info).map_err(io::Error::other)?;
         set_login(&mut task, pull.registry_login);
-        return pull_image(settings, task).await.map(|()| Vec::new());
+        if action == Action::Resolve {
+            let digests = resolve_image(settings, task).await?;
+            return Ok(VolumeReply { digests, ..VolumeReply::default() });
+        }
+        return pull_image(settings, task).await.map(|()| VolumeReply::default());
     }
 
     check_fence(action, fence, snapshot.core.durable().fence)?;
@@ -129,7 +150,7 @@ async fn answer(
     for id in ids {
         let failed = |verb: &str, error: io::Error| io::Error::other(format!("cannot {verb} {id}: {error}"));
         match action {
-            Action::Inspect | Action::List | Action::ListIds | Action::Pull => {}
+            Action::Inspect | Action::List | Action::ListIds | Action::Pull | Action::Resolve => {}
             Action::Accept => {
                 volumes.accept(&id).await.map_err(|error| failed("accept", error))?;
                 tracing::info!(volume = %id, "accepted the present content of a volume as its data");
@@ -148,7 +169,7 @@ async fn answer(
         let has_trace = info.exists || info.had_files || info.is_shared || info.is_in_use;
         action != Action::Inspect || has_trace || !info.error.is_empty()
     });
-    Ok(infos)
+    Ok(VolumeReply { volumes: infos, ..VolumeReply::default() })
 }
 
 /// Refuses the changes of a former leader. The core may know a newer leader than the one that has attached
@@ -172,10 +193,10 @@ fn volumes_in_use(snapshot: &AgentSnapshot) -> BTreeSet<VolumeId> {
     in_use
 }
 
-fn reply(link: &mpsc::WeakSender<FromAgent>, number: u64, result: io::Result<Vec<VolumeInfo>>) {
+fn reply(link: &mpsc::WeakSender<FromAgent>, number: u64, result: io::Result<VolumeReply>) {
     let reply = match result {
-        Ok(volumes) => VolumeReply { number, error: String::new(), volumes },
-        Err(error) => VolumeReply { number, error: error.to_string(), volumes: Vec::new() },
+        Ok(reply) => VolumeReply { number, ..reply },
+        Err(error) => VolumeReply { number, error: error.to_string(), ..VolumeReply::default() },
     };
     if let Some(link) = link.upgrade() {
         // The leader treats a missing reply as a failure.

@@ -120,6 +120,16 @@ impl Runtime for DockerRuntime {
         provided.map(drop).map_err(|error| with_advice(error, container, &info.image))
     }
 
+    async fn resolve(&self, container: &Container) -> io::Result<Vec<String>> {
+        let settings = &container.run.settings;
+        let info = container.task.container.as_ref().and_then(|info| info.docker.as_ref());
+        let info = info.ok_or(io::ErrorKind::InvalidInput)?;
+
+        let images = DockerImages::new(reach(&settings.docker_socket).await?, settings);
+        let resolved = images.resolve(container, &info.image).await;
+        resolved.map_err(|error| with_advice(error, container, &info.image))
+    }
+
     async fn start(&self, container: Arc<Container>, mut signals: Signals) -> io::Result<Started> {
         // These are opened before anything of the framework can change the sandbox.
         let open_outputs = container.blocking(|container| container.outputs(container.owner(None)?.as_ref()));

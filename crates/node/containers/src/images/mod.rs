@@ -107,6 +107,13 @@ impl Runtime for ImageRuntime {
         pulled.map(drop).map_err(|error| with_advice(error, container, name(image).unwrap_or_default()))
     }
 
+    async fn resolve(&self, container: &Container) -> io::Result<Vec<String>> {
+        let tag = of(container.task.container.as_ref()).and_then(name).ok_or(io::ErrorKind::InvalidInput)?;
+        let digest = store(container).digest_in_registry(tag).await;
+        let digest = digest.map_err(|error| with_advice(error, container, tag))?;
+        Ok(digest.into_iter().collect())
+    }
+
     async fn start(&self, container: Arc<Container>, mut signals: Signals) -> io::Result<Started> {
         if !geteuid().is_root() {
             return Err(io::Error::other("an image without Docker needs an agent that runs as root"));

@@ -277,6 +277,19 @@ impl ImageStore {
         locks.hold_during(move || publish(&fresh, &place)).await
     }
 
+    /// Returns the digest that a pull would record now. An archive has none.
+    pub(super) async fn digest_in_registry(&self, name: &str) -> io::Result<Option<String>> {
+        if self.archive(name)?.is_some() {
+            return Ok(None);
+        }
+
+        let address = Address::new(name, self.registry.as_deref(), &self.downloads.insecure_registries);
+        let login = self.logins.find(address.registry()).await?;
+        let scratch = tempfile::tempdir()?;
+        let digest = self.resolve(&address, login.as_ref(), &scratch.path().join("image")).await?;
+        Ok(Some(digest))
+    }
+
     /// Asks the registry for the digest of an image. `fresh` is the directory for its copy.
     async fn resolve(&self, address: &Address, login: Option<&Login>, fresh: &Path) -> io::Result<String> {
         if let Some((_, digest)) = address.url.split_once('@') {

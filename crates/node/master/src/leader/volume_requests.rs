@@ -31,7 +31,8 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(8);
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Clients wait 75 s for the whole call.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Longer than the agent's own limit.
+/// Both are longer than the agent's own limits.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(18);
 const PULL_TIMEOUT: Duration = Duration::from_secs(3660);
 /// Interval between two looks at the link of an agent that pulls.
 const LINK_POLL: Duration = Duration::from_secs(1);
@@ -212,6 +213,22 @@ impl<'a> VolumeClient<'a> {
         }
     }
 
+    /// Returns the digests of the image that the tag of a task names now.
+    pub(crate) async fn resolve(
+        self,
+        agent: &AgentId,
+        task: RunTask,
+    ) -> Result<Vec<String>, VolumeRequestError> {
+        let link = self.connect(agent).await?;
+        let request =
+            VolumeRequest { action: Action::Resolve.into(), pull: Some(task), ..VolumeRequest::default() };
+
+        let mut reply = self.exchange(link, request).await?;
+        let digests = std::mem::take(&mut reply.digests);
+        validate(reply, None)?;
+        Ok(digests)
+    }
+
     async fn connect(self, agent: &AgentId) -> Result<Link, VolumeRequestError> {
         let link = timeout(INSPECT_TIMEOUT, self.link_of(agent)).await;
         link.ok().flatten().ok_or(VolumeRequestError::Absent)
@@ -235,6 +252,7 @@ impl<'a> VolumeClient<'a> {
             Action::Accept => ACCEPT_TIMEOUT,
             Action::Delete => DELETE_TIMEOUT,
             Action::Pull => PULL_TIMEOUT,
+            Action::Resolve => RESOLVE_TIMEOUT,
         };
         let Ok(Ok(reply)) = timeout(limit, receiver).await else { return Err(VolumeRequestError::TimedOut) };
         Ok(reply)
@@ -295,7 +313,7 @@ mod tests {
     fn reply(ids: &[&str]) -> VolumeReply {
         let volumes =
             ids.iter().map(|id| VolumeInfo { id: (*id).to_owned(), ..Default::default() }).collect();
-        VolumeReply { number: 7, error: String::new(), volumes }
+        VolumeReply { number: 7, volumes, ..VolumeReply::default() }
     }
 
     #[test]

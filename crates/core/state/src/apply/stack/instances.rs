@@ -267,7 +267,7 @@ impl Stack {
         let message = last_message(task);
         let template = self.spec(name, instance.revision).map(|spec| &spec.template);
         let tagged = template.filter(|template| template.tag().is_some());
-        match tagged.and_then(|template| self.digests.get(&template.image_key)?.as_deref()) {
+        match tagged.and_then(|template| self.digest(template)) {
             Some(digest) if !instance.has_run && message.contains(digest) => {
                 format!("{message}; {DIGEST_ADVICE}")
             }

@@ -233,6 +233,11 @@ impl Stack {
         self.spec(service, revision).filter(is_replaced).or(current)
     }
 
+    /// The digest that the first instance with the image of this template has reported.
+    pub fn digest(&self, template: &Template) -> Option<&str> {
+        self.digests.get(&template.image_key)?.as_deref()
+    }
+
     /// The named volumes and host paths of a definition.
     pub fn mounted_volumes<'a>(
         &'a self,

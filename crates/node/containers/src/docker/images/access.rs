@@ -16,7 +16,7 @@ use super::{DockerImages, ImageLock};
 use crate::{
     Container,
     docker::{describe, is_same_repository, parameters},
-    images::registry_has,
+    images::{registry_has, repository},
     logins::{self, Login, Logins},
 };
 
@@ -49,6 +49,11 @@ fn needed_proof(name: &str, image: &ImageInspect) -> Proof {
     } else {
         Proof::Content
     }
+}
+
+fn digests_of(image: ImageInspect) -> Vec<String> {
+    let names = image.repo_digests.unwrap_or_default();
+    names.iter().filter_map(|name| name.split_once('@')).map(|(_, digest)| digest.to_owned()).collect()
 }
 
 fn is_reader(readers: &[String], owner: Option<&str>) -> bool {
@@ -104,6 +109,28 @@ impl DockerImages {
             self.record_reader(container, &image).await;
         }
         Ok((image, lock))
+    }
+
+    /// See [`crate::resolve_image`].
+    pub(in crate::docker) async fn resolve(
+        &self,
+        container: &Container,
+        tag: &str,
+    ) -> io::Result<Vec<String>> {
+        if !parameters::may_pull(&container.task) {
+            return Ok(digests_of(self.inspect(tag).await?));
+        }
+
+        let login = find_login(container, tag).await?;
+        let manifest = self.docker.inspect_registry_image(tag, login.as_ref().map(Login::for_docker)).await;
+        let manifest = manifest.map_err(|error| io::Error::other(describe(&error)))?;
+        let digest = manifest.descriptor.digest.ok_or_else(|| io::Error::other("it has no digest"))?;
+
+        // A new build for another platform gives the same image a further digest, and a start reports either.
+        let stored = self.inspect(&format!("{}@{digest}", repository(tag))).await;
+        let mut digests = stored.map(digests_of).unwrap_or_default();
+        digests.push(digest);
+        Ok(digests)
     }
 
     async fn inspect(&self, name: &str) -> io::Result<ImageInspect> {

@@ -4,10 +4,11 @@ mod inputs;
 mod network_plan;
 mod request;
 mod run;
+mod tags;
 mod volume_list;
 mod volumes;
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use mesarch_proto::{
     cluster::{Consent, StackPlan},
@@ -160,8 +161,25 @@ impl Operator<'_> {
         Ok(self.server.stack_pool.run(user, simulate).await?)
     }
 
-    /// Checks a request against the newest state, and records a refusal.
+    /// Turns a request into its command. Only a deploy that has passed all checks reaches a registry.
     async fn prepare(&self, request: ChangeRequest) -> Result<(Translator, Prepared), ApiError> {
+        let (translator, prepared) = self.translate(request.clone(), BTreeSet::new()).await?;
+
+        if let (Some(Change::Deploy(definition)), Prepared::Command(command)) = (&request.change, &prepared) {
+            let pulled = self.services_to_pull(&translator, command, definition.pull).await?;
+            if !pulled.is_empty() {
+                return self.translate(request, pulled).await;
+            }
+        }
+        Ok((translator, prepared))
+    }
+
+    /// Checks a request against the newest state, and records a refusal.
+    async fn translate(
+        &self,
+        request: ChangeRequest,
+        pulled: BTreeSet<String>,
+    ) -> Result<(Translator, Prepared), ApiError> {
         let caller = &self.context.caller;
         let published = self.server.newest();
         let members = self.server.consensus.membership();
@@ -178,6 +196,7 @@ impl Operator<'_> {
             ring: self.server.keys.ring(published.state.security()),
             wall: wall_now(),
             now: self.server.clock.now(),
+            pulled,
             published,
         };
 

@@ -69,6 +69,8 @@ pub(super) struct Translator {
     pub(super) now: Millis,
     /// The ports of all masters, which may share their machines with agents.
     pub(super) master_ports: BTreeSet<u16>,
+    /// The services whose images a deploy pulls again.
+    pub(super) pulled: BTreeSet<String>,
 }
 
 /// The values that never change in a stack.
@@ -463,7 +465,7 @@ impl Translator {
         let mut services = compiled.map_err(|errors| invalid(error_lines(&errors)))?;
 
         self.bind_links(&mut services)?;
-        carry_over(stack, &mut services, definition.pull);
+        carry_over(stack, &mut services, &self.pulled);
         Ok(self.revision(stack, "deploy", services, copied.names))
     }
 

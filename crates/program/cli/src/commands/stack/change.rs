@@ -37,7 +37,7 @@ pub(super) struct FileFlags {
     /// Team or role that owns the stack [default: your only team, or else *]
     #[arg(long, visible_alias = "role", value_name = "TEAM")]
     team: Option<String>,
-    /// Pull the images again, and replace the instances that have one
+    /// Resolve the tags of the images again, and replace the instances whose digest has changed
     #[arg(long)]
     pull: bool,
     #[command(flatten)]

@@ -1,0 +1,57 @@
+//! Tags, digests, and registries that are down.
+
+use mesarch_proto::{
+    mesos::v1::{Label, Labels, TaskStatus},
+    stack as pb,
+};
+use mesarch_services_core::plan;
+use mesarch_types::{IMAGE_DIGEST_LABEL, TaskState};
+use serde_json::json;
+
+use crate::cluster::*;
+
+fn digest(digit: &str) -> String {
+    format!("sha256:{}", digit.repeat(64))
+}
+
+/// One instance of the image `app:1`, which starts only when the test reports it.
+fn app(always_pulls: bool, job: Option<pb::Job>) -> [pb::Service; 1] {
+    let mut app = in_docker(service("app", "mute", 1), json!([]));
+    let container = app.task.as_mut().unwrap().container.as_mut().unwrap();
+    container.docker.as_mut().unwrap().force_pull_image = Some(always_pulls);
+    [pb::Service { job, ..app }]
+}
+
+fn start(cluster: &mut Cluster, labels: &[(&str, &str)]) {
+    let labels = labels.iter().map(|&(key, value)| Label { key: key.into(), value: Some(value.into()) });
+    let labels = Some(Labels { labels: labels.collect() });
+    let status = TaskStatus { labels, healthy: Some(true), ..Default::default() };
+    let task = cluster.task("app");
+    cluster.simulation.report(&task, TaskState::Running, status);
+}
+
+fn finish(cluster: &mut Cluster) {
+    let task = cluster.task("app");
+    cluster.report(&task, TaskState::Finished, None).run(5);
+}
+
+#[test]
+fn rule_18_only_a_new_digest_replaces_an_instance_or_repeats_a_job() {
+    for (always_pulls, is_job) in [(false, false), (false, true), (true, false), (true, true)] {
+        let definition = app(always_pulls, is_job.then(pb::Job::default));
+        let mut cluster = Cluster::with(&definition);
+        start(&mut cluster, &[(IMAGE_DIGEST_LABEL, &digest("a"))]);
+        if is_job {
+            finish(&mut cluster);
+        }
+        cluster.run(60);
+
+        for (digit, has_moved) in [("a", false), ("b", true)] {
+            let before = cluster.stack().clone();
+            cluster.change(cluster.deployment_with_digest(&definition, !always_pulls, &digest(digit)));
+            let plan = plan(Some(&before), cluster.simulation.clone(), SHOP);
+            assert_eq!(plan.services.is_empty(), !has_moved, "{plan:?}");
+            assert_eq!(cluster.run(5).is_empty(), !has_moved);
+        }
+    }
+}
