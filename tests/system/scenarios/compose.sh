@@ -235,6 +235,7 @@ x-box: &box
 services:
   newest: { <<: *box, pull_policy: always }
   pinned: { <<: *box }
+  once: { image: $registry/box, command: "true", pull_policy: always, deploy: { mode: replicated-job } }
 END
   for build in 1 2; do
     push $build
@@ -269,13 +270,15 @@ END
   prints 'No service changes' mesarch stack deploy swarm.yml --pull --timeout=1m
   [[ $(containers) == "$before" ]]
 
-  : Without the registry, such a deploy changes nothing.
+  : Without the registry, such a deploy changes nothing, and a job runs its last digest.
   kill_server registry
   fails_with 'cannot tell whether the tag' mesarch stack deploy swarm.yml --timeout=1m
+  mesarch job run swarm/once
+  eventually prints 'runs its last digest' mesarch stack status swarm
   start_registry
 
   : A wrong tag leaves the old container running.
-  sed --in-place "s|image: $registry/box|&:mistyped|" swarm.yml
+  sed --in-place "s|^  image: $registry/box|&:mistyped|" swarm.yml
   if mesarch stack deploy swarm.yml --timeout=1m >deploy.log 2>&1; then false; fi
   prints "cannot pull the image $registry/box:mistyped" cat deploy.log
   [[ $(containers) == "$before" ]]

@@ -116,3 +116,7 @@ pub const HOST_VARIABLE: &str = "MESARCH_HOST";
 pub const TASK_INDEX_VARIABLE: &str = "MESARCH_TASK_INDEX";
 /// Key of the status label with the digest under which a registry has the task's image, such as `sha256:…`.
 pub const IMAGE_DIGEST_LABEL: &str = "mesarch.image_digest";
+/// Key of the task label with the digest that a job runs if the pull of its tag fails.
+pub const LAST_DIGEST_LABEL: &str = "mesarch.last_digest";
+/// Key of the status label with the reason why a task runs the digest of [`LAST_DIGEST_LABEL`].
+pub const PULL_FAILURE_LABEL: &str = "mesarch.pull_failure";

@@ -15,7 +15,7 @@ use mesarch_state::{
     model::stack::{Port, ServiceSpec, Stack, Template, VolumeUse},
 };
 use mesarch_types::{
-    CHECK_PORTS_LABEL, COMPOSE_LABEL_PREFIX, HOST_VARIABLE, SERVICE_LABEL, SLOT_VARIABLE,
+    CHECK_PORTS_LABEL, COMPOSE_LABEL_PREFIX, HOST_VARIABLE, LAST_DIGEST_LABEL, SERVICE_LABEL, SLOT_VARIABLE,
     TASK_INDEX_VARIABLE,
     data::{EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, STACK_LABEL, UNBOUND_LABEL, USED_LABEL},
     text::service_of_one_off,
@@ -57,6 +57,11 @@ pub(crate) fn overlay(
     }
 
     let needs_newest_image = spec.job.is_some() && template.always_pulls();
+    let last_digest = stack.last_image(&launch.service, template).map(|image| image.digest.as_str());
+    if needs_newest_image && let Some(digest) = last_digest.or_else(|| stack.digest(template)) {
+        labels.push(label(LAST_DIGEST_LABEL, digest));
+    }
+
     let digest = if needs_newest_image { None } else { stack.digests.get(&template.image_key) };
     let must_pull = digest.is_none() && template.pulled_in > 0;
     let mapped_ports: &[(Port, u16)] = if is_mapped { &ports } else { &[] };

@@ -95,6 +95,8 @@ pub struct Running {
     pub details: Option<Bytes>,
     /// The digest under which a registry has the image, such as `sha256:…`.
     pub image_digest: Option<String>,
+    /// The reason why a job runs its last digest instead of its tag.
+    pub pull_failure: Option<String>,
     /// The container paths of the anonymous volumes.
     pub anonymous_volumes: Vec<String>,
     /// The HEALTHCHECK of the image.

@@ -27,6 +27,7 @@ mod fetcher;
 mod image_check;
 mod images;
 mod init_shell;
+mod last_digest;
 mod logins;
 mod output;
 mod runtime;

@@ -12,7 +12,7 @@ use mesarch_proto::mesos::v1::{
     task_status::Reason,
 };
 use mesarch_types::{
-    CHOSEN_CHECK_LABEL, IMAGE_DIGEST_LABEL, INTERRUPTED_LABEL, data::ANONYMOUS_VOLUMES_LABEL,
+    CHOSEN_CHECK_LABEL, IMAGE_DIGEST_LABEL, INTERRUPTED_LABEL, PULL_FAILURE_LABEL, data::ANONYMOUS_VOLUMES_LABEL,
 };
 use rustix::process::Signal;
 use tokio::{sync::mpsc, task::JoinSet, time::Instant};
@@ -231,6 +231,7 @@ impl Task {
 
         let values = [
             (IMAGE_DIGEST_LABEL, self.running.image_digest.clone()),
+            (PULL_FAILURE_LABEL, self.running.pull_failure.clone()),
             (ANONYMOUS_VOLUMES_LABEL, paths),
             (CHOSEN_CHECK_LABEL, check),
         ];

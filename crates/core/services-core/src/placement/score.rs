@@ -22,6 +22,8 @@ struct Score {
     /// The position among the agents that could not start the program. All others come first, because perhaps
     /// only one agent has a host path or a device.
     tried: Option<usize>,
+    /// After a failed start, a job prefers the agent of its last instance, because the registry may be down.
+    may_lack_image: bool,
     /// Agents that cannot run the service are the emptiest ones, so every second move goes anywhere.
     shuffled: Option<u64>,
     crowding: Crowding,
@@ -38,8 +40,11 @@ struct Score {
 
 /// Returns true if the cause of a slot's failures may be its agent, or another program on one of its ports.
 pub(super) fn should_move(slot: &Slot) -> bool {
-    let has_not_started = slot.failures > 0 && slot.last_end.as_ref().is_some_and(|end| !end.has_run);
-    has_not_started || slot.failures >= FAILURES_IN_PLACE
+    has_failed_to_start(slot) || slot.failures >= FAILURES_IN_PLACE
+}
+
+fn has_failed_to_start(slot: &Slot) -> bool {
+    slot.failures > 0 && slot.last_end.as_ref().is_some_and(|end| !end.has_run)
 }
 
 /// Sorts agents, the best first. `is_avoided` and `has_offer` describe an agent.
@@ -55,6 +60,7 @@ pub(super) fn rank<'a>(
     let slot = target.slot;
     let seed = xxh3_64_with_seed(view.name.as_bytes(), xxh3_64(stack.name.as_bytes()));
     let ignores_spread = should_move(slot) && slot.failures.is_multiple_of(2);
+    let last_image = stack.last_image(view.name, &target.spec.template);
 
     agents.sort_by_cached_key(|agent| {
         let hash = |seed| xxh3_64_with_seed(agent.id.as_str().as_bytes(), seed);
@@ -66,6 +72,8 @@ pub(super) fn rank<'a>(
             has_drawback: drawback(view, target, agent).is_some(),
             is_avoided: is_avoided(agent),
             tried: slot.tried_agents().iter().position(|tried| *tried == agent.id),
+            may_lack_image: has_failed_to_start(slot)
+                && last_image.is_some_and(|last| last.agent != agent.id),
             shuffled: if ignores_spread { Some(hash(seed ^ u64::from(slot.failures))) } else { None },
             crowding: spread.crowding(agent),
             leaves_reservation: !has_reservation,

@@ -5,7 +5,8 @@ use mesarch_proto::{
     stack as pb,
 };
 use mesarch_services_core::plan;
-use mesarch_types::{IMAGE_DIGEST_LABEL, TaskState};
+use mesarch_state::command::StackChange;
+use mesarch_types::{IMAGE_DIGEST_LABEL, LAST_DIGEST_LABEL, PULL_FAILURE_LABEL, TaskState};
 use serde_json::json;
 
 use crate::cluster::*;
@@ -54,4 +55,28 @@ fn rule_18_only_a_new_digest_replaces_an_instance_or_repeats_a_job() {
             assert_eq!(cluster.run(5).is_empty(), !has_moved);
         }
     }
+}
+
+fn last_digest(cluster: &Cluster) -> Option<String> {
+    info(&cluster.task("app")).labels?.labels.into_iter().find(|label| label.key == LAST_DIGEST_LABEL)?.value
+}
+
+#[test]
+fn rule_18_a_run_falls_back_to_the_last_digest_but_a_new_release_does_not() {
+    let definition = app(true, Some(pb::Job::default()));
+    let mut cluster = Cluster::with(&definition);
+    for digit in ["a", "b"] {
+        start(&mut cluster, &[(IMAGE_DIGEST_LABEL, &digest(digit))]);
+        finish(&mut cluster);
+        cluster.change(StackChange::RunJob("app".into())).run(5);
+        assert_eq!(last_digest(&cluster), Some(digest(digit)));
+    }
+
+    start(&mut cluster, &[(IMAGE_DIGEST_LABEL, &digest("b")), (PULL_FAILURE_LABEL, "refused")]);
+    let expected = format!("runs its last digest {}: refused", digest("b"));
+    assert!(cluster.stack().events.iter().any(|event| event.message.contains(&expected)));
+    finish(&mut cluster);
+
+    cluster.change(cluster.deployment_with_digest(&definition, false, &digest("c"))).run(5);
+    assert_eq!(last_digest(&cluster), None);
 }

@@ -56,6 +56,7 @@ use crate::{
     environment::NVIDIA_DEVICES,
     image_check::{Arguments, ImageCheck},
     images::repository,
+    last_digest::{ProvidedImage, provide_or_last},
     logins::with_advice,
     output::OutputFile,
     runtime::Runtime,
@@ -309,9 +310,13 @@ async fn start(
     let must_pull = docker_info.is_some_and(|info| info.force_pull_image());
     let image = request.image.clone().unwrap_or_default();
     let docker = unless_killed(&mut signals, reach(&settings.docker_socket)).await?;
-    let images = DockerImages::new(docker.clone(), settings);
-    let provided = unless_killed(&mut signals, images.provide(description, &image, must_pull)).await;
-    let (image_info, image_lock) = provided.map_err(|error| with_advice(error, description, &image))?;
+    let images = &DockerImages::new(docker.clone(), settings);
+    let provide =
+        move |name: String, must_pull| async move { images.provide(description, &name, must_pull).await };
+    let provided = unless_killed(&mut signals, provide_or_last(task, &image, must_pull, provide)).await;
+    let ProvidedImage { image: (image_info, image_lock), name: image, pull_failure } =
+        provided.map_err(|error| with_advice(error, description, &image))?;
+    request.image = Some(image.clone());
     if description.is_of_team() {
         // Another pull could move the name to an image that the team may not read.
         request.image = image_info.id.clone();
@@ -371,7 +376,8 @@ async fn start(
     let image_digest = digest(&image, &digests.unwrap_or_default());
     let check = image_info.config.and_then(|config| config.healthcheck);
     let image_check = check.and_then(|check| ImageCheck::new(&check, Arguments::AfterProgram)).map(Box::new);
-    let running = Running { image_digest, anonymous_volumes, image_check, ..running_info(&inspected) };
+    let running =
+        Running { image_digest, pull_failure, anonymous_volumes, image_check, ..running_info(&inspected) };
 
     let kind = TaskKind::of(task);
     let wait = Box::pin(async move {

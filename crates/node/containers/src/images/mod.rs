@@ -34,7 +34,10 @@ use rustix::process::{Signal, geteuid};
 use tokio::task::{JoinSet, spawn_blocking};
 
 pub(crate) use self::registry::repository;
-use self::{runc::RuncContainer, store::ImageStore};
+use self::{
+    runc::RuncContainer,
+    store::{ImageStore, UnpackedImage},
+};
 use crate::{
     Container, Exec, ExecError, ExecMode, Properties, Removal, RunContainers, RunEnd, Running, Settings,
     Signals, Started,
@@ -46,6 +49,7 @@ use crate::{
     files::delete_tree,
     gpu_count,
     init_shell::InitShell,
+    last_digest::{ProvidedImage, provide_or_last},
     launcher::{exec::LauncherExec, task::TaskProcess},
     logins::{Logins, with_advice},
     process::ProcessId,
@@ -102,9 +106,7 @@ impl Runtime for ImageRuntime {
         if !geteuid().is_root() {
             return Ok(());
         }
-        let image = of(container.task.container.as_ref()).ok_or(io::ErrorKind::InvalidInput)?;
-        let pulled = store(container).pull(image).await;
-        pulled.map(drop).map_err(|error| with_advice(error, container, name(image).unwrap_or_default()))
+        provide(container).await.map(drop)
     }
 
     async fn resolve(&self, container: &Container) -> io::Result<Vec<String>> {
@@ -119,10 +121,8 @@ impl Runtime for ImageRuntime {
             return Err(io::Error::other("an image without Docker needs an agent that runs as root"));
         }
         unless_killed(&mut signals, container.fetch()).await?;
-        let image = of(container.task.container.as_ref()).ok_or(io::ErrorKind::InvalidInput)?;
-        let pulled = unless_killed(&mut signals, store(&container).pull(image)).await;
-        let image =
-            pulled.map_err(|error| with_advice(error, &container, name(image).unwrap_or_default()))?;
+        let ProvidedImage { image, pull_failure, .. } =
+            unless_killed(&mut signals, provide(&container)).await?;
         let image_digest = image.digest.clone();
         let image_check = image.check.clone().map(Box::new);
         let image_volumes =
@@ -184,6 +184,7 @@ impl Runtime for ImageRuntime {
                 let running = Running {
                     pid: Some(pid),
                     image_digest,
+                    pull_failure,
                     anonymous_volumes,
                     image_check,
                     ..Running::default()
@@ -277,6 +278,16 @@ fn deliver(runc: &RuncContainer, process: &TaskProcess, signal: Signal, terminat
 
 fn provisioner(settings: &Settings) -> PathBuf {
     settings.work_dir.join("provisioner")
+}
+
+/// Returns the image of a container from its store.
+async fn provide(container: &Container) -> io::Result<ProvidedImage<UnpackedImage>> {
+    let image = of(container.task.container.as_ref()).ok_or(io::ErrorKind::InvalidInput)?;
+    let name = name(image).ok_or_else(|| io::Error::other("only Docker images are supported"))?;
+
+    let pull = move |name: String, must_pull| async move { store(container).pull(&name, must_pull).await };
+    let provided = provide_or_last(&container.task, name, !image.cached(), pull).await;
+    provided.map_err(|error| with_advice(error, container, name))
 }
 
 fn store(container: &Container) -> ImageStore {

@@ -13,7 +13,6 @@ use std::{
 };
 
 use bollard::models::HealthConfig;
-use mesarch_proto::mesos::v1::Image;
 use ring::digest::SHA256;
 use rustix::{
     fs::{FlockOperation, flock, syncfs},
@@ -26,7 +25,7 @@ use serde::{
 use tokio::process::Command;
 
 use super::{
-    layer, name,
+    layer,
     registry::{Address, finish_unless_stalled, repository},
     text,
 };
@@ -142,17 +141,17 @@ impl Blob {
 impl ImageStore {
     /// Copies an image into the store, unless it is there, and unpacks its layers. If the future is dropped,
     /// the started programs are killed.
-    pub(crate) async fn pull(&self, image: &Image) -> io::Result<UnpackedImage> {
-        let name = name(image).ok_or_else(|| io::Error::other("only Docker images are supported"))?;
+    pub(crate) async fn pull(&self, name: &str, must_pull: bool) -> io::Result<UnpackedImage> {
         // An image that was pulled by its tag also starts by its digest while the registry is down.
-        if let Some((tagged, digest)) = name.split_once('@').filter(|_| image.cached())
+        if !must_pull
+            && let Some((tagged, digest)) = name.split_once('@')
             && self.digest(tagged).as_deref() == Some(digest)
             && let Ok(stored) = self.pull_named(tagged, true).await
             && stored.digest.as_deref() == Some(digest)
         {
             return Ok(stored);
         }
-        let pulled = self.pull_named(name, image.cached()).await;
+        let pulled = self.pull_named(name, !must_pull).await;
         pulled.map_err(|error| io::Error::other(format!("cannot pull the image {name:?}: {error}")))
     }
 

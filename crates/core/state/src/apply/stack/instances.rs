@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use mesarch_proto::fields;
 use mesarch_types::{
     AgentId, CHECK_OF_IMAGE, CHECK_OF_PORTS, CHOSEN_CHECK_LABEL, CommandStamp, FrameworkId,
-    IMAGE_DIGEST_LABEL, Millis, Reason, TaskState,
+    IMAGE_DIGEST_LABEL, Millis, PULL_FAILURE_LABEL, Reason, TaskState,
     data::{ANONYMOUS_VOLUMES_LABEL, ASSIGN_COMMAND},
 };
 
@@ -19,7 +19,10 @@ use crate::{
     machine::State,
     model::{
         Silence, Task, TaskKey,
-        stack::{EventKind, Instance, InstanceEnd, Service, ServiceSpec, SlotId, SlotKey, Stack, StopReason},
+        stack::{
+            EventKind, Instance, InstanceEnd, LastImage, Service, ServiceSpec, SlotId, SlotKey, Stack,
+            StopReason,
+        },
     },
 };
 
@@ -149,6 +152,7 @@ impl ApplyContext<'_> {
             && stack.services.get(name)?.is_first_start(instance);
         let is_first_slot = instance.slot == SlotId { run: 0, number: 1 };
         let image = stack.spec(name, instance.revision)?.template.image_key;
+        let is_job = instance.slot.run > 0;
         // Otherwise the change would copy the stack.
         drop(stack);
         if let Some(paths) = &paths {
@@ -159,6 +163,13 @@ impl ApplyContext<'_> {
         let stack = self.stack_mut_of(&task.framework)?;
         let digest = status.label(IMAGE_DIGEST_LABEL).filter(|digest| is_digest(digest));
         stack.digests.entry(image).or_insert_with(|| digest.map(str::to_owned));
+        if is_job && let Some(digest) = digest {
+            let last = LastImage { key: image, digest: digest.to_owned(), agent: task.agent.clone() };
+            stack.service_mut(name)?.last_image = Some(last);
+            if let Some(failure) = status.label(PULL_FAILURE_LABEL).map(short_line) {
+                stack.record_progress(at, name, &format!("runs its last digest {digest}: {failure}"));
+            }
+        }
         if is_first_slot {
             stack.service_mut(name)?.refused_by = None;
         }

@@ -31,8 +31,8 @@ pub use definition::{
 };
 pub use run_request::RunRequest;
 pub use service::{
-    Instance, InstanceEnd, Phase, Place, Rollout, Run, RunState, Service, Slot, SlotId, Stalls, StopReason,
-    WaitReason,
+    Instance, InstanceEnd, LastImage, Phase, Place, Rollout, Run, RunState, Service, Slot, SlotId, Stalls,
+    StopReason, WaitReason,
 };
 pub use volume::{Location, Volume};
 
@@ -236,6 +236,11 @@ impl Stack {
     /// The digest that the first instance with the image of this template has reported.
     pub fn digest(&self, template: &Template) -> Option<&str> {
         self.digests.get(&template.image_key)?.as_deref()
+    }
+
+    /// The image of a job's last instance, unless the template asks for another one.
+    pub fn last_image(&self, job: &str, template: &Template) -> Option<&LastImage> {
+        self.services.get(job)?.last_image.as_ref().filter(|image| image.key == template.image_key)
     }
 
     /// The named volumes and host paths of a definition.

@@ -57,6 +57,23 @@ pub struct Service {
     /// The newest copy of the first slot's anonymous volumes, as long as they do not bind it to an agent.
     #[n(24)]
     pub unbound_copy: Option<Location>,
+    /// The image with which the last instance of a job has started.
+    #[n(22)]
+    pub last_image: Option<LastImage>,
+}
+
+/// An image that a job can run while its registry is down.
+#[derive(Clone, Debug, PartialEq, Encode, Decode)]
+pub struct LastImage {
+    /// The [`image_key`](super::Template::image_key) of the instance.
+    #[n(0)]
+    pub key: Fingerprint,
+    /// The digest that the instance has reported.
+    #[n(1)]
+    pub digest: String,
+    /// The agent that has the image.
+    #[n(2)]
+    pub agent: AgentId,
 }
 
 impl Service {
