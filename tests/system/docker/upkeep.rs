@@ -70,6 +70,19 @@ impl Test {
         self.engine.docker(&["image", "inspect", &self.image(tag)]).is_ok()
     }
 
+    /// Lets a new agent process find images that were last used an hour ago, and `free` bytes on their disk.
+    fn restart_agent_with_free_space(&mut self, free: u64) -> Result<()> {
+        for record in command::files_below(&self.cluster.dir().join("agent-1/meta/docker-images")) {
+            let last_use = record.metadata()?.modified()?;
+            File::open(record)?.set_modified(last_use - Duration::from_secs(3600))?;
+        }
+
+        let disk = rustix::fs::statvfs(self.engine.path("data"))?;
+        let surplus = (disk.f_bavail * disk.f_frsize).saturating_sub(free);
+        fs::write(self.engine.path(&format!("data/ballast-{free}")), vec![1; usize::try_from(surplus)?])?;
+        self.restart_agent()
+    }
+
     fn restart_agent(&mut self) -> Result<()> {
         self.cluster.agents[0].kill()?;
         self.cluster.agents[0].start()
@@ -212,14 +225,7 @@ fn old_images_make_room_on_a_small_disk() -> Result<()> {
         ensure!(present(&test) == [true, false, true, true, true], "{:?}", present(&test));
 
         // A new agent process finds the records, and a disk of which less than 15 % is free.
-        for record in command::files_below(&test.cluster.dir().join("agent-1/meta/docker-images")) {
-            let last_use = record.metadata()?.modified()?;
-            File::open(record)?.set_modified(last_use - Duration::from_secs(3600))?;
-        }
-        let disk = rustix::fs::statvfs(test.engine.path("data"))?;
-        let surplus = (disk.f_bavail * disk.f_frsize).saturating_sub(22 * MB);
-        fs::write(test.engine.path("data/ballast"), vec![1; usize::try_from(surplus)?])?;
-        test.restart_agent()?;
+        test.restart_agent_with_free_space(22 * MB)?;
         wait_for("the periodic deletion", async || (!test.has_image("3")).then_some(())).await?;
         test.run_image("again", "5").await?;
         ensure!(present(&test) == [true, false, false, true, true], "{:?}", present(&test));
@@ -228,6 +234,37 @@ fn old_images_make_room_on_a_small_disk() -> Result<()> {
         ensure!(present(&test) == [false; 5], "{:?}", present(&test));
         ensure!(of_others.iter().all(|tag| test.has_image(tag)));
         Ok(())
+    })
+}
+
+#[test]
+#[ignore = "system: needs root and Docker"]
+fn the_image_of_a_job_goes_only_when_space_has_run_out() -> Result<()> {
+    in_private_network(async {
+        let flags = ["--gc-disk-headroom=0.5", "--disk-watch-interval=1days"];
+        let mut test = Test::start(Engine::start(Some("190m")).await?, &flags).await?;
+        for tag in ["job", "old"] {
+            test.push(tag, 20)?;
+        }
+        test.run_image("old", "old").await?;
+        test.scheduler.calls().teardown().await?;
+
+        let job = json!({ "image": test.image("job"), "entrypoint": "true", "deploy": { "mode": "replicated-job" } });
+        let file = test.cluster.dir().join("shop.yml").display().to_string();
+        fs::write(&file, json!({ "name": "shop", "services": { "job": job } }).to_string())?;
+        let ended =
+            command::run(&test.cluster.addresses().join(","), &["stack", "deploy", file.as_str()]).await?;
+        ensure!(ended.status == 0, "{ended:?}");
+        test.expect_no_container().await?;
+
+        test.restart_agent_with_free_space(22 * MB)?;
+        wait_for("the deletion of the old image", async || (!test.has_image("old")).then_some(())).await?;
+        // The headroom is still not free, so a wrong deletion would follow at once.
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        ensure!(test.has_image("job"));
+
+        test.restart_agent_with_free_space(8 * MB)?;
+        wait_for("the deletion on a full disk", async || (!test.has_image("job")).then_some(())).await
     })
 }
 

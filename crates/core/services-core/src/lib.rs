@@ -28,7 +28,7 @@
 //! | shared data | `context.rs`, `orders.rs` | What do the stages read and pass on? |
 //! | instances | `data.rs`, `replacement.rs`, `pull.rs`, `task.rs` | What does a new instance need? |
 //! | agents | `agents/conditions.rs`, `agents/resources.rs`, `agents/filter.rs`, `agents/mod.rs` | Which agents suit it? |
-//! | images | `tags.rs` | Which images does a deploy pull again? |
+//! | images | `tags.rs`, `present_images.rs` | Which images are pulled again, and which must stay? |
 //! | restores | `unknown.rs` | When may the tasks stop that a restored backup lacks? |
 //! | reasons | `explain.rs` | Why does a slot wait? |
 //! | faults | `agent_faults.rs` | Is an agent the reason why a rollout makes no progress? |
@@ -73,6 +73,7 @@ mod mounts;
 mod orders;
 mod placement;
 mod plan;
+mod present_images;
 mod pull;
 mod replacement;
 mod rollout;
@@ -97,6 +98,7 @@ pub use definition::{carry_over, compile, framework_spec, is_stack_name, reserve
 pub use discovery::{Endpoint, ready_instances};
 pub use explain::{SinglePoint, explain, single_point_of_failure};
 pub use plan::plan;
+pub use present_images::PresentImages;
 pub use replacement::restart_time;
 pub use routes::{Affected, RouteFeed, RouteIndex, StackRoutes, overfull_networks};
 pub use schedule::next_run;

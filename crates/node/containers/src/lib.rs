@@ -58,8 +58,8 @@ pub use fetch_cache::clear_fetch_caches;
 pub use fetcher::refusal as refusal_of_uris;
 pub use image_check::ImageCheck;
 pub use runtime::{
-    Properties, Removal, RunContainers, RunEnd, collect_images, properties, prune_images, pull_image,
-    resolve_image, resume_removals,
+    ImageCollection, Properties, Removal, RunContainers, RunEnd, collect_images, image_names, properties,
+    prune_images, prune_obsolete_images, pull_image, resolve_image, resume_removals,
 };
 pub use settings::Settings;
 pub use validation::{GPUS, gpu_count, refusal};

@@ -1,12 +1,18 @@
 //! The interface of the runtimes, and their list. A new runtime is a folder that implements [`Runtime`], and
 //! an entry in [`RUNTIMES`].
 
-use std::{io, path::PathBuf, sync::Arc};
+use std::{
+    collections::BTreeSet,
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo, Image, TaskInfo};
 use mesarch_types::ContainerId;
+use rustix::fs::StatVfs;
 
 use crate::{
     Container, ContainerKind, Exec, ExecError, ExecMode, Settings, Signals, Started,
@@ -92,8 +98,18 @@ pub(crate) trait Runtime: Sync {
         Ok(())
     }
 
+    /// See [`image_names`].
+    fn image_names(&self, _settings: &Settings) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// See [`prune_obsolete_images`].
+    fn prune_obsolete_images(&self, _settings: &Settings, _obsolete: &BTreeSet<String>) -> io::Result<()> {
+        Ok(())
+    }
+
     /// See [`collect_images`].
-    async fn collect_images(&self, _settings: &Settings, _headroom: f64) -> io::Result<()> {
+    async fn collect_images(&self, _settings: &Settings, _collection: &ImageCollection) -> io::Result<()> {
         Ok(())
     }
 }
@@ -176,15 +192,40 @@ pub fn prune_images(settings: &Settings, kept: &[Image]) -> io::Result<()> {
     Ok(())
 }
 
-/// Deletes pulled images outside the work directory, the least recently used first, before the free part of
-/// their disk falls to `headroom`. Each call also records which images are in use, so the agent calls this
-/// periodically.
+/// Returns the tags and the names with digests of all images that the agent has pulled. Blocking.
+pub fn image_names(settings: &Settings) -> Vec<String> {
+    RUNTIMES.iter().flat_map(|runtime| runtime.image_names(settings)).collect()
+}
+
+/// Like [`prune_images`], but deletes only the images whose [names](image_names) are all `obsolete`.
+///
+/// # Errors
+/// Returns [`io::ErrorKind::ResourceBusy`] while a container is being started.
+pub fn prune_obsolete_images(settings: &Settings, obsolete: &BTreeSet<String>) -> io::Result<()> {
+    for runtime in RUNTIMES {
+        runtime.prune_obsolete_images(settings, obsolete)?;
+    }
+    Ok(())
+}
+
+/// The inputs of [`collect_images`].
+pub struct ImageCollection {
+    /// The [names](image_names) that no stack needs. An image is obsolete if all its names are.
+    pub obsolete: BTreeSet<String>,
+    /// Obsolete images are deleted before the free part of their disk falls to this value.
+    pub headroom: f64,
+    /// Returns true if the disk with a directory has run out of space. Only then other images are deleted.
+    pub is_full: fn(&StatVfs, &Path) -> bool,
+}
+
+/// Deletes pulled images outside the work directory, the least recently used first. Each call also records
+/// which images are in use, so the agent calls this periodically.
 ///
 /// # Errors
 /// Returns an error if a runtime that has such images does not answer.
-pub async fn collect_images(settings: &Settings, headroom: f64) -> io::Result<()> {
+pub async fn collect_images(settings: &Settings, collection: &ImageCollection) -> io::Result<()> {
     for runtime in RUNTIMES {
-        runtime.collect_images(settings, headroom).await?;
+        runtime.collect_images(settings, collection).await?;
     }
     Ok(())
 }

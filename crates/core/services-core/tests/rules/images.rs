@@ -4,7 +4,7 @@ use mesarch_proto::{
     mesos::v1::{Label, Labels, TaskStatus},
     stack as pb,
 };
-use mesarch_services_core::plan;
+use mesarch_services_core::{PresentImages, plan};
 use mesarch_state::command::StackChange;
 use mesarch_types::{IMAGE_DIGEST_LABEL, LAST_DIGEST_LABEL, PULL_FAILURE_LABEL, TaskState};
 use serde_json::json;
@@ -79,4 +79,27 @@ fn rule_18_a_run_falls_back_to_the_last_digest_but_a_new_release_does_not() {
 
     cluster.change(cluster.deployment_with_digest(&definition, false, &digest("c"))).run(5);
     assert_eq!(last_digest(&cluster), None);
+}
+
+#[test]
+fn an_image_is_present_until_no_rollout_can_return_to_it() {
+    let present = |cluster: &Cluster| {
+        let images = PresentImages::of(cluster.state());
+        ["a", "b"].map(|digit| images.contains(&format!("app@{}", digest(digit))))
+    };
+    let definition = app(false, None);
+    let mut cluster = Cluster::with(&definition);
+    assert!(PresentImages::of(cluster.state()).contains("docker.io/library/app:1"));
+    start(&mut cluster, &[(IMAGE_DIGEST_LABEL, &digest("a"))]);
+    cluster.run(60);
+
+    let task = cluster.task("app");
+    cluster.change(StackChange::Stop("app".into())).report(&task, TaskState::Killed, None).run(5);
+    assert_eq!(present(&cluster), [true, false]);
+
+    cluster.change(cluster.deployment(&definition, true)).run(5);
+    start(&mut cluster, &[(IMAGE_DIGEST_LABEL, &digest("b"))]);
+    assert_eq!(present(&cluster), [true, true]);
+    cluster.run(60);
+    assert_eq!(present(&cluster), [false, true]);
 }

@@ -45,6 +45,7 @@ use crate::{
         executor_tokens::ExecutorTokens,
         forwarder::{self, Supervisor},
         gpus::Gpus,
+        obsolete_images::ObsoleteImages,
         packet_rules::{self, PacketRules, RuleSettings},
         program::ExecutorProgram,
         resource_use::DiskUse,
@@ -311,6 +312,12 @@ impl Agent {
             containers: Arc::new(self.settings),
             packet_rules,
         };
+        let leader_channel = watch::Sender::new(None);
+        let obsolete_images = ObsoleteImages {
+            leader: leader_channel.subscribe(),
+            nonce: self.checkpoint.nonce(),
+            settings: settings.containers.clone(),
+        };
         let has_limits = settings.groups.is_some();
         let containerizer = Containerizer::new(common, settings, sender.clone(), tasks.clone());
         let context = {
@@ -385,7 +392,7 @@ impl Agent {
         );
         tasks.spawn(
             "deletion of images",
-            clean_up_images(settings::cleanup(&self.options), runner.containerizer.clone()),
+            clean_up_images(settings::cleanup(&self.options), obsolete_images.clone()),
         );
         tasks.spawn(
             "deletion of sandboxes",
@@ -393,6 +400,7 @@ impl Agent {
                 self.options.work_dir.clone(),
                 settings::cleanup(&self.options),
                 runner.containerizer.clone(),
+                obsolete_images,
                 runner.request_sender.clone(),
             ),
         );
@@ -424,7 +432,7 @@ impl Agent {
                 Ok(never) => match never {},
                 Err(end) => end.into_result(),
             },
-            refusal = connector.run(routes) => Err(refused(refusal)),
+            refusal = connector.run(routes, leader_channel) => Err(refused(refusal)),
             () = serving.as_mut() => Err(RunError::Broken),
             () = shutdown => Ok(()),
         };

@@ -2,21 +2,27 @@
 //!
 //! The rule is that of Mesos. The maximum age is `delay × (1 − headroom − used part of the disk)`. On an
 //! empty disk, a sandbox is therefore kept a little shorter than `delay`; on a disk that is full except for
-//! the headroom, all of them are deleted at once. If that does not free the headroom, cached files and unused
-//! images are deleted, too.
+//! the headroom, all of them are deleted at once. If that does not free the headroom, cached files and
+//! obsolete images are deleted, too. The images that stacks need go only when no task can start.
 
 use std::{
+    collections::BTreeSet,
     fs, io,
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
 };
 
-use mesarch_containers::{clear_fetch_caches, collect_images, files::delete_tree, prune_images};
+use mesarch_containers::{
+    ImageCollection, Settings, clear_fetch_caches, collect_images, files::delete_tree, prune_images,
+    prune_obsolete_images,
+};
 use rustix::fs::{StatVfs, statvfs};
-use tokio::sync::mpsc;
+use tokio::{sync::mpsc, task::spawn_blocking};
 
 use crate::{
-    executors::containerizer::Containerizer, model::requests::Request, work_dir::disk_space::disk_shortage,
+    executors::{containerizer::Containerizer, obsolete_images::ObsoleteImages},
+    model::requests::Request,
+    work_dir::disk_space::disk_shortage,
 };
 
 /// Settings for the deletion of sandboxes.
@@ -43,13 +49,11 @@ pub(crate) async fn clean_up(
     work_dir: PathBuf,
     settings: CleanupSettings,
     runs: Containerizer,
+    images: ObsoleteImages,
     requests: mpsc::Sender<Request>,
 ) {
     loop {
-        let work_dir = work_dir.clone();
-        let runs = runs.clone();
-        let cleaned = tokio::task::spawn_blocking(move || clean_once(&work_dir, &settings, &runs)).await;
-        if let Err(error) = cleaned.map_err(io::Error::other).flatten() {
+        if let Err(error) = clean_once(work_dir.clone(), settings, runs.clone(), &images).await {
             tracing::warn!(%error, "cannot delete old sandboxes and caches");
         }
         // Fails only if the main loop has ended.
@@ -60,16 +64,41 @@ pub(crate) async fn clean_up(
 
 /// Deletes old images until the task is aborted. This is a task of its own, because a container engine can
 /// hang.
-pub(crate) async fn clean_up_images(settings: CleanupSettings, runs: Containerizer) {
+pub(crate) async fn clean_up_images(settings: CleanupSettings, images: ObsoleteImages) {
     loop {
-        if let Err(error) = collect_images(runs.settings(), settings.headroom).await {
+        let collection =
+            ImageCollection { obsolete: images.find().await, headroom: settings.headroom, is_full };
+        if let Err(error) = collect_images(&images.settings, &collection).await {
             tracing::warn!(%error, "cannot delete old images");
         }
         tokio::time::sleep(settings.interval).await;
     }
 }
 
-fn clean_once(work_dir: &Path, settings: &CleanupSettings, runs: &Containerizer) -> io::Result<()> {
+async fn clean_once(
+    work_dir: PathBuf,
+    settings: CleanupSettings,
+    runs: Containerizer,
+    images: &ObsoleteImages,
+) -> io::Result<()> {
+    let lacks_headroom = spawn_blocking(move || {
+        delete_old_sandboxes(&work_dir, &settings, &runs)?;
+        free_caches(&work_dir, settings.headroom)
+    });
+    if !lacks_headroom.await?? {
+        return Ok(());
+    }
+
+    let obsolete = images.find().await;
+    let containers = images.settings.clone();
+    match spawn_blocking(move || free_images(&containers, &obsolete)).await? {
+        // A container is being started. The next round tries again.
+        Err(error) if error.kind() == io::ErrorKind::ResourceBusy => Ok(()),
+        freed => freed,
+    }
+}
+
+fn delete_old_sandboxes(work_dir: &Path, settings: &CleanupSettings, runs: &Containerizer) -> io::Result<()> {
     mesarch_telemetry::metrics::record_disk(work_dir);
     let used = used_part(&statvfs(work_dir)?, work_dir);
     let age_max = age_max(settings, used);
@@ -100,25 +129,30 @@ fn clean_once(work_dir: &Path, settings: &CleanupSettings, runs: &Containerizer)
         let percent = (used * 100.0).round();
         tracing::info!(deleted, disk_used_percent = percent, "deleted the sandboxes of ended executors");
     }
-    free_caches(work_dir, settings.headroom, runs)
+    Ok(())
 }
 
-/// Deletes what tasks can download again, as long as the headroom is not free. An agent with a full disk gets
-/// no tasks, so nothing else would replace these files.
-fn free_caches(work_dir: &Path, headroom: f64, runs: &Containerizer) -> io::Result<()> {
-    let is_full = || io::Result::Ok(used_part(&statvfs(work_dir)?, work_dir) >= 1.0 - headroom);
-    if is_full()? {
+/// Deletes fetched files if the headroom is not free. An agent with a full disk gets no tasks, so nothing
+/// else would replace these files. Returns true if the headroom is still not free.
+fn free_caches(work_dir: &Path, headroom: f64) -> io::Result<bool> {
+    let lacks_headroom = || io::Result::Ok(used_part(&statvfs(work_dir)?, work_dir) >= 1.0 - headroom);
+    if lacks_headroom()? {
         clear_fetch_caches(work_dir);
     }
-    if !is_full()? {
-        return Ok(());
-    }
+    lacks_headroom()
+}
 
-    match prune_images(runs.settings(), &[]) {
-        // A container is being started. The next round tries again.
-        Err(error) if error.kind() == io::ErrorKind::ResourceBusy => Ok(()),
-        pruned => pruned,
+/// Deletes the obsolete images in the work directory, and all unused ones if the disk stays full.
+fn free_images(settings: &Settings, obsolete: &BTreeSet<String>) -> io::Result<()> {
+    let pruned = prune_obsolete_images(settings, obsolete);
+    if is_full(&statvfs(&settings.work_dir)?, &settings.work_dir) {
+        return prune_images(settings, &[]);
     }
+    pruned
+}
+
+fn is_full(disk: &StatVfs, directory: &Path) -> bool {
+    disk_shortage(disk, directory).is_some()
 }
 
 /// The used part of the blocks or of the inodes, whichever is larger. A disk on which no task can start

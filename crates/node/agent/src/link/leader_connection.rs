@@ -10,10 +10,10 @@ use mesarch_client::{
 };
 use mesarch_types::backoff::doubled;
 use tokio::{
-    sync::mpsc,
+    sync::{mpsc, watch},
     time::{Instant, sleep},
 };
-use tonic::Code;
+use tonic::{Code, transport::Channel};
 
 use super::{
     enrollment::{Enrollment, keep_certificate, keep_masters, stored_masters},
@@ -85,12 +85,17 @@ impl LeaderConnector {
         }
     }
 
-    /// Opens links, one after the other, to the leader with the highest term.
+    /// Opens links, one after the other, to the leader with the highest term. Publishes each connection in
+    /// `leader_channel`.
     ///
     /// Returns if another process runs as this agent. Also returns if no leader has accepted the agent, all
     /// masters answer, and for some time only masters of another cluster have led. The delay is needed
     /// because an address may temporarily point to a wrong master, and the agent's own masters may come back.
-    pub(crate) async fn run(mut self, mut routes: RouteWatch) -> Refusal {
+    pub(crate) async fn run(
+        mut self,
+        mut routes: RouteWatch,
+        leader_channel: watch::Sender<Option<Channel>>,
+    ) -> Refusal {
         let enrollment = self.finder.enrollment.clone();
         // The names in the certificate may have changed since the last start.
         let mut is_fresh = match &enrollment {
@@ -116,6 +121,7 @@ impl LeaderConnector {
         loop {
             let leader = self.finder.leader_above(None).await;
             let channel = leader.channel.clone();
+            leader_channel.send_replace(Some(channel.clone()));
             let status = leader.status.clone();
             let term = leader.term;
             let master = leader.master.clone();

@@ -45,8 +45,8 @@ use self::{
 };
 
 use crate::{
-    Container, Exec, ExecError, ExecMode, Properties, Removal, RunContainers, RunEnd, Running, Settings,
-    Signals, Started,
+    Container, Exec, ExecError, ExecMode, ImageCollection, Properties, Removal, RunContainers, RunEnd,
+    Running, Settings, Signals, Started,
     cgroup::{Cgroup, RunGroups},
     container::unless_killed,
     data::{
@@ -214,8 +214,12 @@ impl Runtime for DockerRuntime {
         removal::resume(settings, groups)
     }
 
-    async fn collect_images(&self, settings: &Settings, headroom: f64) -> io::Result<()> {
-        images::collect(settings, headroom).await
+    fn image_names(&self, settings: &Settings) -> Vec<String> {
+        images::recorded_names(settings)
+    }
+
+    async fn collect_images(&self, settings: &Settings, collection: &ImageCollection) -> io::Result<()> {
+        images::collect(settings, collection).await
     }
 }
 

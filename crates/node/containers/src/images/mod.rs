@@ -21,6 +21,7 @@ mod seccomp;
 mod store;
 
 use std::{
+    collections::BTreeSet,
     fs, io,
     path::{Path, PathBuf},
     sync::Arc,
@@ -230,6 +231,14 @@ impl Runtime for ImageRuntime {
     fn prune_images(&self, settings: &Settings, kept: &[Image]) -> io::Result<()> {
         let kept: Vec<_> = kept.iter().filter_map(name).map(str::to_owned).collect();
         store::prune(&provisioner(settings), &kept)
+    }
+
+    fn image_names(&self, settings: &Settings) -> Vec<String> {
+        store::names(&provisioner(settings)).concat()
+    }
+
+    fn prune_obsolete_images(&self, settings: &Settings, obsolete: &BTreeSet<String>) -> io::Result<()> {
+        store::prune_obsolete(&provisioner(settings), obsolete)
     }
 }
 

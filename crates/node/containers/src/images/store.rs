@@ -269,7 +269,15 @@ impl ImageStore {
             finish_unless_stalled(skopeo, &fresh, *stall_timeout).await?;
             let config = self.inspect(&address, login.as_ref(), &["--config", &source], &fresh).await?;
             fs::write(fresh.join(ORIGINAL_CONFIG), config)?;
-            fs::write(fresh.join(DIGEST), digest)?;
+            fs::write(fresh.join(DIGEST), &digest)?;
+
+            // A failed rollout returns to the image that the tag had before.
+            if let Some(old) = self.digest(name).filter(|old| *old != digest) {
+                let pinned = place.with_file_name(file_name(&format!("{name}@{old}")));
+                let _lock = locked(&pinned, FlockOperation::NonBlockingLockExclusive).await;
+                // This fails if the store has the image under that name already.
+                let _ = fs::rename(place, &pinned);
+            }
         }
         delete_tree(place)?;
         let place = place.to_owned();
@@ -407,6 +415,10 @@ fn escape(name: &str) -> String {
     name.replace('%', "%25").replace('/', "%2F").replace(':', "%3A")
 }
 
+fn unescape(name: &str) -> String {
+    name.replace("%3A", ":").replace("%2F", "/").replace("%25", "%")
+}
+
 /// Adds a suffix to a name that can itself contain dots.
 fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut path = path.as_os_str().to_owned();
@@ -442,6 +454,34 @@ fn delete_complete(path: &Path) -> io::Result<()> {
     let old = with_suffix(path, "old");
     fs::rename(path, &old)?;
     delete_tree(&old)
+}
+
+/// Returns the names of each image in all stores. Blocking.
+pub(super) fn names(provisioner: &Path) -> Vec<Vec<String>> {
+    let mut names = Vec::new();
+    for store in entries(&provisioner.join(TEAMS)).chain([provisioner.to_owned()]) {
+        names.extend(entries(&store.join("images")).filter_map(|place| names_of(&place)));
+    }
+    names
+}
+
+/// Returns the name under which a complete image was pulled, and its name with the digest.
+fn names_of(place: &Path) -> Option<Vec<String>> {
+    if !place.join("index.json").exists() {
+        return None;
+    }
+
+    let name = unescape(place.file_name()?.to_str()?.strip_prefix("image-")?);
+    let digest = fs::read_to_string(place.join(DIGEST)).ok();
+    let pinned = digest.map(|digest| format!("{}@{digest}", repository(&name)));
+    Some([name].into_iter().chain(pinned).collect())
+}
+
+/// See [`crate::prune_obsolete_images`].
+pub(super) fn prune_obsolete(provisioner: &Path, obsolete: &BTreeSet<String>) -> io::Result<()> {
+    let mut kept = names(provisioner);
+    kept.retain(|names| names.iter().any(|name| !obsolete.contains(name)));
+    prune(provisioner, &kept.concat())
 }
 
 /// Deletes the images that no container uses, except those with these names. Blocking.
@@ -624,6 +664,22 @@ mod tests {
         prune(dir.path(), &[]).unwrap();
         assert!(stores[1].join("layers/used").exists());
         assert!(stores.iter().all(|store| !store.join("layers/unused").exists()));
+    }
+
+    #[test]
+    fn an_image_is_pruned_only_if_all_its_names_are_obsolete() {
+        let dir = tempfile::tempdir().unwrap();
+        let place = of_owner(dir.path(), Some("shop.7")).join("images").join(file_name("reg:5000/app:1"));
+        fs::create_dir_all(&place).unwrap();
+        fs::write(place.join("index.json"), r#"{"manifests": []}"#).unwrap();
+        fs::write(place.join(DIGEST), "sha256:a").unwrap();
+        let all = names(dir.path()).concat();
+        assert_eq!(all, ["reg:5000/app:1", "reg:5000/app@sha256:a"]);
+
+        for count in 0..=2 {
+            prune_obsolete(dir.path(), &all.iter().take(count).cloned().collect()).unwrap();
+            assert_eq!(place.exists(), count < 2);
+        }
     }
 
     #[test]

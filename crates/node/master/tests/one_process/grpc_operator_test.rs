@@ -308,6 +308,7 @@ async fn reflection_lists_exactly_the_served_services() {
         "mesarch.cluster.Cluster",
         "mesarch.forwarder.Routes",
         "mesarch.link.AgentLink",
+        "mesarch.link.Images",
         "mesarch.security.Machines",
         "mesarch.security.Security",
         "mesarch.security.SignIn",

@@ -1,5 +1,5 @@
-//! Deletes pulled images, the least recently used first. The images of recent revisions therefore stay as
-//! long as there is room.
+//! Deletes pulled images, the least recently used first. Obsolete images go when the disk fills up. The
+//! others go only when space has run out, because their registry may be down when a stack needs them.
 
 use std::{
     collections::BTreeSet,
@@ -18,7 +18,7 @@ use super::{
     records::{Names, Record, Records},
 };
 use crate::{
-    Settings,
+    ImageCollection, Settings,
     docker::{connect, describe, disk, is_missing},
 };
 
@@ -37,6 +37,12 @@ struct UnusedImage {
     names: Names,
 }
 
+impl UnusedImage {
+    fn is_obsolete(&self, obsolete: &Names) -> bool {
+        self.names.is_subset(obsolete)
+    }
+}
+
 /// The state of a recorded image in the daemon.
 #[derive(Debug, PartialEq, Eq)]
 enum ImageState {
@@ -46,8 +52,13 @@ enum ImageState {
     Unused(Names),
 }
 
+/// See [`crate::image_names`].
+pub(in crate::docker) fn recorded_names(settings: &Settings) -> Vec<String> {
+    Records::of(&settings.work_dir).all().into_iter().flat_map(|record| record.names).collect()
+}
+
 /// See [`crate::collect_images`].
-pub(in crate::docker) async fn collect(settings: &Settings, headroom: f64) -> io::Result<()> {
+pub(in crate::docker) async fn collect(settings: &Settings, collection: &ImageCollection) -> io::Result<()> {
     let records = Records::of(&settings.work_dir);
     let (abandoned, is_empty) =
         spawn_blocking(move || (records.abandoned(), records.all().is_empty())).await?;
@@ -65,29 +76,52 @@ pub(in crate::docker) async fn collect(settings: &Settings, headroom: f64) -> io
         spawn_blocking(move || fs::remove_file(file)).await??;
     }
 
-    let mut target_free = headroom + START_MARGIN;
-    for image in images.unused().await? {
+    // The file only orders deletions, so a failure must not prevent them.
+    let obsolete = collection.obsolete.clone();
+    let _ = images.with_records(move |records| records.set_obsolete(obsolete)).await;
+
+    let mut unused = images.unused().await?;
+    unused.sort_by_key(|image| !image.is_obsolete(&collection.obsolete));
+
+    let mut target_free = collection.headroom + START_MARGIN;
+    for image in unused {
         // A time in the future comes from a clock that was wrong, and must not keep the image.
         let is_recent =
             SystemTime::now().duration_since(image.record.last_use).is_ok_and(|age| age < UNUSED_MIN);
         if is_recent {
             continue;
         }
-        if disk::free_part(&settings.docker_socket).await?.is_none_or(|free| free >= target_free) {
+
+        let Some((usage, directory)) = disk::measure(&settings.docker_socket).await? else { break };
+        let is_due = image.is_obsolete(&collection.obsolete) && disk::free_part(&usage) < target_free;
+        if !is_due && !(collection.is_full)(&usage, &directory) {
             break;
         }
 
-        target_free = headroom + STOP_MARGIN;
+        target_free = collection.headroom + STOP_MARGIN;
         images.delete(image).await?;
     }
     Ok(())
 }
 
 impl DockerImages {
-    /// Deletes at most `count` unused images. Returns their number.
+    /// Deletes at most `count` unused images, and only obsolete ones while there are any. Returns their
+    /// number.
     pub(super) async fn delete_oldest(&self, count: usize) -> io::Result<usize> {
+        let names = self.with_records(|records| Ok(records.obsolete())).await?;
+        let unused = self.unused().await?;
+        let (obsolete, needed): (Vec<_>, Vec<_>) =
+            unused.into_iter().partition(|image| image.is_obsolete(&names));
+
+        match self.delete_first(obsolete, count).await? {
+            0 => self.delete_first(needed, count).await,
+            deleted => Ok(deleted),
+        }
+    }
+
+    async fn delete_first(&self, images: Vec<UnusedImage>, count: usize) -> io::Result<usize> {
         let mut deleted = 0;
-        for image in self.unused().await? {
+        for image in images {
             if deleted >= count {
                 break;
             }

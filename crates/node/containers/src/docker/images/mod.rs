@@ -21,7 +21,7 @@ use futures::StreamExt;
 use mesarch_types::text::reports_full_disk;
 use tokio::{task::spawn_blocking, time::timeout};
 
-pub(super) use self::collection::collect;
+pub(super) use self::collection::{collect, recorded_names};
 use self::records::{Names, Pull, Records};
 use super::{describe, is_same_repository};
 use crate::Settings;

@@ -3,6 +3,7 @@
 mod admin;
 mod cluster;
 mod health;
+mod images;
 mod link;
 mod operator;
 mod routes;
@@ -20,7 +21,7 @@ use mesarch_proto::{
     api::{operator_server, scheduler_server},
     cluster::cluster_server::{self, ClusterServer},
     forwarder::routes_server,
-    link::agent_link_server,
+    link::{agent_link_server, images_server},
     security::{
         machines_server::{self, MachinesServer},
         security_server::{self, SecurityServer},
@@ -42,8 +43,9 @@ const CALL_BYTES_MAX: usize = RECORD_BYTES_MAX;
 const ERROR_CODE: &str = "mesarch-error-code";
 
 /// Names of the services, without health and reflection.
-const SERVICES: [&str; 10] = [
+const SERVICES: [&str; 11] = [
     routes_server::SERVICE_NAME,
+    images_server::SERVICE_NAME,
     stacks_server::SERVICE_NAME,
     cluster_server::SERVICE_NAME,
     scheduler_server::SERVICE_NAME,
@@ -67,6 +69,7 @@ pub(crate) fn routes(server: &Arc<ServerContext>) -> Services {
             super::stack_calls::REQUEST_BYTES_MAX,
         ))
         .add_service(Service::new(routes::Service { server: server.clone() }, routes::REQUEST_BYTES_MAX))
+        .add_service(Service::new(images::Service::new(server.clone()), images::REQUEST_BYTES_MAX))
         .add_service(SecurityServer::new(security::Service { server: server.clone() }))
         .add_service(MachinesServer::new(security::Service { server: server.clone() }))
         .add_service(SignInServer::new(security::Service { server: server.clone() }))

@@ -85,14 +85,14 @@ impl Service {
 }
 
 /// Authenticates the agent that makes a call. Returns `None` if the agent is not registered.
-fn calling_agent(
+pub(super) fn calling_agent(
     server: &ServerContext,
     key: Option<Fingerprint>,
     claimed_nonce: &[u8],
 ) -> Result<Option<Agent>, Status> {
     let state = &server.newest().state;
     let Some(nonce) = agent_of_call(state.security(), server.keys.mode, key, claimed_nonce) else {
-        return Err(Status::unauthenticated("only the key of a registered agent gets routes"));
+        return Err(Status::unauthenticated("this call needs the key of a registered agent"));
     };
     Ok(state.agent_with_nonce(&nonce).and_then(|id| state.agent(id)).cloned())
 }

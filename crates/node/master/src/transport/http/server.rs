@@ -18,7 +18,10 @@ use mesarch_proto::{
     security::{security_server, sign_in_server},
 };
 use mesarch_proto::{
-    api::scheduler_server, forwarder::routes_server, link::agent_link_server, security::machines_server,
+    api::scheduler_server,
+    forwarder::routes_server,
+    link::{agent_link_server, images_server},
+    security::machines_server,
 };
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -41,10 +44,11 @@ const FILES_RESERVE: u64 = 128;
 
 /// gRPC services that need no credential. Anyone may ask for the leader, or sign in. The other calls of
 /// machines check the key that TLS has proved.
-const OPEN_SERVICES: [&str; 5] = [
+const OPEN_SERVICES: [&str; 6] = [
     grpc::HEALTH,
     agent_link_server::SERVICE_NAME,
     routes_server::SERVICE_NAME,
+    images_server::SERVICE_NAME,
     machines_server::SERVICE_NAME,
     sign_in_server::SERVICE_NAME,
 ];
