@@ -112,7 +112,24 @@ pub fn plan(before: Option<&Stack>, mut simulation: Simulation, name: &str) -> S
         consents: Vec::new(),
         inputs: Vec::new(),
         kept_images: kept_images(&changed),
+        warnings: limits_from_quota(&start.state, &changed),
     }
+}
+
+/// Warns of limits that the definition does not name. Unchanged services count too, because the quota may be
+/// newer than their instances.
+fn limits_from_quota(state: &State, stack: &Stack) -> Vec<String> {
+    if !is_memory_limited(state, &stack.role) {
+        return Vec::new();
+    }
+
+    let mut by_limit = BTreeMap::<String, Vec<&str>>::new();
+    for (name, _) in stack.services.iter().filter(|(_, service)| service.one_off.is_none()) {
+        if let Some(limit) = target(stack, name).and_then(|spec| spec.template.limit_from_quota()) {
+            by_limit.entry(limit).or_default().push(name);
+        }
+    }
+    by_limit.into_iter().map(|(limit, names)| format!("{}: {limit}", names.join(", "))).collect()
 }
 
 fn kept_images(stack: &Stack) -> Vec<String> {
@@ -307,15 +324,11 @@ fn rollout_notes(
         ));
     }
 
-    let reserved = template.resources.get("mem");
-    if let Some(limit) = template.memory_limit()
-        && is_memory_limited(state, &stack.role)
-    {
-        notes.push(if limit > reserved.to_f64() {
-            format!("memory is limited to the reservation of {reserved} MB, because the quota limits memory")
-        } else {
-            format!("each instance reserves its limit of {reserved} MB, because the quota limits memory")
-        });
+    if is_memory_limited(state, &stack.role) && template.limit_from_quota().is_none() {
+        let reserved = template.resources.get("mem");
+        notes.push(format!(
+            "each instance reserves its limit of {reserved} MB, because the quota limits memory"
+        ));
     }
 
     if let Some((_, time)) = next_run(spec, simulation.wall) {

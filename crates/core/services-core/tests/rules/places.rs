@@ -4,10 +4,10 @@ use mesarch_proto::{mesos::v1, stack as pb};
 use mesarch_services_core::{plan, reserve_memory_limit};
 use mesarch_state::{
     Command,
-    command::{MarkAgentGone, ReactivateAgent, SetQuota, StackChange},
+    command::{MarkAgentGone, ReactivateAgent, RecordUpdates, SetQuota, StackChange, StatusUpdate},
     model::stack::{Location, SlotId},
 };
-use mesarch_types::{Quantities, Quota, Scalar, TaskState};
+use mesarch_types::{Quantities, Quota, Reason, Scalar, Source, TaskState, UpdateUuid};
 
 use crate::{agents::in_rack, cluster::*, network::create};
 
@@ -396,6 +396,46 @@ fn a_plan_says_why_an_update_does_not_fit_into_the_quota() {
         assert!(plan.notes.concat().contains("reserves its limit of 256 MB"), "{plan:?}");
         assert_eq!(plan.obstacles.is_empty(), stop_first, "{plan:?}");
         assert_eq!(plan.obstacles.concat().contains("`order: stop-first`"), !stop_first, "{plan:?}");
+    }
+}
+
+#[test]
+fn a_plan_warns_of_a_limit_that_only_a_later_quota_sets() {
+    for (limit, remedy) in [(f64::INFINITY, Some("limits.memory")), (256.0, Some("again")), (128.0, None)] {
+        let mut db = service("db", "v1", 1);
+        db.task.as_mut().unwrap().limits.insert("mem".to_owned(), v1::value::Scalar { value: limit });
+        let mut cluster = Cluster::with(&[db]);
+        let before = cluster.stack().clone();
+        assert!(plan(Some(&before), cluster.simulation.clone(), SHOP).warnings.is_empty());
+
+        set_quota(&mut cluster, "mem:600");
+        let text = plan(Some(&before), cluster.simulation.clone(), SHOP).warnings.concat();
+        assert_eq!(text.contains("reservation of 128 MB"), remedy.is_some(), "{text}");
+        assert!(text.contains(remedy.unwrap_or_default()), "{text}");
+    }
+}
+
+#[test]
+fn an_instance_without_memory_names_the_quota_that_has_limited_it() {
+    for (quota, is_named) in [("mem:600", true), ("cpus:2", false)] {
+        let mut cluster = with_quota(1, quota);
+        cluster.deploy(&[service("db", "v1", 1)]).run(60);
+
+        let task = cluster.task("db");
+        let update = StatusUpdate {
+            framework: task.framework.clone(),
+            task: task.spec.id.clone(),
+            launch: task.launch,
+            status: Default::default(),
+            state: TaskState::Failed,
+            latest: TaskState::Failed,
+            uuid: UpdateUuid([7; 16]),
+            source: Source::Executor,
+            reason: Some(Reason::ContainerLimitationMemory),
+        };
+        cluster.apply(Command::RecordUpdates(RecordUpdates { agent: task.agent, updates: vec![update] }));
+        let message = &cluster.stack().events.last().unwrap().message;
+        assert_eq!(message.contains("the quota limits the memory"), is_named, "{message}");
     }
 }
 

@@ -207,6 +207,7 @@ pub(super) fn plan_section(plan: &Result<StackPlan, Problem>, view: &View) -> Ma
             } @else if plan.services.is_empty() {
                 li { "No instance starts or stops" }
             }
+            @for warning in &plan.warnings { li { p.note.warn { b { "Warning: " } (warning) } } }
             @if !plan.inputs.is_empty() { li { b { "The stack takes" } (lines(&plan.inputs, plan.inputs.len(), view)) } }
             @if !plan.steps.is_empty() { li { details { summary { "Steps" } (lines(&plan.steps, steps, view)) } } }
         }

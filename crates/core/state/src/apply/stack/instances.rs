@@ -4,12 +4,13 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use mesarch_proto::fields;
+use mesarch_proto::{fields, mesos::v1::TaskInfo};
 use mesarch_types::{
     AgentId, CHECK_OF_IMAGE, CHECK_OF_PORTS, CHOSEN_CHECK_LABEL, CommandStamp, FrameworkId,
     IMAGE_DIGEST_LABEL, Millis, PULL_FAILURE_LABEL, Reason, TaskState,
     data::{ANONYMOUS_VOLUMES_LABEL, ASSIGN_COMMAND},
 };
+use prost::Message;
 
 use super::{interruptions, stalls};
 use crate::{
@@ -21,7 +22,7 @@ use crate::{
         Silence, Task, TaskKey,
         stack::{
             EventKind, Instance, InstanceEnd, LastImage, Service, ServiceSpec, SlotId, SlotKey, Stack,
-            StopReason,
+            StopReason, Template,
         },
     },
 };
@@ -273,10 +274,16 @@ impl Stack {
         Some(())
     }
 
-    /// The last message of a task, with advice if it names the digest that the masters added to the image.
+    /// The last message of a task, with advice if the cause is a limit or a digest that the masters added.
     fn describe_failure(&self, name: &str, instance: &Instance, task: &Task) -> String {
         let message = last_message(task);
         let template = self.spec(name, instance.revision).map(|spec| &spec.template);
+        if has_exceeded_memory_limit(task)
+            && let Some(limit) = template.and_then(|template| imposed_limit(template, task))
+        {
+            return format!("{message}; {limit}");
+        }
+
         let tagged = template.filter(|template| template.tag().is_some());
         match tagged.and_then(|template| self.digest(template)) {
             Some(digest) if !instance.has_run && message.contains(digest) => {
@@ -390,6 +397,16 @@ impl Service {
             slot.reset_failures();
         }
     }
+}
+
+fn has_exceeded_memory_limit(task: &Task) -> bool {
+    task.forwarded().is_some_and(|last| last.reason == Some(Reason::ContainerLimitationMemory))
+}
+
+/// Describes the limit for memory that a quota gave a task at its launch.
+fn imposed_limit(template: &Template, task: &Task) -> Option<String> {
+    let limit = TaskInfo::decode(task.spec.info.clone()).ok()?.limits.get("mem")?.value;
+    if limit < template.memory_limit()? { template.limit_from_quota() } else { None }
 }
 
 fn is_failed_start(instance: &Instance, task: &Task) -> bool {

@@ -241,6 +241,26 @@ impl Template {
         Some(TaskInfo::decode(self.task.clone()).ok()?.limits.get("mem")?.value)
     }
 
+    /// Describes the limit that a quota for memory gives an instance. `None` if the template has that limit
+    /// itself.
+    pub fn limit_from_quota(&self) -> Option<String> {
+        let reserved = self.resources.get("mem");
+        let limit = self.memory_limit()?;
+        if limit <= reserved.to_f64().ceil() {
+            return None;
+        }
+
+        // Under a quota, a deploy reserves the limit. A higher limit is therefore older than the quota.
+        let remedy = if limit.is_finite() {
+            format!("deploy the file again to reserve its limit of {limit} MB")
+        } else {
+            "set `deploy.resources.limits.memory` to what it needs".to_owned()
+        };
+        Some(format!(
+            "the quota limits the memory of each instance to its reservation of {reserved} MB; {remedy}"
+        ))
+    }
+
     /// The name of the image, unless it has a digest.
     pub fn tag(&self) -> Option<&str> {
         self.image().filter(|image| !image.contains('@'))

@@ -68,7 +68,9 @@ pub(super) fn plan(plan: &StackPlan) -> String {
             .iter()
             .map(|consent| format!("--allow {}: {}", shell_word(&consent.name), consent.reason)),
     );
-    table([("", Exact); 2], rows) + remark + &images + &inputs + &consents
+    let warnings: Vec<_> =
+        plan.warnings.iter().map(|warning| format!("warning: {}\n", printable(warning))).collect();
+    table([("", Exact); 2], rows) + remark + &images + &inputs + &warnings.concat() + &consents
 }
 
 fn plan_lines(service: &ServicePlan) -> Vec<String> {
