@@ -100,6 +100,13 @@ case_a_member_deploys_the_shop_with_a_private_image_and_owns_its_data() {
   prints 'a book' sql 'SELECT item FROM orders'
   prints 'shop.shop_data .*node1' alice stack volume list shop
 
+  : A session that is cut off leaves no child to PostgreSQL, which would restart all its processes.
+  checkpointer="SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'"
+  before=$(sql "$checkpointer")
+  alice exec --no-stdin shop_db.1 sh -c 'sleep 612 & while echo; do sleep 1; done' | head --lines=1 || true
+  eventually lacks 'sleep 612' ps -e -o args
+  prints "^$before\$" sql "$checkpointer"
+
   : Its data outlasts the instance.
   alice service scale shop/db 0
   alice service scale shop/db 1

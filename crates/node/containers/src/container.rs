@@ -23,7 +23,10 @@ use crate::{
     cgroup::{Cgroup, TASKS},
     environment::{EXECUTOR_TOKEN, PATH, PRIVATE, Variables, add_variables},
     exec::run_to_end,
-    launcher::{Program, exec::LauncherExec},
+    launcher::{
+        Program,
+        exec::{Launched, LauncherExec},
+    },
     output::OutputFile,
     process::{ProcessId, end_run},
     runtime::{Runtime, select},
@@ -410,10 +413,16 @@ impl Container {
 
         // The launcher fetches the URIs of a command before it runs it. `:` is the shell's empty command.
         let no_op = CommandInfo { value: Some(":".to_owned()), uris, ..Default::default() };
-        let exec = LauncherExec::prepare(self, no_op, ExecMode::Check, |container, command, owner| {
-            container.create_directory(owner)?;
-            Ok(container.program(command).with_cache(&container.run.settings, command, owner))
-        });
+        let exec = LauncherExec::prepare(
+            self,
+            no_op,
+            ExecMode::Check,
+            Launched::Command,
+            |container, command, owner| {
+                container.create_directory(owner)?;
+                Ok(container.program(command).with_cache(&container.run.settings, command, owner))
+            },
+        );
 
         match run_to_end(exec.await?, Duration::MAX).await? {
             0 => Ok(()),

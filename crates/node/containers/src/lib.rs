@@ -22,6 +22,7 @@ mod command;
 mod container;
 mod docker;
 mod exec;
+mod exec_tree;
 mod fetch_cache;
 mod fetcher;
 mod image_check;

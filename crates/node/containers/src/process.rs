@@ -79,6 +79,11 @@ impl ProcessId {
         }
     }
 
+    /// The status of the process, until its parent has reaped it.
+    pub(crate) fn stat(&self) -> Option<Stat> {
+        Stat::read(self.pid).ok().filter(|stat| stat.start == self.start)
+    }
+
     /// Returns true if the process has ended or is exiting. The first process of a container is exiting while
     /// the kernel kills the others.
     pub fn is_ending(&self) -> bool {
@@ -279,6 +284,11 @@ impl Stat {
     /// before the others.
     pub(crate) fn is_alive(&self) -> bool {
         !matches!(self.state, 'Z' | 'X') || self.threads > 1
+    }
+
+    /// Returns false if the process is stopped, dead, or blocked in the kernel.
+    pub(crate) fn is_active(&self) -> bool {
+        matches!(self.state, 'R' | 'S')
     }
 
     fn read(pid: i32) -> io::Result<Self> {

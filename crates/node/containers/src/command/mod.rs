@@ -10,7 +10,10 @@ use crate::{
     container::{gone_error, unless_killed},
     data::{self, Store},
     environment::{CUDA_DEVICES, NVIDIA_DEVICES},
-    launcher::{exec::LauncherExec, task::TaskProcess},
+    launcher::{
+        exec::{Launched, LauncherExec},
+        task::TaskProcess,
+    },
     process::ProcessId,
     runtime::Runtime,
     secret_files,
@@ -80,15 +83,16 @@ impl Runtime for CommandRuntime {
         command: CommandInfo,
         mode: ExecMode,
     ) -> Result<Box<dyn Exec>, ExecError> {
-        let exec = LauncherExec::prepare(&container, command, mode, |container, command, _| {
-            let recorded = || ProcessId::from_file(&container.run.meta().join(PROGRAM));
-            let process =
-                || container.process.clone().or_else(recorded).ok_or_else(|| gone_error("the task"));
+        let exec =
+            LauncherExec::prepare(&container, command, mode, Launched::Command, |container, command, _| {
+                let recorded = || ProcessId::from_file(&container.run.meta().join(PROGRAM));
+                let process =
+                    || container.process.clone().or_else(recorded).ok_or_else(|| gone_error("the task"));
 
-            let info = container.info_with_read_only_volumes()?;
-            let user = container.user(None);
-            container.program(command).beside(info.as_ref(), user.as_deref(), process)
-        });
+                let info = container.info_with_read_only_volumes()?;
+                let user = container.user(None);
+                container.program(command).beside(info.as_ref(), user.as_deref(), process)
+            });
         exec.await
     }
 }

@@ -21,8 +21,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::{connect, describe, is_missing, name, request};
 use crate::{
-    Exec, ExecError, ExecMode, ExecStreams, OutputStream, Resize, RunContainers,
-    process::{TaskProcesses, read_text, signal_tree},
+    Exec, ExecError, ExecMode, ExecStreams, OutputStream, Resize, RunContainers, exec_tree,
+    process::{ProcessId, read_text},
 };
 
 /// First and longest pause between two polls of the exit status. The daemon learns the status shortly after
@@ -39,6 +39,8 @@ struct DockerExec {
     mode: ExecMode,
     /// Cancelled at the end of the output, which is the first sign of the command's end.
     output_ended: CancellationToken,
+    /// True if the command still ran at a signal. It may then exit with any status when its children end.
+    was_signalled: bool,
 }
 
 /// Prepares a command in the container of a run.
@@ -67,7 +69,13 @@ pub(super) async fn create(
 
     let docker = connect(&run.settings.docker_socket).map_err(io_error)?;
     let id = docker.create_exec(&name(run), options).await.map_err(creation_error)?.id;
-    Ok(Box::new(DockerExec { docker, id, mode, output_ended: CancellationToken::new() }))
+    Ok(Box::new(DockerExec {
+        docker,
+        id,
+        mode,
+        output_ended: CancellationToken::new(),
+        was_signalled: false,
+    }))
 }
 
 fn exit_status(code: i64) -> Option<ExitStatus> {
@@ -140,7 +148,7 @@ impl Exec for DockerExec {
                 Ok(inspected) if inspected.exit_code.is_some() => {
                     return Ok(inspected
                         .exit_code
-                        .filter(|code| *code != STATUS_KILLED)
+                        .filter(|code| *code != STATUS_KILLED && !self.was_signalled)
                         .and_then(exit_status));
                 }
                 Err(error) if is_missing(&error) => return Err(io_error(error)),
@@ -153,7 +161,7 @@ impl Exec for DockerExec {
     async fn signal(&mut self, signal: Signal) {
         // The daemon has no request for this.
         let Ok(inspected) = self.docker.inspect_exec(&self.id).await else { return };
-        let pid = inspected.pid.and_then(|pid| i32::try_from(pid).ok()).filter(|pid| *pid > 0);
+        let pid = inspected.pid.and_then(|pid| i32::try_from(pid).ok()).filter(|pid| *pid > 1);
         let Some(pid) = pid else { return };
         if inspected.running != Some(true) {
             return;
@@ -162,8 +170,11 @@ impl Exec for DockerExec {
         let is_allowed = Pid::from_raw(pid).map(test_kill_process) != Some(Err(Errno::PERM));
         if !is_allowed && let Some(container) = &inspected.container_id {
             self.signal_inside(container, pid, signal).await;
-        } else {
-            signal_tree(Some(pid), TaskProcesses::Group(pid), signal);
+        } else if let Ok(root) = ProcessId::of(pid)
+            && !root.is_ending()
+        {
+            self.was_signalled = true;
+            exec_tree::signal(root, signal).await;
         }
     }
 }

@@ -51,7 +51,10 @@ use crate::{
     gpu_count,
     init_shell::InitShell,
     last_digest::{ProvidedImage, provide_or_last},
-    launcher::{exec::LauncherExec, task::TaskProcess},
+    launcher::{
+        exec::{Launched, LauncherExec},
+        task::TaskProcess,
+    },
     logins::{Logins, with_advice},
     process::ProcessId,
     process::{TaskProcesses, signal_tree},
@@ -203,9 +206,13 @@ impl Runtime for ImageRuntime {
         mode: ExecMode,
     ) -> Result<Box<dyn Exec>, ExecError> {
         let has_terminal = matches!(mode, ExecMode::Terminal(_));
-        let exec = LauncherExec::prepare(&container, command, mode, move |container, command, owner| {
-            find(container).exec(command, owner, has_terminal)
-        });
+        let exec = LauncherExec::prepare(
+            &container,
+            command,
+            mode,
+            Launched::Runc,
+            move |container, command, owner| find(container).exec(command, owner, has_terminal),
+        );
         exec.await
     }
 

@@ -22,7 +22,8 @@ use super::{Launch, NOT_EXECUTED, Program, ProgramInput, SUBCOMMAND};
 use crate::{
     Chunk, Container, Exec, ExecError, ExecMode, ExecStreams, OutputStream,
     container::gone_error,
-    process::{ProcessId, TaskProcesses, kill_run, signal_tree, tree},
+    exec_tree,
+    process::{ProcessId, TaskProcesses, kill_run, processes, send, signal_tree, tree},
     terminal::{self, Terminal},
     users,
 };
@@ -32,9 +33,19 @@ const TERM: &str = "xterm";
 /// Maximum size of a chunk of output.
 const CHUNK_BYTES: usize = 32 * 1024;
 
+/// The program that the launcher starts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Launched {
+    /// The command itself.
+    Command,
+    /// `runc`, whose child is the command in the container.
+    Runc,
+}
+
 /// A command that the launcher runs. It is killed when this value is dropped.
 pub(crate) struct LauncherExec {
     launch: Launch,
+    launched: Launched,
     program: Program,
     /// Until the start: the streams, and the file that the launcher opens as the program's input.
     streams: Option<(ExecStreams, Option<OwnedFd>)>,
@@ -49,6 +60,7 @@ impl LauncherExec {
         container: &Arc<Container>,
         mut command: CommandInfo,
         mode: ExecMode,
+        launched: Launched,
         program: impl FnOnce(&Container, &CommandInfo, Option<&User>) -> io::Result<Program> + Send + 'static,
     ) -> Result<Box<dyn Exec>, ExecError> {
         if matches!(mode, ExecMode::Terminal(_)) {
@@ -81,10 +93,20 @@ impl LauncherExec {
         };
         Ok(Box::new(Self {
             launch: Launch::spawn(launcher)?,
+            launched,
             program,
             streams: Some(streams),
             terminating: Vec::new(),
         }))
+    }
+
+    /// The first process of the command, if it runs in a container with an image.
+    fn process_in_container(&self) -> Option<ProcessId> {
+        if self.launched != Launched::Runc || self.launch.child.id().is_none() {
+            return None;
+        }
+        let children = exec_tree::children_of(self.launch.pid, &processes().ok()?);
+        children.into_iter().find(|child| !child.is_ending())
     }
 
     fn send(&self, signal: Signal) {
@@ -129,13 +151,27 @@ impl Exec for LauncherExec {
             let all = tree(self.launch.child.id().map(|_| pid), TaskProcesses::Group(pid));
             self.terminating.extend(all.into_iter().filter_map(|pid| ProcessId::of(pid).ok()));
         }
-        self.send(signal);
+
+        match self.process_in_container() {
+            Some(root) if signal == Signal::KILL => {
+                // Otherwise `runc` would turn the signal into an exit code.
+                send(self.launch.pid, Signal::STOP);
+                exec_tree::signal(root, signal).await;
+                self.send(signal);
+            }
+            Some(root) => exec_tree::signal(root, signal).await,
+            None => self.send(signal),
+        }
     }
 }
 
 impl Drop for LauncherExec {
     fn drop(&mut self) {
-        if self.launch.child.id().is_some() || !self.terminating.is_empty() {
+        if let Some(root) = self.process_in_container() {
+            drop(exec_tree::signal_in_background(root, Signal::KILL));
+            // `runc` ends with its child, unless a cancelled kill has left it stopped.
+            send(self.launch.pid, Signal::CONT);
+        } else if self.launch.child.id().is_some() || !self.terminating.is_empty() {
             self.send(Signal::KILL);
         }
     }
