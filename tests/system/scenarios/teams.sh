@@ -178,8 +178,32 @@ case_a_member_does_not_become_root_on_the_agent() {
   prints '^ *0  *0 ' mesarch exec --no-stdin host_box.1 cat /proc/self/uid_map
   prints 'the container is privileged' bob exec --no-stdin host_box.1 id
 
-  : Containers outside of teams keep the users of the machine.
+  : Tasks of frameworks outside of teams keep the users of the machine.
   prints '^ *0  *0 ' mesarch run --image=box cat /proc/self/uid_map
+}
+
+case_an_administrator_runs_an_image_with_its_own_user() {
+  set_up daemon.json
+  busybox_root root
+  install --directory --owner=472 --group=472 root/{data,anonymous}
+  tar -c -C root . | import_image 1 box 'USER 472:472' 'VOLUME /anonymous'
+  mkdir -p charts/seed
+  cd charts
+  echo first >seed/line
+
+  : The user writes all its volumes and its sandbox, and reads its files.
+  write='touch /data/file /anonymous/file /seed/line $MESOS_SANDBOX/file && cat /key'
+  box charts 'volumes: ["data:/data", "./seed:/seed"], configs: [{ source: key, uid: "472", mode: "0400" }]' \
+    'volumes: { data: {} }, configs: { key: { content: swordfish } }'
+  mesarch stack deploy charts.yml --yes
+  prints '^swordfish' mesarch exec --no-stdin charts_box.1 sh -c "$write"
+  mesarch service run charts/box -- sh -c "$write"
+  grep --quiet remapped "$(docker volume inspect --format '{{.Mountpoint}}' charts_data)/../mesarch-user-namespace"
+
+  : An edit cannot give the volume to the users of the machine.
+  sed --in-place 's/init: true/privileged: true/' charts.yml
+  prints 'cannot write charts_.*remapped users' mesarch stack deploy charts.yml --yes
+  cd "$work"
 }
 
 case_a_team_runs_an_image_that_the_engine_has_from_another_repository() {

@@ -42,6 +42,7 @@ pub mod team;
 pub mod text;
 pub mod time;
 pub mod token_bucket;
+pub mod user_namespace;
 pub mod view;
 
 pub use attribute::{Attribute, AttributeNumber, AttributeTextError, AttributeValue, parse_attributes};

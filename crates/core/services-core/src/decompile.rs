@@ -94,6 +94,7 @@ fn of_template(template: &Template, is_job: bool, role: &Role) -> pb::Service {
         image_key: _,
         needs_user_namespace: _,
         lacks_names: _,
+        user_namespace: _,
     } = template;
 
     let mut task = template_task(template);

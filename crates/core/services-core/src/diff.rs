@@ -147,6 +147,7 @@ impl Fields {
             self.hide(&format!("network {name}"), ());
         }
         self.show("names of other services", if template.lacks_names { "none" } else { "resolved" });
+        self.show("user namespace", template.user_namespace.name());
         self.hide("healthcheck", &task.health_check);
         self.hide("stop_grace_period", task.kill_policy);
 

@@ -22,7 +22,7 @@
 //!
 //! | part | files | question |
 //! |---|---|---|
-//! | templates | `template.rs`, `schedule.rs`, `mounts.rs`, `users.rs`, `diff.rs` | What does a service use? |
+//! | templates | `template.rs`, `schedule.rs`, `mounts.rs`, `users.rs`, `user_namespaces.rs`, `diff.rs` | What does a service use? |
 //! | network | `discovery.rs`, `traefik/mod.rs`, `routes.rs` | Where do requests go? |
 //! | definitions | `definition.rs`, `decompile.rs` | Is a definition valid, and what are its defaults? |
 //! | shared data | `context.rs`, `orders.rs` | What do the stages read and pass on? |
@@ -88,6 +88,7 @@ mod template;
 pub mod traefik;
 mod transition;
 mod unknown;
+mod user_namespaces;
 mod users;
 mod wakeup;
 
@@ -110,4 +111,5 @@ pub use template::{
     checked_exposed_ports, has_own_network, is_memory_limited, template_task, uses_service_dns,
 };
 pub use unknown::end_conflict;
+pub use user_namespaces::UserNamespaces;
 pub use users::{future_users, running_users};

@@ -12,7 +12,7 @@ use mesarch_state::{
         Instance, Location, RunState, Service, ServiceSpec, SlotId, Stack, StopReason, VolumeUse,
     },
 };
-use mesarch_types::{AgentCondition, data::VolumeKind, text::first_few};
+use mesarch_types::{AgentCondition, data::VolumeKind, text::first_few, user_namespace::UserNamespace};
 
 use crate::{
     data,
@@ -380,6 +380,10 @@ fn user_in_container(simulation: &Simulation, spec: &ServiceSpec) -> Option<Stri
     }
 
     let is_confined = is_confined(&task);
+    if !is_confined && spec.template.user_namespace == UserNamespace::Remapped {
+        return None;
+    }
+
     let unsuited = simulation.state.agents().filter(|agent| {
         let conditions = simulation.conditions.get(agent.id.as_str()).copied().unwrap_or_default();
         !conditions.contains(AgentCondition::NoEngine)
@@ -397,8 +401,9 @@ fn user_in_container(simulation: &Simulation, spec: &ServiceSpec) -> Option<Stri
         )
     } else {
         format!(
-            "on {hosts} Docker remaps users, so only root can write to the files of its image and to its new volumes; if it \
-             needs that as another user, deploy it in a team and without privileges"
+            "on {hosts} Docker remaps users, but it has those of the host, so only root can write to the files of its image and \
+             to its new volumes; for another user, it and the other users of its volumes must do without host paths, external \
+             volumes, devices, host namespaces and `privileged`"
         )
     })
 }

@@ -19,6 +19,7 @@ use mesarch_types::{
     TASK_INDEX_VARIABLE,
     data::{EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, STACK_LABEL, UNBOUND_LABEL, USED_LABEL},
     text::service_of_one_off,
+    user_namespace::USER_NAMESPACE_LABEL,
 };
 use prost::Message;
 
@@ -70,6 +71,7 @@ pub(crate) fn overlay(
         .map(|base| container(base, digest.and_then(Option::as_deref), must_pull, mapped_ports));
     if let Some(ContainerInfo { docker: Some(docker), .. }) = &mut container {
         docker.parameters.extend(compose_labels(stack, launch));
+        labels.push(label(USER_NAMESPACE_LABEL, template.user_namespace.name()));
     }
 
     let name = if base.name.is_empty() {

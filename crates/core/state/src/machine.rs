@@ -5,7 +5,7 @@ use std::{ops::RangeInclusive, sync::Arc};
 use imbl::{OrdMap, OrdSet, Vector};
 use mesarch_types::{
     AgentId, ClusterId, CommandStamp, Epoch, FrameworkId, LaunchId, Millis, OfferId, WallMillis,
-    data::VolumeId,
+    data::VolumeId, user_namespace::UserNamespace,
 };
 use minicbor::{Decode, Encode};
 
@@ -97,6 +97,8 @@ pub struct State {
     /// Index of the slots that hold more resources than their tasks use.
     pub(crate) vacancies: OrdMap<SlotKey, Vacancy>,
     pub(crate) volumes: OrdMap<VolumeId, Volume>,
+    /// Separate from `volumes`, because global and ephemeral volumes have no location.
+    pub(crate) volume_namespaces: OrdMap<VolumeId, UserNamespace>,
 }
 
 /// Number of terms whose start the state remembers, so that operators learn of frequent elections.

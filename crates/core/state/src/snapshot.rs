@@ -18,6 +18,7 @@ use mesarch_types::{
     cbor::{self, DecodeError},
     data::VolumeId,
     filter::RefuseFilter,
+    user_namespace::UserNamespace,
 };
 use minicbor::{Decode, Encode};
 
@@ -134,6 +135,8 @@ enum Record {
     Stack(#[cbor(n(0), with = "cbor")] Arc<Stack>),
     #[n(24)]
     Volume(#[n(0)] VolumeId, #[n(1)] Volume),
+    #[n(25)]
+    VolumeNamespace(#[n(0)] VolumeId, #[n(1)] UserNamespace),
 }
 
 /// Writes a state, one record at a time.
@@ -238,6 +241,9 @@ impl State {
             .chain(self.audit.iter().cloned().map(Record::Audit))
             .chain(self.stacks.values().cloned().map(Record::Stack))
             .chain(self.volumes.iter().map(|(id, volume)| Record::Volume(id.clone(), volume.clone())))
+            .chain(
+                self.volume_namespaces.iter().map(|(id, users)| Record::VolumeNamespace(id.clone(), *users)),
+            )
     }
 
     /// Returns the agent with its current attachment. The stored one may date from an earlier term, and
@@ -279,6 +285,9 @@ impl State {
             Record::Audit(record) => self.audit.push_back(record),
             Record::Stack(stack) => drop(self.stacks.insert(stack.name.clone(), stack)),
             Record::Volume(id, volume) => drop(self.volumes.insert(id, volume)),
+            Record::VolumeNamespace(id, namespace) => {
+                self.volume_namespaces.insert(id, namespace);
+            }
         }
     }
 }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use mesarch_mesos_api::{command_exit::CommandExit, secrets::is_file};
 use mesarch_proto::mesos::v1::{CommandInfo, Resource, TaskInfo, Volume, volume};
-use mesarch_types::SLOT_VARIABLE;
+use mesarch_types::{SLOT_VARIABLE, user_namespace::UserNamespace};
 use nix::unistd::User;
 use rustix::process::Signal;
 use tokio::{sync::mpsc, task::spawn_blocking};
@@ -104,6 +104,8 @@ pub struct Running {
     pub anonymous_volumes: Vec<String>,
     /// The HEALTHCHECK of the image.
     pub image_check: Option<Box<ImageCheck>>,
+    /// The user namespace of an instance whose Docker Engine remaps users.
+    pub user_namespace: Option<UserNamespace>,
 }
 
 /// Exit status of a task's program, and its memory use if that exceeded the limit.

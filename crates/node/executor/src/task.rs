@@ -13,7 +13,7 @@ use mesarch_proto::mesos::v1::{
 };
 use mesarch_types::{
     CHOSEN_CHECK_LABEL, IMAGE_DIGEST_LABEL, INTERRUPTED_LABEL, PULL_FAILURE_LABEL, data::ANONYMOUS_VOLUMES_LABEL,
-};
+user_namespace::USER_NAMESPACE_LABEL};
 use rustix::process::Signal;
 use tokio::{sync::mpsc, task::JoinSet, time::Instant};
 
@@ -234,6 +234,7 @@ impl Task {
             (PULL_FAILURE_LABEL, self.running.pull_failure.clone()),
             (ANONYMOUS_VOLUMES_LABEL, paths),
             (CHOSEN_CHECK_LABEL, check),
+            (USER_NAMESPACE_LABEL, self.running.user_namespace.map(|namespace| namespace.name().to_owned())),
         ];
         let present = values.into_iter().filter(|(_, value)| value.is_some());
         let labels: Vec<Label> = present.map(|(key, value)| Label { key: key.to_owned(), value }).collect();

@@ -6,7 +6,7 @@ use mesarch_proto::{
     mesos::v1::{AgentInfo, TaskInfo, TaskStatus},
     stack as pb,
 };
-use mesarch_services_core::{Inputs, Simulation, carry_over, check_tags, compile, framework_spec};
+use mesarch_services_core::{Inputs, Simulation, UserNamespaces, carry_over, check_tags, compile, framework_spec};
 use mesarch_state::{
     Command, Outcome, State,
     command::*,
@@ -322,6 +322,7 @@ impl Cluster {
     ) -> StackChange {
         let stack = self.state().stack(SHOP).map(|stack| &**stack);
         let mut services = compile(services, |_, _| Ok(())).unwrap();
+        UserNamespaces { state: self.state(), stack: SHOP, role: &SHOP.into() }.choose(&mut services);
         carry_over(stack, &mut services, &Default::default());
 
         let Simulation { now, wall, conditions, .. } = &self.simulation;

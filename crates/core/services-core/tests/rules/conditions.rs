@@ -6,7 +6,7 @@ use mesarch_state::model::stack::*;
 use mesarch_types::{AgentCondition, AgentCondition::*, AgentId, TaskState};
 use serde_json::json;
 
-use crate::cluster::*;
+use crate::{cluster::*, data::with_path};
 
 fn container(name: &str, program: &str, replicas: u32) -> pb::Service {
     in_docker(service(name, program, replicas), json!([]))
@@ -82,7 +82,8 @@ fn the_plan_names_the_agents_whose_engine_does_not_suit_a_container() {
         "{confined}"
     );
     assert!(confined.contains("this hides"), "{confined}");
-    let other = notes(container("web", "v1", 1));
+    assert_eq!(notes(container("web", "v1", 1)), "");
+    let other = notes(with_path("RO", "/proc", service("web", "v1", 1)));
     assert!(other.starts_with("on node1 Docker remaps users") && other.contains("new volumes"), "{other}");
     assert_eq!(notes(of_team(service("web", "v1", 1))), "");
 }
@@ -93,7 +94,7 @@ fn the_plan_has_the_note_about_remapped_users_once() {
     let agent = cluster.agents[0].clone();
     cluster
         .set_condition(&agent, RemapsUsers)
-        .deploy(&["api", "db", "web"].map(|name| container(name, "v1", 1)));
+        .deploy(&["api", "db", "web"].map(|name| with_path("RO", "/proc", service(name, "v1", 1))));
     let services = plan(None, cluster.simulation.clone(), SHOP).services;
     let notes: Vec<_> = services.into_iter().flat_map(|service| service.notes).collect();
     assert!(notes.len() == 1 && notes[0].ends_with("(also for db, web)"), "{notes:?}");

@@ -22,5 +22,6 @@ mod silence;
 mod stale_steps;
 mod stalls;
 mod surveys;
+mod user_namespaces;
 mod volumes;
 mod zones;

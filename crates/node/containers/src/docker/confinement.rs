@@ -14,12 +14,16 @@
 //!
 //! The masters refuse the other ways: host paths, the network of the machine, and URIs, which would be
 //! fetched outside.
+//!
+//! Other containers keep their rights. The instance of a stack gets the user namespace that the masters have
+//! chosen, and the task of a framework has the users of the machine, as in Mesos.
 
 use std::{fs, io, path::Path, sync::Arc};
 
 use bollard::models::{ContainerCreateBody, SystemInfo};
 use mesarch_mesos_api::privileges::{TEAM_CAPABILITIES, capability_name, is_confined, needs_user_namespace};
-use mesarch_proto::mesos::v1::CommandInfo;
+use mesarch_proto::mesos::v1::{CommandInfo, TaskInfo};
+use mesarch_types::user_namespace::{USER_NAMESPACE_LABEL, UserNamespace};
 
 use super::{describe, probe::remaps_users, reach};
 use crate::{
@@ -33,6 +37,8 @@ use crate::{
 const FIRST_GROUP: u32 = 1_900_000_000;
 /// Number of these group ids: one for each user id of a team.
 const GROUPS: u32 = 100_000_000;
+/// The additional group, usually `nogroup`, by which any user of a remapped container reaches its sandbox.
+const SANDBOX_GROUP: u32 = 65_534;
 /// File of a run that exists if its container has a user namespace.
 const USER_NAMESPACE: &str = "user-namespace";
 
@@ -42,6 +48,10 @@ pub(super) enum Confinement {
     /// The container is privileged or belongs to no team, or the agent does not switch users.
     #[default]
     None,
+    /// Like `None`, for an instance with the users of the machine on an engine that remaps users.
+    HostUsers,
+    /// Like `None`, for an instance in a user namespace, whose root has these ids.
+    RemappedUsers { user: u32, group: u32 },
     /// The container has a user namespace, whose root has these ids.
     UserNamespace { user: u32, group: u32 },
     /// The container runs with these ids.
@@ -51,13 +61,19 @@ pub(super) enum Confinement {
 impl Confinement {
     /// Chooses the confinement of a new container, and closes its sandbox.
     pub(super) async fn prepare(container: &Arc<Container>) -> io::Result<Self> {
-        let Some(ids) = container.blocking(|container| team_ids(container, None)).await? else {
+        let ids = container.blocking(|container| team_ids(container, None)).await?;
+        // Only root can give the sandbox and the files to remapped users.
+        let requested = if users::can_switch() { requested_namespace(&container.task) } else { None };
+        if ids.is_none() && requested.is_none() {
             return Ok(Self::None);
-        };
+        }
 
         let docker = reach(&container.run.settings.docker_socket).await?;
         let engine = docker.info().await.map_err(|error| io::Error::other(describe(&error)))?;
-        let confinement = Self::choose(&engine, ids, needs_user_namespace(&container.task))?;
+        let confinement = match ids {
+            Some(ids) => Self::choose(&engine, ids, needs_user_namespace(&container.task))?,
+            None => Self::choose_unconfined(&engine, requested)?,
+        };
 
         container.blocking(move |container| confinement.prepare_directories(container)).await?;
         Ok(confinement)
@@ -66,7 +82,10 @@ impl Confinement {
     /// Closes the sandbox, and records a user namespace for [`user_of_command`]. Blocking.
     fn prepare_directories(self, container: &Container) -> io::Result<()> {
         match self {
-            Self::None => Ok(()),
+            Self::None | Self::HostUsers => Ok(()),
+            Self::RemappedUsers { group, .. } => {
+                close_sandbox(&container.sandbox, group.saturating_add(SANDBOX_GROUP))
+            }
             Self::TeamUser { group, .. } => close_sandbox(&container.sandbox, group),
             Self::UserNamespace { group, .. } => {
                 users::create_private(&container.run.meta().join(USER_NAMESPACE))?;
@@ -77,8 +96,7 @@ impl Confinement {
 
     fn choose(engine: &SystemInfo, team_ids: (u32, u32), needs_namespace: bool) -> io::Result<Self> {
         if remaps_users(engine) {
-            let unknown = || io::Error::other("the Docker Engine does not tell to which ids it remaps users");
-            let (user, group) = remapped_root(engine).ok_or_else(unknown)?;
+            let (user, group) = remapped_root(engine).ok_or_else(unknown_ids)?;
             return Ok(Self::UserNamespace { user, group });
         }
 
@@ -92,26 +110,70 @@ impl Confinement {
         Ok(Self::TeamUser { user, group })
     }
 
+    fn choose_unconfined(engine: &SystemInfo, requested: Option<UserNamespace>) -> io::Result<Self> {
+        if !remaps_users(engine) {
+            return Ok(Self::None);
+        }
+        if requested != Some(UserNamespace::Remapped) {
+            return Ok(Self::HostUsers);
+        }
+
+        let (user, group) = remapped_root(engine).ok_or_else(unknown_ids)?;
+        Ok(Self::RemappedUsers { user, group })
+    }
+
+    /// Returns `None` for the task of a framework, and on an engine that does not remap users.
+    pub(super) fn namespace_of_instance(self, task: &TaskInfo) -> Option<UserNamespace> {
+        requested_namespace(task)?;
+        match self {
+            Self::None | Self::TeamUser { .. } => None,
+            Self::HostUsers => Some(UserNamespace::Host),
+            Self::RemappedUsers { .. } | Self::UserNamespace { .. } => Some(UserNamespace::Remapped),
+        }
+    }
+
     /// Writes the files to mount, with owners that exist inside the container. Blocking.
     pub(super) fn write_files(self, container: &Container) -> io::Result<Vec<SecretFile>> {
         match self {
-            Self::None => secret_files::write_for_mounts(container, None),
+            Self::None | Self::HostUsers => secret_files::write_for_mounts(container, None),
             Self::TeamUser { user, group } => secret_files::write_for_mounts(container, Some((user, group))),
-            Self::UserNamespace { user, group } => secret_files::write_remapped(container, user, group),
+            Self::RemappedUsers { user, group } | Self::UserNamespace { user, group } => {
+                secret_files::write_remapped(container, user, group)
+            }
         }
     }
 
     /// The ids that root in the container has on the machine.
     pub(super) fn root(self) -> (u32, u32) {
-        if let Self::UserNamespace { user, group } = self { (user, group) } else { (0, 0) }
+        match self {
+            Self::RemappedUsers { user, group } | Self::UserNamespace { user, group } => (user, group),
+            Self::None | Self::HostUsers | Self::TeamUser { .. } => (0, 0),
+        }
     }
 
     /// Restricts a request that already has the parameters of its task.
     pub(super) fn apply(self, request: &mut ContainerCreateBody) {
+        if matches!(self, Self::RemappedUsers { .. } | Self::UserNamespace { .. }) {
+            // Here runc cannot set the domain, and the start would fail. `hostname -f` prints the same for
+            // both forms.
+            let domain = request.domainname.take().filter(|domain| !domain.is_empty());
+            if let (Some(name), Some(domain)) = (&mut request.hostname, domain) {
+                *name = format!("{name}.{domain}");
+            }
+        }
+
         let host = request.host_config.get_or_insert_default();
         let capabilities = match self {
             Self::None => {
                 host.userns_mode.get_or_insert_with(|| "host".to_owned());
+                return;
+            }
+            Self::HostUsers => {
+                host.userns_mode = Some("host".to_owned());
+                return;
+            }
+            Self::RemappedUsers { .. } => {
+                host.group_add.get_or_insert_default().push(SANDBOX_GROUP.to_string());
                 return;
             }
             Self::TeamUser { user, group } => {
@@ -119,18 +181,10 @@ impl Confinement {
                 request.user = Some(format!("{user}:{group}"));
                 Vec::new()
             }
-            Self::UserNamespace { .. } => {
-                // Here runc cannot set the domain, and the start would fail. `hostname -f` prints the same
-                // for both forms.
-                let domain = request.domainname.take().filter(|domain| !domain.is_empty());
-                if let (Some(name), Some(domain)) = (&mut request.hostname, domain) {
-                    *name = format!("{name}.{domain}");
-                }
-                kept_capabilities(
-                    host.cap_drop.as_deref().unwrap_or_default(),
-                    host.cap_add.as_deref().unwrap_or_default(),
-                )
-            }
+            Self::UserNamespace { .. } => kept_capabilities(
+                host.cap_drop.as_deref().unwrap_or_default(),
+                host.cap_add.as_deref().unwrap_or_default(),
+            ),
         };
 
         host.cap_add = Some(capabilities);
@@ -158,6 +212,16 @@ fn team_ids(container: &Container, command: Option<&CommandInfo>) -> io::Result<
     let Some(owner) = container.owner(command)? else { return Ok(None) };
     let uid = owner.uid.as_raw();
     Ok(Some((uid, FIRST_GROUP + uid % GROUPS)))
+}
+
+/// The masters add their label after those of the definition.
+fn requested_namespace(task: &TaskInfo) -> Option<UserNamespace> {
+    let label = task.labels.as_ref()?.labels.iter().rfind(|label| label.key == USER_NAMESPACE_LABEL)?;
+    UserNamespace::from_name(label.value())
+}
+
+fn unknown_ids() -> io::Error {
+    io::Error::other("the Docker Engine does not tell to which ids it remaps users")
 }
 
 /// The API has these ids only in the name of the engine's directory, such as `/var/lib/docker/100000.100000`.
@@ -226,6 +290,26 @@ mod tests {
         assert_eq!(choose("name=seccomp", "/100.200", true), None);
     }
 
+    #[test]
+    fn an_unconfined_instance_gets_the_chosen_namespace_and_keeps_its_rights() {
+        let choose = |option: &str, namespace| {
+            let engine = SystemInfo {
+                security_options: Some(vec![option.to_owned()]),
+                docker_root_dir: Some("/100.200".to_owned()),
+                ..SystemInfo::default()
+            };
+            Confinement::choose_unconfined(&engine, Some(namespace)).unwrap()
+        };
+        let remapped = Confinement::RemappedUsers { user: 100, group: 200 };
+        assert_eq!(choose("name=userns", UserNamespace::Remapped), remapped);
+        assert_eq!(choose("name=userns", UserNamespace::Host), Confinement::HostUsers);
+        assert_eq!(choose("name=seccomp", UserNamespace::Remapped), Confinement::None);
+
+        let given = [("user", "472"), ("cap-add", "NET_ADMIN")];
+        assert_eq!(applied(remapped, &given), ["472", "", "NET_ADMIN", "", ""]);
+        assert_eq!(applied(Confinement::HostUsers, &given), ["472", "host", "NET_ADMIN", "", ""]);
+    }
+
     /// Returns the user, the user namespace, the added and dropped capabilities, and the security options.
     fn applied(confinement: Confinement, given: &[(&str, &str)]) -> [String; 5] {
         let mut request = ContainerCreateBody::default();
@@ -256,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_confined_container_gets_the_user_namespace_and_its_parameters_add_no_rights() {
+    fn the_parameters_of_a_confined_container_add_no_rights() {
         let given = [("user", "root"), ("cap-drop", "all"), ("cap-add", "cap_kill"), ("cap-add", "MKNOD")];
         let remapped = Confinement::UserNamespace { user: 1, group: 1 };
         let team_user = Confinement::TeamUser { user: 7, group: 8 };

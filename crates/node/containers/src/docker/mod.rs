@@ -22,6 +22,7 @@ pub mod probe;
 mod removal;
 mod request;
 mod service_dns;
+mod volume_namespaces;
 pub(crate) mod volumes;
 
 use std::{
@@ -340,6 +341,14 @@ async fn start(
     )
     .await?;
 
+    let user_namespace = options.confinement.namespace_of_instance(task);
+    let unrecorded = match user_namespace {
+        Some(namespace) => {
+            unless_killed(&mut signals, volume_namespaces::check(&docker, &request, namespace)).await?
+        }
+        None => Vec::new(),
+    };
+
     let user = request.user.clone().or_else(|| image_info.config.as_ref()?.user.clone()).unwrap_or_default();
     let owner = SeedOwner::of_docker(&user, options.confinement.root());
     unless_killed(&mut signals, seed::fill(description, Store::Docker, owner)).await?;
@@ -374,6 +383,9 @@ async fn start(
         let _ = fs::write(&options.first_process, first.to_string());
     }
     options.forget_unused();
+    if let Some(namespace) = user_namespace {
+        volume_namespaces::record(&unrecorded, namespace).await;
+    }
 
     // Another pull may have moved the tag meanwhile.
     let digests = if image_info.id == inspected.image { image_info.repo_digests } else { None };
@@ -381,7 +393,7 @@ async fn start(
     let check = image_info.config.and_then(|config| config.healthcheck);
     let image_check = check.and_then(|check| ImageCheck::new(&check, Arguments::AfterProgram)).map(Box::new);
     let running =
-        Running { image_digest, pull_failure, anonymous_volumes, image_check, ..running_info(&inspected) };
+        Running { image_digest, pull_failure, anonymous_volumes, image_check, user_namespace, ..running_info(&inspected) };
 
     let kind = TaskKind::of(task);
     let wait = Box::pin(async move {

@@ -31,7 +31,7 @@ const STABLE_TIMES_SINCE: ClientVersion = ClientVersion { major_version: 1, mino
 const DELETE_WITHIN: Duration = Duration::from_secs(600);
 
 /// A connection to the daemon, for its volumes.
-pub(crate) struct DockerVolumes(Docker);
+pub(crate) struct DockerVolumes(pub(super) Docker);
 
 /// The daemon's description of a volume.
 #[derive(Debug)]

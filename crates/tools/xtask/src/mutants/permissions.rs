@@ -218,7 +218,7 @@ pub(super) const TARGETS: &[Target] = &[
         programs: &["--lib"],
         tests: &["docker::confinement", "docker::images::access", "images::store", "logins::"],
         functions: &[
-            ("docker/confinement.rs", "choose apply remapped_root kept_capabilities"),
+            ("docker/confinement.rs", "choose choose_unconfined apply remapped_root kept_capabilities"),
             ("docker/images/access.rs", "needed_proof is_reader is_insecure"),
             ("images/store.rs", "of_owner"),
             ("logins.rs", "find helper"),
@@ -260,10 +260,7 @@ pub(super) const TARGETS: &[Target] = &[
                 "check_may_manage check_stack_change check_network check_link may_discover check_template check_volume \
                  check_may_delete check_may_enter publications",
             ),
-            (
-                "operator/stacks/inputs.rs",
-                "inputs consents team_volume_of_privileged_writer changes_users_of_anonymous_volumes",
-            ),
+            ("operator/stacks/inputs.rs", "inputs consents"),
             ("operator/stacks/request.rs", "owner"),
             ("leader/operator_streams.rs", "check_share"),
             ("scheduler/agent_resource_limits.rs", "for_caller"),

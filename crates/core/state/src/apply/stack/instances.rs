@@ -9,6 +9,7 @@ use mesarch_types::{
     AgentId, CHECK_OF_IMAGE, CHECK_OF_PORTS, CHOSEN_CHECK_LABEL, CommandStamp, FrameworkId,
     IMAGE_DIGEST_LABEL, Millis, PULL_FAILURE_LABEL, Reason, TaskState,
     data::{ANONYMOUS_VOLUMES_LABEL, ASSIGN_COMMAND},
+    user_namespace::USER_NAMESPACE_LABEL,
 };
 use prost::Message;
 
@@ -148,6 +149,9 @@ impl ApplyContext<'_> {
 
         let status = fields::TaskStatus(&report.status);
         let paths = status.label(ANONYMOUS_VOLUMES_LABEL).map(short_line);
+        if status.label(USER_NAMESPACE_LABEL).is_some() {
+            self.record_user_namespace(&stack, name, instance, paths.is_some());
+        }
         self.record_use(&stack, name, instance);
         let announces_check = status.label(CHOSEN_CHECK_LABEL) == Some(CHECK_OF_IMAGE)
             && stack.services.get(name)?.is_first_start(instance);

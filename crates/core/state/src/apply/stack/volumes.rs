@@ -87,7 +87,29 @@ impl ApplyContext<'_> {
             volume.old_copies.remove(&c.agent);
             volume.conflicts.remove(&c.agent);
         }
+        if self.location(&c.volume).is_none() {
+            self.state.volume_namespaces.remove(&c.volume);
+        }
         Outcome::Done
+    }
+
+    /// Records the user namespace of the volumes that an instance is the first to write.
+    pub(super) fn record_user_namespace(
+        &mut self,
+        stack: &Stack,
+        service: &str,
+        instance: &Instance,
+        has_anonymous_volumes: bool,
+    ) {
+        let Some(spec) = stack.spec(service, instance.revision) else { return };
+        let mut written = spec.template.written_volumes();
+        if has_anonymous_volumes && instance.keeps_anonymous_volumes {
+            written.push(stack.slot_volume(service));
+        }
+
+        for id in written {
+            self.state.volume_namespaces.entry(id).or_insert(spec.template.user_namespace);
+        }
     }
 
     /// Ignores a location for a volume that has got an agent meanwhile.

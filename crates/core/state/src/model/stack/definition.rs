@@ -7,8 +7,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use mesarch_proto::{fields, mesos::v1::TaskInfo};
-use mesarch_types::{Constraint, Millis, Quantities, Role, WallMillis, archive::SEED_PATH_PREFIX, cbor};
+use mesarch_proto::{
+    fields,
+    mesos::v1::{TaskInfo, volume::Mode},
+};
+use mesarch_types::{
+    Constraint, Millis, Quantities, Role, WallMillis, archive::SEED_PATH_PREFIX, cbor, data::VolumeId,
+    user_namespace::UserNamespace,
+};
 use minicbor::{Decode, Encode};
 use prost::Message;
 use serde::Serialize;
@@ -142,6 +148,9 @@ pub struct Template {
     /// The ports on which the program listens for other services. They get no port on the agent.
     #[cbor(n(14), default, skip_if = "cbor::is_default")]
     pub exposed_ports: Vec<PortRange>,
+    /// The users of a Docker container on an engine that remaps users.
+    #[cbor(n(15), default, skip_if = "cbor::is_default")]
+    pub user_namespace: UserNamespace,
 }
 
 /// A named volume, or a host path that is no system path.
@@ -222,6 +231,18 @@ impl Template {
     /// Returns true if the instances can write to this named volume or host path.
     pub fn writes(&self, source: &str) -> bool {
         self.mounts.values().any(|mount| mount.is_writable && mount.source == source)
+    }
+
+    /// The named volumes on the agent's disk that the instances write.
+    pub fn written_volumes(&self) -> Vec<VolumeId> {
+        let task = TaskInfo::decode(self.task.clone()).unwrap_or_default();
+        let mounts = task.container.unwrap_or_default().volumes;
+        let writable = mounts.iter().filter(|mount| mount.mode() != Mode::Ro);
+        writable
+            .filter_map(|mount| mount.source.as_ref()?.docker_volume.as_ref())
+            .filter(|volume| self.volumes.get(&volume.name).is_some_and(|usage| *usage != VolumeUse::Shared))
+            .map(|volume| VolumeId::from(volume.name.as_str()))
+            .collect()
     }
 
     /// The name of the image, if the instances have one.

@@ -253,8 +253,13 @@ impl Stack {
 
     /// The id of a service's anonymous volumes.
     pub fn slot_volume(&self, service: &str) -> VolumeId {
-        let team = xxhash_rust::xxh3::xxh3_64(self.role.top_level().as_bytes());
-        VolumeId::of_slot(&self.name, service, team as u32)
+        Self::slot_volume_of(&self.name, &self.role, service)
+    }
+
+    /// Like [`Self::slot_volume`], for a stack that need not exist.
+    pub fn slot_volume_of(stack: &str, role: &Role, service: &str) -> VolumeId {
+        let team = xxhash_rust::xxh3::xxh3_64(role.top_level().as_bytes());
+        VolumeId::of_slot(stack, service, team as u32)
     }
 
     /// The volumes that a definition of a service may use. The image decides whether it has anonymous ones.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use mesarch_fault_injection::{Fault, on};
-use mesarch_types::{AgentId, Epoch, Role, cbor, data::VolumeId};
+use mesarch_types::{AgentId, Epoch, Role, cbor, data::VolumeId, user_namespace::UserNamespace};
 use minicbor::{Decode, Encode};
 use serde::Serialize;
 
@@ -95,6 +95,11 @@ impl State {
     /// The record of a volume; `None` before its first use.
     pub fn volume(&self, id: &VolumeId) -> Option<&Volume> {
         self.volumes.get(id)
+    }
+
+    /// The user namespace of a volume's first writer on an engine that remaps users.
+    pub fn volume_namespace(&self, id: &VolumeId) -> Option<UserNamespace> {
+        self.volume_namespaces.get(id).copied()
     }
 
     /// The records of all volumes, by id.

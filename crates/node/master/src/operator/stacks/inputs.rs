@@ -7,16 +7,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesarch_mesos_api::{
-    privileges::{is_confined, privileged_values},
-    secrets::commands,
-    team,
-};
-use mesarch_proto::mesos::v1::{TaskInfo, volume::Mode};
+use mesarch_mesos_api::{privileges::privileged_values, secrets::commands, team};
 use mesarch_services_core::template_task;
 use mesarch_state::{
     State,
-    model::stack::{Consent, Revision, ServiceSpec, Stack},
+    model::stack::{Consent, Revision, Stack},
 };
 use mesarch_types::{
     Role,
@@ -154,64 +149,6 @@ fn privilege_name(description: &str, task: &TaskInfo) -> String {
     });
     let suffix = if field == "volumes" && !is_written { ":ro" } else { "" };
     format!("{field}={value}{suffix}")
-}
-
-/// Returns an error for each service that would write the same data with and without the confinement of a
-/// team. Its users then have other ids on the machine, so it would lock out the earlier writers, and no
-/// rollback would restore the owners of the files.
-pub(super) fn changes_of_file_owners(
-    state: &State,
-    stack: Option<&Stack>,
-    revision: &Revision,
-) -> Vec<String> {
-    let mut errors = Vec::new();
-    for (name, spec) in &revision.services {
-        if let Some(volume) = team_volume_of_privileged_writer(state, &template_task(&spec.template)) {
-            errors.push(format!(
-                "services.{name}: volumes: a container with privileges or outside of a team cannot write {volume}, because the team's \
-                 other containers could lose access to its files; remove the privileges, add `:ro`, or use a host path"
-            ));
-        }
-        if stack.is_some_and(|stack| changes_users_of_anonymous_volumes(state, stack, name, spec)) {
-            errors.push(format!(
-                "services.{name}: cannot gain or lose its privileges, because it would lose access to the files in its anonymous \
-                 volumes; rename the service to start it with empty ones"
-            ));
-        }
-    }
-    errors
-}
-
-/// Returns `None` for a task without Docker, whose volumes are in another place.
-fn is_confined_in_docker(task: &TaskInfo) -> Option<bool> {
-    task.container.as_ref()?.docker.as_ref().map(|_| is_confined(task))
-}
-
-fn team_volume_of_privileged_writer<'a>(state: &State, task: &'a TaskInfo) -> Option<&'a str> {
-    if is_confined_in_docker(task) != Some(false) {
-        return None;
-    }
-
-    let container = task.container.as_ref()?;
-    let written = container.volumes.iter().filter(|volume| volume.mode() != Mode::Ro);
-    let named = written.filter_map(|volume| volume.source.as_ref()?.docker_volume.as_ref());
-    named
-        .map(|volume| volume.name.as_str())
-        .find(|name| team::of_volume(name).is_some_and(|team| state.security().teams.contains_key(team)))
-}
-
-fn changes_users_of_anonymous_volumes(state: &State, stack: &Stack, name: &str, spec: &ServiceSpec) -> bool {
-    // The volumes of global services have no record, so assume that they exist.
-    let has_data = spec.template.may_keep_anonymous_volumes
-        && (spec.is_global || state.volume(&stack.slot_volume(name)).is_some());
-    if !has_data {
-        return false;
-    }
-
-    let Some(current) = stack.current_spec(name) else { return false };
-    let before = is_confined_in_docker(&template_task(&current.template));
-    let after = is_confined_in_docker(&template_task(&spec.template));
-    before.zip(after).is_some_and(|(before, after)| before != after)
 }
 
 /// The Unix user of a stack whose definition names none.

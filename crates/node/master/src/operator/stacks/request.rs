@@ -12,7 +12,7 @@ use mesarch_proto::{
     stack::{ChangeRequest, Definition, Service, change_request::Change},
 };
 use mesarch_services_core::{
-    Simulation, carry_over, compile, framework_spec, is_memory_limited, is_stack_name, overfull_networks,
+    Simulation, UserNamespaces, carry_over, compile, framework_spec, is_memory_limited, is_stack_name, overfull_networks,
     reserve_memory_limit,
 };
 use mesarch_state::{
@@ -115,7 +115,7 @@ impl Translator {
             (Some(stack), Some(change)) => self.change(stack, &owner, change)?,
             (None, Some(Change::Deploy(definition))) => StackChange::Create {
                 framework: framework_spec(&name, &owner.role, &owner.user),
-                revision: self.compile(None, &owner, &definition)?,
+                revision: self.compile(&name, None, &owner, &definition)?,
                 is_detached_run: definition.is_run,
             },
             _ => return Ok(Prepared::Nothing),
@@ -133,7 +133,8 @@ impl Translator {
         if let Some(revision) = change.revision()
             && !matches!(change, StackChange::Restart(..))
         {
-            let mut errors = inputs::changes_of_file_owners(self.state(), stack, revision);
+            let namespaces = UserNamespaces { state: self.state(), stack: &name, role: &owner.role };
+            let mut errors = namespaces.refusals(&revision.services);
             errors.extend(overfull_networks(self.state(), &name, &owner.role, revision));
             if !errors.is_empty() {
                 return Err(invalid(error_lines(&errors)).into());
@@ -325,7 +326,7 @@ impl Translator {
                 ));
             }
             Change::Deploy(definition) => {
-                StackChange::Deploy(self.compile(Some(stack), owner, &definition)?)
+                StackChange::Deploy(self.compile(&stack.name, Some(stack), owner, &definition)?)
             }
             Change::Rollback(number) => StackChange::Deploy(self.rollback(stack, number)?),
             Change::Restart(service) => {
@@ -421,6 +422,7 @@ impl Translator {
 
     fn compile(
         &self,
+        stack_name: &str,
         stack: Option<&Stack>,
         owner: &Owner,
         definition: &Definition,
@@ -465,6 +467,7 @@ impl Translator {
         let mut services = compiled.map_err(|errors| invalid(error_lines(&errors)))?;
 
         self.bind_links(&mut services)?;
+        UserNamespaces { state: self.state(), stack: stack_name, role: &owner.role }.choose(&mut services);
         carry_over(stack, &mut services, &self.pulled);
         Ok(self.revision(stack, "deploy", services, copied.names))
     }

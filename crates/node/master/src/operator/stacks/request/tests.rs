@@ -408,48 +408,11 @@ fn a_privileged_container_only_reads_the_volume_of_a_team() {
     let mut task = with_volume();
     task["container"]["docker"]["privileged"] = json!(true);
     cluster.expect(&admin, "a", deploy("shop", task.clone()), "cannot write shop.data");
-    cluster.expect(&admin, "b", deploy_external("shop.data"), "cannot write shop.data");
     let mut run = Definition { is_run: true, ..definition("shop", task.clone()) };
     run.services[0].job = Some(Default::default());
     cluster.expect(&admin, "run-a", Change::Deploy(run), "cannot write shop.data");
     task["container"]["volumes"][0]["mode"] = json!("RO");
     cluster.expect(&admin, "a", deploy("shop", task), "");
-}
-
-#[test]
-fn a_service_with_anonymous_volumes_neither_gains_nor_loses_its_privileges() {
-    let admin = Permissions::all();
-    let file = |is_privileged: bool| {
-        let docker = json!({"image": "db", "network": "BRIDGE", "privileged": is_privileged});
-        deploy("shop", json!({"container": {"type": "DOCKER", "docker": docker}}))
-    };
-    for is_privileged in [false, true] {
-        let mut cluster = Cluster::new();
-        for stack in ["with-data", "without-data"] {
-            cluster.expect(&admin, stack, file(is_privileged), "");
-        }
-        let volume = cluster.0.state.stack("with-data").unwrap().slot_volume("web").to_string();
-        let agent = cluster.0.state.agents().next().unwrap().id.to_string();
-        let assign = AssignVolume { volume, agent, accepts_empty: true };
-        cluster.expect(&admin, "with-data", Change::AssignVolume(assign), "");
-        cluster.expect(&admin, "with-data", file(is_privileged), "");
-        cluster.expect(&admin, "with-data", file(!is_privileged), "cannot gain or lose its privileges");
-        cluster.expect(&admin, "without-data", file(!is_privileged), "");
-
-        let stack = cluster.0.state.stack("without-data").unwrap();
-        let other_revision = if stack.services["web"].revision == Some(1) { 2 } else { 1 };
-        let volume = stack.slot_volume("web").to_string();
-        let agent = cluster.0.state.agents().next().unwrap().id.to_string();
-        let assign = AssignVolume { volume, agent, accepts_empty: true };
-        cluster.expect(&admin, "without-data", Change::AssignVolume(assign), "");
-        cluster.expect(&admin, "without-data", Change::Rollback(other_revision), "cannot gain or lose");
-
-        for (is_privileged, error) in [(is_privileged, ""), (!is_privileged, "cannot gain or lose")] {
-            let Change::Deploy(mut global) = file(is_privileged) else { panic!("no definition") };
-            global.services[0].is_global = true;
-            cluster.expect(&admin, "global", Change::Deploy(global), error);
-        }
-    }
 }
 
 #[test]
