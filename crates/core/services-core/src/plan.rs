@@ -125,7 +125,7 @@ fn limits_from_quota(state: &State, stack: &Stack) -> Vec<String> {
 
     let mut by_limit = BTreeMap::<String, Vec<&str>>::new();
     for (name, _) in stack.services.iter().filter(|(_, service)| service.one_off.is_none()) {
-        if let Some(limit) = target(stack, name).and_then(|spec| spec.template.limit_from_quota()) {
+        if let Some(limit) = stack.target_spec(name).and_then(|spec| spec.template.limit_from_quota()) {
             by_limit.entry(limit).or_default().push(name);
         }
     }

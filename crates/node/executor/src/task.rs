@@ -12,8 +12,9 @@ use mesarch_proto::mesos::v1::{
     task_status::Reason,
 };
 use mesarch_types::{
-    CHOSEN_CHECK_LABEL, IMAGE_DIGEST_LABEL, INTERRUPTED_LABEL, PULL_FAILURE_LABEL, data::ANONYMOUS_VOLUMES_LABEL,
-user_namespace::USER_NAMESPACE_LABEL};
+    CHOSEN_CHECK_LABEL, IMAGE_DIGEST_LABEL, INTERRUPTED_LABEL, PULL_FAILURE_LABEL,
+    data::ANONYMOUS_VOLUMES_LABEL, user_namespace::USER_NAMESPACE_LABEL,
+};
 use rustix::process::Signal;
 use tokio::{sync::mpsc, task::JoinSet, time::Instant};
 

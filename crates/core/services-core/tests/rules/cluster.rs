@@ -6,7 +6,9 @@ use mesarch_proto::{
     mesos::v1::{AgentInfo, TaskInfo, TaskStatus},
     stack as pb,
 };
-use mesarch_services_core::{Inputs, Simulation, UserNamespaces, carry_over, check_tags, compile, framework_spec};
+use mesarch_services_core::{
+    Inputs, Simulation, UserNamespaces, carry_over, check_tags, compile, framework_spec,
+};
 use mesarch_state::{
     Command, Outcome, State,
     command::*,

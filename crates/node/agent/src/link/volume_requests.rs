@@ -145,7 +145,7 @@ async fn answer(
         Action::Inspect => volumes.survey(&ids).await?,
         Action::List => volumes.list().await?,
         Action::ListIds => volumes.list_ids().await?,
-        Action::Accept | Action::Delete | Action::Pull => Vec::new(),
+        Action::Accept | Action::Delete | Action::Pull | Action::Resolve => Vec::new(),
     };
     for id in ids {
         let failed = |verb: &str, error: io::Error| io::Error::other(format!("cannot {verb} {id}: {error}"));

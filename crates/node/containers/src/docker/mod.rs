@@ -392,8 +392,14 @@ async fn start(
     let image_digest = digest(&image, &digests.unwrap_or_default());
     let check = image_info.config.and_then(|config| config.healthcheck);
     let image_check = check.and_then(|check| ImageCheck::new(&check, Arguments::AfterProgram)).map(Box::new);
-    let running =
-        Running { image_digest, pull_failure, anonymous_volumes, image_check, user_namespace, ..running_info(&inspected) };
+    let running = Running {
+        image_digest,
+        pull_failure,
+        anonymous_volumes,
+        image_check,
+        user_namespace,
+        ..running_info(&inspected)
+    };
 
     let kind = TaskKind::of(task);
     let wait = Box::pin(async move {

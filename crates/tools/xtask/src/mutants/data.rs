@@ -78,11 +78,13 @@ pub(super) const TARGETS: &[Target] = &[
         tests: &[
             "agents::",
             "conditions::",
-            "consent::", "data::",
+            "consent::",
+            "data::",
             "health::",
             "silence::",
             "user_namespaces::",
-            "surveys::", "volumes::",
+            "surveys::",
+            "volumes::",
         ],
         functions: &[
             ("agents/filter.rs", "agents_with_data"),

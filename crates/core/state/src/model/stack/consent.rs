@@ -313,7 +313,8 @@ impl State {
         if spec.template.may_keep_anonymous_volumes {
             let id = stack.slot_volume(name);
             let exists = self.volume(&id).is_some()
-                || (spec.is_global && service.instances.values().any(|own| own.has_anonymous_volumes));
+                || (spec.is_global
+                    && service.instances.values().any(|own| own.has_run && own.keeps_anonymous_volumes));
             uses.push(Use {
                 stack,
                 service: name,

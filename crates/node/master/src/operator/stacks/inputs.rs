@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_mesos_api::{privileges::privileged_values, secrets::commands, team};
+use mesarch_proto::mesos::v1::{TaskInfo, volume::Mode};
 use mesarch_services_core::template_task;
 use mesarch_state::{
     State,

@@ -165,7 +165,7 @@ impl Operator<'_> {
     async fn prepare(&self, request: ChangeRequest) -> Result<(Translator, Prepared), ApiError> {
         let (translator, prepared) = self.translate(request.clone(), BTreeSet::new()).await?;
 
-        if let (Some(Change::Deploy(definition)), Prepared::Command(command)) = (&request.change, &prepared) {
+        if let (Some(Change::Deploy(definition)), Prepared::Command(command, _)) = (&request.change, &prepared) {
             let pulled = self.services_to_pull(&translator, command, definition.pull).await?;
             if !pulled.is_empty() {
                 return self.translate(request, pulled).await;

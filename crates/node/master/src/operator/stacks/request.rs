@@ -12,8 +12,8 @@ use mesarch_proto::{
     stack::{ChangeRequest, Definition, Service, change_request::Change},
 };
 use mesarch_services_core::{
-    Simulation, UserNamespaces, carry_over, compile, framework_spec, is_memory_limited, is_stack_name, overfull_networks,
-    reserve_memory_limit,
+    Simulation, UserNamespaces, carry_over, compile, framework_spec, is_memory_limited, is_stack_name,
+    overfull_networks, reserve_memory_limit,
 };
 use mesarch_state::{
     Command, Outcome, Published, State, Viewer,
