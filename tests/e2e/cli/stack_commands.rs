@@ -38,6 +38,12 @@ async fn life_of_a_stack() -> Result<()> {
     std::fs::write(&path, shell.out("stack config shop").await?)?;
     prints(0, &deploy, "revision 1 is deployed").await?;
     prints(1, "stack diff shop", "no earlier one").await?;
+    std::fs::write(&path, "{ name: shop, services: { blog: { command: sleep 600 } } }")?;
+    prints(2, &deploy, "removes all services of the stack shop").await?;
+    let unnamed = path.with_file_name("shop").join("blog.yml");
+    std::fs::create_dir(path.with_file_name("shop"))?;
+    std::fs::write(&unnamed, "services: { web: { command: sleep 600 }, blog: { command: sleep 600 } }")?;
+    prints(2, &format!("stack deploy {}", unnamed.display()), "removes services of the stack shop").await?;
 
     std::fs::write(&path, FILE.replace("THEN", "echo no database >&2; exit 1"))?;
     prints(1, &deploy, "  | no database\n").await?;

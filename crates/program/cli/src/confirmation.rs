@@ -13,7 +13,7 @@ use crate::format::printable;
 pub(super) struct Confirmation {
     /// Do not ask for confirmation
     #[arg(long, short)]
-    yes: bool,
+    pub(super) yes: bool,
 }
 
 impl Confirmation {

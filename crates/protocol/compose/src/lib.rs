@@ -61,6 +61,7 @@ pub struct ComposeFile {
     pub files: BTreeSet<PathBuf>,
     /// The variables that were taken from the deployer's environment.
     pub variables: BTreeSet<String>,
+    has_name: bool,
     path: PathBuf,
     /// The file and the line of each field, by its path.
     lines: BTreeMap<String, (PathBuf, usize)>,
@@ -106,6 +107,11 @@ pub fn read(path: &Path, name: Option<&str>, deployer: Deployer) -> Result<Compo
 }
 
 impl ComposeFile {
+    /// Returns false if only the folder names the stack.
+    pub fn has_name(&self) -> bool {
+        self.has_name
+    }
+
     /// Adds the file and the line to an error of the masters, which has the form
     /// `services.NAME: FIELD: message`.
     pub fn locate(&self, error: &str) -> Diagnostic {

@@ -37,6 +37,8 @@ pub(crate) struct Reader {
     pub(crate) dotenv: Variables,
     /// The Compose files in the order of their merge, without included and extended ones.
     pub(crate) compose_files: Vec<PathBuf>,
+    /// False if only the folder names the stack.
+    pub(crate) has_name: bool,
     /// Canonical paths.
     taken_files: RefCell<BTreeSet<PathBuf>>,
     taken_variables: RefCell<BTreeSet<String>>,
@@ -258,6 +260,7 @@ impl Reader {
             compose_files: self.compose_files,
             files,
             variables: self.taken_variables.take(),
+            has_name: self.has_name,
             path: self.path,
             lines: self.lines.take(),
         })

@@ -198,6 +198,7 @@ pub(super) fn name(reader: &mut Reader, project: &Project, documents: &[Node]) -
             format!("name: the stack is named {name}, because it needs a DNS label; {effect}"),
         );
     }
+    reader.has_name = given.is_some();
     reader.deployer.environment.remove(NAME_VARIABLE);
     reader.dotenv.insert(NAME_VARIABLE.to_owned(), name.clone());
     Some(name)

@@ -128,7 +128,7 @@ fn the_override_and_the_name_in_dotenv_apply() {
     ]);
     let file = folder.read().unwrap();
     assert_eq!(variables(task(&file, 0)), ["KEY=strong"]);
-    assert_eq!(volume_name(task(&file, 0), "/d"), "ledger_books");
+    assert_eq!((volume_name(task(&file, 0), "/d"), file.has_name()), ("ledger_books", true));
     assert_eq!(file.compose_files, folder.paths(&["compose.yml", "compose.override.yml"]));
     assert!(file.locate("services.db: environment: bad").to_string().contains("compose.override.yml:1: "));
 

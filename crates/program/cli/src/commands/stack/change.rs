@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use mesarch_client::{OperatorError, operator::Operator};
 use mesarch_compose::{ComposeFile, Deployer, Diagnostic, Project};
-use mesarch_proto::cluster::{ErrorCode, StackPlan, SummaryRequest, problem::Code};
+use mesarch_proto::cluster::{ErrorCode, StackPlan, SummaryRequest, problem::Code, service_plan};
 use mesarch_proto::stack::change_request::Change;
 use mesarch_security::UserToken;
+use mesarch_types::text::first_few;
 
 use super::consent::ConsentFlags;
 use super::follower::{Follower, Goal, Wait};
@@ -113,6 +114,27 @@ impl Request {
         Self { consent, ..self }
     }
 
+    /// Asks before a file replaces all services of its stack, or some if only the folder names the stack. The
+    /// file is then probably another application.
+    fn confirm_replacement(&self, target: &Target, plan: &StackPlan) -> Result<()> {
+        let Some(file) = &self.file else { return Ok(()) };
+        let with = |change| plan.services.iter().filter(move |service| service.change() == change);
+        let removed = first_few(with(service_plan::Change::Removed).map(|service| &service.name));
+        let added = with(service_plan::Change::Added).count();
+        let replaces_all = added >= file.definition.services.len();
+        let may_be_other_application = replaces_all || !file.has_name() && added > 0;
+        if removed.is_empty() || !may_be_other_application {
+            return Ok(());
+        }
+
+        let stack = &self.stack;
+        let which = if replaces_all { "all services" } else { "services" };
+        self.consent.confirmation().ask(
+            target,
+            &format!("removes {which} of the stack {stack} ({removed}), unless you choose another --name"),
+        )
+    }
+
     /// Asks for the consents of a change that prints no plan. If the plan fails, the commit reports why.
     pub(super) async fn ask_for_consents(&mut self, operator: &Operator) -> Result<()> {
         if !self.consent.can_ask() {
@@ -146,6 +168,7 @@ impl Request {
         match plan {
             Ok(plan) => {
                 print(&pages::plan(&plan))?;
+                self.confirm_replacement(target, &plan)?;
                 self.consent.ask(&plan.consents)?;
             }
             // A master that is too busy for a simulation must not prevent a rollback.

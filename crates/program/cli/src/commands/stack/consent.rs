@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal};
 use anyhow::Result;
 use mesarch_proto::cluster::Consent;
 
-use crate::confirmation::ask_terminal;
+use crate::confirmation::{Confirmation, ask_terminal};
 
 /// Flags that give consents in advance.
 #[derive(clap::Args, Clone, Default, PartialEq)]
@@ -15,7 +15,7 @@ pub(super) struct ConsentFlags {
     /// repeated
     #[arg(long, value_name = "KIND:NAME", value_parser = parse_name)]
     pub(super) allow: Vec<String>,
-    /// Ask no questions. A change that needs --allow is then refused
+    /// Do not ask for confirmation. A change that needs --allow is then refused
     #[arg(long, short)]
     yes: bool,
 }
@@ -29,6 +29,11 @@ fn parse_name(text: &str) -> Result<String, String> {
 }
 
 impl ConsentFlags {
+    /// The answer to questions that need no `--allow`.
+    pub(super) fn confirmation(&self) -> Confirmation {
+        Confirmation { yes: self.yes }
+    }
+
     pub(super) fn can_ask(&self) -> bool {
         !self.yes && io::stdin().is_terminal()
     }
