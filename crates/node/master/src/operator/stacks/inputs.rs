@@ -3,7 +3,8 @@
 //! A deployment is checked with the permissions of the caller, but gives the stack's team access to the
 //! inputs. The caller may not have written the file. A secret, link or volume that crosses the border of a
 //! team therefore needs the caller's explicit consent (`--allow`), and so does a privilege that the team
-//! lacks. The stack keeps a consent for as long as it keeps the input.
+//! lacks. The stack keeps a consent for as long as it keeps the input. That for a privilege holds only for
+//! the services that have it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -86,11 +87,16 @@ pub(super) fn consents(
     }
 
     let Some(team) = security.teams.get(role.top_level()) else { return consents };
-    let granted: BTreeSet<_> =
-        present.iter().flat_map(|old| lacking_privileges(team, user, old).into_keys()).collect();
-    for (name, services) in lacking_privileges(team, user, revision) {
-        let may_write = name.strip_suffix(":ro").is_some_and(|writable| granted.contains(writable));
-        if !granted.contains(&name) && !may_write {
+    let mut granted = BTreeMap::<String, BTreeSet<&String>>::new();
+    for (name, services) in present.iter().flat_map(|old| lacking_privileges(team, user, old)) {
+        granted.entry(name).or_default().extend(services);
+    }
+    for (name, mut services) in lacking_privileges(team, user, revision) {
+        let writable = name.strip_suffix(":ro").unwrap_or(&name);
+        for holders in granted.get(&name).into_iter().chain(granted.get(writable)) {
+            services.retain(|service| !holders.contains(service));
+        }
+        if !services.is_empty() {
             let reason =
                 format!("{} would get a privilege that the team {} lacks", first_few(services), team.name);
             consents.push(Consent { name: format!("privilege:{name}"), reason });

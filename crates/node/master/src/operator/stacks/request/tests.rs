@@ -572,6 +572,10 @@ fn a_privilege_that_the_team_lacks_needs_consent_once() {
     assert!(cluster.missing("a", file("shop", "RO"), &[]).is_empty());
     assert_eq!(cluster.missing("a", file("shop", "RW"), &[]), ["privilege:volumes=/"]);
 
+    let Change::Deploy(mut moved) = file("shop", "RO") else { panic!("no definition") };
+    moved.services[0].name = "other".into();
+    assert_eq!(cluster.missing("a", Change::Deploy(moved), &[]), reading);
+
     cluster.expect(&admin, "a", deploy("shop", Value::Null), "");
     assert_eq!(cluster.missing("a", Change::Rollback(1), &[]), reading);
 
