@@ -82,7 +82,10 @@ fn best_spreading<'a>(view: &ServiceView<'a>, targets: &[Target<'a>]) -> BTreeSe
 }
 
 fn diagnose<'a>(view: &ServiceView<'a>, target: Target<'a>, preferred: &BTreeSet<&TaskId>) -> Diagnosis<'a> {
-    if unknown::conflict(view, target).is_some() || unknown::stranded_volume(view, target).is_some() {
+    if unknown::stranded_volume(view, target).is_some() {
+        return Diagnosis { target, surplus: Vec::new(), need: Need::Wait(WaitReason::Consent) };
+    }
+    if unknown::conflict(view, target).is_some() {
         return Diagnosis { target, surplus: Vec::new(), need: Need::Wait(WaitReason::VolumeCopies) };
     }
 

@@ -120,6 +120,7 @@ pub(crate) fn explain_wait(view: &ServiceView<'_>, slot: SlotId) -> Option<Strin
         WaitReason::VolumeMissing | WaitReason::VolumeCopies | WaitReason::VolumesApart => {
             conflict(view, target).or_else(|| unclear_data(view, target, reason))
         }
+        WaitReason::Consent => stranded_data(view, target),
         WaitReason::LimitPerAgent => agents().map(|agents| format!("{reason} ({})", agent_count(&agents))),
         WaitReason::Resources => agents().map(|agents| resources(view, target, &agents)),
         WaitReason::Ports => agents().map(|agents| ports(view, target, &agents)),
@@ -293,16 +294,17 @@ fn silent_agent(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
     Some(format!("{} does not answer; {outlook}", agent.spec.hostname))
 }
 
+fn stranded_data(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
+    let volume = unknown::stranded_volume(view, target)?;
+    Some(format!(
+        "an instance that the backup lacks uses {volume}, and no successor would get it; deploy the newest \
+         file, or give up that data with `mesarch stack resume {} --allow data:{volume}`",
+        view.context.stack.name
+    ))
+}
+
 fn conflict(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
     let Context { state, stack, .. } = view.context;
-    if let Some(volume) = unknown::stranded_volume(view, target) {
-        return Some(format!(
-            "an instance that the backup lacks uses {volume}, and no successor would get it; deploy the \
-             newest file, or give up that data with `mesarch stack resume {} --allow data:{volume}`",
-            stack.name
-        ));
-    }
-
     let Conflict { volume, writer, other } = unknown::conflict(view, target)?;
     Some(format!(
         "an instance from before the restore still uses its data {volume} on {}, and another copy is on {}; \

@@ -273,7 +273,8 @@ fn a_late_instance_with_other_data_runs_until_a_request_names_that_data() {
 
     cluster.attach(&present.agents[1], present.inventory(&present.agents[1]));
     assert_eq!(cluster.run(60), NOTHING);
-    assert_eq!(cluster.waits("db"), [WaitReason::VolumeCopies]);
+    assert_eq!(cluster.waits("db"), [WaitReason::Consent]);
+    assert!(cluster.reason().contains("--allow data:b"), "{}", cluster.reason());
 
     assert_eq!(cluster.needs(StackChange::Resume), ["data:b"]);
     cluster.change(StackChange::Resume).run(60);

@@ -296,7 +296,7 @@ impl View {
         if service.is_job() {
             return instances.iter().any(|(_, instance)| !instance.is_reachable);
         }
-        if has_several_copies(slot) || stalls_machines(slot) {
+        if has_several_copies(slot) || stalls_machines(slot) || matches!(slot.wait, Some((Consent, _))) {
             return true;
         }
         let age_ms = |since: Millis| self.built.0.saturating_sub(self.wall_time(since).0);
@@ -309,7 +309,7 @@ impl View {
         }
         let is_blocked = slot.wait.is_some_and(|(reason, since)| match reason {
             Unreachable | NoAgent | Constraints | Volume | Full | TeamShare | Stalls => true,
-            VolumeMissing | VolumeCopies | VolumesApart => true,
+            VolumeMissing | VolumeCopies | VolumesApart | Consent => true,
             NoEngine | NoUserNamespace | EngineDown | EngineDiskFull => true,
             LimitPerAgent | Resources | Ports | Quota => !slot.is_updating || age_ms(since) > OFFER_WAIT_MS,
             Offer | Survey | RestartDelay => age_ms(since) > OFFER_WAIT_MS,

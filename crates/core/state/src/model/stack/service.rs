@@ -574,6 +574,9 @@ pub enum WaitReason {
     #[error("waits five minutes, because twice in a row its agent fell silent within a minute of its start")]
     #[n(26)]
     Stalls,
+    #[error("an instance that the backup lacks uses other data; deploy the newest file")]
+    #[n(27)]
+    Consent,
 }
 
 impl WaitReason {
@@ -602,6 +605,7 @@ impl WaitReason {
             | Self::VolumeMissing
             | Self::VolumeCopies
             | Self::VolumesApart
+            | Self::Consent
             | Self::LimitPerAgent
             | Self::Resources
             | Self::Ports
@@ -635,6 +639,7 @@ impl WaitReason {
             | Self::VolumeMissing
             | Self::VolumeCopies
             | Self::VolumesApart
+            | Self::Consent
             | Self::LimitPerAgent
             | Self::Resources
             | Self::Ports
@@ -668,6 +673,7 @@ impl WaitReason {
             | Self::VolumeMissing
             | Self::VolumeCopies
             | Self::VolumesApart
+            | Self::Consent
             | Self::LimitPerAgent
             | Self::Resources
             | Self::Ports
@@ -707,6 +713,7 @@ impl WaitReason {
             Self::Quota => 24,
             Self::TeamShare => 25,
             Self::Stalls => 26,
+            Self::Consent => 27,
         }
     }
 }
