@@ -9,10 +9,7 @@ use mesarch_state::{
         stack::{Instance, Phase, Service, ServiceSpec, Slot, SlotId, Stack},
     },
 };
-use mesarch_types::{
-    AgentId, ConditionsByAgent, Millis, PatternCache, TaskId, WallMillis,
-    data::{VolumeId, VolumeKind},
-};
+use mesarch_types::{AgentId, ConditionsByAgent, Millis, PatternCache, TaskId, WallMillis, data::VolumeId};
 
 /// Time in which agents return to a new leader. After a time without any master, they try to connect every
 /// ten seconds.
@@ -71,9 +68,7 @@ impl<'a> Context<'a> {
         let unknown: Vec<_> = state.unknown_instances(stack).collect();
         let mut stranded = BTreeMap::new();
         for task in &unknown {
-            // The labels name anonymous volumes even if the image has none.
-            let mut volumes = stack.stranded_volumes(task).into_iter();
-            if let Some(id) = volumes.find(|id| id.kind() != VolumeKind::Slot) {
+            if let Some(id) = stack.stranded_volumes(state, task).into_iter().next() {
                 stranded.insert(task.spec.id.clone(), id);
             }
         }

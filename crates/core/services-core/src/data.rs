@@ -179,12 +179,16 @@ fn bound_since_backup(state: &State, stack: &Stack) -> BTreeMap<VolumeId, Volume
     let mut volumes = BTreeMap::new();
     for task in state.unknown_instances(stack).filter(|task| task.kill.is_none()) {
         let Some((name, ..)) = stack.parse_task_id(&task.spec.id) else { continue };
-        let Some(spec) = stack.current_spec(name) else { continue };
-        if stack.is_removing_service(name) || spec.is_global || !spec.template.may_keep_anonymous_volumes {
+        let id = stack.slot_volume(name);
+        let needs_location = match stack.target_spec(name) {
+            Some(successor) if successor.template.may_keep_anonymous_volumes => !successor.is_global,
+            // If the volumes exist, the end of the task needs a consent.
+            _ => !stack.is_removing && !stack.released.contains(&id),
+        };
+        if !needs_location {
             continue;
         }
 
-        let id = stack.slot_volume(name);
         let labels: Vec<_> = fields::TaskInfo(&task.spec.info).labels().collect();
         if labels.contains(&(LOCAL_LABEL, id.as_str())) && !labels.contains(&(UNBOUND_LABEL, id.as_str())) {
             volumes.insert(id.clone(), VolumeUse::Own);

@@ -243,6 +243,25 @@ fn an_automatic_rollback_does_not_bring_back_a_second_writer() {
     assert_eq!(cluster.programs("db"), ["v1"]);
 }
 
+#[test]
+fn after_a_restore_only_anonymous_volumes_that_exist_need_consent() {
+    for has_volume in [false, true] {
+        let mut backup = Cluster::with(&[db("v1")]);
+        let mut present = backup.clone();
+        present.deploy(&[db("v1"), other("")]).run(60);
+        if has_volume {
+            let id = present.stack().slot_volume("other");
+            backup.finds(id.as_str(), present.host_of("other"), Finding { is_in_use: true, ..files() });
+        }
+        let mut cluster = restore(backup, &present);
+        cluster.run(60);
+
+        assert_eq!(cluster.needs(StackChange::Resume).len(), usize::from(has_volume));
+        cluster.change(StackChange::Resume).run(60);
+        assert!(cluster.tasks("other").is_empty());
+    }
+}
+
 /// Returns a backup with the volume `a` on the first agent, and the cluster with `b` on the second one.
 fn renamed_after_backup() -> [Cluster; 2] {
     let mut backup = Cluster::new(2);

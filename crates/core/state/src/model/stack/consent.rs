@@ -159,7 +159,7 @@ impl State {
         }
 
         for task in self.unknown_instances(after) {
-            for id in after.stranded_volumes(task) {
+            for id in after.stranded_volumes(self, task) {
                 let reason =
                     format!("an instance that the backup lacks uses {id}, and no successor would get it");
                 risks.insert(id, reason);
@@ -404,13 +404,19 @@ impl Stack {
     }
 
     /// The volumes of a task without a record that no successor would get, and that no request has named.
-    pub fn stranded_volumes(&self, task: &Task) -> Vec<VolumeId> {
+    pub fn stranded_volumes(&self, state: &State, task: &Task) -> Vec<VolumeId> {
         let Some((name, ..)) = self.parse_task_id(&task.spec.id) else { return Vec::new() };
         if self.is_removing || task.kill.is_some() {
             return Vec::new();
         }
 
-        let unnamed = volumes_of_task(task).filter(|id| !self.released.contains(id));
+        // The labels name anonymous volumes even if the image has none. A survey finds the real ones.
+        let existing = volumes_of_task(task).filter(|id| {
+            id.kind() != VolumeKind::Slot
+                || state.volume(id).is_some()
+                || self.unlocated.get(id).is_some_and(|copies| !copies.is_empty())
+        });
+        let unnamed = existing.filter(|id| !self.released.contains(id));
         unnamed.filter(|id| !self.has_successor(name, task, id)).collect()
     }
 
