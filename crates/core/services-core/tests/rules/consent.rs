@@ -262,6 +262,17 @@ fn after_a_restore_only_anonymous_volumes_that_exist_need_consent() {
     }
 }
 
+#[test]
+fn a_mount_that_covers_an_anonymous_volume_needs_consent_once() {
+    let mut cluster = Cluster::with(&[mounting("", db("mute"))]);
+    cluster.start_with_image_volume();
+    assert_eq!(cluster.deploy_needs(&[database("a:/a")]), NOTHING);
+
+    let covered = [database("a:/var/lib/db")];
+    assert_eq!(cluster.deploy_needs(&covered), [format!("data:{}", cluster.stack().slot_volume("db"))]);
+    assert_eq!(cluster.deploy(&covered).deploy_needs(&covered), NOTHING);
+}
+
 /// Returns a backup with the volume `a` on the first agent, and the cluster with `b` on the second one.
 fn renamed_after_backup() -> [Cluster; 2] {
     let mut backup = Cluster::new(2);

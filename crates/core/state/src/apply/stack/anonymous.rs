@@ -25,6 +25,7 @@ impl ApplyContext<'_> {
         let (name, instance) = stack.instance(&task.spec.id)?;
         let mut notice = first_notice(&stack, name, instance, paths);
         let mut unbound_copy = stack.services.get(name)?.unbound_copy.clone();
+        let is_kept = instance.keeps_anonymous_volumes;
 
         if let Some(copy) = copy_of(&stack, name, instance)
             && self.state.volume(&stack.slot_volume(name)).is_none()
@@ -43,7 +44,12 @@ impl ApplyContext<'_> {
 
         let at = self.at;
         let stack = self.stack_mut_of(&task.framework)?;
-        stack.service_mut(name)?.unbound_copy = unbound_copy;
+        let service = stack.service_mut(name)?;
+        service.unbound_copy = unbound_copy;
+        if is_kept {
+            service.anonymous_paths =
+                paths.split(", ").map(|path| path.trim_end_matches('/').to_owned()).collect();
+        }
         if let Some(notice) = &notice {
             stack.record_progress(at, name, notice);
         }

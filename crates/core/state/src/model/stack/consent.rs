@@ -40,12 +40,12 @@ impl Consent {
 /// The data that a change puts at risk, each with a reason.
 pub(crate) type Risks = BTreeMap<VolumeId, String>;
 
-/// One mount of a service, or its anonymous volumes.
+/// One mount or anonymous volume of a service.
 struct Use<'a> {
     stack: &'a Stack,
     service: &'a str,
     id: VolumeId,
-    /// The path in the container; empty for anonymous volumes.
+    /// The path in the container; empty for anonymous volumes that no instance has reported.
     path: &'a str,
     /// The name of the files in all stacks; `None` for anonymous volumes, which nothing shares.
     files: Option<&'a str>,
@@ -64,7 +64,7 @@ struct Use<'a> {
 impl Use<'_> {
     /// Returns true if `other` keeps the same data at the same path.
     fn is_continued_by(&self, other: &Use<'_>) -> bool {
-        other.usage.is_some() && self.id == other.id && self.path == other.path
+        other.usage.is_some() && self.id == other.id && (self.path == other.path || other.path.is_empty())
     }
 
     fn is_writing_service(&self) -> bool {
@@ -315,11 +315,17 @@ impl State {
             let exists = self.volume(&id).is_some()
                 || (spec.is_global
                     && service.instances.values().any(|own| own.has_run && own.keeps_anonymous_volumes));
-            uses.push(Use {
+            let mut paths: Vec<_> = service.anonymous_paths.iter().map(String::as_str).collect();
+            if paths.is_empty() {
+                paths.push("");
+            }
+            paths.retain(|path| !spec.template.mounts.contains_key(*path));
+
+            uses.extend(paths.into_iter().map(|path| Use {
                 stack,
                 service: name,
-                id,
-                path: "",
+                id: id.clone(),
+                path,
                 files: None,
                 agent: None,
                 usage: Some(VolumeUse::Own),
@@ -327,7 +333,7 @@ impl State {
                 is_writable: true,
                 is_job: spec.job.is_some(),
                 instances: 1,
-            });
+            }));
         }
         uses
     }

@@ -57,6 +57,9 @@ pub struct Service {
     /// The newest copy of the first slot's anonymous volumes, as long as they do not bind it to an agent.
     #[n(24)]
     pub unbound_copy: Option<Location>,
+    /// The container paths of the anonymous volumes that the service keeps, as last reported.
+    #[cbor(n(26), default, skip_if = "cbor::is_default")]
+    pub anonymous_paths: Vec<String>,
     /// The image with which the last instance of a job has started.
     #[n(22)]
     pub last_image: Option<LastImage>,
