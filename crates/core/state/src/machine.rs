@@ -20,7 +20,7 @@ use crate::{
     model::{
         Agent, AuditRecord, Executor, Framework, GoneAgent, Maintenance, Offer, Operation, OperationKey,
         RemovedFramework, Security, Task, TaskGroup, TaskKey, TermStart, UnreachableAgent,
-        stack::{SlotKey, Stack, Vacancy, Volume},
+        stack::{RemovedStack, SlotKey, Stack, Vacancy, Volume},
     },
     outcome::{CommandRejection, Outcome},
     pending_deliveries::PendingDeliveries,
@@ -96,6 +96,8 @@ pub struct State {
     pub(crate) stacks: OrdMap<Arc<str>, Arc<Stack>>,
     /// Index of the slots that hold more resources than their tasks use.
     pub(crate) vacancies: OrdMap<SlotKey, Vacancy>,
+    /// Oldest first.
+    pub(crate) removed_stacks: Vector<RemovedStack>,
     pub(crate) volumes: OrdMap<VolumeId, Volume>,
     /// Separate from `volumes`, because global and ephemeral volumes have no location.
     pub(crate) volume_namespaces: OrdMap<VolumeId, UserNamespace>,

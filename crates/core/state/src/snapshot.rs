@@ -30,7 +30,7 @@ use crate::{
         Agent, AgentKey, AuditRecord, Executor, Framework, GoneAgent, InverseAnswer, InverseOffer,
         InverseOfferKey, KeyFingerprint, Maintenance, Offer, Operation, RemovedFramework, Security, Task,
         TaskGroup, UnreachableAgent,
-        stack::{Stack, Volume},
+        stack::{RemovedStack, Stack, Volume},
     },
 };
 
@@ -137,6 +137,8 @@ enum Record {
     Volume(#[n(0)] VolumeId, #[n(1)] Volume),
     #[n(25)]
     VolumeNamespace(#[n(0)] VolumeId, #[n(1)] UserNamespace),
+    #[n(26)]
+    RemovedStack(#[n(0)] RemovedStack),
 }
 
 /// Writes a state, one record at a time.
@@ -240,6 +242,7 @@ impl State {
             .chain(self.security.agent_keys.iter().map(|(key, agent)| Record::AgentKey(*key, agent.clone())))
             .chain(self.audit.iter().cloned().map(Record::Audit))
             .chain(self.stacks.values().cloned().map(Record::Stack))
+            .chain(self.removed_stacks.iter().cloned().map(Record::RemovedStack))
             .chain(self.volumes.iter().map(|(id, volume)| Record::Volume(id.clone(), volume.clone())))
             .chain(
                 self.volume_namespaces.iter().map(|(id, users)| Record::VolumeNamespace(id.clone(), *users)),
@@ -284,6 +287,7 @@ impl State {
             Record::AgentKey(key, agent) => Arc::make_mut(&mut self.security).put_agent_key(key, agent),
             Record::Audit(record) => self.audit.push_back(record),
             Record::Stack(stack) => drop(self.stacks.insert(stack.name.clone(), stack)),
+            Record::RemovedStack(removed) => self.removed_stacks.push_back(removed),
             Record::Volume(id, volume) => drop(self.volumes.insert(id, volume)),
             Record::VolumeNamespace(id, namespace) => {
                 self.volume_namespaces.insert(id, namespace);

@@ -273,6 +273,22 @@ fn a_mount_that_covers_an_anonymous_volume_needs_consent_once() {
     assert_eq!(cluster.deploy(&covered).deploy_needs(&covered), NOTHING);
 }
 
+#[test]
+fn a_deploy_after_a_removal_needs_the_same_consents_as_without_it() {
+    let pair = |mounts| mounting(mounts, service("db", "v1", 2));
+    for (old, new, expected) in [
+        (pair("a:/a"), pair("a:/a"), ""),
+        (database("a:/a"), database("a:/b"), "data:a"),
+        (database("nfs-a:/a"), database(""), "data:nfs-a"),
+        (database("nfs-a:/a"), pair("nfs-a:/a"), "data:nfs-a"),
+        (global(database("a:/a")), global(database("b:/a")), "data:a"),
+    ] {
+        let mut cluster = Cluster::with(&[old]);
+        cluster.change(StackChange::Remove).run(60);
+        assert_eq!(cluster.deploy_needs(&[new]).join(" "), expected);
+    }
+}
+
 /// Returns a backup with the volume `a` on the first agent, and the cluster with `b` on the second one.
 fn renamed_after_backup() -> [Cluster; 2] {
     let mut backup = Cluster::new(2);

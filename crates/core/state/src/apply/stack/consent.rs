@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use mesarch_types::cbor;
+
 use crate::{
     apply_context::ApplyContext,
     model::stack::{Consent, Risks, Stack},
@@ -10,6 +12,8 @@ use crate::{
 
 /// Number of released volumes above which a stack forgets those of earlier changes.
 const RELEASED_KEPT: usize = 64;
+/// Size of the records of removed stacks above which the oldest ones are forgotten, in bytes.
+const REMOVED_BYTES_KEPT: usize = 1 << 20;
 
 impl ApplyContext<'_> {
     /// Checks that `allow` names the data that a change puts at risk. The state still has the earlier form of
@@ -45,23 +49,23 @@ impl ApplyContext<'_> {
         }
         stack.released.extend(lost.into_keys());
 
-        let awaiting = self.state.volumes().filter(|(_, volume)| volume.awaits(stack));
-        let settled: Vec<_> = awaiting.map(|(id, _)| id.clone()).collect();
-        for id in settled {
-            if let Some(volume) = self.state.volumes.get_mut(&id) {
-                volume.awaits_stack = false;
-            }
+        if let Some(index) = self.state.removed_stacks.iter().position(|removed| removed.precedes(stack)) {
+            self.state.removed_stacks.remove(index);
         }
         Ok(())
     }
 
-    /// Begins the removal of a stack. The next stack with its name must use its data, or name it.
+    /// Begins the removal of a stack, and records its uses of data for the next stack with its name.
     pub(super) fn begin_removal(&mut self, stack: &mut Stack) {
-        for id in self.state.data_in_use(stack) {
-            if let Some(volume) = self.state.volumes.get_mut(&id)
-                && *volume.stack == *stack.name
+        if let Some(removed) = self.state.record_of_removal(stack) {
+            let records = &mut self.state.removed_stacks;
+            records.push_back(removed);
+
+            let mut bytes: usize = records.iter().map(cbor::encoded_len).sum();
+            while bytes > REMOVED_BYTES_KEPT
+                && let Some(oldest) = records.pop_front()
             {
-                volume.awaits_stack = true;
+                bytes -= cbor::encoded_len(&oldest);
             }
         }
         stack.is_removing = true;

@@ -23,7 +23,6 @@ impl ApplyContext<'_> {
                 conflicts: BTreeSet::new(),
                 stack: stack.name.to_string(),
                 role: stack.role.clone(),
-                awaits_stack: false,
                 since,
                 must_exist: false,
             },
@@ -89,6 +88,9 @@ impl ApplyContext<'_> {
         }
         if self.location(&c.volume).is_none() {
             self.state.volume_namespaces.remove(&c.volume);
+            for removed in self.state.removed_stacks.iter_mut() {
+                removed.forget(&c.volume);
+            }
         }
         Outcome::Done
     }

@@ -19,7 +19,7 @@ use mesarch_types::{
 };
 use prost::Message;
 
-use super::{Location, Phase, Service, ServiceSpec, Stack, VolumeUse};
+use super::{Location, Phase, RemovedStack, Service, ServiceSpec, Stack, VolumeUse, removed::FormerUse};
 use crate::{machine::State, model::Task};
 
 /// An effect of a change that its request must name.
@@ -107,7 +107,7 @@ impl<'a> Writers<'a> {
 
 /// The writers of the same files, ordered by risk. Jobs write only at times, so the job that prepares the
 /// volume of a database does not make a second server harmless.
-#[derive(PartialEq, PartialOrd)]
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Sharing {
     None,
     WithJobs,
@@ -135,7 +135,7 @@ impl State {
     /// Returns the data that a change takes from a service or leaves without a user. `before` is `None` for a
     /// new stack.
     pub(crate) fn lost_data(&self, before: Option<&Stack>, after: &Stack) -> Risks {
-        let old = before.map(|before| self.uses(before)).unwrap_or_default();
+        let old = before.map_or_else(|| self.former_uses(after), |before| self.uses(before));
         let mut users = BTreeMap::<_, Vec<_>>::new();
         for user in self.uses(after).into_iter().chain(self.uses_of_others(after)) {
             if user.usage.is_some() {
@@ -149,12 +149,6 @@ impl State {
             let remaining = users.get(&lost.id).map(Vec::as_slice).unwrap_or_default();
             if let Some(reason) = loss(lost, remaining, after) {
                 risks.insert(lost.id.clone(), reason);
-            }
-        }
-
-        for (id, volume) in self.volumes() {
-            if volume.awaits(after) && !users.contains_key(id) {
-                risks.insert(id.clone(), format!("no service would use the data {id} of the removed stack"));
             }
         }
 
@@ -183,7 +177,7 @@ impl State {
         if new.0.is_empty() {
             return Risks::new();
         }
-        let old_uses = before.map(|before| self.concurrent_uses(before)).unwrap_or_default();
+        let old_uses = before.map_or_else(|| self.former_uses(after), |before| self.concurrent_uses(before));
         let old = Writers::of(&old_uses);
         let other_uses = self.uses_of_others(after);
         let others = Writers::of(&other_uses);
@@ -203,7 +197,12 @@ impl State {
                 || earlier.iter().any(|writer| writer.exists)
                 || foreign.iter().any(|other| other.usage.is_some());
 
-            if exists && Sharing::of(&writers) > Sharing::of(&earlier) {
+            let accepted = match before {
+                Some(_) => Sharing::of(&earlier),
+                // Another stack may have taken over the data of a removed one.
+                None => Sharing::of(&old.reaching(files)).max(Sharing::of(&foreign)),
+            };
+            if exists && Sharing::of(&writers) > accepted {
                 let names: BTreeSet<_> = writers.iter().map(|writer| writer.describe(after)).collect();
                 let reason = format!(
                     "{} would get a second writer ({}), which can destroy a database",
@@ -241,9 +240,45 @@ impl State {
         self.newly_shared_data(Some(stack), &after).into_values().next()
     }
 
-    /// The existing data that the services of a stack use.
-    pub(crate) fn data_in_use(&self, stack: &Stack) -> Vec<VolumeId> {
-        self.uses(stack).into_iter().filter(|own| own.exists).map(|own| own.id).collect()
+    /// Returns the record that a stack leaves at its removal; `None` if it uses no existing data.
+    pub(crate) fn record_of_removal(&self, stack: &Stack) -> Option<RemovedStack> {
+        let existing = self.uses(stack).into_iter().filter(|own| own.exists);
+        let uses: Vec<_> = existing
+            .map(|own| FormerUse {
+                service: own.service.to_owned(),
+                id: own.id,
+                path: own.path.to_owned(),
+                files: own.files.map(str::to_owned),
+                is_writable: own.is_writable,
+                is_job: stack.target_spec(own.service).is_some_and(|spec| spec.job.is_some()),
+                instances: own.instances,
+            })
+            .collect();
+        if uses.is_empty() || stack.is_detached_run {
+            return None;
+        }
+        Some(RemovedStack { name: stack.name.to_string(), role: stack.role.clone(), uses })
+    }
+
+    /// The uses of the removed stack that `stack` succeeds.
+    fn former_uses<'a>(&'a self, stack: &'a Stack) -> Vec<Use<'a>> {
+        let Some(removed) = self.removed_stacks.iter().find(|removed| removed.precedes(stack)) else {
+            return Vec::new();
+        };
+        let uses = removed.uses.iter().map(|former| Use {
+            stack,
+            service: &former.service,
+            id: former.id.clone(),
+            path: &former.path,
+            files: former.files.as_deref(),
+            agent: None,
+            usage: Some(VolumeUse::Own),
+            exists: true,
+            is_writable: former.is_writable,
+            is_job: former.is_job,
+            instances: former.instances,
+        });
+        uses.collect()
     }
 
     fn uses<'a>(&'a self, stack: &'a Stack) -> Vec<Use<'a>> {

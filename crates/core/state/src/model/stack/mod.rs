@@ -7,6 +7,7 @@
 
 mod consent;
 mod definition;
+mod removed;
 mod run_request;
 mod service;
 mod volume;
@@ -29,6 +30,7 @@ pub use definition::{
     Condition, Fingerprint, JobSpec, Mount, Overlap, Placement, Port, PortRange, RestartPolicy, Revision,
     ServiceLink, ServiceSpec, Template, UpdatePolicy, VolumeUse,
 };
+pub(crate) use removed::RemovedStack;
 pub use run_request::RunRequest;
 pub use service::{
     Instance, InstanceEnd, LastImage, Phase, Place, Rollout, Run, RunState, Service, Slot, SlotId, Stalls,

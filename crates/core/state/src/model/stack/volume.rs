@@ -7,7 +7,6 @@ use mesarch_types::{AgentId, Epoch, Role, cbor, data::VolumeId, user_namespace::
 use minicbor::{Decode, Encode};
 use serde::Serialize;
 
-use super::Stack;
 use crate::machine::State;
 
 /// The record of a volume. Global services have none, because each agent has its own data.
@@ -28,9 +27,6 @@ pub struct Volume {
     /// The role of that stack.
     #[n(2)]
     pub role: Role,
-    /// True from the removal of that stack until its next deploy, if a service used the volume to the end.
-    #[cbor(n(22), default, skip_if = "cbor::is_default")]
-    pub awaits_stack: bool,
     /// Log position of the last change of the location.
     #[n(3)]
     pub since: Epoch,
@@ -63,13 +59,6 @@ pub enum Location {
     /// The agents that mount the data from a network file system.
     #[n(3)]
     Shared(#[n(0)] BTreeSet<AgentId>),
-}
-
-impl Volume {
-    /// Returns true if `stack` succeeds the removed stack that has used the volume.
-    pub(crate) fn awaits(&self, stack: &Stack) -> bool {
-        self.awaits_stack && *self.stack == *stack.name && self.role == stack.role
-    }
 }
 
 impl Location {
