@@ -286,8 +286,13 @@ pub(crate) fn awaits_handover(view: &ServiceView<'_>, target: Target<'_>) -> boo
 }
 
 /// Returns true if a slot begins to write a volume that another service still writes against the newest
-/// revision. That service may be about to only read it, or its rollout was cancelled.
+/// revision. That service may be about to only read it, or its rollout was cancelled. A single replica also
+/// waits for a writer that was scaled to 0.
 fn awaits_former_writer(view: &ServiceView<'_>, target: Target<'_>) -> bool {
+    if view.service.one_off.is_some() {
+        return false;
+    }
+
     let stack = view.context.stack;
     let template = &target.spec.template;
     let writes = |name: &str, revision: u32, source: &str| {
@@ -295,14 +300,12 @@ fn awaits_former_writer(view: &ServiceView<'_>, target: Target<'_>) -> bool {
     };
 
     for source in template.volumes.keys().map(String::as_str).filter(|source| template.writes(source)) {
-        if view.service.one_off.is_some()
-            || view.service.completed.is_some_and(|completed| writes(view.name, completed, source))
-        {
-            continue;
-        }
+        let begins = view.service.completed.is_none_or(|completed| !writes(view.name, completed, source));
         for (name, other) in stack.services.iter().filter(|(name, _)| *name != view.name) {
-            let is_writing = other.instances.values().any(|instance| writes(name, instance.revision, source));
-            if is_writing && !writes(name, stack.revision(), source) {
+            let takes_over = (begins && !writes(name, stack.revision(), source))
+                || (view.service.replicas == 1 && other.replicas == 0);
+            if takes_over && other.instances.values().any(|instance| writes(name, instance.revision, source))
+            {
                 return true;
             }
         }

@@ -289,6 +289,41 @@ fn a_deploy_after_a_removal_needs_the_same_consents_as_without_it() {
     }
 }
 
+#[test]
+fn a_completed_script_does_not_make_a_second_server_harmless() {
+    let mut prepare = mounting("a:/a", service("prepare", "exit", 1));
+    prepare.restart_only_on_failure = true;
+    prepare.task.as_mut().unwrap().health_check = None;
+    assert_eq!(Cluster::with(&[database("a:/a"), prepare]).needs(scale(2)), ["data:a"]);
+}
+
+#[test]
+fn a_writer_counts_until_it_has_ended() {
+    let slow = pb::Service { shutdown_delay_ms: Some(20_000), ..database("a:/a") };
+    let mut cluster = Cluster::with(&[slow, mounting("a:/a", service("other", "v1", 0))]);
+    assert_eq!(cluster.clone().change(StackChange::Remove).second_stack_needs(SHOP, "a:/a").len(), 1);
+
+    let mut renamed = cluster.clone();
+    renamed.deploy(&[other("a:/a")]);
+    cluster.change(scale(0)).change(StackChange::Scale("other".into(), 1));
+    for log in [renamed.run(120), cluster.run(120)] {
+        let position = |line: &str| log.iter().position(|own| own.ends_with(line)).unwrap();
+        assert!(position("-db.1 v1") < position("+other.1 v1"), "{log:?}");
+    }
+}
+
+#[test]
+fn a_backup_does_not_bring_back_a_second_writer() {
+    let backup = Cluster::with(&[mounting("a:/a", service("db", "v1", 2))]);
+    for (replicas, expected) in [(2, ""), (1, "data:a")] {
+        let mut present = backup.clone();
+        present.change(scale(replicas)).run(60);
+        let mut cluster = restore(backup.clone(), &present);
+        cluster.run(60);
+        assert_eq!(cluster.needs(StackChange::Resume).join(" "), expected);
+    }
+}
+
 /// Returns a backup with the volume `a` on the first agent, and the cluster with `b` on the second one.
 fn renamed_after_backup() -> [Cluster; 2] {
     let mut backup = Cluster::new(2);

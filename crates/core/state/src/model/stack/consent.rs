@@ -19,7 +19,9 @@ use mesarch_types::{
 };
 use prost::Message;
 
-use super::{Location, Phase, RemovedStack, Service, ServiceSpec, Stack, VolumeUse, removed::FormerUse};
+use super::{
+    Location, Pause, Phase, RemovedStack, Service, ServiceSpec, Stack, VolumeUse, removed::FormerUse,
+};
 use crate::{machine::State, model::Task};
 
 /// An effect of a change that its request must name.
@@ -56,6 +58,7 @@ struct Use<'a> {
     /// True for data that an instance may have written.
     exists: bool,
     is_writable: bool,
+    /// Also true for a service that has completed, such as a script that prepares a volume.
     is_job: bool,
     /// Number of instances that share the files. A stopped service counts, so that it can always start.
     instances: u32,
@@ -177,9 +180,10 @@ impl State {
         if new.0.is_empty() {
             return Risks::new();
         }
-        let old_uses = before.map_or_else(|| self.former_uses(after), |before| self.concurrent_uses(before));
+        let old_uses = before.map_or_else(|| self.former_uses(after), |before| self.present_uses(before));
         let old = Writers::of(&old_uses);
-        let other_uses = self.uses_of_others(after);
+        let mut other_uses = self.uses_of_others(after);
+        other_uses.extend(self.others(after).into_iter().flat_map(|other| self.ending_uses(other)));
         let others = Writers::of(&other_uses);
 
         let mut risks = Risks::new();
@@ -285,9 +289,52 @@ impl State {
         stack.target_specs().flat_map(|(name, spec)| self.uses_in(stack, name, spec)).collect()
     }
 
+    fn others(&self, stack: &Stack) -> Vec<&Stack> {
+        let all = self.stacks().map(|other| &**other);
+        all.filter(|other| other.name != stack.name && !other.is_detached_run).collect()
+    }
+
     fn uses_of_others<'a>(&'a self, stack: &Stack) -> Vec<Use<'a>> {
-        let others = self.stacks().filter(|other| other.name != stack.name && !other.is_detached_run);
-        others.flat_map(|other| self.uses(other)).collect()
+        self.others(stack).into_iter().flat_map(|other| self.uses(other)).collect()
+    }
+
+    /// The uses of services that are removed or scaled to 0, but still run. Only the instances of their own
+    /// stack wait for their end.
+    fn ending_uses<'a>(&'a self, stack: &'a Stack) -> Vec<Use<'a>> {
+        let mut uses = Vec::new();
+        for (name, service) in stack.services.iter().filter(|(_, service)| !service.instances.is_empty()) {
+            if (service.replicas == 0 || stack.is_removing_service(name))
+                && let Some(spec) = stack.current_spec(name)
+            {
+                uses.extend(
+                    self.uses_in(stack, name, spec).into_iter().map(|own| Use { instances: 1, ..own }),
+                );
+            }
+        }
+        uses
+    }
+
+    /// The uses before a change. The replicas in a restored backup may be outdated, so if any writer of some
+    /// files runs, the running ones count.
+    fn present_uses<'a>(&'a self, stack: &'a Stack) -> Vec<Use<'a>> {
+        let mut uses = self.concurrent_uses(stack);
+        if stack.pause != Some(Pause::Restore) {
+            return uses;
+        }
+
+        let mut running = BTreeMap::<&str, u32>::new();
+        for task in self.tasks_of(&stack.framework).filter(|task| !task.state.is_terminal()) {
+            if let Some((name, ..)) = stack.parse_task_id(&task.spec.id) {
+                *running.entry(name).or_default() += 1;
+            }
+        }
+        let writing = uses.iter().filter(|own| own.is_writing_service() && running.contains_key(own.service));
+        let written: BTreeSet<_> = writing.map(|own| own.files).collect();
+
+        for own in uses.iter_mut().filter(|own| !own.is_job && written.contains(&own.files)) {
+            own.instances = own.instances.min(running.get(own.service).copied().unwrap_or_default());
+        }
+        uses
     }
 
     /// Also has the definitions with which further replicas start before a rollout, or after its failure.
@@ -308,6 +355,8 @@ impl State {
     fn uses_in<'a>(&'a self, stack: &'a Stack, name: &'a str, spec: &'a ServiceSpec) -> Vec<Use<'a>> {
         let Some(service) = stack.services.get(name) else { return Vec::new() };
         let has_run = service.has_started();
+        let has_completed = !service.slots.is_empty() && service.slots.values().all(|slot| slot.is_complete);
+        let is_job = spec.job.is_some() || has_completed;
 
         let mut uses = Vec::new();
         for (path, mount) in &spec.template.mounts {
@@ -340,7 +389,7 @@ impl State {
                 usage,
                 exists: usage.is_some() && is_written,
                 is_writable: mount.is_writable,
-                is_job: spec.job.is_some(),
+                is_job,
                 instances,
             });
         }
@@ -366,7 +415,7 @@ impl State {
                 usage: Some(VolumeUse::Own),
                 exists,
                 is_writable: true,
-                is_job: spec.job.is_some(),
+                is_job,
                 instances: 1,
             }));
         }
