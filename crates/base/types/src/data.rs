@@ -33,10 +33,9 @@ pub const ANONYMOUS_VOLUME_LABEL: &str = "mesarch.anonymous_volume";
 /// `, `. These are the declared ones, and each VOLUME of the image that no other mount covers. The label is
 /// absent if there are none.
 pub const ANONYMOUS_VOLUMES_LABEL: &str = "mesarch.anonymous_volumes";
-
-/// The command that an agent names when it refuses a start to protect data. The masters tell such a refusal
-/// from other failed starts by this text.
-pub const ASSIGN_COMMAND: &str = "mesarch stack volume assign";
+/// Key of the label of TASK_FAILED with which an agent refuses a start because of data that it knows. Another
+/// agent might start the task without that data.
+pub const REFUSED_LABEL: &str = "mesarch.data.refused";
 
 /// The host paths that belong to the machine, with everything below them.
 const SYSTEM_PATHS: [&str; 14] = [

@@ -3,7 +3,7 @@
 use std::{net::IpAddr, time::Duration};
 
 use bytes::Bytes;
-use mesarch_containers::{Ending, Running, properties};
+use mesarch_containers::{Ending, Running, data::is_refusal, properties};
 use mesarch_mesos_api::command_exit::CommandExit;
 use mesarch_proto::mesos::v1::{
     CheckStatusInfo, ContainerId, ContainerStatus, KillPolicy, Label, Labels, NetworkInfo, TaskInfo,
@@ -13,7 +13,8 @@ use mesarch_proto::mesos::v1::{
 };
 use mesarch_types::{
     CHOSEN_CHECK_LABEL, IMAGE_DIGEST_LABEL, INTERRUPTED_LABEL, PULL_FAILURE_LABEL,
-    data::ANONYMOUS_VOLUMES_LABEL, user_namespace::USER_NAMESPACE_LABEL,
+    data::{ANONYMOUS_VOLUMES_LABEL, REFUSED_LABEL},
+    user_namespace::USER_NAMESPACE_LABEL,
 };
 use rustix::process::Signal;
 use tokio::{sync::mpsc, task::JoinSet, time::Instant};
@@ -216,8 +217,13 @@ impl Task {
 
         let reason = reason.map(|reason| reason as i32);
         let mut status = TaskStatus { reason, limitation, ..self.status(state, Some(message)) };
-        if ending.is_ok_and(|ending| ending.circumstances.is_some()) {
-            let label = Label { key: INTERRUPTED_LABEL.to_owned(), value: Some("true".to_owned()) };
+        let cause = match &ending {
+            Ok(ending) if ending.circumstances.is_some() => Some(INTERRUPTED_LABEL),
+            Err(error) if is_refusal(error) => Some(REFUSED_LABEL),
+            _ => None,
+        };
+        if let Some(key) = cause {
+            let label = Label { key: key.to_owned(), value: Some("true".to_owned()) };
             status.labels.get_or_insert_default().labels.push(label);
         }
         status

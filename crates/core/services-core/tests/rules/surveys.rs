@@ -1,13 +1,13 @@
 //! Agents that cannot look for data, that refuse it, or that have a further copy.
 
-use mesarch_proto::mesos::v1::TaskStatus;
+use mesarch_proto::mesos::v1::{Label, Labels, TaskStatus};
 use mesarch_services_core::{Finding, find_conflicts};
 use mesarch_state::{
     Command,
     command::{MarkAgentGone, RecordUpdates, StackChange, StatusUpdate},
     model::stack::Location,
 };
-use mesarch_types::{Reason, Source, TaskState, UpdateUuid, data::ASSIGN_COMMAND};
+use mesarch_types::{Reason, Source, TaskState, UpdateUuid, data::REFUSED_LABEL};
 use prost::Message;
 use serde_json::json;
 
@@ -65,10 +65,11 @@ fn rule_19_the_copy_in_the_backup_does_not_win_against_an_agent_that_could_not_l
     assert_eq!(cluster.stack().unanswered[&"data".into()], cluster.agents[1]);
 }
 
-/// Fails the start of `db` with a message, and runs until the next attempt.
-fn fail_start(cluster: &mut Cluster, message: &str) {
+/// Fails the start of `db` with a status that has this label, and runs until the next attempt.
+fn fail_start(cluster: &mut Cluster, key: &str) {
     let task = cluster.task("db");
-    let status = TaskStatus { message: Some(message.to_owned()), ..TaskStatus::default() };
+    let labels = vec![Label { key: key.into(), value: Some("true".into()) }];
+    let status = TaskStatus { labels: Some(Labels { labels }), ..TaskStatus::default() };
     let update = StatusUpdate {
         framework: task.framework,
         task: task.spec.id,
@@ -90,7 +91,7 @@ fn rule_12_after_a_refusal_the_agents_are_asked_again() {
     cluster.deploy(&[with_volume(db("mute"))]).run(1);
     let host = cluster.host_of("db");
 
-    fail_start(cluster.finds("data", host, files()), ASSIGN_COMMAND);
+    fail_start(cluster.finds("data", host, files()), REFUSED_LABEL);
     assert_eq!(cluster.host_of("db"), host);
 }
 
@@ -101,13 +102,13 @@ fn rule_12_a_slot_with_shared_data_stays_on_the_agent_that_refused_it_until_an_a
     cluster.deploy(&[with_path("RW", "/srv/db", db("mute"))]).run(1);
     let host = cluster.host_of("db");
 
-    for message in [ASSIGN_COMMAND, "the registry is down"] {
-        fail_start(&mut cluster, message);
+    for key in [REFUSED_LABEL, "other"] {
+        fail_start(&mut cluster, key);
         assert_eq!(cluster.host_of("db"), host);
     }
 
     let everywhere = Location::Shared(cluster.agents.iter().cloned().collect());
-    fail_start(cluster.change(StackChange::AssignVolume(PATH.into(), everywhere)), "the registry is down");
+    fail_start(cluster.change(StackChange::AssignVolume(PATH.into(), everywhere)), "other");
     assert_ne!(cluster.host_of("db"), host);
 }
 

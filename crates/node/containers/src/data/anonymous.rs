@@ -11,6 +11,7 @@ use mesarch_types::data::{ANONYMOUS_VOLUME_LABEL, LOCAL_LABEL, UNBOUND_LABEL, Vo
 use super::{
     hash, labels,
     mark::{Mark, Marks},
+    refuse,
     source::Source,
 };
 use crate::Container;
@@ -31,7 +32,7 @@ pub(crate) async fn with_earlier(container: &Container, of_image: &[String]) -> 
 
     let is_copied_here = mark.stack.is_empty() && !mark.sources.is_empty();
     if is_copied_here && present.is_empty() {
-        return Err(io::Error::other(
+        return Err(refuse(
             "its anonymous volumes were assigned to this agent, but its image has no VOLUME; add their paths \
              to `volumes`",
         ));

@@ -20,7 +20,7 @@ use mesarch_types::data::{
 use super::{
     anonymous, blocking_at, directory, host_path, labels,
     mark::{HeldPath, Loss, Mark, MarkedSource},
-    named_volume, needs_docker,
+    named_volume, needs_docker, refuse,
     source::{AgentVolumes, Content, Source, Store},
     watch::DataWatch,
 };
@@ -82,8 +82,12 @@ pub(crate) async fn prepare(
         let mark = volumes.marks.get(&mount.id).await?;
         let content = volumes.content(&mount.source).await?;
         if let Some(reason) = refusal(&volumes.settings, &stack, mount, &mark, &content) {
-            if unbound_slot.as_ref() != Some(&mount.id) {
+            // Every agent makes the same checks of shared data, so the next one may try.
+            if mount.scope == Scope::Shared {
                 return Err(io::Error::other(reason));
+            }
+            if unbound_slot.as_ref() != Some(&mount.id) {
+                return Err(refuse(reason));
             }
             volumes.accept(&mount.id).await?;
         }
@@ -245,7 +249,7 @@ impl Layout {
                 }
                 let had_files = mark.find(&earlier.source).is_some_and(|marked| marked.had_files);
                 if had_files || volumes.content(&earlier.source).await?.has_files {
-                    return Err(io::Error::other(format!(
+                    return Err(refuse(format!(
                         "it would get an empty volume in place of its data at {}, because the image's VOLUME or a mount has \
                          changed; mount that data at the VOLUME, or start without it by `{} --empty`",
                         shown(&earlier.path),
@@ -319,7 +323,7 @@ async fn check_other_agents(
             Source::HostPath(path) => path.to_string_lossy(),
         };
         if let Some(writer) = written.get(&*source) {
-            return Err(io::Error::other(format!(
+            return Err(refuse(format!(
                 "a container of another agent on this machine still writes to {}; end it with `docker stop {writer}`",
                 shown(mount.id.as_str())
             )));
@@ -388,7 +392,7 @@ fn refusal(
 
 fn assign_command(stack: &str, id: &VolumeId) -> String {
     let argument = if id.as_str().len() <= SHOWN_BYTES_MAX { id.as_str() } else { "VOLUME" };
-    format!("{} {stack} {argument} HOST", mesarch_types::data::ASSIGN_COMMAND)
+    format!("mesarch stack volume assign {stack} {argument} HOST")
 }
 
 fn describe_loss(loss: Loss, id: &str, assign: &str) -> String {

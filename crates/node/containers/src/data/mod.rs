@@ -89,6 +89,22 @@ const HASH_BYTES: usize = 16;
 /// The locks of [`blocking_at`].
 static PATH_LOCKS: Mutex<BTreeMap<PathBuf, Weak<Mutex<()>>>> = Mutex::const_new(BTreeMap::new());
 
+/// The reason why a task must not start on the data that this agent knows.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct DataRefusal(String);
+
+/// Creates an error for which [`is_refusal`] holds.
+pub(crate) fn refuse(reason: impl Into<String>) -> io::Error {
+    io::Error::other(DataRefusal(reason.into()))
+}
+
+/// Returns true if a start has failed because of data that this agent knows. The masters must then not simply
+/// try the next agent.
+pub fn is_refusal(error: &io::Error) -> bool {
+    matches!(error.get_ref(), Some(cause) if cause.is::<DataRefusal>())
+}
+
 /// The volumes that the labels of a task name.
 pub fn volumes_of(task: &TaskInfo) -> impl Iterator<Item = VolumeId> {
     let labels = task.labels.iter().flat_map(|all| &all.labels);

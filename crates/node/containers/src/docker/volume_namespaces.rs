@@ -13,6 +13,7 @@ use mesarch_types::{data::is_volume_name, user_namespace::UserNamespace};
 use tokio::fs;
 
 use super::volumes::DockerVolumes;
+use crate::data::refuse;
 
 /// Name of the file with the namespace. It ends with the volume, and no container reaches it.
 const RECORD: &str = "mesarch-user-namespace";
@@ -65,7 +66,7 @@ async fn check_record(path: &Path, volume: &str, namespace: UserNamespace) -> io
             "Docker's remapped users; deploy its users without host paths, devices, `external` and `privileged`"
         }
     };
-    Err(io::Error::other(format!("cannot write the volume {volume}, whose files belong to {conflict}")))
+    Err(refuse(format!("cannot write the volume {volume}, whose files belong to {conflict}")))
 }
 
 fn written_volumes(request: &ContainerCreateBody) -> Vec<&str> {

@@ -18,8 +18,8 @@ use mesarch_containers::{
     task_directory,
 };
 use mesarch_proto::mesos::v1::{
-    CommandInfo, ContainerId, ContainerInfo, DurationInfo, FrameworkInfo, KillPolicy, Resource, TaskId,
-    TaskInfo,
+    CommandInfo, ContainerId, ContainerInfo, DurationInfo, FrameworkInfo, KillPolicy, Label, Labels,
+    Resource, TaskId, TaskInfo,
     TaskState::{self, *},
     TaskStatus,
     command_info::Uri,
@@ -28,6 +28,7 @@ use mesarch_proto::mesos::v1::{
     task_status::Reason,
     value::Scalar,
 };
+use mesarch_types::data::{EXTERNAL_LABEL, REFUSED_LABEL};
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
     net::UnixListener,
@@ -196,6 +197,18 @@ async fn a_program_that_does_not_exist_never_runs() {
     let last = script.command_states(&[TaskStarting, TaskFailed]).await;
     let message = "The command cannot be started: /no/such: No such file or directory (os error 2)";
     assert_eq!((last.message.as_deref(), last.reason()), (Some(message), Reason::ContainerLaunchFailed));
+    assert_eq!(last.labels, None);
+    script.ends().await;
+}
+
+#[tokio::test]
+async fn a_start_without_its_data_is_labeled_as_refused() {
+    let labels = vec![Label { key: EXTERNAL_LABEL.into(), value: Some("missing".into()) }];
+    let info = TaskInfo { labels: Some(Labels { labels }), ..task("t", "true") };
+    let mut script = Script::command(info).await;
+
+    let last = script.command_states(&[TaskStarting, TaskFailed]).await;
+    assert_eq!(last.labels.unwrap().labels[0].key, REFUSED_LABEL);
     script.ends().await;
 }
 

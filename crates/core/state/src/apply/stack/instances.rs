@@ -8,7 +8,7 @@ use mesarch_proto::{fields, mesos::v1::TaskInfo};
 use mesarch_types::{
     AgentId, CHECK_OF_IMAGE, CHECK_OF_PORTS, CHOSEN_CHECK_LABEL, CommandStamp, FrameworkId,
     IMAGE_DIGEST_LABEL, Millis, PULL_FAILURE_LABEL, Reason, TaskState,
-    data::{ANONYMOUS_VOLUMES_LABEL, ASSIGN_COMMAND},
+    data::{ANONYMOUS_VOLUMES_LABEL, REFUSED_LABEL},
     user_namespace::USER_NAMESPACE_LABEL,
 };
 use prost::Message;
@@ -303,7 +303,7 @@ impl Stack {
         let (name, instance) = self.instance(id).map(|(name, instance)| (name, instance.clone()))?;
         let spec = self.current_spec(name).cloned();
         let failure = self.describe_failure(name, &instance, task);
-        if is_failed_start(&instance, task) && failure.contains(ASSIGN_COMMAND) {
+        if is_refused(task) {
             self.record_refusal(name, &instance);
         }
         if instance.is_reachable && interruptions::is_interruption(&instance, task) {
@@ -416,6 +416,10 @@ fn imposed_limit(template: &Template, task: &Task) -> Option<String> {
 fn is_failed_start(instance: &Instance, task: &Task) -> bool {
     let was_stranded = !instance.has_run && matches!(instance.retirement, Some((StopReason::Stranded, _)));
     was_stranded || task.forwarded().is_some_and(|last| last.reason == Some(Reason::ContainerLaunchFailed))
+}
+
+fn is_refused(task: &Task) -> bool {
+    task.forwarded().is_some_and(|last| fields::TaskStatus(&last.status).label(REFUSED_LABEL).is_some())
 }
 
 /// Puts an agent at the end of the agents that a slot has tried.
