@@ -10,11 +10,16 @@ use std::{
 
 use mesarch_mesos_api::{convert::driver_option, privileges::TIME_ZONE_FILES};
 use mesarch_proto::mesos::v1::{
-    Volume,
+    TaskInfo, Volume,
     volume::{Mode, source::DockerVolume},
 };
-use mesarch_types::data::{
-    EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, STACK_LABEL, USED_LABEL, VolumeId, VolumeKind, bound_directory,
+use mesarch_types::{
+    SLOT_VARIABLE,
+    data::{
+        EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, STACK_LABEL, USED_LABEL, VolumeId, VolumeKind,
+        bound_directory,
+    },
+    file_targets::MOUNT_LABEL_PREFIX,
 };
 
 use super::{
@@ -22,9 +27,10 @@ use super::{
     mark::{HeldPath, Loss, Mark, MarkedSource},
     named_volume, needs_docker, refuse,
     source::{AgentVolumes, Content, Source, Store},
+    volumes_of,
     watch::DataWatch,
 };
-use crate::{Container, Settings, users};
+use crate::{Container, Settings, container::has_variable, secret_files::path_label, users};
 
 /// Maximum number of anonymous volumes that a slot keeps. A task with more does not start.
 const ANONYMOUS_VOLUMES_MAX: usize = 64;
@@ -68,7 +74,7 @@ pub(crate) async fn prepare(
     let mounts = data_mounts(container, store, anonymous)?;
     let stack = labels(container, STACK_LABEL).first().copied().unwrap_or("STACK").to_owned();
     check_shared_roots(container).await?;
-    check_read_only_paths(container, &mounts).await?;
+    check_read_only_paths(container, store).await?;
     let mut watch = DataWatch::new(volumes.marks.clone());
     let mut contents = Vec::new();
     let mut gets_empty_volume = false;
@@ -170,20 +176,36 @@ fn mounted_host_path(volume: &Volume) -> Option<&String> {
     volume.host_path.as_ref().or_else(|| Some(&volume.source.as_ref()?.host_path.as_ref()?.path))
 }
 
-/// Fails if a host path that the task only reads is missing. Docker would create an empty directory there.
-async fn check_read_only_paths(container: &Container, mounts: &[DataMount]) -> io::Result<()> {
+/// The host path of a volume, if it must exist before the start: an instance only reads it. The tasks of
+/// frameworks get an empty directory from Docker, as in Mesos.
+pub(crate) fn required_path<'a>(task: &TaskInfo, volume: &'a Volume) -> Option<&'a str> {
+    let path = mounted_host_path(volume)?.as_str();
+    if !has_variable(task, SLOT_VARIABLE) || volume.mode() != Mode::Ro {
+        return None;
+    }
+    // The runtimes deal with paths in the sandbox, and with missing time zone files.
+    if !path.starts_with('/') || TIME_ZONE_FILES.contains(&path) {
+        return None;
+    }
+
+    // The stack's own data is created at its first use, even if a reader starts before the writer.
+    let has_data = volumes_of(task)
+        .any(|id| matches!(id.kind(), VolumeKind::Path(data) if Path::new(data).starts_with(path)));
+    if has_data { None } else { Some(path) }
+}
+
+/// Fails if a [`required_path`] is missing.
+async fn check_read_only_paths(container: &Container, store: Store) -> io::Result<()> {
     for volume in task_volumes(container) {
-        let Some(path) = mounted_host_path(volume) else { continue };
-        // The runtimes deal with paths in the sandbox, and with missing time zone files.
-        if volume.mode() != Mode::Ro || !path.starts_with('/') || TIME_ZONE_FILES.contains(&path.as_str()) {
+        let Some(path) = required_path(&container.task, volume) else { continue };
+        // The engine may see other files than the agent, so it checks the path itself. Options need the form
+        // of a mount for which it does not.
+        let has_options = path_label(&container.task, MOUNT_LABEL_PREFIX, &volume.container_path).is_some();
+        if store == Store::Docker && !has_options {
             continue;
         }
 
-        // The stack's own data is created at its first use, even if a reader starts before the writer.
-        let has_data = mounts
-            .iter()
-            .any(|mount| matches!(&mount.source, Source::HostPath(data) if data.starts_with(path)));
-        if !has_data && blocking_at(Path::new(path), host_path::is_missing).await? {
+        if blocking_at(Path::new(path), host_path::is_missing).await? {
             return Err(io::Error::other(format!(
                 "the read-only host path {} does not exist on this agent; create it, correct the mount, or \
                  add a constraint for the agents that have it",

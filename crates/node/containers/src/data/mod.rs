@@ -75,7 +75,10 @@ use mesarch_types::data::{EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, VolumeId};
 use tokio::{sync::Mutex, task::spawn_blocking};
 
 pub use self::source::AgentVolumes;
-pub(crate) use self::{guard::prepare, source::Store};
+pub(crate) use self::{
+    guard::{prepare, required_path},
+    source::Store,
+};
 use crate::{Container, ContainerKind};
 
 /// File in the work directory that exists if a Docker Engine has ever answered the agent. The remedy in

@@ -17,6 +17,7 @@ use super::{CONTAINER_NAME, ContainerOptions, parameters};
 use crate::{
     cgroup::{Cgroup, Limits},
     container::has_variable,
+    data::required_path,
     environment::NVIDIA_DEVICES,
     gpu_count,
     secret_files::path_label,
@@ -125,7 +126,10 @@ fn mounts_and_binds(
 
         let is_read_only = volume.mode() == volume::Mode::Ro;
         let bind_options = mount_options(task, volume)?;
-        if !source.contains(':') && !target.contains(':') {
+        if bind_options.is_empty() && required_path(task, volume).is_some() {
+            // In this form, Docker refuses a missing path.
+            mounts.push(Mount { read_only: Some(true), ..mount(source, target) });
+        } else if !source.contains(':') && !target.contains(':') {
             let mode = if is_read_only { "ro" } else { "rw" };
             binds.push(format!("{source}:{target}:{mode}{bind_options}"));
         } else if bind_options.is_empty() {
@@ -466,6 +470,21 @@ mod tests {
         let binds = request.host_config.unwrap().binds.unwrap();
         assert_eq!(binds, ["/etc/localtime:/etc/localtime:ro", "/missing:/missing:ro"]);
         assert!(missing_time_zone_files(&TaskInfo::default(), |_| false).is_empty());
+    }
+
+    #[test]
+    fn docker_does_not_create_a_path_that_an_instance_only_reads() {
+        let volume = serde_json::json!({"mode": "RO", "host_path": "/site", "container_path": "/www"});
+        let task = serde_json::json!({
+            "name": "t", "task_id": {"value": "t"}, "agent_id": {"value": "S"},
+            "command": {"value": "a", "environment": {"variables": [{"name": SLOT_VARIABLE, "value": "1"}]}},
+            "container": {"type": "DOCKER", "docker": {"image": "img"}, "volumes": [volume]},
+        });
+        let task: TaskInfo = serde_json::from_value(task).unwrap();
+
+        let host = create(&task, &ContainerOptions::default()).unwrap().host_config.unwrap();
+        let expected = Mount { read_only: Some(true), ..mount("/site".into(), "/www".into()) };
+        assert_eq!(host.mounts.unwrap().pop(), Some(expected));
     }
 
     #[test]

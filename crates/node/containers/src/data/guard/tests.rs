@@ -160,15 +160,18 @@ async fn a_read_only_host_path_must_exist_unless_the_stack_writes_it() {
     let start = async |key: &str, store: Store| {
         let mut container = machine.container(&[(key, &id)]);
         container.task.container.as_mut().unwrap().volumes[0].set_mode(super::Mode::Ro);
+        let command = json!({"environment": {"variables": [{"name": super::SLOT_VARIABLE, "value": "1"}]}});
+        container.task.command = Some(serde_json::from_value(command).unwrap());
         prepare(&Arc::new(container), store, &[], &[]).await.map(drop).map_err(|error| error.to_string())
     };
-    for store in [Store::Docker, Store::WorkDir] {
-        assert!(start("no data", store).await.unwrap_err().contains("/site does not exist"));
+    assert_eq!(start("no data", Store::Docker).await, Ok(()), "the engine decides");
+    for (key, store) in [(super::MOUNT_LABEL_PREFIX, Store::Docker), ("no data", Store::WorkDir)] {
+        assert!(start(key, store).await.unwrap_err().contains("/site does not exist"));
         assert!(!path.exists());
     }
 
     assert_eq!(start(LOCAL_LABEL, Store::WorkDir).await, Ok(()));
-    assert_eq!(start("no data", Store::Docker).await, Ok(()));
+    assert_eq!(start("no data", Store::WorkDir).await, Ok(()));
 }
 
 #[tokio::test]
