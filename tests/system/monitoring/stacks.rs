@@ -116,6 +116,10 @@ async fn an_alert_names_the_stack_whose_data_has_a_further_copy() -> Result<()> 
 
     run(master, &assign).await?;
     ensure!(run(master, &list).await?.out.contains("old copy"));
+
+    let removal =
+        run(master, &["stack", "volume", "rm", "shop", "shop_data", "--agent", chosen, "--yes"]).await?;
+    ensure!(removal.err.contains("would become the data"), "{removal:?}");
     Ok(())
 }
 

@@ -104,7 +104,7 @@ pub use replacement::restart_time;
 pub use routes::{Affected, RouteFeed, RouteIndex, StackRoutes, overfull_networks};
 pub use schedule::next_run;
 pub use simulation::Simulation;
-pub use survey::{Finding, Survey, find_conflicts, locate, unlocated_volumes};
+pub use survey::{Finding, Survey, find_conflicts, locate, remaining_copy, unlocated_volumes};
 pub use tags::{TagCheck, TagQuery, check_tags};
 pub use task::pull_task;
 pub use template::{

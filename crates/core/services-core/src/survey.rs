@@ -172,6 +172,17 @@ pub fn find_conflicts(state: &State, stack: &Stack, used: &Survey) -> Option<Ste
     if volumes.is_empty() { None } else { Some(StepStack { volumes, ..empty_step(stack) }) }
 }
 
+/// Returns an agent whose old or conflicting copy would become the data if the recorded copy were deleted.
+pub fn remaining_copy<'a>(state: &'a State, id: &VolumeId, survey: &Survey) -> Option<&'a AgentId> {
+    let volume = state.volume(id)?;
+    let own = volume.location.agent()?;
+    let copies = distinct_copies(state, survey.findings.get(id)?, Some(own), |finding| finding.has_data);
+    let unanswered = survey.unanswered(id);
+
+    let mut others = volume.old_copies.union(&volume.conflicts);
+    others.find(|&agent| copies.contains(agent) || unanswered.contains(agent))
+}
+
 /// Returns true if a service has a copy of its own on each agent.
 fn has_global_user(state: &State, id: &VolumeId) -> bool {
     state.stacks().any(|stack| {

@@ -1,7 +1,7 @@
 //! Agents that cannot look for data, that refuse it, or that have a further copy.
 
 use mesarch_proto::mesos::v1::{Label, Labels, TaskStatus};
-use mesarch_services_core::{Finding, find_conflicts};
+use mesarch_services_core::{Finding, find_conflicts, remaining_copy};
 use mesarch_state::{
     Command,
     command::{MarkAgentGone, RecordUpdates, StackChange, StatusUpdate},
@@ -133,6 +133,16 @@ fn rule_12_only_an_assignment_makes_a_copy_old() {
     assert_eq!(conflicts(&mut silent), [2]);
 
     assert!(conflicts(cluster.assign("data", 1)).is_empty());
+}
+
+#[test]
+fn rule_12_the_current_copy_is_deleted_after_the_old_ones() {
+    let [_, mut cluster] = moved_after_backup();
+    for (old, remains) in [(files(), true), (failed(), true), (Finding::default(), false)] {
+        cluster.finds("data", 0, old);
+        let other = remaining_copy(cluster.state(), &"data".into(), &cluster.simulation.survey);
+        assert_eq!(other.is_some(), remains);
+    }
 }
 
 #[test]

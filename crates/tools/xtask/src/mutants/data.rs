@@ -99,7 +99,7 @@ pub(super) const TARGETS: &[Target] = &[
             ("user_namespaces.rs", "choose refusals anonymous_volumes"),
             ("placement/mod.rs", "check_other_writers"),
             ("replacement.rs", "stops_first must_return awaited_until"),
-            ("survey.rs", "locate find_conflicts judge distinct_copies"),
+            ("survey.rs", "locate find_conflicts remaining_copy judge distinct_copies"),
             ("task.rs", "data_labels"),
             ("transition.rs", "awaited remove"),
             (

@@ -9,7 +9,7 @@ use mesarch_proto::{
     link::{VolumeInfo, volume_request::Action},
     stack::{ListVolumesRequest, RemoveVolumeReply, RemoveVolumeRequest},
 };
-use mesarch_services_core::{end_conflict, future_users, running_users};
+use mesarch_services_core::{end_conflict, future_users, remaining_copy, running_users};
 use mesarch_state::{
     Command, Outcome, State,
     command::{AuditSubject, ForgetVolume},
@@ -165,6 +165,9 @@ impl Operator<'_> {
 
         self.report_refusal(check_may_delete(permissions, &id, &role)).await?;
         check_unused(state, &id, &agent, &owner)?;
+        if is_recorded {
+            self.check_is_last_copy(state, &id).await?;
+        }
         check_not_revoked(&self.context.caller)?;
 
         if info.is_some() {
@@ -173,6 +176,19 @@ impl Operator<'_> {
         let forget = Command::ForgetVolume(ForgetVolume { volume: id, agent: agent.clone() });
         self.record(AuditSubject::Command(Box::new(forget))).await?;
         Ok(RemoveVolumeReply { is_deleted: info.is_some() })
+    }
+
+    /// Fails if the next survey would take another copy for the data, once the recorded one is deleted.
+    async fn check_is_last_copy(&self, state: &State, id: &VolumeId) -> Result<(), ApiError> {
+        let volumes = BTreeSet::from([id.clone()]);
+        let survey = self.volume_client().survey(&volumes).await;
+        let Some(other) = remaining_copy(state, id, &survey) else { return Ok(()) };
+
+        Err(ApiError::Conflict(format!(
+            "the copy of {id} on {} would become the data; delete that copy first, or choose it with \
+             `mesarch stack volume assign`",
+            state.host_of(other)
+        )))
     }
 
     async fn delete_copy(&self, id: &VolumeId, agent: &AgentId, host: &str) -> Result<(), ApiError> {

@@ -261,6 +261,8 @@ fn select_for_removal(
                  name the one to delete with --agent"
             );
         }
+        // The masters delete the current copy only after the old ones.
+        copies.sort_by_key(|copy| copy.state() != State::OldCopy);
         return Ok(copies);
     };
 
