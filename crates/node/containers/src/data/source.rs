@@ -123,6 +123,14 @@ fn has_files(directory: &Path) -> io::Result<bool> {
     Ok(true)
 }
 
+/// Returns true if the data directory of a Docker Engine has a volume. With `userns-remap`, the engine keeps
+/// everything in a subdirectory. Blocking.
+fn has_volume(root: &Path, name: &str) -> bool {
+    let Ok(entries) = fs::read_dir(root) else { return false };
+    let mut roots = entries.filter_map(Result::ok).map(|entry| entry.path()).chain([root.to_owned()]);
+    roots.any(|root| root.join("volumes").join(name).exists())
+}
+
 /// Access to the volumes of this agent, for one start or one request.
 pub struct AgentVolumes {
     pub(super) settings: Arc<Settings>,
@@ -166,8 +174,8 @@ impl AgentVolumes {
             return Ok(());
         }
 
-        let directory = Path::new("/var/lib/docker/volumes").join(name);
-        if blocking_at(&directory, |directory| Ok(directory.exists())).await? {
+        let name = name.to_owned();
+        if blocking_at(Path::new("/var/lib/docker"), move |root| Ok(has_volume(root, &name))).await? {
             return Err(self.unreachable_engine());
         }
         Ok(())
@@ -221,6 +229,17 @@ impl AgentVolumes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_volumes_of_a_stopped_engine_are_found_with_and_without_remapped_users() {
+        let root = tempfile::tempdir().unwrap();
+        for path in ["volumes/plain", "100000.100000/volumes/remapped"] {
+            fs::create_dir_all(root.path().join(path)).unwrap();
+        }
+
+        let found = ["plain", "remapped", "new"].map(|name| has_volume(root.path(), name));
+        assert_eq!(found, [true, true, false]);
+    }
 
     #[test]
     fn lock_files_and_recovered_fragments_are_no_data() {
