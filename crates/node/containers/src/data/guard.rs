@@ -95,7 +95,7 @@ pub(crate) async fn prepare(
             if unbound_slot.as_ref() != Some(&mount.id) {
                 return Err(refuse(reason));
             }
-            volumes.accept(&mount.id).await?;
+            volumes.accept_content(&mount.id).await?;
         }
         gets_empty_volume |= !content.has_files && mark.find(&mount.source).is_none();
         contents.push(content);
@@ -114,7 +114,7 @@ pub(crate) async fn prepare(
             content = volumes.content(&mount.source).await?;
         }
         if mount.scope != Scope::Shared {
-            record(&volumes, mount, &content, stack.clone(), role(container)).await?;
+            record(&volumes, container, mount, &content, stack.clone()).await?;
             watch.add(mount.id.clone(), mount.source.clone(), content);
         }
     }
@@ -493,16 +493,19 @@ async fn create_named(
 
 async fn record(
     volumes: &AgentVolumes,
+    container: &Container,
     mount: &DataMount,
     content: &Content,
     stack: String,
-    role: String,
 ) -> io::Result<()> {
+    let role = role(container);
+    let is_bound = anonymous::unbound_slot(container).as_ref() != Some(&mount.id);
     let source = mount.source.clone();
     let content = content.clone();
     let change = move |mark: &mut Mark| {
         mark.stack = stack;
         mark.role = role;
+        mark.was_bound |= is_bound;
         let is_new = mark.find(&source).is_none();
         let marked = mark.entry(source);
         marked.began_empty |= is_new && !content.has_files;

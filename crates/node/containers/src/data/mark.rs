@@ -41,6 +41,8 @@ pub(super) struct Mark {
     pub(super) held: Vec<HeldPath>,
     /// For a slot, all VOLUMEs and anonymous volumes at its last start. They outlast an acceptance.
     pub(super) volume_paths: BTreeSet<String>,
+    /// False while only a slot that may leave the volume behind has used it.
+    pub(super) was_bound: bool,
 }
 
 /// A container path at which a source has held a VOLUME.
@@ -192,7 +194,14 @@ impl Mark {
             sources: Vec::new(),
             held: Vec::new(),
             volume_paths: BTreeSet::new(),
+            was_bound: false,
         }
+    }
+
+    /// Returns true if this copy cannot compete with one on another agent: no instance has depended on it, or
+    /// none has left files in it.
+    pub(super) fn is_leftover(&self) -> bool {
+        !self.was_bound || !self.sources.iter().any(MarkedSource::may_have_files)
     }
 
     pub(super) fn find(&self, source: &Source) -> Option<&MarkedSource> {

@@ -59,12 +59,12 @@ impl AgentVolumes {
         Ok(stream::iter(looks).buffered(PARALLEL_MAX).collect().await)
     }
 
-    /// Names all volumes that instances have used here, without a look at them.
+    /// Names the volumes whose copy on this agent may be the data, without a look at them.
     ///
     /// # Errors
     /// Returns an error if the marks cannot be read.
     pub async fn list_ids(&self) -> io::Result<Vec<VolumeInfo>> {
-        let used = self.marks.all().await?.into_iter().filter(|mark| !mark.sources.is_empty());
+        let used = self.marks.all().await?.into_iter().filter(|mark| !mark.is_leftover());
         Ok(used.map(|mark| VolumeInfo { id: mark.id.to_string(), ..VolumeInfo::default() }).collect())
     }
 
@@ -91,6 +91,12 @@ impl AgentVolumes {
     /// # Errors
     /// Returns an error if a file system or Docker fails.
     pub async fn accept(&self, id: &VolumeId) -> io::Result<()> {
+        self.accept_content(id).await?;
+        self.marks.update(id, |mark| mark.was_bound |= !mark.sources.is_empty()).await
+    }
+
+    /// Lets the next start pass with the present content of a volume.
+    pub(super) async fn accept_content(&self, id: &VolumeId) -> io::Result<()> {
         let sources = self.possible_sources(&self.marks.get(id).await?).await?;
         let contents = self.contents(&sources).await?;
         let change = move |mark: &mut Mark| {
@@ -266,6 +272,7 @@ fn describe(mark: &Mark, contents: &[Content]) -> VolumeInfo {
         has_files: contents.iter().any(|content| content.has_files),
         had_files: mark.sources.iter().zip(contents).any(|(marked, content)| marked.expects_files(content)),
         is_shared: contents.iter().any(|content| content.is_shared),
+        is_leftover: mark.is_leftover(),
         identity: identity.unwrap_or_default(),
         ..VolumeInfo::default()
     }

@@ -435,6 +435,7 @@ fn a_volume_must_have_its_declared_options_unless_it_is_external() {
         sources: Vec::new(),
         held: Vec::new(),
         volume_paths: BTreeSet::new(),
+        was_bound: false,
     };
     let reason = refusal(&Settings::default(), "shop", &mount(Scope::Local), &unused, &tmpfs).unwrap();
     assert!(reason.contains("other `driver_opts`"), "{reason}");

@@ -109,9 +109,13 @@ pub(super) fn merge(
         let own_users: Vec<_> = all_users.iter().filter(|user| user.is_global || !is_elsewhere).collect();
         let is_shared = matches!(location, Some(Location::Shared(_)))
             || all_users.iter().any(VolumeUser::declares_shared);
+        let is_old =
+            state.volume(id).zip(agent).is_some_and(|(volume, agent)| volume.old_copies.contains(agent));
         let copy_state = match (agent, info) {
-            (Some(agent), Some(_)) if is_conflict(state, id, agent, all_users) => CopyState::Conflict,
-            (_, Some(info)) if is_elsewhere && own_users.is_empty() && !info.is_in_use => CopyState::OldCopy,
+            (Some(agent), Some(info)) if is_conflict(state, id, agent, info, all_users) => {
+                CopyState::Conflict
+            }
+            (_, Some(info)) if is_old && own_users.is_empty() && !info.is_in_use => CopyState::OldCopy,
             (_, Some(info)) => reported_state(info),
             (None, None) if is_shared => CopyState::Shared,
             (None, None) => CopyState::NotCreated,
@@ -136,13 +140,19 @@ pub(super) fn merge(
 }
 
 /// Returns true if the copy on an agent is one of several, and no assignment has decided about it.
-fn is_conflict(state: &State, id: &VolumeId, agent: &AgentId, users: &[VolumeUser<'_>]) -> bool {
+fn is_conflict(
+    state: &State,
+    id: &VolumeId,
+    agent: &AgentId,
+    info: &VolumeInfo,
+    users: &[VolumeUser<'_>],
+) -> bool {
     if users.iter().any(|user| user.is_global) {
         return false;
     }
 
     match state.volume(id) {
-        Some(volume) => volume.conflicts_with(agent),
+        Some(volume) => volume.conflicts_with(agent) && !info.is_leftover,
         None => {
             users.iter().filter_map(|user| user.stack.unlocated.get(id)).any(|copies| copies.contains(agent))
         }

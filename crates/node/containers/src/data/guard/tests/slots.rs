@@ -49,6 +49,21 @@ async fn an_unbound_slot_starts_without_its_data() {
 }
 
 #[tokio::test]
+async fn only_a_bound_copy_with_files_can_conflict_with_another_one() {
+    for (keys, has_files, count) in [(BOUND, true, 1), (BOUND, false, 0), (UNBOUND, true, 0)] {
+        let machine = Machine::new();
+        start(&machine, keys, &["/data"]).await.unwrap();
+        if has_files {
+            fs::write(folder(&machine).join("rows"), "1").unwrap();
+        }
+        start(&machine, keys, &["/data"]).await.unwrap();
+
+        assert_eq!(machine.volumes.list_ids().await.unwrap().len(), count, "{keys:?}");
+        assert_eq!(machine.volumes.list().await.unwrap()[0].is_leftover, count == 0, "{keys:?}");
+    }
+}
+
+#[tokio::test]
 async fn an_image_without_a_volume_gets_the_data_until_it_is_deleted() {
     let machine = Machine::new();
     machine.write(&slot(), &folder(&machine)).await;

@@ -507,6 +507,10 @@ fn the_list_of_volumes_trusts_an_agent_only_without_a_record() {
     let of_shop = [CopyState::Conflict, CopyState::NoAnswer].map(|state| (state, "shop.data".to_owned()));
     assert_eq!(list(&alice), BTreeMap::from(of_shop));
     assert_eq!(list(&bob), BTreeMap::from([(CopyState::Unused, "b_logs".to_owned())]));
+
+    let leftover = BTreeMap::from([(VolumeId::from("shop.data"), VolumeInfo { is_leftover: true, ..info })]);
+    let copies = merge(&cluster.0.state, &alice, "", &BTreeMap::from([(AgentId::from("other"), leftover)]));
+    assert_eq!(copies.iter().find(|copy| copy.agent_id == "other").unwrap().state(), CopyState::Unused);
 }
 
 #[test]
