@@ -83,7 +83,7 @@ async fn alerts_name_the_stacks_that_fail_miss_a_run_or_were_restored() -> Resul
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "system: needs Prometheus"]
 async fn an_alert_names_the_stack_whose_data_has_a_further_copy() -> Result<()> {
-    let cluster = Cluster::start(1, 2, Settings::default()).await?;
+    let mut cluster = Cluster::start(1, 2, Settings::default()).await?;
     let prometheus = Prometheus::watching(&cluster).await?;
     let master = &cluster.addresses()[0];
     let agents = run(master, &["get", "agents", "-o", "name"]).await?.out;
@@ -105,11 +105,13 @@ async fn an_alert_names_the_stack_whose_data_has_a_further_copy() -> Result<()> 
     let assigned = run(master, &assign).await?;
     ensure!(assigned.status == 0, "{assigned:?}");
 
-    // With the marks of the chosen agent, the other one seems to have used its copy too.
+    // With the marks of the chosen agent, the other one returns as if it had used its copy too.
     let cause = async {
-        let mut marks = [0, 1].map(|index| cluster.work_dir(index).join("data/marks"));
-        marks.sort_by_key(|path| path.exists());
-        anyhow::Ok(symlink(&marks[1], &marks[0])?)
+        let marks = [0, 1].map(|index| cluster.work_dir(index).join("data/marks"));
+        let other = usize::from(marks[0].exists());
+        cluster.agents[other].kill()?;
+        symlink(&marks[1 - other], &marks[other])?;
+        cluster.agents[other].start()
     };
     prometheus.expect(&[r#"MesarchDataConflict,stack="shop""#], cause).await?;
     ensure!(run(master, &list).await?.out.contains("conflict"));

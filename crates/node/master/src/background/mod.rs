@@ -64,13 +64,18 @@ async fn follow_leadership(server: &ServerContext) -> Infallible {
 
 async fn run_jobs(server: &ServerContext, leader: &Arc<LeaderHandle>) -> Infallible {
     let logged_levels = Default::default();
+    let reported_copies = Default::default();
     let jobs = tokio::join!(
         stacks::run(server, leader.clone()),
         routes::run(server, leader),
         drive("feature_level", Duration::ZERO, || feature_level::raise(server, leader, &logged_levels)),
         drive("master_keys", Duration::ZERO, || master_keys::bind(server, leader)),
         drive("sign_ins", Duration::ZERO, || sign_ins::prune(server, leader)),
-        drive("volume_conflicts", volume_conflicts::PAUSE_MIN, || volume_conflicts::record(server, leader)),
+        drive("volume_conflicts", volume_conflicts::PAUSE_MIN, || volume_conflicts::record(
+            server,
+            leader,
+            &reported_copies
+        )),
         drive("cluster_metrics", cluster_metrics::PAUSE_MIN, || cluster_metrics::refresh(server, leader)),
     );
     jobs.0

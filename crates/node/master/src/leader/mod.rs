@@ -15,6 +15,7 @@ mod leadership_loop;
 pub(crate) mod operator_streams;
 pub(crate) mod queue_memory;
 mod refused_clients;
+pub(crate) mod reported_copies;
 pub(crate) mod requirements;
 pub(crate) mod reserve_shares;
 pub(crate) mod router;

@@ -16,7 +16,7 @@ use mesarch_proto::link::{
     RunTask, VolumeInfo, VolumeReply, VolumeRequest, to_agent::Kind, volume_request::Action,
 };
 use mesarch_services_core::{Finding, Survey, find_conflicts};
-use mesarch_state::{Command, command::Link, model::Attachment};
+use mesarch_state::{Command, State, command::Link, model::Attachment};
 use mesarch_types::{AgentId, data::VolumeId};
 use parking_lot::Mutex;
 use tokio::{
@@ -24,7 +24,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{LeaderHandle, agent_link_codec::fenced, agent_links::Links};
+use super::{LeaderHandle, agent_link_codec::fenced, agent_links::Links, reported_copies::ReportedCopies};
 
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
 const LIST_TIMEOUT: Duration = Duration::from_secs(8);
@@ -127,18 +127,27 @@ impl<'a> VolumeClient<'a> {
         survey
     }
 
-    /// Asks all agents which of the recorded volumes instances have used there.
-    pub(crate) async fn used_copies(self) -> Survey {
+    /// Asks the agents which of the recorded volumes instances have used there. Skips the agents whose report
+    /// in `cache` rules out a conflict.
+    pub(crate) async fn used_copies(self, cache: &Mutex<ReportedCopies>) -> Survey {
+        let published = self.leader.handles.newest();
+        let state = &published.state;
+        cache.lock().expire(state);
+        let mut agents = known_agents(state);
+        agents.retain(|agent| !cache.lock().contains(agent));
+
         let mut used = Survey::default();
         let no_volumes = BTreeSet::new();
-        let mut replies = self.ask_all(Action::ListIds, &no_volumes);
+        let mut replies = self.ask_each(agents, Action::ListIds, &no_volumes);
         while let Some((agent, reply)) = replies.next().await {
             let Ok(infos) = reply else {
                 used.silent.insert(agent);
                 continue;
             };
-            let published = self.leader.handles.newest();
-            for id in infos.into_keys().filter(|id| published.state.volume(id).is_some()) {
+            if let Some(present) = state.agent(&agent) {
+                cache.lock().insert(agent.clone(), present.link, infos.keys().cloned().collect());
+            }
+            for id in infos.into_keys().filter(|id| state.volume(id).is_some()) {
                 used.findings.entry(id).or_default().insert(agent.clone(), Finding::default());
             }
         }
@@ -167,11 +176,16 @@ impl<'a> VolumeClient<'a> {
         action: Action,
         volumes: &'a BTreeSet<VolumeId>,
     ) -> BoxStream<'a, (AgentId, Result<VolumeInfos, VolumeRequestError>)> {
-        let published = self.leader.handles.newest();
-        let present = published.state.agents().map(|agent| agent.id.clone());
-        let unreachable = published.state.unreachable_agents().map(|away| away.agent.id.clone());
-        let agents: Vec<AgentId> = present.chain(unreachable).collect();
+        let agents = known_agents(&self.leader.handles.newest().state);
+        self.ask_each(agents, action, volumes)
+    }
 
+    fn ask_each(
+        self,
+        agents: Vec<AgentId>,
+        action: Action,
+        volumes: &'a BTreeSet<VolumeId>,
+    ) -> BoxStream<'a, (AgentId, Result<VolumeInfos, VolumeRequestError>)> {
         let ask = move |agent: AgentId| async move {
             let reply = self.ask(&agent, action, volumes).await;
             (agent, reply)
@@ -273,6 +287,12 @@ impl<'a> VolumeClient<'a> {
             }
         }
     }
+}
+
+fn known_agents(state: &State) -> Vec<AgentId> {
+    let present = state.agents().map(|agent| agent.id.clone());
+    let unreachable = state.unreachable_agents().map(|away| away.agent.id.clone());
+    present.chain(unreachable).collect()
 }
 
 /// Applies the limits to a reply, and drops the volumes that are not among the `requested` ones.

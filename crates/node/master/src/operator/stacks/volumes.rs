@@ -85,7 +85,7 @@ impl Operator<'_> {
         check_has_files(id, host, info.as_ref(), accepts_empty)?;
 
         // The assignment settles only recorded conflicts, and the caller may have seen newer ones in a list.
-        let used = self.volume_client().used_copies().await;
+        let used = self.volume_client().used_copies(&Default::default()).await;
         self.volume_client().record_conflicts(name, &used).await;
 
         check_not_revoked(&self.context.caller)?;

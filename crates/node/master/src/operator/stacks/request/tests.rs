@@ -478,6 +478,21 @@ fn a_volume_that_another_stack_will_mount_is_not_deleted() {
 }
 
 #[test]
+fn an_agent_is_asked_for_its_copies_once_for_each_link() {
+    let cluster = Cluster::new();
+    let agent = cluster.0.state.agents().next().unwrap();
+    let mut other_link = agent.link;
+    other_link.serial += 1;
+
+    for (link, is_cached) in [(agent.link, true), (other_link, false)] {
+        let mut cache = crate::leader::reported_copies::ReportedCopies::default();
+        cache.insert(agent.id.clone(), link, vec!["data".into()]);
+        cache.expire(&cluster.0.state);
+        assert_eq!(cache.contains(&agent.id), is_cached);
+    }
+}
+
+#[test]
 fn a_copy_without_files_is_assigned_only_with_consent() {
     let empty = VolumeInfo { exists: true, ..Default::default() };
     let filled = VolumeInfo { has_files: true, ..empty.clone() };
