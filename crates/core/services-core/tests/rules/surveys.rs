@@ -56,6 +56,19 @@ fn rule_12_a_service_without_mounts_waits_only_for_an_agent_that_remembers_its_d
 }
 
 #[test]
+fn rule_12_a_dead_agent_does_not_delay_a_stack_whose_data_has_a_record() {
+    let mut cluster = Cluster::new(2);
+    cluster.finds("data", 0, files()).deploy(&[with_volume(db("v1"))]).run(60);
+    cluster.change(StackChange::Remove).run(60);
+
+    let dead = cluster.agents[1].clone();
+    cluster.lose(&dead);
+    cluster.simulation.survey.silent = [dead].into();
+    let web = in_docker(service("web", "v1", 1), json!([]));
+    assert_eq!(cluster.deploy(&[with_volume(db("v1")), web]).run(60).len(), 2);
+}
+
+#[test]
 fn rule_19_the_copy_in_the_backup_does_not_win_against_an_agent_that_could_not_look() {
     let [mut backup, present] = moved_after_backup();
     backup.finds("data", 1, failed());

@@ -157,10 +157,9 @@ async fn an_instance_may_consume_the_files_of_one_that_has_ended() {
 #[tokio::test]
 async fn only_a_copy_from_after_the_last_use_is_the_data() {
     let machine = Machine::new();
-    let has_attributes = setxattr(&machine.root, "user.test", b"1", XattrFlags::empty()).is_ok();
-    if !has_attributes || machine.root.metadata().unwrap().created().is_err() {
-        return;
-    }
+    setxattr(&machine.root, "user.test", b"1", XattrFlags::empty())
+        .expect("TMPDIR needs extended attributes");
+    machine.root.metadata().unwrap().created().expect("TMPDIR needs birth times");
 
     let (id, path) = machine.host_path("db");
     let mut tags = [[0_u8; 16]; 2];
