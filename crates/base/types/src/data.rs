@@ -36,6 +36,10 @@ pub const ANONYMOUS_VOLUMES_LABEL: &str = "mesarch.anonymous_volumes";
 /// Key of the label of TASK_FAILED with which an agent refuses a start because of data that it knows. Another
 /// agent might start the task without that data.
 pub const REFUSED_LABEL: &str = "mesarch.data.refused";
+/// Text by which the masters recognize that a start lacks a path, which another agent may have.
+pub const NOT_ON_AGENT: &str = "does not exist on this agent";
+/// Text by which the masters recognize that an agent has lost the folder of its data.
+pub const MOUNT_ADVICE: &str = "mount its disk";
 
 /// The host paths that belong to the machine, with everything below them.
 const SYSTEM_PATHS: [&str; 14] = [

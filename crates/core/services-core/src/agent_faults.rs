@@ -10,7 +10,7 @@ use mesarch_state::{
     command::ServiceAction,
     model::stack::{Slot, SlotId, WaitReason},
 };
-use mesarch_types::AgentId;
+use mesarch_types::{AgentId, data::MOUNT_ADVICE};
 
 use crate::{
     agents::{conditions, filter},
@@ -25,12 +25,19 @@ pub(crate) fn excuse_failures(view: &ServiceView<'_>) -> Vec<ServiceAction> {
         if slot.is_unproven()
             && slot.own_failures > 0
             && let Some(end) = &slot.last_end
-            && conditions::is_unfit(view, &end.agent, &view.spec.template)
+            && (conditions::is_unfit(view, &end.agent, &view.spec.template) || lacks_disk(view, slot))
         {
             actions.push(ServiceAction::ExcuseFailures(*id));
         }
     }
     actions
+}
+
+/// Returns true if the last start of a slot was refused for lost data that a rollback would need too.
+fn lacks_disk(view: &ServiceView<'_>, slot: &Slot) -> bool {
+    let Some((end, completed)) = slot.last_failure().zip(view.service.completed) else { return false };
+    let is_refusal = !end.has_run && end.message.contains(MOUNT_ADVICE);
+    is_refusal && view.spec_in(completed).template.volumes == view.spec.template.volumes
 }
 
 /// Records that the rollout has become blocked, or can continue.
@@ -62,8 +69,11 @@ fn waits_for_other_slots(slot: &Slot) -> bool {
 
 fn waits_for_agent(view: &ServiceView<'_>, id: SlotId) -> bool {
     let Some(target) = view.target(id) else { return false };
-    let Some((reason, _)) = target.slot.wait else { return waits_for_engine(view, id) };
+    if lacks_disk(view, target.slot) && view.members(id).all(|member| !member.instance.has_run) {
+        return true;
+    }
 
+    let Some((reason, _)) = target.slot.wait else { return waits_for_engine(view, id) };
     match reason {
         WaitReason::Unreachable
         | WaitReason::DrainOrder

@@ -90,9 +90,9 @@ pub(crate) fn stall_delay_end(target: Target<'_>) -> Option<Millis> {
 
 /// Returns the cluster time before which a slot gets no new instance.
 pub fn restart_time(policy: &RestartPolicy, slot: &Slot) -> Millis {
-    let Some(end) = &slot.last_end else { return Millis::ZERO };
-    if slot.failures == 0 {
-        return Millis::ZERO;
+    let Some(end) = slot.last_failure() else { return Millis::ZERO };
+    if end.seeks_path {
+        return end.at.saturating_add(policy.delay);
     }
 
     let base = if slot.failures == 1 { policy.delay } else { policy.delay.max(BACKOFF_BASE_MIN) };

@@ -239,7 +239,7 @@ pub(crate) fn obstacle(view: &ServiceView<'_>) -> Option<String> {
     let worst_wait = waits.max_by_key(|(reason, id)| (reason.severity(), *id));
     let is_unplaceable = worst_wait.is_some_and(|(reason, _)| reason.is_unplaceable());
 
-    let failures = slots.values().filter(|slot| slot.failures > 0).filter_map(|slot| slot.last_end.as_ref());
+    let failures = slots.values().filter_map(|slot| slot.last_failure());
     if !is_unplaceable && let Some(last_failure) = failures.max_by_key(|end| end.at) {
         return Some(last_failure.message.clone());
     }

@@ -44,7 +44,7 @@ pub(super) fn should_move(slot: &Slot) -> bool {
 }
 
 fn has_failed_to_start(slot: &Slot) -> bool {
-    slot.failures > 0 && slot.last_end.as_ref().is_some_and(|end| !end.has_run)
+    slot.last_failure().is_some_and(|end| !end.has_run)
 }
 
 /// Sorts agents, the best first. `is_avoided` and `has_offer` describe an agent.

@@ -9,10 +9,13 @@ use mesarch_state::{
     command::{ReactivateAgent, RecordUpdates, StatusUpdate},
     model::stack::Phase,
 };
-use mesarch_types::{AgentCondition, INTERRUPTED_LABEL, Reason, Source, TaskState, UpdateUuid};
+use mesarch_types::{
+    AgentCondition, INTERRUPTED_LABEL, Reason, Source, TaskState, UpdateUuid,
+    data::{ASSIGN_COMMAND, MOUNT_ADVICE, NOT_ON_AGENT},
+};
 use prost::Message;
 
-use crate::cluster::*;
+use crate::{cluster::*, surveys::fail_start};
 
 fn db(program: &str) -> [pb::Service; 1] {
     [with_volume(service("db", program, 1))]
@@ -104,6 +107,42 @@ fn rule_7_an_update_outlasts_a_fault_of_the_agent_with_its_data() {
         cluster.apply(Command::ReactivateAgent(ReactivateAgent { agent }));
         cluster.run(60);
         assert_eq!(cluster.phase("db"), Phase::Done, "{fault}");
+    }
+}
+
+#[test]
+fn rule_7_an_update_waits_for_a_disk_unless_only_the_new_revision_needs_it() {
+    let refusal = format!("{MOUNT_ADVICE}, or run {ASSIGN_COMMAND}");
+    for (earlier, refusals, expected) in
+        [(db("v1"), 25, Phase::Updating), ([service("db", "v1", 1)], 3, Phase::RolledBack)]
+    {
+        let mut cluster = Cluster::with(&earlier);
+        let update = Some(pb::Update { stop_first: Some(true), ..pb::Update::default() });
+        let [next] = db("mute");
+        cluster.deploy(&[pb::Service { update, backoff_max_ms: Some(1000), ..next }]).run(5);
+
+        for _ in 0..refusals {
+            fail_start(&mut cluster, &refusal);
+        }
+        assert_eq!(cluster.phase("db"), expected);
+    }
+}
+
+#[test]
+fn an_update_and_a_run_fail_for_a_missing_path_only_after_each_agent_was_tried() {
+    for (job, first, expected) in
+        [(None, "v1", Phase::RolledBack), (Some(pb::Job::default()), "exit", Phase::Failed)]
+    {
+        let reader = |program| [pb::Service { job: job.clone(), update: None, ..service("db", program, 1) }];
+        let mut cluster = Cluster::new(6);
+        cluster.deploy(&reader(first)).run(60);
+        cluster.deploy(&reader("mute")).run(5);
+
+        for _ in 0..7 {
+            assert_eq!(cluster.phase("db"), Phase::Updating);
+            fail_start(&mut cluster, NOT_ON_AGENT);
+        }
+        assert_eq!(cluster.phase("db"), expected);
     }
 }
 

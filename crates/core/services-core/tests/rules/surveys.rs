@@ -79,7 +79,7 @@ fn rule_19_the_copy_in_the_backup_does_not_win_against_an_agent_that_could_not_l
 }
 
 /// Fails the start of `db` with a status that has this label, and runs until the next attempt.
-fn fail_start(cluster: &mut Cluster, key: &str) {
+pub(crate) fn fail_start(cluster: &mut Cluster, key: &str) {
     let task = cluster.task("db");
     let labels = vec![Label { key: key.into(), value: Some("true".into()) }];
     let status = TaskStatus { labels: Some(Labels { labels }), ..TaskStatus::default() };

@@ -16,7 +16,8 @@ use mesarch_proto::mesos::v1::{
 use mesarch_types::{
     SLOT_VARIABLE,
     data::{
-        EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, STACK_LABEL, USED_LABEL, VolumeId, VolumeKind,
+        EXTERNAL_LABEL, LOCAL_LABEL, MOUNT_ADVICE, NOT_ON_AGENT, SHARED_LABEL, STACK_LABEL, USED_LABEL, VolumeId,
+    VolumeKind,
         bound_directory,
     },
     file_targets::MOUNT_LABEL_PREFIX,
@@ -207,7 +208,7 @@ async fn check_read_only_paths(container: &Container, store: Store) -> io::Resul
 
         if blocking_at(Path::new(path), host_path::is_missing).await? {
             return Err(io::Error::other(format!(
-                "the read-only host path {} does not exist on this agent; create it, correct the mount, or \
+                "the read-only host path {} {NOT_ON_AGENT}; create it, correct the mount, or \
                  add a constraint for the agents that have it",
                 shown(path)
             )));
@@ -389,7 +390,7 @@ fn refusal(
             )
         }),
         (Scope::Shared, Source::Named(..)) => (!content.exists && !needs_docker(&mount.declared))
-            .then(|| format!("the shared volume {id} does not exist on this agent; create it there")),
+            .then(|| format!("the shared volume {id} {NOT_ON_AGENT}; create it there")),
         (Scope::External, _) if !content.exists => Some(format!(
             "the external volume {id} does not exist on this agent; create it, or name another agent with `{assign}`"
         )),
@@ -420,11 +421,11 @@ fn assign_command(stack: &str, id: &VolumeId) -> String {
 fn describe_loss(loss: Loss, id: &str, assign: &str) -> String {
     match loss {
         Loss::Missing => format!(
-            "the data of {id} is missing or empty; mount its disk, or accept an empty one with \
+            "the data of {id} is missing or empty; {MOUNT_ADVICE}, or accept an empty one with \
              `{assign} --empty`, or name another agent there"
         ),
         Loss::Replaced => format!(
-            "{id} is not the folder that its last instance used; mount its disk, or if you have restored \
+            "{id} is not the folder that its last instance used; {MOUNT_ADVICE}, or if you have restored \
              these files, accept them with `{assign}` and this host"
         ),
         Loss::Emptied => format!(

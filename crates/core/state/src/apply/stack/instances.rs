@@ -8,7 +8,7 @@ use mesarch_proto::{fields, mesos::v1::TaskInfo};
 use mesarch_types::{
     AgentId, CHECK_OF_IMAGE, CHECK_OF_PORTS, CHOSEN_CHECK_LABEL, CommandStamp, FrameworkId,
     IMAGE_DIGEST_LABEL, Millis, PULL_FAILURE_LABEL, Reason, TaskState,
-    data::{ANONYMOUS_VOLUMES_LABEL, REFUSED_LABEL},
+    data::{ANONYMOUS_VOLUMES_LABEL, NOT_ON_AGENT, REFUSED_LABEL},
     user_namespace::USER_NAMESPACE_LABEL,
 };
 use prost::Message;
@@ -331,8 +331,10 @@ impl Stack {
         };
 
         let message = retirement.map_or(failure, |reason| reason.to_string());
-        let tried_agents =
-            if instance.has_run { Vec::new() } else { with_latest(slot.tried_agents(), &task.agent) };
+        let tried = slot.tried_agents();
+        let is_untried = tried.len() < TRIED_AGENTS_MAX && !tried.contains(&task.agent);
+        let seeks_path = is_untried && !instance.has_run && message.contains(NOT_ON_AGENT);
+        let tried_agents = if instance.has_run { Vec::new() } else { with_latest(tried, &task.agent) };
         slot.last_end = Some(InstanceEnd {
             task: id.clone(),
             agent: task.agent.clone(),
@@ -341,6 +343,7 @@ impl Stack {
             message: message.clone(),
             has_run: instance.has_run,
             tried_agents,
+            seeks_path,
         });
         service.count_result(&spec, &instance, task, &message)
     }
@@ -374,6 +377,7 @@ impl Service {
 
         slot.failures = slot.failures.saturating_add(1);
         let is_free = state == TaskState::Dropped
+            || slot.seeks_path()
             || (is_failed_start(instance, task) && !instance.has_run && slot.failures <= FREE_STARTS);
         if !is_free {
             slot.attempts = slot.attempts.saturating_add(1);

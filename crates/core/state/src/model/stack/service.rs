@@ -173,7 +173,26 @@ impl Slot {
 
     /// Returns true if the template in force has failed here so often that it counts as broken.
     pub fn keeps_failing(&self) -> bool {
-        self.own_failures >= Self::OWN_FAILURES_MAX
+        self.own_failures >= Self::OWN_FAILURES_MAX && !self.seeks_path()
+    }
+
+    /// The last of the instances that have failed in a row.
+    pub fn last_failure(&self) -> Option<&InstanceEnd> {
+        if self.failures > 0 { self.last_end.as_ref() } else { None }
+    }
+
+    /// The agents that could not start the program since it last ran, the latest last.
+    pub fn tried_agents(&self) -> &[AgentId] {
+        match self.last_failure() {
+            Some(end) => &end.tried_agents,
+            None => &[],
+        }
+    }
+
+    /// Returns true while the slot tries one agent after another for a path that it mounts. The search fails
+    /// no rollout and no run, and ends when an agent is tried again.
+    pub fn seeks_path(&self) -> bool {
+        self.last_failure().is_some_and(|end| end.seeks_path)
     }
 
     pub(crate) fn reset_failures(&mut self) {
@@ -233,16 +252,9 @@ pub struct InstanceEnd {
     /// The agents of the slot's consecutive failed starts up to this one, the latest last.
     #[n(6)]
     pub tried_agents: Vec<AgentId>,
-}
-
-impl Slot {
-    /// The agents that could not start the program since it last ran, the latest last.
-    pub fn tried_agents(&self) -> &[AgentId] {
-        match &self.last_end {
-            Some(end) if self.failures > 0 => &end.tried_agents,
-            _ => &[],
-        }
-    }
+    /// True if the agent lacks a path of the instance, and was tried for the first time.
+    #[n(7)]
+    pub seeks_path: bool,
 }
 
 /// The task in a slot.
