@@ -512,6 +512,21 @@ fn a_service_with_ports_or_a_check_is_restarted_after_a_successful_exit() {
 }
 
 #[test]
+fn the_fix_of_a_script_that_keeps_failing_may_exit_at_once() {
+    let seed = |program| [pb::Service { update: None, ..script(service("seed", program, 1)) }];
+    for (seconds_without_failure, expected) in [(0, Phase::Done), (700, Phase::RolledBack)] {
+        let mut cluster = Cluster::with(&seed("slow"));
+        for _ in 0..3 {
+            cluster.crash("seed").run(30);
+        }
+        cluster.run(seconds_without_failure);
+
+        cluster.deploy(&seed("exit")).run(60);
+        assert_eq!(cluster.phase("seed"), expected);
+    }
+}
+
+#[test]
 fn a_failing_script_does_not_repeat_its_completed_predecessor() {
     let seed = |program| [script(service("seed", program, 1))];
     let mut cluster = Cluster::with(&seed("exit"));

@@ -367,7 +367,7 @@ impl Service {
         let slot = self.slot_mut(instance.slot)?;
 
         // A successor that exits before it is stable must not end a service that works.
-        let is_successor = has_predecessor || slot.is_updating;
+        let is_successor = has_predecessor || (slot.is_updating && !slot.was_broken);
         let may_complete_service = spec.restart.only_on_failure && is_current && !is_successor;
         if is_exit && (is_job || may_complete_service) {
             slot.is_complete = true;
@@ -396,6 +396,17 @@ impl Service {
         let is_first_attempt = slot.is_some_and(|slot| slot.is_unproven() && slot.failures == 0);
         let mut started = self.instances.values().filter(|other| other.has_run);
         is_first_attempt && !started.any(|other| other.fingerprint == instance.fingerprint)
+    }
+
+    /// Records which slots keep failing, before a rollout resets their counts.
+    pub(super) fn mark_broken_slots(&mut self, at: CommandStamp) {
+        let instances = self.instances.clone();
+        for instance in instances.values() {
+            self.reset_backoff(at, instance);
+        }
+        for slot in self.slots_mut() {
+            slot.was_broken = slot.keeps_failing();
+        }
     }
 
     fn reset_backoff(&mut self, at: CommandStamp, instance: &Instance) {

@@ -461,6 +461,7 @@ impl Stack {
 
         let service = self.service_mut(name)?;
         service.revision = service.next.take();
+        service.mark_broken_slots(at);
         service.enter(at, Phase::Updating, None);
         service.rollout.first_run = continued_run.unwrap_or(service.rollout.first_run);
         if old.as_ref().is_none_or(|old| old.schedule() != new.schedule()) {

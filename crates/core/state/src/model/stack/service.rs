@@ -17,7 +17,8 @@ pub struct Service {
     /// The revision whose rollout waits to begin.
     #[n(1)]
     pub next: Option<u32>,
-    /// The last revision whose rollout has completed; `None` if a return to it would put data at risk.
+    /// The last revision whose rollout has completed; `None` if a return to it would put data at risk, or
+    /// repeat a script. The next rollout then counts as a first start.
     #[n(2)]
     pub completed: Option<u32>,
     /// Number of slots of the service or of each run, unless the service is global.
@@ -160,6 +161,9 @@ pub struct Slot {
     /// The part of `failures` that the template in force has caused, and not an agent or a user.
     #[n(10)]
     pub own_failures: u32,
+    /// True if the slot kept failing when the newest rollout began.
+    #[n(11)]
+    pub was_broken: bool,
 }
 
 impl Slot {
