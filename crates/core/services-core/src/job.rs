@@ -105,11 +105,7 @@ fn add_global_slots(view: &ServiceView<'_>, run: &Run) -> Option<ServiceAction> 
         return None;
     }
 
-    let agents = view
-        .context
-        .state
-        .agents()
-        .filter(|agent| filter::is_usable(view, agent) && filter::matches(view, agent, view.spec));
+    let agents = filter::global_agents(view);
     let slots: Vec<_> = (1..)
         .zip(agents)
         .map(|(number, agent)| (SlotId { run: run.number, number }, agent.id.clone()))

@@ -182,10 +182,13 @@ fn follow_agents(view: &ServiceView<'_>) -> Vec<ServiceAction> {
         .filter(|member| member.instance.retirement.is_none())
         .map(|Member { instance, .. }| (&instance.agent, instance.slot))
         .collect();
-    let agents = view.context.state.agents();
-    let present = agents.filter(|agent| filter::is_usable(view, agent) || occupied.contains_key(&agent.id));
     let mut wanted: BTreeSet<&AgentId> =
-        present.filter(|agent| filter::matches(view, agent, view.spec)).map(|agent| &agent.id).collect();
+        filter::global_agents(view).into_iter().map(|agent| &agent.id).collect();
+    for agent in occupied.keys().filter_map(|id| view.context.state.agent(id)) {
+        if !wanted.contains(&agent.id) && filter::matches(view, agent, view.spec) {
+            wanted.insert(&agent.id);
+        }
+    }
     if wanted.is_empty() {
         // The constraint probably has a typing error. The instances stay, and the rollout fails.
         wanted.extend(occupied.keys());

@@ -42,6 +42,11 @@ pub(crate) fn is_deferred(view: &ServiceView<'_>, slot: &Slot) -> bool {
     agent.is_some_and(|agent| !agent.accepts_tasks() || is_unfit(view, &agent.id, &view.spec.template))
 }
 
+/// Returns true if the service needs Docker, and the agent has never had it.
+pub(crate) fn lacks_engine(view: &ServiceView<'_>, agent: &AgentId) -> bool {
+    of_agent(view, agent).contains(AgentCondition::NoEngine) && docker_network(&view.spec.template).is_some()
+}
+
 pub(crate) fn lacks_user_namespace(view: &ServiceView<'_>, agent: &AgentId, template: &Template) -> bool {
     template.needs_user_namespace && !of_agent(view, agent).contains(AgentCondition::RemapsUsers)
 }

@@ -211,6 +211,18 @@ fn without_obstacles<'a>(
     })
 }
 
+/// The agents that get a slot of a global service or job.
+///
+/// A machine without Docker has no fault, so it gets no slot for a container. If no machine has Docker, the
+/// slots exist to show that reason.
+pub(crate) fn global_agents<'a>(view: &ServiceView<'a>) -> Vec<&'a Agent> {
+    let agents = view.context.state.agents();
+    let matching: Vec<_> =
+        agents.filter(|agent| is_usable(view, agent) && matches(view, agent, view.spec)).collect();
+    narrow(matching.clone(), WaitReason::NoEngine, |agent| !conditions::lacks_engine(view, &agent.id))
+        .unwrap_or(matching)
+}
+
 /// Applies the filters to one agent, for a slot that has no data.
 pub(crate) fn accepts(view: &ServiceView<'_>, spec: &ServiceSpec, agent: &Agent) -> bool {
     is_usable(view, agent)

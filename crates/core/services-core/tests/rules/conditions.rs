@@ -166,6 +166,21 @@ fn an_instance_that_has_not_started_stays_with_its_data() {
 }
 
 #[test]
+fn a_global_container_leaves_out_machines_without_docker_unless_there_are_no_others() {
+    let mut cluster = Cluster::new(1);
+    let plain = cluster.agents[0].clone();
+    let log = global(container("log", "v1", 1));
+    cluster.set_condition(&plain, NoEngine).deploy(std::slice::from_ref(&log)).run(60);
+    assert_eq!(cluster.waits("log"), [WaitReason::NoEngine]);
+
+    cluster.add_agent();
+    let prune = global(in_docker(job("prune", "exit", pb::Job::default()), json!([])));
+    cluster.deploy(&[log, prune]).run(60);
+    assert_eq!(cluster.stack().services["log"].desired(), 1);
+    assert_eq!([cluster.phase("log"), cluster.phase("prune")], [Phase::Done; 2]);
+}
+
+#[test]
 fn a_global_instance_that_cannot_start_does_not_keep_the_others_waiting_for_its_digest() {
     let mut cluster = Cluster::new(3);
     assert_eq!(cluster.deploy(&[global(container("log", "mute", 1))]).run(5).len(), 1);
