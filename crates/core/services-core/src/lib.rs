@@ -107,9 +107,7 @@ pub use simulation::Simulation;
 pub use survey::{Finding, Survey, find_conflicts, locate, remaining_copy, unlocated_volumes};
 pub use tags::{TagCheck, TagQuery, check_tags};
 pub use task::pull_task;
-pub use template::{
-    checked_exposed_ports, has_own_network, is_memory_limited, template_task, uses_service_dns,
-};
+pub use template::{check_text, has_own_network, is_memory_limited, template_task, uses_service_dns};
 pub use unknown::end_conflict;
 pub use user_namespaces::UserNamespaces;
 pub use users::{future_users, running_users};

@@ -23,7 +23,9 @@ use crate::{
     data,
     diff::duration,
     explain::explain_wait,
-    pull, unknown,
+    pull,
+    template::check_text,
+    unknown,
 };
 
 /// The state of a dependency.
@@ -188,10 +190,23 @@ fn failure(view: &ServiceView<'_>) -> Option<String> {
         return None;
     };
 
-    match obstacle(view) {
+    match unpassed_check(view).or_else(|| obstacle(view)) {
         Some(obstacle) => Some(format!("{problem} ({obstacle})")),
         None => Some(problem),
     }
+}
+
+/// Names the check for which a new instance still waits, unless failures explain more.
+fn unpassed_check(view: &ServiceView<'_>) -> Option<String> {
+    let has_failures = view.service.slots.values().any(|slot| slot.own_failures > 0);
+    let is_waiting = view.in_service().any(|Member { instance, .. }| {
+        view.is_current(instance) && instance.has_run && !instance.has_been_ready
+    });
+    if has_failures || !is_waiting {
+        return None;
+    }
+
+    Some(format!("the program {}", check_text(&view.spec.template)))
 }
 
 /// The cluster time at which the active rollout fails unless it makes progress.

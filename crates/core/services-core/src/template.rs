@@ -5,11 +5,13 @@ use mesarch_state::{
     State,
     model::stack::{ServiceSpec, Stack, Template},
 };
-use mesarch_types::Role;
+use mesarch_types::{Role, text::port_ranges};
 use prost::Message;
 
 /// Maximum number of exposed ports that a check tries. The ends of the longest ranges are left out.
 const CHECKED_PORTS_MAX: usize = 512;
+const EXPOSE_ADVICE: &str =
+    "; if it should not listen there, correct `expose`, or set `healthcheck: { disable: true }`";
 
 /// Decodes the task of a template.
 pub fn template_task(template: &Template) -> TaskInfo {
@@ -31,7 +33,7 @@ pub fn has_own_network(task: &TaskInfo) -> bool {
 ///
 /// One open port passes the check, so they must not hide that the TCP `ports` are closed. On the agent's
 /// network, an open port may belong to any program.
-pub fn checked_exposed_ports(template: &Template) -> Vec<u16> {
+pub(crate) fn checked_exposed_ports(template: &Template) -> Vec<u16> {
     let mut ranges: Vec<_> = template.exposed_ports.iter().filter(|range| !range.is_udp).collect();
     let has_tcp_port = template.ports.iter().any(|port| !port.is_udp);
     if ranges.is_empty() || has_tcp_port || !has_own_network(&template_task(template)) {
@@ -40,6 +42,43 @@ pub fn checked_exposed_ports(template: &Template) -> Vec<u16> {
 
     ranges.sort_by_key(|range| range.last.saturating_sub(range.first));
     ranges.into_iter().flat_map(|range| range.first..=range.last).take(CHECKED_PORTS_MAX).collect()
+}
+
+/// Explains why a running instance is not ready.
+pub fn check_text(template: &Template) -> String {
+    let task = template_task(template);
+    let check = task.health_check.unwrap_or_default();
+    let docker = task.container.and_then(|container| container.docker);
+    let is_mapped = docker.is_some_and(|docker| docker.network() != Network::Host);
+    let tcp_ports = || template.ports.iter().enumerate().filter(|(_, port)| !port.is_udp);
+    let address = |index: Option<usize>, target: u32| match index {
+        Some(index) if !is_mapped || target == 0 => format!("$PORT{index}"),
+        _ if is_mapped => format!("0.0.0.0:{target}"),
+        _ => format!("port {target}"),
+    };
+
+    if let Some(target) = check.tcp.map(|tcp| tcp.port).or(check.http.map(|http| http.port)) {
+        let known = tcp_ports().find(|(_, port)| u32::from(port.target.unwrap_or(0)) == target);
+        let address = address(known.map(|(index, _)| index), target);
+        return format!("runs, but its check has not passed; it must answer on {address}");
+    }
+    if check.r#type.is_some() {
+        return "runs, but its health check has not passed".to_owned();
+    }
+
+    let addresses = tcp_ports().map(|(index, port)| address(Some(index), port.target.unwrap_or(0).into()));
+    let exposed = checked_exposed_ports(template);
+    let advice = if exposed.is_empty() { "" } else { EXPOSE_ADVICE };
+    let exposed = port_ranges(exposed).into_iter().map(|ports| format!("0.0.0.0:{ports}"));
+    let addresses = addresses.chain(exposed).collect::<Vec<_>>().join(" or ");
+    let demand = if template.image().is_none() {
+        format!("answer on {addresses}")
+    } else if addresses.is_empty() {
+        "pass the HEALTHCHECK of its image".to_owned()
+    } else {
+        format!("pass the HEALTHCHECK of its image or, without one, answer on {addresses}")
+    };
+    format!("runs, but its check has not passed; it must {demand}{advice}")
 }
 
 /// Returns true if the instances have a port at which clients can reach them.

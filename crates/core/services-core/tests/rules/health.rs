@@ -177,6 +177,17 @@ fn exposed_tcp_ports_give_the_default_check() {
 }
 
 #[test]
+fn a_rollout_that_fails_for_an_exposed_port_names_it_and_the_way_out() {
+    let mut deaf = exposing(&[(8000, 8000, false)]);
+    deaf.task.as_mut().unwrap().command.as_mut().unwrap().value = Some("hang".into());
+    let mut cluster = Cluster::with(&[deaf]);
+    cluster.run(600);
+
+    let (_, reason) = cluster.stack().services["web"].rollout.failure.as_ref().unwrap();
+    assert!(reason.contains("0.0.0.0:8000") && reason.contains("correct `expose`"), "{reason}");
+}
+
+#[test]
 fn an_exposed_port_starts_first_and_gets_a_port_on_the_agent_only_for_traefik() {
     let plain = exposing(&[(8000, 8000, false)]);
     let labels = [("traefik.http.routers.web.rule".to_owned(), "Host(`a`)".to_owned())].into();

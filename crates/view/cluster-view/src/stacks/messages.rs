@@ -9,16 +9,13 @@ use mesarch_proto::{
         stack_run, stack_service::Rollout, stack_slot::State as SlotState,
     },
     fields,
-    mesos::v1::container_info::docker_info::Network,
 };
-use mesarch_services_core::{checked_exposed_ports, explain, next_run, restart_time, template_task};
+use mesarch_services_core::{check_text, explain, next_run, restart_time};
 use mesarch_state::model::stack::{
-    Event, EventKind, Instance, Revision, Run, RunState, Slot, SlotId, Template, VolumeUse, WaitReason,
+    Event, EventKind, Instance, Revision, Run, RunState, Slot, SlotId, VolumeUse, WaitReason,
 };
 use mesarch_types::{
-    AgentCondition, AgentId, TaskId, TaskState, WallMillis,
-    data::VolumeId,
-    text::{first_few, port_ranges},
+    AgentCondition, AgentId, TaskId, TaskState, WallMillis, data::VolumeId, text::first_few,
 };
 
 use super::{ServiceRow, StackRow, instances_by_slot};
@@ -91,7 +88,9 @@ impl StackRow {
         let names = first_few(dependents.map(|other| &other.name));
         let remark = if names.is_empty() { String::new() } else { format!(" (needed by {names})") };
         let instances = counted(completed, "instance");
-        Some(format!("{instances} exited with status 0{remark}; `mesarch service restart` starts new ones"))
+        Some(format!(
+            "{instances} exited with status 0{remark}; `mesarch service restart` starts new ones, and `restart: always` does so each time"
+        ))
     }
 
     fn failure_text(&self, slot: &Slot) -> Option<String> {
@@ -475,40 +474,6 @@ impl View {
         };
         users.into_iter().map(message).collect()
     }
-}
-
-/// Explains why a running instance is not ready.
-fn check_text(template: &Template) -> String {
-    let task = template_task(template);
-    let check = task.health_check.unwrap_or_default();
-    let docker = task.container.and_then(|container| container.docker);
-    let is_mapped = docker.is_some_and(|docker| docker.network() != Network::Host);
-    let tcp_ports = || template.ports.iter().enumerate().filter(|(_, port)| !port.is_udp);
-    let address = |index: Option<usize>, target: u32| match index {
-        Some(index) if !is_mapped || target == 0 => format!("$PORT{index}"),
-        _ if is_mapped => format!("0.0.0.0:{target}"),
-        _ => format!("port {target}"),
-    };
-    if let Some(target) = check.tcp.map(|tcp| tcp.port).or(check.http.map(|http| http.port)) {
-        let known = tcp_ports().find(|(_, port)| u32::from(port.target.unwrap_or(0)) == target);
-        let address = address(known.map(|(index, _)| index), target);
-        return format!("runs, but its check has not passed; it must answer on {address}");
-    }
-    if check.r#type.is_some() {
-        return "runs, but its health check has not passed".to_owned();
-    }
-    let addresses = tcp_ports().map(|(index, port)| address(Some(index), port.target.unwrap_or(0).into()));
-    let exposed =
-        port_ranges(checked_exposed_ports(template)).into_iter().map(|ports| format!("0.0.0.0:{ports}"));
-    let addresses = addresses.chain(exposed).collect::<Vec<_>>().join(" or ");
-    let demand = if template.image().is_none() {
-        format!("answer on {addresses}")
-    } else if addresses.is_empty() {
-        "pass the HEALTHCHECK of its image".to_owned()
-    } else {
-        format!("pass the HEALTHCHECK of its image or, without one, answer on {addresses}")
-    };
-    format!("runs, but its check has not passed; it must {demand}")
 }
 
 /// Returns true if the reason explains why an instance stays, and not why a new one cannot start.
