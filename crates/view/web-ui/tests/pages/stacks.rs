@@ -232,6 +232,27 @@ fn a_start_that_waits_for_a_hanging_engine_is_not_taken_for_a_pull() {
 }
 
 #[test]
+fn a_service_tells_a_waiting_command_that_it_keeps_failing() {
+    let mut shop = Shop::new(service(1), false);
+    for expected in [(false, false), (true, false), (true, true)] {
+        let task = shop.launch(None);
+        shop.crash(&task);
+        let web = shop.web();
+        assert_eq!((web.is_degraded, web.keeps_failing), expected);
+    }
+}
+
+#[test]
+fn a_service_tells_a_waiting_command_that_it_is_outdated_and_blocked() {
+    let (mut shop, _) = Shop::running();
+    assert_eq!((shop.web().outdated, shop.web().is_blocked), (0, false));
+
+    shop.change(StackChange::Deploy(revision(service(2))));
+    shop.act([BeginRollout, SetBlocked(true)]);
+    assert_eq!((shop.web().outdated, shop.web().is_blocked), (1, true));
+}
+
+#[test]
 fn a_start_is_a_problem_only_if_it_takes_too_long() {
     let mut shop = Shop::new(service(1), false);
     shop.expect(StackState::Updating, Rollout::Updating, &[]);

@@ -183,6 +183,8 @@ impl Driver {
             8 => ServiceAction::StartRun((b < 192).then_some(time)),
             9 => ServiceAction::OmitRun(time, RunState::Missed, reason),
             10 => ServiceAction::EndRun(run, RunState::Failed, reason),
+            11 if b < 64 => ServiceAction::ExcuseFailures(slot),
+            11 if b < 128 => ServiceAction::SetBlocked(service.rollout.blocked_since.is_none()),
             11 => ServiceAction::ResetSchedule,
             _ if service.next.is_some() => ServiceAction::BeginRollout,
             _ => ServiceAction::CompleteRollout,
