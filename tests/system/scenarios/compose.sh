@@ -282,6 +282,14 @@ END
   if mesarch stack deploy swarm.yml --timeout=1m >deploy.log 2>&1; then false; fi
   prints "cannot pull the image $registry/box:mistyped" cat deploy.log
   [[ $(containers) == "$before" ]]
+
+  : A job alone does not make a deploy depend on the registry.
+  grep -E '^(services|  once):' swarm.yml >once.yml
+  mesarch stack deploy once.yml --name=once --timeout=1m
+  kill_server registry
+  mesarch stack deploy once.yml --name=once --timeout=1m 2>deploy.log
+  prints 'counts as unchanged' cat deploy.log
+  start_registry
 }
 
 run_case "$@"

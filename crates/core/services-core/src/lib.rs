@@ -105,7 +105,7 @@ pub use routes::{Affected, RouteFeed, RouteIndex, StackRoutes, overfull_networks
 pub use schedule::next_run;
 pub use simulation::Simulation;
 pub use survey::{Finding, Survey, find_conflicts, locate, remaining_copy, unlocated_volumes};
-pub use tags::{TagCheck, TagQuery, check_tags};
+pub use tags::{TagCheck, TagOutcome, TagQuery, check_tags};
 pub use task::pull_task;
 pub use template::{check_text, has_own_network, is_memory_limited, template_task, uses_service_dns};
 pub use unknown::end_conflict;

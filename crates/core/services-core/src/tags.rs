@@ -23,11 +23,13 @@ use crate::{
 
 /// Maximum number of agents that are asked for one tag.
 const AGENTS_MAX: usize = 3;
+const REMEDY: &str = "nothing was changed. Try again later, or keep the present digests: deploy without \
+                      --pull and `pull_policy: always`";
 
 /// The tags that a deploy resolves again.
 #[derive(Debug, Default)]
 pub struct TagCheck {
-    /// The services that have no digest to compare, and so pull in any case.
+    /// The services whose image has not run yet, and so pull in any case.
     pub pulled: BTreeSet<String>,
     /// The queries for the other services, by tag.
     pub queries: BTreeMap<String, TagQuery>,
@@ -40,19 +42,48 @@ pub struct TagQuery {
     pub spec: Arc<ServiceSpec>,
     /// The agents to ask in this order, until one has an answer.
     pub agents: Vec<AgentId>,
-    /// The digest of each service with the tag.
-    digests: BTreeMap<String, String>,
+    /// The digest of each service with the tag. An image that was built or loaded on its agent has none.
+    digests: BTreeMap<String, Option<String>>,
+    /// True if a deploy without an answer would pass an old release off as the newest.
+    needs_answer: bool,
+}
+
+/// The effect of a query on its deploy.
+#[derive(Debug, PartialEq, Eq)]
+pub enum TagOutcome {
+    /// The tag has moved for these services.
+    Pull(Vec<String>),
+    /// The services keep their image, with this warning.
+    Keep(String),
+    /// The deploy fails with this error.
+    Refuse(String),
 }
 
 impl TagQuery {
-    /// Returns the services that must pull. `answer` has the digests of the image that the tag names now.
-    ///
-    /// # Errors
-    /// Returns the error of `answer`, unless the agent may have lacked a login that only a start fetches.
-    pub fn outdated<E>(self, answer: Result<Vec<String>, E>) -> Result<Vec<String>, E> {
-        let newest = if can_pull_early(&self.spec.template) { answer? } else { answer.unwrap_or_default() };
-        let outdated = self.digests.into_iter().filter(|(_, digest)| !newest.contains(digest));
-        Ok(outdated.map(|(service, _)| service).collect())
+    /// Judges an answer, which has the digests of the image that the tag names now.
+    pub fn outcome(self, answer: Result<Vec<String>, String>) -> TagOutcome {
+        let tag = self.spec.template.tag().unwrap_or_default();
+        let problem = format!("cannot tell whether the tag {tag} has moved");
+
+        let newest = match answer {
+            Ok(newest) => newest,
+            // The agent may have lacked a login that only a start fetches.
+            Err(_) if !can_pull_early(&self.spec.template) => Vec::new(),
+            Err(error) if self.needs_answer => {
+                return TagOutcome::Refuse(format!("{problem}: {error}; {REMEDY}"));
+            }
+            Err(error) => return TagOutcome::Keep(format!("{problem}, so it counts as unchanged: {error}")),
+        };
+        if newest.is_empty() && self.digests.values().all(Option::is_none) {
+            return TagOutcome::Keep(format!(
+                "{problem}, because its image comes from no registry; `mesarch service restart` starts the \
+                 image that the agent has now"
+            ));
+        }
+
+        let mut outdated = self.digests;
+        outdated.retain(|_, digest| digest.as_ref().is_none_or(|digest| !newest.contains(digest)));
+        TagOutcome::Pull(outdated.into_keys().collect())
     }
 }
 
@@ -77,7 +108,7 @@ pub fn check_tags(
         }
 
         let view = context.as_ref().and_then(|context| ServiceView::new(context, name));
-        let digest = stack.and_then(|stack| stack.digest(&spec.template));
+        let digest = stack.and_then(|stack| stack.digests.get(&spec.template.image_key));
         let Some((view, digest)) = view.zip(digest) else {
             check.pulled.insert(name.clone());
             continue;
@@ -87,8 +118,11 @@ pub fn check_tags(
             spec: spec.clone(),
             agents: agents_to_ask(&view, spec),
             digests: BTreeMap::new(),
+            needs_answer: false,
         });
-        query.digests.insert(name.clone(), digest.to_owned());
+        query.digests.insert(name.clone(), digest.clone());
+        // A job with `pull_policy: always` falls back to its last digest, as each of its runs does.
+        query.needs_answer |= digest.is_some() && (pull || spec.job.is_none());
     }
     check
 }

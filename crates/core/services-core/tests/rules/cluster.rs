@@ -7,7 +7,7 @@ use mesarch_proto::{
     stack as pb,
 };
 use mesarch_services_core::{
-    Inputs, Simulation, UserNamespaces, carry_over, check_tags, compile, framework_spec,
+    Inputs, Simulation, TagOutcome, UserNamespaces, carry_over, check_tags, compile, framework_spec,
 };
 use mesarch_state::{
     Command, Outcome, State,
@@ -331,7 +331,9 @@ impl Cluster {
         let inputs = Inputs { now: *now, wall: *wall, conditions, last_shortage: None, pulls: None };
         let mut check = check_tags(self.state(), stack, inputs, &services, pull);
         for query in check.queries.into_values() {
-            check.pulled.extend(query.outdated::<()>(Ok(vec![digest.to_owned()])).unwrap());
+            if let TagOutcome::Pull(moved) = query.outcome(Ok(vec![digest.to_owned()])) {
+                check.pulled.extend(moved);
+            }
         }
         carry_over(stack, &mut services, &check.pulled);
 

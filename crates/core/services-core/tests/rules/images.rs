@@ -4,7 +4,7 @@ use mesarch_proto::{
     mesos::v1::{Label, Labels, TaskStatus},
     stack as pb,
 };
-use mesarch_services_core::{PresentImages, plan};
+use mesarch_services_core::{Inputs, PresentImages, Simulation, TagOutcome, check_tags, plan};
 use mesarch_state::command::StackChange;
 use mesarch_types::{IMAGE_DIGEST_LABEL, LAST_DIGEST_LABEL, PULL_FAILURE_LABEL, TaskState};
 use serde_json::json;
@@ -55,6 +55,39 @@ fn rule_18_only_a_new_digest_replaces_an_instance_or_repeats_a_job() {
             assert_eq!(cluster.run(5).is_empty(), !has_moved);
         }
     }
+}
+
+/// Returns the effect of an agent's answer on a deploy of the first revision.
+fn outcome(cluster: &Cluster, pull: bool, answer: Result<Vec<String>, String>) -> TagOutcome {
+    let Simulation { now, wall, conditions, .. } = &cluster.simulation;
+    let inputs = Inputs { now: *now, wall: *wall, conditions, last_shortage: None, pulls: None };
+    let stack = &**cluster.stack();
+
+    let mut check = check_tags(cluster.state(), Some(stack), inputs, &stack.revisions[&1].services, pull);
+    check.queries.remove("app:1").unwrap().outcome(answer)
+}
+
+#[test]
+fn rule_18_the_registry_of_a_job_blocks_only_a_deploy_with_pull() {
+    for (is_job, pull, is_refused) in [(true, false, false), (true, true, true), (false, false, true)] {
+        let mut cluster = Cluster::with(&app(true, is_job.then(pb::Job::default)));
+        start(&mut cluster, &[(IMAGE_DIGEST_LABEL, &digest("a"))]);
+
+        let outcome = outcome(&cluster, pull, Err("down".to_owned()));
+        assert_eq!(matches!(outcome, TagOutcome::Refuse(_)), is_refused);
+        assert_eq!(matches!(outcome, TagOutcome::Keep(_)), !is_refused);
+    }
+}
+
+#[test]
+fn rule_18_an_image_without_a_digest_stays_until_a_registry_has_its_tag() {
+    let mut cluster = Cluster::with(&app(false, None));
+    start(&mut cluster, &[]);
+
+    for answer in [Ok(Vec::new()), Err("no such repository".to_owned())] {
+        assert!(matches!(outcome(&cluster, true, answer), TagOutcome::Keep(_)));
+    }
+    assert_eq!(outcome(&cluster, true, Ok(vec![digest("a")])), TagOutcome::Pull(vec!["app".to_owned()]));
 }
 
 fn last_digest(cluster: &Cluster) -> Option<String> {

@@ -51,8 +51,10 @@ fn needed_proof(name: &str, image: &ImageInspect) -> Proof {
     }
 }
 
-fn digests_of(image: ImageInspect) -> Vec<String> {
-    let names = image.repo_digests.unwrap_or_default();
+/// Returns the digests that a start of an image under this tag may report.
+fn digests_of(tag: &str, image: ImageInspect) -> Vec<String> {
+    let mut names = image.repo_digests.unwrap_or_default();
+    names.retain(|name| is_same_repository(name, tag));
     names.iter().filter_map(|name| name.split_once('@')).map(|(_, digest)| digest.to_owned()).collect()
 }
 
@@ -118,7 +120,7 @@ impl DockerImages {
         tag: &str,
     ) -> io::Result<Vec<String>> {
         if !parameters::may_pull(&container.task) {
-            return Ok(digests_of(self.inspect(tag).await?));
+            return Ok(digests_of(tag, self.inspect(tag).await?));
         }
 
         let login = find_login(container, tag).await?;
@@ -128,7 +130,7 @@ impl DockerImages {
 
         // A new build for another platform gives the same image a further digest, and a start reports either.
         let stored = self.inspect(&format!("{}@{digest}", repository(tag))).await;
-        let mut digests = stored.map(digests_of).unwrap_or_default();
+        let mut digests = stored.map(|image| digests_of(tag, image)).unwrap_or_default();
         digests.push(digest);
         Ok(digests)
     }

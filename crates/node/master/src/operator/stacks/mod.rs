@@ -8,7 +8,7 @@ mod tags;
 mod volume_list;
 mod volumes;
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use mesarch_proto::{
     cluster::{Consent, StackPlan},
@@ -26,6 +26,7 @@ use mesarch_types::{AgentId, cbor};
 use super::{ApiError, Operator, validation::invalid};
 use crate::{replica::clock::wall_now, security::authorization::check_not_revoked};
 use request::{Prepared, Translator, check_consents};
+use tags::ResolvedTags;
 
 /// Number of attempts of a change while other requests change the same stack.
 const ATTEMPTS_MAX: usize = 5;
@@ -42,10 +43,11 @@ impl Operator<'_> {
             matches!(&request.change, Some(Change::AssignVolume(assign)) if assign.accepts_empty);
 
         for _ in 0..ATTEMPTS_MAX {
-            let (published, mut change) = match self.prepare(request.clone()).await? {
+            let (Translator { published, tags, .. }, mut change) = match self.prepare(request.clone()).await?
+            {
                 (translator, Prepared::Command(change, missing)) => {
                     check_consents(&missing)?;
-                    (translator.published, *change)
+                    (translator, *change)
                 }
                 (translator, Prepared::Repeated(receipt)) => {
                     return Ok(reply(receipt, translator.published.index));
@@ -91,7 +93,7 @@ impl Operator<'_> {
                     if let Some((id, agent)) = &assignment {
                         self.stop_other_writers(&request.stack, id, agent).await?;
                     }
-                    return Ok(reply(receipt, result.index));
+                    return Ok(ChangeReply { warnings: tags.warnings, ..reply(receipt, result.index) });
                 }
                 // The stack or the users of its data have changed since `prepare`, so try again.
                 Outcome::Denied(OperatorError::Stack(StackError::Outdated | StackError::NeedsConsent(_))) => {
@@ -113,7 +115,7 @@ impl Operator<'_> {
         }
 
         let name = change.stack.clone();
-        let (Translator { published, now, wall, .. }, prepared) = self.prepare(change).await?;
+        let (Translator { published, now, wall, tags, .. }, prepared) = self.prepare(change).await?;
 
         let (revision, missing) = match &prepared {
             Prepared::Command(command, missing) => (command.change.revision().cloned(), missing.clone()),
@@ -148,6 +150,7 @@ impl Operator<'_> {
             let inputs =
                 described.map(|(stack, revision)| inputs::describe(&simulation.state, stack, revision));
             let mut plan = plan(state.stack(&name).map(|stack| &**stack), simulation, &name);
+            plan.warnings.extend(tags.warnings);
             plan.inputs = inputs.unwrap_or_default();
             plan.consents = missing
                 .into_iter()
@@ -163,13 +166,16 @@ impl Operator<'_> {
 
     /// Turns a request into its command. Only a deploy that has passed all checks reaches a registry.
     async fn prepare(&self, request: ChangeRequest) -> Result<(Translator, Prepared), ApiError> {
-        let (translator, prepared) = self.translate(request.clone(), BTreeSet::new()).await?;
+        let (mut translator, prepared) = self.translate(request.clone(), ResolvedTags::default()).await?;
 
-        if let (Some(Change::Deploy(definition)), Prepared::Command(command, _)) = (&request.change, &prepared) {
-            let pulled = self.services_to_pull(&translator, command, definition.pull).await?;
-            if !pulled.is_empty() {
-                return self.translate(request, pulled).await;
+        if let (Some(Change::Deploy(definition)), Prepared::Command(command, _)) =
+            (&request.change, &prepared)
+        {
+            let tags = self.resolve_tags(&translator, command, definition.pull).await?;
+            if !tags.pulled.is_empty() {
+                return self.translate(request, tags).await;
             }
+            translator.tags = tags;
         }
         Ok((translator, prepared))
     }
@@ -178,7 +184,7 @@ impl Operator<'_> {
     async fn translate(
         &self,
         request: ChangeRequest,
-        pulled: BTreeSet<String>,
+        tags: ResolvedTags,
     ) -> Result<(Translator, Prepared), ApiError> {
         let caller = &self.context.caller;
         let published = self.server.newest();
@@ -196,7 +202,7 @@ impl Operator<'_> {
             ring: self.server.keys.ring(published.state.security()),
             wall: wall_now(),
             now: self.server.clock.now(),
-            pulled,
+            tags,
             published,
         };
 
@@ -221,7 +227,7 @@ impl Operator<'_> {
 
 fn reply(receipt: Receipt, index: u64) -> ChangeReply {
     let Receipt { revision, run, first_event } = receipt;
-    ChangeReply { revision, run, first_event, index }
+    ChangeReply { revision, run, first_event, index, warnings: Vec::new() }
 }
 
 /// Makes the agents `without` unreachable, and applies the change of a plan as if it had all consents.

@@ -30,7 +30,7 @@ use mesarch_types::{
     valid_text_id,
 };
 
-use super::{inputs, run::run_request};
+use super::{inputs, run::run_request, tags::ResolvedTags};
 use crate::{
     leader::volume_requests::VOLUME_ID_BYTES_MAX,
     operator::{ApiError, validation::invalid},
@@ -69,8 +69,7 @@ pub(super) struct Translator {
     pub(super) now: Millis,
     /// The ports of all masters, which may share their machines with agents.
     pub(super) master_ports: BTreeSet<u16>,
-    /// The services whose images a deploy pulls again.
-    pub(super) pulled: BTreeSet<String>,
+    pub(super) tags: ResolvedTags,
 }
 
 /// The values that never change in a stack.
@@ -468,7 +467,7 @@ impl Translator {
 
         self.bind_links(&mut services)?;
         UserNamespaces { state: self.state(), stack: stack_name, role: &owner.role }.choose(&mut services);
-        carry_over(stack, &mut services, &self.pulled);
+        carry_over(stack, &mut services, &self.tags.pulled);
         Ok(self.revision(stack, "deploy", services, copied.names))
     }
 

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use futures::{StreamExt, stream};
 use mesarch_proto::link::RunTask;
-use mesarch_services_core::{Inputs, TagCheck, TagQuery, check_tags};
+use mesarch_services_core::{Inputs, TagCheck, TagOutcome, TagQuery, check_tags};
 use mesarch_state::{State, command::ChangeStack};
 use mesarch_types::Role;
 use tokio::time::{Instant, timeout_at};
@@ -20,18 +20,25 @@ use crate::{
 const CONCURRENT_QUERIES_MAX: usize = 8;
 /// Maximum time for all tags of a request. Clients wait 75 s for the whole call.
 const RESOLVE_WITHIN: Duration = Duration::from_secs(60);
-const REMEDY: &str = "nothing was changed. Try again later, or keep the present digests: deploy without \
-                      --pull and `pull_policy: always`";
+
+/// The result of all queries of a deploy.
+#[derive(Default)]
+pub(super) struct ResolvedTags {
+    /// The services that must pull their images again.
+    pub(super) pulled: BTreeSet<String>,
+    /// A warning for each tag that counts as unchanged without proof.
+    pub(super) warnings: Vec<String>,
+}
 
 impl Operator<'_> {
-    /// Returns the services of a deploy that must pull their images again.
-    pub(super) async fn services_to_pull(
+    /// Finds out which tags of a deploy have moved.
+    pub(super) async fn resolve_tags(
         &self,
         translator: &Translator,
         command: &ChangeStack,
         pull: bool,
-    ) -> Result<BTreeSet<String>, ApiError> {
-        let Some(revision) = command.change.revision() else { return Ok(BTreeSet::new()) };
+    ) -> Result<ResolvedTags, ApiError> {
+        let Some(revision) = command.change.revision() else { return Ok(ResolvedTags::default()) };
         let state = &translator.published.state;
         let stack = state.stack(&command.stack).map(|stack| &**stack);
 
@@ -43,55 +50,57 @@ impl Operator<'_> {
             last_shortage: None,
             pulls: None,
         };
-        let TagCheck { mut pulled, queries } = check_tags(state, stack, inputs, &revision.services, pull);
-        let Some(stack) = stack else { return Ok(pulled) };
+        let TagCheck { pulled, queries } = check_tags(state, stack, inputs, &revision.services, pull);
+        let mut resolved = ResolvedTags { pulled, warnings: Vec::new() };
+        let Some(stack) = stack else { return Ok(resolved) };
 
         let client = self.volume_client();
-        let ask = move |(tag, query): (String, TagQuery)| async move {
-            let answer = resolve(client, state, &stack.role, &tag, &query).await;
-            query.outdated(answer)
-        };
-        let mut results = stream::iter(queries).map(ask).buffer_unordered(CONCURRENT_QUERIES_MAX).boxed();
-
         let deadline = Instant::now() + RESOLVE_WITHIN;
-        loop {
-            match timeout_at(deadline, results.next()).await {
-                Ok(Some(outdated)) => pulled.extend(outdated?),
-                Ok(None) => return Ok(pulled),
-                Err(_) => {
-                    return Err(ApiError::Conflict(format!(
-                        "the registries have not resolved all tags within {RESOLVE_WITHIN:?}; {REMEDY}"
-                    )));
-                }
+        let ask = move |query: TagQuery| resolve(client, state, &stack.role, query, deadline);
+        let mut outcomes =
+            stream::iter(queries.into_values()).map(ask).buffer_unordered(CONCURRENT_QUERIES_MAX).boxed();
+
+        while let Some(outcome) = outcomes.next().await {
+            match outcome? {
+                TagOutcome::Pull(services) => resolved.pulled.extend(services),
+                TagOutcome::Keep(warning) => resolved.warnings.push(warning),
+                TagOutcome::Refuse(error) => return Err(ApiError::Conflict(error)),
             }
         }
+        Ok(resolved)
     }
 }
 
-/// Returns the first answer of the query's agents.
+/// Asks the agents of a query until one has an answer.
 async fn resolve(
     client: VolumeClient<'_>,
     state: &State,
     role: &Role,
-    tag: &str,
-    query: &TagQuery,
-) -> Result<Vec<String>, ApiError> {
+    query: TagQuery,
+    deadline: Instant,
+) -> Result<TagOutcome, ApiError> {
+    if query.agents.is_empty() {
+        return Ok(query.outcome(Err("no healthy agent can run it".to_owned())));
+    }
+
     let info = query.spec.template.task.clone();
     let task = RunTask { info, role: role.as_str().to_owned(), ..RunTask::default() };
 
     let mut failure = None;
-    for agent in &query.agents {
-        match client.resolve(agent, task.clone()).await {
-            Ok(digests) => return Ok(digests),
+    for agent in query.agents.clone() {
+        let answer = timeout_at(deadline, client.resolve(&agent, task.clone())).await;
+        match answer.unwrap_or(Err(VolumeRequestError::TimedOut)) {
+            Ok(digests) => return Ok(query.outcome(Ok(digests))),
             Err(VolumeRequestError::Absent) => {}
-            Err(error) => failure = Some(format!("{} {error}", state.host_of(agent))),
+            Err(error) => failure = Some(format!("{} {error}", state.host_of(&agent))),
         }
     }
 
-    let problem = format!("cannot tell whether the tag {tag} has moved");
-    Err(match failure {
-        Some(failure) => ApiError::Conflict(format!("{problem}: {failure}; {REMEDY}")),
+    match failure {
+        Some(failure) => Ok(query.outcome(Err(failure))),
         // After a failover, the agents return soon.
-        None => ApiError::Unavailable(format!("{problem}: no agent that can run it is connected; {REMEDY}")),
-    })
+        None => Err(ApiError::Unavailable(
+            "no agent that could ask the registry is connected; try again".to_owned(),
+        )),
+    }
 }

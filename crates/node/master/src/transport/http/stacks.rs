@@ -79,9 +79,9 @@ async fn execute(
     let request = server.view_pool.read(body, move |body| to_protobuf(call, body)).await??;
     Ok(match call {
         StackCall::Change => {
-            let ChangeReply { revision, run, first_event, index } =
+            let ChangeReply { revision, run, first_event, index, warnings } =
                 stack_calls::change(server, context, request).await?;
-            json!({ "revision": revision, "run": run, "first_event": first_event, "index": index })
+            json!({ "revision": revision, "run": run, "first_event": first_event, "index": index, "warnings": warnings })
         }
         StackCall::Plan => json!(stack_calls::plan(server, context, request).await?),
     })

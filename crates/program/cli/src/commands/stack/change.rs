@@ -201,6 +201,10 @@ impl Request {
             }
             reply => reply.map_err(|error| self.locate(error))?,
         };
+        for warning in &reply.warnings {
+            eprint(&format!("warning: {warning}"));
+        }
+
         wait.until(Follower::new(&operator, &self.stack, reply.index), &reply, goal).await
     }
 

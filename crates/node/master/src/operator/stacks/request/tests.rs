@@ -116,7 +116,7 @@ impl Cluster {
     ) -> Result<Prepared, String> {
         let published = Arc::new(Published { state: self.0.state.clone(), index: self.0.index });
         let translator = Translator {
-            pulled: Default::default(),
+            tags: Default::default(),
             master_ports: [5050].into(),
             published,
             permissions: permissions.clone(),
