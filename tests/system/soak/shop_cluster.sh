@@ -56,7 +56,7 @@ sql() { mesarch exec --no-stdin shop_db.1 psql --username=postgres --quiet --no-
 
 start_shop_master() { start_master "$@" --election-min=2s --election-max=3s --snapshot-entries=500 --state-digest-interval=10secs; }
 
-# With this headroom, the agent deletes every unused image and sandbox.
+# With this headroom, the agent deletes every obsolete image and unused sandbox.
 # The agent restarts when it ends, from the folder to which the link programsN points.
 run_worker() {
   start_engine "$1" --config-file="$work/daemon.json"

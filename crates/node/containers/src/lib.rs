@@ -30,6 +30,7 @@ mod images;
 mod init_shell;
 mod last_digest;
 mod logins;
+mod obsolete_record;
 mod output;
 mod runtime;
 mod secret_files;
@@ -58,6 +59,7 @@ pub use exec::{Chunk, Exec, ExecError, ExecMode, ExecStreams, KILLED, OutputStre
 pub use fetch_cache::clear_fetch_caches;
 pub use fetcher::refusal as refusal_of_uris;
 pub use image_check::ImageCheck;
+pub use obsolete_record::ObsoleteRecord;
 pub use runtime::{
     ImageCollection, Properties, Removal, RunContainers, RunEnd, collect_images, image_names, properties,
     prune_images, prune_obsolete_images, pull_image, resolve_image, resume_removals,

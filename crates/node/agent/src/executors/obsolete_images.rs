@@ -1,12 +1,12 @@
 //! Asks the leader which images of this agent no stack needs.
 //!
 //! The agent cannot know that: a scheduled job or a stopped service has no task. It asks before each round
-//! of deletions, and without an answer no image is obsolete. A restart or a lost leader thus costs no image.
+//! of deletions, and uses the last answer while no leader gives a new one.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use mesarch_containers::{Settings, image_names};
+use mesarch_containers::{ObsoleteRecord, Settings, image_names};
 use mesarch_proto::link::{FindObsoleteRequest, images_client::ImagesClient};
 use tokio::{
     sync::watch,
@@ -41,7 +41,10 @@ impl ObsoleteImages {
 
         names.truncate(NAMES_MAX);
         let request = FindObsoleteRequest { nonce: Bytes::copy_from_slice(&self.nonce), names };
-        timeout(ANSWER_WITHIN, self.ask(request)).await.unwrap_or_default()
+        let answer = timeout(ANSWER_WITHIN, self.ask(request)).await.ok();
+
+        let record = ObsoleteRecord::of(&self.settings.work_dir);
+        spawn_blocking(move || record.update(answer)).await.unwrap_or_default()
     }
 
     async fn ask(&self, request: FindObsoleteRequest) -> BTreeSet<String> {
@@ -51,7 +54,7 @@ impl ObsoleteImages {
                 match ImagesClient::new(leader).find_obsolete(request.clone()).await {
                     Ok(reply) => return reply.into_inner().names.into_iter().collect(),
                     Err(status) => {
-                        tracing::debug!(error = status.message(), "cannot ask for obsolete images")
+                        tracing::debug!(error = status.message(), "cannot ask for obsolete images");
                     }
                 }
             }

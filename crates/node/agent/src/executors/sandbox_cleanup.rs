@@ -3,7 +3,7 @@
 //! The rule is that of Mesos. The maximum age is `delay × (1 − headroom − used part of the disk)`. On an
 //! empty disk, a sandbox is therefore kept a little shorter than `delay`; on a disk that is full except for
 //! the headroom, all of them are deleted at once. If that does not free the headroom, cached files and
-//! obsolete images are deleted, too. The images that stacks need go only when no task can start.
+//! obsolete images are deleted, too. The images that stacks need go only when space runs out.
 
 use std::{
     collections::BTreeSet,
@@ -13,7 +13,7 @@ use std::{
 };
 
 use mesarch_containers::{
-    ImageCollection, Settings, clear_fetch_caches, collect_images, files::delete_tree, prune_images,
+    ImageCollection, Settings, clear_fetch_caches, collect_images, files::delete_tree, image_names,
     prune_obsolete_images,
 };
 use rustix::fs::{StatVfs, statvfs};
@@ -24,6 +24,9 @@ use crate::{
     model::requests::Request,
     work_dir::disk_space::disk_shortage,
 };
+
+/// Free space, in bytes, above which no disk counts as [full](is_full).
+const RESERVE_BYTES_MAX: u64 = 1 << 30;
 
 /// Settings for the deletion of sandboxes.
 #[derive(Clone, Copy, Debug)]
@@ -146,13 +149,16 @@ fn free_caches(work_dir: &Path, headroom: f64) -> io::Result<bool> {
 fn free_images(settings: &Settings, obsolete: &BTreeSet<String>) -> io::Result<()> {
     let pruned = prune_obsolete_images(settings, obsolete);
     if is_full(&statvfs(&settings.work_dir)?, &settings.work_dir) {
-        return prune_images(settings, &[]);
+        return prune_obsolete_images(settings, &image_names(settings).into_iter().collect());
     }
     pruned
 }
 
+/// Returns true if space runs out. The last percent of a disk lets databases write until the next round.
 fn is_full(disk: &StatVfs, directory: &Path) -> bool {
-    disk_shortage(disk, directory).is_some()
+    let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
+    let reserve = (bytes(disk.f_blocks) / 100).min(RESERVE_BYTES_MAX);
+    bytes(disk.f_bavail) < reserve || disk_shortage(disk, directory).is_some()
 }
 
 /// The used part of the blocks or of the inodes, whichever is larger. A disk on which no task can start
@@ -220,6 +226,17 @@ mod tests {
         for (used, expect) in [(0.0, 0.9), (0.5, 0.4), (0.9, 0.0), (1.0, 0.0)] {
             let days = age_max(&settings, used).as_secs_f64() / 86_400.0;
             assert!((days - 7.0 * expect).abs() < 1e-6, "{used}: {days} days");
+        }
+    }
+
+    #[test]
+    fn space_runs_out_before_writes_fail() {
+        for (f_blocks, least_free) in [(200, 16), (50_000, 500), (4_000_000, 1024)] {
+            for f_bavail in [least_free - 1, least_free] {
+                let disk =
+                    StatVfs { f_frsize: 1 << 20, f_blocks, f_bavail, f_files: 0, ..statvfs("/").unwrap() };
+                assert_eq!(is_full(&disk, Path::new("/")), f_bavail < least_free, "{f_bavail} of {f_blocks}");
+            }
         }
     }
 

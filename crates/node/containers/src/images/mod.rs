@@ -40,8 +40,8 @@ use self::{
     store::{ImageStore, UnpackedImage},
 };
 use crate::{
-    Container, Exec, ExecError, ExecMode, Properties, Removal, RunContainers, RunEnd, Running, Settings,
-    Signals, Started,
+    Container, Exec, ExecError, ExecMode, ObsoleteRecord, Properties, Removal, RunContainers, RunEnd,
+    Running, Settings, Signals, Started,
     container::unless_killed,
     data::{
         self, Store, anonymous, named_volume, needs_docker,
@@ -241,7 +241,7 @@ impl Runtime for ImageRuntime {
     }
 
     fn image_names(&self, settings: &Settings) -> Vec<String> {
-        store::names(&provisioner(settings)).concat()
+        store::names(&provisioner(settings))
     }
 
     fn prune_obsolete_images(&self, settings: &Settings, obsolete: &BTreeSet<String>) -> io::Result<()> {
@@ -301,9 +301,16 @@ async fn provide(container: &Container) -> io::Result<ProvidedImage<UnpackedImag
     let image = of(container.task.container.as_ref()).ok_or(io::ErrorKind::InvalidInput)?;
     let name = name(image).ok_or_else(|| io::Error::other("only Docker images are supported"))?;
 
-    let pull = move |name: String, must_pull| async move { store(container).pull(&name, must_pull).await };
+    let pull = move |name: String, must_pull| pull_with_room(container, name, must_pull);
     let provided = provide_or_last(&container.task, name, !image.cached(), pull).await;
     provided.map_err(|error| with_advice(error, container, name))
+}
+
+async fn pull_with_room(container: &Container, name: String, must_pull: bool) -> io::Result<UnpackedImage> {
+    let settings = &container.run.settings;
+    let obsolete = ObsoleteRecord::of(&settings.work_dir);
+    let images = store(container);
+    store::with_room(provisioner(settings), obsolete, || images.pull(&name, must_pull)).await
 }
 
 fn store(container: &Container) -> ImageStore {

@@ -13,6 +13,7 @@ use std::{
 };
 
 use bollard::models::HealthConfig;
+use mesarch_types::text::reports_full_disk;
 use ring::digest::SHA256;
 use rustix::{
     fs::{FlockOperation, flock, syncfs},
@@ -30,6 +31,7 @@ use super::{
     text,
 };
 use crate::{
+    ObsoleteRecord,
     downloads::DownloadSettings,
     environment::PATH,
     files::delete_tree,
@@ -456,13 +458,15 @@ fn delete_complete(path: &Path) -> io::Result<()> {
     delete_tree(&old)
 }
 
-/// Returns the names of each image in all stores. Blocking.
-pub(super) fn names(provisioner: &Path) -> Vec<Vec<String>> {
-    let mut names = Vec::new();
-    for store in entries(&provisioner.join(TEAMS)).chain([provisioner.to_owned()]) {
-        names.extend(entries(&store.join("images")).filter_map(|place| names_of(&place)));
-    }
-    names
+/// Returns the directories of all stores.
+fn stores(provisioner: &Path) -> Vec<PathBuf> {
+    entries(&provisioner.join(TEAMS)).chain([provisioner.to_owned()]).collect()
+}
+
+/// Returns the names of the images in all stores. Blocking.
+pub(super) fn names(provisioner: &Path) -> Vec<String> {
+    let places = stores(provisioner).into_iter().flat_map(|store| entries(&store.join("images")));
+    places.filter_map(|place| names_of(&place)).flatten().collect()
 }
 
 /// Returns the name under which a complete image was pulled, and its name with the digest.
@@ -479,9 +483,61 @@ fn names_of(place: &Path) -> Option<Vec<String>> {
 
 /// See [`crate::prune_obsolete_images`].
 pub(super) fn prune_obsolete(provisioner: &Path, obsolete: &BTreeSet<String>) -> io::Result<()> {
-    let mut kept = names(provisioner);
-    kept.retain(|names| names.iter().any(|name| !obsolete.contains(name)));
-    prune(provisioner, &kept.concat())
+    let used = used_layers(&provisioner.join("containers"));
+
+    let mut kept = Vec::new();
+    for store in stores(provisioner) {
+        for place in entries(&store.join("images")) {
+            let names = names_of(&place).unwrap_or_default();
+            // Its layers would stay anyway, and the next start would need the registry.
+            let is_running = layers_of(&store, &place).is_some_and(|layers| layers.is_subset(&used));
+            if is_running || names.iter().any(|name| !obsolete.contains(name)) {
+                kept.extend(names);
+            }
+        }
+    }
+    prune(provisioner, &kept)
+}
+
+/// Calls `pull`. If the disk is full, tries again without the obsolete images, and then without all unused
+/// ones.
+pub(super) async fn with_room<T, F: Future<Output = io::Result<T>>>(
+    provisioner: PathBuf,
+    obsolete: ObsoleteRecord,
+    pull: impl Fn() -> F,
+) -> io::Result<T> {
+    for is_last_resort in [false, true] {
+        let error = match pull().await {
+            Err(error) if reports_full_disk(&error.to_string()) => error,
+            result => return result,
+        };
+
+        let provisioner = provisioner.clone();
+        let obsolete = obsolete.clone();
+        let pruned = tokio::task::spawn_blocking(move || {
+            let deleted =
+                if is_last_resort { names(&provisioner).into_iter().collect() } else { obsolete.read() };
+            prune_obsolete(&provisioner, &deleted)
+        });
+        if let Err(obstacle) = pruned.await? {
+            return Err(io::Error::other(format!("{error}; old images cannot be deleted: {obstacle}")));
+        }
+    }
+    pull().await
+}
+
+/// Returns the layers of a complete image.
+fn layers_of(store: &Path, place: &Path) -> Option<BTreeSet<OsString>> {
+    let index: Index = read(&place.join("index.json")).ok()?;
+    let manifest = index.manifests.first()?.name().ok()?;
+    let manifest: Manifest = read(&store.join("blobs/sha256").join(manifest)).ok()?;
+    manifest.layers.iter().map(|layer| layer.name().ok().map(OsString::from)).collect()
+}
+
+/// Returns the layers of all containers.
+fn used_layers(containers: &Path) -> BTreeSet<OsString> {
+    let links = entries(containers).flat_map(|run| entries(&run)).flat_map(|container| entries(&container));
+    links.filter_map(|link| Some(fs::read_link(link).ok()?.file_name()?.to_owned())).collect()
 }
 
 /// Deletes the images that no container uses, except those with these names. Blocking.
@@ -516,10 +572,8 @@ fn prune_store(directory: &Path, containers: &Path, kept: &[String]) -> io::Resu
             delete_complete(&image)?;
         }
     }
-    let containers = entries(containers).flat_map(|run| entries(&run).collect::<Vec<_>>());
-    let links = containers.flat_map(|container| entries(&container).collect::<Vec<_>>());
-    let used = links.filter_map(|link| Some(fs::read_link(link).ok()?.file_name()?.to_owned()));
-    let layers: BTreeSet<_> = used.chain(blobs.iter().map(OsString::from)).collect();
+    let mut layers = used_layers(containers);
+    layers.extend(blobs.iter().map(OsString::from));
     let is_unused = |path: &PathBuf, used: &BTreeSet<OsString>| {
         !is_lock(path) && path.file_name().is_some_and(|name| !used.contains(name))
     };
@@ -673,12 +727,51 @@ mod tests {
         fs::create_dir_all(&place).unwrap();
         fs::write(place.join("index.json"), r#"{"manifests": []}"#).unwrap();
         fs::write(place.join(DIGEST), "sha256:a").unwrap();
-        let all = names(dir.path()).concat();
+        let all = names(dir.path());
         assert_eq!(all, ["reg:5000/app:1", "reg:5000/app@sha256:a"]);
 
         for count in 0..=2 {
             prune_obsolete(dir.path(), &all.iter().take(count).cloned().collect()).unwrap();
             assert_eq!(place.exists(), count < 2);
+        }
+    }
+
+    /// Adds an image with one layer, and returns the directory of that layer.
+    fn add_image(store: &Path, name: &str, digit: &str) -> PathBuf {
+        let hash = digit.repeat(64);
+        let blob = serde_json::json!({ "digest": format!("sha256:{hash}") });
+        let index = serde_json::json!({ "manifests": [blob] });
+        let manifest = serde_json::json!({ "config": blob, "layers": [blob] });
+        for (path, content) in
+            [(format!("images/image-{name}/index.json"), index), (format!("blobs/sha256/{hash}"), manifest)]
+        {
+            let path = store.join(path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, content.to_string()).unwrap();
+        }
+        store.join("layers").join(hash)
+    }
+
+    #[tokio::test]
+    async fn a_pull_takes_the_room_of_obsolete_images_first_and_never_that_of_running_ones() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = dir.path();
+        add_image(store, "old", "a");
+        add_image(store, "job", "b");
+        fs::create_dir_all(store.join("containers/run/task")).unwrap();
+        symlink(add_image(store, "db", "c"), store.join("containers/run/task/0")).unwrap();
+        let record = ObsoleteRecord::of(store);
+        record.update(Some(["old".to_owned()].into()));
+
+        for (room, expected) in [(2, "db job"), (1, "db"), (0, "db")] {
+            let pull = move || async move {
+                if names(store).len() > room { Err(io::Error::from(Errno::NOSPC)) } else { Ok(()) }
+            };
+            assert_eq!(with_room(store.to_owned(), record.clone(), pull).await.is_ok(), room > 0);
+
+            let mut left = names(store);
+            left.sort();
+            assert_eq!(left.join(" "), expected);
         }
     }
 

@@ -76,10 +76,6 @@ pub(in crate::docker) async fn collect(settings: &Settings, collection: &ImageCo
         spawn_blocking(move || fs::remove_file(file)).await??;
     }
 
-    // The file only orders deletions, so a failure must not prevent them.
-    let obsolete = collection.obsolete.clone();
-    let _ = images.with_records(move |records| records.set_obsolete(obsolete)).await;
-
     let mut unused = images.unused().await?;
     unused.sort_by_key(|image| !image.is_obsolete(&collection.obsolete));
 
@@ -108,7 +104,8 @@ impl DockerImages {
     /// Deletes at most `count` unused images, and only obsolete ones while there are any. Returns their
     /// number.
     pub(super) async fn delete_oldest(&self, count: usize) -> io::Result<usize> {
-        let names = self.with_records(|records| Ok(records.obsolete())).await?;
+        let record = self.obsolete.clone();
+        let names = spawn_blocking(move || record.read()).await?;
         let unused = self.unused().await?;
         let (obsolete, needed): (Vec<_>, Vec<_>) =
             unused.into_iter().partition(|image| image.is_obsolete(&names));

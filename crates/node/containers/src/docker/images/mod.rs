@@ -24,7 +24,7 @@ use tokio::{task::spawn_blocking, time::timeout};
 pub(super) use self::collection::{collect, recorded_names};
 use self::records::{Names, Pull, Records};
 use super::{describe, is_same_repository};
-use crate::Settings;
+use crate::{ObsoleteRecord, Settings};
 
 /// Maximum time without progress while an image is pulled. Layers also wait for those of other images.
 const PROGRESS_WITHIN: Duration = Duration::from_secs(15 * 60);
@@ -33,6 +33,7 @@ const PROGRESS_WITHIN: Duration = Duration::from_secs(15 * 60);
 pub(super) struct DockerImages {
     docker: Docker,
     records: Records,
+    obsolete: ObsoleteRecord,
 }
 
 /// Prevents the deletion of an image by this agent. The images of others need no lock.
@@ -42,7 +43,11 @@ pub(super) struct ImageLock {
 
 impl DockerImages {
     pub(super) fn new(docker: Docker, settings: &Settings) -> Self {
-        Self { docker, records: Records::of(&settings.work_dir) }
+        Self {
+            docker,
+            records: Records::of(&settings.work_dir),
+            obsolete: ObsoleteRecord::of(&settings.work_dir),
+        }
     }
 
     /// Records a use of an image, and locks it. Returns `None` if the daemon does not have the image.

@@ -4,7 +4,7 @@
 //! `pulled/ID` lists the names that pulls have given to an image, and its time of change is the last use.
 //! `pulls/` has a locked file for each pull in progress. If the executor dies after the daemon has finished,
 //! the agent completes the record from it. `readers/ID` lists the owners that have proved that they may read
-//! an image. `obsolete` has the leader's last answer, for the executors whose pulls need room.
+//! an image.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -67,14 +67,6 @@ impl Records {
         fs::create_dir_all(self.0.join("readers"))?;
         let mut file = File::options().create(true).append(true).open(self.readers_file(id))?;
         file.write_all(format!("{reader}\n").as_bytes())
-    }
-
-    pub(super) fn obsolete(&self) -> Names {
-        fs::read_to_string(self.0.join("obsolete")).unwrap_or_default().lines().map(str::to_owned).collect()
-    }
-
-    pub(super) fn set_obsolete(&self, names: Names) -> io::Result<()> {
-        fs::write(self.0.join("obsolete"), names.into_iter().collect::<Vec<_>>().join("\n"))
     }
 
     /// Records a pull until the result is dropped.
