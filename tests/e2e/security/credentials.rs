@@ -10,7 +10,10 @@
 
 use anyhow::{Context, Result, ensure};
 use mesarch_client::{MachineRole, join};
-use mesarch_proto::link::{FromAgent, Register, agent_link_client::AgentLinkClient, from_agent::Kind};
+use mesarch_proto::link::{
+    FindObsoleteRequest, FromAgent, Register, agent_link_client::AgentLinkClient, from_agent::Kind,
+    images_client::ImagesClient,
+};
 use mesarch_proto::mesos::v1::AgentInfo;
 use mesarch_proto::security::{
     AuthenticateRequest, JoinRequest, join_request::Machine, machines_client::MachinesClient,
@@ -81,6 +84,13 @@ async fn register(channel: Channel, nonce: [u8; 16]) -> Result<Code> {
     Ok(timeout(DEADLINE, first).await?.map_or_else(|status| status.code(), |_| Code::Ok))
 }
 
+/// Asks for `count` images that no stack has. Returns the number of obsolete ones.
+async fn obsolete_images(channel: &Channel, count: usize) -> Result<usize, Code> {
+    let request = FindObsoleteRequest { nonce: NONCE.to_vec().into(), names: vec!["a".repeat(100); count] };
+    let reply = ImagesClient::new(channel.clone()).find_obsolete(request).await;
+    reply.map(|reply| reply.into_inner().names.len()).map_err(|status| status.code())
+}
+
 async fn agent_keys() -> Result<()> {
     let cluster = Cluster::start(1, 0, secure()).await?;
     let token: JoinToken = administer(&cluster, &["join-token", "create", "agent"]).await?.parse()?;
@@ -91,6 +101,7 @@ async fn agent_keys() -> Result<()> {
         async |identity| channel(&cluster, &Connector::joining(identity, Trust::pinned(token.ca))).await;
     let joined = connect(&joined).await?;
     let stranger = connect(&stranger).await?;
+    ensure!(obsolete_images(&joined, 1).await == Err(Code::Unavailable), "the agent has not registered");
     for (channel, nonce, expected) in [
         (&stranger, NONCE, Code::Unauthenticated),
         (&joined, [2; 16], Code::Unauthenticated),
@@ -99,6 +110,14 @@ async fn agent_keys() -> Result<()> {
         let code = register(channel.clone(), nonce).await?;
         ensure!(code == expected, "{code:?} instead of {expected:?} for the nonce {nonce:?}");
     }
+
+    for (channel, count, expected) in [(&stranger, 1, Err(Code::Unauthenticated)), (&joined, 5000, Ok(5000))]
+    {
+        let found = obsolete_images(channel, count).await;
+        ensure!(found == expected, "{found:?} instead of {expected:?}");
+    }
+    ensure!(obsolete_images(&joined, 25_000).await.is_err(), "the request is too large");
+
     // Only agents may have the masters check the credentials of users.
     let header = cluster.access().credential().context("the administrator has a token")?.header(None);
     let request =
