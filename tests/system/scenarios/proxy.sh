@@ -244,6 +244,7 @@ case_concurrent_changes_are_kept_and_likely_mistakes_are_named() {
 
   : Commands name likely mistakes.
   prints 'ends in the past' mesarch maintenance schedule node1 --start 2020-01-01T00:00:00Z --duration 1h
+  prints 'only the memory that it reserves' mesarch quota set shop --limit mem:65536
   prints 'no agent has a number of "cpu"' mesarch quota set shop --limit cpu:1
   prints 'the host name of 10.0.0.7 is node1' mesarch maintenance schedule 10.0.0.7 --start 1h
   prints 'no agent has the host name h1' mesarch whitelist set h1 node1

@@ -20,6 +20,10 @@ Examples:
 
 A quota applies to a top-level role and all roles below it. Setting a quota replaces the role's previous quota.";
 
+const MEMORY_WARNING: &str = "\
+warning: from its next start, each service of this role can use only the memory that it reserves, by default \
+128 MB; `mesarch stack plan STACK` names the services that this limits";
+
 /// Shows, sets or removes the quotas of roles
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -83,6 +87,9 @@ async fn execute(arguments: &Arguments) -> Result<()> {
                 consumed: Vec::new(),
             };
             let offers = set(target, quota.clone(), *force).await?;
+            if quota.limits.iter().any(|limit| limit.name == "mem") {
+                crate::messages::eprint(MEMORY_WARNING);
+            }
             warn_of_unknown(target, &[quota.guarantees, quota.limits].concat()).await;
             print(&format!("quota of {role} is set{}\n", rescinded(offers)))
         }
