@@ -7,7 +7,8 @@ needs postgres 2
 shop=$repository/ops/examples/shop
 export IMAGE=$registry/shop/web:1
 
-sql() { alice exec --no-stdin shop_db.1 psql --username=postgres --no-align --tuples-only --command="$1"; }
+in_db() { alice exec --no-stdin shop_db.1 "$@"; }
+sql() { in_db psql --username=postgres --no-align --tuples-only --command="$1"; }
 inside() { alice exec --no-stdin tools_box.1 sh -c "$1"; }
 
 # Sends a call to the agent with a token, and prints the status of the response.
@@ -75,6 +76,29 @@ END
   prints 'an administrator can grant it' bob stack deploy greedy.yml --yes
 }
 
+# PostgreSQL would take a killed child for a crash, and restart all its processes.
+check_postgres_inherits_no_child() {
+  local checkpointer="SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'" before
+  local hang='if rm /dev/shm/hang; then sleep 613; exit 1; fi; touch /dev/shm/checked'
+  sed "s|test: \(pg_isready[^,]*\)|interval: 1s, timeout: 5s, retries: 9, test: '$hang; \1'|" "$shop/compose.yml" >hanging.yml
+  alice stack deploy hanging.yml --yes --timeout=3m
+  prints '^postgres$' in_db cat /proc/1/comm
+  before=$(sql "$checkpointer")
+
+  : A check that times out leaves no child to PostgreSQL.
+  in_db touch /dev/shm/hang
+  eventually in_db test ! -e /dev/shm/hang
+  in_db rm /dev/shm/checked
+  eventually in_db test -e /dev/shm/checked
+  eventually lacks '^sleep 613' ps -e -o args
+  prints "^$before\$" sql "$checkpointer"
+
+  : Neither does a session that is cut off.
+  in_db sh -c 'sleep 612 & while echo; do sleep 1; done' | head --lines=1 || true
+  eventually lacks 'sleep 612' ps -e -o args
+  prints "^$before\$" sql "$checkpointer"
+}
+
 case_a_member_deploys_the_shop_with_a_private_image_and_owns_its_data() {
   echo '{}' >defaults.json
   set_up defaults.json
@@ -93,19 +117,13 @@ case_a_member_deploys_the_shop_with_a_private_image_and_owns_its_data() {
   eventually prints 'its data shop.shop_data starts empty on node1' alice stack plan "$shop/compose.yml"
   alice stack deploy "$shop/compose.yml" --yes --timeout=3m
   eventually http --data 'a book' http://10.0.0.11:8000
+  check_postgres_inherits_no_child
 
   : The warning about a second writer comes before the request, which the masters refuse here.
   prints 'the command shares shop.shop_data' alice service run shop/db -e MESARCH_RESERVED=1 -- true
   alice service scale shop/web 0 --detach
   prints 'a book' sql 'SELECT item FROM orders'
   prints 'shop.shop_data .*node1' alice stack volume list shop
-
-  : A session that is cut off leaves no child to PostgreSQL, which would restart all its processes.
-  checkpointer="SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'"
-  before=$(sql "$checkpointer")
-  alice exec --no-stdin shop_db.1 sh -c 'sleep 612 & while echo; do sleep 1; done' | head --lines=1 || true
-  eventually lacks 'sleep 612' ps -e -o args
-  prints "^$before\$" sql "$checkpointer"
 
   : Its data outlasts the instance.
   alice service scale shop/db 0

@@ -26,6 +26,7 @@ use nix::{
 };
 use rustix::process::Signal;
 use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
 
 use crate::process::{ProcessId, Stat, handles, ignores, processes, send};
 
@@ -46,32 +47,55 @@ struct Member {
     children: Vec<ProcessId>,
 }
 
-/// Sends a signal to a command and its descendants. Waits only for SIGKILL, because a program may take any
-/// time to obey another signal.
-pub(crate) async fn signal(root: ProcessId, signal: Signal) {
-    let sent = signal_in_background(root, signal);
-    if signal == Signal::KILL {
-        // Fails only if the thread could not start.
-        let _ = sent.await;
+/// Sends the signals of one command, with one thread at a time.
+#[derive(Default)]
+pub(crate) struct TreeSignaller {
+    /// Tells the thread to leave the remaining parents to the next signal.
+    superseded: CancellationToken,
+    /// Reports the end of the thread.
+    done: Option<oneshot::Receiver<()>>,
+}
+
+impl TreeSignaller {
+    /// Sends a signal to a command and its descendants. Waits only for SIGKILL, because a program may take
+    /// any time to obey another signal.
+    pub(crate) async fn signal(&mut self, root: ProcessId, signal: Signal) {
+        self.superseded.cancel();
+        self.join().await;
+
+        self.signal_in_background(root, signal);
+        if signal == Signal::KILL {
+            self.join().await;
+        }
+    }
+
+    /// Like [`Self::signal`], without any wait. The thread ends with the command at the latest.
+    pub(crate) fn signal_in_background(&mut self, root: ProcessId, signal: Signal) {
+        std::mem::take(&mut self.superseded).cancel();
+        let superseded = self.superseded.clone();
+        let (done, receiver) = oneshot::channel();
+        self.done = Some(receiver);
+
+        let pid = root.pid;
+        let spawned = thread::Builder::new().spawn(move || {
+            signal_leaves_first(root, signal, &superseded);
+            let _ = done.send(());
+        });
+        if let Err(error) = spawned {
+            tracing::warn!(%error, "cannot start a thread; signalling only the first process of a command");
+            send(pid, signal);
+        }
+    }
+
+    async fn join(&mut self) {
+        if let Some(done) = self.done.take() {
+            // Fails only if the thread could not start.
+            let _ = done.await;
+        }
     }
 }
 
-/// Like [`signal()`], on a thread that ends with the command at the latest. The receiver reports its end.
-pub(crate) fn signal_in_background(root: ProcessId, signal: Signal) -> oneshot::Receiver<()> {
-    let (done, receiver) = oneshot::channel();
-    let pid = root.pid;
-    let spawned = thread::Builder::new().spawn(move || {
-        signal_leaves_first(root, signal);
-        let _ = done.send(());
-    });
-    if let Err(error) = spawned {
-        tracing::warn!(%error, "cannot start a thread; signalling only the first process of a command");
-        send(pid, signal);
-    }
-    receiver
-}
-
-fn signal_leaves_first(root: ProcessId, signal: Signal) {
+fn signal_leaves_first(root: ProcessId, signal: Signal, superseded: &CancellationToken) {
     let began = Instant::now();
     let is_late = || signal == Signal::KILL && began.elapsed() > KILL_WITHIN;
 
@@ -85,8 +109,12 @@ fn signal_leaves_first(root: ProcessId, signal: Signal) {
     }
 
     for parent in &parents {
-        while runs(&parent.process) && parent.children.iter().any(runs) && !is_late() {
+        let must_wait = || runs(&parent.process) && parent.children.iter().any(runs) && !is_late();
+        while must_wait() && !superseded.is_cancelled() {
             thread::sleep(PAUSE);
+        }
+        if superseded.is_cancelled() {
+            return;
         }
 
         if runs(&parent.process) && !is_late() {
@@ -144,10 +172,12 @@ fn end_after_reaping(parent: &Member, signal: Signal) {
     }
     send(parent.process.pid, Signal::CONT);
 
+    // Never take a status that another thread of this process waits for.
+    let flags = WaitPidFlag::WNOHANG | WaitPidFlag::__WNOTHREAD;
     let began = Instant::now();
     while runs(&parent.process) && began.elapsed() < REAP_WITHIN {
         // In this order, the parent never continues after the system call that reaps its last child.
-        let status = waitpid(pid, Some(WaitPidFlag::WNOHANG));
+        let status = waitpid(pid, Some(flags));
         if parent.children.iter().all(|child| child.stat().is_none()) {
             break;
         }
@@ -196,8 +226,8 @@ mod tests {
     use crate::process::read_text;
 
     /// Signals a script when it has printed one byte, and returns its further output. Its shell must reap a
-    /// child, and end by the signal.
-    fn interrupt(script: &str, signal: Signal) -> String {
+    /// child, and end by the last signal.
+    async fn interrupt(script: &str, signals: &[Signal]) -> String {
         let mut command = Command::new("/bin/sh");
         command.args(["-c", script]).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut shell = command.spawn().unwrap();
@@ -205,30 +235,41 @@ mod tests {
         output.read_exact(&mut [0]).unwrap();
 
         let root = ProcessId::of(shell.id().cast_signed()).unwrap();
-        signal_leaves_first(root.clone(), signal);
+        let mut signaller = TreeSignaller::default();
+        for signal in signals {
+            let sent = signaller.signal(root.clone(), *signal);
+            tokio::time::timeout(Duration::from_secs(60), sent).await.unwrap();
+        }
+        signaller.join().await;
         let rest = io::read_to_string(output).unwrap();
 
         // This field counts the page faults of reaped children.
         let stat = read_text(root.pid, "stat").unwrap();
-        assert_eq!(shell.wait().unwrap().signal(), Some(signal.as_raw()), "{script}");
+        assert_eq!(shell.wait().unwrap().signal(), signals.last().map(|signal| signal.as_raw()), "{script}");
         assert_ne!(stat.split(' ').nth(10), Some("0"), "{script}");
         rest
     }
 
-    #[test]
-    fn a_shell_reaps_its_programs_and_runs_no_further_command() {
+    #[tokio::test]
+    async fn a_shell_reaps_its_programs_and_runs_no_further_command() {
         for script in ["HANG || echo late", "while :; do HANG; done", "(HANG; echo late) | cat; echo late"] {
             let script = script.replace("HANG", "(echo; exec sleep 600)");
             for signal in [Signal::KILL, Signal::TERM] {
-                assert_eq!(interrupt(&script, signal), "", "{script}");
+                assert_eq!(interrupt(&script, &[signal]).await, "", "{script}");
             }
         }
     }
 
-    #[test]
-    fn a_shell_outlasts_a_program_that_cleans_up() {
+    #[tokio::test]
+    async fn a_shell_outlasts_a_program_that_cleans_up() {
         let script =
             "(trap 'sleep 0.1; echo clean; exit 5' TERM; echo; while :; do sleep 0.1; done); echo late";
-        assert_eq!(interrupt(script, Signal::TERM), "clean\n");
+        assert_eq!(interrupt(script, &[Signal::TERM]).await, "clean\n");
+    }
+
+    #[tokio::test]
+    async fn a_signal_ends_the_thread_of_an_ignored_one() {
+        let script = "(trap '' TERM; echo; exec sleep 600); echo late";
+        assert_eq!(interrupt(script, &[Signal::TERM, Signal::TERM, Signal::KILL]).await, "");
     }
 }

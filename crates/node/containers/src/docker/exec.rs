@@ -21,7 +21,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::{connect, describe, is_missing, name, request};
 use crate::{
-    Exec, ExecError, ExecMode, ExecStreams, OutputStream, Resize, RunContainers, exec_tree,
+    Exec, ExecError, ExecMode, ExecStreams, OutputStream, Resize, RunContainers,
+    exec_tree::TreeSignaller,
     process::{ProcessId, read_text},
 };
 
@@ -41,6 +42,7 @@ struct DockerExec {
     output_ended: CancellationToken,
     /// True if the command still ran at a signal. It may then exit with any status when its children end.
     was_signalled: bool,
+    signaller: TreeSignaller,
 }
 
 /// Prepares a command in the container of a run.
@@ -75,6 +77,7 @@ pub(super) async fn create(
         mode,
         output_ended: CancellationToken::new(),
         was_signalled: false,
+        signaller: TreeSignaller::default(),
     }))
 }
 
@@ -174,7 +177,7 @@ impl Exec for DockerExec {
             && !root.is_ending()
         {
             self.was_signalled = true;
-            exec_tree::signal(root, signal).await;
+            self.signaller.signal(root, signal).await;
         }
     }
 }

@@ -22,7 +22,7 @@ use super::{Launch, NOT_EXECUTED, Program, ProgramInput, SUBCOMMAND};
 use crate::{
     Chunk, Container, Exec, ExecError, ExecMode, ExecStreams, OutputStream,
     container::gone_error,
-    exec_tree,
+    exec_tree::{self, TreeSignaller},
     process::{ProcessId, TaskProcesses, kill_run, processes, send, signal_tree, tree},
     terminal::{self, Terminal},
     users,
@@ -46,6 +46,7 @@ pub(crate) enum Launched {
 pub(crate) struct LauncherExec {
     launch: Launch,
     launched: Launched,
+    signaller: TreeSignaller,
     program: Program,
     /// Until the start: the streams, and the file that the launcher opens as the program's input.
     streams: Option<(ExecStreams, Option<OwnedFd>)>,
@@ -94,6 +95,7 @@ impl LauncherExec {
         Ok(Box::new(Self {
             launch: Launch::spawn(launcher)?,
             launched,
+            signaller: TreeSignaller::default(),
             program,
             streams: Some(streams),
             terminating: Vec::new(),
@@ -156,10 +158,10 @@ impl Exec for LauncherExec {
             Some(root) if signal == Signal::KILL => {
                 // Otherwise `runc` would turn the signal into an exit code.
                 send(self.launch.pid, Signal::STOP);
-                exec_tree::signal(root, signal).await;
+                self.signaller.signal(root, signal).await;
                 self.send(signal);
             }
-            Some(root) => exec_tree::signal(root, signal).await,
+            Some(root) => self.signaller.signal(root, signal).await,
             None => self.send(signal),
         }
     }
@@ -168,7 +170,7 @@ impl Exec for LauncherExec {
 impl Drop for LauncherExec {
     fn drop(&mut self) {
         if let Some(root) = self.process_in_container() {
-            drop(exec_tree::signal_in_background(root, Signal::KILL));
+            self.signaller.signal_in_background(root, Signal::KILL);
             // `runc` ends with its child, unless a cancelled kill has left it stopped.
             send(self.launch.pid, Signal::CONT);
         } else if self.launch.child.id().is_some() || !self.terminating.is_empty() {
