@@ -332,6 +332,7 @@ async fn start(
     volumes::add_agent_label(&mut request, description);
     let image_volumes =
         image_info.config.as_ref().and_then(|config| config.volumes.clone()).unwrap_or_default();
+    let own_paths = anonymous::paths(description, &image_volumes, &[]);
     let image_volumes =
         unless_killed(&mut signals, anonymous::with_earlier(description, &image_volumes)).await?;
     let anonymous_volumes = volumes::add_anonymous(&mut request, description, &image_volumes);
@@ -344,7 +345,10 @@ async fn start(
     let user_namespace = options.confinement.namespace_of_instance(task);
     let unrecorded = match user_namespace {
         Some(namespace) => {
-            unless_killed(&mut signals, volume_namespaces::check(&docker, &request, namespace)).await?
+            let mut leftovers = anonymous_volumes.clone();
+            leftovers.retain(|path| !own_paths.contains(path));
+            let checked = volume_namespaces::check(&docker, &request, &leftovers, namespace);
+            unless_killed(&mut signals, checked).await?
         }
         None => Vec::new(),
     };

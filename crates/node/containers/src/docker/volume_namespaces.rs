@@ -19,14 +19,18 @@ use crate::data::refuse;
 const RECORD: &str = "mesarch-user-namespace";
 
 /// Checks the volumes that a container will write. Returns the records that do not exist yet.
+///
+/// Ignores the container paths in `leftovers`, which only another definition has asked for. A failed update
+/// may have created their volumes, and must not block its rollback.
 pub(super) async fn check(
     docker: &Docker,
     request: &ContainerCreateBody,
+    leftovers: &[String],
     namespace: UserNamespace,
 ) -> io::Result<Vec<PathBuf>> {
     let volumes = DockerVolumes(docker.clone());
     let mut missing = Vec::new();
-    for name in written_volumes(request) {
+    for name in written_volumes(request, leftovers) {
         let Some(details) = volumes.find(name).await? else { continue };
         // With a driver or options, the files are elsewhere.
         if details.options.is_none_or(|options| !options.is_empty()) {
@@ -69,9 +73,10 @@ async fn check_record(path: &Path, volume: &str, namespace: UserNamespace) -> io
     Err(refuse(format!("cannot write the volume {volume}, whose files belong to {conflict}")))
 }
 
-fn written_volumes(request: &ContainerCreateBody) -> Vec<&str> {
+fn written_volumes<'a>(request: &'a ContainerCreateBody, leftovers: &[String]) -> Vec<&'a str> {
     let Some(host) = &request.host_config else { return Vec::new() };
     let mounts = host.mounts.iter().flatten().filter(|mount| mount.read_only != Some(true));
+    let mounts = mounts.filter(|mount| mount.target.as_ref().is_none_or(|path| !leftovers.contains(path)));
     let mut sources: Vec<_> = mounts.filter_map(|mount| mount.source.as_deref()).collect();
     for bind in host.binds.iter().flatten() {
         let options = bind.split(':').nth(2).unwrap_or_default();
@@ -103,12 +108,12 @@ mod tests {
     }
 
     #[test]
-    fn readers_and_host_paths_need_no_record() {
+    fn readers_leftovers_and_host_paths_need_no_record() {
         let request = serde_json::json!({ "HostConfig": {
             "Binds": ["named:/a:rw,z", "read:/b:ro,z", "/srv:/c:rw"],
-            "Mounts": [{ "Source": "anonymous" }, { "Source": "/sandbox" }],
+            "Mounts": [{ "Source": "anonymous" }, { "Source": "/sandbox" }, { "Source": "old", "Target": "/d" }],
         } });
         let request: ContainerCreateBody = serde_json::from_value(request).unwrap();
-        assert_eq!(written_volumes(&request), ["anonymous", "named"]);
+        assert_eq!(written_volumes(&request, &["/d".to_owned()]), ["anonymous", "named"]);
     }
 }
