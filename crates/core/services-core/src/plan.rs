@@ -26,6 +26,7 @@ use crate::{
     simulation::Simulation,
     template::{is_memory_limited, template_task},
     traefik, unknown,
+    user_namespaces::UserNamespaces,
 };
 
 /// Limits the time of a plan. Each decision counts as the number of the stack's slots and of the agents, plus
@@ -358,9 +359,7 @@ fn late_pull(old: Option<&ServiceSpec>, new: &ServiceSpec, trace: &ServiceTrace)
 fn add_notes_about_users(simulation: &Simulation, stack: &Stack, services: &mut [ServicePlan]) {
     let mut by_note = BTreeMap::<String, Vec<&mut ServicePlan>>::new();
     for service in services {
-        if let Some(note) =
-            stack.target_spec(&service.name).and_then(|spec| user_in_container(simulation, spec))
-        {
+        if let Some(note) = user_in_container(simulation, stack, &service.name) {
             by_note.entry(note).or_default().push(service);
         }
     }
@@ -372,7 +371,8 @@ fn add_notes_about_users(simulation: &Simulation, stack: &Stack, services: &mut 
 }
 
 /// Names the agents on which a Docker container does not run as its image expects.
-fn user_in_container(simulation: &Simulation, spec: &ServiceSpec) -> Option<String> {
+fn user_in_container(simulation: &Simulation, stack: &Stack, name: &str) -> Option<String> {
+    let spec = stack.target_spec(name)?;
     let task = template_task(&spec.template);
     let is_docker = task.container.as_ref().is_some_and(|container| container.docker.is_some());
     if !is_docker || spec.template.needs_user_namespace {
@@ -400,10 +400,11 @@ fn user_in_container(simulation: &Simulation, spec: &ServiceSpec) -> Option<Stri
              \"userns-remap\": \"default\" in /etc/docker/daemon.json there, as in the installation guide; {REMAPPING_HIDES}"
         )
     } else {
+        let namespaces = UserNamespaces { state: &simulation.state, stack: &stack.name, role: &stack.role };
+        let reason = namespaces.reason_for_host(name, &spec.template);
         format!(
-            "on {hosts} Docker remaps users, but it has those of the host, so only root can write to the files of its image and \
-             to its new volumes; for another user, it and the other users of its volumes must do without host paths, external \
-             volumes, devices, host namespaces and `privileged`"
+            "on {hosts} Docker remaps users, but {reason} needs those of the host, so only root can write to the files of its \
+             image and to its new volumes; if the image has another user, set `user: root`, or do without that"
         )
     })
 }

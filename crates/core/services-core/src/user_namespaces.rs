@@ -29,7 +29,7 @@ use mesarch_types::{
     user_namespace::UserNamespace,
 };
 
-use crate::{mounts, template::template_task};
+use crate::template::template_task;
 
 /// The user namespaces of a stack, which need not exist yet.
 pub struct UserNamespaces<'a> {
@@ -51,11 +51,7 @@ impl UserNamespaces<'_> {
                 continue;
             }
 
-            let mut volumes: Vec<_> = mounts::sources(&spec.template)
-                .iter()
-                .map(|source| VolumeId::of_source(self.stack, source))
-                .collect();
-            volumes.extend(self.anonymous_volumes(name, &spec.template));
+            let mut volumes = self.volumes(name, &spec.template);
             // A later reader, such as a backup, must not move the writers.
             volumes.retain(|id| self.of_volume(id) != Some(UserNamespace::Remapped));
 
@@ -85,15 +81,18 @@ impl UserNamespaces<'_> {
             let is_foreign =
                 |id: &VolumeId| self.of_volume(id).is_some_and(|own| own != template.user_namespace);
             if let Some(id) = written.find(is_foreign) {
-                errors.push(format!("services.{name}: volumes: {}", self.describe_conflict(template, &id)));
+                errors.push(format!(
+                    "services.{name}: volumes: {}",
+                    self.describe_conflict(name, template, &id)
+                ));
             }
         }
         errors
     }
 
-    fn describe_conflict(&self, template: &Template, id: &VolumeId) -> String {
+    fn describe_conflict(&self, service: &str, template: &Template, id: &VolumeId) -> String {
         let (volume, alternative) = if id.kind() == VolumeKind::Slot {
-            ("its anonymous volumes", "rename the service to start it with empty ones")
+            ("its anonymous volumes", "set `x-mesarch.ephemeral: true` if their files may be lost")
         } else {
             (id.as_str(), "mount the volume with `:ro` and copy its files to a new one")
         };
@@ -102,7 +101,7 @@ impl UserNamespaces<'_> {
             UserNamespace::Host => format!(
                 "cannot write {volume}, whose files belong to Docker's remapped users, because {} needs the host's \
                  user namespace; do without that, or {alternative}",
-                self.reason_for_host(template)
+                self.reason_for_host(service, template)
             ),
             UserNamespace::Remapped => format!(
                 "cannot write {volume}, whose files belong to the host's user namespace; deploy the service with \
@@ -112,8 +111,22 @@ impl UserNamespaces<'_> {
     }
 
     /// Names the reason why a template has the namespace of the host.
-    fn reason_for_host(&self, template: &Template) -> String {
-        self.use_of_host(template).unwrap_or_else(|| "a present or earlier user of its volumes".to_owned())
+    pub(crate) fn reason_for_host(&self, service: &str, template: &Template) -> String {
+        if let Some(reason) = self.use_of_host(template) {
+            return reason;
+        }
+
+        let volumes = self.volumes(service, template);
+        match volumes.iter().find(|id| self.of_volume(id) == Some(UserNamespace::Host)) {
+            Some(id) => format!("the existing volume {id}"),
+            None => "another user of its volumes".to_owned(),
+        }
+    }
+
+    /// The volumes that a service reads or writes.
+    fn volumes(&self, service: &str, template: &Template) -> Vec<VolumeId> {
+        let mounted = template.mounts.values().map(|mount| VolumeId::of_source(self.stack, &mount.source));
+        mounted.chain(self.anonymous_volumes(service, template)).collect()
     }
 
     /// The namespace of a volume's files, if that is decided.

@@ -4,13 +4,13 @@ use mesarch_proto::{
     mesos::v1::{Label, Labels, TaskStatus},
     stack as pb,
 };
-use mesarch_services_core::UserNamespaces;
+use mesarch_services_core::{UserNamespaces, plan};
 use mesarch_state::{
     Command,
     command::{ForgetVolume, StackChange},
 };
 use mesarch_types::{
-    TaskState,
+    AgentCondition, TaskState,
     data::ANONYMOUS_VOLUMES_LABEL,
     user_namespace::{
         USER_NAMESPACE_LABEL,
@@ -115,6 +115,26 @@ fn an_edit_cannot_switch_the_namespace_where_the_engine_remaps_users() {
             assert_eq!(chosen(&running(db.clone(), false), &edit), Ok(vec![Host]));
         }
     }
+}
+
+#[test]
+fn replicas_without_data_can_give_up_their_anonymous_volumes_for_a_host_path() {
+    let replicated = |service| pb::Service { replicas: Some(2), ..service };
+    let cluster = running(replicated(mounting("db", &[])), true);
+    let mut edit = [replicated(mounting("db", &["/srv:ro"]))];
+    assert!(chosen(&cluster, &edit).unwrap_err().contains("x-mesarch.ephemeral"));
+
+    edit[0].is_ephemeral = true;
+    assert_eq!(chosen(&cluster, &edit), Ok(vec![Host]));
+}
+
+#[test]
+fn the_plan_names_the_volume_that_keeps_a_service_with_the_users_of_the_host() {
+    let mut cluster = running(mounting("db", &["data", "/srv:ro"]), true);
+    let agent = cluster.agents[0].clone();
+    cluster.set_condition(&agent, AgentCondition::RemapsUsers).deploy(&[mounting("db", &["data"])]);
+    let notes = plan(None, cluster.simulation.clone(), SHOP).services.remove(0).notes.concat();
+    assert!(notes.contains("the existing volume data needs those of the host"), "{notes}");
 }
 
 #[test]

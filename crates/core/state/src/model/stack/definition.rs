@@ -7,10 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use mesarch_proto::{
-    fields,
-    mesos::v1::{TaskInfo, volume::Mode},
-};
+use mesarch_proto::{fields, mesos::v1::TaskInfo};
 use mesarch_types::{
     Constraint, Millis, Quantities, Role, WallMillis, archive::SEED_PATH_PREFIX, cbor, data::VolumeId,
     user_namespace::UserNamespace,
@@ -235,13 +232,11 @@ impl Template {
 
     /// The named volumes on the agent's disk that the instances write.
     pub fn written_volumes(&self) -> Vec<VolumeId> {
-        let task = TaskInfo::decode(self.task.clone()).unwrap_or_default();
-        let mounts = task.container.unwrap_or_default().volumes;
-        let writable = mounts.iter().filter(|mount| mount.mode() != Mode::Ro);
-        writable
-            .filter_map(|mount| mount.source.as_ref()?.docker_volume.as_ref())
-            .filter(|volume| self.volumes.get(&volume.name).is_some_and(|usage| *usage != VolumeUse::Shared))
-            .map(|volume| VolumeId::from(volume.name.as_str()))
+        self.volumes
+            .iter()
+            .filter(|(source, usage)| **usage != VolumeUse::Shared && !source.starts_with('/'))
+            .filter(|(name, _)| self.writes(name))
+            .map(|(name, _)| VolumeId::from(name.as_str()))
             .collect()
     }
 

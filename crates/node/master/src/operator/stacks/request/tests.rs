@@ -416,6 +416,18 @@ fn a_privileged_container_only_reads_the_volume_of_a_team() {
 }
 
 #[test]
+fn a_rollback_cannot_switch_the_user_namespace_of_a_volume() {
+    let mut cluster = Cluster::new();
+    let admin = Permissions::all();
+    cluster.expect(&admin, "a", deploy_external("late.data"), "");
+
+    // The volumes of a team belong to the remapped users.
+    cluster.add_team("late");
+    cluster.expect(&admin, "a", deploy_external("late.data"), "");
+    cluster.expect(&admin, "a", Change::Rollback(1), "cannot write late.data");
+}
+
+#[test]
 fn a_refusal_names_every_service() {
     let mut cluster = Cluster::new();
     let alice = cluster.user(&["shop"], &[]);
