@@ -120,7 +120,7 @@ services:
   reader: { <<: *database, volumes: ["/srv/site:/site:ro"] }
 END
   VERSION=1 mesarch stack deploy shop.yml --yes --detach
-  eventually prints 'does not exist: /srv/site' mesarch stack status shop
+  eventually prints '/srv/site does not exist on this agent' mesarch stack status shop
   mkdir disk2/site
   eventually prints 'reader ready node2' slots
   [[ ! -e disk1/site ]]

@@ -33,13 +33,8 @@ pub const ANONYMOUS_VOLUME_LABEL: &str = "mesarch.anonymous_volume";
 /// `, `. These are the declared ones, and each VOLUME of the image that no other mount covers. The label is
 /// absent if there are none.
 pub const ANONYMOUS_VOLUMES_LABEL: &str = "mesarch.anonymous_volumes";
-/// Key of the label of TASK_FAILED with which an agent refuses a start because of data that it knows. Another
-/// agent might start the task without that data.
+/// Key of the label of TASK_FAILED with the [name](MountRefusal::name) of a [`MountRefusal`].
 pub const REFUSED_LABEL: &str = "mesarch.data.refused";
-/// Text by which the masters recognize that a start lacks a path, which another agent may have.
-pub const NOT_ON_AGENT: &str = "does not exist on this agent";
-/// Text by which the masters recognize that an agent has lost the folder of its data.
-pub const MOUNT_ADVICE: &str = "mount its disk";
 
 /// The host paths that belong to the machine, with everything below them.
 const SYSTEM_PATHS: [&str; 14] = [
@@ -76,6 +71,47 @@ pub fn is_volume_name(name: &str) -> bool {
 pub fn bound_directory<'a>(option: impl Fn(&str) -> Option<&'a str>) -> Option<&'a str> {
     let is_bind = option("o")?.split(',').any(|flag| matches!(flag, "bind" | "rbind"));
     if is_bind { option("device") } else { None }
+}
+
+/// The reason why an agent does not give a task one of its mounts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum MountRefusal {
+    /// The agent lacks a read-only host path or shared data. Another agent may have it.
+    #[n(0)]
+    NotOnAgent,
+    /// The folder of local data is missing, replaced or emptied, as below a disk that is not mounted.
+    #[n(1)]
+    LostFolder,
+    /// The task does not fit the data that the agent knows.
+    #[n(2)]
+    Mismatch,
+}
+
+impl MountRefusal {
+    /// The value of [`REFUSED_LABEL`].
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::NotOnAgent => "not_on_agent",
+            Self::LostFolder => "lost_folder",
+            Self::Mismatch => "mismatch",
+        }
+    }
+
+    /// The inverse of [`Self::name`].
+    pub fn from_name(name: &str) -> Option<Self> {
+        [Self::NotOnAgent, Self::LostFolder, Self::Mismatch]
+            .into_iter()
+            .find(|refusal| refusal.name() == name)
+    }
+
+    /// Returns true if another agent might start the task without its data.
+    pub fn protects_data(self) -> bool {
+        match self {
+            Self::NotOnAgent => false,
+            Self::LostFolder | Self::Mismatch => true,
+        }
+    }
 }
 
 /// The storage of a named volume.

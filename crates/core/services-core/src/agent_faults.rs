@@ -10,7 +10,7 @@ use mesarch_state::{
     command::ServiceAction,
     model::stack::{Slot, SlotId, WaitReason},
 };
-use mesarch_types::{AgentId, data::MOUNT_ADVICE};
+use mesarch_types::{AgentId, data::MountRefusal};
 
 use crate::{
     agents::{conditions, filter},
@@ -36,8 +36,8 @@ pub(crate) fn excuse_failures(view: &ServiceView<'_>) -> Vec<ServiceAction> {
 /// Returns true if the last start of a slot was refused for lost data that a rollback would need too.
 fn lacks_disk(view: &ServiceView<'_>, slot: &Slot) -> bool {
     let Some((end, completed)) = slot.last_failure().zip(view.service.completed) else { return false };
-    let is_refusal = !end.has_run && end.message.contains(MOUNT_ADVICE);
-    is_refusal && view.spec_in(completed).template.volumes == view.spec.template.volumes
+    end.refusal == Some(MountRefusal::LostFolder)
+        && view.spec_in(completed).template.volumes == view.spec.template.volumes
 }
 
 /// Records that the rollout has become blocked, or can continue.

@@ -3,7 +3,7 @@
 use std::{net::IpAddr, time::Duration};
 
 use bytes::Bytes;
-use mesarch_containers::{Ending, Running, data::is_refusal, properties};
+use mesarch_containers::{Ending, Running, data::mount_refusal, properties};
 use mesarch_mesos_api::command_exit::CommandExit;
 use mesarch_proto::mesos::v1::{
     CheckStatusInfo, ContainerId, ContainerStatus, KillPolicy, Label, Labels, NetworkInfo, TaskInfo,
@@ -218,12 +218,12 @@ impl Task {
         let reason = reason.map(|reason| reason as i32);
         let mut status = TaskStatus { reason, limitation, ..self.status(state, Some(message)) };
         let cause = match &ending {
-            Ok(ending) if ending.circumstances.is_some() => Some(INTERRUPTED_LABEL),
-            Err(error) if is_refusal(error) => Some(REFUSED_LABEL),
-            _ => None,
+            Ok(ending) if ending.circumstances.is_some() => Some((INTERRUPTED_LABEL, "true")),
+            Ok(_) => None,
+            Err(error) => mount_refusal(error).map(|refusal| (REFUSED_LABEL, refusal.name())),
         };
-        if let Some(key) = cause {
-            let label = Label { key: key.to_owned(), value: Some("true".to_owned()) };
+        if let Some((key, value)) = cause {
+            let label = Label { key: key.to_owned(), value: Some(value.to_owned()) };
             status.labels.get_or_insert_default().labels.push(label);
         }
         status

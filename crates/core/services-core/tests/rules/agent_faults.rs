@@ -10,8 +10,7 @@ use mesarch_state::{
     model::stack::Phase,
 };
 use mesarch_types::{
-    AgentCondition, INTERRUPTED_LABEL, Reason, Source, TaskState, UpdateUuid,
-    data::{ASSIGN_COMMAND, MOUNT_ADVICE, NOT_ON_AGENT},
+    AgentCondition, INTERRUPTED_LABEL, Reason, Source, TaskState, UpdateUuid, data::MountRefusal,
 };
 use prost::Message;
 
@@ -112,7 +111,6 @@ fn rule_7_an_update_outlasts_a_fault_of_the_agent_with_its_data() {
 
 #[test]
 fn rule_7_an_update_waits_for_a_disk_unless_only_the_new_revision_needs_it() {
-    let refusal = format!("{MOUNT_ADVICE}, or run {ASSIGN_COMMAND}");
     for (earlier, refusals, expected) in
         [(db("v1"), 25, Phase::Updating), ([service("db", "v1", 1)], 3, Phase::RolledBack)]
     {
@@ -122,7 +120,7 @@ fn rule_7_an_update_waits_for_a_disk_unless_only_the_new_revision_needs_it() {
         cluster.deploy(&[pb::Service { update, backoff_max_ms: Some(1000), ..next }]).run(5);
 
         for _ in 0..refusals {
-            fail_start(&mut cluster, &refusal);
+            fail_start(&mut cluster, Some(MountRefusal::LostFolder));
         }
         assert_eq!(cluster.phase("db"), expected);
     }
@@ -140,7 +138,7 @@ fn an_update_and_a_run_fail_for_a_missing_path_only_after_each_agent_was_tried()
 
         for _ in 0..7 {
             assert_eq!(cluster.phase("db"), Phase::Updating);
-            fail_start(&mut cluster, NOT_ON_AGENT);
+            fail_start(&mut cluster, Some(MountRefusal::NotOnAgent));
         }
         assert_eq!(cluster.phase("db"), expected);
     }

@@ -7,7 +7,10 @@ use mesarch_state::{
     command::{MarkAgentGone, RecordUpdates, StackChange, StatusUpdate},
     model::stack::Location,
 };
-use mesarch_types::{Reason, Source, TaskState, UpdateUuid, data::REFUSED_LABEL};
+use mesarch_types::{
+    Reason, Source, TaskState, UpdateUuid,
+    data::{MountRefusal, REFUSED_LABEL},
+};
 use prost::Message;
 use serde_json::json;
 
@@ -78,10 +81,12 @@ fn rule_19_the_copy_in_the_backup_does_not_win_against_an_agent_that_could_not_l
     assert_eq!(cluster.stack().unanswered[&"data".into()], cluster.agents[1]);
 }
 
-/// Fails the start of `db` with a status that has this label, and runs until the next attempt.
-pub(crate) fn fail_start(cluster: &mut Cluster, key: &str) {
+/// Fails the start of `db`, and runs until the next attempt.
+pub(crate) fn fail_start(cluster: &mut Cluster, refusal: Option<MountRefusal>) {
     let task = cluster.task("db");
-    let labels = vec![Label { key: key.into(), value: Some("true".into()) }];
+    let label =
+        refusal.map(|refusal| Label { key: REFUSED_LABEL.into(), value: Some(refusal.name().into()) });
+    let labels = Vec::from_iter(label);
     let status = TaskStatus { labels: Some(Labels { labels }), ..TaskStatus::default() };
     let update = StatusUpdate {
         framework: task.framework,
@@ -104,7 +109,7 @@ fn rule_12_after_a_refusal_the_agents_are_asked_again() {
     cluster.deploy(&[with_volume(db("mute"))]).run(1);
     let host = cluster.host_of("db");
 
-    fail_start(cluster.finds("data", host, files()), REFUSED_LABEL);
+    fail_start(cluster.finds("data", host, files()), Some(MountRefusal::Mismatch));
     assert_eq!(cluster.host_of("db"), host);
 }
 
@@ -115,13 +120,13 @@ fn rule_12_a_slot_with_shared_data_stays_on_the_agent_that_refused_it_until_an_a
     cluster.deploy(&[with_path("RW", "/srv/db", db("mute"))]).run(1);
     let host = cluster.host_of("db");
 
-    for key in [REFUSED_LABEL, "other"] {
-        fail_start(&mut cluster, key);
+    for refusal in [Some(MountRefusal::Mismatch), None] {
+        fail_start(&mut cluster, refusal);
         assert_eq!(cluster.host_of("db"), host);
     }
 
     let everywhere = Location::Shared(cluster.agents.iter().cloned().collect());
-    fail_start(cluster.change(StackChange::AssignVolume(PATH.into(), everywhere)), "other");
+    fail_start(cluster.change(StackChange::AssignVolume(PATH.into(), everywhere)), None);
     assert_ne!(cluster.host_of("db"), host);
 }
 

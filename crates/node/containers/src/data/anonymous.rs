@@ -6,7 +6,9 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use mesarch_types::data::{ANONYMOUS_VOLUME_LABEL, LOCAL_LABEL, UNBOUND_LABEL, VolumeId, VolumeKind};
+use mesarch_types::data::{
+    ANONYMOUS_VOLUME_LABEL, LOCAL_LABEL, MountRefusal, UNBOUND_LABEL, VolumeId, VolumeKind,
+};
 
 use super::{
     hash, labels,
@@ -33,6 +35,7 @@ pub(crate) async fn with_earlier(container: &Container, of_image: &[String]) -> 
     let is_copied_here = mark.stack.is_empty() && !mark.sources.is_empty();
     if is_copied_here && present.is_empty() {
         return Err(refuse(
+            MountRefusal::Mismatch,
             "its anonymous volumes were assigned to this agent, but its image has no VOLUME; add their paths \
              to `volumes`",
         ));

@@ -16,9 +16,8 @@ use mesarch_proto::mesos::v1::{
 use mesarch_types::{
     SLOT_VARIABLE,
     data::{
-        EXTERNAL_LABEL, LOCAL_LABEL, MOUNT_ADVICE, NOT_ON_AGENT, SHARED_LABEL, STACK_LABEL, USED_LABEL, VolumeId,
-    VolumeKind,
-        bound_directory,
+        EXTERNAL_LABEL, LOCAL_LABEL, MountRefusal, SHARED_LABEL, STACK_LABEL, USED_LABEL, VolumeId,
+        VolumeKind, bound_directory,
     },
     file_targets::MOUNT_LABEL_PREFIX,
 };
@@ -89,12 +88,8 @@ pub(crate) async fn prepare(
         let mark = volumes.marks.get(&mount.id).await?;
         let content = volumes.content(&mount.source).await?;
         if let Some(reason) = refusal(&volumes.settings, &stack, mount, &mark, &content) {
-            // Every agent makes the same checks of shared data, so the next one may try.
-            if mount.scope == Scope::Shared {
-                return Err(io::Error::other(reason));
-            }
             if unbound_slot.as_ref() != Some(&mount.id) {
-                return Err(refuse(reason));
+                return Err(refuse(kind_of_refusal(mount, &mark, &content), reason));
             }
             volumes.accept_content(&mount.id).await?;
         }
@@ -195,6 +190,16 @@ pub(crate) fn required_path<'a>(task: &TaskInfo, volume: &'a Volume) -> Option<&
     if has_data { None } else { Some(path) }
 }
 
+/// The error for a [`required_path`] that does not exist.
+pub(crate) fn missing_path(path: &str) -> io::Error {
+    let message = format!(
+        "the read-only host path {} does not exist on this agent; create it, correct the mount, or add a \
+         constraint for the agents that have it",
+        shown(path)
+    );
+    refuse(MountRefusal::NotOnAgent, message)
+}
+
 /// Fails if a [`required_path`] is missing.
 async fn check_read_only_paths(container: &Container, store: Store) -> io::Result<()> {
     for volume in task_volumes(container) {
@@ -207,11 +212,7 @@ async fn check_read_only_paths(container: &Container, store: Store) -> io::Resul
         }
 
         if blocking_at(Path::new(path), host_path::is_missing).await? {
-            return Err(io::Error::other(format!(
-                "the read-only host path {} {NOT_ON_AGENT}; create it, correct the mount, or \
-                 add a constraint for the agents that have it",
-                shown(path)
-            )));
+            return Err(missing_path(path));
         }
     }
     Ok(())
@@ -224,11 +225,14 @@ async fn check_shared_roots(container: &Container) -> io::Result<()> {
         let Some(path) = mounted_host_path(volume) else { continue };
         let Some(root) = host_path::shared_root(&container.run.settings, Path::new(path)) else { continue };
         if !blocking_at(root, host_path::is_mounted).await? {
-            return Err(io::Error::other(format!(
-                "the shared path {} of {} is not mounted: it is missing or empty; mount it on this agent",
-                shown(&root.to_string_lossy()),
-                shown(path)
-            )));
+            return Err(refuse(
+                MountRefusal::NotOnAgent,
+                format!(
+                    "the shared path {} of {} is not mounted: it is missing or empty; mount it on this agent",
+                    shown(&root.to_string_lossy()),
+                    shown(path)
+                ),
+            ));
         }
     }
     Ok(())
@@ -272,12 +276,15 @@ impl Layout {
                 }
                 let had_files = mark.find(&earlier.source).is_some_and(|marked| marked.had_files);
                 if had_files || volumes.content(&earlier.source).await?.has_files {
-                    return Err(refuse(format!(
-                        "it would get an empty volume in place of its data at {}, because the image's VOLUME or a mount has \
+                    return Err(refuse(
+                        MountRefusal::Mismatch,
+                        format!(
+                            "it would get an empty volume in place of its data at {}, because the image's VOLUME or a mount has \
                          changed; mount that data at the VOLUME, or start without it by `{} --empty`",
-                        shown(&earlier.path),
-                        assign_command(stack, id)
-                    )));
+                            shown(&earlier.path),
+                            assign_command(stack, id)
+                        ),
+                    ));
                 }
             }
         }
@@ -346,10 +353,13 @@ async fn check_other_agents(
             Source::HostPath(path) => path.to_string_lossy(),
         };
         if let Some(writer) = written.get(&*source) {
-            return Err(refuse(format!(
-                "a container of another agent on this machine still writes to {}; end it with `docker stop {writer}`",
-                shown(mount.id.as_str())
-            )));
+            return Err(refuse(
+                MountRefusal::Mismatch,
+                format!(
+                    "a container of another agent on this machine still writes to {}; end it with `docker stop {writer}`",
+                    shown(mount.id.as_str())
+                ),
+            ));
         }
     }
     Ok(())
@@ -390,7 +400,7 @@ fn refusal(
             )
         }),
         (Scope::Shared, Source::Named(..)) => (!content.exists && !needs_docker(&mount.declared))
-            .then(|| format!("the shared volume {id} {NOT_ON_AGENT}; create it there")),
+            .then(|| format!("the shared volume {id} does not exist on this agent; create it there")),
         (Scope::External, _) if !content.exists => Some(format!(
             "the external volume {id} does not exist on this agent; create it, or name another agent with `{assign}`"
         )),
@@ -418,14 +428,25 @@ fn assign_command(stack: &str, id: &VolumeId) -> String {
     format!("mesarch stack volume assign {stack} {argument} HOST")
 }
 
+fn kind_of_refusal(mount: &DataMount, mark: &Mark, content: &Content) -> MountRefusal {
+    // Every agent makes the same checks of shared data, so the next one may try.
+    if mount.scope == Scope::Shared {
+        MountRefusal::NotOnAgent
+    } else if mark.find(&mount.source).is_some_and(|marked| marked.loss(content).is_some()) {
+        MountRefusal::LostFolder
+    } else {
+        MountRefusal::Mismatch
+    }
+}
+
 fn describe_loss(loss: Loss, id: &str, assign: &str) -> String {
     match loss {
         Loss::Missing => format!(
-            "the data of {id} is missing or empty; {MOUNT_ADVICE}, or accept an empty one with \
+            "the data of {id} is missing or empty; mount its disk, or accept an empty one with \
              `{assign} --empty`, or name another agent there"
         ),
         Loss::Replaced => format!(
-            "{id} is not the folder that its last instance used; {MOUNT_ADVICE}, or if you have restored \
+            "{id} is not the folder that its last instance used; mount its disk, or if you have restored \
              these files, accept them with `{assign}` and this host"
         ),
         Loss::Emptied => format!(

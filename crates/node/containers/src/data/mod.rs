@@ -71,12 +71,12 @@ use std::{
 
 use blake2::{Blake2s256, Digest};
 use mesarch_proto::mesos::v1::{TaskInfo, Volume, volume::source::DockerVolume};
-use mesarch_types::data::{EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, VolumeId};
+use mesarch_types::data::{EXTERNAL_LABEL, LOCAL_LABEL, MountRefusal, SHARED_LABEL, VolumeId};
 use tokio::{sync::Mutex, task::spawn_blocking};
 
 pub use self::source::AgentVolumes;
 pub(crate) use self::{
-    guard::{prepare, required_path},
+    guard::{missing_path, prepare, required_path},
     source::Store,
 };
 use crate::{Container, ContainerKind};
@@ -92,20 +92,22 @@ const HASH_BYTES: usize = 16;
 /// The locks of [`blocking_at`].
 static PATH_LOCKS: Mutex<BTreeMap<PathBuf, Weak<Mutex<()>>>> = Mutex::const_new(BTreeMap::new());
 
-/// The reason why a task must not start on the data that this agent knows.
+/// A refused mount, with the way out.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-struct DataRefusal(String);
-
-/// Creates an error for which [`is_refusal`] holds.
-pub(crate) fn refuse(reason: impl Into<String>) -> io::Error {
-    io::Error::other(DataRefusal(reason.into()))
+#[error("{message}")]
+struct MountError {
+    refusal: MountRefusal,
+    message: String,
 }
 
-/// Returns true if a start has failed because of data that this agent knows. The masters must then not simply
-/// try the next agent.
-pub fn is_refusal(error: &io::Error) -> bool {
-    matches!(error.get_ref(), Some(cause) if cause.is::<DataRefusal>())
+/// Creates an error in which [`mount_refusal`] finds `refusal`.
+pub(crate) fn refuse(refusal: MountRefusal, message: impl Into<String>) -> io::Error {
+    io::Error::other(MountError { refusal, message: message.into() })
+}
+
+/// Returns the reason for the masters if a start has failed because of a mount.
+pub fn mount_refusal(error: &io::Error) -> Option<MountRefusal> {
+    Some(error.get_ref()?.downcast_ref::<MountError>()?.refusal)
 }
 
 /// The volumes that the labels of a task name.

@@ -298,6 +298,16 @@ fn connect(socket: &Path) -> Result<Docker, Error> {
     Docker::connect_with_unix(&path, REQUEST_SECONDS_MAX, bollard::API_DEFAULT_VERSION)
 }
 
+/// Recognizes a missing host path, which the engine reports only as text.
+fn creation_error(error: &Error) -> io::Error {
+    if let Error::DockerResponseServerError { message, .. } = error
+        && let Some((_, path)) = message.split_once("bind source path does not exist: ")
+    {
+        return data::missing_path(path);
+    }
+    io::Error::other(describe(error))
+}
+
 /// Starts a task in a new container. If the daemon does not answer after the end of the container, the agent
 /// removes it later.
 async fn start(
@@ -368,7 +378,7 @@ async fn start(
     if matches!(created, Err(Error::DockerResponseServerError { .. })) {
         discard(&container, private_network.as_deref(), &options, &mut signals).await;
     }
-    let attached = created.map_err(failed)?;
+    let attached = created.map_err(|error| creation_error(&error))?;
     // From here on, the container protects its image.
     drop(image_lock);
 

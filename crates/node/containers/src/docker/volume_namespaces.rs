@@ -9,7 +9,10 @@ use std::{
 };
 
 use bollard::{Docker, models::ContainerCreateBody};
-use mesarch_types::{data::is_volume_name, user_namespace::UserNamespace};
+use mesarch_types::{
+    data::{MountRefusal, is_volume_name},
+    user_namespace::UserNamespace,
+};
 use tokio::fs;
 
 use super::volumes::DockerVolumes;
@@ -70,7 +73,10 @@ async fn check_record(path: &Path, volume: &str, namespace: UserNamespace) -> io
             "Docker's remapped users; deploy its users without host paths, devices, `external` and `privileged`"
         }
     };
-    Err(refuse(format!("cannot write the volume {volume}, whose files belong to {conflict}")))
+    Err(refuse(
+        MountRefusal::Mismatch,
+        format!("cannot write the volume {volume}, whose files belong to {conflict}"),
+    ))
 }
 
 fn written_volumes<'a>(request: &'a ContainerCreateBody, leftovers: &[String]) -> Vec<&'a str> {

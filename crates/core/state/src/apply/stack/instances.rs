@@ -8,7 +8,7 @@ use mesarch_proto::{fields, mesos::v1::TaskInfo};
 use mesarch_types::{
     AgentId, CHECK_OF_IMAGE, CHECK_OF_PORTS, CHOSEN_CHECK_LABEL, CommandStamp, FrameworkId,
     IMAGE_DIGEST_LABEL, Millis, PULL_FAILURE_LABEL, Reason, TaskState,
-    data::{ANONYMOUS_VOLUMES_LABEL, NOT_ON_AGENT, REFUSED_LABEL},
+    data::{ANONYMOUS_VOLUMES_LABEL, MountRefusal, REFUSED_LABEL},
     user_namespace::USER_NAMESPACE_LABEL,
 };
 use prost::Message;
@@ -303,7 +303,8 @@ impl Stack {
         let (name, instance) = self.instance(id).map(|(name, instance)| (name, instance.clone()))?;
         let spec = self.current_spec(name).cloned();
         let failure = self.describe_failure(name, &instance, task);
-        if is_refused(task) {
+        let refusal = mount_refusal(task);
+        if refusal.is_some_and(MountRefusal::protects_data) {
             self.record_refusal(name, &instance);
         }
         if instance.is_reachable && interruptions::is_interruption(&instance, task) {
@@ -333,7 +334,7 @@ impl Stack {
         let message = retirement.map_or(failure, |reason| reason.to_string());
         let tried = slot.tried_agents();
         let is_untried = tried.len() < TRIED_AGENTS_MAX && !tried.contains(&task.agent);
-        let seeks_path = is_untried && !instance.has_run && message.contains(NOT_ON_AGENT);
+        let seeks_path = is_untried && refusal == Some(MountRefusal::NotOnAgent);
         let tried_agents = if instance.has_run { Vec::new() } else { with_latest(tried, &task.agent) };
         slot.last_end = Some(InstanceEnd {
             task: id.clone(),
@@ -344,6 +345,7 @@ impl Stack {
             has_run: instance.has_run,
             tried_agents,
             seeks_path,
+            refusal,
         });
         service.count_result(&spec, &instance, task, &message)
     }
@@ -433,8 +435,8 @@ fn is_failed_start(instance: &Instance, task: &Task) -> bool {
     was_stranded || task.forwarded().is_some_and(|last| last.reason == Some(Reason::ContainerLaunchFailed))
 }
 
-fn is_refused(task: &Task) -> bool {
-    task.forwarded().is_some_and(|last| fields::TaskStatus(&last.status).label(REFUSED_LABEL).is_some())
+fn mount_refusal(task: &Task) -> Option<MountRefusal> {
+    MountRefusal::from_name(fields::TaskStatus(&task.forwarded()?.status).label(REFUSED_LABEL)?)
 }
 
 /// Puts an agent at the end of the agents that a slot has tried.

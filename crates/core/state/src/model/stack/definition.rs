@@ -110,43 +110,43 @@ pub struct Template {
     #[n(4)]
     pub writes_data: bool,
     /// The named volumes and host paths in `task`, with or without data, by their path in the container.
-    #[cbor(n(22), default, skip_if = "cbor::is_default")]
+    #[cbor(n(5), default, skip_if = "cbor::is_default")]
     pub mounts: BTreeMap<String, Mount>,
     /// The revision that has asked to pull the image again, or 0.
-    #[n(5)]
+    #[n(6)]
     pub pulled_in: u32,
     /// The revision that has asked for a restart, or 0.
-    #[n(6)]
+    #[n(7)]
     pub restarted_in: u32,
     /// Hash of the fields above.
-    #[n(7)]
+    #[n(8)]
     pub fingerprint: Fingerprint,
     /// Equal in templates that use the same digest. Otherwise any change could return to an old image that
     /// some agent still has.
-    #[n(8)]
+    #[n(9)]
     pub image_key: Fingerprint,
     /// The services of other stacks that instances may reach, by their host name. [`Self::fingerprint`]
     /// includes them.
-    #[cbor(n(9), default, skip_if = "cbor::is_default")]
+    #[cbor(n(10), default, skip_if = "cbor::is_default")]
     pub links: BTreeMap<String, ServiceLink>,
     /// True for a service with an image whose data must not be lost.
-    #[n(10)]
+    #[n(11)]
     pub may_keep_anonymous_volumes: bool,
     /// True if `task` runs only on a Docker Engine that remaps users.
-    #[cbor(n(11), default, skip_if = "cbor::is_default")]
+    #[cbor(n(12), default, skip_if = "cbor::is_default")]
     pub needs_user_namespace: bool,
     /// The external networks, which the service shares with other stacks of the same role.
-    #[cbor(n(12), default, skip_if = "cbor::is_default")]
+    #[cbor(n(13), default, skip_if = "cbor::is_default")]
     pub networks: BTreeSet<String>,
     /// True for a global service whose containers have nothing to call, and so get no resolver. The deploy
     /// that adds the first service to call thus replaces them.
-    #[cbor(n(13), default, skip_if = "cbor::is_default")]
+    #[cbor(n(14), default, skip_if = "cbor::is_default")]
     pub lacks_names: bool,
     /// The ports on which the program listens for other services. They get no port on the agent.
-    #[cbor(n(14), default, skip_if = "cbor::is_default")]
+    #[cbor(n(15), default, skip_if = "cbor::is_default")]
     pub exposed_ports: Vec<PortRange>,
     /// The users of a Docker container on an engine that remaps users.
-    #[cbor(n(15), default, skip_if = "cbor::is_default")]
+    #[cbor(n(16), default, skip_if = "cbor::is_default")]
     pub user_namespace: UserNamespace,
 }
 

@@ -106,17 +106,17 @@ pub struct Stack {
     pub bytes: u64,
     /// The data whose loss requests have allowed since the last restore. Tasks without a record may stop
     /// although they use it.
-    #[cbor(n(22), default, skip_if = "cbor::is_default")]
+    #[cbor(n(15), default, skip_if = "cbor::is_default")]
     pub released: BTreeSet<VolumeId>,
     /// The digest that the first instance has reported, by [`Template::image_key`]. Local images have none.
-    #[n(15)]
+    #[n(16)]
     pub digests: BTreeMap<Fingerprint, Option<String>>,
     /// The volumes for which the agents were asked without a clear result, each with the agents that have a
     /// copy: none or several.
-    #[n(16)]
+    #[n(17)]
     pub unlocated: BTreeMap<VolumeId, Vec<AgentId>>,
     /// The volumes whose survey has no result yet, each with an agent that could not look.
-    #[cbor(n(30), default, skip_if = "cbor::is_default")]
+    #[cbor(n(18), default, skip_if = "cbor::is_default")]
     pub unanswered: BTreeMap<VolumeId, AgentId>,
 }
 

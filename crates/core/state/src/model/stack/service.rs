@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
-use mesarch_types::{AgentId, Millis, Resources, TaskId, WallMillis, cbor};
+use mesarch_types::{AgentId, Millis, Resources, TaskId, WallMillis, cbor, data::MountRefusal};
 use minicbor::{Decode, Encode};
 use serde::Serialize;
 
@@ -47,22 +47,22 @@ pub struct Service {
     pub succeeded: Vec<Fingerprint>,
     /// The agent that has refused to start the first slot, in order to protect data. A start of that slot or
     /// an assignment clears it.
-    #[n(30)]
+    #[n(11)]
     pub refused_by: Option<AgentId>,
     /// True after `service stop`. The service then has no slots.
-    #[cbor(n(20), default, skip_if = "cbor::is_default")]
+    #[cbor(n(12), default, skip_if = "cbor::is_default")]
     pub is_stopped: bool,
     /// The definition of a job that runs one command of `service run`. No revision has such a job.
-    #[cbor(n(21), with = "cbor")]
+    #[cbor(n(13), with = "cbor")]
     pub one_off: Option<Arc<ServiceSpec>>,
     /// The newest copy of the first slot's anonymous volumes, as long as they do not bind it to an agent.
-    #[n(24)]
+    #[n(14)]
     pub unbound_copy: Option<Location>,
     /// The container paths of the anonymous volumes that the service keeps, as last reported.
-    #[cbor(n(26), default, skip_if = "cbor::is_default")]
+    #[cbor(n(15), default, skip_if = "cbor::is_default")]
     pub anonymous_paths: Vec<String>,
     /// The image with which the last instance of a job has started.
-    #[n(22)]
+    #[n(16)]
     pub last_image: Option<LastImage>,
 }
 
@@ -259,6 +259,9 @@ pub struct InstanceEnd {
     /// True if the agent lacks a path of the instance, and was tried for the first time.
     #[n(7)]
     pub seeks_path: bool,
+    /// The reason why the agent has refused a mount, if it has.
+    #[n(8)]
+    pub refusal: Option<MountRefusal>,
 }
 
 /// The task in a slot.

@@ -16,23 +16,23 @@ pub struct Volume {
     #[n(0)]
     pub location: Location,
     /// The agents whose copies an assignment has superseded. Nothing else makes a copy old.
-    #[cbor(n(10), default, skip_if = "cbor::is_default")]
+    #[cbor(n(1), default, skip_if = "cbor::is_default")]
     pub old_copies: BTreeSet<AgentId>,
     /// The agents with any further copy that an instance has used. Each may be the real data.
-    #[cbor(n(11), default, skip_if = "cbor::is_default")]
+    #[cbor(n(2), default, skip_if = "cbor::is_default")]
     pub conflicts: BTreeSet<AgentId>,
     /// The first stack that used the volume.
-    #[n(1)]
+    #[n(3)]
     pub stack: String,
     /// The role of that stack.
-    #[n(2)]
+    #[n(4)]
     pub role: Role,
     /// Log position of the last change of the location.
-    #[n(3)]
+    #[n(5)]
     pub since: Epoch,
     /// True for shared data with which an instance has run since its last assignment. No agent may create it
     /// again.
-    #[cbor(n(4), default, skip_if = "cbor::is_default")]
+    #[cbor(n(6), default, skip_if = "cbor::is_default")]
     pub must_exist: bool,
 }
 
