@@ -302,6 +302,7 @@ fn rule_19_a_restore_pauses_and_then_unknown_instances_are_replaced() {
         assert_eq!([cluster.phase("web"), cluster.phase("db")], [Phase::Done; 2]);
     }
     let mut resumed = restore(with_v1, &present);
+    resumed.run(15);
     let plan =
         mesarch_services_core::plan(None, resumed.change(StackChange::Resume).simulation.clone(), SHOP);
     assert!(plan.services.iter().any(|service| service.name == "db" && service.stops == 1));

@@ -8,6 +8,7 @@ use mesarch_state::{
     model::stack::{Location, SlotId},
 };
 use mesarch_types::{Quantities, Quota, Reason, Scalar, Source, TaskState, UpdateUuid};
+use prost::Message;
 
 use crate::{agents::in_rack, cluster::*, network::create};
 
@@ -426,7 +427,7 @@ fn an_instance_without_memory_names_the_quota_that_has_limited_it() {
             framework: task.framework.clone(),
             task: task.spec.id.clone(),
             launch: task.launch,
-            status: Default::default(),
+            status: v1::TaskStatus::default().encode_to_vec().into(),
             state: TaskState::Failed,
             latest: TaskState::Failed,
             uuid: UpdateUuid([7; 16]),
