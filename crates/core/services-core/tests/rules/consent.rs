@@ -346,6 +346,15 @@ fn after_a_restore_the_data_of_the_running_instance_counts() {
 }
 
 #[test]
+fn after_a_restore_each_mount_of_a_volume_counts() {
+    let backup = Cluster::with(&[database("a:/a")]);
+    let mut present = backup.clone();
+    present.deploy(&[database("a:/a a:/b")]).run(60);
+
+    assert_eq!(restore(backup, &present).needs(StackChange::Resume), ["data:a"]);
+}
+
+#[test]
 fn a_late_instance_with_other_data_runs_until_a_request_names_that_data() {
     let [backup, present] = renamed_after_backup();
     let mut cluster = restore_without_agents(backup, &present);

@@ -11,7 +11,7 @@ use std::{
     path::Path,
 };
 
-use mesarch_proto::{fields, mesos::v1::TaskInfo};
+use mesarch_proto::{fields, mesos::v1};
 use mesarch_types::{
     AgentId,
     data::{EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, VolumeId, VolumeKind},
@@ -462,14 +462,15 @@ pub fn volumes_of_task(task: &Task) -> impl Iterator<Item = VolumeId> {
         .map(|(_, value)| VolumeId::from(value))
 }
 
-/// The container path at which a task mounts a named volume or a host path.
-fn mount_path(task: &Task, source: &str) -> Option<String> {
-    let volumes = TaskInfo::decode(task.spec.info.clone()).ok()?.container?.volumes;
-    let mounted = volumes.into_iter().find(|volume| {
+/// The mounts of a named volume or a host path in a task. A task may mount it at several paths.
+fn mounts_of(task: &Task, source: &str) -> Vec<v1::Volume> {
+    let container = v1::TaskInfo::decode(task.spec.info.clone()).ok().and_then(|info| info.container);
+    let mut volumes = container.unwrap_or_default().volumes;
+    volumes.retain(|volume| {
         let named = volume.source.as_ref().and_then(|source| source.docker_volume.as_ref());
         named.map_or(volume.host_path(), |named| named.name.as_str()) == source
     });
-    Some(mounted?.container_path)
+    volumes
 }
 
 impl Stack {
@@ -521,8 +522,9 @@ impl Stack {
 
         let template = &own.template;
         template.volumes.contains_key(source)
-            && mount_path(task, source).is_none_or(|path| {
-                template.mounts.get(path.trim_end_matches('/')).is_some_and(|mount| mount.source == source)
+            && mounts_of(task, source).iter().all(|old| {
+                let path = old.container_path.trim_end_matches('/');
+                template.mounts.get(path).is_some_and(|mount| mount.source == source)
             })
     }
 }
