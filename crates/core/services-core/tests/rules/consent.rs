@@ -355,6 +355,17 @@ fn after_a_restore_each_mount_of_a_volume_counts() {
 }
 
 #[test]
+fn data_that_is_newer_than_the_backup_is_not_new() {
+    let [backup, present] = renamed_after_backup();
+    let mut cluster = restore(backup, &present);
+    assert_eq!(cluster.deploy_needs(&[database("b:/a"), other("b:/a")]), ["data:b"]);
+
+    cluster.change(StackChange::Resume).run(60);
+    let replicated = mounting("b:/a", service("other", "v1", 2));
+    assert_eq!(cluster.deploy_needs(&[database("a:/a"), replicated]), ["data:b"]);
+}
+
+#[test]
 fn a_late_instance_with_other_data_runs_until_a_request_names_that_data() {
     let [backup, present] = renamed_after_backup();
     let mut cluster = restore_without_agents(backup, &present);

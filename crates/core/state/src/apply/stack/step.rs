@@ -50,6 +50,7 @@ impl ApplyContext<'_> {
             self.apply_service_action(&mut stack, &service, action)?;
         }
         for task in c.kills {
+            self.remember_volumes(&stack, &task);
             self.kill_instance(&mut stack, task)?;
         }
         for (volume, result) in c.volumes {

@@ -2,7 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use mesarch_types::{AgentId, data::VolumeId};
+use mesarch_proto::fields;
+use mesarch_types::{
+    AgentId, TaskId, TaskState,
+    data::{EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, VolumeId, VolumeKind},
+};
 
 use crate::{
     apply_context::ApplyContext,
@@ -135,6 +139,33 @@ impl ApplyContext<'_> {
             (_, SurveyResult::Located(location)) => {
                 stack.unlocated.remove(&id);
                 self.set_location(stack, id, location);
+            }
+        }
+    }
+
+    /// Records the volumes of a task without a record before it stops. If they are newer than a restored
+    /// backup, nothing else shows that they exist, and a later deploy would take them for new ones.
+    pub(super) fn remember_volumes(&mut self, stack: &Stack, id: &TaskId) {
+        let Some(task) = self.state.task(&stack.framework, id) else { return };
+        let spec = stack.parse_task_id(id).and_then(|(name, ..)| stack.current_spec(name));
+        let is_global = spec.is_some_and(|spec| spec.is_global);
+        if is_global || stack.instance(id).is_some() || task.state != TaskState::Running {
+            return;
+        }
+
+        let agent = task.agent.clone();
+        let info = task.spec.info.clone();
+        for (key, value) in fields::TaskInfo(&info).labels() {
+            let location = match key {
+                LOCAL_LABEL | EXTERNAL_LABEL => Location::Restored(agent.clone()),
+                SHARED_LABEL => Location::Shared([agent.clone()].into()),
+                _ => continue,
+            };
+            let volume = VolumeId::from(value);
+            let is_known = self.location(&volume).is_some() || stack.unlocated.contains_key(&volume);
+            // The labels name anonymous volumes even if the image has none.
+            if volume.kind() != VolumeKind::Slot && !is_known {
+                self.set_location(stack, volume, location);
             }
         }
     }

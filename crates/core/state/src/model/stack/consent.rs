@@ -185,6 +185,8 @@ impl State {
         let mut other_uses = self.uses_of_others(after);
         other_uses.extend(self.others(after).into_iter().flat_map(|other| self.ending_uses(other)));
         let others = Writers::of(&other_uses);
+        // A restored backup may have no record of this data.
+        let reported: BTreeSet<_> = self.unknown_instances(after).flat_map(volumes_of_task).collect();
 
         let mut risks = Risks::new();
         for files in new.0.keys().chain(others.0.keys()).copied() {
@@ -197,6 +199,7 @@ impl State {
             let writers: Vec<_> = own.iter().chain(&foreign).copied().collect();
             // Only the stack that creates data may share it from the start.
             let exists = named.exists
+                || reported.contains(&named.id)
                 || named.usage == Some(VolumeUse::External)
                 || earlier.iter().any(|writer| writer.exists)
                 || foreign.iter().any(|other| other.usage.is_some());
