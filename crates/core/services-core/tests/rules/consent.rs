@@ -366,6 +366,15 @@ fn data_that_is_newer_than_the_backup_is_not_new() {
 }
 
 #[test]
+fn a_removal_after_a_restore_records_the_data_of_the_running_instance() {
+    let [backup, present] = renamed_after_backup();
+    let mut cluster = restore(backup, &present);
+    cluster.change(StackChange::Remove).run(60);
+
+    assert_eq!(cluster.deploy_needs(&[database("a:/a")]), ["data:b"]);
+}
+
+#[test]
 fn a_late_instance_with_other_data_runs_until_a_request_names_that_data() {
     let [backup, present] = renamed_after_backup();
     let mut cluster = restore_without_agents(backup, &present);

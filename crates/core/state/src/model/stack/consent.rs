@@ -249,8 +249,12 @@ impl State {
 
     /// Returns the record that a stack leaves at its removal; `None` if it uses no existing data.
     pub(crate) fn record_of_removal(&self, stack: &Stack) -> Option<RemovedStack> {
-        let existing = self.uses(stack).into_iter().filter(|own| own.exists);
-        let uses: Vec<_> = existing
+        let superseded = self.superseded_services(stack);
+        let existing = self
+            .uses(stack)
+            .into_iter()
+            .filter(|own| own.exists && (own.files.is_none() || !superseded.contains(own.service)));
+        let mut uses: Vec<_> = existing
             .map(|own| FormerUse {
                 service: own.service.to_owned(),
                 id: own.id,
@@ -261,10 +265,37 @@ impl State {
                 instances: own.instances,
             })
             .collect();
-        if uses.is_empty() || stack.is_detached_run {
+        uses.extend(self.uses_since_backup(stack));
+
+        if uses.is_empty() || stack.is_detached_run || stack.is_removing {
             return None;
         }
         Some(RemovedStack { name: stack.name.to_string(), role: stack.role.clone(), uses })
+    }
+
+    /// The named volumes and host paths of the instances that a restored backup lacks.
+    fn uses_since_backup(&self, stack: &Stack) -> Vec<FormerUse> {
+        let mut uses = BTreeMap::new();
+        for task in self.unknown_instances(stack).filter(|task| task.kill.is_none()) {
+            let Some((service, ..)) = stack.parse_task_id(&task.spec.id) else { continue };
+            let spec = stack.target_spec(service);
+            for id in volumes_of_task(task) {
+                let (VolumeKind::Named(source) | VolumeKind::Path(source)) = id.kind() else { continue };
+                for mount in mounts_of(task, source) {
+                    let former = FormerUse {
+                        service: service.to_owned(),
+                        id: id.clone(),
+                        path: mount.container_path.trim_end_matches('/').to_owned(),
+                        files: Some(source.to_owned()),
+                        is_writable: mount.mode() == v1::volume::Mode::Rw,
+                        is_job: spec.is_some_and(|spec| spec.job.is_some()),
+                        instances: 0,
+                    };
+                    uses.entry((service, id.clone(), mount.container_path)).or_insert(former).instances += 1;
+                }
+            }
+        }
+        uses.into_values().collect()
     }
 
     /// The uses of the removed stack that `stack` succeeds.
