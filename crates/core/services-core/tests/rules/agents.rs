@@ -311,6 +311,21 @@ fn rule_19_a_restore_pauses_and_then_unknown_instances_are_replaced() {
 }
 
 #[test]
+fn a_restore_keeps_an_end_that_the_backup_knows() {
+    let mut backup = Cluster::with(&[service("web", "v1", 1)]);
+    let agent = backup.state().tasks().next().unwrap().agent.clone();
+    let mut inventory = backup.inventory(&agent);
+    inventory.tasks[0].state = TaskState::Failed;
+    backup.attach(&agent, inventory.clone());
+
+    let mut cluster = restore_without_agents(backup.clone(), &backup);
+    inventory.newest = inventory.tasks.remove(0).launch;
+    cluster.attach(&agent, inventory);
+    let framework = cluster.state().framework(&cluster.stack().framework).unwrap();
+    assert_eq!(framework.completed.iter().map(|task| task.state).collect::<Vec<_>>(), [TaskState::Failed]);
+}
+
+#[test]
 fn rule_19_an_unknown_instance_makes_room_for_its_successor() {
     let mut present = Cluster::new(1);
     let backup = present.clone();

@@ -112,7 +112,10 @@ impl ApplyContext<'_> {
         let ended = self.task_ids_on(agent).into_iter();
         let ended = ended.filter(|key| self.state.tasks.get(key).is_some_and(|task| has_ended(task)));
         for key in ended.collect::<Vec<TaskKey>>() {
-            if let Some(task) = self.end_task(&key, &not_found()) {
+            // An end that the agent has reported before the backup is final.
+            let is_final = self.state.tasks.get(&key).is_some_and(|task| task.state.is_terminal());
+            let ended = if is_final { self.remove_task(&key) } else { self.end_task(&key, &not_found()) };
+            if let Some(task) = ended {
                 self.correct_answer(&task, runs_again(&task));
                 self.add_to_history(task);
             }
