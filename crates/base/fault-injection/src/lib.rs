@@ -60,11 +60,13 @@ pub enum Fault {
     ReleaseVacantPlace,
     /// A run of a job starts while the instances of the previous run are still stopping.
     OverlapRuns,
+    /// A change of a stack is accepted although it does not name the data that it puts at risk.
+    IgnoreConsent,
 }
 
 impl Fault {
     /// All faults.
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 22] = [
         Self::AckBeforeSync,
         Self::SyncSkipped,
         Self::VoteUnsaved,
@@ -86,6 +88,7 @@ impl Fault {
         Self::IgnorePredecessor,
         Self::ReleaseVacantPlace,
         Self::OverlapRuns,
+        Self::IgnoreConsent,
     ];
 
     /// Name of the fault on the command line.
@@ -112,6 +115,7 @@ impl Fault {
             Self::IgnorePredecessor => "ignore-predecessor",
             Self::ReleaseVacantPlace => "release-vacant-place",
             Self::OverlapRuns => "overlap-runs",
+            Self::IgnoreConsent => "ignore-consent",
         }
     }
 

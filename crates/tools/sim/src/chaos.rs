@@ -4,7 +4,7 @@ use mesarch_types::Millis;
 
 use crate::{
     event::{ConnId, Event, Proposer},
-    world::World,
+    world::{Workload, World},
 };
 use mesarch_state::{
     Command,
@@ -20,7 +20,9 @@ impl World {
         if self.calm {
             return;
         }
-        self.soon(20, 1500, Event::Fault);
+        // The first use of a volume needs the answers of all agents, so edits need quiet moments.
+        let within = if self.options.workload == Workload::Edits { 6000 } else { 1500 };
+        self.soon(20, within, Event::Fault);
         let agent = self.rng.index(self.hosts.len());
         let scheduler = self.rng.index(self.schedulers.len());
         match self.rng.between(0, 100) {
@@ -29,9 +31,10 @@ impl World {
             28..30 => self.isolate(agent),
             30..40 => self.agent_dies(agent),
             40..48 => self.hosts[agent].dies_next = true,
+            70..76 => self.executor_dies(agent),
+            _ if self.schedulers.is_empty() => {}
             48..60 => self.break_stream(scheduler),
             60..70 => self.kill_something(scheduler),
-            70..76 => self.executor_dies(agent),
             76..80 => self.say(scheduler, Command::Suppress),
             80..86 => self.say(scheduler, Command::Revive),
             86..88 => self.silence(scheduler),

@@ -27,6 +27,8 @@ use mesarch_types::{
 };
 use prost::Message;
 
+use crate::stack_file::{Mount, Mounts};
+
 /// Parses resources from a valid text.
 pub(crate) fn resources(text: &str) -> Resources {
     parse_resources(text, &Role::any()).expect("texts are made here")
@@ -59,8 +61,9 @@ pub(crate) struct Program {
     pub(crate) has_check: bool,
     /// True for a container. The only image has a VOLUME.
     pub(crate) has_image: bool,
-    /// The volume that the labels name. No service has several.
+    /// The first volume that the labels name. Only the services of `edits.rs` have several.
     pub(crate) volume: Option<VolumeId>,
+    pub(crate) mounts: Mounts,
 }
 
 impl Program {
@@ -70,11 +73,14 @@ impl Program {
         let mut labels = task.labels.iter().flat_map(|labels| &labels.labels);
         let label = labels.find(|label| [LOCAL_LABEL, SHARED_LABEL].contains(&label.key.as_str()));
         let volume = label.map(|label| VolumeId::from(label.value()));
+        let volumes = task.container.iter().flat_map(|container| &container.volumes);
+        let mounts = volumes.map(|volume| (volume.container_path.clone(), Mount::of(volume))).collect();
         Some(Self {
             command: task.command?.value?,
             has_check: task.health_check.is_some(),
             has_image: task.container.is_some_and(|container| container.docker.is_some()),
             volume,
+            mounts,
         })
     }
 }

@@ -8,7 +8,13 @@ use mesarch_types::{
     data::{VolumeId, VolumeKind},
 };
 
-use crate::{host::Host, process::Process, world::World};
+use crate::{
+    convert::Program,
+    host::Host,
+    process::Process,
+    stack_file::{Mounts, writes},
+    world::{Workload, World},
+};
 
 /// The mount point of the network file system on every machine.
 pub(crate) const SHARED_PATH: &str = "/nfs";
@@ -23,31 +29,63 @@ fn is_shared(volume: &VolumeId) -> bool {
 }
 
 impl Host {
-    /// The running instances that mount a volume.
-    fn writers(&self, volume: &VolumeId) -> Vec<TaskId> {
-        let instances = self.processes.values().filter_map(Process::running_instance);
-        let writers = instances.filter(|(_, program)| program.volume.as_ref() == Some(volume));
-        writers.map(|(task, _)| task.clone()).collect()
+    /// The running instances of stacks.
+    pub(crate) fn instances(&self) -> impl Iterator<Item = (&TaskId, &Program)> {
+        self.processes.values().filter_map(Process::running_instance)
+    }
+}
+
+impl Program {
+    fn uses(&self, volume: &VolumeId) -> bool {
+        self.volume.as_ref() == Some(volume) || self.mounts.values().any(|mount| mount.id() == *volume)
+    }
+
+    fn writes(&self, volume: &VolumeId) -> bool {
+        let is_read = self.mounts.values().any(|mount| !mount.is_writable && mount.id() == *volume);
+        if is_read { writes(&self.mounts, volume) } else { self.uses(volume) }
     }
 }
 
 impl World {
     /// Lets a starting instance read and write its data. Without a volume, it has an empty folder that ends
     /// with it.
-    pub(crate) fn use_data(&mut self, agent: usize, task: &TaskId, volume: Option<&VolumeId>) {
-        let mut found = Content::new();
-        let mut writers = Vec::new();
-        if let Some(volume) = volume {
-            let hosts = if is_shared(volume) { &self.hosts[..] } else { &self.hosts[agent..=agent] };
-            writers.extend(hosts.iter().flat_map(|host| host.writers(volume)));
-            let file_system =
-                if is_shared(volume) { &mut self.shared_data } else { &mut self.hosts[agent].data };
-            let content = file_system.entry(volume.clone()).or_default();
-            found.clone_from(content);
-            content.insert(task.clone());
+    pub(crate) fn use_data(&mut self, agent: usize, task: &TaskId, program: &Program) {
+        if self.options.workload == Workload::Edits {
+            return self.use_mounts(agent, task, &program.mounts);
         }
+
+        let (found, writers) =
+            program.volume.as_ref().map(|volume| self.write(agent, task, volume)).unwrap_or_default();
         let result = self.watch.data.started(task, &found, &writers);
         self.watch.note(result);
+    }
+
+    fn use_mounts(&mut self, agent: usize, task: &TaskId, mounts: &Mounts) {
+        let result = self.watch.consents.check_mounts(task, mounts, &self.hosts);
+        self.watch.note(result);
+
+        for mount in mounts.values() {
+            let volume = mount.id();
+            if mount.is_writable {
+                let (found, writers) = self.write(agent, task, &volume);
+                self.watch.note(self.watch.consents.check_writer(task, &volume, &found, &writers));
+            } else if matches!(volume.kind(), VolumeKind::Named(_)) {
+                self.hosts[agent].data.entry(volume).or_default();
+            }
+        }
+    }
+
+    /// Adds an instance to a folder. Returns the earlier content, and all running instances that write it.
+    fn write(&mut self, agent: usize, task: &TaskId, volume: &VolumeId) -> (Content, Vec<TaskId>) {
+        let hosts = if is_shared(volume) { &self.hosts[..] } else { &self.hosts[agent..=agent] };
+        let writers = hosts.iter().flat_map(Host::instances).filter(|(_, program)| program.writes(volume));
+        let writers = writers.map(|(task, _)| task.clone()).collect();
+
+        let file_system = if is_shared(volume) { &mut self.shared_data } else { &mut self.hosts[agent].data };
+        let content = file_system.entry(volume.clone()).or_default();
+        let found = content.clone();
+        content.insert(task.clone());
+        (found, writers)
     }
 
     /// Asks all agents for volumes. Only those with a working connection answer.
@@ -68,7 +106,7 @@ impl World {
         survey
     }
 
-    fn connected_agent<'a>(&self, host: &'a Host) -> Option<&'a AgentId> {
+    pub(crate) fn connected_agent<'a>(&self, host: &'a Host) -> Option<&'a AgentId> {
         let state = &self.master.state;
         let id = host.core.as_ref()?.id()?;
         (self.is_through(host.conn?) && state.is_attached(state.agent(id)?)).then_some(id)
@@ -79,8 +117,9 @@ impl World {
         let is_shared = is_shared(volume);
         let file_system = if is_shared { &self.shared_data } else { &host.data };
         let exists = file_system.contains_key(volume);
-        let is_in_use = !host.writers(volume).is_empty();
-        let finding = Finding { exists, has_data: exists, is_shared, is_in_use, ..Finding::default() };
+        let is_in_use = host.instances().any(|(_, program)| program.uses(volume));
+        let has_data = file_system.get(volume).is_some_and(|content| !content.is_empty());
+        let finding = Finding { exists, has_data, is_shared, is_in_use, ..Finding::default() };
         (exists || is_shared).then_some(finding)
     }
 }

@@ -3,7 +3,10 @@
 use mesarch_agent_core::{MasterMessage, Run, ToMaster};
 use mesarch_leader_core::ProposalId;
 use mesarch_services_core::Survey;
-use mesarch_state::{Command, command::OutboxPosition};
+use mesarch_state::{
+    Command,
+    command::{ChangeStack, OutboxPosition},
+};
 use mesarch_types::{
     AgentId, Epoch, FencingToken, FrameworkId, OfferId, OperationId, StreamId, TaskId, TaskState, UpdateUuid,
 };
@@ -62,6 +65,10 @@ pub(crate) enum Event {
     Operate,
     /// A user changes a stack.
     UseStacks,
+    /// A user edits, backs up or restores the stack with changing data.
+    EditStack,
+    /// That user repeats a refused request with consent.
+    Consent { request: Box<ChangeStack> },
     /// The scheduler of a stack decides.
     Decide { stack: &'static str },
     /// The leader has the agents' answers about the volumes of a stack.

@@ -1,7 +1,9 @@
 //! The invariants of the simulation, one file each. The first violation ends the run.
 
 mod accepted_known;
+mod consent_given;
 mod data_kept;
+mod edits_converge;
 mod ends_once;
 mod executors_charged;
 mod liveness;
@@ -18,6 +20,7 @@ use mesarch_agent_core::Record;
 use mesarch_state::{Applied, Command, Outcome, State, outcome::LaunchResult};
 use mesarch_types::{CommandStamp, FrameworkId, TaskId, TaskState, UpdateUuid};
 
+pub(crate) use edits_converge::check as check_edits;
 pub(crate) use executors_charged::check as check_executors;
 pub(crate) use liveness::check as check_liveness;
 pub(crate) use replicas_agree::check as check_replicas;
@@ -61,6 +64,7 @@ pub(crate) struct Watch {
     pub(crate) accepted: accepted_known::Accepted,
     pub(crate) stacks: stack_rules::StackRules,
     pub(crate) data: data_kept::Writes,
+    pub(crate) consents: consent_given::Consents,
     places: places_kept::Places,
     runs: runs_once::Runs,
     ends: terminal_final::Ends,
@@ -69,7 +73,22 @@ pub(crate) struct Watch {
     pub(crate) violation: Option<Violation>,
 }
 
+/// The part of [`Watch`] that describes the log, and so belongs to a backup.
+pub(crate) struct WatchBackup {
+    ends: terminal_final::Ends,
+    consents: consent_given::Logged,
+}
+
 impl Watch {
+    pub(crate) fn back_up(&self) -> WatchBackup {
+        WatchBackup { ends: self.ends.clone(), consents: self.consents.logged.clone() }
+    }
+
+    pub(crate) fn restore(&mut self, state: &State, backup: WatchBackup) {
+        self.ends = backup.ends;
+        self.consents.restored(state, backup.consents);
+    }
+
     /// Checks the results of a command. `state` is the state after the command.
     pub(crate) fn applied(&mut self, state: &State, command: &Command, applied: &Applied) {
         for (framework, task) in launched(command, &applied.outcome) {

@@ -6,8 +6,8 @@
 //! faults and ends with a phase without faults. Safety invariants are checked all the time, liveness
 //! invariants at the end.
 //!
-//! Start reading at `world.rs` for the event loop, then `master.rs`, `host.rs`, `scheduler.rs` and
-//! `stacks.rs` for the simulated I/O, and `invariants.rs` for the checks.
+//! Start reading at `world.rs` for the event loop, then `master.rs`, `host.rs`, `scheduler.rs`, `stacks.rs`
+//! and `edits.rs` for the simulated I/O, and `invariants.rs` for the checks.
 //!
 //! Invariants:
 //!
@@ -27,6 +27,7 @@ mod chaos;
 mod comparison;
 mod convert;
 mod data;
+mod edits;
 mod event;
 mod handover;
 mod host;
@@ -35,8 +36,10 @@ mod master;
 mod process;
 mod rng;
 mod scheduler;
+mod stack_file;
 mod stacks;
 mod world;
 
+pub use edits::EditCounts;
 pub use invariants::Violation;
-pub use world::{Options, Report, Returns, run};
+pub use world::{Options, Report, Returns, Workload, run};

@@ -23,7 +23,7 @@ use std::{
 };
 
 use clap::{Parser, value_parser};
-use mesarch_sim::{Options, Report, Returns, run};
+use mesarch_sim::{EditCounts, Options, Report, Returns, Workload, run};
 
 /// Simulates a cluster in virtual time, with faults that are generated from a seed. The same seed with the
 /// same options gives the same trace.
@@ -39,9 +39,10 @@ struct Arguments {
     /// Run only this seed.
     #[arg(long, conflicts_with_all = ["seeds", "first"], value_parser = value_parser!(u64).range(..u64::MAX))]
     seed: Option<u64>,
-    /// Duration of the phase with faults, in ms of virtual time.
-    #[arg(long, default_value_t = Options::default().chaos_ms)]
-    chaos_ms: u64,
+    /// Duration of the phase with faults, in ms of virtual time. The default is one minute, or four with
+    /// --edits.
+    #[arg(long)]
+    chaos_ms: Option<u64>,
     /// Duration of the following phase without faults, in ms of virtual time.
     #[arg(long, default_value_t = Options::default().heal_ms)]
     heal_ms: u64,
@@ -57,6 +58,9 @@ struct Arguments {
     /// Also simulate stacks, and a user who deploys and scales them.
     #[arg(long)]
     stacks: bool,
+    /// Instead of schedulers, simulate a user who edits, scales, rolls back and restores a stack with data.
+    #[arg(long, conflicts_with_all = ["stacks", "schedulers"])]
+    edits: bool,
     /// Check the whole state only after some commands, and compare replicas only for some seeds, to run more
     /// seeds in the same time.
     #[arg(long)]
@@ -89,14 +93,21 @@ impl Arguments {
     }
 
     fn options(&self, seed: u64) -> Options {
+        let workload = if self.edits {
+            Workload::Edits
+        } else if self.stacks {
+            Workload::Stacks
+        } else {
+            Workload::Frameworks
+        };
         Options {
             seed,
-            chaos_ms: self.chaos_ms,
+            chaos_ms: self.chaos_ms.unwrap_or(workload.chaos_ms()),
             heal_ms: self.heal_ms,
             agents: self.agents,
             schedulers: self.schedulers,
             operators: self.operators,
-            stacks: self.stacks,
+            workload,
             quick: self.quick,
             trace: self.trace,
         }
@@ -118,11 +129,13 @@ fn main() -> ExitCode {
     let mut failed = 0_u64;
     let mut last_progress = began;
     let mut returns = Returns::default();
+    let mut edits = EditCounts::default();
     play(&arguments, |seed, report| {
         played += 1;
         failed += u64::from(!is_good(&arguments, seed, report.as_ref()));
         if let Some(report) = report {
             returns.add(report.returns);
+            edits.add(report.edits);
         }
         if last_progress.elapsed() > REPORT_EVERY {
             last_progress = Instant::now();
@@ -130,13 +143,17 @@ fn main() -> ExitCode {
         }
     });
     let took = began.elapsed().as_secs_f64();
-    let minutes = played as f64 * (arguments.chaos_ms + arguments.heal_ms) as f64 / 60_000.0;
+    let options = arguments.options(seeds.start);
+    let minutes = played as f64 * (options.chaos_ms + options.heal_ms) as f64 / 60_000.0;
     println!(
         "seeds {} to {}: {failed} failed; {minutes:.0} simulated minutes in {took:.1} s, {:.0} a second; agents that came back: {returns:?}",
         seeds.start,
         seeds.end.saturating_sub(1),
         minutes / took
     );
+    if arguments.edits {
+        println!("{edits:?}");
+    }
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 

@@ -20,9 +20,9 @@ use mesarch_types::{ClusterId, CommandStamp, Epoch, FencingToken, FrameworkId, M
 use crate::{
     convert,
     event::{ConnId, Event, News, Proposer},
-    invariants::{Violation, launched},
+    invariants::{Violation, WatchBackup, check_replicas, launched},
     stacks::StackLoop,
-    world::{QUICK_CHECK_EVERY, World},
+    world::{QUICK_CHECK_EVERY, Workload, World},
 };
 
 const CLUSTER: ClusterId = ClusterId([0xc1; 16]);
@@ -32,6 +32,9 @@ const CLUSTER: ClusterId = ClusterId([0xc1; 16]);
 pub(crate) struct Master {
     pub(crate) state: State,
     pub(crate) log: Vec<(CommandStamp, Command)>,
+    /// The state before the first entry of `log`, if that is a restored backup.
+    pub(crate) base: Option<State>,
+    restores: u64,
     /// Log index of the last entry.
     index: u64,
     pub(crate) term: u64,
@@ -44,6 +47,12 @@ pub(crate) struct Master {
     /// Inputs for entries that were applied but not yet passed to the leader.
     held: VecDeque<Input>,
     last_commit: Millis,
+}
+
+/// A backup of the masters.
+pub(crate) struct Backup {
+    state: State,
+    watch: WatchBackup,
 }
 
 /// A broken connection. All of its messages, or only the first ones, may still arrive late and in order.
@@ -176,8 +185,13 @@ impl World {
         self.master.log.push((at, command.clone()));
         let applied = self.master.state.apply(at, command.clone());
         self.watch.applied(&self.master.state, &command, &applied);
-        if self.options.stacks {
-            self.watch.check_stacks(&self.master.state, at, &command, &applied.outcome);
+        match self.options.workload {
+            Workload::Frameworks => {}
+            Workload::Stacks => self.watch.check_stacks(&self.master.state, at, &command, &applied.outcome),
+            Workload::Edits => {
+                self.watch.consents.applied(&self.master.state, &self.hosts, &command, &applied.outcome);
+                self.follow_edits(&command, &applied.outcome);
+            }
         }
         if !self.options.quick || self.master.log.len().is_multiple_of(QUICK_CHECK_EVERY) {
             self.watch.check_state(&self.master.state, &command);
@@ -204,6 +218,25 @@ impl World {
         }
     }
 
+    pub(crate) fn back_up(&self) -> Backup {
+        Backup { state: self.master.state.clone(), watch: self.watch.back_up() }
+    }
+
+    /// Replaces all masters by new ones that start from a backup. Terms and log indexes continue.
+    pub(crate) fn restore_backup(&mut self, backup: Backup) {
+        self.leader_dies();
+        let master = &mut self.master;
+        self.watch.note(check_replicas(&master.state, master.base.as_ref(), &master.log));
+
+        master.state = backup.state;
+        master.state.forget_streams();
+        master.state.drop_outdated_requests();
+        master.base = Some(master.state.clone());
+        master.log.clear();
+        master.restores += 1;
+        self.watch.restore(&master.state, backup.watch);
+    }
+
     // Leadership.
 
     pub(crate) fn elect(&mut self) {
@@ -216,7 +249,7 @@ impl World {
         self.master.term += 1;
         let begin = BeginTerm {
             cluster: CLUSTER,
-            incarnation: 1,
+            incarnation: 1 + self.master.restores,
             level: FEATURE_LEVEL_MAX,
             policy: None,
             election: None,

@@ -167,7 +167,7 @@ impl World {
     fn run_program(&mut self, agent: usize, run: &Run, task: TaskId, program: &Program) {
         let once = self.watch.stacks.started(&task, program);
         self.watch.note(once);
-        self.use_data(agent, &task, program.volume.as_ref());
+        self.use_data(agent, &task, program);
         if program.has_check {
             self.act(agent, run, 50, 500, Act::Check(task.clone(), true));
         }

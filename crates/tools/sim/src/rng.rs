@@ -27,6 +27,11 @@ impl Rng {
         self.next() % 100 < percent
     }
 
+    /// Returns a random element. The list must not be empty.
+    pub(crate) fn pick<T: Copy>(&mut self, list: &[T]) -> T {
+        list[self.index(list.len())]
+    }
+
     /// Returns a random index for a list of `count` elements; 0 if the list is empty.
     pub(crate) fn index(&mut self, count: usize) -> usize {
         (self.next() % count.max(1) as u64) as usize

@@ -19,7 +19,8 @@ use crate::{
     convert,
     data::SHARED_PATH,
     event::{Event, Proposer},
-    world::World,
+    stack_file::{Mount, WIKI},
+    world::{Workload, World},
 };
 
 /// The stack with the services. The job has its own, so that this one can be idle.
@@ -59,7 +60,7 @@ pub(crate) struct Policy {
     has_check: bool,
 }
 
-const PLAIN: Policy = Policy {
+pub(crate) const PLAIN: Policy = Policy {
     name: "",
     parallelism: 1,
     stop_first: false,
@@ -103,28 +104,22 @@ impl Policy {
 impl Data {
     fn container(self) -> v1::ContainerInfo {
         let mut container = v1::ContainerInfo::default();
-        let mut volume = v1::Volume {
-            mode: v1::volume::Mode::Rw.into(),
-            container_path: DATA_PATH.to_owned(),
-            ..Default::default()
-        };
-        match self {
-            Self::NamedVolume => {
-                let source = volume.source.get_or_insert_default();
-                source.r#type = Some(v1::volume::source::Type::DockerVolume.into());
-                source.docker_volume.get_or_insert_default().name = "data".to_owned();
+        let source = match self {
+            Self::NamedVolume => "data".to_owned(),
+            Self::HostPath => "/srv/files".to_owned(),
+            Self::SharedPath => format!("{SHARED_PATH}/mail"),
+            Self::ImageVolume => {
+                container.docker.get_or_insert_default().image = "search:1".to_owned();
+                return container;
             }
-            Self::HostPath => volume.host_path = Some("/srv/files".to_owned()),
-            Self::SharedPath => volume.host_path = Some(format!("{SHARED_PATH}/mail")),
-            Self::ImageVolume => container.docker.get_or_insert_default().image = "search:1".to_owned(),
-        }
-        container.volumes.extend((self != Self::ImageVolume).then_some(volume));
+        };
+        container.volumes.push(Mount { source, is_writable: true }.at(DATA_PATH));
         container
     }
 }
 
 impl Policy {
-    fn service(&self, command: &str, replicas: u32, resources: &str) -> pb::Service {
+    pub(crate) fn service(&self, command: &str, replicas: u32, resources: &str) -> pb::Service {
         let check =
             v1::HealthCheck { r#type: Some(v1::health_check::Type::Command.into()), ..Default::default() };
         pb::Service {
@@ -152,7 +147,7 @@ impl Policy {
     }
 }
 
-fn revision(services: &[pb::Service]) -> Revision {
+pub(crate) fn revision(services: &[pb::Service]) -> Revision {
     Revision {
         services: compile(services, |_, _| Ok(())).expect("definitions are made here"),
         ..Revision::default()
@@ -240,15 +235,23 @@ impl World {
 
     // The leader.
 
+    fn stack_names(&self) -> &'static [&'static str] {
+        match self.options.workload {
+            Workload::Frameworks => &[],
+            Workload::Stacks => &[SHOP, JOB],
+            Workload::Edits => &[WIKI],
+        }
+    }
+
     pub(crate) fn start_stack_loop(&mut self) {
         self.master.stack_loop = StackLoop::default();
-        for stack in [SHOP, JOB] {
+        for &stack in self.stack_names() {
             self.wake_stack(stack, Millis(self.now.0 + 100));
         }
     }
 
     pub(crate) fn wake_changed_stacks(&mut self, changes: &[Change]) {
-        for stack in [SHOP, JOB] {
+        for &stack in self.stack_names() {
             if changes.iter().any(|change| matches!(change, Change::Stack(name) if **name == *stack)) {
                 self.wake_stack(stack, self.now);
             }
@@ -262,7 +265,7 @@ impl World {
 
     fn wake_stack(&mut self, stack: &'static str, at: Millis) {
         let wakes = &mut self.master.stack_loop.wakes;
-        if self.options.stacks && wakes.get(stack).is_none_or(|planned| at < *planned) {
+        if wakes.get(stack).is_none_or(|planned| at < *planned) {
             wakes.insert(stack, at);
             self.at(at, Event::Decide { stack });
         }

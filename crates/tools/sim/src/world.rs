@@ -9,10 +9,13 @@ use mesarch_types::{Millis, WallMillis};
 use crate::{
     comparison,
     data::FileSystem,
+    edits::{EditCounts, Editor},
     event::Event,
     handover,
     host::Host,
-    invariants::{Violation, Watch, check_executors, check_liveness, check_replicas, check_resources},
+    invariants::{
+        Violation, Watch, check_edits, check_executors, check_liveness, check_replicas, check_resources,
+    },
     master::Master,
     rng::Rng,
     scheduler::Scheduler,
@@ -29,6 +32,25 @@ const QUICK_COMPARE_EVERY: u64 = 8;
 /// Number of trace lines kept for a report.
 const LINES_KEPT: usize = 60;
 
+/// The users of the simulated cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Workload {
+    /// Schedulers launch tasks.
+    Frameworks,
+    /// Beside the schedulers, a user deploys and scales stacks whose volumes stay the same.
+    Stacks,
+    /// A user edits the volumes and services of a stack, and restores backups. There are no schedulers,
+    /// because their guarantees do not hold across a restore.
+    Edits,
+}
+
+impl Workload {
+    /// The usual duration of the phase with faults, in ms. Each restore pauses the edits for 15 s.
+    pub fn chaos_ms(self) -> u64 {
+        if self == Self::Edits { 240_000 } else { 60_000 }
+    }
+}
+
 /// Options of a simulation.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
@@ -44,8 +66,8 @@ pub struct Options {
     pub schedulers: usize,
     /// If true, operators drain, deactivate and reactivate agents during the run.
     pub operators: bool,
-    /// If true, a user deploys and scales stacks during the run.
-    pub stacks: bool,
+    /// The users of the cluster.
+    pub workload: Workload,
     /// If true, expensive checks run less often. The simulated events stay the same.
     pub quick: bool,
     /// If true, the whole trace is kept.
@@ -56,12 +78,12 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             seed: 0,
-            chaos_ms: 60_000,
+            chaos_ms: Workload::Frameworks.chaos_ms(),
             heal_ms: 240_000,
             agents: 4,
             schedulers: 3,
             operators: false,
-            stacks: false,
+            workload: Workload::Frameworks,
             quick: false,
             trace: false,
         }
@@ -112,6 +134,8 @@ pub struct Report {
     pub silent: usize,
     /// Number of ready instances that stacks have replaced.
     pub replaced: usize,
+    /// Counts of the edits of a stack.
+    pub edits: EditCounts,
     /// Hash of the whole trace. Equal runs have equal hashes.
     pub trace_hash: u64,
     /// Counts of returning agents.
@@ -133,6 +157,7 @@ pub(crate) struct World {
     /// The network file system that all machines mount.
     pub(crate) shared_data: FileSystem,
     pub(crate) schedulers: Vec<Scheduler>,
+    pub(crate) editor: Editor,
     pub(crate) watch: Watch,
     /// True in the phase without faults.
     pub(crate) calm: bool,
@@ -160,7 +185,7 @@ pub fn run(options: Options) -> Report {
         scheduler.offers_seen = 0;
     }
     // REVIVE removes the filters, so that each scheduler can get an offer in the rest of the run.
-    for scheduler in 0..options.schedulers {
+    for scheduler in 0..world.schedulers.len() {
         world.revive(scheduler);
     }
     world.play(Millis(options.chaos_ms + options.heal_ms));
@@ -169,6 +194,7 @@ pub fn run(options: Options) -> Report {
 
 impl World {
     fn new(options: Options) -> Self {
+        let schedulers = if options.workload == Workload::Edits { 0 } else { options.schedulers };
         Self {
             options,
             now: Millis::ZERO,
@@ -177,7 +203,8 @@ impl World {
             master: Master::default(),
             hosts: (0..options.agents).map(|_| Host::default()).collect(),
             shared_data: FileSystem::new(),
-            schedulers: (0..options.schedulers).map(|_| Scheduler::wanting(4)).collect(),
+            schedulers: (0..schedulers).map(|_| Scheduler::wanting(4)).collect(),
+            editor: Editor::default(),
             watch: Watch::default(),
             calm: false,
             returns: Returns::default(),
@@ -201,8 +228,10 @@ impl World {
             self.soon(10, 500, Event::Subscribe { scheduler });
         }
         self.soon(100, 3000, Event::Fault);
-        if self.options.stacks {
-            self.soon(10, 1000, Event::UseStacks);
+        match self.options.workload {
+            Workload::Frameworks => {}
+            Workload::Stacks => self.soon(10, 1000, Event::UseStacks),
+            Workload::Edits => self.soon(10, 1000, Event::EditStack),
         }
         if self.options.operators {
             self.soon(500, 4000, Event::Operate);
@@ -314,6 +343,8 @@ impl World {
             Event::Fault => self.fault(),
             Event::Operate => self.operate(),
             Event::UseStacks => self.use_stacks(),
+            Event::EditStack => self.edit_stack(),
+            Event::Consent { request } => self.send_request(*request),
             Event::Decide { stack } => self.decide(stack),
             Event::Surveyed { term, stack, survey } => self.surveyed(term, stack, survey),
         }
@@ -373,7 +404,9 @@ impl World {
 
     /// Simulates the comparison of replicas for this log, with and without a damaged replica.
     fn compare(&self) -> Result<(), Violation> {
-        if self.options.quick && !self.options.seed.is_multiple_of(QUICK_COMPARE_EVERY) {
+        let is_skipped = self.options.quick && !self.options.seed.is_multiple_of(QUICK_COMPARE_EVERY);
+        // The replicas start empty, so they cannot apply the log of a restored cluster.
+        if is_skipped || self.master.base.is_some() {
             return Ok(());
         }
         let plays =
@@ -383,7 +416,8 @@ impl World {
 
     fn finish(mut self) -> Report {
         if self.watch.violation.is_none() {
-            let replicas = check_replicas(&self.master.state, &self.master.log).and_then(|()| self.compare());
+            let replicas = check_replicas(&self.master.state, self.master.base.as_ref(), &self.master.log)
+                .and_then(|()| self.compare());
             let replicas = replicas.and_then(|()| handover::play(self.options.seed));
             let live = check_liveness(&self)
                 .and_then(|()| check_executors(&self))
@@ -391,8 +425,10 @@ impl World {
             let known = self.watch.accepted.check(&self.master.state);
             self.check_index();
             self.watch.note(replicas.and(known).and(live));
-            if self.options.stacks {
-                self.watch.note(self.watch.stacks.check_converged(&self));
+            match self.options.workload {
+                Workload::Frameworks => {}
+                Workload::Stacks => self.watch.note(self.watch.stacks.check_converged(&self)),
+                Workload::Edits => self.watch.note(check_edits(&self)),
             }
         }
         Report {
@@ -405,6 +441,7 @@ impl World {
             operations_ended: self.operations_ended,
             silent: self.schedulers.iter().filter(|scheduler| scheduler.is_silent).count(),
             replaced: self.watch.stacks.replaced,
+            edits: self.editor.counts,
             trace_hash: self.trace_hash,
             returns: self.returns,
             lines: self.lines.into(),

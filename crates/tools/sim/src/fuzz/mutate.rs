@@ -69,7 +69,7 @@ fn replace_number(text: &mut Vec<char>, number: &str, rng: &mut Rng) {
     if digits.is_empty() {
         return;
     }
-    let at = digits[rng.index(digits.len())];
+    let at = rng.pick(&digits);
     let is_of_number = |at: &usize| text[*at].is_ascii_digit() || text[*at] == '.';
     let begin = (0..at).rev().take_while(is_of_number).last().unwrap_or(at);
     let end = (at..text.len()).take_while(is_of_number).last().unwrap_or(at) + 1;

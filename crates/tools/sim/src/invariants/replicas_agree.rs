@@ -5,8 +5,13 @@ use mesarch_types::CommandStamp;
 
 use super::Violation;
 
-pub(crate) fn check(state: &State, log: &[(CommandStamp, Command)]) -> Result<(), Violation> {
-    let mut replica = State::new();
+/// `base` is the state before the log, if that is a restored backup.
+pub(crate) fn check(
+    state: &State,
+    base: Option<&State>,
+    log: &[(CommandStamp, Command)],
+) -> Result<(), Violation> {
+    let mut replica = base.cloned().unwrap_or_default();
     for (at, command) in log {
         replica.apply(*at, command.clone());
     }

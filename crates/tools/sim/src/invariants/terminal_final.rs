@@ -9,7 +9,7 @@ use mesarch_types::{FrameworkId, TaskId, TaskState};
 
 use super::Violation;
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Ends {
     ends: BTreeMap<(FrameworkId, TaskId), TaskState>,
 }

@@ -7,13 +7,19 @@ use std::process::Command;
 use mesarch_fault_injection::Fault;
 
 fn assert_detected(fault: Fault, invariant: &str) {
+    assert_all_detected(&["--stacks", "--operators", "--seeds=200"], fault, &[invariant]);
+}
+
+fn assert_all_detected(options: &[&str], fault: Fault, invariants: &[&str]) {
     let mut simulator = Command::new(env!("CARGO_BIN_EXE_mesarch-sim"));
-    simulator.args(["--stacks", "--quick", "--operators", "--seeds=200", "--fault", fault.name()]);
+    simulator.args(options).args(["--quick", "--fault", fault.name()]);
     let output = simulator.output().expect("the simulator starts");
     let errors = String::from_utf8_lossy(&output.stderr);
     let violations: Vec<_> =
         errors.lines().filter_map(|line| Some(line.split_once(" FAILED: ")?.1)).collect();
-    assert!(violations.iter().any(|violation| violation.starts_with(invariant)), "{violations:#?}");
+    for invariant in invariants {
+        assert!(violations.iter().any(|violation| violation.starts_with(invariant)), "{violations:#?}");
+    }
 }
 
 #[test]
@@ -24,6 +30,13 @@ fn a_start_away_from_the_data_is_detected() {
 #[test]
 fn a_second_writer_is_detected() {
     assert_detected(Fault::IgnorePredecessor, "the data of a slot has one writer");
+}
+
+#[test]
+fn changes_without_consent_are_detected() {
+    let invariants =
+        ["a service loses data only with consent", "data gets a second writer only with consent"];
+    assert_all_detected(&["--edits", "--seeds=30"], Fault::IgnoreConsent, &invariants);
 }
 
 #[test]

@@ -1,7 +1,9 @@
 //! Runs a few fixed seeds and seeds that once failed, and tests that a seed determines the whole run.
 //! `cargo xtask verify --full simulator` runs new seeds.
 
-use mesarch_sim::{Options, Report, run};
+use std::ops::Range;
+
+use mesarch_sim::{EditCounts, Options, Report, Workload, run};
 
 /// Seeds that once revealed a bug:
 ///
@@ -28,15 +30,34 @@ fn play_with(options: Options) -> Report {
 
 /// Runs a seed with stacks, and returns the number of replaced instances. Half of the seeds have drains.
 fn play_stacks(seed: u64) -> usize {
-    play_with(Options { seed, stacks: true, operators: seed % 4 < 2, quick: true, ..Options::default() })
-        .replaced
+    play_with(Options {
+        seed,
+        workload: Workload::Stacks,
+        operators: seed % 4 < 2,
+        quick: true,
+        ..Options::default()
+    })
+    .replaced
+}
+
+/// Runs seeds with edits, and checks that they reach each kind of situation. A quarter of them have drains.
+fn play_edits(seeds: Range<u64>) {
+    let workload = Workload::Edits;
+    let options = Options { workload, chaos_ms: workload.chaos_ms(), quick: true, ..Options::default() };
+    let mut counts = EditCounts::default();
+    for seed in seeds {
+        counts.add(play_with(Options { seed, operators: seed % 8 < 2, ..options }).edits);
+    }
+
+    let EditCounts { refusals, consents, rollbacks, removals, restores } = counts;
+    assert!(refusals > 20 && consents > 5 && rollbacks > 0 && removals > 0 && restores > 2, "{counts:?}");
 }
 
 #[test]
 #[ignore = "slow"]
 fn equal_seeds_produce_equal_logs() {
-    for seed in 1..3 {
-        let options = Options { seed, stacks: seed == 2, quick: true, ..Options::default() };
+    for (seed, workload) in (1..).zip([Workload::Frameworks, Workload::Stacks, Workload::Edits]) {
+        let options = Options { seed, workload, quick: true, ..Options::default() };
         let first = run(options);
         let second = run(options);
         assert_eq!(
@@ -59,6 +80,12 @@ fn clusters_survive_random_faults() {
 #[ignore = "slow"]
 fn stacks_keep_their_rules_and_converge() {
     assert!((1..4).map(play_stacks).sum::<usize>() > 10, "hardly an instance was replaced");
+}
+
+#[test]
+#[ignore = "slow"]
+fn edits_and_restores_cost_no_data_without_consent() {
+    play_edits(1..4);
 }
 
 #[test]
@@ -98,6 +125,12 @@ mod long {
         for seed in 4..200 {
             play(seed);
         }
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn edits_cost_no_data_with_more_seeds() {
+        play_edits(4..100);
     }
 
     #[test]

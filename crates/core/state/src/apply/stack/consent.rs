@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use mesarch_fault_injection::{Fault, on};
 use mesarch_types::cbor;
 
 use crate::{
@@ -37,7 +38,7 @@ impl ApplyContext<'_> {
 
         let needed = risks.iter().map(|(id, reason)| Consent::for_data(id, reason));
         let missing: Vec<_> = needed.filter(|consent| !allow.contains(&consent.name)).collect();
-        if !missing.is_empty() {
+        if !missing.is_empty() && !on(Fault::IgnoreConsent) {
             return Err(StackError::NeedsConsent(missing));
         }
 

@@ -1,0 +1,318 @@
+//! Invariants of the rule of consent: unless a request has named the data, no instance starts without the
+//! data of its predecessor, or beside another writer.
+//!
+//! The masters compare definitions when a request arrives. This check shares no code with them, and works
+//! from the other end: it compares the mounts of the processes on the machines, and searches the history of
+//! requests for the consent to each difference. So it also covers repairs, rollbacks and restores.
+//!
+//! Data *exists* once the masters have seen a running writer of it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesarch_state::{
+    Command, Outcome, State,
+    command::{ServiceAction, StepStack},
+    model::stack::Stack,
+};
+use mesarch_types::{TaskId, TaskState, data::VolumeId};
+
+use super::{
+    Violation,
+    stack_rules::{require, slot_of},
+};
+use crate::{
+    convert::Program,
+    data::Content,
+    host::Host,
+    stack_file::{Definition, Mount, Mounts, StackFile, WIKI, writes, written},
+};
+
+#[derive(Debug, Default)]
+pub(crate) struct Consents {
+    /// The accepted requests and automatic rollbacks, also those that a restore has undone.
+    history: Vec<Edit>,
+    launches: BTreeMap<TaskId, Launch>,
+    /// The newest instance that has started in each slot.
+    newest: BTreeMap<(String, usize), TaskId>,
+    /// The first running writer of each existing volume.
+    creators: BTreeMap<VolumeId, TaskId>,
+    pub(super) logged: Logged,
+}
+
+/// The facts that follow from the masters' log. A restore returns to those of its backup.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Logged {
+    existing: BTreeSet<VolumeId>,
+    /// The data that may have several writers.
+    shared: BTreeSet<VolumeId>,
+    /// The instances that the masters have launched, or have chosen to replace. An instance that is newer
+    /// than a backup and ends for another reason leaves no trace of its mounts.
+    instances: BTreeSet<TaskId>,
+}
+
+#[derive(Debug)]
+struct Edit {
+    /// The services that should run after the edit.
+    target: StackFile,
+    /// The existing data that the edit has not named.
+    protected: BTreeSet<VolumeId>,
+}
+
+#[derive(Debug)]
+struct Launch {
+    /// Number of earlier launches.
+    position: usize,
+    /// Number of earlier edits.
+    edits: usize,
+    mounts: Mounts,
+    /// The data that could have several writers at the launch.
+    shared: BTreeSet<VolumeId>,
+}
+
+impl Edit {
+    fn has(&self, service: &str, path: &str, mount: &Mount) -> bool {
+        self.target.get(service).is_some_and(|definition| definition.mounts.get(path) == Some(mount))
+    }
+
+    fn wants_writer(&self, task: &TaskId, volume: &VolumeId) -> bool {
+        let (service, number) = slot_of(task);
+        self.target
+            .get(service)
+            .is_some_and(|own| number <= own.replicas as usize && writes(&own.mounts, volume))
+    }
+}
+
+fn target_of(stack: &Stack) -> StackFile {
+    let staying = stack.services.iter().filter(|(name, _)| !stack.is_removing_service(name));
+    let definitions = staying.filter_map(|(name, service)| {
+        let spec = stack.spec(name, service.next.or(service.revision)?)?;
+        Some((name.clone(), Definition { replicas: service.replicas, ..Definition::of(spec) }))
+    });
+    definitions.collect()
+}
+
+fn has_several_writers(file: &StackFile, volume: &VolumeId) -> bool {
+    let writers = file.values().filter(|definition| writes(&definition.mounts, volume));
+    writers.map(|definition| definition.replicas).sum::<u32>() > 1
+}
+
+fn has_source_at(mounts: &Mounts, path: &str, mount: &Mount) -> bool {
+    mounts.get(path).is_some_and(|own| own.source == mount.source)
+}
+
+// The history.
+impl Consents {
+    /// Follows a command. `state` is the state after it.
+    pub(crate) fn applied(&mut self, state: &State, hosts: &[Host], command: &Command, outcome: &Outcome) {
+        let Some(stack) = state.stack(WIKI) else { return };
+        match (command, outcome) {
+            (Command::ChangeStack(request), Outcome::StackChanged(_)) if !stack.is_removing => {
+                self.requested(state, target_of(stack), &request.allow);
+            }
+            (Command::StepStack(step), Outcome::Done) => {
+                self.stepped(state, stack, step);
+            }
+            _ => {}
+        }
+        // After a restore or a removal, the user may still deploy the last file again.
+        if stack.pause.is_none() && !stack.is_removing && !self.logged.shared.is_empty() {
+            self.end_sharing(state, hosts);
+        }
+
+        for task in state.tasks().filter(|task| task.state == TaskState::Running) {
+            for volume in written(&self.launches[&task.spec.id].mounts) {
+                if self.logged.instances.contains(&task.spec.id) {
+                    self.logged.existing.insert(volume.clone());
+                }
+                self.creators.entry(volume).or_insert_with(|| task.spec.id.clone());
+            }
+        }
+    }
+
+    fn requested(&mut self, state: &State, target: StackFile, allow: &BTreeSet<String>) {
+        let mut existing = self.logged.existing.clone();
+        for task in state.tasks().filter(|task| task.state == TaskState::Running) {
+            existing.extend(written(&self.launches[&task.spec.id].mounts));
+        }
+
+        let is_named = |volume: &VolumeId| allow.contains(&format!("data:{volume}"));
+        for volume in target.values().flat_map(|definition| written(&definition.mounts)) {
+            let may_share = is_named(&volume) || !existing.contains(&volume);
+            if may_share && has_several_writers(&target, &volume) {
+                self.logged.shared.insert(volume);
+            }
+        }
+
+        let protected = self.creators.keys().filter(|volume| !is_named(volume)).cloned().collect();
+        self.history.push(Edit { target, protected });
+    }
+
+    /// Ends the consent to several writers once the definitions have only one, and all others have ended.
+    fn end_sharing(&mut self, state: &State, hosts: &[Host]) {
+        let Some(edit) = self.history.last() else { return };
+        let launched = state.tasks().filter(|task| !task.state.is_terminal()).map(|task| &task.spec.id);
+        let running = hosts.iter().flat_map(Host::instances).map(|(task, _)| task);
+        let live: BTreeSet<_> = launched.chain(running).collect();
+
+        self.logged.shared.retain(|volume| {
+            let mut writers = live.iter().filter(|task| writes(&self.launches[**task].mounts, volume));
+            has_several_writers(&edit.target, volume)
+                || writers.next().is_some_and(|task| !edit.wants_writer(task, volume))
+                || writers.next().is_some()
+        });
+    }
+
+    fn stepped(&mut self, state: &State, stack: &Stack, step: &StepStack) {
+        for (service, action) in &step.actions {
+            if matches!(action, ServiceAction::RollBack(_)) {
+                self.rolled_back(stack, service);
+            }
+        }
+
+        for task in state.tasks() {
+            let id = &task.spec.id;
+            let is_drained =
+                state.agent(&task.agent).is_some_and(|agent| agent.administration.drain.is_some());
+            if step.kills.contains(id) && !is_drained {
+                self.logged.instances.insert(id.clone());
+            }
+            if !self.launches.contains_key(id) {
+                let launch = Launch {
+                    position: self.launches.len(),
+                    edits: self.history.len(),
+                    mounts: Program::of(&task.spec.info).expect("only the stack has tasks").mounts,
+                    shared: self.logged.shared.clone(),
+                };
+                self.launches.insert(id.clone(), launch);
+                self.logged.instances.insert(id.clone());
+            }
+        }
+    }
+
+    /// An automatic rollback may drop a mount, unless the service gets other data for it.
+    fn rolled_back(&mut self, stack: &Stack, service: &str) {
+        let Some(mut target) = self.history.last().map(|edit| edit.target.clone()) else { return };
+        let Some(earlier) = target_of(stack).remove(service) else { return };
+        let Some(failed) = target.insert(service.to_owned(), earlier.clone()) else { return };
+
+        let mut gained = earlier.mounts;
+        gained.retain(|path, mount| mount.is_writable && !has_source_at(&failed.mounts, path, mount));
+        let mut protected: BTreeSet<_> = self.creators.keys().cloned().collect();
+        for volume in failed.mounts.values().map(Mount::id) {
+            if written(&gained).all(|other| other == volume) {
+                protected.remove(&volume);
+            }
+        }
+        self.history.push(Edit { target, protected });
+    }
+
+    /// A restore changes the definitions, and neither gives nor ends a consent.
+    pub(super) fn restored(&mut self, state: &State, logged: Logged) {
+        let lost = std::mem::replace(&mut self.logged, logged);
+        self.logged.shared.extend(lost.shared);
+
+        let target = state.stack(WIKI).map(|stack| target_of(stack)).unwrap_or_default();
+        self.requested(state, target, &BTreeSet::new());
+    }
+}
+
+// The checks.
+impl Consents {
+    /// Compares the mounts of a starting instance with those of its predecessors: the last instance of its
+    /// slot, and those of removed services, which it may continue under another name.
+    pub(crate) fn check_mounts(
+        &mut self,
+        task: &TaskId,
+        mounts: &Mounts,
+        hosts: &[Host],
+    ) -> Result<(), Violation> {
+        let launch = &self.launches[task];
+        let history = &self.history[..launch.edits];
+        let (service, number) = slot_of(task);
+        let slot = (service.to_owned(), number);
+
+        let predecessors = self.newest.extract_if(.., |other, newest| {
+            let is_removed = history.last().is_some_and(|edit| !edit.target.contains_key(&other.0));
+            (*other == slot || is_removed) && self.launches[newest].position < launch.position
+        });
+        for (_, predecessor) in predecessors {
+            // After a restore, only an instance with data waits until the agents have reported their tasks.
+            let is_running = hosts.iter().flat_map(Host::instances).any(|(other, _)| *other == predecessor);
+            let is_awaited = is_running && written(mounts).next().is_some();
+            if is_awaited || self.logged.instances.contains(&predecessor) {
+                let lost = lost_mount(history, slot_of(&predecessor).0, &self.launches[&predecessor], mounts);
+                require(
+                    lost.is_none(),
+                    "a service loses data only with consent",
+                    (task, &predecessor, lost),
+                )?;
+            }
+        }
+
+        self.newest.entry(slot).or_insert_with(|| task.clone());
+        Ok(())
+    }
+
+    /// Checks an instance that begins to write a folder with this content. `writers` are all running
+    /// instances that write it.
+    pub(crate) fn check_writer(
+        &self,
+        task: &TaskId,
+        volume: &VolumeId,
+        found: &Content,
+        writers: &[TaskId],
+    ) -> Result<(), Violation> {
+        let creator = self.creators.get(volume);
+        require(
+            creator.is_none_or(|creator| found.contains(creator)),
+            "an instance starts on the data of its predecessors",
+            (task, volume, creator),
+        )?;
+
+        // Instances may start in another order than that of their launches.
+        let newest = writers.iter().map(|writer| &self.launches[writer]).max_by_key(|launch| launch.position);
+        require(
+            writers.len() == 1 || newest.is_some_and(|launch| launch.shared.contains(volume)),
+            "data gets a second writer only with consent",
+            (task, volume, writers),
+        )
+    }
+}
+
+/// Returns a writable mount of a predecessor that `mounts` lack, and that no edit has released.
+fn lost_mount<'a>(
+    history: &[Edit],
+    service: &str,
+    predecessor: &'a Launch,
+    mounts: &Mounts,
+) -> Option<&'a Mount> {
+    for (path, mount) in &predecessor.mounts {
+        if !mount.is_writable || has_source_at(mounts, path, mount) {
+            continue;
+        }
+
+        // A consent is used up when the service gets the mount again.
+        let given = history[..predecessor.edits].iter().rposition(|edit| edit.has(service, path, mount));
+        if !is_released(&history[given.unwrap_or_default()..], service, path, mount) {
+            return Some(mount);
+        }
+    }
+    None
+}
+
+/// Returns true if one of the edits takes a mount from a service, and may do so.
+fn is_released(edits: &[Edit], service: &str, path: &str, mount: &Mount) -> bool {
+    let read_only = Mount { is_writable: false, ..mount.clone() };
+    let mut was_reader = false;
+    for edit in edits {
+        // A removed service may leave its data to another one. Only a writer replaces a writer.
+        let mut remaining = edit.target.values().flat_map(|definition| definition.mounts.values());
+        let is_handed_over = !edit.target.contains_key(service)
+            && remaining.any(|other| other == mount || (was_reader && *other == read_only));
+        if is_handed_over || !(edit.has(service, path, mount) || edit.protected.contains(&mount.id())) {
+            return true;
+        }
+        was_reader = edit.has(service, path, &read_only);
+    }
+    false
+}
