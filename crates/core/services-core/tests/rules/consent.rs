@@ -375,6 +375,15 @@ fn a_removal_after_a_restore_records_the_data_of_the_running_instance() {
 }
 
 #[test]
+fn after_a_restore_a_reader_does_not_replace_a_writer() {
+    let backup = Cluster::with(&[other("a:/a:ro")]);
+    let mut present = backup.clone();
+    present.deploy(&[other("a:/a:ro"), database("a:/a")]).run(60);
+
+    assert_eq!(restore(backup, &present).needs(StackChange::Resume), ["data:a"]);
+}
+
+#[test]
 fn a_late_instance_with_other_data_runs_until_a_request_names_that_data() {
     let [backup, present] = renamed_after_backup();
     let mut cluster = restore_without_agents(backup, &present);

@@ -551,7 +551,10 @@ impl Stack {
             return own.is_some_and(|spec| spec.template.may_keep_anonymous_volumes);
         };
         let Some(own) = own else {
-            return self.target_specs().any(|(_, spec)| spec.template.volumes.contains_key(source));
+            // A reader does not replace a writer.
+            let writes = mounts_of(task, source).iter().any(|mount| mount.mode() == v1::volume::Mode::Rw);
+            let mut templates = self.target_specs().map(|(_, spec)| &spec.template);
+            return templates.any(|new| new.volumes.contains_key(source) && (!writes || new.writes(source)));
         };
 
         let template = &own.template;
