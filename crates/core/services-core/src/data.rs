@@ -287,7 +287,7 @@ pub(crate) fn awaits_handover(view: &ServiceView<'_>, target: Target<'_>) -> boo
 
 /// Returns true if a slot begins to write a volume that another service still writes against the newest
 /// revision. That service may be about to only read it, or its rollout was cancelled. A single replica also
-/// waits for a writer that was scaled to 0.
+/// waits for a writer that was scaled to 0, or that is becoming a reader.
 fn awaits_former_writer(view: &ServiceView<'_>, target: Target<'_>) -> bool {
     if view.service.one_off.is_some() {
         return false;
@@ -302,8 +302,10 @@ fn awaits_former_writer(view: &ServiceView<'_>, target: Target<'_>) -> bool {
     for source in template.volumes.keys().map(String::as_str).filter(|source| template.writes(source)) {
         let begins = view.service.completed.is_none_or(|completed| !writes(view.name, completed, source));
         for (name, other) in stack.services.iter().filter(|(name, _)| *name != view.name) {
+            let gives_up =
+                other.replicas == 0 || other.revision.is_some_and(|revision| !writes(name, revision, source));
             let takes_over = (begins && !writes(name, stack.revision(), source))
-                || (view.service.replicas == 1 && other.replicas == 0);
+                || (view.service.replicas == 1 && gives_up);
             if takes_over && other.instances.values().any(|instance| writes(name, instance.revision, source))
             {
                 return true;

@@ -175,6 +175,16 @@ fn a_reader_becomes_the_writer_only_after_the_former_one_has_ended() {
 }
 
 #[test]
+fn an_earlier_writer_returns_only_after_the_present_one_has_become_a_reader() {
+    let slow = |mounts| pb::Service { shutdown_delay_ms: Some(20_000), ..database(mounts) };
+    let mut cluster = Cluster::with(&[slow("a:/a"), mounting("a:/a", service("other", "v1", 0))]);
+
+    let log = cluster.deploy(&[slow("a:/a:ro"), other("a:/a")]).run(120);
+    let position = |line: &str| log.iter().position(|own| own.ends_with(line)).unwrap();
+    assert!(position("-db.1 v1") < position("+other.1 v1"), "{log:?}");
+}
+
+#[test]
 fn a_writer_of_another_stack_needs_consent_and_learns_no_names_of_other_teams() {
     let cluster = Cluster::with(&[database("a:/a /srv/db:/b nfs-shop:/c")]);
     for (mounts, expected) in [
