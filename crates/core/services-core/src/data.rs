@@ -7,7 +7,7 @@ use mesarch_state::{
     State,
     model::{
         Agent,
-        stack::{Instance, Location, ServiceSpec, SlotId, Stack, VolumeUse},
+        stack::{Instance, Location, ServiceSpec, SlotId, Stack, VolumeUse, volumes_of_task},
     },
 };
 use mesarch_types::{
@@ -248,6 +248,19 @@ pub(crate) fn awaited_agent<'a>(view: &ServiceView<'a>, target: Target<'_>) -> O
     let state = view.context.state;
     let stack = view.context.stack;
     let volumes = used_volumes(state, stack, view.name, target.spec, target.id.number);
+
+    // An agent may report a newer instance, and then fail. An assignment to another agent ends this wait.
+    for task in state.unreachable_unknown_instances(stack) {
+        let is_own = stack.parse_task_id(&task.spec.id).is_some_and(|(name, ..)| name == view.name);
+        for id in volumes_of_task(task).filter(|id| id.kind() != VolumeKind::Slot) {
+            let location = state.volume(&id).map(|volume| &volume.location);
+            let has_moved = matches!(location, Some(Location::Local(agent)) if *agent != task.agent);
+            if !has_moved && (is_own || volumes.iter().any(|(own, _)| *own == id)) {
+                return state.remembered_agent(&task.agent);
+            }
+        }
+    }
+
     volumes.into_iter().find_map(|(id, usage)| possible_user(state, stack, &id, usage))
 }
 

@@ -394,6 +394,22 @@ fn after_a_restore_a_reader_does_not_replace_a_writer() {
 }
 
 #[test]
+fn a_writer_that_the_backup_lacks_is_not_replaced_while_it_is_unreachable() {
+    let backup = Cluster::with(&[database("nfs-a:/a")]);
+    let mut present = backup.clone();
+    present.deploy(&[mounting("nfs-a:/a", db("v2"))]).run(60);
+    let agent = &present.state().tasks().next().unwrap().agent;
+    let mut cluster = restore(backup, &present);
+
+    let inventory = cluster.lose(agent);
+    assert_eq!(cluster.change(StackChange::Resume).run(120), NOTHING);
+
+    cluster.attach(agent, inventory);
+    cluster.run(60);
+    assert_eq!(cluster.programs("db"), ["v1"]);
+}
+
+#[test]
 fn a_late_instance_with_other_data_runs_until_a_request_names_that_data() {
     let [backup, present] = renamed_after_backup();
     let mut cluster = restore_without_agents(backup, &present);

@@ -389,6 +389,17 @@ impl State {
         tasks.filter(|task| !task.state.is_terminal() && stack.instance(&task.spec.id).is_none())
     }
 
+    /// The tasks without a record whose agents have become unreachable after a restore. They may still run.
+    pub fn unreachable_unknown_instances(&self, stack: &Stack) -> Vec<&Task> {
+        if self.meta.restored_at.is_none() {
+            return Vec::new();
+        }
+
+        let ids = self.framework(&stack.framework).into_iter().flat_map(|known| known.unreachable.keys());
+        let unknown = ids.filter(|id| stack.instance(id).is_none());
+        unknown.filter_map(|id| self.unreachable_task(&(stack.framework.clone(), id.clone()))).collect()
+    }
+
     /// The resources that a slot holds on an agent, and that none of its tasks uses.
     pub fn vacant_resources(
         &self,
