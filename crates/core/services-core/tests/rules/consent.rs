@@ -112,6 +112,32 @@ fn a_week_of_normal_work_needs_no_consent() {
 }
 
 #[test]
+fn a_new_mount_inside_of_data_needs_consent_once() {
+    let mut cluster = Cluster::with(&[database("a:/a")]);
+    assert_eq!(cluster.deploy_needs(&[database("a:/a b:/ab")]), NOTHING);
+
+    let nested = [database("a:/a b:/a/b")];
+    assert_eq!(cluster.deploy_needs(&nested), ["data:a"]);
+    cluster.deploy(&nested).run(60);
+    assert_eq!(cluster.deploy_needs(&nested), NOTHING);
+}
+
+#[test]
+fn a_global_service_does_not_take_over_the_data_of_one_agent() {
+    let cluster = Cluster::with(&[database("a:/a")]);
+    let global = pb::Service { is_global: true, replicas: None, ..other("a:/a") };
+    assert_eq!(cluster.deploy_needs(&[other("a:/a")]), NOTHING);
+    assert_eq!(cluster.deploy_needs(&[global]), ["data:a"]);
+}
+
+#[test]
+fn a_second_replica_beside_a_writing_sidecar_gets_a_warning() {
+    let mut cluster = Cluster::with(&[database("a:/a"), other("a:/a")]);
+    cluster.change(scale(2));
+    assert!(cluster.stack().events.iter().any(|event| event.message.contains("write to the same volumes")));
+}
+
+#[test]
 fn only_the_second_replica_needs_consent() {
     let mut cluster = Cluster::with(&[database("a:/a")]);
     for (replicas, is_second) in [(0, false), (2, true), (3, false), (1, false), (2, true)] {

@@ -150,7 +150,7 @@ impl State {
         let superseded = self.superseded_services(after);
         for lost in old.iter().filter(|own| own.exists && !superseded.contains(own.service)) {
             let remaining = users.get(&lost.id).map(Vec::as_slice).unwrap_or_default();
-            if let Some(reason) = loss(lost, remaining, after) {
+            if let Some(reason) = loss(lost, remaining, after).or_else(|| covering(lost, before?, after)) {
                 risks.insert(lost.id.clone(), reason);
             }
         }
@@ -463,6 +463,20 @@ fn discontinued<'a>(old: &'a [Use<'a>], new: &[Use<'_>]) -> Vec<&'a Use<'a>> {
     with_data.filter(|own| !new.iter().any(|other| own.is_continued_by(other))).collect()
 }
 
+/// Describes a new, writable mount below the path of a use. The service would no longer see the files there.
+fn covering(old: &Use<'_>, before: &Stack, after: &Stack) -> Option<String> {
+    let Use { service, id, path, .. } = old;
+    if path.is_empty() {
+        return None;
+    }
+
+    let earlier = &before.target_spec(service)?.template.mounts;
+    let (inner, _) = after.target_spec(service)?.template.mounts.iter().find(|(inner, mount)| {
+        mount.is_writable && !earlier.contains_key(*inner) && Path::new(inner.as_str()).starts_with(path)
+    })?;
+    Some(format!("the new mount of {service} at {inner} would hide a part of the data {id}"))
+}
+
 /// Describes the end of a use, unless one of the `remaining` users of its data continues it.
 fn loss(old: &Use<'_>, remaining: &[Use<'_>], after: &Stack) -> Option<String> {
     let Use { service, id, path, .. } = old;
@@ -479,7 +493,10 @@ fn loss(old: &Use<'_>, remaining: &[Use<'_>], after: &Stack) -> Option<String> {
     // reader or a job, such as a backup, does not replace a server.
     let has_successor = remaining.iter().any(|new| {
         let is_added = new.stack.services.get(new.service).is_some_and(|own| own.revision.is_none());
-        (!is_added || old.is_continued_by(new)) && (new.is_writing_service() || !old.is_writing_service())
+        // A global service would start without the data on all other agents.
+        let is_global = new.stack.target_spec(new.service).is_some_and(|spec| spec.is_global);
+        let takes_over = old.is_continued_by(new) && (old.agent.is_none() || !is_global);
+        (!is_added || takes_over) && (new.is_writing_service() || !old.is_writing_service())
     });
     if has_successor {
         None
