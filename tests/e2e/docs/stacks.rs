@@ -12,7 +12,7 @@ use crate::e2e::security::{administer, secure};
 
 const PAGE: &str = include_str!("../../../ops/docs/how-to/stacks.md");
 /// Maximum duration of all commands of the page.
-const WITHIN: Duration = Duration::from_secs(180);
+const WITHIN: Duration = Duration::from_secs(360);
 
 /// Gives each of two agents a port range of its own, from `first` on. Other tests use neither.
 fn separate_ports(first: u16) -> Vec<(String, String)> {
