@@ -102,10 +102,11 @@ impl Drop for Dev {
 #[ignore = "slow"]
 fn allocation_settings_change_from_the_command_line() {
     let dev = Dev::start();
-    dev.changes(
-        &["quota", "set", "eng", "--limit", "cpus:1;mem:64", "--guarantee", "cpus:0.5"],
-        "quota of eng is set\n",
-    );
+    let (status, out, err) =
+        dev.run(&["quota", "set", "eng", "--limit", "cpus:1;mem:64", "--guarantee", "cpus:0.5"]);
+    assert_eq!((status, out.as_str()), (0, "quota of eng is set\n"), "{err}");
+    assert!(err.contains("only the memory that it reserves"), "{err}");
+
     let quota = json!([{"role": "eng", "guarantees": {"cpus": 0.5}, "limits": {"cpus": 1.0, "mem": 64.0}, "consumed": {}}]);
     assert_eq!(dev.json(&["quota", "get"]), quota);
     let shown = "ROLE  GUARANTEE  LIMIT          CONSUMED\neng   cpus:0.5   cpus:1;mem:64  -\n";
