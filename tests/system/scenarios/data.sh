@@ -254,6 +254,26 @@ END
   sed --in-place 's/replicas: 2/replicas: 1/' shop.yml
   deploy 2
   for service in docker runc; do prints first mesarch exec --no-stdin "shop_$service.1" cat /data/note; done
+
+  : A new VOLUME inside a mounted volume does not hide its files, and does not outlast the rollback.
+  write_stack <<'END'
+services:
+  notes:
+    image: notes:${VERSION}
+    command: [sleep, "1000"]
+    restart: always
+    stop_grace_period: 1s
+    volumes: ["outer:/data"]
+    deploy: { update_config: { monitor: 0s }, restart_policy: { delay: 100ms } }
+volumes: { outer: {} }
+END
+  tar -C notes -c . | import_image 1 notes:3 'VOLUME /data/inner'
+  mesarch deactivate node2
+  deploy 2 --name=nested
+  mesarch exec --no-stdin nested_notes.1 sh -c 'mkdir /data/inner && echo second >/data/inner/note'
+  fails_with 'VOLUME /data/inner would hide' deploy 3 --name=nested
+  eventually prints second mesarch exec --no-stdin nested_notes.1 cat /data/inner/note
+  lacks data_inner engine 1 volume ls
 }
 
 case_a_database_without_its_volume_waits_for_the_operator() {

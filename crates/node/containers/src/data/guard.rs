@@ -1,5 +1,7 @@
 //! Checks the volumes of a task before its start, and creates those that are new.
 
+mod nested;
+
 use std::{
     collections::{BTreeMap, HashMap},
     fs::File,
@@ -22,6 +24,7 @@ use mesarch_types::{
     file_targets::MOUNT_LABEL_PREFIX,
 };
 
+use self::nested::NestedVolumes;
 use super::{
     anonymous, blocking_at, directory, host_path, labels,
     mark::{HeldPath, Loss, Mark, MarkedSource},
@@ -97,9 +100,11 @@ pub(crate) async fn prepare(
         contents.push(content);
     }
     let layout = Layout::of(container, &mounts, anonymous, of_image);
-    if gets_empty_volume && unbound_slot.is_none() {
-        layout.check(&volumes, &stack).await?;
+    if unbound_slot.is_none() {
+        layout.check(&volumes, &stack, gets_empty_volume).await?;
     }
+    let nested = NestedVolumes::of(container, &mounts, anonymous);
+    nested.check(&volumes).await?;
     if store == Store::Docker {
         check_other_agents(&volumes, container, &mounts).await?;
     }
@@ -116,6 +121,7 @@ pub(crate) async fn prepare(
     }
     // This comes last, so that the anonymous volumes of a cancelled first start do not look like a change.
     layout.record(&volumes).await?;
+    nested.record(&volumes).await?;
     Ok(watch)
 }
 
@@ -253,33 +259,37 @@ impl Layout {
         let Some(slot) = anonymous::slot(container) else { return Self::default() };
         let volume_paths: Vec<_> =
             anonymous.iter().chain(of_image).map(|path| anonymous::normalize(path)).collect();
-        let mut held = BTreeMap::from([(slot.clone(), Vec::<(String, Source)>::new())]);
+        let mut held = BTreeMap::from([(slot, Vec::<(String, Source)>::new())]);
         for mount in mounts {
             let mut paths = container_paths(container, mount, anonymous);
             paths.retain(|path| volume_paths.iter().any(|parent| Path::new(path).starts_with(parent)));
             let pairs = paths.into_iter().map(|path| (path, mount.source.clone()));
             held.entry(mount.id.clone()).or_default().extend(pairs);
         }
-        let mut users = vec![slot.to_string()];
-        users.extend(image_name(container).map(str::to_owned));
-        Self { users, volume_paths, held }
+        Self { users: user_names(container), volume_paths, held }
     }
 
-    /// Fails if a source with files no longer holds its VOLUME. The caller has found a new, empty volume that
-    /// may take its role.
-    async fn check(&self, volumes: &AgentVolumes, stack: &str) -> io::Result<()> {
+    /// Fails if a source with files no longer holds its VOLUME, and another volume may take its role. That is
+    /// any new, empty volume, or for an anonymous volume, the one that now has its path.
+    async fn check(&self, volumes: &AgentVolumes, stack: &str, gets_empty_volume: bool) -> io::Result<()> {
         for (id, held) in &self.held {
             let mark = volumes.marks.get(id).await?;
             for earlier in &mark.held {
                 if !self.users.contains(&earlier.user) || held.iter().any(|(path, _)| *path == earlier.path) {
                     continue;
                 }
+                let is_displaced = id.kind() == VolumeKind::Slot
+                    && self.volume_paths.iter().any(|parent| Path::new(&earlier.path).starts_with(parent));
+                if !gets_empty_volume && !is_displaced {
+                    continue;
+                }
+
                 let had_files = mark.find(&earlier.source).is_some_and(|marked| marked.had_files);
                 if had_files || volumes.content(&earlier.source).await?.has_files {
                     return Err(refuse(
                         MountRefusal::Mismatch,
                         format!(
-                            "it would get an empty volume in place of its data at {}, because the image's VOLUME or a mount has \
+                            "it would get another volume in place of its data at {}, because the image's VOLUME or a mount has \
                          changed; mount that data at the VOLUME, or start without it by `{} --empty`",
                             shown(&earlier.path),
                             assign_command(stack, id)
@@ -324,6 +334,12 @@ fn container_paths(container: &Container, mount: &DataMount, anonymous: &[String
     let declared = task_volumes(container).iter().filter(is_source).map(|volume| &volume.container_path);
     let of_slot = anonymous.iter().filter(|path| anonymous::name(&mount.id, path) == mount.declared.name);
     declared.chain(of_slot).map(|path| anonymous::normalize(path)).collect()
+}
+
+/// The names by which the marks know a task's program. See [`HeldPath::user`].
+fn user_names(container: &Container) -> Vec<String> {
+    let slot = anonymous::slot(container).map(|slot| slot.to_string());
+    slot.into_iter().chain(image_name(container).map(str::to_owned)).collect()
 }
 
 /// The name of a task's image, without its tag and its digest.

@@ -5,7 +5,7 @@
 //! make.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs::{self, File, TryLockError},
     io::{self, ErrorKind, Write},
     path::{Path, PathBuf},
@@ -41,6 +41,8 @@ pub(super) struct Mark {
     pub(super) held: Vec<HeldPath>,
     /// For a slot, all VOLUMEs and anonymous volumes at its last start. They outlast an acceptance.
     pub(super) volume_paths: BTreeSet<String>,
+    /// For each [user](HeldPath::user), the paths of all anonymous volumes that it has had inside this one.
+    pub(super) nested_paths: BTreeMap<String, BTreeSet<String>>,
     /// False while only a slot that may leave the volume behind has used it.
     pub(super) was_bound: bool,
 }
@@ -194,6 +196,7 @@ impl Mark {
             sources: Vec::new(),
             held: Vec::new(),
             volume_paths: BTreeSet::new(),
+            nested_paths: BTreeMap::new(),
             was_bound: false,
         }
     }

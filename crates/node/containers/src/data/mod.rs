@@ -23,8 +23,8 @@
 //!
 //! Files that are still there can be bypassed: a new image has its VOLUME at another path, or a mount has
 //! moved. The mark of every volume therefore also records the VOLUMEs that it holds. A start fails if it
-//! loses one with files, and gets a new, empty volume. An image that only drops a VOLUME counts as still
-//! having it.
+//! loses one with files, and gets another volume in its place. An image that only drops a VOLUME counts as
+//! still having it.
 //!
 //! One volume has several *sources* if it stands for the anonymous volumes of a slot, if a named volume binds
 //! its host path, or if its service has changed its runtime.
@@ -35,6 +35,7 @@
 //! | `folder_id.rs` | the identity of a folder |
 //! | `mark.rs` | the marks, their comparison with the content, and their locks |
 //! | `guard.rs` | the rules before a start |
+//! | `guard/nested.rs` | the rule for a new VOLUME inside another volume |
 //! | `seed.rs` | the first files of a volume that stands for a relative folder |
 //! | `watch.rs` | the updates of the marks at the start and the end of a task |
 //! | `anonymous.rs` | the paths and names of anonymous volumes |

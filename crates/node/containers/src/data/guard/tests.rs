@@ -31,6 +31,7 @@ use crate::data::{
 use crate::{Container, ContainerKind, Ending, RunContainers, Running, Settings, Started};
 
 mod folders;
+mod nesting;
 mod slots;
 
 struct Machine {
@@ -282,7 +283,7 @@ async fn a_volume_at_a_new_path_does_not_replace_the_data_until_that_is_accepted
         prepare(&container, Store::WorkDir, &paths, &[]).await.map(drop).map_err(|error| error.to_string())
     };
     assert_eq!(start(&["/data", "/logs"]).await, Ok(()));
-    assert!(start(&["/new"]).await.unwrap_err().contains("an empty volume in place of its data at /data"));
+    assert!(start(&["/new"]).await.unwrap_err().contains("another volume in place of its data at /data"));
     machine.volumes.accept(&slot).await.unwrap();
     assert_eq!(start(&["/new"]).await, Ok(()));
     assert!(path.join("rows").exists());
@@ -435,6 +436,7 @@ fn a_volume_must_have_its_declared_options_unless_it_is_external() {
         sources: Vec::new(),
         held: Vec::new(),
         volume_paths: BTreeSet::new(),
+        nested_paths: Default::default(),
         was_bound: false,
     };
     let reason = refusal(&Settings::default(), "shop", &mount(Scope::Local), &unused, &tmpfs).unwrap();
