@@ -88,6 +88,8 @@ fn of_template(template: &Template, is_job: bool, role: &Role) -> pb::Service {
         may_keep_anonymous_volumes,
         writes_data: _,
         mounts: _,
+        scratch_paths: _,
+        anonymous_paths: _,
         pulled_in: _,
         restarted_in: _,
         fingerprint: _,

@@ -619,6 +619,8 @@ impl Compiler<'_> {
             exposed_ports,
             volumes,
             mounts: mounts::by_container_path(service),
+            scratch_paths: mounts::scratch_paths(service),
+            anonymous_paths: mounts::anonymous_paths(service),
             writes_data: mounts::writes_data(service),
             may_keep_anonymous_volumes: image_bytes > 0 && service.job.is_none() && !service.is_ephemeral,
             needs_user_namespace: needs_user_namespace(&task),

@@ -11,7 +11,7 @@ use mesarch_proto::{mesos::v1, stack as pb};
 use mesarch_state::model::stack::{self, Template, VolumeUse};
 use mesarch_types::{
     archive::ARCHIVE_LABEL_PREFIX,
-    data::{Storage, bound_directory, is_system_path, is_volume_name},
+    data::{ANONYMOUS_VOLUME_LABEL, Storage, bound_directory, is_system_path, is_volume_name},
 };
 
 use crate::template::template_task;
@@ -31,10 +31,12 @@ struct Mount {
     remote: Option<String>,
 }
 
+fn task_volumes(service: &pb::Service) -> impl Iterator<Item = &v1::Volume> {
+    service.task.iter().flat_map(|task| &task.container).flat_map(|container| &container.volumes)
+}
+
 fn mounts(service: &pb::Service) -> impl Iterator<Item = Mount> {
-    let volumes =
-        service.task.iter().flat_map(|task| &task.container).flat_map(|container| &container.volumes);
-    volumes.filter_map(|volume| mount(volume, &service.external_volumes))
+    task_volumes(service).filter_map(|volume| mount(volume, &service.external_volumes))
 }
 
 /// A named volume that binds a directory counts as that host path, because the files are there with or
@@ -74,8 +76,12 @@ fn host_path(path: &str, is_writable: bool) -> Option<Mount> {
         return None;
     }
 
-    let normalized: PathBuf = Path::new(path).components().collect();
-    Some(Mount { source: normalized.display().to_string(), usage: VolumeUse::Own, is_writable, remote: None })
+    Some(Mount { source: normalize(path), usage: VolumeUse::Own, is_writable, remote: None })
+}
+
+/// Removes `.` and extra slashes.
+fn normalize(path: &str) -> String {
+    Path::new(path).components().collect::<PathBuf>().display().to_string()
 }
 
 fn has_parent(path: &str) -> bool {
@@ -91,9 +97,7 @@ pub(crate) fn check(service: &pb::Service) -> Result<(), String> {
         ));
     }
 
-    let volumes =
-        service.task.iter().flat_map(|task| &task.container).flat_map(|container| &container.volumes);
-    let mut named = volumes.filter_map(|volume| volume.source.as_ref()?.docker_volume.as_ref());
+    let mut named = task_volumes(service).filter_map(|volume| volume.source.as_ref()?.docker_volume.as_ref());
     if let Some(invalid) = named.find(|volume| !is_volume_name(&volume.name)) {
         return Err(format!(
             "the name {:.255?} must have 1 to 255 letters, digits, `-`, `_` and `.`",
@@ -108,6 +112,16 @@ pub(crate) fn check(service: &pb::Service) -> Result<(), String> {
             "the path {:.100?} must have at most {PATH_BYTES_MAX} bytes, without `..`",
             invalid.source
         ));
+    }
+
+    let mut targets = tmpfs_paths(service);
+    let with_source = task_volumes(service).map(|volume| normalize(&volume.container_path));
+    for target in with_source.chain(anonymous_paths(service)) {
+        if let Some(target) = targets.replace(target) {
+            return Err(format!(
+                "the target {target:.100?} has two mounts; keep one, in `volumes` or in `tmpfs`"
+            ));
+        }
     }
 
     let count = mounts(service).count().max(service.external_volumes.len());
@@ -171,15 +185,33 @@ pub(crate) fn seeded(template: &Template) -> Vec<String> {
 /// The named volumes and host paths of a service, by their path in the container.
 pub(crate) fn by_container_path(service: &pb::Service) -> BTreeMap<String, stack::Mount> {
     let mut mounts = BTreeMap::new();
-    for volume in
-        service.task.iter().flat_map(|task| &task.container).flat_map(|container| &container.volumes)
-    {
+    for volume in task_volumes(service) {
         if let Some(Mount { source, is_writable, remote, .. }) = mount(volume, &service.external_volumes) {
             let path = volume.container_path.trim_end_matches('/').to_owned();
             mounts.insert(path, stack::Mount { source, is_writable, remote });
         }
     }
     mounts
+}
+
+/// The container paths of the writable mounts that cannot have data.
+pub(crate) fn scratch_paths(service: &pb::Service) -> BTreeSet<String> {
+    let writable = task_volumes(service).filter(|volume| volume.mode() == v1::volume::Mode::Rw);
+    let without_data = writable.filter(|volume| mount(volume, &[]).is_none());
+    without_data.map(|volume| normalize(&volume.container_path)).chain(tmpfs_paths(service)).collect()
+}
+
+/// Both forms of a tmpfs in a Compose file become Docker's parameter `tmpfs=PATH[:OPTIONS]`.
+fn tmpfs_paths(service: &pb::Service) -> BTreeSet<String> {
+    let docker = service.task.iter().flat_map(|task| &task.container).flat_map(|container| &container.docker);
+    let tmpfs = docker.flat_map(|docker| &docker.parameters).filter(|parameter| parameter.key == "tmpfs");
+    tmpfs.filter_map(|parameter| parameter.value.split(':').next()).map(normalize).collect()
+}
+
+/// The container paths of the anonymous volumes that a service declares.
+pub(crate) fn anonymous_paths(service: &pb::Service) -> BTreeSet<String> {
+    let labels = service.task.iter().flat_map(|task| &task.labels).flat_map(|all| &all.labels);
+    labels.filter(|label| label.key == ANONYMOUS_VOLUME_LABEL).map(|label| normalize(label.value())).collect()
 }
 
 /// Returns true if a service writes to a named volume or a host path.

@@ -7,6 +7,7 @@ use mesarch_state::{
     command::{ChangeStack, StackChange},
     model::stack::{Consent, Phase, Revision, WaitReason},
 };
+use mesarch_types::data::ANONYMOUS_VOLUME_LABEL;
 use serde_json::{Value, json};
 
 use crate::{
@@ -295,6 +296,50 @@ fn after_a_restore_only_anonymous_volumes_that_exist_need_consent() {
         assert_eq!(cluster.needs(StackChange::Resume).len(), usize::from(has_volume));
         cluster.change(StackChange::Resume).run(60);
         assert!(cluster.tasks("other").is_empty());
+    }
+}
+
+fn with_tmpfs(value: &str, mut service: pb::Service) -> pb::Service {
+    let docker = service.task.as_mut().unwrap().container.as_mut().unwrap().docker.as_mut().unwrap();
+    docker.parameters = serde_json::from_value(json!([{"key": "tmpfs", "value": value}])).unwrap();
+    service
+}
+
+fn with_anonymous(path: &str, mut service: pb::Service) -> pb::Service {
+    let labels = json!({"labels": [{"key": ANONYMOUS_VOLUME_LABEL, "value": path}]});
+    service.task.as_mut().unwrap().labels = serde_json::from_value(labels).unwrap();
+    service
+}
+
+#[test]
+fn a_mount_without_a_source_needs_consent_to_hide_data() {
+    let mut cluster = Cluster::with(&[mounting("a:/a", db("mute"))]);
+    cluster.start_with_image_volume();
+    let slot = format!("data:{}", cluster.stack().slot_volume("db"));
+
+    for (service, expected) in [
+        (with_tmpfs("/var/lib/db/:size=1m", database("a:/a")), slot.as_str()),
+        (with_tmpfs("/a/b", database("a:/a")), "data:a"),
+        (with_tmpfs("/var", database("a:/a")), ""),
+        (with_anonymous("/a/b", database("a:/a")), "data:a"),
+        (with_anonymous("/var/lib/db", database("a:/a")), ""),
+        (database("a:/a /tmp/b:/a/b"), "data:a"),
+    ] {
+        let file = [service];
+        assert_eq!(cluster.deploy_needs(&file).concat(), expected);
+        assert_eq!(cluster.clone().deploy(&file).deploy_needs(&file), NOTHING);
+    }
+}
+
+#[test]
+fn two_mounts_at_one_path_are_invalid() {
+    for service in [
+        with_tmpfs("/a/:size=1m", database("a:/a")),
+        with_tmpfs("/a", with_anonymous("/a", database(""))),
+        database("a:/a b://a"),
+    ] {
+        let errors = compile(&[service], |_, _| Ok(())).unwrap_err();
+        assert!(errors.concat().contains("has two mounts"), "{errors:?}");
     }
 }
 

@@ -437,7 +437,7 @@ impl State {
             if paths.is_empty() {
                 paths.push("");
             }
-            paths.retain(|path| !spec.template.mounts.contains_key(*path));
+            paths.retain(|path| !spec.template.covers(path));
 
             uses.extend(paths.into_iter().map(|path| Use {
                 stack,
@@ -470,9 +470,12 @@ fn covering(old: &Use<'_>, before: &Stack, after: &Stack) -> Option<String> {
         return None;
     }
 
-    let earlier = &before.target_spec(service)?.template.mounts;
-    let (inner, _) = after.target_spec(service)?.template.mounts.iter().find(|(inner, mount)| {
-        mount.is_writable && !earlier.contains_key(*inner) && Path::new(inner.as_str()).starts_with(path)
+    let earlier = &before.target_spec(service)?.template;
+    let kept = &before.services.get(*service)?.anonymous_paths;
+    let inner = after.target_spec(service)?.template.writable_paths().find(|&inner| {
+        let was_mounted =
+            earlier.covers(inner) || earlier.anonymous_paths.contains(inner) || kept.contains(inner);
+        !was_mounted && Path::new(inner).starts_with(path)
     })?;
     Some(format!("the new mount of {service} at {inner} would hide a part of the data {id}"))
 }

@@ -148,6 +148,12 @@ pub struct Template {
     /// The users of a Docker container on an engine that remaps users.
     #[cbor(n(16), default, skip_if = "cbor::is_default")]
     pub user_namespace: UserNamespace,
+    /// The container paths of the writable mounts that cannot have data, such as a tmpfs.
+    #[cbor(n(17), default, skip_if = "cbor::is_default")]
+    pub scratch_paths: BTreeSet<String>,
+    /// The container paths of the anonymous volumes that `task` declares.
+    #[cbor(n(18), default, skip_if = "cbor::is_default")]
+    pub anonymous_paths: BTreeSet<String>,
 }
 
 /// A named volume, or a host path that is no system path.
@@ -223,6 +229,17 @@ impl Template {
         let Some(container) = &mut task.container else { return self.clone() };
         container.volumes.retain(|volume| !volume.container_path.starts_with(SEED_PATH_PREFIX));
         Self { task: task.encode_to_vec().into(), ..self.clone() }
+    }
+
+    /// Returns true if a mount takes the place of an anonymous volume at this container path.
+    pub fn covers(&self, path: &str) -> bool {
+        self.mounts.contains_key(path) || self.scratch_paths.contains(path)
+    }
+
+    /// The container paths of the writable mounts of all kinds.
+    pub(super) fn writable_paths(&self) -> impl Iterator<Item = &String> {
+        let with_source = self.mounts.iter().filter(|(_, mount)| mount.is_writable).map(|(path, _)| path);
+        with_source.chain(&self.scratch_paths).chain(&self.anonymous_paths)
     }
 
     /// Returns true if the instances can write to this named volume or host path.
