@@ -26,6 +26,9 @@ pub const USED_LABEL: &str = "mesarch.data.used";
 /// Key of the task label with the id of a slot whose anonymous volumes do not bind it to an agent. The agent
 /// keeps them, but refuses no start because of their content: the slot may leave them behind at any time.
 pub const UNBOUND_LABEL: &str = "mesarch.data.unbound";
+/// Key of the task labels with the container paths at which a mount replaces an anonymous volume that the
+/// masters know. They have applied the rule of consent, so the agent does not ask again.
+pub const COVERED_LABEL: &str = "mesarch.data.covered";
 /// Key of the task labels with the container paths of anonymous volumes. Each works like a VOLUME of the
 /// image.
 pub const ANONYMOUS_VOLUME_LABEL: &str = "mesarch.anonymous_volume";

@@ -17,7 +17,9 @@ use mesarch_state::{
 use mesarch_types::{
     CHECK_PORTS_LABEL, COMPOSE_LABEL_PREFIX, HOST_VARIABLE, LAST_DIGEST_LABEL, SERVICE_LABEL, SLOT_VARIABLE,
     TASK_INDEX_VARIABLE,
-    data::{EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, STACK_LABEL, UNBOUND_LABEL, USED_LABEL},
+    data::{
+        COVERED_LABEL, EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, STACK_LABEL, UNBOUND_LABEL, USED_LABEL,
+    },
     text::service_of_one_off,
     user_namespace::USER_NAMESPACE_LABEL,
 };
@@ -161,6 +163,10 @@ fn data_labels(context: &Context<'_>, spec: &ServiceSpec, launch: &InstanceLaunc
         labels.push(label(LOCAL_LABEL, &id));
         if !data::needs_anonymous_volumes(context.state, stack, &launch.service, spec, launch.slot.number) {
             labels.push(label(UNBOUND_LABEL, id));
+        }
+        if let Some(service) = stack.services.get(&launch.service) {
+            let covered = service.anonymous_paths.iter().filter(|path| spec.template.covers(path));
+            labels.extend(covered.map(|path| label(COVERED_LABEL, path)));
         }
     }
 

@@ -7,7 +7,7 @@ use mesarch_state::{
     command::{ChangeStack, StackChange},
     model::stack::{Consent, Phase, Revision, WaitReason},
 };
-use mesarch_types::data::ANONYMOUS_VOLUME_LABEL;
+use mesarch_types::data::{ANONYMOUS_VOLUME_LABEL, COVERED_LABEL};
 use serde_json::{Value, json};
 
 use crate::{
@@ -352,6 +352,10 @@ fn a_mount_that_covers_an_anonymous_volume_needs_consent_once() {
     let covered = [database("a:/var/lib/db")];
     assert_eq!(cluster.deploy_needs(&covered), [format!("data:{}", cluster.stack().slot_volume("db"))]);
     assert_eq!(cluster.deploy(&covered).deploy_needs(&covered), NOTHING);
+
+    cluster.run(60);
+    let labels = info(&cluster.task("db.1")).labels.unwrap().labels;
+    assert!(labels.iter().any(|label| label.key == COVERED_LABEL && label.value() == "/var/lib/db"));
 }
 
 #[test]

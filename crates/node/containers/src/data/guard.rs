@@ -18,8 +18,8 @@ use mesarch_proto::mesos::v1::{
 use mesarch_types::{
     SLOT_VARIABLE,
     data::{
-        EXTERNAL_LABEL, LOCAL_LABEL, MountRefusal, SHARED_LABEL, STACK_LABEL, USED_LABEL, VolumeId,
-        VolumeKind, bound_directory,
+        COVERED_LABEL, EXTERNAL_LABEL, LOCAL_LABEL, MountRefusal, SHARED_LABEL, STACK_LABEL, USED_LABEL,
+        VolumeId, VolumeKind, bound_directory,
     },
     file_targets::MOUNT_LABEL_PREFIX,
 };
@@ -251,6 +251,8 @@ struct Layout {
     users: Vec<String>,
     /// See [`Mark::volume_paths`].
     volume_paths: Vec<String>,
+    /// See [`COVERED_LABEL`].
+    covered: Vec<String>,
     held: BTreeMap<VolumeId, Vec<(String, Source)>>,
 }
 
@@ -266,7 +268,8 @@ impl Layout {
             let pairs = paths.into_iter().map(|path| (path, mount.source.clone()));
             held.entry(mount.id.clone()).or_default().extend(pairs);
         }
-        Self { users: user_names(container), volume_paths, held }
+        let covered = labels(container, COVERED_LABEL).into_iter().map(str::to_owned).collect();
+        Self { users: user_names(container), volume_paths, covered, held }
     }
 
     /// Fails if a source with files no longer holds its VOLUME, and another volume may take its role. That is
@@ -276,6 +279,9 @@ impl Layout {
             let mark = volumes.marks.get(id).await?;
             for earlier in &mark.held {
                 if !self.users.contains(&earlier.user) || held.iter().any(|(path, _)| *path == earlier.path) {
+                    continue;
+                }
+                if id.kind() == VolumeKind::Slot && self.covered.contains(&earlier.path) {
                     continue;
                 }
                 let is_displaced = id.kind() == VolumeKind::Slot

@@ -430,9 +430,8 @@ impl State {
 
         if spec.template.may_keep_anonymous_volumes {
             let id = stack.slot_volume(name);
-            let exists = self.volume(&id).is_some()
-                || (spec.is_global
-                    && service.instances.values().any(|own| own.has_run && own.keeps_anonymous_volumes));
+            let exists =
+                self.volume(&id).is_some() || (spec.is_global && !service.anonymous_paths.is_empty());
             let mut paths: Vec<_> = service.anonymous_paths.iter().map(String::as_str).collect();
             if paths.is_empty() {
                 paths.push("");

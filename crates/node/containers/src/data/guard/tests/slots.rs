@@ -2,7 +2,7 @@
 
 use std::{fs, path::PathBuf, sync::Arc};
 
-use mesarch_types::data::{LOCAL_LABEL, UNBOUND_LABEL, VolumeId};
+use mesarch_types::data::{COVERED_LABEL, LOCAL_LABEL, UNBOUND_LABEL, VolumeId};
 
 use super::Machine;
 use crate::data::{Store, anonymous, directory, prepare, source::Source};
@@ -79,6 +79,24 @@ async fn an_image_without_a_volume_gets_the_data_until_it_is_deleted() {
 
     machine.delete(&slot()).await.unwrap();
     assert!(start(&machine, BOUND, &[]).await.unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn a_mount_replaces_the_data_only_where_the_masters_have_asked() {
+    let machine = Machine::new();
+    machine.write(&slot(), &folder(&machine)).await;
+    let (empty, _) = machine.host_path("empty");
+
+    for (path, starts) in [("/other", false), ("/data", true)] {
+        let container = machine.container(&[
+            (LOCAL_LABEL, &slot()),
+            (LOCAL_LABEL, &empty),
+            (COVERED_LABEL, &path.into()),
+        ]);
+        let prepared = prepare(&Arc::new(container), Store::WorkDir, &[], &["/data".to_owned()]).await;
+        assert_eq!(prepared.is_ok(), starts, "{path}");
+    }
+    assert!(folder(&machine).join("rows").exists());
 }
 
 #[tokio::test]
