@@ -302,6 +302,7 @@ END
   cp --recursive --preserve=mode,ownership original "$folder"
   mesarch service scale shop/named 1 --detach
   eventually prints 'shop_docker-data is not the folder' mesarch stack status shop
+  eventually prints 'shop_docker-data .* replaced' mesarch stack volume list shop
   mesarch stack volume assign shop shop_docker-data node1 --yes
   survived assignment
 

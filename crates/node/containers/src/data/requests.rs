@@ -17,7 +17,7 @@ use tokio::{task::spawn_blocking, time::timeout_at};
 
 use super::{
     directory, host_path,
-    mark::Mark,
+    mark::{Loss, Mark},
     source::{AgentVolumes, Content, Source, Store},
 };
 use crate::{
@@ -266,6 +266,7 @@ fn describe(mark: &Mark, contents: &[Content]) -> VolumeInfo {
     let identified = contents.iter().filter(|content| !content.identity.is_empty());
     let main = identified.max_by_key(|content| (content.has_files, content.identity.clone()));
     let identity = main.zip(boot().ok()).map(|(content, boot)| format!("{boot}:{}", content.identity));
+    let mut losses = mark.sources.iter().zip(contents).filter_map(|(marked, content)| marked.loss(content));
     VolumeInfo {
         id: mark.id.to_string(),
         exists: contents.iter().any(|content| content.exists),
@@ -273,6 +274,7 @@ fn describe(mark: &Mark, contents: &[Content]) -> VolumeInfo {
         had_files: mark.sources.iter().zip(contents).any(|(marked, content)| marked.expects_files(content)),
         is_shared: contents.iter().any(|content| content.is_shared),
         is_leftover: mark.is_leftover(),
+        is_replaced: losses.any(|loss| loss == Loss::Replaced),
         identity: identity.unwrap_or_default(),
         ..VolumeInfo::default()
     }

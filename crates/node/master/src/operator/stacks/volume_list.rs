@@ -183,6 +183,8 @@ fn reported_state(info: &VolumeInfo) -> CopyState {
         CopyState::NoAnswer
     } else if info.had_files && !info.has_files {
         CopyState::Missing
+    } else if info.is_replaced {
+        CopyState::Replaced
     } else if info.is_shared {
         CopyState::Shared
     } else if info.is_in_use {

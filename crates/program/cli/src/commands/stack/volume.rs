@@ -38,6 +38,7 @@ States:
   old copy      `assign` has chosen the copy on another agent
   conflict      one of several copies, which may be the real data; compare them, and choose one with `assign`
   missing       it had files, and has none now; no instance starts until they return, or until `assign --empty`
+  replaced      another folder is in its place; no instance starts until the data returns, or until `assign`
   shared        several agents reach it
   not created   no instance has used it yet
   no answer     its agent, the disk or the Docker Engine does not answer

@@ -72,6 +72,7 @@ async fn another_folder_with_files_is_neither_used_nor_deleted_until_it_is_accep
     unmount(&path);
     assert_refused(&machine, &id, REPLACED).await;
     assert_refused(&machine, &id, "HOST`").await;
+    assert!(machine.volumes.inspect(&id).await.unwrap().is_replaced);
     assert!(machine.delete(&id).await.unwrap_err().contains(REPLACED));
 
     machine.volumes.accept(&id).await.unwrap();

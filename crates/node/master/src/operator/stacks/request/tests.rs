@@ -535,6 +535,11 @@ fn the_list_of_volumes_trusts_an_agent_only_without_a_record() {
     assert_eq!(list(&alice), BTreeMap::from(of_shop));
     assert_eq!(list(&bob), BTreeMap::from([(CopyState::Unused, "b_logs".to_owned())]));
 
+    let replaced =
+        BTreeMap::from([(VolumeId::from("b_logs"), VolumeInfo { is_replaced: true, ..info.clone() })]);
+    let copies = merge(&cluster.0.state, &bob, "", &BTreeMap::from([(AgentId::from("other"), replaced)]));
+    assert_eq!(copies[0].state(), CopyState::Replaced);
+
     let leftover = BTreeMap::from([(VolumeId::from("shop.data"), VolumeInfo { is_leftover: true, ..info })]);
     let copies = merge(&cluster.0.state, &alice, "", &BTreeMap::from([(AgentId::from("other"), leftover)]));
     assert_eq!(copies.iter().find(|copy| copy.agent_id == "other").unwrap().state(), CopyState::Unused);
