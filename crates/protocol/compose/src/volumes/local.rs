@@ -196,7 +196,8 @@ impl LocalPaths {
             ". Its files fill that once, and later changes are not copied; to copy them at each deploy, add :ro in all services"
         };
         if self.announced.borrow_mut().insert(name.clone()) {
-            field.warn(format!("{source} becomes the named volume {name} on an agent{rest}"));
+            // The masters put the team before the name, so only the plan can show it.
+            field.warn(format!("{source} becomes a named volume on an agent{rest}"));
         }
         Some(LocalSource::Volume { name, seed: copy })
     }

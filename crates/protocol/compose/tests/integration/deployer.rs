@@ -97,7 +97,7 @@ fn a_path_in_the_home_folder_is_like_a_relative_one() {
     let read =
         |source: &str, deployer| home.read("shop/c.yml", &format!("volumes: ['{source}:/d']"), "", deployer);
     let file = read("~/missing", home.deployer()).unwrap();
-    assert!(file.warnings[0].to_string().contains("named volume shop_...7e.missing "), "{file:?}");
+    assert!(format!("{:?}", file.definition).contains("\"shop_...7e.missing\""), "{file:?}");
     for source in ["~", "~/private"] {
         assert_refused(read(source, home.deployer()), "is outside");
     }

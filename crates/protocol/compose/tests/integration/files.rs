@@ -494,7 +494,7 @@ fn a_missing_or_empty_folder_becomes_a_named_volume() {
         assert_eq!(named_volumes(file.definition.services[0].task.as_ref().unwrap())[0].name, name);
         let [warning] = &file.warnings[..] else { panic!("{file:?}") };
         assert!(
-            warning.to_string().contains(&format!("{source} becomes the named volume {name} ")),
+            warning.to_string().contains(&format!("{source} becomes a named volume on an agent")),
             "{warning}"
         );
     }

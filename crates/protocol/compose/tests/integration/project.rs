@@ -243,7 +243,7 @@ fn services_and_variables_share_their_warnings() {
     let text = format!("services: {{ a: {service}, b: {service} }}");
     let file = Folder::with(&[("compose.yml", text.as_str())]).read().unwrap();
     assert_eq!(file.warnings.len(), 3, "{:?}", file.warnings);
-    for expected in ["NO, NONE: not set", "B, C: left out", "./data becomes the named volume"] {
+    for expected in ["NO, NONE: not set", "B, C: left out", "./data becomes a named volume"] {
         assert_warns(&file, expected);
     }
 }
