@@ -129,7 +129,7 @@ impl User {
                 0 if round > 2 => ("break", self.definition(version, replicas, "mark run; exit 1")),
                 1 if round > 2 => {
                     replicas = random.random_range(1..=4);
-                    ("goal", Change::Scale(pb::Scale { service: "web".to_owned(), replicas }))
+                    ("goal", Change::Scale(pb::Scale { service: "web".to_owned(), replicas: Some(replicas) }))
                 }
                 _ => {
                     version += 1;

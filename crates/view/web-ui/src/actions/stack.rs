@@ -44,7 +44,9 @@ impl Action {
     pub fn stack_request(&self, form: &Parameters) -> Result<ChangeRequest, FormError> {
         let (stack, part) = self.stack_and_part();
         let change = match self.kind {
-            ActionKind::Scale => Change::Scale(Scale { service: part.to_owned(), replicas: replicas(form)? }),
+            ActionKind::Scale => {
+                Change::Scale(Scale { service: part.to_owned(), replicas: Some(replicas(form)?) })
+            }
             ActionKind::Restart => Change::Restart(part.to_owned()),
             ActionKind::RunJob => Change::RunJob(Run { service: part.to_owned(), ..Run::default() }),
             ActionKind::RollBack if part.is_empty() => Change::Rollback(0),

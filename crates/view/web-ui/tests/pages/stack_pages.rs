@@ -129,7 +129,7 @@ fn each_confirmation_submits_its_change() {
     shop.change(StackChange::Pause(Pause::User));
     let browser = shop.cluster.browser(None);
     for (path, expected) in [
-        ("web/scale?replicas=0", Change::Scale(Scale { service: "web".into(), replicas: 0 })),
+        ("web/scale?replicas=0", Change::Scale(Scale { service: "web".into(), replicas: Some(0) })),
         ("web/restart", Change::Restart("web".into())),
         ("web/run", Change::RunJob(Run { service: "web".into(), ..Run::default() })),
         ("rollback", Change::Rollback(0)),

@@ -335,7 +335,10 @@ impl Translator {
             Change::SetPaused(false) => StackChange::Resume,
             Change::Remove(_) => StackChange::Remove,
             Change::Scale(scale) => {
-                StackChange::Scale(check_name("service", &scale.service)?, scale.replicas)
+                let replicas = scale
+                    .replicas
+                    .ok_or_else(|| invalid("replicas: is missing; give the number of instances"))?;
+                StackChange::Scale(check_name("service", &scale.service)?, replicas)
             }
             Change::Stop(service) => StackChange::Stop(check_name("service", &service)?),
             Change::Start(service) => StackChange::Start(check_name("service", &service)?),
@@ -349,7 +352,9 @@ impl Translator {
             }
             Change::RunOnce(run) => StackChange::RunOnce(run_request(run, &owner.framework, &self.ring)?),
             Change::StopRuns(stop) => {
-                StackChange::StopRuns(check_name("job", &stop.job)?, Some(stop.run).filter(|run| *run > 0))
+                let run =
+                    stop.run.ok_or_else(|| invalid("run: is missing; give its number, or 0 for all"))?;
+                StackChange::StopRuns(check_name("job", &stop.job)?, Some(run).filter(|run| *run > 0))
             }
             Change::AssignVolume(assign) => {
                 let id = check_volume_id(&assign.volume)?;

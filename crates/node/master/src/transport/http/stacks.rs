@@ -147,7 +147,7 @@ mod tests {
     use mesarch_proto::{
         mesos::v1::TaskInfo,
         required,
-        stack::{ChangeRequest, change_request::Change},
+        stack::{ChangeRequest, Scale, change_request::Change},
         wire,
     };
 
@@ -161,6 +161,10 @@ mod tests {
     fn default_values_are_changes_too() {
         assert_eq!(change(r#"{"rollback": 0}"#), Ok(Some(Change::Rollback(0))));
         assert_eq!(change(r#"{"set_paused": false}"#), Ok(Some(Change::SetPaused(false))));
+
+        for (body, replicas) in [(r#"{"scale": {"replicas": 0}}"#, Some(0)), (r#"{"scale": {}}"#, None)] {
+            assert_eq!(change(body), Ok(Some(Change::Scale(Scale { service: String::new(), replicas }))));
+        }
     }
 
     #[test]

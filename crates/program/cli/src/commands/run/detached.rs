@@ -38,7 +38,7 @@ pub(crate) fn is_active_run(stack: &Stack, task_name: &str) -> bool {
 
 /// Kills the tasks of a detached run, and launches no further ones.
 pub(crate) async fn stop(operator: &Operator, stack: &str) -> Result<()> {
-    let change = Change::StopRuns(StopRuns { job: JOB.to_owned(), run: 0 });
+    let change = Change::StopRuns(StopRuns { job: JOB.to_owned(), run: Some(0) });
     operator
         .change_stack(stack, change)
         .await

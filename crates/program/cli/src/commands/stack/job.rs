@@ -128,7 +128,7 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
             }
 
             target.announce_change()?;
-            let change = Change::StopRuns(StopRuns { job: job.name.clone(), run: number.unwrap_or(0) });
+            let change = Change::StopRuns(StopRuns { job: job.name.clone(), run: Some(number.unwrap_or(0)) });
             Request::new(stack.name, change)
                 .commit(target, &wait, Goal::RunsEnded { job: &job.name, runs: &runs })
                 .await

@@ -120,7 +120,7 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
         Action::Scale { service, replicas, consent, wait } => {
             let (stack, service) = lookup::service(&target.operator()?, &service.name).await?;
             target.announce_change()?;
-            let change = Change::Scale(Scale { service: service.name.clone(), replicas });
+            let change = Change::Scale(Scale { service: service.name.clone(), replicas: Some(replicas) });
             let mut request = Request::new(stack.name, change).with_consent(consent);
             request.ask_for_consents(&target.operator()?).await?;
             request.commit(target, &wait, Goal::Scaled { service: &service.name, replicas }).await

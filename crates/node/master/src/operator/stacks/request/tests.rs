@@ -197,7 +197,7 @@ fn with_host_path() -> Value {
 }
 
 fn starting_changes() -> [Change; 8] {
-    let scale = Change::Scale(Scale { service: "web".into(), replicas: 2 });
+    let scale = Change::Scale(Scale { service: "web".into(), replicas: Some(2) });
     let assign = Change::AssignVolume(AssignVolume {
         volume: "data".into(),
         agent: "S1".into(),
@@ -218,7 +218,7 @@ fn starting_changes() -> [Change; 8] {
 fn stopping_changes() -> [Change; 4] {
     [
         Change::Stop("web".into()),
-        Change::StopRuns(StopRuns { job: "web".into(), run: 0 }),
+        Change::StopRuns(StopRuns { job: "web".into(), run: Some(0) }),
         Change::SetPaused(true),
         Change::Remove(Remove {}),
     ]
@@ -620,6 +620,18 @@ fn a_privilege_that_the_team_lacks_needs_consent_once() {
 }
 
 #[test]
+fn an_absent_number_is_not_zero() {
+    let admin = Permissions::all();
+    let mut cluster = Cluster::new();
+    cluster.expect(&admin, "a", deploy("", Value::Null), "");
+
+    for (number, error) in [(None, "is missing"), (Some(0), "")] {
+        cluster.expect(&admin, "a", Change::Scale(Scale { service: "web".into(), replicas: number }), error);
+        cluster.expect(&admin, "a", Change::StopRuns(StopRuns { job: "web".into(), run: number }), error);
+    }
+}
+
+#[test]
 fn a_refusal_names_the_flag_for_data() {
     let mut cluster = Cluster::new();
     let agent = cluster.0.state.agents().next().unwrap().id.to_string();
@@ -627,7 +639,7 @@ fn a_refusal_names_the_flag_for_data() {
     cluster.expect(&Permissions::all(), "a", deploy("", with_volume()), "");
     cluster.expect(&Permissions::all(), "a", Change::AssignVolume(assign), "");
 
-    let scale = Change::Scale(Scale { service: "web".into(), replicas: 2 });
+    let scale = Change::Scale(Scale { service: "web".into(), replicas: Some(2) });
     assert_eq!(cluster.missing("a", scale.clone(), &["data:other"]), ["data:data"]);
     assert!(cluster.missing("a", scale, &["data:data"]).is_empty());
 }
