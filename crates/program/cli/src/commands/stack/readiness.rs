@@ -3,16 +3,17 @@
 //! The masters never give up a service, and end a first rollout only at its deadline. A command needs an
 //! earlier result, so it has limits of its own. They end only the waiting.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use mesarch_proto::cluster::{StackService, stack_service::Rollout};
+use mesarch_proto::cluster::{StackService, stack_service::Rollout, stack_slot};
 use tokio::time::Instant;
 
 use super::lookup::lacks_agents;
 
-/// Time for which a service may fail or lack instances. Many programs exit until their database has started.
+/// Time for which a service may fail, be unhealthy or lack instances. Many programs exit until their database
+/// has started.
 const DEGRADED_MAX: Duration = Duration::from_secs(60);
 /// Time for which a rollout may wait for faulty agents. It is enough for a reboot.
 const BLOCKED_MAX: Duration = Duration::from_secs(600);
@@ -38,7 +39,13 @@ fn is_rolling_out(service: &StackService) -> bool {
 /// Tracks for how long each service has kept a command waiting.
 #[derive(Default)]
 pub(super) struct WaitLimits {
+    /// The services whose rollout the command has seen.
+    changed: BTreeSet<String>,
     degraded: Timers,
+    /// These go on while a service is ready between two crashes.
+    failing: Timers,
+    /// By task id.
+    unhealthy: Timers,
     blocked: Timers,
 }
 
@@ -48,16 +55,25 @@ impl WaitLimits {
         let has_rollouts = services.iter().any(is_rolling_out);
         for service in services.iter().filter(|service| !service.is_job) {
             let name = &service.name;
+            if is_rolling_out(service) {
+                self.changed.insert(name.clone());
+            }
+
             // The revision that waits may be the fix.
-            let is_degraded = has_problem(service) && service.rollout() != Rollout::Waiting;
-            let is_overdue = self.degraded.measure(name, is_degraded, now) >= DEGRADED_MAX;
+            let has_begun = service.rollout() != Rollout::Waiting;
+            let is_degraded = has_begun && has_problem(service);
+            let degraded_for = self.degraded.measure(name, is_degraded, now);
+            let failing_for = self.failing.since_first(name, is_degraded, now);
+            let unhealthy_for = self.longest_unhealthy(service, now);
             let blocked_for = self.blocked.measure(name, service.is_blocked, now);
 
-            // A service without a rollout may recover when the rollouts of the others are done.
-            let outlook = if is_overdue && service.keeps_failing && (is_rolling_out(service) || !has_rollouts)
-            {
+            // An unchanged service may recover when the rollouts of the others are done.
+            let must_work = has_begun && (self.changed.contains(name) || !has_rollouts);
+            let outlook = if must_work && service.keeps_failing && failing_for >= DEGRADED_MAX {
                 "it keeps failing, and its restarts go on"
-            } else if is_overdue && !has_rollouts {
+            } else if must_work && unhealthy_for >= DEGRADED_MAX {
+                "it stays unhealthy, and the masters keep trying. A slow start needs a longer `start_period`"
+            } else if !has_rollouts && degraded_for >= DEGRADED_MAX {
                 "the masters keep trying"
             } else if blocked_for >= BLOCKED_MAX {
                 "its rollout continues when its agents work again"
@@ -70,6 +86,17 @@ impl WaitLimits {
             );
         }
         Ok(())
+    }
+
+    /// Returns the longest time for which an instance has been unhealthy. Instances of other revisions do not
+    /// count, because the rollout may be their fix.
+    fn longest_unhealthy(&mut self, service: &StackService, now: Instant) -> Duration {
+        let mut longest = Duration::ZERO;
+        for slot in service.slots.iter().filter(|slot| slot.revision == service.revision) {
+            let is_unhealthy = slot.state() == stack_slot::State::Unhealthy;
+            longest = longest.max(self.unhealthy.measure(&slot.task_id, is_unhealthy, now));
+        }
+        longest
     }
 }
 
@@ -85,24 +112,32 @@ fn describe(service: &StackService) -> String {
     if summary.is_empty() { count } else { format!("{count}; {summary}") }
 }
 
-/// The time since which a condition has held, for each service.
+/// The time since which a condition has held, for each service or instance.
 #[derive(Default)]
 struct Timers(BTreeMap<String, Instant>);
 
 impl Timers {
     /// Returns the time for which the condition has held without a break.
-    fn measure(&mut self, service: &str, holds: bool, now: Instant) -> Duration {
+    fn measure(&mut self, key: &str, holds: bool, now: Instant) -> Duration {
         if !holds {
-            self.0.remove(service);
+            self.0.remove(key);
             return Duration::ZERO;
         }
 
-        now - *self.0.entry(service.to_owned()).or_insert(now)
+        now - *self.0.entry(key.to_owned()).or_insert(now)
+    }
+
+    /// Returns the time since the condition first held, with all breaks.
+    fn since_first(&mut self, key: &str, holds: bool, now: Instant) -> Duration {
+        let has_held = self.0.contains_key(key);
+        self.measure(key, holds || has_held, now)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use mesarch_proto::cluster::StackSlot;
+
     use super::*;
 
     /// Returns the second at which a command gives up, and its message.
@@ -126,6 +161,30 @@ mod tests {
                 give_up(|second| vec![degraded(Rollout::Updating, second >= third_failure)]).unwrap();
             assert_eq!(second, expected);
             assert!(message.contains("its restarts go on"), "{message}");
+        }
+    }
+
+    #[test]
+    fn a_new_service_that_is_stable_between_its_crashes_ends_the_wait() {
+        let db = StackService { name: "db".into(), rollout: Rollout::Updating.into(), ..Default::default() };
+        let web_at = |second: u64| match second {
+            0..10 => StackService { rollout: Rollout::Updating.into(), ..Default::default() },
+            20 | 40 | 60 | 80 => degraded(Rollout::Done, second >= 60),
+            _ => StackService::default(),
+        };
+        assert_eq!(give_up(|second| vec![db.clone(), web_at(second)]).unwrap().0, 80);
+    }
+
+    #[test]
+    fn only_a_current_instance_that_is_unhealthy_for_a_minute_ends_the_wait() {
+        for (revision, lifetime, expected) in [(2, 120_u64, Some(60)), (2, 30, None), (1, 120, None)] {
+            let result = give_up(|second| {
+                let state = stack_slot::State::Unhealthy.into();
+                let task_id = (second / lifetime).to_string();
+                let slots = vec![StackSlot { state, task_id, revision, ..Default::default() }];
+                vec![StackService { revision: 2, slots, ..degraded(Rollout::Updating, false) }]
+            });
+            assert_eq!(result.map(|(second, _)| second), expected);
         }
     }
 
