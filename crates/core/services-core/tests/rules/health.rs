@@ -70,6 +70,17 @@ fn rule_10_a_release_that_never_passes_its_check_gets_no_delay() {
 }
 
 #[test]
+fn only_a_check_that_has_never_passed_names_the_start_period() {
+    let mut cluster = Cluster::with(&with_data("v1"));
+    set_health(&mut cluster, false).run(600);
+    assert!(!cluster.stack().events.iter().any(|event| event.message.contains("start_period")));
+
+    cluster.deploy(&with_data("sick")).run(600);
+    let (_, reason) = cluster.stack().services["web"].rollout.failure.as_ref().unwrap();
+    assert!(reason.contains("start_period"), "{reason}");
+}
+
+#[test]
 fn rule_10_an_instance_that_may_be_recovering_keeps_the_delay() {
     let first_start = Cluster::with(&with_data("hang"));
     let mut updating = Cluster::with(&with_data("v1"));

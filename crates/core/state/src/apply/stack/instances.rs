@@ -39,6 +39,8 @@ const TRIED_AGENTS_MAX: usize = 16;
 const MESSAGE_BYTES_MAX: usize = 500;
 const DIGEST_ADVICE: &str =
     "if the registry has deleted this digest, `mesarch stack deploy --pull` resolves the tag again";
+const NEVER_HEALTHY: &str =
+    "its health check has never passed; if it needs more time to start, raise `healthcheck.start_period`";
 const IMAGE_CHECK_NOTICE: &str =
     "uses the HEALTHCHECK of its image; `healthcheck: { disable: true }` turns it off";
 
@@ -331,7 +333,11 @@ impl Stack {
             _ => return Some((EventKind::Ended, "stopped".to_owned())),
         };
 
-        let message = retirement.map_or(failure, |reason| reason.to_string());
+        let message = match retirement {
+            Some(StopReason::Unhealthy) if !instance.has_been_ready => NEVER_HEALTHY.to_owned(),
+            Some(reason) => reason.to_string(),
+            None => failure,
+        };
         let tried = slot.tried_agents();
         let is_untried = tried.len() < TRIED_AGENTS_MAX && !tried.contains(&task.agent);
         let seeks_path = is_untried && refusal == Some(MountRefusal::NotOnAgent);
