@@ -48,6 +48,7 @@ async fn life_of_a_stack() -> Result<()> {
     std::fs::write(&path, FILE.replace("THEN", "echo no database >&2; exit 1"))?;
     prints(1, &deploy, "  | no database\n").await?;
     prints(0, "stack status shop", "rolled back").await?;
+    prints(1, "stack resume shop", "Deploy the file to try again").await?;
     prints(0, "stack diff shop", "\n+    command: echo serving $$MESARCH_SLOT; echo no database").await?;
     prints(0, "stack rollback shop", "is deployed").await?;
     prints(0, "stack history shop", "rollback").await?;

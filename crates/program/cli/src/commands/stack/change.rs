@@ -180,7 +180,9 @@ impl Request {
             Err(error) => return Err(error),
         }
 
-        let result = self.commit(target, wait, Goal::RolledOut).await;
+        let goal =
+            if matches!(self.change, Change::SetPaused(false)) { Goal::Resumed } else { Goal::RolledOut };
+        let result = self.commit(target, wait, goal).await;
 
         // The instances can be ready although a port is closed. This is only a hint, so errors do not count.
         let summary = target.operator()?.summary(SummaryRequest::default()).await.unwrap_or_default();

@@ -185,6 +185,7 @@ impl Wait {
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Goal<'a> {
     RolledOut,
+    Resumed,
     Restarted { service: &'a str },
     Scaled { service: &'a str, replicas: u32 },
     Stopped { service: &'a str },
@@ -197,7 +198,7 @@ impl Goal<'_> {
     /// The services that must become ready.
     fn services(self, stack: &Stack) -> Result<&[StackService]> {
         match self {
-            Self::RolledOut => Ok(stack.services.as_slice()),
+            Self::RolledOut | Self::Resumed => Ok(stack.services.as_slice()),
             Self::Restarted { service } | Self::Scaled { service, .. } | Self::Started { service } => {
                 service_of(stack, service).map(std::slice::from_ref)
             }
@@ -215,8 +216,8 @@ impl Goal<'_> {
             {
                 bail!("another change has stopped {service} again")
             }
-            Self::RolledOut | Self::Restarted { .. } => {
-                rollout_result(stack, self.services(stack)?, own_revision)
+            Self::RolledOut | Self::Resumed | Self::Restarted { .. } => {
+                rollout_result(stack, self, own_revision)
             }
             Self::Scaled { service, replicas } => {
                 check_active(stack)?;
@@ -277,7 +278,7 @@ pub(crate) fn check_active(stack: &Stack) -> Result<()> {
     }
 }
 
-fn rollout_result(stack: &Stack, services: &[StackService], own_revision: u32) -> Result<Option<String>> {
+fn rollout_result(stack: &Stack, goal: Goal<'_>, own_revision: u32) -> Result<Option<String>> {
     check_active(stack)?;
     if revision(stack) > own_revision {
         bail!(
@@ -287,6 +288,7 @@ fn rollout_result(stack: &Stack, services: &[StackService], own_revision: u32) -
         );
     }
 
+    let services = goal.services(stack)?;
     let mut failures = Vec::new();
     for service in services {
         // The accessor would read an unknown value as `Done`.
@@ -302,6 +304,14 @@ fn rollout_result(stack: &Stack, services: &[StackService], own_revision: u32) -
                 return Ok(None);
             }
         }
+    }
+    if goal == Goal::Resumed && services.iter().any(has_final_failure) {
+        bail!(
+            "the stack is not paused, but `resume` repeats no update that was rolled back, and no job that \
+             has run: {}. Deploy the file to try again, or give it up with `mesarch stack rollback {}`",
+            first_few(failures),
+            stack.name
+        );
     }
     if !failures.is_empty() {
         bail!("the rollout has failed: {}", first_few(failures));
@@ -323,6 +333,11 @@ fn rollout_result(stack: &Stack, services: &[StackService], own_revision: u32) -
         first_few(services.iter().filter(|service| service.is_stopped).map(|service| &service.name));
     let separator = if stopped.is_empty() { "" } else { "; stopped by `mesarch service stop`: " };
     Ok(Some(format!("{}: revision {own_revision} is deployed{separator}{stopped}", label(stack))))
+}
+
+/// Returns true for a failed rollout that only a deploy repeats.
+fn has_final_failure(service: &StackService) -> bool {
+    service.rollout() == Rollout::RolledBack || (service.is_job && service.rollout() == Rollout::Failed)
 }
 
 fn scaling_result(service: &StackService, replicas: u32) -> Option<String> {
@@ -438,6 +453,19 @@ mod tests {
         let results =
             ["a", "b"].map(|service| result_of(Goal::Restarted { service }, State::Failed, &services));
         assert!(results[0].contains("has failed") && results[1].contains("is deployed"), "{results:?}");
+    }
+
+    #[test]
+    fn a_resume_says_what_it_does_not_repeat() {
+        for (rollout, is_job, expected) in [
+            (Rollout::RolledBack, false, "Deploy the file"),
+            (Rollout::Failed, true, "Deploy the file"),
+            (Rollout::Failed, false, "the rollout has failed"),
+        ] {
+            let service = StackService { rollout: rollout.into(), is_job, ..Default::default() };
+            let result = result_of(Goal::Resumed, State::Failed, &[service]);
+            assert!(result.contains(expected), "{result}");
+        }
     }
 
     #[test]

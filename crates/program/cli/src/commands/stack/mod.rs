@@ -175,7 +175,7 @@ enum Action {
     },
     /// Starts and stops no instances until `resume`; the running ones stay
     Pause(StackName),
-    /// Ends a pause, and continues failed rollouts
+    /// Ends a pause, and continues failed rollouts that were not rolled back
     Resume {
         #[command(flatten)]
         stack: StackName,
