@@ -93,6 +93,30 @@ impl StackRow {
         ))
     }
 
+    /// Says how long an update may keep a service down, and how to end that sooner.
+    fn outage_text(&self, service: &ServiceRow) -> Option<String> {
+        if service.rollout != Rollout::Updating || service.ready > 0 || service.is_job() {
+            return None;
+        }
+        let working = &self.stack.spec(&service.name, service.record.completed?)?.template;
+        if working.runs_like(&service.spec.template) {
+            return None;
+        }
+
+        // The service's own last revision may be much older, and would revert the other services too.
+        let way_back = self.stack.revisions.iter().rfind(|(_, revision)| {
+            let spec = revision.services.get(&service.name);
+            !revision.has_failed && spec.is_some_and(|spec| spec.template.runs_like(working))
+        });
+        let number = way_back.map(|(number, _)| format!(" {number}")).unwrap_or_default();
+        Some(format!(
+            "The service is down, and the update waits up to {} (`x-mesarch.deadline`); \
+             `mesarch stack rollback {}{number}` goes back at once",
+            duration(service.spec.update.deadline.0),
+            self.stack.name
+        ))
+    }
+
     fn failure_text(&self, slot: &Slot) -> Option<String> {
         let end = slot.last_end.as_ref().filter(|_| slot.failures > 0)?;
         let times = if slot.failures > 1 { format!(" {} times", slot.failures) } else { String::new() };
@@ -312,7 +336,10 @@ impl View {
     fn slot_messages(&self, row: &StackRow, service: &ServiceRow) -> Vec<StackSlot> {
         let record = &service.record;
         let by_slot = instances_by_slot(&service.record);
-        let check = check_text(&service.spec.template);
+        let mut check = check_text(&service.spec.template);
+        if let Some(outage) = row.outage_text(service) {
+            check = format!("{check}. {outage}");
+        }
         let instances = record.instances.iter();
         let mut messages: Vec<_> = instances
             .map(|(id, instance)| self.instance_message(row, service, id, instance, &check))

@@ -253,6 +253,23 @@ fn a_service_tells_a_waiting_command_that_it_is_outdated_and_blocked() {
 }
 
 #[test]
+fn an_update_that_keeps_a_service_down_names_its_deadline_and_the_way_back() {
+    let mut first_start = Shop::new(service(1), false);
+    first_start.launch(None);
+    assert!(!first_start.web().slots[0].reason.contains("rollback"));
+
+    let (mut shop, old) = Shop::running();
+    shop.crash(&old);
+    shop.change(StackChange::Deploy(revision(service(2))));
+    shop.act([BeginRollout]);
+    shop.act([UpdateSlot(SLOT), SetWait(SLOT, None)]);
+    shop.launch(None);
+    for text in ["answer on $PORT0", "up to 10 min", "`mesarch stack rollback shop 1`"] {
+        assert_contains(&shop.web().slots[0].reason, text);
+    }
+}
+
+#[test]
 fn a_start_is_a_problem_only_if_it_takes_too_long() {
     let mut shop = Shop::new(service(1), false);
     shop.expect(StackState::Updating, Rollout::Updating, &[]);
