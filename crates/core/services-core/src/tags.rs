@@ -43,6 +43,7 @@ pub struct TagQuery {
     /// The agents to ask in this order, until one has an answer.
     pub agents: Vec<AgentId>,
     /// The digest of each service with the tag. An image that was built or loaded on its agent has none.
+    /// Jobs that resolve the tag for each scheduled run are left out.
     digests: BTreeMap<String, Option<String>>,
     /// True if a deploy without an answer would pass an old release off as the newest.
     needs_answer: bool,
@@ -60,11 +61,29 @@ pub enum TagOutcome {
 }
 
 impl TagQuery {
+    fn new(view: &ServiceView<'_>, spec: &Arc<ServiceSpec>) -> Self {
+        Self {
+            spec: spec.clone(),
+            agents: agents_to_ask(view, spec),
+            digests: BTreeMap::new(),
+            needs_answer: false,
+        }
+    }
+
     /// Judges an answer, which has the digests of the image that the tag names now.
     pub fn outcome(self, answer: Result<Vec<String>, String>) -> TagOutcome {
         let tag = self.spec.template.tag().unwrap_or_default();
-        let problem = format!("cannot tell whether the tag {tag} has moved");
+        if self.digests.is_empty() {
+            return match answer {
+                Err(error) if can_pull_early(&self.spec.template) => TagOutcome::Keep(format!(
+                    "cannot resolve the tag {tag}: {error}; each scheduled run tries again, and falls back \
+                     to the job's last digest if there is one"
+                )),
+                _ => TagOutcome::Pull(Vec::new()),
+            };
+        }
 
+        let problem = format!("cannot tell whether the tag {tag} has moved");
         let newest = match answer {
             Ok(newest) => newest,
             // The agent may have lacked a login that only a start fetches.
@@ -114,15 +133,21 @@ pub fn check_tags(
             continue;
         };
 
-        let query = check.queries.entry(tag.to_owned()).or_insert_with(|| TagQuery {
-            spec: spec.clone(),
-            agents: agents_to_ask(&view, spec),
-            digests: BTreeMap::new(),
-            needs_answer: false,
-        });
+        let query = check.queries.entry(tag.to_owned()).or_insert_with(|| TagQuery::new(&view, spec));
         query.digests.insert(name.clone(), digest.clone());
         // A job with `pull_policy: always` falls back to its last digest, as each of its runs does.
         query.needs_answer |= digest.is_some() && (pull || spec.job.is_none());
+    }
+
+    // The answer changes nothing for these jobs, but their user should learn of a registry that is down.
+    for (name, spec) in services {
+        if spec.template.always_pulls()
+            && spec.schedule().is_some()
+            && let Some(tag) = spec.template.tag()
+            && let Some(view) = context.as_ref().and_then(|context| ServiceView::new(context, name))
+        {
+            check.queries.entry(tag.to_owned()).or_insert_with(|| TagQuery::new(&view, spec));
+        }
     }
     check
 }

@@ -80,6 +80,17 @@ fn rule_18_the_registry_of_a_job_blocks_only_a_deploy_with_pull() {
 }
 
 #[test]
+fn rule_18_the_registry_of_a_scheduled_job_can_only_cause_a_warning() {
+    let yearly = pb::Job { schedule: "@yearly".into(), ..Default::default() };
+    let cluster = Cluster::with(&app(true, Some(yearly)));
+
+    for pull in [false, true] {
+        assert!(matches!(outcome(&cluster, pull, Err("down".to_owned())), TagOutcome::Keep(_)));
+        assert_eq!(outcome(&cluster, pull, Ok(vec![digest("b")])), TagOutcome::Pull(Vec::new()));
+    }
+}
+
+#[test]
 fn rule_18_an_image_without_a_digest_stays_until_a_registry_has_its_tag() {
     let mut cluster = Cluster::with(&app(false, None));
     start(&mut cluster, &[]);
