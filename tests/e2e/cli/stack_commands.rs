@@ -118,6 +118,35 @@ async fn a_deploy_does_not_succeed_while_a_service_is_down() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn each_command_warns_once_of_replicas_that_write_one_volume() -> Result<()> {
+    const UNPLACEABLE: &str = r#"
+name: shop
+services:
+  db:
+    image: db
+    volumes: ["data:/data"]
+    deploy: { replicas: 2, placement: { constraints: [node.hostname == nowhere] } }
+volumes: { data: {} }
+"#;
+    let (cluster, shell) = cluster(1, 1, &[]).await?;
+    let path = cluster.dir().join("shop.yml");
+    std::fs::write(&path, UNPLACEABLE)?;
+
+    for (line, expected) in [
+        (format!("stack plan {}", path.display()), 1),
+        (format!("stack deploy {} --detach", path.display()), 1),
+        ("service scale shop/db 1 --detach".to_owned(), 0),
+        ("service scale shop/db 2 --detach".to_owned(), 1),
+    ] {
+        let ended = shell.exits(0, &line, "").await?;
+        let output = format!("{}{}", ended.out, ended.err);
+        ensure!(output.matches("write the same files").count() == expected, "{line}: {output}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stack_is_deployed_updated_scaled_and_removed() {
     life_of_a_stack().await.unwrap();
 }

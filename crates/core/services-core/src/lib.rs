@@ -25,6 +25,7 @@
 //! | templates | `template.rs`, `schedule.rs`, `mounts.rs`, `users.rs`, `user_namespaces.rs`, `diff.rs` | What does a service use? |
 //! | network | `discovery.rs`, `traefik/mod.rs`, `routes.rs` | Where do requests go? |
 //! | definitions | `definition.rs`, `decompile.rs` | Is a definition valid, and what are its defaults? |
+//! | warnings | `warnings.rs` | May further replicas harm the data of a service? |
 //! | shared data | `context.rs`, `orders.rs` | What do the stages read and pass on? |
 //! | instances | `data.rs`, `replacement.rs`, `pull.rs`, `task.rs` | What does a new instance need? |
 //! | agents | `agents/conditions.rs`, `agents/resources.rs`, `agents/filter.rs`, `agents/mod.rs` | Which agents suit it? |
@@ -91,6 +92,7 @@ mod unknown;
 mod user_namespaces;
 mod users;
 mod wakeup;
+mod warnings;
 
 pub use context::{Inputs, Pull, PullResults};
 pub use decision::{Decision, decide};
@@ -111,3 +113,4 @@ pub use template::{check_text, has_own_network, is_memory_limited, template_task
 pub use unknown::end_conflict;
 pub use user_namespaces::UserNamespaces;
 pub use users::{future_users, running_users};
+pub use warnings::replica_warnings;

@@ -69,6 +69,13 @@ fn rule_12_only_the_first_of_several_replicas_keeps_its_anonymous_volumes() {
 }
 
 #[test]
+fn the_second_replica_of_a_service_with_anonymous_volumes_gets_a_warning() {
+    let mut cluster = running(1);
+    assert!(cluster.warnings_of(StackChange::Scale("db".into(), 2)).contains("start empty"));
+    assert_eq!(cluster.warnings_of(StackChange::Scale("db".into(), 3)), "");
+}
+
+#[test]
 fn rule_12_a_single_replica_binds_the_newest_copy() {
     for steps in [&[1][..], &[0, 1], &[0, 2, 1], &[1, 3]] {
         let mut cluster = moved();

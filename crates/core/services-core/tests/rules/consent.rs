@@ -1,7 +1,7 @@
 //! A request names the data that it takes from a service, leaves without a user, or gives a second writer.
 
 use mesarch_proto::stack as pb;
-use mesarch_services_core::{Finding, compile, framework_spec};
+use mesarch_services_core::{Finding, compile, framework_spec, replica_warnings};
 use mesarch_state::{
     Command, Outcome,
     command::{ChangeStack, StackChange},
@@ -57,6 +57,12 @@ impl Cluster {
 
     fn deploy_needs(&self, services: &[pb::Service]) -> Vec<String> {
         self.needs(self.deployment(services, false))
+    }
+
+    /// Makes a change, and returns its warnings.
+    pub(crate) fn warnings_of(&mut self, change: StackChange) -> String {
+        let before = self.state().clone();
+        replica_warnings(&before, self.change(change).state(), SHOP).concat()
     }
 
     fn second_stack_needs(&self, role: &str, mounts: &str) -> Vec<Consent> {
@@ -134,8 +140,18 @@ fn a_global_service_does_not_take_over_the_data_of_one_agent() {
 #[test]
 fn a_second_replica_beside_a_writing_sidecar_gets_a_warning() {
     let mut cluster = Cluster::with(&[database("a:/a"), other("a:/a")]);
-    cluster.change(scale(2));
-    assert!(cluster.stack().events.iter().any(|event| event.message.contains("write to the same volumes")));
+    assert_eq!(cluster.needs(scale(2)), NOTHING);
+    assert!(cluster.warnings_of(scale(2)).contains("db: its replicas write the same files in a,"));
+    assert_eq!(cluster.warnings_of(scale(3)), "");
+}
+
+#[test]
+fn a_first_deploy_warns_of_replicas_that_write_a_volume() {
+    for (mounts, replicas, warns) in [("a:/a", 2, true), ("a:/a", 1, false), ("a:/a:ro", 2, false)] {
+        let mut cluster = Cluster::new(1);
+        let deploy = cluster.deployment(&[mounting(mounts, service("db", "v1", replicas))], false);
+        assert_eq!(cluster.warnings_of(deploy).is_empty(), !warns, "{mounts} {replicas}");
+    }
 }
 
 #[test]

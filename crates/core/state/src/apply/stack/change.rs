@@ -346,16 +346,7 @@ impl Stack {
         }
         self.start(at, name);
         self.resize(name);
-
-        // A further writer needs no consent, but the other one may be only the sidecar of a database.
-        let shares_data =
-            replicas > 1 && self.current_spec(name).is_some_and(|spec| spec.template.writes_data);
-        let warning = if shares_data {
-            "; its instances write to the same volumes, which can destroy a database"
-        } else {
-            ""
-        };
-        self.record_progress(at, name, &format!("scaled to {replicas}{warning}"));
+        self.record_progress(at, name, &format!("scaled to {replicas}"));
         Ok(())
     }
 

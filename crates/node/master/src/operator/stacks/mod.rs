@@ -43,16 +43,14 @@ impl Operator<'_> {
             matches!(&request.change, Some(Change::AssignVolume(assign)) if assign.accepts_empty);
 
         for _ in 0..ATTEMPTS_MAX {
-            let (Translator { published, tags, .. }, mut change) = match self.prepare(request.clone()).await?
-            {
-                (translator, Prepared::Command(change, missing)) => {
+            let (Translator { published, tags, .. }, prepared) = self.prepare(request.clone()).await?;
+            let (mut change, warnings) = match prepared {
+                Prepared::Command { command, missing, warnings } => {
                     check_consents(&missing)?;
-                    (translator, *change)
+                    (*command, [warnings, tags.warnings].concat())
                 }
-                (translator, Prepared::Repeated(receipt)) => {
-                    return Ok(reply(receipt, translator.published.index));
-                }
-                (_, Prepared::Nothing) => return Err(invalid("change: is missing").into()),
+                Prepared::Repeated(receipt) => return Ok(reply(receipt, published.index)),
+                Prepared::Nothing => return Err(invalid("change: is missing").into()),
             };
 
             if let StackChange::AssignVolume(id, Location::Local(agent)) = &change.change
@@ -93,7 +91,7 @@ impl Operator<'_> {
                     if let Some((id, agent)) = &assignment {
                         self.stop_other_writers(&request.stack, id, agent).await?;
                     }
-                    return Ok(ChangeReply { warnings: tags.warnings, ..reply(receipt, result.index) });
+                    return Ok(ChangeReply { warnings, ..reply(receipt, result.index) });
                 }
                 // The stack or the users of its data have changed since `prepare`, so try again.
                 Outcome::Denied(OperatorError::Stack(StackError::Outdated | StackError::NeedsConsent(_))) => {
@@ -117,9 +115,11 @@ impl Operator<'_> {
         let name = change.stack.clone();
         let (Translator { published, now, wall, tags, .. }, prepared) = self.prepare(change).await?;
 
-        let (revision, missing) = match &prepared {
-            Prepared::Command(command, missing) => (command.change.revision().cloned(), missing.clone()),
-            Prepared::Repeated(_) | Prepared::Nothing => (None, Vec::new()),
+        let (revision, missing, warnings) = match &prepared {
+            Prepared::Command { command, missing, warnings } => {
+                (command.change.revision().cloned(), missing.clone(), warnings.clone())
+            }
+            Prepared::Repeated(_) | Prepared::Nothing => (None, Vec::new(), Vec::new()),
         };
         let conditions = self.leader.allocation.load().agents.conditions.clone();
         let mut simulation = Simulation {
@@ -150,6 +150,7 @@ impl Operator<'_> {
             let inputs =
                 described.map(|(stack, revision)| inputs::describe(&simulation.state, stack, revision));
             let mut plan = plan(state.stack(&name).map(|stack| &**stack), simulation, &name);
+            plan.warnings.extend(warnings);
             plan.warnings.extend(tags.warnings);
             plan.inputs = inputs.unwrap_or_default();
             plan.consents = missing
@@ -168,7 +169,7 @@ impl Operator<'_> {
     async fn prepare(&self, request: ChangeRequest) -> Result<(Translator, Prepared), ApiError> {
         let (mut translator, prepared) = self.translate(request.clone(), ResolvedTags::default()).await?;
 
-        if let (Some(Change::Deploy(definition)), Prepared::Command(command, _)) =
+        if let (Some(Change::Deploy(definition)), Prepared::Command { command, .. }) =
             (&request.change, &prepared)
         {
             let tags = self.resolve_tags(&translator, command, definition.pull).await?;
@@ -245,7 +246,7 @@ fn apply_change(
     }
     simulation.apply(Command::MarkUnreachable(MarkUnreachable { agents }));
 
-    let Prepared::Command(mut command, missing) = prepared else { return Ok(()) };
+    let Prepared::Command { mut command, missing, .. } = prepared else { return Ok(()) };
     command.allow.extend(missing.into_iter().map(|consent| consent.name));
     if let Outcome::Denied(denial) = simulation.apply(Command::ChangeStack(*command)) {
         return Err(ApiError::FailedPrecondition(denial));

@@ -13,7 +13,7 @@ use mesarch_proto::{
 };
 use mesarch_services_core::{
     Simulation, UserNamespaces, carry_over, compile, framework_spec, is_memory_limited, is_stack_name,
-    overfull_networks, reserve_memory_limit,
+    overfull_networks, replica_warnings, reserve_memory_limit,
 };
 use mesarch_state::{
     Command, Outcome, Published, State, Viewer,
@@ -51,8 +51,8 @@ const COPIED_BYTES_MAX: usize = 1 << 20;
 
 /// The result of the checks.
 pub(super) enum Prepared {
-    /// The command, and the consents that the request lacks for it.
-    Command(Box<ChangeStack>, Vec<Consent>),
+    /// The command, the consents that the request lacks for it, and the warnings for its plan and its reply.
+    Command { command: Box<ChangeStack>, missing: Vec<Consent>, warnings: Vec<String> },
     /// An earlier request with the same key has made the change.
     Repeated(Receipt),
     /// The request has no change.
@@ -160,7 +160,22 @@ impl Translator {
         let (given, missing): (Vec<_>, Vec<_>) =
             self.consents(&command, &owner).into_iter().partition(|consent| allow.contains(&consent.name));
         command.allow.extend(given.into_iter().map(|consent| consent.name));
-        Ok(Prepared::Command(Box::new(command), missing))
+
+        let warnings = self.warnings(&command, &missing);
+        Ok(Prepared::Command { command: Box::new(command), missing, warnings })
+    }
+
+    /// Returns the warnings about a command, as if it had the `missing` consents.
+    fn warnings(&self, command: &ChangeStack, missing: &[Consent]) -> Vec<String> {
+        if !command.change.may_need_consent() {
+            return Vec::new();
+        }
+
+        let mut allowed = command.clone();
+        allowed.allow.extend(missing.iter().map(|consent| consent.name.clone()));
+        let mut trial = self.simulation();
+        trial.apply(Command::ChangeStack(allowed));
+        replica_warnings(self.state(), &trial.state, &command.stack)
     }
 
     /// Returns the consents that a command needs. A trial on a copy of the state finds those for data.

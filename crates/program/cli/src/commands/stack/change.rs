@@ -88,11 +88,13 @@ pub(super) struct Request {
     change: Change,
     file: Option<ComposeFile>,
     consent: ConsentFlags,
+    /// The warnings that were printed before the commit, whose reply repeats them.
+    shown_warnings: Vec<String>,
 }
 
 impl Request {
     pub(super) fn new(stack: String, change: Change) -> Self {
-        Self { stack, change, file: None, consent: ConsentFlags::default() }
+        Self { stack, change, file: None, consent: ConsentFlags::default(), shown_warnings: Vec::new() }
     }
 
     /// Reads a Compose file, and prints its errors or warnings.
@@ -135,13 +137,18 @@ impl Request {
         )
     }
 
-    /// Asks for the consents of a change that prints no plan. If the plan fails, the commit reports why.
+    /// Shows a terminal the warnings of a change that prints no plan, and asks for its consents. If the plan
+    /// fails, the commit reports why.
     pub(super) async fn ask_for_consents(&mut self, operator: &Operator) -> Result<()> {
         if !self.consent.can_ask() {
             return Ok(());
         }
 
         let plan = self.plan(operator, Vec::new()).await.unwrap_or_default();
+        for warning in &plan.warnings {
+            eprint(&format!("warning: {warning}"));
+        }
+        self.shown_warnings = plan.warnings;
         self.consent.ask(&plan.consents)
     }
 
@@ -170,6 +177,7 @@ impl Request {
                 print(&pages::plan(&plan))?;
                 self.confirm_replacement(target, &plan)?;
                 self.consent.ask(&plan.consents)?;
+                self.shown_warnings = plan.warnings;
             }
             // A master that is too busy for a simulation must not prevent a rollback.
             Err(error)
@@ -203,7 +211,7 @@ impl Request {
             }
             reply => reply.map_err(|error| self.locate(error))?,
         };
-        for warning in &reply.warnings {
+        for warning in reply.warnings.iter().filter(|warning| !self.shown_warnings.contains(warning)) {
             eprint(&format!("warning: {warning}"));
         }
 

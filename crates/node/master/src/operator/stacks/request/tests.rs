@@ -138,7 +138,7 @@ impl Cluster {
     /// The values of `--allow` that the refusal of an administrator's change names.
     fn missing(&self, stack: &str, change: Change, allow: &[&str]) -> Vec<String> {
         let prepared = self.prepare(&Permissions::all(), stack, change, allow).unwrap();
-        let Prepared::Command(_, missing) = prepared else { panic!("no command") };
+        let Prepared::Command { missing, .. } = prepared else { panic!("no command") };
         let Err(refusal) = check_consents(&missing) else { return Vec::new() };
         refusal.to_string().lines().map(|line| line.split_once("--allow ").unwrap().1.to_owned()).collect()
     }
@@ -146,7 +146,7 @@ impl Cluster {
     /// Applies a change with all consents. Returns the error of the other checks, or an empty text.
     fn change(&mut self, permissions: &Arc<Permissions>, stack: &str, change: Change) -> String {
         match self.prepare(permissions, stack, change, &[]) {
-            Ok(Prepared::Command(mut command, missing)) => {
+            Ok(Prepared::Command { mut command, missing, .. }) => {
                 command.allow.extend(missing.into_iter().map(|consent| consent.name));
                 self.0.apply(Command::ChangeStack(*command));
             }
