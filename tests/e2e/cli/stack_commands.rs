@@ -147,6 +147,26 @@ volumes: { data: {} }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_deploy_names_a_completed_service_that_swarm_would_restart() -> Result<()> {
+    const SCRIPTS: &str = "
+name: shop
+services:
+  worker: { command: exit 0, deploy: { update_config: { monitor: 1m } } }
+  script: { command: exit 0 }
+  job: { command: exit 0, deploy: { mode: replicated-job } }
+";
+    let (cluster, shell) = cluster(1, 1, &[]).await?;
+    let path = cluster.dir().join("shop.yml");
+    std::fs::write(&path, SCRIPTS)?;
+
+    let ended = shell.exits(0, &format!("stack deploy {}", path.display()), "").await?;
+    ensure!(ended.err.contains("worker has exited with status 0"), "{ended:?}");
+    ensure!(ended.err.matches("has exited").count() == 1, "{ended:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stack_is_deployed_updated_scaled_and_removed() {
     life_of_a_stack().await.unwrap();
 }

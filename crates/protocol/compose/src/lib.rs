@@ -112,6 +112,11 @@ impl ComposeFile {
         self.has_name
     }
 
+    /// Returns true if a service has the section `deploy`, as in a file for Swarm.
+    pub fn has_deploy_section(&self, service: &str) -> bool {
+        self.lines.contains_key(&format!("services.{service}.deploy"))
+    }
+
     /// Adds the file and the line to an error of the masters, which has the form
     /// `services.NAME: FIELD: message`.
     pub fn locate(&self, error: &str) -> Diagnostic {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use mesarch_client::{OperatorError, operator::Operator};
 use mesarch_compose::{ComposeFile, Deployer, Diagnostic, Project};
-use mesarch_proto::cluster::{ErrorCode, StackPlan, SummaryRequest, problem::Code, service_plan};
+use mesarch_proto::cluster::{ErrorCode, StackPlan, SummaryRequest, problem::Code, service_plan, stack_slot};
 use mesarch_proto::stack::change_request::Change;
 use mesarch_security::UserToken;
 use mesarch_types::text::first_few;
@@ -18,6 +18,7 @@ use crate::commands::status::sentence;
 use crate::exit_status::usage;
 use crate::format::count;
 use crate::messages::eprint;
+use crate::model;
 use crate::process::print;
 
 /// Flags that complete a Compose file.
@@ -191,6 +192,9 @@ impl Request {
         let goal =
             if matches!(self.change, Change::SetPaused(false)) { Goal::Resumed } else { Goal::RolledOut };
         let result = self.commit(target, wait, goal).await;
+        if result.is_ok() && !wait.detach {
+            self.warn_of_completed_services(&target.operator()?).await;
+        }
 
         // The instances can be ready although a port is closed. This is only a hint, so errors do not count.
         let summary = target.operator()?.summary(SummaryRequest::default()).await.unwrap_or_default();
@@ -199,6 +203,24 @@ impl Request {
             eprint(&format!("warning: {}", sentence(problem)));
         }
         result
+    }
+
+    /// Names the services with a section `deploy` that have ended, because Swarm would restart them. This is
+    /// only a hint, so errors do not count.
+    async fn warn_of_completed_services(&self, operator: &Operator) {
+        let Some(file) = &self.file else { return };
+        let Ok(stack) = model::stack(operator, &self.stack).await else { return };
+
+        for service in stack.services.iter().filter(|service| !service.is_job) {
+            let name = &service.name;
+            let has_completed = service.slots.iter().any(|slot| slot.state() == stack_slot::State::Succeeded);
+            if has_completed && file.has_deploy_section(name) {
+                eprint(&format!(
+                    "warning: {name} has exited with status 0, and is not restarted; `restart: always` keeps \
+                     it running"
+                ));
+            }
+        }
     }
 
     pub(super) async fn commit(&self, target: &Target, wait: &Wait, goal: Goal<'_>) -> Result<()> {
