@@ -206,10 +206,11 @@ fn run_part(run: &mut Run, part: Part, seed: u64, soak_minutes: u32) -> Result<(
                 ["test", "--release", "--package=mesarch-sim", "--test=integration", "--", "--ignored"];
             run.cargo("simulator with fixed seeds", &long_tests)?;
             let options = ["--quick", "--operators", "--seeds", SIM_SEEDS, "--first", &seed.to_string()];
-            let mut options = options.map(str::to_owned).to_vec();
+            let options = options.map(str::to_owned).to_vec();
+            let with = |workload: &str| [options.clone(), vec![workload.to_owned()]].concat();
             run.step("simulator with new seeds", || steps::sim(&options))?;
-            options.push("--stacks".to_owned());
-            run.step("simulator with stacks and new seeds", || steps::sim(&options))?;
+            run.step("simulator with stacks and new seeds", || steps::sim(&with("--stacks")))?;
+            run.step("simulator with edits and new seeds", || steps::sim(&with("--edits")))?;
             run.step("simulator with known bugs", steps::sim_with_faults)?;
         }
         Part::Turmoil => {
