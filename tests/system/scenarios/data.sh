@@ -217,6 +217,11 @@ case_a_change_that_puts_rows_at_risk_needs_consent() {
   slots >slots.now
   restore_backup
   fails_with 'add --allow data:shop_db-data' mesarch stack resume shop --yes
+
+  : The agent remembers the newer volume after its instance has ended.
+  engine 1 kill "$(engine 1 ps --quiet --filter=label=com.docker.compose.service=db)"
+  eventually lacks "$(cut -d' ' -f4 slots.now)" mesarch get tasks -o name
+  fails_with 'add --allow data:shop_db-data' mesarch stack resume shop --yes
   deploy 2
   eventually prints '^renamed$' sql db 'SELECT name FROM steps'
   mesarch stack rollback shop 1 --allow data:shop_db-data --timeout=2m

@@ -9,6 +9,11 @@ use std::{fmt, path::Path};
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
+use crate::{
+    Epoch,
+    text::{service_of_one_off, split_instance_id},
+};
+
 /// Beginning of the keys of the task labels that only the scheduler of stacks may set. An instance that keeps
 /// no data has none.
 pub const DATA_LABEL_PREFIX: &str = "mesarch.data.";
@@ -194,6 +199,58 @@ impl From<&str> for VolumeId {
 impl fmt::Display for VolumeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
+    }
+}
+
+/// One mount of a volume by an instance. Agents remember the last ones for masters that are restored.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+pub struct DataUse {
+    /// Name of the stack.
+    #[n(0)]
+    pub stack: String,
+    /// The role of the stack. Another team may use the name of a removed stack.
+    #[n(1)]
+    pub role: String,
+    /// The id of the instance.
+    #[n(2)]
+    pub task: String,
+    /// The data.
+    #[n(3)]
+    pub volume: VolumeId,
+    /// The path in the container; empty if it is unknown.
+    #[n(4)]
+    pub path: String,
+    /// False for a read-only mount.
+    #[n(5)]
+    pub is_writable: bool,
+}
+
+impl DataUse {
+    /// Higher slots count as this one, so that a large job does not fill the records.
+    const SLOT_MAX: u32 = 8;
+
+    /// Name of the service; empty if the task is no instance of the stack.
+    pub fn service(&self) -> &str {
+        let name = split_instance_id(&self.task).map(|(name, ..)| name);
+        name.and_then(|name| name.strip_prefix(self.stack.as_str())?.strip_prefix('_')).unwrap_or_default()
+    }
+
+    /// Names the slot whose next start supersedes this use. A one-off command has none.
+    pub fn user(&self) -> Option<String> {
+        let (name, slot, _) = split_instance_id(&self.task)?;
+        if service_of_one_off(name).is_some() {
+            return None;
+        }
+        Some(format!("{name}.{}", slot.min(Self::SLOT_MAX)))
+    }
+
+    /// The version of the stack on which the launch was based. Versions also grow across restores.
+    pub fn version(&self) -> Option<Epoch> {
+        let (_, _, suffix) = split_instance_id(&self.task)?;
+        let (launch, _) = suffix.split_once('-')?;
+        // The last two digits are the position of the launch in its step.
+        let digits = launch.get(..launch.len().checked_sub(2)?)?;
+        u64::from_str_radix(digits, 16).ok().map(Epoch)
     }
 }
 

@@ -9,7 +9,7 @@ use mesarch_state::{
         stack::{Instance, Phase, Service, ServiceSpec, Slot, SlotId, Stack},
     },
 };
-use mesarch_types::{AgentId, ConditionsByAgent, Millis, PatternCache, TaskId, WallMillis, data::VolumeId};
+use mesarch_types::{AgentId, ConditionsByAgent, Millis, PatternCache, TaskId, WallMillis, data::DataUse};
 
 /// Time in which agents return to a new leader. After a time without any master, they try to connect every
 /// ten seconds.
@@ -57,8 +57,8 @@ pub(crate) struct Context<'a> {
     pub(crate) inputs: Inputs<'a>,
     /// See [`State::unknown_instances`].
     pub(crate) unknown: Vec<&'a Task>,
-    /// The unknown tasks that wait for a consent, each with one of its [`Stack::stranded_volumes`].
-    pub(crate) stranded: BTreeMap<TaskId, VolumeId>,
+    /// See [`State::stranded_uses`].
+    pub(crate) stranded: Vec<DataUse>,
     /// Cache of the compiled regular expressions of constraints.
     pub(crate) patterns: RefCell<PatternCache>,
 }
@@ -66,13 +66,7 @@ pub(crate) struct Context<'a> {
 impl<'a> Context<'a> {
     pub(crate) fn new(state: &'a State, stack: &'a Stack, inputs: Inputs<'a>) -> Self {
         let unknown: Vec<_> = state.unknown_instances(stack).collect();
-        let mut stranded = BTreeMap::new();
-        for task in &unknown {
-            if let Some(id) = stack.stranded_volumes(state, task).into_iter().next() {
-                stranded.insert(task.spec.id.clone(), id);
-            }
-        }
-
+        let stranded = state.stranded_uses(stack);
         Self { state, stack, inputs, unknown, stranded, patterns: RefCell::default() }
     }
 

@@ -295,9 +295,12 @@ fn silent_agent(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
 }
 
 fn stranded_data(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
-    let volume = unknown::stranded_volume(view, target)?;
+    let Some(volume) = unknown::stranded_volume(view, target) else {
+        let volume = unknown::bypassed_volume(view, target)?;
+        return Some(format!("has used {volume} since the backup, and waits for the rollout that mounts it"));
+    };
     Some(format!(
-        "an instance that the backup lacks uses {volume}, and no successor would get it; deploy the newest \
+        "the stack has used {volume} since the backup, and no successor would get it; deploy the newest \
          file, or give up that data with `mesarch stack resume {} --allow data:{volume}`",
         view.context.stack.name
     ))

@@ -4,7 +4,8 @@
 //! evidence: **the scheduler stops the task only if a successor would get the same data.** Until then it
 //! runs, and the agents are asked for its volumes. If the masters have one of them on another agent, only
 //! `stack volume assign` ends the conflict.
-//! If the definition lacks one of them, only a request that names it does.
+//! If the definition lacks one of them, only a request that names it does. That wait outlasts the task: see
+//! [`State::stranded_uses`].
 //!
 //! The revision that the backup records for a slot may be older than that data. So a rollout reaches all
 //! vacant slots of the task's service at once, and the task runs until it has.
@@ -54,11 +55,12 @@ pub(crate) fn replaced_tasks<'a>(context: &'a Context<'a>) -> Vec<&'a TaskId> {
     starting.retain(|name| ServiceView::new(context, name).is_some_and(|view| is_starting(&view)));
     outdated.retain(|name| ServiceView::new(context, name).is_some_and(|view| awaits_rollout(&view)));
     let volumes = data::stack_volumes(context.state, stack);
+    let stranded: BTreeSet<_> = context.stranded.iter().map(|used| used.task.as_str()).collect();
 
     let mut replaced = Vec::new();
     for task in context.unknown.iter().copied().filter(|task| task.kill.is_none()) {
         let name = service_of(task).unwrap_or_default();
-        let is_needed = if context.stranded.contains_key(&task.spec.id) {
+        let is_needed = if stranded.contains(task.spec.id.as_str()) {
             true
         } else if has_data(task) {
             let is_scaled_to_zero = stack.services.get(name).is_some_and(|service| service.replicas == 0);
@@ -86,12 +88,13 @@ fn is_starting(view: &ServiceView<'_>) -> bool {
     !(stops_first || lacks_room || is_done)
 }
 
-/// The slots without a reachable instance, if the service has tasks without a record.
+/// The slots without a reachable instance, if the service has had instances that the backup lacks.
 pub(crate) fn vacant_slots(view: &ServiceView<'_>) -> BTreeSet<SlotId> {
     let stack = view.context.stack;
     let is_own =
         |task: &&Task| stack.parse_task_id(&task.spec.id).is_some_and(|(name, ..)| name == view.name);
-    if !view.context.unknown.iter().any(is_own) {
+    let is_reported = stack.reported_uses().any(|used| used.service() == view.name);
+    if !is_reported && !view.context.unknown.iter().any(is_own) {
         return BTreeSet::new();
     }
 
@@ -162,18 +165,26 @@ fn is_predecessor(view: &ServiceView<'_>, target: Target<'_>, task: &Task) -> bo
     })
 }
 
-/// Returns the stranded volume for which a slot waits. A task of a service that the stack lacks may be the
-/// predecessor of any service with data.
+/// Returns the stranded volume for which a slot waits. A service that the stack lacks may be the predecessor
+/// of any service with data.
 pub(crate) fn stranded_volume<'a>(view: &ServiceView<'a>, target: Target<'_>) -> Option<&'a VolumeId> {
     let context = view.context;
-    for (task, volume) in &context.stranded {
-        let (name, ..) = context.stack.parse_task_id(task)?;
+    for used in &context.stranded {
+        let name = used.service();
         let may_be_renamed = context.stack.target_spec(name).is_none() && target.spec.template.writes_data;
         if name == view.name || may_be_renamed {
-            return Some(volume);
+            return Some(&used.volume);
         }
     }
     None
+}
+
+/// Returns data that a service has used since the backup, and that the revision of a slot lacks. The rollout
+/// of the newest file may wait for a dependency, and a repair must not return to the old data meanwhile.
+pub(crate) fn bypassed_volume<'a>(view: &ServiceView<'a>, target: Target<'_>) -> Option<&'a VolumeId> {
+    let stack = view.context.stack;
+    let mut own = stack.reported_uses().filter(|used| used.service() == view.name);
+    own.find(|used| !stack.continues(view.name, target.spec, used)).map(|used| &used.volume)
 }
 
 /// A local volume that a task without a record uses on one agent, while it is also on another.

@@ -22,6 +22,7 @@ use mesarch_state::{
 use mesarch_types::{
     AgentCapabilities, Disk, ExecutorId, FrameworkId, Millis, Resource, Resources, Role, Source, TaskId,
     TaskKey,
+    data::DataUse,
     data::{LOCAL_LABEL, SHARED_LABEL, VolumeId},
     parse_resources,
 };
@@ -158,7 +159,7 @@ pub(crate) fn hello(number: usize, link: u64, hello: agent::Hello) -> LinkHandsh
 }
 
 /// Converts an agent's inventory.
-pub(crate) fn inventory(inventory: agent::Inventory) -> Inventory {
+pub(crate) fn inventory(inventory: agent::Inventory, data_uses: Vec<DataUse>) -> Inventory {
     let tasks = inventory.tasks.into_iter().map(|task| InventoryTask {
         framework: task.key.framework,
         launch: task.key.launch,
@@ -175,6 +176,7 @@ pub(crate) fn inventory(inventory: agent::Inventory) -> Inventory {
         executors: executors.collect(),
         frameworks: inventory.frameworks,
         newest: inventory.newest,
+        data_uses,
         resources: inventory.resources.map(|facts| StoredResources {
             version: facts.version,
             taken: facts.taken,

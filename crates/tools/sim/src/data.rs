@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_services_core::{Finding, Survey};
 use mesarch_types::{
-    AgentId, TaskId,
-    data::{VolumeId, VolumeKind},
+    AgentId, Role, TaskId,
+    data::{DataUse, VolumeId, VolumeKind},
 };
 
 use crate::{
     convert::Program,
     host::Host,
     process::Process,
-    stack_file::{Mounts, writes},
+    stack_file::{Mounts, WIKI, writes},
     world::{Workload, World},
 };
 
@@ -32,6 +32,26 @@ impl Host {
     /// The running instances of stacks.
     pub(crate) fn instances(&self) -> impl Iterator<Item = (&TaskId, &Program)> {
         self.processes.values().filter_map(Process::running_instance)
+    }
+
+    /// Records a start in the marks of its volumes. A read-only host path has none.
+    fn mark(&mut self, task: &TaskId, mounts: &Mounts) {
+        for (path, mount) in
+            mounts.iter().filter(|(_, mount)| mount.is_writable || !mount.source.starts_with('/'))
+        {
+            let new = DataUse {
+                stack: WIKI.to_owned(),
+                role: Role::any().as_str().to_owned(),
+                task: task.to_string(),
+                volume: mount.id(),
+                path: path.clone(),
+                is_writable: mount.is_writable,
+            };
+            self.data_uses.retain(|old| {
+                old.volume != new.volume || old.user() != new.user() || old.version() >= new.version()
+            });
+            self.data_uses.push(new);
+        }
     }
 }
 
@@ -64,6 +84,7 @@ impl World {
         let result = self.watch.consents.check_mounts(task, mounts, &self.hosts);
         self.watch.note(result);
 
+        self.hosts[agent].mark(task, mounts);
         for mount in mounts.values() {
             let volume = mount.id();
             if mount.is_writable {

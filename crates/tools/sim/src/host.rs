@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_agent_core::{Agent, Config, Input, Now, Output, Record, Run};
-use mesarch_types::{Millis, Resource, Resources, WallMillis};
+use mesarch_types::{Millis, Resource, Resources, WallMillis, data::DataUse};
 
 use crate::{
     data::FileSystem,
@@ -28,6 +28,8 @@ pub(crate) struct Host {
     pub(crate) volumes: BTreeSet<String>,
     /// The local data of stacks.
     pub(crate) data: FileSystem,
+    /// The uses in the marks of the volumes.
+    pub(crate) data_uses: Vec<DataUse>,
 }
 
 impl Host {

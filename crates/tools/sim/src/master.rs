@@ -454,7 +454,8 @@ impl World {
                 Input::LinkOpened { link, hello: convert::hello(agent, link.serial, *hello) }
             }
             ToMaster::Inventory(inventory) => {
-                Input::LinkInventory { link, inventory: convert::inventory(inventory) }
+                let data_uses = self.hosts[agent].data_uses.clone();
+                Input::LinkInventory { link, inventory: convert::inventory(inventory, data_uses) }
             }
             other => match convert::report(other) {
                 Some(message) => Input::FromAgent { link, message },

@@ -262,7 +262,7 @@ fn choose<'a>(
     Ok(Choice { agent: best.agent, allocation: None })
 }
 
-/// Fails if a task outside of a slot may still write its data.
+/// Fails if a task outside of a slot may still write its data, or has written other data.
 fn check_other_writers(view: &ServiceView<'_>, request: Request<'_>) -> Result<(), WaitReason> {
     if data::awaited_agent(view, request.target).is_some() {
         return Err(WaitReason::Unreachable);
@@ -272,6 +272,9 @@ fn check_other_writers(view: &ServiceView<'_>, request: Request<'_>) -> Result<(
     let awaits_handover = request.predecessor.is_none() && data::awaits_handover(view, request.target);
     if awaits_handover || unknown::has_writer(view, request.target) {
         return Err(WaitReason::Predecessor);
+    }
+    if unknown::bypassed_volume(view, request.target).is_some() {
+        return Err(WaitReason::Consent);
     }
     Ok(())
 }

@@ -16,7 +16,7 @@ use crate::{
     data::{db, files},
 };
 
-const NOTHING: [&str; 0] = [];
+pub(crate) const NOTHING: [&str; 0] = [];
 
 /// Adds mounts in the short form of Compose. The volumes `nfs-…` are the same directory of a server.
 fn mounting(mounts: &str, service: pb::Service) -> pb::Service {
@@ -38,11 +38,11 @@ fn volume(mount: &str) -> Value {
     json!({"mode": mode, "container_path": parts[1], "source": {"docker_volume": named}})
 }
 
-fn database(mounts: &str) -> pb::Service {
+pub(crate) fn database(mounts: &str) -> pb::Service {
     mounting(mounts, db("v1"))
 }
 
-fn other(mounts: &str) -> pb::Service {
+pub(crate) fn other(mounts: &str) -> pb::Service {
     mounting(mounts, service("other", "v1", 1))
 }
 
@@ -51,11 +51,11 @@ fn scale(replicas: u32) -> StackChange {
 }
 
 impl Cluster {
-    fn needs(&self, change: StackChange) -> Vec<String> {
+    pub(crate) fn needs(&self, change: StackChange) -> Vec<String> {
         self.command(SHOP, change).allow.into_iter().collect()
     }
 
-    fn deploy_needs(&self, services: &[pb::Service]) -> Vec<String> {
+    pub(crate) fn deploy_needs(&self, services: &[pb::Service]) -> Vec<String> {
         self.needs(self.deployment(services, false))
     }
 

@@ -19,6 +19,7 @@ mod places;
 mod properties;
 mod rollouts;
 mod silence;
+mod since_backup;
 mod stale_steps;
 mod stalls;
 mod surveys;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use mesarch_proto::mesos::v1::AgentInfo;
 use mesarch_types::{
     AgentCapabilities, AgentId, Attribute, FrameworkId, LaunchId, ResourceVersion, Resources, TaskState,
-    UpdateUuid, cbor,
+    UpdateUuid, cbor, data::DataUse,
 };
 use minicbor::{Decode, Encode};
 use serde::Serialize;
@@ -137,6 +137,9 @@ pub struct Inventory {
     /// here.
     #[n(4)]
     pub resources: Option<StoredResources>,
+    /// The last mounts of the slots of stacks. They count only in the first inventory after a restore.
+    #[cbor(n(5), default, skip_if = "cbor::is_default")]
+    pub data_uses: Vec<DataUse>,
 }
 
 impl Inventory {

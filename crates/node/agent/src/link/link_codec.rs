@@ -221,6 +221,8 @@ fn inventory_to(inventory: Inventory) -> link::Inventory {
             .collect(),
         newest: Some(encode_launch(inventory.newest)),
         resources: inventory.resources.as_ref().map(resources_to),
+        // The session adds them, because the main loop must not wait for the disk.
+        data_uses: Vec::new(),
     }
 }
 

@@ -2,6 +2,7 @@
 //! the main loop.
 
 use std::{
+    path::Path,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -10,17 +11,18 @@ use std::{
 };
 
 use mesarch_agent_core::{FrameworkSpec, Input};
+use mesarch_containers::data::last_uses;
 use mesarch_http_server::ByteBudget;
 use mesarch_mesos_api::link::{InvalidField, decode_fence, decode_key};
 use mesarch_proto::link::{
-    Attached, FromAgent, Pong, ToAgent, agent_link_client::AgentLinkClient, from_agent, to_agent,
+    Attached, DataUse, FromAgent, Pong, ToAgent, agent_link_client::AgentLinkClient, from_agent, to_agent,
 };
 use mesarch_types::{AgentCondition, AgentConditions};
 use tokio::{
     sync::{mpsc, oneshot},
     time::timeout,
 };
-use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::{Stream, StreamExt, wrappers::ReceiverStream};
 use tonic::{Code, Streaming};
 
 use super::{
@@ -150,8 +152,9 @@ impl Session {
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         metrics::counter!(crate::metrics::LINKS).increment(1);
+        let outgoing = outgoing(receiver, self.validator.work_dir.as_path().into());
         let opening = async {
-            let mut stream = client.connect(ReceiverStream::new(receiver)).await?.into_inner();
+            let mut stream = client.connect(outgoing).await?.into_inner();
             let first = next(&mut stream).await?;
             Ok::<_, LinkEnd>((stream, first))
         };
@@ -257,6 +260,34 @@ impl Session {
     async fn submit(&self, request: Request) -> Result<(), LinkEnd> {
         self.requests.send(request).await.map_err(|_| LinkEnd::GivenUp)
     }
+}
+
+/// The messages for the leader, in their order.
+fn outgoing(
+    receiver: mpsc::Receiver<FromAgent>,
+    work_dir: Arc<Path>,
+) -> impl Stream<Item = FromAgent> + Send {
+    ReceiverStream::new(receiver).then(move |message| add_data_uses(message, work_dir.clone()))
+}
+
+/// Completes an inventory with the uses in the marks. A slow disk delays the attachment, until the link ends.
+async fn add_data_uses(mut message: FromAgent, work_dir: Arc<Path>) -> FromAgent {
+    if let Some(from_agent::Kind::Inventory(inventory)) = &mut message.kind {
+        // A damaged mark must not cut off all tasks of the agent.
+        let uses = last_uses(&work_dir).await.unwrap_or_else(|error| {
+            tracing::error!(%error, "cannot read the marks; after a restore, deploy the newest files");
+            Vec::new()
+        });
+        inventory.data_uses.extend(uses.into_iter().map(|used| DataUse {
+            stack: used.stack,
+            role: used.role,
+            task: used.task,
+            volume: used.volume.to_string(),
+            path: used.path,
+            is_writable: used.is_writable,
+        }));
+    }
+    message
 }
 
 /// The maximum silence that the leader announces, if it does.

@@ -18,7 +18,7 @@ use mesarch_proto::mesos::v1::{
 use mesarch_types::{
     SLOT_VARIABLE,
     data::{
-        COVERED_LABEL, EXTERNAL_LABEL, LOCAL_LABEL, MountRefusal, SHARED_LABEL, STACK_LABEL, USED_LABEL,
+        COVERED_LABEL, DataUse, EXTERNAL_LABEL, LOCAL_LABEL, MountRefusal, SHARED_LABEL, STACK_LABEL, USED_LABEL,
         VolumeId, VolumeKind, bound_directory,
     },
     file_targets::MOUNT_LABEL_PREFIX,
@@ -26,7 +26,7 @@ use mesarch_types::{
 
 use self::nested::NestedVolumes;
 use super::{
-    anonymous, blocking_at, directory, host_path, labels,
+    anonymous, blocking_at, directory, host_path, labels, last_use,
     mark::{HeldPath, Loss, Mark, MarkedSource},
     named_volume, needs_docker, refuse,
     source::{AgentVolumes, Content, Source, Store},
@@ -117,6 +117,13 @@ pub(crate) async fn prepare(
         if mount.scope != Scope::Shared {
             record(&volumes, container, mount, &content, stack.clone()).await?;
             watch.add(mount.id.clone(), mount.source.clone(), content);
+        }
+    }
+    let ids: Vec<_> = volumes_of(&container.task).collect();
+    for id in ids {
+        if unbound_slot.as_ref() != Some(&id) {
+            let uses = data_uses(container, &stack, &id, &mounts, anonymous);
+            last_use::record(&volumes.marks, &id, uses).await?;
         }
     }
     // This comes last, so that the anonymous volumes of a cancelled first start do not look like a change.
@@ -331,15 +338,49 @@ impl Layout {
 
 /// The paths at which a task mounts a source.
 fn container_paths(container: &Container, mount: &DataMount, anonymous: &[String]) -> Vec<String> {
+    mount_points(container, mount, anonymous)
+        .into_iter()
+        .map(|(path, _)| anonymous::normalize(path))
+        .collect()
+}
+
+/// Like [`container_paths`], but as the task spells them, and with their modes.
+fn mount_points<'a>(
+    container: &'a Container,
+    mount: &DataMount,
+    anonymous: &'a [String],
+) -> Vec<(&'a str, Mode)> {
     let is_source = |volume: &&Volume| match &mount.source {
         Source::Named(_, name) => named_volume(volume).is_some_and(|named| named.name == *name),
         Source::HostPath(path) => {
             mounted_host_path(volume).is_some_and(|own| Path::new(own) == path.as_path())
         }
     };
-    let declared = task_volumes(container).iter().filter(is_source).map(|volume| &volume.container_path);
+    let declared = task_volumes(container).iter().filter(is_source);
+    let declared = declared.map(|volume| (volume.container_path.as_str(), volume.mode()));
     let of_slot = anonymous.iter().filter(|path| anonymous::name(&mount.id, path) == mount.declared.name);
-    declared.chain(of_slot).map(|path| anonymous::normalize(path)).collect()
+    declared.chain(of_slot.map(|path| (path.as_str(), Mode::Rw))).collect()
+}
+
+/// The uses of one volume by a task.
+fn data_uses(
+    container: &Container,
+    stack: &str,
+    id: &VolumeId,
+    mounts: &[DataMount],
+    anonymous: &[String],
+) -> Vec<DataUse> {
+    let sources = mounts.iter().filter(|mount| mount.id == *id);
+    let points = sources.flat_map(|mount| mount_points(container, mount, anonymous));
+    let uses = points.map(|(path, mode)| DataUse {
+        stack: stack.to_owned(),
+        role: role(container),
+        task: container.task.task_id.value.clone(),
+        volume: id.clone(),
+        path: path.to_owned(),
+        is_writable: mode == Mode::Rw,
+    });
+    uses.collect()
 }
 
 /// The names by which the marks know a task's program. See [`HeldPath::user`].

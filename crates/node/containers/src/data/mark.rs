@@ -11,7 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use mesarch_types::data::VolumeId;
+use mesarch_types::data::{DataUse, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -45,6 +45,8 @@ pub(super) struct Mark {
     pub(super) nested_paths: BTreeMap<String, BTreeSet<String>>,
     /// False while only a slot that may leave the volume behind has used it.
     pub(super) was_bound: bool,
+    /// The mounts at the last start of each slot that has used the volume, oldest first.
+    pub(super) uses: Vec<DataUse>,
 }
 
 /// A container path at which a source has held a VOLUME.
@@ -198,6 +200,7 @@ impl Mark {
             volume_paths: BTreeSet::new(),
             nested_paths: BTreeMap::new(),
             was_bound: false,
+            uses: Vec::new(),
         }
     }
 

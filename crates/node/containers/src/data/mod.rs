@@ -36,6 +36,7 @@
 //! | `mark.rs` | the marks, their comparison with the content, and their locks |
 //! | `guard.rs` | the rules before a start |
 //! | `guard/nested.rs` | the rule for a new VOLUME inside another volume |
+//! | `last_use.rs` | the last mounts of each slot, for restored masters |
 //! | `seed.rs` | the first files of a volume that stands for a relative folder |
 //! | `watch.rs` | the updates of the marks at the start and the end of a task |
 //! | `anonymous.rs` | the paths and names of anonymous volumes |
@@ -55,6 +56,7 @@ pub(crate) mod directory;
 mod folder_id;
 mod guard;
 mod host_path;
+mod last_use;
 mod mark;
 mod requests;
 pub(crate) mod seed;
@@ -75,11 +77,11 @@ use mesarch_proto::mesos::v1::{TaskInfo, Volume, volume::source::DockerVolume};
 use mesarch_types::data::{EXTERNAL_LABEL, LOCAL_LABEL, MountRefusal, SHARED_LABEL, VolumeId};
 use tokio::{sync::Mutex, task::spawn_blocking};
 
-pub use self::source::AgentVolumes;
 pub(crate) use self::{
     guard::{missing_path, prepare, required_path},
     source::Store,
 };
+pub use self::{last_use::last_uses, source::AgentVolumes};
 use crate::{Container, ContainerKind};
 
 /// File in the work directory that exists if a Docker Engine has ever answered the agent. The remedy in

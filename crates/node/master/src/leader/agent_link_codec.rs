@@ -29,7 +29,7 @@ use mesarch_state::{
 };
 use mesarch_types::{
     ExecutorId, FrameworkId, LaunchId, Millis, Reason, Resources, Role, Source, TaskId, TaskKey, TaskState,
-    digest::SetHash,
+    data::DataUse, digest::SetHash,
 };
 use prost::Message;
 
@@ -447,9 +447,15 @@ pub(crate) fn inventory(inventory: link::Inventory) -> Result<Inventory, Invalid
             .collect::<Result<_, InvalidField>>()?,
         newest: inventory.newest.map(decode_launch).unwrap_or_default(),
         resources: inventory.resources.map(stored_resources).transpose()?,
+        data_uses: inventory.data_uses.into_iter().map(data_use).collect(),
     };
     check_size("inventory", inventory.encoded_len(), INVENTORY_BYTES_MAX)?;
     Ok(inventory)
+}
+
+fn data_use(used: link::DataUse) -> DataUse {
+    let link::DataUse { stack, role, task, volume, path, is_writable } = used;
+    DataUse { stack, role, task, volume: volume.as_str().into(), path, is_writable }
 }
 
 fn inventory_task(task: link::InventoryTask) -> Result<InventoryTask, InvalidMessage> {

@@ -313,6 +313,7 @@ impl Tasks {
             frameworks: frameworks.collect(),
             newest: Some(self.newest),
             resources: None,
+            data_uses: Vec::new(),
         })
     }
 }

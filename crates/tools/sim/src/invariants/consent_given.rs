@@ -36,6 +36,8 @@ pub(crate) struct Consents {
     newest: BTreeMap<(String, usize), TaskId>,
     /// The first running writer of each existing volume.
     creators: BTreeMap<VolumeId, TaskId>,
+    /// The newest instances at the last restore, until the stack is removed.
+    before_restore: BTreeSet<TaskId>,
     pub(super) logged: Logged,
 }
 
@@ -45,9 +47,10 @@ pub(super) struct Logged {
     existing: BTreeSet<VolumeId>,
     /// The data that may have several writers.
     shared: BTreeSet<VolumeId>,
-    /// The instances that the masters have launched, or have chosen to replace. An instance that is newer
-    /// than a backup and ends for another reason leaves no trace of its mounts.
+    /// The instances that the masters have launched, or have chosen to replace.
     instances: BTreeSet<TaskId>,
+    /// The last instances before a restore whose agents have attached since. They may have ended.
+    reported: BTreeSet<TaskId>,
 }
 
 #[derive(Debug)]
@@ -67,6 +70,8 @@ struct Launch {
     mounts: Mounts,
     /// The data that could have several writers at the launch.
     shared: BTreeSet<VolumeId>,
+    /// [`Logged::reported`] at the launch.
+    reported: BTreeSet<TaskId>,
 }
 
 impl Edit {
@@ -112,7 +117,15 @@ impl Consents {
             (Command::StepStack(step), Outcome::Done) => {
                 self.stepped(state, stack, step);
             }
+            (Command::AttachAgent(attach), Outcome::AgentAttached { .. }) => {
+                let uses = attach.inventory.iter().flat_map(|inventory| &inventory.data_uses);
+                let tasks = uses.map(|used| TaskId::from(used.task.clone()));
+                self.logged.reported.extend(tasks.filter(|task| self.before_restore.contains(task)));
+            }
             _ => {}
+        }
+        if stack.is_removing {
+            self.before_restore.clear();
         }
         // After a restore or a removal, the user may still deploy the last file again.
         if stack.pause.is_none() && !stack.is_removing && !self.logged.shared.is_empty() {
@@ -182,6 +195,7 @@ impl Consents {
                     edits: self.history.len(),
                     mounts: Program::of(&task.spec.info).expect("only the stack has tasks").mounts,
                     shared: self.logged.shared.clone(),
+                    reported: self.logged.reported.clone(),
                 };
                 self.launches.insert(id.clone(), launch);
                 self.logged.instances.insert(id.clone());
@@ -210,6 +224,9 @@ impl Consents {
     pub(super) fn restored(&mut self, state: &State, logged: Logged) {
         let lost = std::mem::replace(&mut self.logged, logged);
         self.logged.shared.extend(lost.shared);
+        // A predecessor that the lost masters never knew is older than the backup.
+        let known = self.newest.values().filter(|task| lost.instances.contains(*task));
+        self.before_restore = known.cloned().collect();
 
         let target = state.stack(WIKI).map(|stack| target_of(stack)).unwrap_or_default();
         self.requested(state, target, &BTreeSet::new());
@@ -238,7 +255,8 @@ impl Consents {
         for (_, predecessor) in predecessors {
             // After a restore, only an instance with data waits until the agents have reported their tasks.
             let is_running = hosts.iter().flat_map(Host::instances).any(|(other, _)| *other == predecessor);
-            let is_awaited = is_running && written(mounts).next().is_some();
+            let is_known = is_running || launch.reported.contains(&predecessor);
+            let is_awaited = is_known && written(mounts).next().is_some();
             if is_awaited || self.logged.instances.contains(&predecessor) {
                 let lost = lost_mount(history, slot_of(&predecessor).0, &self.launches[&predecessor], mounts);
                 require(

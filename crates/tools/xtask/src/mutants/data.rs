@@ -82,6 +82,7 @@ pub(super) const TARGETS: &[Target] = &[
             "data::",
             "health::",
             "silence::",
+            "since_backup::",
             "user_namespaces::",
             "surveys::",
             "volumes::",

@@ -194,6 +194,7 @@ impl ApplyContext<'_> {
             digests: BTreeMap::new(),
             unlocated: BTreeMap::new(),
             unanswered: BTreeMap::new(),
+            since_backup: None,
         })
     }
 }
@@ -459,6 +460,7 @@ impl State {
         }
 
         let at = CommandStamp { wall: self.meta.wall, ..CommandStamp::default() };
+        let has_unheard_agent = self.unheard_agent().is_some();
         let names: Vec<_> = self.stacks.keys().cloned().collect();
         for name in names {
             let Some(stack) =
@@ -467,6 +469,8 @@ impl State {
                 continue;
             };
 
+            let awaits_reports = has_unheard_agent || stack.pause == Some(Pause::Restore);
+            stack.expect_reports(awaits_reports);
             stack.released.clear();
             stack.pause(at, Pause::Restore);
             stack.unlocated.clear();

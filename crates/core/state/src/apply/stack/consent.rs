@@ -1,12 +1,16 @@
 //! Enforces the rule of consent of `model/stack/consent.rs`, and keeps the records that it needs later.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use mesarch_fault_injection::{Fault, on};
-use mesarch_types::cbor;
+use mesarch_types::{cbor, data::DataUse};
 
 use crate::{
     apply_context::ApplyContext,
+    change::Change,
     model::stack::{Consent, Risks, Stack},
     outcome::StackError,
 };
@@ -48,12 +52,37 @@ impl ApplyContext<'_> {
         if !lost.is_empty() && stack.released.len() > RELEASED_KEPT {
             stack.released.clear();
         }
+        if let Some(record) = &mut stack.since_backup {
+            record.settle(|used| lost.contains_key(&used.volume));
+        }
         stack.released.extend(lost.into_keys());
 
         if let Some(index) = self.state.removed_stacks.iter().position(|removed| removed.precedes(stack)) {
             self.state.removed_stacks.remove(index);
         }
         Ok(())
+    }
+
+    /// Records the uses of data in an agent's first inventory after a restore.
+    pub(crate) fn record_uses_since_backup(&mut self, uses: Vec<DataUse>) {
+        let mut by_stack = BTreeMap::<_, Vec<_>>::new();
+        for used in uses {
+            if let Some(stack) = self.state.stack(&used.stack)
+                && stack.role.as_str() == used.role
+            {
+                by_stack.entry(stack.name.clone()).or_default().push(used);
+            }
+        }
+
+        let version = self.epoch();
+        for (name, uses) in by_stack {
+            let Some(stack) = self.state.stacks.get_mut(&name).map(Arc::make_mut) else { continue };
+            let Some(record) = &mut stack.since_backup else { continue };
+            if record.add(uses) {
+                stack.version = version;
+                self.change(Change::Stack(name));
+            }
+        }
     }
 
     /// Begins the removal of a stack, and records its uses of data for the next stack with its name.

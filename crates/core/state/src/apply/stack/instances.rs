@@ -160,6 +160,7 @@ impl ApplyContext<'_> {
         let is_first_slot = instance.slot == SlotId { run: 0, number: 1 };
         let image = stack.spec(name, instance.revision)?.template.image_key;
         let is_job = instance.slot.run > 0;
+        let revision = instance.revision;
         // Otherwise the change would copy the stack.
         drop(stack);
         if let Some(paths) = &paths {
@@ -168,6 +169,7 @@ impl ApplyContext<'_> {
 
         let at = self.at;
         let stack = self.stack_mut_of(&task.framework)?;
+        stack.continue_uses(name, revision);
         let digest = status.label(IMAGE_DIGEST_LABEL).filter(|digest| is_digest(digest));
         stack.digests.entry(image).or_insert_with(|| digest.map(str::to_owned));
         if is_job && let Some(digest) = digest {

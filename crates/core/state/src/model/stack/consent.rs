@@ -11,13 +11,12 @@ use std::{
     path::Path,
 };
 
-use mesarch_proto::{fields, mesos::v1};
+use mesarch_proto::fields;
 use mesarch_types::{
     AgentId,
-    data::{EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, VolumeId, VolumeKind},
+    data::{DataUse, EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, VolumeId, VolumeKind},
     text::first_few,
 };
-use prost::Message;
 
 use super::{
     Location, Pause, Phase, RemovedStack, Service, ServiceSpec, Stack, VolumeUse, removed::FormerUse,
@@ -68,6 +67,12 @@ impl Use<'_> {
     /// Returns true if `other` keeps the same data at the same path.
     fn is_continued_by(&self, other: &Use<'_>) -> bool {
         other.usage.is_some() && self.id == other.id && (self.path == other.path || other.path.is_empty())
+    }
+
+    /// Returns true if an instance that a restored backup lacks has had this mount too.
+    fn is_confirmed_by(&self, used: &DataUse) -> bool {
+        let has_path = self.files.is_none() || Path::new(self.path) == Path::new(&used.path);
+        self.service == used.service() && self.id == used.volume && has_path
     }
 
     fn is_writing_service(&self) -> bool {
@@ -148,29 +153,23 @@ impl State {
 
         let mut risks = Risks::new();
         let superseded = self.superseded_services(after);
-        for lost in old.iter().filter(|own| own.exists && !superseded.contains(own.service)) {
+        let newer = self.uses_since_backup(after);
+        for lost in old.iter().filter(|own| own.exists) {
+            if superseded.contains(lost.service) && !newer.iter().any(|used| lost.is_confirmed_by(used)) {
+                continue;
+            }
             let remaining = users.get(&lost.id).map(Vec::as_slice).unwrap_or_default();
             if let Some(reason) = loss(lost, remaining, after).or_else(|| covering(lost, before?, after)) {
                 risks.insert(lost.id.clone(), reason);
             }
         }
 
-        for task in self.unknown_instances(after) {
-            for id in after.stranded_volumes(self, task) {
-                let reason =
-                    format!("an instance that the backup lacks uses {id}, and no successor would get it");
-                risks.insert(id, reason);
-            }
+        for DataUse { volume, .. } in self.stranded_uses(after) {
+            let reason =
+                format!("the stack has used {volume} since the backup, and no successor would get it");
+            risks.entry(volume).or_insert(reason);
         }
         risks
-    }
-
-    /// The services that have only instances without a record. After a restore, these show which data the
-    /// service uses, and the definition from the backup does not.
-    fn superseded_services<'a>(&'a self, stack: &'a Stack) -> BTreeSet<&'a str> {
-        let running = self.unknown_instances(stack).filter(|task| task.kill.is_none());
-        let names = running.filter_map(|task| stack.parse_task_id(&task.spec.id)).map(|(name, ..)| name);
-        names.filter(|name| stack.services.get(*name).is_some_and(|own| own.instances.is_empty())).collect()
     }
 
     /// Returns the data to which a change gives a second writer.
@@ -186,7 +185,8 @@ impl State {
         other_uses.extend(self.others(after).into_iter().flat_map(|other| self.ending_uses(other)));
         let others = Writers::of(&other_uses);
         // A restored backup may have no record of this data.
-        let reported: BTreeSet<_> = self.unknown_instances(after).flat_map(volumes_of_task).collect();
+        let mut reported: BTreeSet<_> = self.unknown_instances(after).flat_map(volumes_of_task).collect();
+        reported.extend(after.reported_uses().map(|used| used.volume.clone()));
 
         let mut risks = Risks::new();
         for files in new.0.keys().chain(others.0.keys()).copied() {
@@ -265,7 +265,7 @@ impl State {
                 instances: own.instances,
             })
             .collect();
-        uses.extend(self.uses_since_backup(stack));
+        uses.extend(self.former_uses_since_backup(stack));
 
         if uses.is_empty() || stack.is_detached_run || stack.is_removing {
             return None;
@@ -274,28 +274,30 @@ impl State {
     }
 
     /// The named volumes and host paths of the instances that a restored backup lacks.
-    fn uses_since_backup(&self, stack: &Stack) -> Vec<FormerUse> {
-        let mut uses = BTreeMap::new();
-        for task in self.unknown_instances(stack).filter(|task| task.kill.is_none()) {
-            let Some((service, ..)) = stack.parse_task_id(&task.spec.id) else { continue };
-            let spec = stack.target_spec(service);
-            for id in volumes_of_task(task) {
-                let (VolumeKind::Named(source) | VolumeKind::Path(source)) = id.kind() else { continue };
-                for mount in mounts_of(task, source) {
-                    let former = FormerUse {
-                        service: service.to_owned(),
-                        id: id.clone(),
-                        path: mount.container_path.trim_end_matches('/').to_owned(),
-                        files: Some(source.to_owned()),
-                        is_writable: mount.mode() == v1::volume::Mode::Rw,
-                        is_job: spec.is_some_and(|spec| spec.job.is_some()),
-                        instances: 0,
-                    };
-                    uses.entry((service, id.clone(), mount.container_path)).or_insert(former).instances += 1;
-                }
-            }
+    fn former_uses_since_backup(&self, stack: &Stack) -> Vec<FormerUse> {
+        let running: BTreeSet<_> = self.unknown_instances(stack).map(|task| task.spec.id.as_str()).collect();
+        let newer = self.uses_since_backup(stack);
+        let mut mounts = BTreeMap::<_, BTreeSet<&str>>::new();
+        for used in newer.iter().filter(|used| !used.path.is_empty()) {
+            let mount = (used.service(), &used.volume, used.path.trim_end_matches('/'), used.is_writable);
+            mounts.entry(mount).or_default().insert(used.task.as_str());
         }
-        uses.into_values().collect()
+
+        let mut uses = Vec::new();
+        for ((service, id, path, is_writable), tasks) in mounts {
+            let (VolumeKind::Named(source) | VolumeKind::Path(source)) = id.kind() else { continue };
+            uses.push(FormerUse {
+                service: service.to_owned(),
+                id: id.clone(),
+                path: path.to_owned(),
+                files: Some(source.to_owned()),
+                is_writable,
+                is_job: stack.target_spec(service).is_some_and(|spec| spec.job.is_some()),
+                // Ended instances may never have run at the same time.
+                instances: tasks.intersection(&running).count() as u32,
+            });
+        }
+        uses
     }
 
     /// The uses of the removed stack that `stack` succeeds.
@@ -515,17 +517,6 @@ pub fn volumes_of_task(task: &Task) -> impl Iterator<Item = VolumeId> {
         .map(|(_, value)| VolumeId::from(value))
 }
 
-/// The mounts of a named volume or a host path in a task. A task may mount it at several paths.
-fn mounts_of(task: &Task, source: &str) -> Vec<v1::Volume> {
-    let container = v1::TaskInfo::decode(task.spec.info.clone()).ok().and_then(|info| info.container);
-    let mut volumes = container.unwrap_or_default().volumes;
-    volumes.retain(|volume| {
-        let named = volume.source.as_ref().and_then(|source| source.docker_volume.as_ref());
-        named.map_or(volume.host_path(), |named| named.name.as_str()) == source
-    });
-    volumes
-}
-
 impl Stack {
     /// The definition that a service has or is about to get.
     pub fn target_spec(&self, name: &str) -> Option<&ServiceSpec> {
@@ -537,7 +528,7 @@ impl Stack {
     }
 
     /// Leaves out the commands of `service run`.
-    fn target_specs(&self) -> impl Iterator<Item = (&str, &ServiceSpec)> {
+    pub(super) fn target_specs(&self) -> impl Iterator<Item = (&str, &ServiceSpec)> {
         let deployed = self.services.iter().filter(|(_, service)| service.one_off.is_none());
         deployed.filter_map(|(name, _)| Some((name.as_str(), self.target_spec(name)?)))
     }
@@ -545,42 +536,5 @@ impl Stack {
     /// Returns true if the definition in force of a service has this data.
     fn has_mounted(&self, name: &str, source: &str) -> bool {
         self.current_spec(name).is_some_and(|spec| spec.template.volumes.contains_key(source))
-    }
-
-    /// The volumes of a task without a record that no successor would get, and that no request has named.
-    pub fn stranded_volumes(&self, state: &State, task: &Task) -> Vec<VolumeId> {
-        let Some((name, ..)) = self.parse_task_id(&task.spec.id) else { return Vec::new() };
-        if self.is_removing || task.kill.is_some() {
-            return Vec::new();
-        }
-
-        // The labels name anonymous volumes even if the image has none. A survey finds the real ones.
-        let existing = volumes_of_task(task).filter(|id| {
-            id.kind() != VolumeKind::Slot
-                || state.volume(id).is_some()
-                || self.unlocated.get(id).is_some_and(|copies| !copies.is_empty())
-        });
-        let unnamed = existing.filter(|id| !self.released.contains(id));
-        unnamed.filter(|id| !self.has_successor(name, task, id)).collect()
-    }
-
-    fn has_successor(&self, name: &str, task: &Task, id: &VolumeId) -> bool {
-        let own = self.target_spec(name);
-        let (VolumeKind::Named(source) | VolumeKind::Path(source)) = id.kind() else {
-            return own.is_some_and(|spec| spec.template.may_keep_anonymous_volumes);
-        };
-        let Some(own) = own else {
-            // A reader does not replace a writer.
-            let writes = mounts_of(task, source).iter().any(|mount| mount.mode() == v1::volume::Mode::Rw);
-            let mut templates = self.target_specs().map(|(_, spec)| &spec.template);
-            return templates.any(|new| new.volumes.contains_key(source) && (!writes || new.writes(source)));
-        };
-
-        let template = &own.template;
-        template.volumes.contains_key(source)
-            && mounts_of(task, source).iter().all(|old| {
-                let path = old.container_path.trim_end_matches('/');
-                template.mounts.get(path).is_some_and(|mount| mount.source == source)
-            })
     }
 }

@@ -3,13 +3,15 @@
 //! Three parties change a stack. Users change its definition with `ChangeStack`. The scheduler
 //! (`mesarch-services-core`) decides with `StepStack`. Every other command records what it does to the
 //! stack's tasks, and acknowledges their updates. Only the first two raise [`Stack::version`], so a stream of
-//! updates cannot keep the scheduler's steps from applying.
+//! updates cannot keep the scheduler's steps from applying. The exception is an agent's one report for
+//! [`SinceBackup`], which no step may overlook.
 
 mod consent;
 mod definition;
 mod removed;
 mod run_request;
 mod service;
+mod since_backup;
 mod volume;
 
 use std::{
@@ -36,6 +38,7 @@ pub use service::{
     Instance, InstanceEnd, LastImage, Phase, Place, Rollout, Run, RunState, Service, Slot, SlotId, Stalls,
     StopReason, WaitReason,
 };
+pub use since_backup::SinceBackup;
 pub use volume::{Location, Volume};
 
 use crate::{
@@ -118,6 +121,9 @@ pub struct Stack {
     /// The volumes whose survey has no result yet, each with an agent that could not look.
     #[cbor(n(18), default, skip_if = "cbor::is_default")]
     pub unanswered: BTreeMap<VolumeId, AgentId>,
+    /// `None` unless the stack comes from a backup.
+    #[n(19)]
+    pub since_backup: Option<SinceBackup>,
 }
 
 /// Identifies a slot in the cluster: the names of its stack and of its service, and its id.

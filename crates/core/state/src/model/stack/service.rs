@@ -596,7 +596,7 @@ pub enum WaitReason {
     #[error("waits five minutes, because twice in a row its agent fell silent within a minute of its start")]
     #[n(26)]
     Stalls,
-    #[error("an instance that the backup lacks uses other data; deploy the newest file")]
+    #[error("the stack has used other data since the backup; deploy the newest file")]
     #[n(27)]
     Consent,
 }

@@ -22,7 +22,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
 use super::{DataMount, Scope, has_other_options, refusal};
 use crate::data::{
-    AgentVolumes, Store, anonymous, directory,
+    AgentVolumes, Store, anonymous, directory, last_uses,
     mark::{Loss, Mark, MarkedSource},
     prepare,
     source::{Content, Source},
@@ -120,6 +120,21 @@ async fn end(watch: DataWatch, status: i32) {
     let running = Running::default();
     let ending = Ending { exit: Some(CommandExit::Exited(status)), ..Ending::default() };
     watch.attach(Started { running, wait: Box::pin(async move { Ok(ending) }) }).wait.await.unwrap();
+}
+
+#[tokio::test]
+async fn a_mark_keeps_the_last_start_of_each_slot() {
+    let machine = Machine::new();
+    let (id, _) = machine.host_path("db");
+    for task in ["shop_db.1.900-0", "shop_db.2.a00-0", "shop_db.1.1000-0", "shop_db@1.1.1100-0"] {
+        let mut container = machine.container(&[(LOCAL_LABEL, &id)]);
+        container.task.task_id.value = task.to_owned();
+        prepare(&Arc::new(container), Store::WorkDir, &[], &[]).await.unwrap();
+    }
+
+    let uses = last_uses(&machine.settings.work_dir).await.unwrap();
+    let tasks: Vec<_> = uses.iter().map(|used| used.task.as_str()).collect();
+    assert_eq!(tasks, ["shop_db.1.1000-0", "shop_db.2.a00-0"]);
 }
 
 #[tokio::test]
@@ -438,6 +453,7 @@ fn a_volume_must_have_its_declared_options_unless_it_is_external() {
         volume_paths: BTreeSet::new(),
         nested_paths: Default::default(),
         was_bound: false,
+        uses: Vec::new(),
     };
     let reason = refusal(&Settings::default(), "shop", &mount(Scope::Local), &unused, &tmpfs).unwrap();
     assert!(reason.contains("other `driver_opts`"), "{reason}");

@@ -1,0 +1,149 @@
+//! After a restore, the marks of the agents show which data a stack has used since the backup.
+
+use mesarch_state::{
+    command::{Inventory, StackChange},
+    model::stack::WaitReason,
+};
+use mesarch_types::data::DataUse;
+
+use crate::{
+    agents::restore_without_agents,
+    cluster::*,
+    consent::{NOTHING, database, other},
+    data::files,
+};
+
+/// A cluster, and the marks on its two agents. The volume `b` is on the second one.
+struct Machines {
+    present: Cluster,
+    marks: [Vec<DataUse>; 2],
+}
+
+impl Machines {
+    /// Lets `db` run on each volume of `before` and then of `after`. Also returns a backup from in between.
+    fn with_history(before: &str, after: &str) -> (Self, Cluster) {
+        let mut machines = Self { present: Cluster::new(2), marks: Default::default() };
+        machines.present.finds("a", 0, files()).finds("b", 1, files()).finds("c", 0, files());
+        machines.switch_to(before);
+        let backup = machines.present.clone();
+        machines.switch_to(after);
+        (machines, backup)
+    }
+
+    fn switch_to(&mut self, volumes: &str) {
+        for volume in volumes.split_whitespace() {
+            self.present.deploy(&[database(&format!("{volume}:/data"))]).run(60);
+            self.mark("db", volume);
+        }
+    }
+
+    fn mark(&mut self, service: &str, volume: &str) {
+        self.marks[self.present.host_of(service)].push(DataUse {
+            stack: SHOP.into(),
+            role: SHOP.into(),
+            task: self.present.task(service).spec.id.to_string(),
+            volume: volume.into(),
+            path: "/data".into(),
+            is_writable: true,
+        });
+    }
+
+    /// Attaches an agent whose tasks have all ended.
+    fn attach(&self, cluster: &mut Cluster, agent: usize) {
+        let inventory = Inventory { data_uses: self.marks[agent].clone(), ..Inventory::default() };
+        cluster.attach(&self.present.agents[agent], inventory);
+    }
+
+    fn restore(&self, backup: Cluster, agents: &[usize]) -> Cluster {
+        let incarnation = backup.state().incarnation() + 1;
+        let mut cluster = restore_without_agents(backup, &self.present);
+        cluster.begin_term(incarnation);
+        for agent in agents {
+            self.attach(&mut cluster, *agent);
+        }
+        cluster
+    }
+}
+
+#[test]
+fn rule_19_only_the_last_start_since_the_backup_needs_consent() {
+    for (before, after, expected) in [
+        ("a", "", ""),
+        ("a", "b", "data:b"),
+        ("a b", "", ""),
+        ("a b", "a", "data:a"),
+        ("a", "b a", ""),
+        ("a", "b c", "data:c"),
+    ] {
+        let (machines, backup) = Machines::with_history(before, after);
+        for order in [[0, 1], [1, 0]] {
+            let cluster = machines.restore(backup.clone(), &order);
+            assert_eq!(cluster.needs(StackChange::Resume).join(" "), expected, "{before}, {after}");
+        }
+    }
+}
+
+#[test]
+fn rule_19_the_newest_file_continues_the_data_of_an_ended_instance() {
+    let (machines, backup) = Machines::with_history("a", "b");
+    let mut cluster = machines.restore(backup, &[0, 1]);
+    let newest = [database("b:/data")];
+    assert_eq!(cluster.deploy_needs(&[database("b:/elsewhere")]), ["data:b"]);
+    assert_eq!(cluster.deploy_needs(&newest), NOTHING);
+
+    assert_eq!(cluster.deploy(&newest).run(60).len(), 1);
+    assert_eq!(cluster.host_of("db"), 1);
+    assert_eq!(cluster.stack().reported_uses().count(), 0);
+}
+
+#[test]
+fn rule_19_the_wait_for_consent_outlasts_the_late_instance_and_the_leader() {
+    let (machines, backup) = Machines::with_history("a", "b");
+    let mut cluster = machines.restore(backup, &[0]);
+    assert_eq!(cluster.change(StackChange::Resume).run(60), NOTHING);
+
+    let late = &machines.present.agents[1];
+    let data_uses = machines.marks[1].clone();
+    cluster.attach(late, Inventory { data_uses, ..machines.present.inventory(late) });
+    cluster.crash("db").begin_term(2);
+    for agent in &machines.present.agents {
+        cluster.attach(agent, Inventory::default());
+    }
+    assert_eq!(cluster.run(60), NOTHING);
+    assert_eq!(cluster.waits("db"), [WaitReason::Consent]);
+    assert!(cluster.reason().contains("--allow data:b"), "{}", cluster.reason());
+
+    cluster.change(StackChange::Resume).run(60);
+    assert_eq!(cluster.host_of("db"), 0);
+    assert_eq!(cluster.needs(StackChange::Resume), NOTHING);
+}
+
+#[test]
+fn rule_19_a_renamed_service_needs_consent_only_for_other_data() {
+    for (volume, expected) in [("a", ""), ("b", "data:b")] {
+        let (mut machines, backup) = Machines::with_history("a", "");
+        machines.present.deploy(&[other(&format!("{volume}:/data"))]).run(60);
+        machines.mark("other", volume);
+        assert_eq!(machines.restore(backup, &[0, 1]).needs(StackChange::Resume).join(" "), expected);
+    }
+}
+
+#[test]
+fn rule_19_a_second_restore_keeps_the_question_of_the_first() {
+    for heard in [&[0][..], &[0, 1]] {
+        let (mut machines, backup) = Machines::with_history("a", "b");
+        machines.present = machines.restore(backup, &[0]);
+        let mut second = machines.present.change(StackChange::Resume).clone();
+        for agent in heard {
+            machines.attach(&mut second, *agent);
+        }
+        assert_eq!(machines.restore(second, &[0, 1]).needs(StackChange::Resume), ["data:b"]);
+    }
+}
+
+#[test]
+fn rule_19_the_marks_of_another_team_do_not_count() {
+    let (mut machines, backup) = Machines::with_history("a", "b");
+    machines.marks[1][0].role = "blog".into();
+    assert_eq!(machines.restore(backup, &[0, 1]).needs(StackChange::Resume), NOTHING);
+}

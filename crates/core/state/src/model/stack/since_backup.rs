@@ -1,0 +1,210 @@
+//! The data that a stack has used since a restored backup. One rule protects it: **the definition must
+//! continue each such use, unless a request has named the data.**
+//!
+//! Agents record the mounts of each start on their disks, and list them in their inventories. So the evidence
+//! outlasts the instance, and arrives in the log entry that ends the wait for its agent. Only the last start
+//! of a slot counts, because the lost masters have asked for the consent to the changes before it.
+//!
+//! Tasks without a record add their own mounts, because they may be about to start.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
+
+use mesarch_proto::mesos::v1;
+use mesarch_types::{
+    Epoch, cbor,
+    data::{DataUse, VolumeId, VolumeKind},
+};
+use minicbor::{Decode, Encode};
+use prost::Message;
+
+use super::{ServiceSpec, Stack, volumes_of_task};
+use crate::{machine::State, model::Task};
+
+/// Size of a stack's record above which it takes no further reports, in bytes.
+const RECORD_BYTES_MAX: usize = 256 << 10;
+
+/// The agents' reports about the time between the backup of a stack and its restore.
+#[derive(Clone, Debug, Default, PartialEq, Encode, Decode)]
+pub struct SinceBackup {
+    /// The stack's version in the backup, which lacks the launches that are based on this or a later one.
+    #[n(0)]
+    version: Epoch,
+    /// The last reported start, by [`DataUse::user`].
+    #[n(1)]
+    starts: BTreeMap<String, LastStart>,
+    /// The services of the backup that have started no instance since the restore.
+    #[n(2)]
+    unstarted: BTreeSet<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Encode, Decode)]
+struct LastStart {
+    /// Outlasts the uses, so that a late agent cannot bring back those of an earlier start.
+    #[n(0)]
+    version: Epoch,
+    /// The uses that no instance has continued, and that no request has named.
+    #[n(1)]
+    uses: Vec<DataUse>,
+}
+
+impl SinceBackup {
+    /// Adds the report of one agent. Returns true if any of it was new.
+    pub(crate) fn add(&mut self, uses: Vec<DataUse>) -> bool {
+        let mut bytes = cbor::encoded_len(&*self);
+        let mut has_changed = false;
+        for used in uses {
+            let Some((user, version)) = used.user().zip(used.version()) else { continue };
+            let size = cbor::encoded_len(&used);
+            if version < self.version || bytes + size > RECORD_BYTES_MAX {
+                continue;
+            }
+
+            let last = self.starts.entry(user).or_default();
+            if version > last.version {
+                *last = LastStart { version, uses: Vec::new() };
+            }
+            if version == last.version && !last.uses.contains(&used) {
+                last.uses.push(used);
+                bytes += size;
+                has_changed = true;
+            }
+        }
+        has_changed
+    }
+
+    /// Drops the uses that need no more protection.
+    pub(crate) fn settle(&mut self, is_settled: impl Fn(&DataUse) -> bool) {
+        for last in self.starts.values_mut() {
+            last.uses.retain(|used| !is_settled(used));
+        }
+    }
+}
+
+impl Stack {
+    /// Prepares the stack of a backup for the reports. `awaits_reports` is true if the backup was made before
+    /// all agents had answered after an earlier restore.
+    pub(crate) fn expect_reports(&mut self, awaits_reports: bool) {
+        let unstarted = self.services.keys().cloned().collect();
+        let earlier = self.since_backup.take();
+        let version = match &earlier {
+            Some(earlier) if awaits_reports => earlier.version,
+            _ => self.version,
+        };
+
+        let mut starts = earlier.unwrap_or_default().starts;
+        starts.retain(|_, last| last.version >= version || !last.uses.is_empty());
+        self.since_backup = Some(SinceBackup { version, starts, unstarted });
+    }
+
+    /// Records that an instance runs. The definition of its service protects its data from now on.
+    pub(crate) fn continue_uses(&mut self, name: &str, revision: u32) {
+        let Some(mut record) = self.since_backup.take() else { return };
+        record.unstarted.remove(name);
+        if let Some(spec) = self.spec(name, revision) {
+            record.settle(|used| self.continues(name, spec, used));
+        }
+        self.since_backup = Some(record);
+    }
+
+    /// The reported uses that no instance has continued, and that no request has named.
+    pub fn reported_uses(&self) -> impl Iterator<Item = &DataUse> {
+        let starts = self.since_backup.iter().flat_map(|record| record.starts.values());
+        starts.flat_map(|last| &last.uses).filter(|used| !self.released.contains(&used.volume))
+    }
+
+    /// Returns true if the service `name` continues a use with this definition.
+    pub fn continues(&self, name: &str, spec: &ServiceSpec, used: &DataUse) -> bool {
+        let template = &spec.template;
+        let is_own = used.service() == name;
+        let mount = template.mounts.iter().find(|(path, _)| Path::new(path) == Path::new(&used.path));
+        let (VolumeKind::Named(source) | VolumeKind::Path(source)) = used.volume.kind() else {
+            return is_own && template.may_keep_anonymous_volumes && mount.is_none();
+        };
+
+        if !template.volumes.contains_key(source) {
+            false
+        } else if is_own {
+            used.path.is_empty() || mount.is_some_and(|(_, mount)| mount.source == source)
+        } else {
+            // A service that the stack lacks may have been renamed. A reader does not replace a writer.
+            self.target_spec(used.service()).is_none() && (!used.is_writable || template.writes(source))
+        }
+    }
+}
+
+impl State {
+    /// The uses since the backup that the definition does not continue, and that no request has named.
+    pub fn stranded_uses(&self, stack: &Stack) -> Vec<DataUse> {
+        if stack.is_removing {
+            return Vec::new();
+        }
+
+        let mut uses = self.uses_since_backup(stack);
+        uses.retain(|used| {
+            !stack.released.contains(&used.volume)
+                && !stack.target_specs().any(|(name, spec)| stack.continues(name, spec, used))
+        });
+        uses
+    }
+
+    /// The reported uses, and those of the tasks without a record. A use may appear twice.
+    pub(super) fn uses_since_backup(&self, stack: &Stack) -> Vec<DataUse> {
+        let mut uses: Vec<_> = stack.reported_uses().cloned().collect();
+        for task in self.unknown_instances(stack).filter(|task| task.kill.is_none()) {
+            for id in volumes_of_task(task) {
+                // The labels name anonymous volumes even if the image has none. A survey finds the real ones.
+                let exists = id.kind() != VolumeKind::Slot
+                    || self.volume(&id).is_some()
+                    || stack.unlocated.get(&id).is_some_and(|copies| !copies.is_empty());
+                if exists {
+                    uses.extend(uses_of_task(stack, task, &id));
+                }
+            }
+        }
+        uses
+    }
+
+    /// The services whose last instances the backup lacks. These show which data the service uses, and the
+    /// definition from the backup does not.
+    pub(super) fn superseded_services<'a>(&'a self, stack: &'a Stack) -> BTreeSet<&'a str> {
+        let running = self.unknown_instances(stack).filter(|task| task.kill.is_none());
+        let mut names: BTreeSet<_> =
+            running.filter_map(|task| stack.parse_task_id(&task.spec.id)).map(|(name, ..)| name).collect();
+        if let Some(record) = &stack.since_backup {
+            let reported = stack.reported_uses().map(DataUse::service);
+            names.extend(reported.filter(|name| record.unstarted.contains(*name)));
+        }
+
+        names.retain(|name| stack.services.get(*name).is_some_and(|own| own.instances.is_empty()));
+        names
+    }
+}
+
+/// The uses of one of a task's volumes. A task may mount it at several paths.
+fn uses_of_task(stack: &Stack, task: &Task, id: &VolumeId) -> Vec<DataUse> {
+    let use_at = |path: &str, is_writable: bool| DataUse {
+        stack: stack.name.to_string(),
+        role: stack.role.as_str().to_owned(),
+        task: task.spec.id.to_string(),
+        volume: id.clone(),
+        path: path.to_owned(),
+        is_writable,
+    };
+
+    let container = v1::TaskInfo::decode(task.spec.info.clone()).ok().and_then(|info| info.container);
+    let mut uses = Vec::new();
+    for volume in container.unwrap_or_default().volumes {
+        let named = volume.source.as_ref().and_then(|source| source.docker_volume.as_ref());
+        let source = named.map_or(volume.host_path(), |named| named.name.as_str());
+        if VolumeId::of_source(&stack.name, source) == *id {
+            uses.push(use_at(&volume.container_path, volume.mode() == v1::volume::Mode::Rw));
+        }
+    }
+    if uses.is_empty() {
+        uses.push(use_at("", false));
+    }
+    uses
+}
