@@ -18,8 +18,8 @@ use mesarch_proto::mesos::v1::{
 use mesarch_types::{
     SLOT_VARIABLE,
     data::{
-        COVERED_LABEL, DataUse, EXTERNAL_LABEL, LOCAL_LABEL, MountRefusal, SHARED_LABEL, STACK_LABEL, USED_LABEL,
-        VolumeId, VolumeKind, bound_directory,
+        COVERED_LABEL, DataUse, EXTERNAL_LABEL, LOCAL_LABEL, MountRefusal, SHARED_LABEL, STACK_LABEL,
+        USED_LABEL, VolumeId, VolumeKind, bound_directory,
     },
     file_targets::MOUNT_LABEL_PREFIX,
 };
