@@ -315,7 +315,7 @@ fn after_a_restore_only_anonymous_volumes_that_exist_need_consent() {
     }
 }
 
-fn with_tmpfs(value: &str, mut service: pb::Service) -> pb::Service {
+pub(crate) fn with_tmpfs(value: &str, mut service: pb::Service) -> pb::Service {
     let docker = service.task.as_mut().unwrap().container.as_mut().unwrap().docker.as_mut().unwrap();
     docker.parameters = serde_json::from_value(json!([{"key": "tmpfs", "value": value}])).unwrap();
     service

@@ -9,7 +9,7 @@ use mesarch_types::data::DataUse;
 use crate::{
     agents::restore_without_agents,
     cluster::*,
-    consent::{NOTHING, database, other},
+    consent::{NOTHING, database, other, with_tmpfs},
     data::files,
 };
 
@@ -126,6 +126,20 @@ fn rule_19_a_renamed_service_needs_consent_only_for_other_data() {
         machines.mark("other", volume);
         assert_eq!(machines.restore(backup, &[0, 1]).needs(StackChange::Resume).join(" "), expected);
     }
+}
+
+#[test]
+fn rule_19_a_tmpfs_of_the_backup_needs_consent_to_cover_a_newer_anonymous_volume() {
+    let mut backup = Cluster::new(2);
+    backup.deploy(&[with_tmpfs("/data", database(""))]).run(60);
+    let slot = backup.stack().slot_volume("db");
+    let mut machines = Machines { present: backup.clone(), marks: Default::default() };
+    machines.present.deploy(&[database("")]).run(60);
+    machines.mark("db", slot.as_str());
+
+    let cluster = machines.restore(backup, &[0, 1]);
+    assert_eq!(cluster.needs(StackChange::Resume), [format!("data:{slot}")]);
+    assert_eq!(cluster.deploy_needs(&[database("")]), NOTHING);
 }
 
 #[test]

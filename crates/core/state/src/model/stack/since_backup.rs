@@ -119,14 +119,14 @@ impl Stack {
     pub fn continues(&self, name: &str, spec: &ServiceSpec, used: &DataUse) -> bool {
         let template = &spec.template;
         let is_own = used.service() == name;
-        let mount = template.mounts.iter().find(|(path, _)| Path::new(path) == Path::new(&used.path));
         let (VolumeKind::Named(source) | VolumeKind::Path(source)) = used.volume.kind() else {
-            return is_own && template.may_keep_anonymous_volumes && mount.is_none();
+            return is_own && template.may_keep_anonymous_volumes && !template.covers(&used.path);
         };
 
         if !template.volumes.contains_key(source) {
             false
         } else if is_own {
+            let mount = template.mounts.iter().find(|(path, _)| Path::new(path) == Path::new(&used.path));
             used.path.is_empty() || mount.is_some_and(|(_, mount)| mount.source == source)
         } else {
             // A service that the stack lacks may have been renamed. A reader does not replace a writer.
